@@ -18,7 +18,7 @@
 
 char license_text[] SEC("license") = "Dual BSD/GPL";
 
-/* Mirrored by director/src/xdp/steer.rs. */
+/* Mirrored by director/src/steering/mod.rs. */
 #define MAX_ADDRESSES 16384
 #define MAX_QUEUES 256
 

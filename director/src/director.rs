@@ -21,12 +21,13 @@ use crate::core::{CoreConfig, Count, Counters, MissAnswer, MissQuery, QueryLimit
 use crate::fast_lane::{FastLane, FastLaneCounters};
 use crate::reach::ReachCheck;
 use crate::session::{Probe, SessionTable, Slot};
+use crate::steering::{AttachedMode, SteerCounters};
 use crate::tables::ForwardingTables;
 use crate::worker::{
     DEFAULT_CHUNKS, Forwarder, Heartbeat, Incoming, Pool, PoolConfig, QueueCounters, RingConsumer,
     Shared, Waker, rings,
 };
-use crate::xdp::{AttachedMode, Interface, SteerCounters};
+use crate::xdp::Interface;
 
 /// Why a director could not start or could not install new tables.
 pub use crate::xdp::XdpError as DirectorError;

@@ -7,9 +7,12 @@
 pub mod core;
 pub mod counter_slots;
 pub mod director;
+mod drop_reason;
 pub mod fast_lane;
+mod memory_hints;
 pub mod reach;
 pub mod session;
+pub mod steering;
 pub mod tables;
 pub mod wire;
 pub mod worker;

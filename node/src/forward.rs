@@ -11,8 +11,8 @@ use holdfast_director::director::{
 };
 use holdfast_director::reach::ReachCheck;
 use holdfast_director::session::{Probe, SessionTable, Slot};
+use holdfast_director::steering::AttachedMode;
 use holdfast_director::tables::ForwardingTables;
-use holdfast_director::xdp::AttachedMode;
 use holdfast_schema::admin::FastLaneStatus;
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::config::NodeSpec;

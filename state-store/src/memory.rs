@@ -234,7 +234,7 @@ impl Transport for MemoryTransport {
         Box::pin(async move {
             let peer = peer.ok_or("not connected")?;
             let answer = tokio::time::timeout(deadline, peer.receiver.request(from, body)).await;
-            answer.map_err(|_| "no answer in time".to_owned())
+            answer.map_err(|_| "the request timed out".to_owned())
         })
     }
 

@@ -25,9 +25,6 @@ pub mod table;
 pub mod verdict;
 pub mod wait;
 
-#[cfg(test)]
-mod verdict_tests;
-
 use std::path::Path;
 use std::process::ExitCode;
 

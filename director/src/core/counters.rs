@@ -6,7 +6,7 @@
 use std::ops::AddAssign;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::drop_reason::DropReason;
+use crate::drop_reason::DropReason;
 use crate::fast_lane::FastLaneCounters;
 
 macro_rules! counts {

@@ -1,60 +1,33 @@
 //! The packet core, which decides what happens to each packet. It does no I/O, reads no clock and never blocks.
 //!
 //! Each worker has one [`Core`]. It takes frames and the current time, and returns rewritten frames and verdicts.
-//! Queries for other directors come out of [`Core::take_queries`], and their answers go into [`Core::local_reply`]. After
+//! Queries for other directors come out of [`Core::take_queries`], and their answers go into [`Core::answer`]. After
 //! startup, the packet path neither allocates nor panics. A batch is processed in four steps:
 //!
-//! 1. Eligible packets of sessions in the fast lane are forwarded by their flow entries (`fast_lane_forwarding`).
-//! 2. Every other frame is parsed (`packet_meta`). Malformed frames are dropped, echo requests are answered
-//!    (`local_reply`), and the rest yield a flow key.
+//! 1. Eligible packets of sessions in the fast lane are forwarded by their flow entries.
+//! 2. Every other frame is parsed (`packet`). Malformed frames are dropped, echo requests are answered, and the rest
+//!    yield a flow key.
 //! 3. All keys are looked up together in L1, and the misses in L2.
-//! 4. Packets of known sessions are rewritten (`forward`) and update the session's state (`tcp_state`). The first
-//!    packet of a flow opens a session (`open_session`). Any other packet waits while the other directors are queried
-//!    for its session (`unknown_session`, `waiting_room`, `miss`, `waiting_release`).
+//! 4. Packets of known sessions are rewritten and update the session's state (`forwarding`). The first packet of a flow
+//!    opens a session (`admission`). Any other packet waits while the other directors are queried for its session
+//!    (`recovery`).
 //!
-//! Later fragments use the session of their first fragment (`fragment_translation`). Packets that exceed the
-//! next hop's MTU are fragmented if they allow it (`fragmenter`).
+//! Later fragments use the session of their first fragment. Packets that exceed the next hop's MTU are fragmented if
+//! they allow it.
 //!
 //! Every packet is counted once ([`counters`]): as forwarded, answered, dropped for one
 //! [`DropReason`], or waiting.
 #![forbid(unsafe_code)]
 
+mod admission;
 mod config;
 pub mod counters;
-mod dead_backend;
-pub mod delivery_probe;
-mod drop_reason;
-mod duplicate_session;
-mod fast_lane_admission;
-mod fast_lane_forwarding;
-mod forward;
-mod fragment;
-mod fragment_translation;
-mod fragmenter;
-mod frame;
-mod general_path;
+mod forwarding;
 mod hop_cache;
-mod icmp_errors;
-mod listener_edits;
-mod local_reply;
-pub mod miss;
-mod nat_ipv4;
-mod nat_ipv6;
-mod open_session;
-mod packet_meta;
-mod proxy_guard;
-mod proxy_header;
+mod packet;
+mod probes;
 mod rate_limit;
-mod reach_check;
-mod revalidation;
-mod tcp_edit;
-mod tcp_probe;
-mod tcp_state;
-mod toa;
-mod tunnel;
-mod unknown_session;
-mod waiting_release;
-mod waiting_room;
+mod recovery;
 
 use std::sync::Arc;
 
@@ -62,21 +35,22 @@ use ahash::RandomState;
 use holdfast_schema::flow::{Addr, FlowKey};
 use holdfast_schema::session::SessionFlags;
 
+pub use crate::drop_reason::DropReason;
 pub use config::{CoreConfig, QueryLimits};
 pub use counters::{Count, Counters, SharedCounters};
-pub use drop_reason::DropReason;
-pub use frame::{Frame, HEADROOM, Verdict};
-pub use miss::{MissAnswer, MissKind, MissQuery};
-pub use tunnel::overhead as tunnel_bytes;
+pub use packet::frame::{Frame, HEADROOM, Verdict};
+pub use packet::tunnel::overhead as tunnel_bytes;
+pub use probes::delivery_probe::DELIVERY_PROBE_MAGIC;
+pub use recovery::miss::{MissAnswer, MissKind, MissQuery};
 
 use crate::counter_slots::traffic::Traffic;
 use crate::session::{FlowCache, Lookup, SessionTable, Side, Slot, WorkerHandle};
 use crate::tables::ForwardingTables;
 use hop_cache::HopCache;
-use miss::DenialCache;
-use packet_meta::{Class, Meta};
+use packet::packet_meta::{Class, Meta};
 use rate_limit::{PrefixBudget, Rate, TokenBucket, UdpQueryBudget};
-use waiting_room::{RoomSize, WaitFor, WaitingRoom};
+use recovery::miss::DenialCache;
+use recovery::waiting_room::{RoomSize, WaitFor, WaitingRoom};
 
 /// The maximum number of frames that are looked up together.
 pub const BATCH: usize = 64;
@@ -124,7 +98,7 @@ pub struct Core {
     query_udp: bool,
     batch: Batch,
     room: WaitingRoom,
-    waiting_keys: Vec<waiting_room::WaitingFlow>,
+    waiting_keys: Vec<recovery::waiting_room::WaitingFlow>,
     next_check_ns: u64,
     young: Vec<Slot>,
     denials: DenialCache,
@@ -252,13 +226,13 @@ impl Core {
                 *verdict = Verdict::Transmit;
                 continue;
             }
-            *verdict = match packet_meta::classify(frame.packet()) {
+            *verdict = match packet::packet_meta::classify(frame.packet()) {
                 Ok(Class::Flow(key, meta)) => {
                     batch.keys.push(key);
                     batch.metas.push((index, meta));
                     continue;
                 }
-                Ok(Class::Echo(src, dst)) if delivery_probe::is_probe(frame.packet()) => {
+                Ok(Class::Echo(src, dst)) if probes::delivery_probe::is_probe(frame.packet()) => {
                     self.answer_delivery_probe(ctx, frame, &src, &dst)
                 }
                 Ok(Class::Echo(src, dst)) => self.answer_echo(ctx, frame, &src, &dst),
@@ -351,7 +325,8 @@ impl Core {
         let has_proxy_header = found.1 == Side::Backend
             && self.table.session(found.0).flags().has(SessionFlags::PROXY_HEADER);
         let meta = if has_proxy_header {
-            translated = self.in_client_numbering(meta, found.0);
+            translated =
+                packet::proxy_header::in_client_numbering(meta, &self.table.session(found.0));
             &translated
         } else {
             meta
@@ -387,11 +362,11 @@ impl Core {
         if !tables.vip_pingable(dst) {
             return self.drop(DropReason::EchoUnserved);
         }
-        if !unknown_session::may_be_client(tables, src) {
+        if !recovery::unknown_session::may_be_client(tables, src) {
             return self.drop(DropReason::BadSource);
         }
         let Some(hop) = tables.next_hop(src) else { return self.drop(DropReason::NoRoute) };
-        match local_reply::echo(frame, &hop) {
+        match packet::local_reply::echo(frame, &hop) {
             Some(()) => {
                 self.counters.add(Count::AnsweredEcho, 1);
                 Verdict::Transmit

@@ -1,7 +1,7 @@
 //! Tests that counter slots are stable, that a reused slot starts at zero, and that no total decreases.
 
 use super::*;
-use crate::core::DropReason;
+use crate::drop_reason::DropReason;
 use crate::tables::fixture;
 
 const WEB: ListenerId = ListenerId(1);

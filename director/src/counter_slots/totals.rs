@@ -4,7 +4,7 @@
 use std::ops::AddAssign;
 
 use super::traffic::SLOT_WORDS;
-use crate::core::DropReason;
+use crate::drop_reason::DropReason;
 
 /// Index of the session gauge among a slot's event counters.
 pub(super) const SESSIONS: usize = 0;

@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::{COUNTER_SLOTS, CounterSlot};
-use crate::fast_lane::SharedWords;
+use crate::xdp::SharedWords;
 
 /// Words per slot: packets and bytes from clients, then from backends. Must match `bpf/fast_lane.h`.
 pub(crate) const SLOT_WORDS: usize = 4;

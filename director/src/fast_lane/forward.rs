@@ -14,7 +14,7 @@ use super::layout::{
     ENTRY_WORDS, GENERATIONS, HOP_WORDS, HOPS, PROXY_HEADER_LEN, route, state, word,
 };
 use crate::counter_slots::CounterSlot;
-use crate::session::prefetch;
+use crate::memory_hints::prefetch;
 use crate::wire::checksum::fold;
 use crate::wire::tcp::has_usual_options;
 

@@ -4,7 +4,7 @@
 /// Flow entries per hash group.
 pub(super) const GROUP: usize = 16;
 /// Next hops per generation.
-pub(crate) const HOPS: usize = 4_096;
+pub(crate) const HOPS: usize = crate::tables::MAX_NEXT_HOP_IDS;
 /// Generations of next hops that are kept.
 pub(super) const GENERATIONS: usize = 4;
 /// Receive queues.

@@ -16,7 +16,6 @@
 
 mod forward;
 pub(crate) mod layout;
-mod memory;
 mod model;
 #[cfg(test)]
 mod tests;
@@ -30,14 +29,13 @@ use crate::counter_slots::traffic::{SLOT_WORDS, Traffic};
 use crate::counter_slots::{COUNTER_SLOTS, CounterSlot};
 use crate::tables::{ForwardingTables, NextHop};
 use crate::wire::checksum::fold;
+use crate::xdp::SharedWords;
 pub(crate) use forward::ParsedHeaders;
 pub(crate) use layout::PROXY_HEADER_LEN;
-use layout::TICKETED;
 use layout::{
     CONTROL_WORDS, CPU_STATS_WORDS, DONE, ENTRY_WORDS, GROUP, HOP_WORDS, HOPS, QUEUE_WORDS,
-    control, route, state, word,
+    TICKETED, control, route, state, word,
 };
-pub(crate) use memory::SharedWords;
 pub use model::XdpOutcome;
 
 /// How long (ms) the program keeps forwarding without its workers. The guard may need this long to withdraw the routes.

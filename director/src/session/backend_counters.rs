@@ -4,11 +4,11 @@
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::SessionFlags;
 
-use super::record::{Record, TIME_BASE_MS, state};
 use super::stats::count;
 use super::table::SessionTable;
 use super::{Side, Slot};
 use crate::counter_slots::{CounterSlot, CounterSlots, Failure, PairTotals, Totals};
+use crate::session::storage::record::{Record, TIME_BASE_MS, state};
 use crate::tables::ConfiguredIds;
 
 /// The gauges that count a session.
@@ -69,7 +69,8 @@ impl SessionTable {
     /// Counts a failed connection if a session that just timed out was never established. Only the owner counts it.
     pub(super) fn count_if_failed(&self, slot: Slot) {
         let record = self.record(slot);
-        let (bits, flags) = (record.get(super::record::word::STATE), record.flags());
+        let (bits, flags) =
+            (record.get(crate::session::storage::record::word::STATE), record.flags());
         if bits & state::OWNED == 0
             || flags.established()
             || flags.closing()

@@ -13,11 +13,13 @@ use std::sync::Arc;
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::SessionFlags;
 
-use super::record::{Record, TIME_BASE_MS, half, high, low, pack, side_offset, state, word};
-use super::sync::{Ordering, fence};
 use super::table::SessionTable;
 use super::{Lookup, Side, Slot};
 use crate::fast_lane::{FastLane, FlowEntrySpec, LastPacket};
+use crate::session::storage::record::{
+    Record, TIME_BASE_MS, half, high, low, pack, side_offset, state, word,
+};
+use crate::session::storage::sync::{Ordering, fence};
 use crate::tables::ForwardingTables;
 
 /// Both directions of a session, the client's first.

@@ -8,11 +8,11 @@
 use ahash::RandomState;
 use holdfast_schema::flow::FlowKey;
 
-use super::key::PackedKey;
-use super::memory_hints::{prefer_huge_pages, prefetch};
-use super::record::word;
 use super::table::SessionTable;
-use super::{Side, Slot, record::side_offset};
+use super::{Side, Slot};
+use crate::memory_hints::{prefer_huge_pages, prefetch};
+use crate::session::storage::key::PackedKey;
+use crate::session::storage::record::{side_offset, word};
 
 const BUCKET_ENTRIES: usize = 8;
 

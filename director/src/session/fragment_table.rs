@@ -11,8 +11,8 @@ use ahash::RandomState;
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{SessionLookup, SessionRecord, SessionSink};
 
-use super::key::{KEY_WORDS, PackedKey};
 use super::table::SessionTable;
+use crate::session::storage::key::{KEY_WORDS, PackedKey};
 
 /// The maximum time (ms) between fragments of a packet. On fast links, identifications repeat within seconds.
 const TIMEOUT_MS: u64 = 1_000;

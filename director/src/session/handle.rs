@@ -6,10 +6,12 @@ use holdfast_schema::cluster::{BackendId, DirectorId, ListenerId};
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::{ForwardingMode, Incarnation, SessionFlags, SessionRecord};
 
-use super::record::{Record, TIME_BASE_MS, half, high, low, pack, side_offset, state, word};
 use super::table::SessionTable;
 use super::transition::{Transition, probe_age_ms};
 use super::{Side, Slot};
+use crate::session::storage::record::{
+    Record, TIME_BASE_MS, half, high, low, pack, side_offset, state, word,
+};
 
 /// A session in the slab.
 ///

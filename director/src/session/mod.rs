@@ -40,63 +40,41 @@
 //! time, so the table keeps the latest time that workers or the sweep passed to [`SessionTable::tick`]. That method
 //! must be called before the store's first call.
 
-// Only `memory_hints` and `shared_memory` need unsafe code. Every other file forbids it.
+// Only `storage::shared_memory` needs unsafe code. Every other file forbids it.
 #![deny(unsafe_code)]
 
 mod backend_counters;
-mod duplicate;
 mod fast_lane;
 mod flow_cache;
-mod flush;
-mod forced_removal;
 mod fragment_table;
 mod handle;
-mod idle_expiry;
-mod index;
-mod key;
 #[cfg(feature = "simulation")]
 mod leak_check;
-mod linger;
-mod memory_hints;
-mod open;
-mod port_classes;
-mod port_reuse;
-mod quiescence;
-mod record;
-mod refused_records;
+mod lifecycle;
 mod registration_times;
-mod remote_records;
-#[cfg(not(all(test, feature = "loom")))]
-mod restart_recovery;
-#[cfg(not(all(test, feature = "loom")))]
-mod shared_memory;
-mod slab;
+mod replication;
 mod stats;
-mod store_sink;
-mod sweep;
-mod syn_flood;
-mod sync;
+mod storage;
 mod table;
 #[cfg(test)]
 mod tests;
 mod transition;
-mod young_sessions;
 
-pub use duplicate::{DuplicateVerdict, HalfOpenReset};
 pub use flow_cache::{CacheStats, FlowCache};
 pub use handle::Session;
-pub use idle_expiry::{IdleVerdict, PROBES_PER_SECOND, Probe};
 #[cfg(feature = "simulation")]
 pub use leak_check::HeldResources;
-pub(crate) use memory_hints::prefetch;
-pub use open::{NewSession, OpenError};
-pub use quiescence::WorkerHandle;
+pub use lifecycle::idle_expiry::{IdleVerdict, PROBES_PER_SECOND, Probe};
+pub use lifecycle::open::{NewSession, OpenError};
+pub use lifecycle::sweep::{SweepPolicy, SweepProgress, Sweeper};
+pub use replication::duplicate::DuplicateVerdict;
 #[cfg(not(all(test, feature = "loom")))]
-pub use restart_recovery::{PreviousSlab, RecoveryError};
+pub use replication::restart_recovery::{PreviousSlab, RecoveryError};
+pub use replication::young_sessions::YoungScan;
 pub use stats::{PassCounts, TableStats};
-pub use sweep::{SweepPolicy, SweepProgress, Sweeper};
-pub use table::{CLASS_PORTS, Lookup, SessionTable};
-pub use young_sessions::YoungScan;
+pub use storage::duplicate_queues::HalfOpenReset;
+pub use storage::quiescence::WorkerHandle;
+pub use table::{Lookup, SessionTable};
 
 /// Index of a session's record in the slab. May be stale; see the module's documentation.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]

@@ -44,7 +44,7 @@ impl SessionTable {
     /// Whether a session may have been registered for this key since `since_ms`.
     #[inline]
     pub fn registered_since(&self, key: &FlowKey, since_ms: u64) -> bool {
-        let since = since_ms + super::record::TIME_BASE_MS;
+        let since = since_ms + crate::session::storage::record::TIME_BASE_MS;
         self.registrations.timestamp(key).is_some_and(|at| at.load(Ordering::Relaxed) >= since)
     }
 }

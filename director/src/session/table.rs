@@ -11,29 +11,25 @@ use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::{ForwardingMode, SessionRecord, TIME_WAIT_LINGER_MS};
 use parking_lot::{Mutex, RwLock};
 
-use super::duplicate::Duplicates;
 use super::fragment_table::FragmentTable;
 use super::handle::Session;
-use super::index::{Busy, Index, Target, Wait};
-use super::key::PackedKey;
-use super::open::CLASS_HALF_OPEN;
-use super::port_classes::ClassCounts;
-use super::quiescence::WorkerHandle;
-use super::record::{Record, TIME_BASE_MS, high, pack, state, word};
-use super::refused_records::RefusedRecords;
 use super::registration_times::RegistrationTimes;
-use super::slab::Slab;
 use super::stats::{Counts, PassCounts, TableStats, count};
-use super::sync::fence;
 use super::transition::Transition;
 use super::{Side, Slot};
 use crate::counter_slots::CounterSlots;
 use crate::fast_lane::FastLane;
 use crate::reach::ReachChecks;
+use crate::session::storage::duplicate_queues::Duplicates;
+use crate::session::storage::index::{Busy, Index, Target, Wait};
+use crate::session::storage::key::PackedKey;
+use crate::session::storage::port_classes::{CLASS_HALF_OPEN, ClassCounts};
+use crate::session::storage::quiescence::WorkerHandle;
+use crate::session::storage::record::{Record, TIME_BASE_MS, high, pack, state, word};
+use crate::session::storage::refused_records::RefusedRecords;
+use crate::session::storage::slab::Slab;
+use crate::session::storage::sync::fence;
 use crate::tables::ConfiguredIds;
-
-/// Ports of a class, 1024 to 65535 in steps of 64.
-pub const CLASS_PORTS: u32 = (65_536 - 1_024) / BUCKETS as u32;
 
 /// A shard that is not known yet.
 const NO_SHARD: u16 = u16::MAX;

@@ -7,9 +7,9 @@
 use holdfast_schema::session::SessionFlags;
 
 use super::Side;
-use super::record::{PROBED_UNIT_MS, Record, state, word};
-use super::sync::Ordering;
 use super::table::SessionTable;
+use crate::session::storage::record::{PROBED_UNIT_MS, Record, state, word};
+use crate::session::storage::sync::Ordering;
 
 /// What can happen to a session after it has begun.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -14,8 +14,7 @@ use super::configured::ConfiguredIds;
 use super::maglev::Maglev;
 use super::next_hop_ids::NextHopIds;
 use super::next_hops::{NextHop, NextHops};
-use super::ports::PortCursors;
-use crate::session::{CLASS_PORTS, SessionTable};
+use super::ports::{CLASS_PORTS, PortCursors};
 
 /// A listener.
 #[derive(Clone, Debug)]
@@ -348,7 +347,8 @@ impl ForwardingTables {
     }
 
     /// Counts the free ports of this director's LIPs over all backends. Visits every port class; meant for metrics.
-    pub fn ports_free(&self, table: &SessionTable) -> PortsFree {
+    /// `class_used` returns the number of ports in use in the class of a reply key.
+    pub fn ports_free(&self, class_used: impl Fn(&FlowKey) -> u32) -> PortsFree {
         let mut free = PortsFree { min_per_class: u64::from(CLASS_PORTS), ..PortsFree::default() };
         let protocols = |id: GroupId| {
             let mut all: Vec<Protocol> =
@@ -368,7 +368,7 @@ impl ForwardingTables {
                             dst_port: bucket,
                             protocol,
                         };
-                        let left = u64::from(CLASS_PORTS.saturating_sub(table.class_used(&reply)));
+                        let left = u64::from(CLASS_PORTS.saturating_sub(class_used(&reply)));
                         free.total += u64::from(CLASS_PORTS);
                         free.free += left;
                         free.min_per_class = free.min_per_class.min(left);

@@ -18,6 +18,7 @@ mod tests;
 pub use configured::ConfiguredIds;
 pub use forwarding::{BackendEntry, ForwardingTables, ListenerEntry, PortsFree};
 pub use maglev::Maglev;
+pub(crate) use next_hop_ids::MAX_NEXT_HOP_IDS;
 pub use next_hops::{NextHop, NextHops, Route};
-pub use ports::{Candidates, PORT_TRIES, PortCursors};
+pub use ports::{CLASS_PORTS, Candidates, PORT_TRIES, PortCursors};
 pub use requests::NeighbourRequests;

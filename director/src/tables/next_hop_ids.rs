@@ -7,7 +7,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use ahash::RandomState;
 
 use super::next_hops::{NextHop, NextHops};
-use crate::fast_lane::layout::HOPS;
+
+/// The number of IDs in one generation.
+pub(crate) const MAX_NEXT_HOP_IDS: usize = 4_096;
 
 /// One generation of next-hop IDs. IDs stay valid until an address that had a resolved next hop gets a different one.
 #[derive(Debug)]
@@ -39,13 +41,13 @@ impl NextHopIds {
         match before {
             Some(hop_ids) if new.is_empty() => return hop_ids.clone(),
             // The IDs would overflow. Start a new generation to reclaim those of next hops that no longer exist.
-            Some(_) if all.len() + new.len() > HOPS && known.len() > new.len() => {
+            Some(_) if all.len() + new.len() > MAX_NEXT_HOP_IDS && known.len() > new.len() => {
                 return NextHopIds::new(hops, None);
             }
             _ => all.extend(new),
         }
         // A worker forwards the sessions whose next hop has no ID.
-        all.truncate(HOPS);
+        all.truncate(MAX_NEXT_HOP_IDS);
         let ids = all.iter().copied().zip(0..).collect();
         Arc::new(NextHopIds { generation, ids, hops: all })
     }

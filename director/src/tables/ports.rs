@@ -16,6 +16,9 @@ use holdfast_schema::cluster::BackendId;
 use holdfast_schema::flow::Addr;
 use siphasher::sip::SipHasher13;
 
+/// The number of ports in a class: 1024 to 65535 in steps of 64.
+pub const CLASS_PORTS: u32 = (65_536 - 1_024) / BUCKETS as u32;
+
 /// Number of ports tried first for a session on one LIP, taken equally from both halves. Usually one of them is free
 /// or the class is full. Otherwise the rest of the class is tried.
 pub const PORT_TRIES: usize = 64;

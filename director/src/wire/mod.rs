@@ -80,4 +80,5 @@ macro_rules! be32 {
         u32::from_be_bytes([$bytes[$at], $bytes[$at + 1], $bytes[$at + 2], $bytes[$at + 3]])
     };
 }
-pub(crate) use {be16, be32};
+pub(crate) use be16;
+pub(crate) use be32;

@@ -16,9 +16,10 @@ use super::queue_pair::QueuePair;
 use super::run::{Control, Port, Worker};
 use super::{Heartbeat, PacketCore};
 use crate::fast_lane::FastLane;
+use crate::steering::{AttachedMode, SteerCounters, Steering};
 use crate::xdp::{
-    AttachedMode, FrameLayout, Interface, KernelStatistics, MAX_QUEUES, Socket, SocketConfig,
-    SteerCounters, Steering, XdpError, lift_memlock_limit,
+    FrameLayout, Interface, KernelStatistics, MAX_QUEUES, Socket, SocketConfig, XdpError,
+    lift_memlock_limit,
 };
 
 /// Default number of packet memory chunks per worker.

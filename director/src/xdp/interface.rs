@@ -136,7 +136,7 @@ impl Interface {
 
     /// Whether `XDP_TX` would crash the kernel with this driver. virtio_net does so when it uses more queues than there
     /// are CPUs and lacks a spare queue for each CPU.
-    pub(super) fn crashes_on_xdp_tx(&self) -> bool {
+    pub(crate) fn crashes_on_xdp_tx(&self) -> bool {
         let driver = std::fs::read_link(format!("/sys/class/net/{}/device/driver", self.name));
         let is_virtio = driver.is_ok_and(|path| path.ends_with("virtio_net"));
         let cpus = aya::util::nr_cpus().unwrap_or(1) as u32;
@@ -173,7 +173,7 @@ impl Interface {
     }
 
     /// Disables the offloads that modify received packets. Some drivers accept no XDP program until then.
-    pub(super) fn disable_offloads(&self) -> DisabledFeatures {
+    pub(crate) fn disable_offloads(&self) -> DisabledFeatures {
         let mut disabled = DisabledFeatures::default();
         // Lower interfaces come first: a change to this interface may propagate to them and hide their old state.
         for lower in self.lower() {
@@ -216,7 +216,7 @@ impl Interface {
     }
 
     /// Disables GRO, for SKB mode. Lower interfaces are included, because the kernel merges packets where they arrive.
-    pub(super) fn disable_gro(&self, disabled: &mut DisabledFeatures) {
+    pub(crate) fn disable_gro(&self, disabled: &mut DisabledFeatures) {
         disabled.lower.iter_mut().for_each(|(lower, disabled)| lower.disable_gro(disabled));
         let warn = |e: XdpError| {
             tracing::warn!(
@@ -237,7 +237,7 @@ impl Interface {
     }
 
     /// Re-enables the features that were disabled.
-    pub(super) fn restore(&self, disabled: &DisabledFeatures) {
+    pub(crate) fn restore(&self, disabled: &DisabledFeatures) {
         let warn =
             |e: XdpError| tracing::warn!("an offload of `{}` remains disabled: {e}", self.name);
         if disabled.gro {
@@ -263,7 +263,7 @@ fn lacks_spare_queues(used: u32, max: u32, cpus: u32) -> bool {
 
 /// The features that were disabled on an interface.
 #[derive(Clone, Debug, Default)]
-pub(super) struct DisabledFeatures {
+pub(crate) struct DisabledFeatures {
     gro: bool,
     offloads: Vec<Offload>,
     /// The changes to its lower interfaces.

@@ -8,9 +8,11 @@ use std::time::{Duration, Instant};
 use super::error::XdpError;
 use super::interface::{FrameLayout, Interface};
 use super::ring::{CompletionRing, FillRing, Layout, RxRing, TxRing};
-use super::steer::MAX_QUEUES;
 use super::sys::{self, Mapping};
 use super::umem::{Chunk, Umem};
+
+/// Maximum number of queues. Must match `bpf/steer.bpf.c`.
+pub const MAX_QUEUES: u32 = 256;
 
 /// `XDP_MAX_TX_SKB_BUDGET` of linux/if_xdp.h (Linux 6.18): packets sent by one wake-up.
 const XDP_MAX_TX_SKB_BUDGET: libc::c_int = 9;
@@ -119,7 +121,7 @@ impl Socket {
     }
 
     /// A socket that is not bound yet, with its packet memory and all of its chunks.
-    pub(super) fn with_memory(
+    pub(crate) fn with_memory(
         (port, queue): (u32, u32),
         config: SocketConfig,
     ) -> Result<(Socket, Umem, Vec<Chunk>), XdpError> {

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 
 use etherparse::{IcmpEchoHeader, Icmpv4Type};
-use holdfast_director::core::delivery_probe::MAGIC;
+use holdfast_director::core::DELIVERY_PROBE_MAGIC;
 use holdfast_director::core::{DropReason, Verdict};
 
 use super::support::packet::*;
@@ -14,7 +14,15 @@ const PROBER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 const ECHO: IcmpEchoHeader = IcmpEchoHeader { id: 1, seq: 2 };
 
 fn probe(router: [u8; 6], ends: (Ipv4Addr, Ipv4Addr)) -> Vec<u8> {
-    icmp_frame(router, MAC_ME, ends, 64, Icmpv4Type::EchoRequest(ECHO), &MAGIC, |_| ())
+    icmp_frame(
+        router,
+        MAC_ME,
+        ends,
+        64,
+        Icmpv4Type::EchoRequest(ECHO),
+        &DELIVERY_PROBE_MAGIC,
+        |_| (),
+    )
 }
 
 #[test]
@@ -22,7 +30,8 @@ fn probe_is_answered_through_the_delivering_router() {
     let (mut lab, router) = (Lab::new(), [2, 0, 0, 0, 0, 0x77]);
     for dst in [VIP, UNHEALTHY_VIP, OWN_LIPS[0], FOREIGN_LIP] {
         let reply = Icmpv4Type::EchoReply(ECHO);
-        let reply = icmp_frame(MAC_ME, router, (dst, PROBER), 64, reply, &MAGIC, |_| ());
+        let reply =
+            icmp_frame(MAC_ME, router, (dst, PROBER), 64, reply, &DELIVERY_PROBE_MAGIC, |_| ());
         assert_eq!(lab.sent(&probe(router, (PROBER, dst))), reply);
     }
 }

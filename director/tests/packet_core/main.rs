@@ -21,6 +21,7 @@ mod full_nat;
 mod fuzz_replay;
 mod half_closed;
 mod icmp;
+mod imports;
 mod long_connections;
 mod misses;
 mod modes;

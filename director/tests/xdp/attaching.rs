@@ -2,8 +2,9 @@
 
 use std::process::Command;
 
+use holdfast_director::steering::AttachedMode;
 use holdfast_director::worker::Pool;
-use holdfast_director::xdp::{AttachedMode, Interface, XdpError};
+use holdfast_director::xdp::{Interface, XdpError};
 use holdfast_schema::config::XdpMode;
 use holdfast_schema::flow::Addr;
 

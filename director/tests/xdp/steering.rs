@@ -5,8 +5,8 @@ use std::net::{TcpListener, TcpStream};
 
 use etherparse::icmpv4::DestUnreachableHeader;
 use etherparse::{Icmpv4Type, Icmpv6Type, PacketBuilder};
+use holdfast_director::steering::AttachedMode;
 use holdfast_director::worker::{Pool, Waker};
-use holdfast_director::xdp::AttachedMode;
 use holdfast_schema::config::XdpMode;
 use holdfast_schema::flow::{Addr, Protocol};
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use etherparse::PacketBuilder;
 use holdfast_director::core::{DropReason, Frame, Verdict};
+use holdfast_director::steering::AttachedMode;
 use holdfast_director::worker::{PacketCore, Pool, PoolConfig, SendPacket};
-use holdfast_director::xdp::AttachedMode;
 use holdfast_schema::config::XdpMode;
 use holdfast_schema::flow::Addr;
 

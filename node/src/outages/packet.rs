@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use holdfast_director::core::delivery_probe::MAGIC;
+use holdfast_director::core::DELIVERY_PROBE_MAGIC;
 use holdfast_director::wire::ip::{header_len_of, pseudo_header};
 use holdfast_director::wire::{checksum, emit, ethernet, icmp, ipv4, ipv6};
 use holdfast_schema::flow::Addr;
@@ -23,7 +23,7 @@ pub const ICMP_OFFSETS: [usize; 3] = [
     ethernet::HEADER_LEN + ipv6::HEADER_LEN + FRAGMENT_HEADER_LEN,
 ];
 
-/// An ICMP echo message whose data is [`MAGIC`] and a token.
+/// An ICMP echo message whose data is [`DELIVERY_PROBE_MAGIC`] and a token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Echo {
     /// Its source address.
@@ -88,7 +88,7 @@ impl Echo {
         };
         let token = token.to_be_bytes();
         // Identifier and sequence number are the token's low half.
-        let mut message = [&[kind, 0, 0, 0], &token[4..], &MAGIC, &token].concat();
+        let mut message = [&[kind, 0, 0, 0], &token[4..], &DELIVERY_PROBE_MAGIC, &token].concat();
         // A stateful router must not match an unsolicited reply with a request of the same round.
         if self.is_reply {
             message[4] ^= 0x80;
@@ -141,7 +141,7 @@ pub fn token(frame: &[u8]) -> Option<(u64, bool)> {
     let offsets = if is_ipv6(frame) { &ICMP_OFFSETS[1..] } else { &ICMP_OFFSETS[..1] };
     offsets.iter().find_map(|&offset| {
         let (header, data) = frame.get(offset..)?.split_at_checked(icmp::HEADER_LEN)?;
-        let token = u64::from_be_bytes(*data.strip_prefix(&MAGIC)?.first_chunk()?);
+        let token = u64::from_be_bytes(*data.strip_prefix(&DELIVERY_PROBE_MAGIC)?.first_chunk()?);
         Some((token, [icmp::ECHO_REPLY, icmp::ECHO_REPLY_V6].contains(&header[0])))
     })
 }

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
-use holdfast_director::core::delivery_probe::MAGIC;
+use holdfast_director::core::DELIVERY_PROBE_MAGIC;
 use holdfast_director::tables::Route;
 use holdfast_director::wire::{ethernet, icmp, ipv4};
 use nix::ifaddrs::getifaddrs;
@@ -44,7 +44,12 @@ fn filter(ether_type: u16) -> Vec<SockFilter> {
     const LOAD: u16 = (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS) as u16;
     const EQUALS: u16 = (libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16;
     const RETURN: u16 = (libc::BPF_RET | libc::BPF_K) as u16;
-    let mark = u32::from_be_bytes([MAGIC[0], MAGIC[1], MAGIC[2], MAGIC[3]]);
+    let mark = u32::from_be_bytes([
+        DELIVERY_PROBE_MAGIC[0],
+        DELIVERY_PROBE_MAGIC[1],
+        DELIVERY_PROBE_MAGIC[2],
+        DELIVERY_PROBE_MAGIC[3],
+    ]);
     let accept_at = |offset: usize| {
         [
             SockFilter::new(LOAD, 0, 0, (offset + icmp::HEADER_LEN) as u32),

@@ -1,5 +1,5 @@
 //! Checks that the shipped consoles, dashboards and rules refer only to existing metrics. A lab test,
-//! tests/tests/dashboards.rs, checks that their queries return data.
+//! tests/tests/e2e/dashboards.rs, checks that their queries return data.
 
 use std::path::Path;
 

@@ -1,8 +1,8 @@
 //! Checks that the table in docs/limits.md matches the limits in the code.
 
 use holdfast_director::core::CoreConfig;
-use holdfast_director::session::CLASS_PORTS;
-use holdfast_director::xdp::MAX_ADDRESSES;
+use holdfast_director::steering::MAX_ADDRESSES;
+use holdfast_director::tables::CLASS_PORTS;
 use holdfast_node::admin::MAX_TOKEN_LIFETIME_S;
 use holdfast_node::admin::server::{DEADLINE, MAX_CONCURRENT_REQUESTS};
 use holdfast_schema::bucket::BUCKETS;

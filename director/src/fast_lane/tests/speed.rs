@@ -4,7 +4,7 @@ use aya::programs::Xdp;
 use aya::{Ebpf, EbpfLoader};
 
 use super::*;
-use crate::xdp::map_shared_array;
+use crate::steering::map_shared_array;
 
 static PROGRAM: &[u8] =
     aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/fast_lane_bench.bpf.o"));

@@ -2,9 +2,10 @@
 
 use holdfast_schema::session::{SessionFlags, SessionSink};
 
-use super::super::key::PackedKey;
-use super::super::{CLASS_PORTS, FlowCache, OpenError, SessionTable, Side};
+use super::super::{FlowCache, OpenError, SessionTable, Side};
 use super::*;
+use crate::session::storage::key::PackedKey;
+use crate::tables::CLASS_PORTS;
 
 #[test]
 fn both_directions_lead_to_the_session() {

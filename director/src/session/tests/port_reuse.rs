@@ -3,9 +3,9 @@
 use holdfast_schema::session::SessionSink;
 
 use super::super::OpenError;
-use super::super::key::PackedKey;
-use super::super::record::{LISTENER_REPLICATE_AFTER, pack, word};
 use super::*;
+use crate::session::storage::key::PackedKey;
+use crate::session::storage::record::{LISTENER_REPLICATE_AFTER, pack, word};
 
 const ISN: u32 = 0x8000_0000;
 

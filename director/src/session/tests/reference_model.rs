@@ -5,9 +5,9 @@ use std::collections::HashMap;
 use holdfast_schema::session::{SessionFlags, SessionSink};
 use proptest::prelude::*;
 
-use super::super::key::PackedKey;
 use super::super::{OpenError, Side};
 use super::*;
+use crate::session::storage::key::PackedKey;
 
 /// The number of flows and of local ports. It is small, so that they collide.
 const SPACE: u32 = 6;

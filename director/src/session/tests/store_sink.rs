@@ -241,7 +241,7 @@ fn an_expiry_frees_its_incarnation_only() {
     table.expired(&remote.key, &remote.incarnation);
     assert!(table.find(&remote.key).session().is_none());
     assert_eq!(lookup_slot(&table, &reply(1)), None);
-    // An open session stays until its ends have been probed (tests/expiring.rs), but is not reported yet.
+    // An open session stays until its ends have been probed (tests/idle_expiry.rs), but is not reported yet.
     let open = record(2, 2, 1_000, established());
     table.created(&open);
     table.expired(&open.key, &open.incarnation);

@@ -5,10 +5,10 @@ use holdfast_schema::session::{
     CLOSE_LINGER_MS, SessionChange, SessionFlags, SessionSink, SessionUpdate, TIME_WAIT_LINGER_MS,
 };
 
-use super::super::index::Wait;
-use super::super::key::PackedKey;
 use super::super::{OpenError, SweepPolicy, SweepProgress, Sweeper};
 use super::*;
+use crate::session::storage::index::Wait;
+use crate::session::storage::key::PackedKey;
 use crate::tables::{ForwardingTables, fixture};
 
 pub(super) const STEADY: SweepPolicy<'static> = SweepPolicy::STEADY;

@@ -3,8 +3,8 @@
 use loom::thread;
 
 use super::*;
-use crate::session::index::Wait;
-use crate::session::record::{state, word};
+use crate::session::storage::index::Wait;
+use crate::session::storage::record::{state, word};
 
 /// A worker looks up two flows while another thread frees the first and opens the second in the same slot, as soon as
 /// the slot may be reused.

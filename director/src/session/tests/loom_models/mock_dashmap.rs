@@ -11,7 +11,7 @@ use std::ops::{Deref, DerefMut};
 
 use dashmap::SharedValue;
 
-use crate::session::sync::{AtomicU32, Ordering, yield_now};
+use crate::session::storage::sync::{AtomicU32, Ordering, yield_now};
 
 const WRITER: u32 = u32::MAX;
 

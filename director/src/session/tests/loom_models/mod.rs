@@ -2,7 +2,7 @@
 //! ordered memory, with a bounded number of preemptions.
 //!
 //! - `slab`: records, versions and epochs by themselves.
-//! - `index`: [`SessionTable`] with its real L2 ([`Index`](super::super::index::Index)).
+//! - `index`: [`SessionTable`] with its real L2 ([`Index`](crate::session::storage::index::Index)).
 //! - `flow_cache`: the real L1 ([`FlowCache`]) over such a table.
 //! - `duplicate`: a session that is replaced by its duplicate.
 //!

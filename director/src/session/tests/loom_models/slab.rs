@@ -8,9 +8,9 @@ use loom::thread;
 
 use super::check;
 use crate::session::Slot;
-use crate::session::record::word;
-use crate::session::slab::Slab;
-use crate::session::sync::{AtomicU64, Ordering};
+use crate::session::storage::record::word;
+use crate::session::storage::slab::Slab;
+use crate::session::storage::sync::{AtomicU64, Ordering};
 
 /// A slab with a one-entry index.
 struct Bench {

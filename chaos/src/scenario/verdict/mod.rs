@@ -1,0 +1,409 @@
+//! Computes the report and its verdict from the connection records and the facts of each step.
+//!
+//! Pure. The verdict depends on loss, moved backends, damage and takeovers, never on time.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use super::ages;
+use super::facts::StepFacts;
+use super::faults::{LossRule, connect_failure_rule, rule};
+use super::loss_totals::LossTotals;
+use super::report::{
+    Age, CohortReport, LossCause, Modes, Report, Seconds, Stalls, StepReport, Verdict, YoungCounts,
+};
+use crate::workload::record::{Cohort, Record, SilenceLimits, Transport};
+
+/// Fewer takeovers prove nothing in a step that has to move connections.
+pub const MIN_TAKEOVERS: u64 = 40;
+/// The number of young connections that must change director to measure a loss rate of one in a thousand.
+pub const MIN_YOUNG_MOVED: u64 = 1_000;
+/// Added to `replicate-after` until a connection counts as old enough.
+pub const MARGIN_MS: u64 = 1_000;
+/// An exchange due this long before a step may still be pending during it (ms), because an unanswered SYN is
+/// retransmitted after one second and again after three.
+const PENDING_MS: u64 = 3_000;
+/// How many losses are described individually.
+const MAX_DESCRIBED_LOSSES: usize = 8;
+
+/// The parameters of a run that its evaluation needs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct RunParams {
+    /// The seed.
+    pub seed: u64,
+    /// Age from which a crash must not cost a connection (ms), without the margin.
+    pub replicate_after_ms: u64,
+    /// When the run began.
+    pub began_ms: u64,
+    /// When the records were taken.
+    pub taken_ms: u64,
+    /// Guard releases before the first step.
+    pub releases_before: u64,
+    /// How many young connections have to change director in a crash for it to prove something.
+    pub young_needed: u64,
+}
+
+/// How long silence may last in each step.
+pub fn silence_limits(facts: &[StepFacts]) -> SilenceLimits {
+    let mut limits = SilenceLimits::default();
+    for (i, step) in facts.iter().enumerate() {
+        let until = facts.get(i + 1).map_or(u64::MAX, |next| next.begin_ms);
+        limits.set_between(step.begin_ms.saturating_sub(PENDING_MS), until, step.patience_ms);
+    }
+    limits
+}
+
+/// Whether this connection must survive the step, whose responsibility ends at `until`. A connection that was lost
+/// earlier is not evaluated again, and one that could not be opened in time is evaluated separately.
+pub fn eligible(
+    record: &Record,
+    facts: &StepFacts,
+    until: u64,
+    params: &RunParams,
+    limits: &SilenceLimits,
+) -> bool {
+    let Some(connected) = record.connected_ms else { return false };
+    if is_over(record, facts, params, limits) || record.failed_to_open(limits) {
+        return false;
+    }
+    if facts.name.is_planned() {
+        // Connections of any age are eligible, including those opened during the change.
+        record.opened_ms < until
+    } else {
+        connected + params.replicate_after_ms + MARGIN_MS <= facts.begin_ms
+    }
+}
+
+/// Whether a connection had come to its end, or was lost, before a step began.
+pub fn is_over(
+    record: &Record,
+    facts: &StepFacts,
+    params: &RunParams,
+    limits: &SilenceLimits,
+) -> bool {
+    let ends = [record.ended_ms(), record.lost_with(limits, params.taken_ms)];
+    ends.into_iter().flatten().any(|at| at < facts.begin_ms)
+}
+
+/// Evaluates a run. A step is responsible for everything from its start until the next step starts.
+pub fn evaluate(records: &[Record], facts: &[StepFacts], params: &RunParams) -> Report {
+    let limits = silence_limits(facts);
+    let steps: Vec<StepReport> = facts
+        .iter()
+        .enumerate()
+        .map(|(i, f)| {
+            let until = facts.get(i + 1).map_or(u64::MAX, |next| next.begin_ms);
+            evaluate_step(records, f, until, params, &limits)
+        })
+        .collect();
+    let first_ms = facts.first().map_or(u64::MAX, |first| first.begin_ms);
+    let before = early_problems(records, first_ms, params, &limits);
+    let (verdict, reason) = verdict(&before, &steps, params);
+    let took_ms = params.taken_ms.saturating_sub(params.began_ms);
+    Report { verdict, reason, seed: params.seed, took_ms, steps, ..Report::default() }
+}
+
+/// Problems before the first step, where no loss is permitted.
+#[derive(Default)]
+struct EarlyProblems {
+    failures: Vec<String>,
+    inconclusive: Vec<String>,
+}
+
+fn early_problems(
+    records: &[Record],
+    first_ms: u64,
+    params: &RunParams,
+    limits: &SilenceLimits,
+) -> EarlyProblems {
+    let early = |at: &u64| *at < first_ms;
+    let lost: Vec<&Record> = records
+        .iter()
+        // A connection that is not established yet cannot be lost. Young ones count, as they are opened continuously.
+        .filter(|r| r.cohort == Cohort::Young || r.connected_ms.is_some())
+        .filter(|r| r.lost_with(limits, params.taken_ms).is_some_and(|at| early(&at)))
+        .collect();
+    let moved = records.iter().filter(|r| r.moved_ms.iter().any(early)).count();
+    let corrupt = records.iter().filter(|r| r.corrupt_ms.iter().any(early)).count();
+    let mut before = EarlyProblems::default();
+    if let Some(first) = lost.first() {
+        let (count, cohort, reason) = (lost.len(), first.cohort.name(), first.loss_reason());
+        before.failures.push(format!(
+            "before the first step {count} connections were lost ({cohort}: {reason})"
+        ));
+    }
+    if moved > 0 {
+        before
+            .failures
+            .push(format!("before the first step {moved} connections moved to another backend"));
+    }
+    if corrupt > 0 {
+        before
+            .failures
+            .push(format!("before the first step the data of {corrupt} connections was corrupted"));
+    }
+    if params.releases_before > 0 {
+        before.inconclusive.push(format!(
+            "before the first step guards withdrew routes {} times without an injected fault",
+            params.releases_before
+        ));
+    }
+    before
+}
+
+#[derive(Default)]
+struct Tally {
+    eligible: u64,
+    lost: u64,
+    moved: u64,
+    corrupt: u64,
+    stalls: Vec<u64>,
+}
+
+/// Evaluates one step; `until` is when the next began.
+pub fn evaluate_step(
+    records: &[Record],
+    facts: &StepFacts,
+    until: u64,
+    params: &RunParams,
+    limits: &SilenceLimits,
+) -> StepReport {
+    let within = |at: &u64| (facts.begin_ms..until).contains(at);
+    let mut tallies: BTreeMap<Cohort, Tally> = BTreeMap::new();
+    let mut young = YoungCounts::default();
+    let mut losses = Vec::new();
+    let (mut taken_over, mut modes) = (0, Modes::default());
+    let mut downloads = Vec::new();
+    let mut slowest_opening_ms: Option<u64> = None;
+    for record in records {
+        let lost = record.lost_with(limits, params.taken_ms).filter(&within);
+        let moved = record.moved_ms.iter().any(&within);
+        let corrupt = record.corrupt_ms.iter().any(&within);
+        if !facts.applies_to(record, lost.is_some() || moved || corrupt) {
+            continue;
+        }
+        let over = is_over(record, facts, params, limits);
+        if !over && record.transport == Transport::Tcp {
+            slowest_opening_ms = slowest_opening_ms.max(opening_ms(record, facts));
+        }
+        if record.cohort == Cohort::Young && record.opened_ms < until && !over {
+            young.total += 1;
+            young.survived += u64::from(lost.is_none());
+            young.moved_backend += u64::from(moved);
+            young.corrupt += u64::from(corrupt);
+        }
+        if !eligible(record, facts, until, params, limits) {
+            continue;
+        }
+        taken_over += u64::from(facts.taken_over(record));
+        modes.count(record, facts.taken_over(record), lost.is_some());
+        let tally = tallies.entry(record.cohort).or_default();
+        tally.eligible += 1;
+        if record.cohort == Cohort::Bulk {
+            downloads.push(record);
+        }
+        tally.moved += u64::from(moved);
+        tally.corrupt += u64::from(corrupt);
+        match lost {
+            Some(at) => {
+                tally.lost += 1;
+                if losses.len() < MAX_DESCRIBED_LOSSES {
+                    losses.push(describe_loss(record, at, facts));
+                }
+            }
+            // The connection was established after the step, so its stalls do not count.
+            None if record.connected_ms.is_some_and(|at| at > facts.evaluated_ms) => {}
+            None => {
+                let stall =
+                    record.worst_stall_ms(facts.begin_ms, facts.evaluated_ms, params.taken_ms);
+                tally.stalls.push(stall);
+            }
+        }
+    }
+    let mut notes = [facts.problems.as_slice(), &facts.notes].concat();
+    let done = |r: &&Record| r.ended_ms().is_some_and(|at| at < facts.repaired_ms);
+    if !downloads.is_empty() && downloads.iter().all(done) {
+        notes.push("all downloads ended before the repair was complete".into());
+    }
+    let (ages, lost) = ages::count_by_age(records, facts, until, params, limits);
+    let unopened = lost.iter().filter(|l| l.cause == LossCause::NotOpened && !l.permitted);
+    let left = MAX_DESCRIBED_LOSSES.saturating_sub(losses.len());
+    losses.extend(unopened.take(left).map(|l| {
+        let local = l.client.map_or("?".to_owned(), |c| c.to_string());
+        let (kind, vip, error) = (&l.kind, l.vip, &l.error);
+        format!("{kind} {local} > {vip}: not opened: {error}, {} ms after the step began", l.at_ms)
+    }));
+    let all = tallies.values().flat_map(|t| t.stalls.iter().copied()).collect();
+    StepReport {
+        name: facts.name,
+        director: facts.directors.join("+"),
+        happened: facts.problems.is_empty(),
+        notes,
+        took_s: Seconds { ms: facts.done_ms.saturating_sub(facts.begin_ms) },
+        repair_s: Seconds { ms: facts.repaired_ms.saturating_sub(facts.done_ms) },
+        routes_moved_ms: facts.routes_moved_ms,
+        routes_changed: Some(facts.routes_changed),
+        bfd_ms: facts.bfd_ms,
+        eligible_taken_over: taken_over,
+        guard_releases: facts.guard_releases,
+        guard_releases_injected: facts.guard_releases_injected,
+        young,
+        cohorts: tallies
+            .into_iter()
+            .map(|(cohort, t)| CohortReport {
+                name: cohort.name().to_owned(),
+                eligible: t.eligible,
+                survived: t.eligible - t.lost,
+                moved_backend: t.moved,
+                corrupt: t.corrupt,
+                stall_ms: Stalls::of(t.stalls),
+            })
+            .collect(),
+        modes: modes.into_reports(),
+        queries: None,
+        stall_ms: Stalls::of(all),
+        slowest_opening_ms,
+        losses,
+        ages,
+        lost,
+    }
+}
+
+/// How long a connect took, if it overlapped the step.
+fn opening_ms(record: &Record, facts: &StepFacts) -> Option<u64> {
+    let connected = record.connected_ms.filter(|at| *at >= facts.begin_ms)?;
+    (record.opened_ms <= facts.evaluated_ms).then(|| connected.saturating_sub(record.opened_ms))
+}
+
+/// Checks the connections that are too young to be eligible against the step's rules for permitted losses.
+fn evaluate_ages(
+    step: &StepReport,
+    needed: u64,
+    failures: &mut Vec<String>,
+    inconclusive: &mut Vec<String>,
+) {
+    let name = step.name.name();
+    for cohort in &step.ages {
+        let (age, rule) = (cohort.age.name(), rule(step.name, cohort.age));
+        // Skip what was already evaluated as eligible: all ages in planned changes, and long connections always.
+        if !step.name.is_planned() && cohort.age != Age::Long && rule.excess(cohort) > 0 {
+            let (lost, all, text) = (cohort.lost, cohort.eligible, rule.text());
+            let detail = match rule {
+                LossRule::Unavoidable(_) if cohort.not_covered > 0 => {
+                    format!(", {} of them not covered by the rule", cohort.not_covered)
+                }
+                LossRule::Unavoidable(excuse) => {
+                    format!(", {} more than permitted", lost - excuse.limit(cohort))
+                }
+                _ if cohort.moved > 0 => {
+                    format!(", {} of {} that changed director", cohort.moved_lost, cohort.moved)
+                }
+                _ => String::new(),
+            };
+            failures
+                .push(format!("{name} lost {lost} of {all} {age} connections{detail} ({text})"));
+        }
+    }
+    // New connections must succeed as long as any director serves.
+    let refused: u64 = step.ages.iter().map(|a| a.refused).sum();
+    if refused > 0 {
+        let reason = connect_failure_rule(step.name).reason();
+        let all: u64 = step.ages.iter().map(|a| a.unconnected).sum();
+        let of = match all - refused {
+            0 => String::new(),
+            n => format!(", and {n} more, which is permitted ({reason})"),
+        };
+        failures.push(format!("in {name} {refused} connections could not be opened{of}"));
+    }
+    if let Some(moved) = young_moved(step).filter(|moved| step.happened && *moved < needed) {
+        inconclusive.push(format!(
+            "in {name} only {moved} young connections changed director, {needed} are needed"
+        ));
+    }
+}
+
+/// How many young connections changed director in a crash. This is the denominator of their loss rate.
+fn young_moved(step: &StepReport) -> Option<u64> {
+    let is_limited = !matches!(rule(step.name, Age::Young), LossRule::Unavoidable(_));
+    let young = step.ages.iter().find(|a| a.age == Age::Young);
+    young.filter(|_| step.name.is_crash() && is_limited).map(|young| young.moved)
+}
+
+fn describe_loss(record: &Record, at: u64, facts: &StepFacts) -> String {
+    let local = record.local.map_or("?".to_owned(), |l| l.to_string());
+    format!(
+        "{} {local} > {}: {}, {} ms after the step began",
+        record.cohort.name(),
+        record.remote,
+        record.loss_reason(),
+        at.saturating_sub(facts.begin_ms)
+    )
+}
+
+/// The verdict over all steps. A loss fails the run even if other results are inconclusive.
+fn verdict(before: &EarlyProblems, steps: &[StepReport], params: &RunParams) -> (Verdict, String) {
+    let (mut failures, mut inconclusive) = (before.failures.clone(), before.inconclusive.clone());
+    for step in steps {
+        let name = step.name.name();
+        let sum = |field: fn(&CohortReport) -> u64| step.cohorts.iter().map(field).sum::<u64>();
+        let eligible = sum(|c| c.eligible);
+        let lost = sum(|c| c.eligible - c.survived);
+        // Sum by age, which counts each connection once. The cohorts omit young connections in a crash, and
+        // duplicate `young` in a planned change.
+        let moved: u64 = step.ages.iter().map(|a| a.wrong_backend).sum();
+        let corrupt: u64 = step.ages.iter().map(|a| a.corrupt).sum();
+        if lost > 0 {
+            failures.push(format!("{name} lost {lost} of {eligible} eligible connections"));
+        }
+        if moved > 0 {
+            failures.push(format!("{name} moved {moved} connections to another backend"));
+        }
+        if corrupt > 0 {
+            failures.push(format!("{name} corrupted the data of {corrupt} connections"));
+        }
+        if !step.happened {
+            inconclusive.push(format!("{name} did not take effect: {}", step.notes.join("; ")));
+        } else if step.name.requires_takeovers() && step.eligible_taken_over < MIN_TAKEOVERS {
+            inconclusive.push(format!(
+                "in {name} only {} eligible connections were taken over, {MIN_TAKEOVERS} are needed",
+                step.eligible_taken_over
+            ));
+        }
+        evaluate_ages(step, params.young_needed, &mut failures, &mut inconclusive);
+        if eligible == 0 {
+            inconclusive.push(format!("in {name} no connection was eligible"));
+        }
+        if step.guard_releases > 0 {
+            inconclusive.push(format!(
+                "in {name} guards withdrew routes {} times without an injected fault",
+                step.guard_releases
+            ));
+        }
+    }
+    if !failures.is_empty() {
+        (Verdict::Fail, failures.join("; "))
+    } else if steps.is_empty() {
+        (Verdict::Unknown, "no step was run".into())
+    } else if !inconclusive.is_empty() {
+        (Verdict::Unknown, inconclusive.join("; "))
+    } else {
+        let mut totals = LossTotals::default();
+        steps.iter().for_each(|s| totals.add(s.name, &s.ages));
+        let taken: u64 = steps.iter().map(|s| s.eligible_taken_over).sum();
+        let fewest = steps.iter().filter_map(|s| Some((young_moved(s)?, s.name.name()))).min();
+        let few = fewest.filter(|(moved, _)| *moved < MIN_YOUNG_MOVED).map(|(moved, name)| {
+            format!(
+                "; only {moved} young connections changed director in {name} (fewer than {MIN_YOUNG_MOVED}), so the \
+                 run does not show that at most one in a thousand is lost"
+            )
+        });
+        let reason = format!(
+            "no connection that had to survive was lost, {taken} takeovers of eligible connections{}{}",
+            totals.reason_suffix(),
+            few.unwrap_or_default()
+        );
+        (Verdict::Pass, reason)
+    }
+}

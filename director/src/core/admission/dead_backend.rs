@@ -1,0 +1,107 @@
+//! Moves clients to another backend when their session's backend is dead.
+//!
+//! A session normally stays with its backend, because only that backend has the connection's state. In three cases
+//! there is no state to preserve, and another backend serves the client better: a SYN that was never answered, a
+//! datagram, and a new connection from a port whose previous connection was lost with the backend. For established
+//! connections, the listener's `reset-dead-after` decides. If no other backend is healthy, the session stays, because
+//! the health check may be wrong.
+#![forbid(unsafe_code)]
+
+use holdfast_schema::flow::{FlowKey, Protocol};
+use holdfast_schema::session::SessionFlags;
+
+use crate::core::counters::Count;
+use crate::core::packet::frame::{Frame, Verdict};
+use crate::core::packet::local_reply;
+use crate::core::packet::packet_meta::{Meta, Segment};
+use crate::core::{BatchContext, Core};
+use crate::counter_slots::Sender;
+use crate::drop_reason::DropReason;
+use crate::session::{Side, Slot};
+
+/// How long (ms) a dead backend must have been silent before its sessions move. Health checks can be wrong, and some
+/// backends fail them on purpose before they shut down.
+const SILENT_MS: u64 = 1_000;
+
+/// How long (ms) a new connection's SYN must have gone unanswered. Clients retransmit a SYN after one second.
+const UNANSWERED_MS: u64 = 900;
+
+/// The precision (ms) with which a session records the time of that SYN.
+const PRECISION_MS: u64 = 128;
+
+impl Core {
+    /// Whether a client's datagram or SYN should replace its session, because the session's backend is dead and
+    /// another backend is available.
+    #[cold]
+    pub(in crate::core) fn should_leave_dead_backend(
+        &self,
+        ctx: &BatchContext<'_>,
+        key: &FlowKey,
+        segment: &Segment,
+        slot: Slot,
+    ) -> bool {
+        let session = self.table.session(slot);
+        let alternative = || {
+            let listener = ctx.tables.listener(&key.dst, key.dst_port, key.protocol)?;
+            ctx.tables.schedule(listener, &key.src, key.src_port)
+        };
+        if !ctx.tables.is_dead(session.backend())
+            || session.is_detached()
+            || alternative().is_none()
+        {
+            return false;
+        }
+        let silent_ms = session.cluster_idle_ms(Side::Backend, ctx.now_ms);
+        match key.protocol {
+            Protocol::Udp => {
+                silent_ms >= SILENT_MS
+                    && silent_ms > session.cluster_idle_ms(Side::Client, ctx.now_ms)
+            }
+            Protocol::Tcp if segment.seq == session.incarnation().isn => {
+                !session.flags().has(SessionFlags::BACKEND_ANSWERED)
+            }
+            // The SYN may be forged. A live backend answers it and keeps its connection.
+            Protocol::Tcp => session.foreign_syn_age_ms(ctx.now_ms).is_some_and(|since_ms| {
+                since_ms >= UNANSWERED_MS && silent_ms > since_ms + PRECISION_MS
+            }),
+        }
+    }
+
+    /// Resets a client whose backend is dead, so that it reconnects. The client accepts the reset, because its
+    /// sequence number is the one that the client's segment acknowledges.
+    #[cold]
+    pub(in crate::core) fn reset_dead_connection(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
+        key: &FlowKey,
+        slot: Slot,
+    ) -> Verdict {
+        let Some(hop) = ctx.tables.next_hop(&key.src) else {
+            return self.drop(DropReason::NoRoute);
+        };
+        if local_reply::reset(frame, &hop).is_none() {
+            return self.drop(DropReason::SessionDenied); // it was a reset itself
+        }
+        self.counters.add(Count::AnsweredDead, 1);
+        self.table.session(slot).set_flags(SessionFlags::RESET);
+        self.table.counter_slots().count_reset(self.table.counter_slot(slot), Sender::Director);
+        Verdict::Transmit
+    }
+
+    /// Replaces a client's session with a new one.
+    pub(in crate::core) fn reopen(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
+        key: &FlowKey,
+        meta: &Meta,
+        segment: &Segment,
+        slot: Slot,
+    ) -> Verdict {
+        let Some(listener) = ctx.tables.listener(&key.dst, key.dst_port, key.protocol) else {
+            return self.drop(DropReason::NoListener);
+        };
+        self.open(ctx, frame, key, meta, segment, listener, Some(slot))
+    }
+}

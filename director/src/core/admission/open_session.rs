@@ -1,0 +1,317 @@
+//! Opens sessions: chooses the backend, the local address and the local port.
+
+use holdfast_schema::cluster::BackendId;
+use holdfast_schema::config::ClientAddress;
+use holdfast_schema::flow::{FlowKey, Protocol};
+use holdfast_schema::session::{ForwardingMode, SessionFlags};
+
+use crate::core::counters::Count;
+use crate::core::forwarding::general_path::fixed_reply_key;
+use crate::core::packet::frame::{Frame, Verdict};
+use crate::core::packet::local_reply::IcmpError;
+use crate::core::packet::packet_meta::{Meta, Segment};
+use crate::core::recovery::unknown_session::may_be_client;
+use crate::core::recovery::waiting_room::WaitFor;
+use crate::core::{BatchContext, Core};
+use crate::counter_slots::Failure;
+use crate::drop_reason::DropReason;
+use crate::session::{NewSession, OpenError, Side, Slot};
+use crate::tables::{BackendEntry, CLASS_PORTS, ForwardingTables, ListenerEntry, PORT_TRIES};
+use crate::wire::Ip;
+use crate::wire::checksum::transport_ok;
+
+/// The maximum number of backends tried for one new session.
+const BACKEND_TRIES: usize = 3;
+
+/// The maximum number of port classes searched exhaustively for one packet. Such searches are rare, because the cursor
+/// meets a run of used ports only once per cycle.
+const MAX_FULL_SEARCHES: usize = 2;
+
+/// Verifies the transport checksum. Fragments pass unchecked, because their checksum covers the whole datagram.
+fn checksum_ok(frame: &[u8]) -> bool {
+    Ip::in_frame(frame).is_ok_and(|ip| ip.fragment().is_some() || transport_ok(&ip))
+}
+
+/// The initial flags of a new session.
+fn opening_flags(listener: &ListenerEntry) -> SessionFlags {
+    let opened = SessionFlags::CLIENT_OPENED;
+    match (listener.options.client_address, listener.protocol) {
+        (ClientAddress::ProxyV2, Protocol::Tcp) => opened.with(SessionFlags::PROXY_HEADER),
+        _ => opened,
+    }
+}
+
+/// The backends for a new session, in the order of preference. It depends only on the tables and the key, so all
+/// directors choose alike.
+///
+/// With `dnat`, backends at the client's own address are skipped: the packet would arrive with equal source and
+/// destination, and the reply would never leave that host.
+fn backend_choices<'t>(
+    tables: &'t ForwardingTables,
+    listener: &'t ListenerEntry,
+    key: &'t FlowKey,
+) -> impl Iterator<Item = &'t BackendEntry> {
+    let dnat = listener.mode == ForwardingMode::Dnat;
+    (0..)
+        .map_while(|nth| tables.schedule_nth(listener, &key.src, key.src_port, nth))
+        .filter(move |backend| !(dnat && backend.addr == key.src))
+}
+
+/// The result of trying to open a session.
+enum OpenOutcome {
+    Opened(Slot),
+    /// Another worker opened the session first.
+    Exists(Slot),
+    /// A lock was held, or newer tables are about to arrive. Retry later.
+    Contended,
+    /// No session was opened. Includes the backend that caused this, if any.
+    Refused(DropReason, Option<BackendId>),
+}
+
+impl OpenOutcome {
+    /// Converts an error that trying another port, address or backend cannot fix.
+    fn from_error(error: &OpenError) -> OpenOutcome {
+        match error {
+            OpenError::Exists(slot) => OpenOutcome::Exists(*slot),
+            OpenError::Full => OpenOutcome::Refused(DropReason::SessionTableFull, None),
+            OpenError::HalfOpenFull => OpenOutcome::Refused(DropReason::HalfOpenFull, None),
+            OpenError::ReplyTaken | OpenError::ClassFull => {
+                OpenOutcome::Refused(DropReason::NoFreePort, None)
+            }
+            OpenError::Contended | OpenError::Removed => OpenOutcome::Contended,
+        }
+    }
+}
+
+impl Core {
+    /// Handles port reuse: replaces the session when the backend has accepted a new connection with the same keys.
+    /// The evidence is the backend's SYN-ACK or, with direct server return, the client's next segment.
+    #[cold]
+    pub(in crate::core) fn reopen_for_port_reuse(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
+        key: &FlowKey,
+        meta: &Meta,
+        segment: &Segment,
+        (slot, side): (Slot, Side),
+    ) -> Verdict {
+        let stamp = self.config.unix_ms_at_zero.wrapping_add(ctx.now_ms);
+        let next = if side == Side::Client { segment.seq } else { segment.ack };
+        let isn = next.wrapping_sub(1);
+        let session = self.table.session(slot);
+        let to = (session.backend(), session.mode());
+        match self.table.reopen(slot, to, isn, stamp, ctx.now_ms) {
+            Ok(slot) => {
+                self.counters.add(Count::SessionsOpenedTcp, 1);
+                self.counters.add(Count::SessionsReplaced, 1);
+                self.replaced = self.replaced.wrapping_add(1);
+                self.queue_registration(slot);
+                self.cache.insert(key, slot, side);
+                self.process_known(ctx, frame, key, meta, (slot, side))
+            }
+            Err(OpenError::Full) => self.drop(DropReason::SessionTableFull),
+            Err(OpenError::HalfOpenFull | OpenError::ClassFull) => {
+                self.drop(DropReason::HalfOpenFull)
+            }
+            Err(_) => {
+                self.counters.add(Count::ContendedLookups, 1);
+                self.park(ctx, frame, key, meta, WaitFor::Lock)
+            }
+        }
+    }
+
+    /// Opens a UDP session for a datagram and forwards the datagram.
+    pub(in crate::core) fn open_udp(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
+        key: &FlowKey,
+        meta: &Meta,
+        listener: &ListenerEntry,
+    ) -> Verdict {
+        self.open(ctx, frame, key, meta, &Segment::default(), listener, None)
+    }
+
+    #[allow(clippy::too_many_arguments)] // all arguments describe one packet
+    pub(in crate::core) fn open(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
+        key: &FlowKey,
+        meta: &Meta,
+        segment: &Segment,
+        listener: &ListenerEntry,
+        replaces: Option<Slot>,
+    ) -> Verdict {
+        if !may_be_client(ctx.tables, &key.src) {
+            return self.drop(DropReason::BadSource);
+        }
+        // Incremental updates keep a wrong checksum wrong, so the backend would discard the packet anyway.
+        if !checksum_ok(frame.packet()) {
+            return self.drop(DropReason::TransportChecksum);
+        }
+        // The packet cannot be forwarded, and its session would hold a slot and a port until the half-open timeout.
+        if meta.ttl <= 1 {
+            return self.send_icmp_error(ctx, frame, key, IcmpError::TtlExceeded);
+        }
+        let slot = match self.allocate_session(ctx, key, segment, listener, replaces) {
+            OpenOutcome::Opened(slot) => {
+                let count = match key.protocol {
+                    Protocol::Tcp => Count::SessionsOpenedTcp,
+                    Protocol::Udp => Count::SessionsOpenedUdp,
+                };
+                self.counters.add(count, 1);
+                if replaces.is_some() {
+                    self.counters.add(Count::SessionsReplaced, 1);
+                    self.replaced = self.replaced.wrapping_add(1);
+                }
+                self.queue_registration(slot);
+                let reply = self.table.session(slot).reply();
+                self.cache.insert(key, slot, Side::Client);
+                self.cache.insert(&reply, slot, Side::Backend);
+                slot
+            }
+            OpenOutcome::Exists(slot) => slot,
+            OpenOutcome::Contended => {
+                self.counters.add(Count::ContendedLookups, 1);
+                return self.park(ctx, frame, key, meta, WaitFor::Lock);
+            }
+            OpenOutcome::Refused(reason, backend) => {
+                if let Some(failure) = Failure::from_drop_reason(reason) {
+                    let counter_slots = self.table.counter_slots();
+                    counter_slots
+                        .count_failure(counter_slots.slot_for(listener.id, backend), failure);
+                }
+                return self.drop(reason);
+            }
+        };
+        self.process_known(ctx, frame, key, meta, (slot, Side::Client))
+    }
+
+    /// Opens a session with a free combination of backend, local address and local port.
+    fn allocate_session(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        key: &FlowKey,
+        segment: &Segment,
+        listener: &ListenerEntry,
+        replaces: Option<Slot>,
+    ) -> OpenOutcome {
+        let tables = ctx.tables;
+        let lips = tables.own_lips();
+        let full_nat = listener.mode == ForwardingMode::FullNat;
+        if full_nat && lips.is_empty() {
+            return OpenOutcome::Refused(DropReason::NoLip, None);
+        }
+        let bucket = tables.bucket(key.protocol, &key.src, key.src_port);
+        self.next_lip = self.next_lip.wrapping_add(1);
+        let (mut refusal, mut refused_by) = (DropReason::NoRoute, None);
+        let mut full_searches = 0;
+        let mut choices = backend_choices(tables, listener, key);
+        for attempt in 0..BACKEND_TRIES {
+            let Some(backend) = choices.next() else {
+                return match attempt {
+                    0 => OpenOutcome::Refused(DropReason::NoBackend, None),
+                    _ => OpenOutcome::Refused(refusal, refused_by),
+                };
+            };
+            let hop = match backend.addr.v4_octets() {
+                Some(dst) => self.hops.get(ctx, &backend.addr, dst),
+                None => tables.next_hop(&backend.addr),
+            };
+            if hop.is_none() {
+                refused_by = refused_by.or(Some(backend.id));
+                continue;
+            }
+            (refusal, refused_by) = (DropReason::NoFreePort, Some(backend.id));
+            if let Some(reply) = fixed_reply_key(listener.mode, key, (backend.addr, backend.port)) {
+                match self.try_open(ctx, key, segment, listener, replaces, backend.id, reply) {
+                    Ok(slot) => return self.count_fallback(slot, attempt, 0),
+                    Err(OpenError::ReplyTaken | OpenError::ClassFull) => continue,
+                    Err(other) => return OpenOutcome::from_error(&other),
+                }
+            }
+            for lip_attempt in 0..lips.len() {
+                let index = self.next_lip.wrapping_add(lip_attempt) % lips.len();
+                let Some(lip) = lips.get(index) else { continue };
+                if lip.is_v4() != backend.addr.is_v4() {
+                    continue;
+                }
+                let candidates = tables.ports().candidates(lip, backend.id, bucket);
+                for (tried, local_port) in candidates.enumerate() {
+                    let reply = FlowKey {
+                        src: backend.addr,
+                        dst: *lip,
+                        src_port: backend.port,
+                        dst_port: local_port,
+                        protocol: key.protocol,
+                    };
+                    if tried == PORT_TRIES {
+                        if self.table.class_used(&reply) >= CLASS_PORTS
+                            || full_searches == MAX_FULL_SEARCHES
+                        {
+                            break;
+                        }
+                        full_searches += 1;
+                    }
+                    match self.try_open(ctx, key, segment, listener, replaces, backend.id, reply) {
+                        Ok(slot) => return self.count_fallback(slot, attempt, lip_attempt),
+                        Err(OpenError::ReplyTaken) => {}
+                        Err(OpenError::ClassFull) => break,
+                        Err(other) => return OpenOutcome::from_error(&other),
+                    }
+                }
+            }
+        }
+        OpenOutcome::Refused(refusal, refused_by)
+    }
+
+    fn count_fallback(&mut self, slot: Slot, attempt: usize, lip_attempt: usize) -> OpenOutcome {
+        if attempt > 0 {
+            self.counters.add(Count::OpenedNextBackend, 1);
+        } else if lip_attempt > 0 {
+            self.counters.add(Count::OpenedNextLip, 1);
+        }
+        OpenOutcome::Opened(slot)
+    }
+
+    #[allow(clippy::too_many_arguments)] // all arguments describe one packet
+    #[inline]
+    fn try_open(
+        &self,
+        ctx: &BatchContext<'_>,
+        key: &FlowKey,
+        segment: &Segment,
+        listener: &ListenerEntry,
+        replaces: Option<Slot>,
+        backend: BackendId,
+        reply: FlowKey,
+    ) -> Result<Slot, OpenError> {
+        let stamp = self.config.unix_ms_at_zero.wrapping_add(ctx.now_ms);
+        if let Some(old) = replaces
+            && listener.mode != ForwardingMode::FullNat
+            && self.table.session(old).reply() == reply
+        {
+            let to = (backend, listener.mode);
+            return self.table.reopen(old, to, segment.seq, stamp, ctx.now_ms);
+        }
+        let new = NewSession {
+            key: *key,
+            reply,
+            listener: listener.id,
+            backend,
+            mode: listener.mode,
+            bucket: ctx.tables.bucket(key.protocol, &key.src, key.src_port),
+            idle_timeout_ms: listener.idle_timeout_ms,
+            replicate_after: listener.replicate_after,
+            stamp,
+            isn: segment.seq,
+            flags: opening_flags(listener),
+            seq_end: segment.seq.wrapping_add(segment.len),
+            ack: segment.ack,
+            replaces,
+        };
+        self.table.open(new, ctx.now_ms)
+    }
+}

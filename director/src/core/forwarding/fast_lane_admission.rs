@@ -1,0 +1,75 @@
+//! Enters eligible sessions into the fast lane.
+#![forbid(unsafe_code)]
+
+use holdfast_schema::config::ClientAddress;
+use holdfast_schema::flow::Protocol;
+
+use crate::core::packet::toa::handshake_may_be_open;
+use crate::core::{BatchContext, Core};
+use crate::session::{Side, Slot};
+use crate::tables::ListenerEntry;
+
+impl Core {
+    /// After a worker has forwarded a packet, enters its session into the fast lane or updates its flow entry.
+    #[cold]
+    pub(in crate::core) fn update_fast_lane(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        (slot, side): (Slot, Side),
+        in_fast_lane: bool,
+    ) {
+        if self.table.fast_lane().is_none() {
+            return;
+        }
+        if in_fast_lane {
+            if self.table.update_flow_entry(slot, side, ctx.tables.hop_ids().generation()) {
+                return;
+            }
+            self.table.pause_fast_lane(slot);
+        }
+        self.enter_fast_lane(ctx, slot, None);
+    }
+
+    /// Enters a connection when the client's segment completes the handshake. The backend sends nothing until it
+    /// receives that segment, so even its first reply can take the fast lane without being reordered.
+    #[cold]
+    pub(in crate::core) fn enter_after_handshake(&self, ctx: &BatchContext<'_>, slot: Slot) {
+        let session = self.table.session(slot);
+        let first = session.incarnation().isn.wrapping_add(1);
+        // A backend that has accepted data with the SYN (TCP Fast Open) does not wait.
+        let waits = session.seq_numbers(Side::Backend).is_some_and(|(_, ack)| ack == first);
+        self.enter_fast_lane(ctx, slot, waits.then_some(Side::Backend));
+    }
+
+    fn enter_fast_lane(&self, ctx: &BatchContext<'_>, slot: Slot, idle_side: Option<Side>) {
+        let (session, hop_ids) = (self.table.session(slot), ctx.tables.hop_ids());
+        let (key, reply) = (session.key(), session.reply());
+        let allows = |l: &ListenerEntry| {
+            let uses_toa = l.options.client_address == ClientAddress::Toa;
+            l.options.fast_lane
+                && !(uses_toa && (handshake_may_be_open(&session) || session.had_foreign_syn()))
+        };
+        let listener = ctx.tables.listener_by_id(session.listener());
+        if session.mode().is_direct() || !listener.is_none_or(allows) {
+            return;
+        }
+        // If the backend is dead, a worker must see the next packet to reschedule or reset the flow.
+        let backend = session.backend();
+        if key.protocol == Protocol::Udp && ctx.tables.is_dead(backend)
+            || ctx.tables.resets_dead_backend(session.listener(), backend, ctx.now_ms)
+        {
+            return;
+        }
+        // The fast lane would overtake the waiting packets.
+        let waits = self.room.len() > 0 && (self.room.holds(&key) || self.room.holds(&reply));
+        if waits || self.waited_since_ns.is_some() {
+            return;
+        }
+        let (client, backend) = (key.src, reply.src);
+        let hop_id = |to| ctx.tables.resolved_hop(to).and_then(|hop| hop_ids.id(&hop));
+        let (Some(to_backend), Some(to_client)) = (hop_id(&backend), hop_id(&client)) else {
+            return;
+        };
+        self.table.enter_fast_lane(slot, [to_backend, to_client], idle_side);
+    }
+}

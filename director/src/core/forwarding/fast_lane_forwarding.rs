@@ -1,0 +1,61 @@
+//! Forwards packets by the fast lane's flow entries, within the worker.
+#![forbid(unsafe_code)]
+
+use crate::core::counters::Count;
+use crate::core::packet::frame::Frame;
+use crate::core::{BatchContext, Core};
+use crate::fast_lane::ParsedHeaders;
+
+/// The number of packets parsed before the first of them is forwarded. Their flow entries are prefetched meanwhile.
+const PREFETCH_BATCH: usize = 16;
+
+impl Core {
+    /// Forwards a batch's packets that are eligible for the fast lane, and returns a bit mask of those packets.
+    pub(in crate::core) fn forward_by_flow_entries(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frames: &mut [Frame<'_>],
+    ) -> u64 {
+        let Some(fast_lane) = self.table.fast_lane() else { return 0 };
+        let has_waiting = self.room.len() > 0;
+        let generation = ctx.tables.hop_ids().generation();
+        let (mut forwarded, mut packets, mut bytes) = (0, [0; 2], [0; 2]);
+        // Flows with a FIN or RST earlier in this batch: their later segments depend on its effect.
+        let mut closing = 0;
+        for (frames, first) in frames.chunks_mut(PREFETCH_BATCH).zip((0..).step_by(PREFETCH_BATCH))
+        {
+            let mut parsed = [None; PREFETCH_BATCH];
+            for (headers, frame) in parsed.iter_mut().zip(frames.iter()) {
+                *headers = ParsedHeaders::parse(frame.packet());
+                if let Some(headers) = headers {
+                    fast_lane.prefetch(headers);
+                }
+            }
+            for ((headers, frame), index) in parsed.iter().zip(frames).zip(first..) {
+                let Some(headers) = headers else { continue };
+                // Packets that wait must not be overtaken.
+                if has_waiting && self.room.holds(&headers.key())
+                    || closing != 0 && closing & headers.flow_bit() != 0
+                {
+                    continue;
+                }
+                let result =
+                    fast_lane.translate(headers, frame.packet_mut(), generation, ctx.now_ms);
+                if let Some((from_backend, counter_slot)) = result {
+                    self.traffic.count(counter_slot, from_backend, frame.len() as u64);
+                    forwarded |= 1u64 << index;
+                    packets[usize::from(from_backend)] += 1;
+                    bytes[usize::from(from_backend)] += frame.len() as u64;
+                } else {
+                    closing |= headers.closing_bit();
+                }
+            }
+        }
+        self.counters.add(Count::EstablishedByWorker, packets[0] + packets[1]);
+        self.counters.add(Count::ToBackendPackets, packets[0]);
+        self.counters.add(Count::ToBackendBytes, bytes[0]);
+        self.counters.add(Count::ToClientPackets, packets[1]);
+        self.counters.add(Count::ToClientBytes, bytes[1]);
+        forwarded
+    }
+}

@@ -1,0 +1,138 @@
+//! Fragments IPv4 packets that exceed the next hop's MTU and have DF clear. In IPv6, only senders fragment.
+//!
+//! The frame keeps the first fragment. The remainder is put into the waiting room, like a fragment that has overtaken
+//! the first one, and is sent in the worker's next iteration.
+
+use holdfast_schema::flow::{Addr, FlowKey, Protocol};
+
+use crate::core::counters::Count;
+use crate::core::packet::frame::{Frame, Verdict};
+use crate::core::packet::nat_ipv6;
+use crate::core::packet::packet_meta::{Meta, is_fragment};
+use crate::core::recovery::miss::MissKind;
+use crate::core::recovery::waiting_room::WaitFor;
+use crate::core::{BatchContext, Core, PacketHistory};
+use crate::drop_reason::DropReason;
+use crate::session::{Side, Slot};
+use crate::wire::{Ip, checksum, ethernet, ipv4};
+
+/// The length of the Ethernet and IPv4 headers that each fragment has.
+const HEADERS: usize = ethernet::HEADER_LEN + ipv4::HEADER_LEN;
+
+/// The smallest fragment payload. No real path needs less. (RFC 791 guarantees only 68 bytes, but the transport header
+/// must not be split.)
+const MIN_PAYLOAD: usize = 128;
+
+/// The maximum payload of an unfragmented IPv4 packet.
+const MAX_PAYLOAD: usize = 65_535 - ipv4::HEADER_LEN;
+
+/// Turns the header of a packet or fragment into the header of one of its fragments.
+fn write_fragment_header(
+    header: &mut [u8; ipv4::HEADER_LEN],
+    payload: usize,
+    skipped: usize,
+    more: bool,
+) {
+    let total = (ipv4::HEADER_LEN + payload) as u16;
+    let flags_and_offset = u16::from_be_bytes([header[6], header[7]]) + (skipped / 8) as u16;
+    let flags_and_offset = flags_and_offset | if more { ipv4::MORE_FRAGMENTS } else { 0 };
+    [header[2], header[3]] = total.to_be_bytes();
+    [header[6], header[7]] = flags_and_offset.to_be_bytes();
+    header[10..12].fill(0);
+    let check = checksum::finish(checksum::sum(header));
+    [header[10], header[11]] = check.to_be_bytes();
+}
+
+impl Core {
+    /// Keeps at most `max_len` bytes of an IPv4 packet in its frame, and puts the remainder into the waiting room.
+    #[cold]
+    pub(in crate::core) fn split_packet(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
+        max_len: usize,
+    ) -> Result<(), DropReason> {
+        let Ok(Ip::V4(ip)) = Ip::in_frame(frame.packet()) else { return Err(DropReason::TooBig) };
+        let payload = ip.payload().len();
+        let first_len = max_len.saturating_sub(ipv4::HEADER_LEN) & !7;
+        // No packet is this long (RFC 791), so the fragment is forged.
+        if ip.fragment_offset() + payload > MAX_PAYLOAD {
+            return Err(DropReason::TooBig);
+        }
+        // Packets with options are not fragmented: they are rare, and some options belong in the first fragment only.
+        if ip.header_len() != ipv4::HEADER_LEN || first_len < MIN_PAYLOAD || first_len >= payload {
+            return Err(DropReason::TooBig);
+        }
+        let (src, dst) = (Addr::from_v4_octets(ip.src()), Addr::from_v4_octets(ip.dst()));
+        let protocol = Protocol::from_number(ip.protocol()).ok_or(DropReason::TooBig)?;
+        let key = FlowKey::of_fragment(src, dst, protocol, ip.identification().into());
+        frame.resize(HEADERS + payload).then_some(()).ok_or(DropReason::Internal)?;
+        // Temporarily overwrite the end of the first fragment with the remainder's headers, to copy it in one piece.
+        let bytes = frame.packet_mut();
+        let headers: [u8; HEADERS] = *bytes.first_chunk().ok_or(DropReason::Internal)?;
+        let rest = bytes.get_mut(first_len..).ok_or(DropReason::Internal)?;
+        let overlap: &mut [u8; HEADERS] = rest.first_chunk_mut().ok_or(DropReason::Internal)?;
+        let saved = std::mem::replace(overlap, headers);
+        let header = overlap.last_chunk_mut().ok_or(DropReason::Internal)?;
+        write_fragment_header(header, payload - first_len, first_len, false);
+        let parked = self.room.park(&key, MissKind::Fragment, WaitFor::Lock, ctx.now_ns, rest);
+        if let Some(overlap) = rest.first_chunk_mut() {
+            *overlap = saved;
+        }
+        parked?;
+        let (_, rest) = bytes.split_at_mut(ethernet::HEADER_LEN);
+        write_fragment_header(
+            rest.first_chunk_mut().ok_or(DropReason::Internal)?,
+            first_len,
+            0,
+            true,
+        );
+        frame.resize(HEADERS + first_len).then_some(()).ok_or(DropReason::Internal)?;
+        self.counters.add(Count::Parked, 1);
+        self.counters.add(Count::PacketsDivided, 1);
+        Ok(())
+    }
+
+    /// Whether a session's packet is translated to the other address family.
+    fn changes_family(&self, meta: &Meta, (slot, side): (Slot, Side)) -> bool {
+        let session = self.table.session(slot);
+        let to = match side {
+            Side::Client => session.reply().src,
+            Side::Backend => session.key().src,
+        };
+        !session.mode().is_direct() && to.is_v4() == meta.is_v6
+    }
+
+    /// Fragments and forwards a packet of a known session.
+    #[cold]
+    pub(in crate::core) fn fragment_and_forward(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
+        key: &FlowKey,
+        meta: &Meta,
+        found: (Slot, Side),
+        max_len: usize,
+    ) -> Verdict {
+        let was_fragment = is_fragment(frame.packet());
+        // IPv6 requires a UDP checksum, which can be computed only while the datagram is whole.
+        let lacks_checksum = key.protocol == Protocol::Udp && nat_ipv6::lacks_checksum(frame, meta);
+        if lacks_checksum && was_fragment && self.changes_family(meta, found) {
+            return self.drop(DropReason::FragmentGrows);
+        }
+        if lacks_checksum && !was_fragment && nat_ipv6::add_checksum(frame, key, meta).is_none() {
+            return self.drop(DropReason::UdpMalformed);
+        }
+        if let Err(reason) = self.split_packet(ctx, frame, max_len) {
+            return self.drop(reason);
+        }
+        match was_fragment {
+            // The caller, which is processing a first fragment, records its flow afterwards.
+            true => {
+                let total_len = (frame.len() - ethernet::HEADER_LEN) as u16;
+                self.process_known(ctx, frame, key, &Meta { total_len, ..*meta }, found)
+            }
+            false => self.process_fragment(ctx, frame, PacketHistory::Fresh),
+        }
+    }
+}

@@ -1,0 +1,228 @@
+//! The edits that a listener's options make to TCP segments: the MSS limit, and the client's address by
+//! [TOA](crate::core::packet::toa) or [PROXY header](crate::core::packet::proxy_header).
+//!
+//! Both ways of passing the address make segments longer. The MSS that the client receives, and the MTU in every
+//! packet-too-big message to it, are therefore smaller by that length.
+
+use holdfast_schema::config::{ClientAddress, ListenerOptions};
+use holdfast_schema::session::SessionFlags;
+
+use super::forward::Obstacle;
+use crate::core::counters::Count;
+use crate::core::packet::frame::Frame;
+use crate::core::packet::local_reply::IcmpError;
+use crate::core::packet::packet_meta::{Meta, Segment, is_fragment};
+use crate::core::packet::tcp_edit::{self, NO_OPERATION, edit_options, segment_of};
+use crate::core::packet::{proxy_header, toa};
+use crate::core::{BatchContext, Core};
+use crate::drop_reason::DropReason;
+use crate::session::{Session, Side, Slot};
+use crate::wire::{Delta, Ip, TcpFlags, icmp, ipv6};
+
+/// Kinds of TCP options: maximum segment size, Multipath TCP (RFC 8684) and Fast Open (RFC 7413).
+const MSS: u8 = 2;
+const MULTIPATH: u8 = 30;
+const FAST_OPEN: u8 = 34;
+
+/// The smallest MTU of IPv4 (RFC 791).
+const MIN_MTU_V4: u16 = 68;
+
+/// How the client's address is passed to a session's backend. Whether a session has a PROXY header is fixed when
+/// it opens, even if the listener changes later.
+fn address_method(session: &Session<'_>, options: &ListenerOptions) -> ClientAddress {
+    match (session.flags().has(SessionFlags::PROXY_HEADER), options.client_address) {
+        (true, _) => ClientAddress::ProxyV2,
+        (false, ClientAddress::Toa) => ClientAddress::Toa,
+        (false, _) => ClientAddress::None,
+    }
+}
+
+/// The most bytes that a director adds to one client segment.
+fn overhead(session: &Session<'_>, method: ClientAddress) -> u16 {
+    match method {
+        ClientAddress::ProxyV2 => proxy_header::header_len(&session.key()) as u16,
+        ClientAddress::Toa => toa::option_len(&session.key()),
+        ClientAddress::None => 0,
+    }
+}
+
+fn options_of(ctx: &BatchContext<'_>, session: &Session<'_>) -> ListenerOptions {
+    ctx.tables.listener_by_id(session.listener()).map(|l| l.options).unwrap_or_default()
+}
+
+/// Limits the MSS of a SYN or SYN-ACK, and removes the options of the given kinds.
+fn edit_syn(segment: &mut [u8], limit: Option<u16>, overhead: u16, removed: &[u8]) -> Option<()> {
+    edit_options(segment, |option| match option {
+        [MSS, 4, high, low] => {
+            let announced = u16::from_be_bytes([*high, *low]);
+            let new = announced.min(limit.unwrap_or(u16::MAX)).saturating_sub(overhead);
+            [*high, *low] = new.to_be_bytes();
+        }
+        [kind, ..] if removed.contains(kind) => option.fill(NO_OPERATION),
+        _ => {}
+    })
+}
+
+/// Edits a client's SYN. Where the director passes the client's address, the SYN loses its data, which would arrive
+/// before the address; the client retransmits them after the handshake. With TOA it also loses Multipath TCP, whose
+/// options leave no room for the address.
+fn edit_client_syn(
+    frame: &mut Frame<'_>,
+    meta: &Meta,
+    limit: Option<u16>,
+    method: ClientAddress,
+) -> Option<Meta> {
+    let removed: &[u8] = match method {
+        ClientAddress::None => &[],
+        ClientAddress::ProxyV2 => &[FAST_OPEN],
+        ClientAddress::Toa => &[FAST_OPEN, MULTIPATH],
+    };
+    edit_syn(segment_of(frame, meta)?, limit, 0, removed)?;
+    if method == ClientAddress::None { Some(*meta) } else { tcp_edit::remove_payload(frame, meta) }
+}
+
+/// Whether a segment that has grown must be cut back to the minimum MTU of IPv6. A client never lowers its path MTU
+/// below that minimum, so a packet-too-big message cannot help. Routers' messages are not stored, so a retransmission
+/// is taken as the sign that the segment was too big.
+fn exceeds_minimum_mtu(
+    ctx: &BatchContext<'_>,
+    session: &Session<'_>,
+    segment: &Segment,
+    (original, grown): (&Meta, &Meta),
+) -> bool {
+    let retransmitted = |(end, _): (u32, u32)| end.wrapping_sub(segment.seq).cast_signed() > 0;
+    original.is_v6
+        && (original.total_len..grown.total_len).contains(&ipv6::MIN_MTU)
+        && (session.seq_numbers(Side::Client).is_some_and(retransmitted)
+            || ctx.tables.next_hop(&session.reply().src).is_some_and(|h| h.mtu < grown.total_len))
+}
+
+impl Core {
+    /// Edits a segment as its listener requires, and describes the result.
+    #[cold]
+    #[inline(never)]
+    pub(in crate::core) fn apply_listener_edits(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
+        meta: &Meta,
+        segment: &Segment,
+        (slot, side): (Slot, Side),
+    ) -> Result<Meta, Obstacle> {
+        let session = self.table.session(slot);
+        let options = options_of(ctx, &session);
+        let method = address_method(&session, &options);
+        let syn = segment.flags.has(TcpFlags::SYN);
+        let edited = match (side, method) {
+            (_, ClientAddress::None) if options.mss.is_none() => Some(*meta),
+            (Side::Client, _) if syn => edit_client_syn(frame, meta, options.mss, method),
+            (Side::Backend, _) if syn => segment_of(frame, meta)
+                .and_then(|bytes| edit_syn(bytes, options.mss, overhead(&session, method), &[]))
+                .map(|()| *meta),
+            (Side::Client, ClientAddress::ProxyV2) => {
+                proxy_header::edit_for_backend(frame, meta, segment, &session)
+            }
+            (Side::Backend, ClientAddress::ProxyV2) => {
+                proxy_header::edit_for_client(frame, meta, &session)
+            }
+            (Side::Client, ClientAddress::Toa) if toa::is_needed(&session, segment) => {
+                // A fragment cannot grow. It passes if an earlier segment has completed the handshake.
+                if is_fragment(frame.packet()) && session.flags().established() {
+                    self.counters.add(Count::Unshaped, 1);
+                    return Ok(*meta);
+                }
+                toa::insert(frame, meta, &session.key())
+            }
+            _ => Some(*meta),
+        };
+        let edited = edited.and_then(|edited| {
+            match side == Side::Client
+                && exceeds_minimum_mtu(ctx, &session, segment, (meta, &edited))
+            {
+                true => tcp_edit::truncate(frame, &edited, ipv6::MIN_MTU.into()),
+                false => Some(edited),
+            }
+        });
+        edited.ok_or_else(|| {
+            Obstacle::Drop(match is_fragment(frame.packet()) {
+                true => DropReason::FragmentGrows,
+                false => DropReason::TcpMalformed,
+            })
+        })
+    }
+
+    /// Handles an edited segment that could not be sent. `original` and `edited` describe it before and after the edit.
+    /// `Ok` describes a shortened segment that is to be sent instead.
+    #[cold]
+    pub(in crate::core) fn handle_oversized(
+        &self,
+        frame: &mut Frame<'_>,
+        (original, edited): (&Meta, &Meta),
+        segment: &Segment,
+        (slot, side): (Slot, Side),
+        obstacle: Obstacle,
+    ) -> Result<Meta, Obstacle> {
+        let session = self.table.session(slot);
+        let flags = session.flags();
+        let added = edited.total_len.saturating_sub(original.total_len);
+        let too_big = Obstacle::Drop(DropReason::TooBig);
+        match obstacle {
+            Obstacle::SendError(IcmpError::TooBig(mtu)) => {
+                let minimum = if original.is_v6 { ipv6::MIN_MTU } else { 0 };
+                Err(Obstacle::SendError(IcmpError::TooBig(mtu.saturating_sub(added).max(minimum))))
+            }
+            // The first fragment is processed again as a new packet, so it must not carry any edit yet.
+            Obstacle::Fragment(_) if flags.has(SessionFlags::PROXY_HEADER_ACKED) => {
+                proxy_header::revert(frame, edited, segment, (&session, side)).ok_or(too_big)?;
+                Err(obstacle)
+            }
+            // Fragments cannot carry the client's address, but TCP recovers the end of a shortened segment.
+            Obstacle::Fragment(max_len) if added > 0 || flags.has(SessionFlags::PROXY_HEADER) => {
+                tcp_edit::truncate(frame, edited, max_len).ok_or(too_big)
+            }
+            _ => Err(obstacle),
+        }
+    }
+
+    /// Edits an ICMP error about a client's TCP segment, before its addresses are translated: the reported MTU loses
+    /// the bytes that directors add, and the quoted sequence number becomes the client's, which validates it
+    /// (RFC 5927 section 4.1).
+    #[cold]
+    pub(in crate::core) fn edit_icmp_error(
+        &self,
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
+        meta: &Meta,
+        slot: Slot,
+    ) -> Option<()> {
+        let session = self.table.session(slot);
+        let method = address_method(&session, &options_of(ctx, &session));
+        let overhead = overhead(&session, method);
+        if overhead == 0 {
+            return Some(());
+        }
+        let message = segment_of(frame, meta)?;
+        let (header, quote) = message.split_first_chunk_mut::<{ icmp::HEADER_LEN }>()?;
+        let mut change = Delta::NONE;
+        let too_big = match meta.is_v6 {
+            true => matches!(header, [2, _, _, _, 0, 0, ..]),
+            false => matches!(header, [icmp::UNREACHABLE, icmp::CODE_FRAGMENTATION_NEEDED, ..]),
+        };
+        let mtu = u16::from_be_bytes([header[6], header[7]]);
+        // Old routers report 0 (RFC 1191 section 5).
+        if too_big && mtu != 0 {
+            let new = mtu.saturating_sub(overhead).max(MIN_MTU_V4);
+            [header[6], header[7]] = new.to_be_bytes();
+            change = change.word(mtu, new);
+        }
+        if method == ClientAddress::ProxyV2 {
+            let offset = Ip::quoted(meta.is_v6, quote).ok()?.header_len() + tcp_edit::SEQUENCE;
+            let field: &mut [u8; 4] = quote.get_mut(offset..)?.first_chunk_mut()?;
+            let new = proxy_header::Shift::of(&session).for_client(u32::from_be_bytes(*field));
+            change = change.quad(std::mem::replace(field, new.to_be_bytes()), new.to_be_bytes());
+        }
+        let checksum = change.apply(u16::from_be_bytes([header[2], header[3]]));
+        [header[2], header[3]] = checksum.to_be_bytes();
+        Some(())
+    }
+}

@@ -1,0 +1,163 @@
+//! Keeps clients from writing the PROXY header themselves.
+//!
+//! A backend trusts the first bytes of each connection. A client could reach them in three ways:
+//!
+//! - **Directly**, with a segment that starts before its first byte, or with data in the SYN
+//!   ([`shape`](super::listener_edits) removes these).
+//! - **By a second handshake** over the session's local port, after which the shift no longer skips the header. So a
+//!   session forwards SYNs of one initial sequence number only, and none once the handshake is complete.
+//! - **By a SYN cookie.** A backend that uses cookies opens a connection for any segment whose sequence and
+//!   acknowledgement numbers differ by the right amount, at whatever sequence number. So the client must acknowledge
+//!   exactly the SYN-ACK until the header is acknowledged, and cannot send data after the connection has ended.
+//!
+//! `docs/security.md` describes what remains possible with SYN cookies.
+
+use holdfast_schema::flow::FlowKey;
+use holdfast_schema::session::SessionFlags;
+
+use super::forward::Obstacle;
+use crate::core::counters::Count;
+use crate::core::packet::frame::{Frame, Verdict};
+use crate::core::packet::local_reply;
+use crate::core::packet::packet_meta::{Segment, is_fragment};
+use crate::core::packet::proxy_header::Shift;
+use crate::core::recovery::revalidation;
+use crate::core::{BatchContext, Core};
+use crate::drop_reason::DropReason;
+use crate::session::{Session, Side};
+use crate::wire::TcpFlags;
+
+const REFUSED: Result<(), Obstacle> = Err(Obstacle::Drop(DropReason::ProxyHeader));
+
+/// Whether the backend's segments of a session pass through this director, so that its numbers here are current.
+pub(in crate::core) fn sees_backend(ctx: &BatchContext<'_>, session: &Session<'_>) -> bool {
+    session.local_idle_ms(Side::Backend, ctx.now_ms) != u64::MAX
+        && ctx.tables.own_lips().contains(&session.reply().dst)
+}
+
+/// Whether the backend may have forgotten the connection. A backend that closed first may still be reading, and its
+/// TIME_WAIT state keeps cookies out afterwards.
+pub(in crate::core) fn has_ended(flags: SessionFlags) -> bool {
+    flags.has(SessionFlags::RESET)
+        || flags.closing() && !flags.has(SessionFlags::BACKEND_CLOSED_FIRST)
+}
+
+/// Checks a segment with the SYN flag, of either side.
+#[cold]
+pub(in crate::core) fn check_syn(
+    ctx: &BatchContext<'_>,
+    (session, side): (&Session<'_>, Side),
+    segment: &Segment,
+) -> Result<(), Obstacle> {
+    let flags = session.flags();
+    let acknowledged = flags.has(SessionFlags::PROXY_HEADER_ACKED);
+    if side == Side::Backend {
+        // A director with an outdated record has forwarded a replay of the SYN.
+        let replayed = acknowledged && revalidation::acknowledges_syn(session, segment.ack);
+        return if replayed { REFUSED } else { Ok(()) };
+    }
+    if !segment.flags.opens() {
+        return Err(Obstacle::Drop(DropReason::TcpFlags));
+    }
+    if flags.has(SessionFlags::RESET) {
+        return Err(Obstacle::Reopen);
+    }
+    if segment.seq == session.incarnation().isn {
+        return if acknowledged || flags.established() { REFUSED } else { Ok(()) };
+    }
+    let answered = flags.established() || flags.has(SessionFlags::BACKEND_ANSWERED);
+    // The backend's FIN may have passed through another director.
+    let closed = flags.has(SessionFlags::CLIENT_FIN) && !sees_backend(ctx, session);
+    if !answered || closed {
+        return Err(Obstacle::Reopen);
+    }
+    // The SYN may be forged, so the session stays. If the old connection is gone, the probe makes the backend or the
+    // client reset it, and the retransmitted SYN opens a new session.
+    session.note_foreign_syn(ctx.now_ms);
+    Err(Obstacle::Probe)
+}
+
+/// Checks a client's segment without the SYN flag.
+#[inline(never)]
+pub(in crate::core) fn check_segment(
+    ctx: &BatchContext<'_>,
+    frame: &Frame<'_>,
+    session: &Session<'_>,
+    segment: &Segment,
+) -> Result<(), Obstacle> {
+    let flags = session.flags();
+    if segment.flags.has(TcpFlags::RST) {
+        return Ok(());
+    }
+    if flags.has(SessionFlags::RESET) {
+        return Err(Obstacle::Reset);
+    }
+    if has_ended(flags) {
+        let has_data = segment.has_data || is_fragment(frame.packet());
+        return if has_data { REFUSED } else { Ok(()) };
+    }
+    if flags.has(SessionFlags::PROXY_HEADER_ACKED) {
+        return Ok(());
+    }
+    // Routers may send fragments to a director whose record of the session is less current.
+    if is_fragment(frame.packet()) {
+        return Err(Obstacle::Drop(DropReason::FragmentGrows));
+    }
+    let shift = Shift::of(session);
+    if shift.precedes_stream(segment.seq) {
+        // A keep-alive looks like this if the header's acknowledgement was lost, and needs an answer.
+        return Err(Obstacle::Probe);
+    }
+    let acknowledges_more =
+        session.seq_numbers(Side::Backend).is_some_and(|(end, _)| end != segment.ack);
+    if acknowledges_more && !shift.carries_header(segment.seq) && sees_backend(ctx, session) {
+        // If the backend has the header after all, its answer proves that, and the retransmission passes.
+        return Err(Obstacle::Probe);
+    }
+    Ok(())
+}
+
+/// Adjusts what is recorded of a segment that follows the client's FIN: its end, and the session's new flags.
+///
+/// The client's recorded end stays at its earliest FIN. The backend's FIN then shows whether the backend had received
+/// all data, and the client cannot make it seem otherwise.
+#[cold]
+pub(in crate::core) fn after_client_fin(
+    (session, side): (&Session<'_>, Side),
+    segment: &Segment,
+    (end, after): (u32, SessionFlags),
+) -> (u32, SessionFlags) {
+    let Some((fin_end, _)) = session.seq_numbers(Side::Client) else { return (end, after) };
+    let before_fin = |number: u32| number.wrapping_sub(fin_end).cast_signed() < 0;
+    let closes = segment.flags.has(TcpFlags::FIN);
+    let first_fin = closes && !session.flags().has(SessionFlags::BACKEND_FIN);
+    match side {
+        Side::Client if closes && before_fin(end) => (end, after),
+        Side::Client => (fin_end, after),
+        Side::Backend if first_fin && before_fin(segment.ack) => {
+            (end, after.with(SessionFlags::BACKEND_CLOSED_FIRST))
+        }
+        Side::Backend => (end, after),
+    }
+}
+
+impl Core {
+    /// Answers a client's segment with a reset, as its backend would. The client may have missed the first reset, or
+    /// have challenged it because earlier data were lost (RFC 5961 section 3.2).
+    #[cold]
+    pub(in crate::core) fn repeat_reset(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
+        key: &FlowKey,
+    ) -> Verdict {
+        let Some(hop) = ctx.tables.next_hop(&key.src) else {
+            return self.drop(DropReason::NoRoute);
+        };
+        if local_reply::reset(frame, &hop).is_none() {
+            return self.drop(DropReason::ProxyHeader);
+        }
+        self.counters.add(Count::AnsweredReset, 1);
+        Verdict::Transmit
+    }
+}

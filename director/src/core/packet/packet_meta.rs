@@ -1,0 +1,258 @@
+//! Packet metadata that the first pass over a batch extracts, so that later passes need not parse again.
+
+use holdfast_schema::flow::{Addr, FlowKey, Protocol};
+
+use super::tunnel;
+use crate::drop_reason::DropReason;
+use crate::wire::ip::pseudo_header;
+use crate::wire::{
+    EtherType, Ethernet, Icmp, IcmpKind, Ip, Ipv4, Ipv6, Quote, Tcp, TcpFlags, Udp, checksum,
+    ethernet, icmp, ipv4, ipv6,
+};
+
+/// The TCP header fields that the core uses. All zero for other protocols.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(in crate::core) struct Segment {
+    pub(in crate::core) flags: TcpFlags,
+    pub(in crate::core) seq: u32,
+    pub(in crate::core) ack: u32,
+    /// SEG.LEN: data, SYN and FIN.
+    pub(in crate::core) len: u32,
+    /// Whether there is data.
+    pub(in crate::core) has_data: bool,
+}
+
+/// The kind of payload that a packet carries.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::core) enum Content {
+    /// A TCP segment or a datagram of the flow.
+    Transport(Segment),
+    /// An ICMP error about the flow. The quoted packet is parsed again during translation, because errors are rare
+    /// and the quote would be the largest part of every [`Meta`].
+    Error,
+}
+
+/// A packet that belongs to some flow, whether known or not.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::core) struct Meta {
+    pub(in crate::core) content: Content,
+    /// Whether it is IPv6.
+    pub(in crate::core) is_v6: bool,
+    /// Bytes of the IP header with options, or extension headers.
+    pub(in crate::core) ip_header_len: u8,
+    pub(in crate::core) ttl: u8,
+    pub(in crate::core) dont_fragment: bool,
+    pub(in crate::core) total_len: u16,
+}
+
+impl Meta {
+    /// Whether this is a SYN that begins a connection.
+    #[inline]
+    pub(in crate::core) fn opens(&self) -> bool {
+        matches!(&self.content, Content::Transport(segment) if segment.flags.opens())
+    }
+
+    /// Whether this is a TCP reset.
+    #[inline]
+    pub(in crate::core) fn is_reset(&self) -> bool {
+        matches!(&self.content, Content::Transport(segment) if segment.flags.has(TcpFlags::RST))
+    }
+
+    /// Whether this is a segment in the middle of a connection.
+    #[inline]
+    pub(in crate::core) fn is_midstream(&self) -> bool {
+        matches!(&self.content, Content::Transport(Segment { flags, .. })
+            if flags.has(TcpFlags::ACK) && !flags.has(TcpFlags::SYN) && !flags.has(TcpFlags::RST))
+    }
+}
+
+/// The classification of a frame.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::core) enum Class {
+    /// A packet of, or about, the flow with this key.
+    Flow(FlowKey, Meta),
+    /// An echo request from the first address to the second.
+    Echo(Addr, Addr),
+    /// An ICMP error about a packet that was in a tunnel to a backend.
+    TunnelError,
+    /// An IP fragment.
+    Fragment,
+}
+
+/// Parses a frame. Addresses are not validated here, because packets of known sessions need only their key.
+#[inline(always)] // the result is large, and a call would copy it
+pub(in crate::core) fn classify(frame: &[u8]) -> Result<Class, DropReason> {
+    let ethernet = Ethernet::parse(frame)?;
+    match ethernet.ether_type() {
+        EtherType::Ipv4 => {}
+        EtherType::Ipv6 => return classify_v6(ethernet.payload()),
+        EtherType::Vlan => return Err(DropReason::Vlan),
+        EtherType::Other(_) => return Err(DropReason::EtherType),
+    }
+    let ip = Ipv4::parse(ethernet.payload())?;
+    if !ip.checksum_ok() {
+        return Err(DropReason::Ipv4Checksum);
+    }
+    if ip.is_fragment() {
+        return Ok(Class::Fragment);
+    }
+    if ip.protocol() == ipv4::PROTOCOL_ICMP {
+        return classify_icmp(&ip);
+    }
+    let (protocol, src_port, dst_port, segment) = parse_transport(ip.protocol(), ip.payload())?;
+    let key = FlowKey {
+        src: Addr::from_v4_octets(ip.src()),
+        dst: Addr::from_v4_octets(ip.dst()),
+        src_port,
+        dst_port,
+        protocol,
+    };
+    Ok(Class::Flow(key, meta(&ip, Content::Transport(segment))))
+}
+
+/// Parses the protocol, the ports and the TCP fields of a transport header.
+#[inline(always)] // as above
+pub(in crate::core) fn parse_transport(
+    protocol: u8,
+    payload: &[u8],
+) -> Result<(Protocol, u16, u16, Segment), DropReason> {
+    match protocol {
+        ipv4::PROTOCOL_TCP => {
+            let tcp = Tcp::parse(payload)?;
+            let segment = Segment {
+                flags: tcp.flags(),
+                seq: tcp.seq(),
+                ack: tcp.ack(),
+                len: tcp.sequence_len(),
+                has_data: !tcp.payload().is_empty(),
+            };
+            Ok((Protocol::Tcp, tcp.src_port(), tcp.dst_port(), segment))
+        }
+        ipv4::PROTOCOL_UDP => {
+            let udp = Udp::parse(payload)?;
+            Ok((Protocol::Udp, udp.src_port(), udp.dst_port(), Segment::default()))
+        }
+        _ => Err(DropReason::IpProtocol),
+    }
+}
+
+#[inline(never)]
+fn classify_v6(bytes: &[u8]) -> Result<Class, DropReason> {
+    let ip = Ipv6::parse(bytes)?;
+    let (src, dst) = (Addr(ip.src()), Addr(ip.dst()));
+    // IPv4-mapped addresses are invalid on the wire, and would be mistaken for IPv4 here (RFC 4291 section 2.5.5.2).
+    if src.is_v4() || dst.is_v4() {
+        return Err(DropReason::BadSource);
+    }
+    // No VIP or LIP is a multicast address, and fragment keys use that prefix.
+    if dst.0[0] == 0xff {
+        return Err(DropReason::NotOurs);
+    }
+    let total_len = ip.total_len().ok_or(DropReason::Ipv6)?;
+    if ip.fragment().is_some() {
+        return Ok(Class::Fragment);
+    }
+    let meta = |content| {
+        Meta {
+            content,
+            is_v6: true,
+            ip_header_len: ip.header_len() as u8, // at most 240
+            ttl: ip.hop_limit(),
+            dont_fragment: true,
+            total_len,
+        }
+    };
+    if ip.protocol() != ipv6::ICMP {
+        let (protocol, src_port, dst_port, segment) = parse_transport(ip.protocol(), ip.payload())?;
+        let key = FlowKey { src, dst, src_port, dst_port, protocol };
+        return Ok(Class::Flow(key, meta(Content::Transport(segment))));
+    }
+    let message = ip.payload();
+    let (header, body) =
+        message.split_first_chunk::<{ icmp::HEADER_LEN }>().ok_or(DropReason::IcmpMalformed)?;
+    let sum = pseudo_header(&src, &dst, ipv6::ICMP, message.len()) + checksum::sum(message);
+    match header[0] {
+        _ if !checksum::verifies(sum) => Err(DropReason::IcmpChecksum),
+        icmp::ECHO_REQUEST_V6 => Ok(Class::Echo(src, dst)),
+        1..=3 if tunnel::find_quoted_inner(true, body).is_some() => Ok(Class::TunnelError),
+        1..=3 => {
+            let quoted = Ipv6::parse_truncated(body).map_err(|_| DropReason::QuoteMalformed)?;
+            if quoted.fragment().is_some_and(|fragment| fragment.offset > 0) {
+                return Err(DropReason::QuoteFragment);
+            }
+            let ports: &[u8; 8] =
+                quoted.payload().first_chunk().ok_or(DropReason::QuoteMalformed)?;
+            let protocol =
+                Protocol::from_number(quoted.protocol()).ok_or(DropReason::QuoteProtocol)?;
+            if Addr(quoted.src()) != dst {
+                return Err(DropReason::QuoteMismatch);
+            }
+            let key = FlowKey {
+                src: Addr(quoted.dst()),
+                dst,
+                src_port: u16::from_be_bytes([ports[2], ports[3]]),
+                dst_port: u16::from_be_bytes([ports[0], ports[1]]),
+                protocol,
+            };
+            Ok(Class::Flow(key, meta(Content::Error)))
+        }
+        _ => Err(DropReason::IcmpType),
+    }
+}
+
+#[inline]
+fn meta(ip: &Ipv4<'_>, content: Content) -> Meta {
+    Meta {
+        content,
+        is_v6: false,
+        ip_header_len: ip.header_len() as u8, // at most 60
+        ttl: ip.ttl(),
+        dont_fragment: ip.dont_fragment(),
+        total_len: ip.total_len(),
+    }
+}
+
+#[cold]
+fn classify_icmp(ip: &Ipv4<'_>) -> Result<Class, DropReason> {
+    let icmp = Icmp::parse(ip.payload())?;
+    match icmp.kind() {
+        IcmpKind::EchoRequest => {
+            Ok(Class::Echo(Addr::from_v4_octets(ip.src()), Addr::from_v4_octets(ip.dst())))
+        }
+        IcmpKind::Unreachable | IcmpKind::TimeExceeded => {
+            // RFC 5508 REQ-3: an error with a wrong checksum is dropped.
+            if !icmp.checksum_ok() {
+                return Err(DropReason::IcmpChecksum);
+            }
+            if tunnel::find_quoted_inner(false, icmp.body()).is_some() {
+                return Ok(Class::TunnelError);
+            }
+            let quote = Quote::parse(icmp.body())?;
+            if quote.flow.src != Addr::from_v4_octets(ip.dst()) {
+                return Err(DropReason::QuoteMismatch);
+            }
+            // A director sent the quoted packet, so the flow's incoming packets have the reversed key.
+            Ok(Class::Flow(quote.flow.reversed(), meta(ip, Content::Error)))
+        }
+        IcmpKind::EchoReply | IcmpKind::Other => Err(DropReason::IcmpType),
+    }
+}
+
+/// Splits a frame into its Ethernet header, its IPv4 header without options, and the IP payload. Returns `None` only
+/// if the frame differs from the one that was classified.
+#[inline]
+pub(in crate::core) fn split_mut(
+    frame: &mut [u8],
+    ip_header_len: u8,
+) -> Option<(&mut [u8; ethernet::HEADER_LEN], &mut [u8; ipv4::HEADER_LEN], &mut [u8])> {
+    let (ethernet, rest) = frame.split_first_chunk_mut()?;
+    let (ip, rest) = rest.split_first_chunk_mut()?;
+    let options = usize::from(ip_header_len).checked_sub(ipv4::HEADER_LEN)?;
+    Some((ethernet, ip, rest.get_mut(options..)?))
+}
+
+/// Whether a frame holds an IP fragment.
+#[cold]
+pub(in crate::core) fn is_fragment(frame: &[u8]) -> bool {
+    Ip::in_frame(frame).is_ok_and(|ip| ip.fragment().is_some())
+}

@@ -1,0 +1,232 @@
+//! The PROXY protocol header (version 2) in front of a client's first byte, and the sequence numbers that it shifts.
+//!
+//! The header is added to each segment that starts at the client's first byte, until the backend has acknowledged it.
+//! All other client sequence numbers are higher by the header's length at the backend, and the backend's
+//! acknowledgements are lowered on the way back. A director only needs two flags of the session for this
+//! ([`SessionFlags::PROXY_HEADER`] and [`SessionFlags::PROXY_HEADER_ACKED`]), so any director can take over. Session records
+//! always hold the client's numbers.
+//!
+//! [`proxy_guard`](crate::core::forwarding::proxy_guard) decides which segments may be forwarded at all.
+
+use holdfast_schema::flow::{Addr, FlowKey};
+use holdfast_schema::session::SessionFlags;
+
+use super::frame::Frame;
+use super::packet_meta::{Content, Meta, Segment};
+use super::tcp_edit::{
+    ACKNOWLEDGEMENT, SEQUENCE, edit_options, overwrite, prepend_payload, segment_of,
+};
+use crate::fast_lane::PROXY_HEADER_LEN;
+use crate::session::{Session, Side};
+use crate::wire::TcpFlags;
+
+/// The first bytes of every header.
+const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
+
+/// The length of the header for an IPv6 client.
+const MAX_HEADER: usize = 52;
+
+/// The kind of the selective acknowledgement option (RFC 2018).
+const SACK: u8 = 5;
+
+/// The largest distance between two sequence numbers that are in use at the same time.
+const NEAR: u32 = 1 << 24;
+
+/// The length of the header for this client: signature, four bytes, addresses and ports.
+pub(in crate::core) fn header_len(key: &FlowKey) -> u32 {
+    if key.src.is_v4() { PROXY_HEADER_LEN } else { MAX_HEADER as u32 }
+}
+
+/// An address in the length of its family.
+pub(in crate::core) fn address_bytes(addr: &Addr) -> &[u8] {
+    if addr.is_v4() { &addr.0[12..] } else { &addr.0 }
+}
+
+/// Whether `number` is at most `NEAR` before `other`. Numbers farther back count as later ones, because sequence
+/// numbers wrap every 4 GiB.
+pub(in crate::core) fn is_just_before(number: u32, other: u32) -> bool {
+    (1..=NEAR).contains(&other.wrapping_sub(number))
+}
+
+/// The relation between the client's sequence numbers and those that its backend sees.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::core) struct Shift {
+    /// The sequence number of the client's first byte.
+    first: u32,
+    /// The header's length.
+    len: u32,
+    established: bool,
+    /// Whether the backend has acknowledged the header.
+    acknowledged: bool,
+}
+
+impl Shift {
+    pub(in crate::core) fn of(session: &Session<'_>) -> Shift {
+        let flags = session.flags();
+        Shift {
+            first: session.incarnation().isn.wrapping_add(1),
+            len: header_len(&session.key()),
+            established: flags.established(),
+            acknowledged: flags.has(SessionFlags::PROXY_HEADER_ACKED),
+        }
+    }
+
+    /// Whether a client segment with this sequence number carries the header.
+    pub(in crate::core) fn carries_header(&self, seq: u32) -> bool {
+        !self.acknowledged && seq == self.first
+    }
+
+    /// Whether a number precedes the connection's first byte. It then belongs to an earlier connection on the same
+    /// ports, or is forged. Once the header is acknowledged no number does, because sequence numbers wrap.
+    pub(in crate::core) fn precedes_stream(&self, number: u32) -> bool {
+        match (self.acknowledged, self.established) {
+            (true, _) => false,
+            (false, true) => is_just_before(number, self.first),
+            (false, false) => number.wrapping_sub(self.first) >= 1 << 31,
+        }
+    }
+
+    /// Whether a backend's acknowledgement covers the whole header.
+    fn covers_header(&self, ack: u32) -> bool {
+        self.acknowledged || !self.precedes_stream(ack) && ack.wrapping_sub(self.first) >= self.len
+    }
+
+    /// Translates a number that the backend acknowledges into the client's numbering.
+    pub(in crate::core) fn for_client(&self, number: u32) -> u32 {
+        if self.covers_header(number) {
+            number.wrapping_sub(self.len)
+        } else if self.precedes_stream(number) {
+            number
+        } else {
+            self.first
+        }
+    }
+}
+
+fn header(key: &FlowKey) -> [u8; MAX_HEADER] {
+    let mut header = [0; MAX_HEADER];
+    let family = if key.src.is_v4() { 0x11 } else { 0x21 };
+    let fixed = [0x21, family, 0, header_len(key) as u8 - 16];
+    let ([a, b], [c, d]) = (key.src_port.to_be_bytes(), key.dst_port.to_be_bytes());
+    let parts = [&SIGNATURE, &fixed[..], address_bytes(&key.src), address_bytes(&key.dst)];
+    let bytes = parts.into_iter().flatten().copied().chain([a, b, c, d]);
+    header.iter_mut().zip(bytes).for_each(|(to, from)| *to = from);
+    header
+}
+
+/// Adds the header to a client's segment, or shifts its sequence number. Not for SYNs.
+pub(in crate::core) fn edit_for_backend(
+    frame: &mut Frame<'_>,
+    meta: &Meta,
+    segment: &Segment,
+    session: &Session<'_>,
+) -> Option<Meta> {
+    let shift = Shift::of(session);
+    let starts = shift.carries_header(segment.seq);
+    if segment.flags.has(TcpFlags::RST) && (starts || shift.precedes_stream(segment.seq)) {
+        // It answers an acknowledgement that was not translated either.
+        return Some(*meta);
+    }
+    if starts {
+        return prepend_payload(frame, meta, header(&session.key()).get(..shift.len as usize)?);
+    }
+    let seq = segment.seq.wrapping_add(shift.len);
+    overwrite(segment_of(frame, meta)?, SEQUENCE, &seq.to_be_bytes()).map(|()| *meta)
+}
+
+/// Translates the acknowledgements of a backend's segment. Not for SYNs.
+pub(in crate::core) fn edit_for_client(
+    frame: &mut Frame<'_>,
+    meta: &Meta,
+    session: &Session<'_>,
+) -> Option<Meta> {
+    let shift = Shift::of(session);
+    map_acknowledgements(segment_of(frame, meta)?, |number| shift.for_client(number))?;
+    Some(*meta)
+}
+
+/// Reverts the edit of a segment whose session has its header acknowledged, so that it can be processed again.
+pub(in crate::core) fn revert(
+    frame: &mut Frame<'_>,
+    meta: &Meta,
+    segment: &Segment,
+    (session, side): (&Session<'_>, Side),
+) -> Option<()> {
+    let (bytes, len) = (segment_of(frame, meta)?, header_len(&session.key()));
+    match side {
+        Side::Client => overwrite(bytes, SEQUENCE, &segment.seq.to_be_bytes()),
+        Side::Backend => map_acknowledgements(bytes, |number| number.wrapping_add(len)),
+    }
+}
+
+/// Applies `map` to a segment's acknowledgement number and to the edges of its SACK blocks.
+fn map_acknowledgements(segment: &mut [u8], map: impl Fn(u32) -> u32) -> Option<()> {
+    if !TcpFlags(*segment.get(13)?).has(TcpFlags::ACK) {
+        return Some(());
+    }
+    let ack = u32::from_be_bytes(*segment.get(ACKNOWLEDGEMENT..)?.first_chunk()?);
+    overwrite(segment, ACKNOWLEDGEMENT, &map(ack).to_be_bytes())?;
+    edit_options(segment, |option| {
+        if let [SACK, _, edges @ ..] = option {
+            for edge in edges.as_chunks_mut::<4>().0 {
+                *edge = map(u32::from_be_bytes(*edge)).to_be_bytes();
+            }
+        }
+    })
+}
+
+/// Describes a backend's segment in the client's numbering, and records when it acknowledges the header. The frame
+/// itself is edited later.
+#[cold]
+pub(in crate::core) fn in_client_numbering(meta: &Meta, session: &Session<'_>) -> Meta {
+    let Content::Transport(segment) = &meta.content else { return *meta };
+    if !segment.flags.has(TcpFlags::ACK) || segment.flags.has(TcpFlags::SYN) {
+        return *meta;
+    }
+    let shift = Shift::of(session);
+    let ack = shift.for_client(segment.ack);
+    let sent = session.seq_numbers(Side::Client).map_or(ack, |(end, _)| end);
+    let plausible = ack.wrapping_sub(sent).wrapping_add(NEAR) <= 2 * NEAR;
+    let answered = session.flags().has(SessionFlags::BACKEND_ANSWERED);
+    if shift.covers_header(segment.ack) && plausible && answered {
+        session.set_flags(SessionFlags::PROXY_HEADER_ACKED);
+    }
+    Meta { content: Content::Transport(Segment { ack, ..*segment }), ..*meta }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FIRST: u32 = u32::MAX - 9;
+
+    fn translated(established: bool, acknowledged: bool, offset: u32) -> u32 {
+        let shift = Shift { first: FIRST, len: 28, established, acknowledged };
+        shift.for_client(FIRST.wrapping_add(offset)).wrapping_sub(FIRST)
+    }
+
+    #[test]
+    fn partly_acknowledged_header_acknowledges_no_client_data() {
+        for (offset, expected) in [(0, 0), (27, 0), (28, 0), (128, 100)] {
+            assert_eq!(translated(false, false, offset), expected);
+            assert_eq!(translated(true, false, offset), expected);
+        }
+    }
+
+    #[test]
+    fn ack_of_earlier_connection_is_unchanged() {
+        let before = 50u32.wrapping_neg();
+        assert_eq!(translated(false, false, before), before);
+        assert_eq!(translated(true, false, before), before);
+        assert_eq!(translated(false, false, 1 << 31), 1 << 31);
+    }
+
+    #[test]
+    fn acks_are_translated_across_wraparound() {
+        for offset in [0, 27, 28, (1 << 31) - 1, 1 << 31, u32::MAX] {
+            assert_eq!(translated(true, true, offset), offset.wrapping_sub(28));
+        }
+        // A director that took the session over may never have seen the header's acknowledgement.
+        assert_eq!(translated(true, false, 3 << 30), (3 << 30) - 28);
+    }
+}

@@ -1,0 +1,223 @@
+//! Edits of a TCP segment inside its frame. Every edit updates lengths and checksums incrementally (RFC 1624), so a
+//! segment that arrived damaged still has a wrong checksum when it leaves.
+
+use super::frame::Frame;
+use super::packet_meta::{Meta, is_fragment};
+use crate::wire::{Delta, TcpFlags, checksum, ethernet, ipv4, ipv6, tcp};
+
+/// Offsets in the TCP header.
+pub(in crate::core) const SEQUENCE: usize = 4;
+pub(in crate::core) const ACKNOWLEDGEMENT: usize = 8;
+const DATA_OFFSET: usize = 12;
+const CHECKSUM: usize = 16;
+const URGENT_POINTER: usize = 18;
+
+/// The URG flag.
+const URGENT: u8 = 0x20;
+
+/// The largest size of a segment's options, in bytes.
+pub(in crate::core) const MAX_OPTIONS: usize = 40;
+
+/// The option that pads, and that replaces removed options.
+pub(in crate::core) const NO_OPERATION: u8 = 1;
+
+/// The TCP header and payload of a frame.
+#[inline]
+pub(in crate::core) fn segment_of<'f>(
+    frame: &'f mut Frame<'_>,
+    meta: &Meta,
+) -> Option<&'f mut [u8]> {
+    let start = ethernet::HEADER_LEN + usize::from(meta.ip_header_len);
+    frame.packet_mut().get_mut(start..ethernet::HEADER_LEN + usize::from(meta.total_len))
+}
+
+/// The length of a segment's header, options included.
+fn header_len(segment: &[u8]) -> Option<usize> {
+    Some(usize::from(*segment.get(DATA_OFFSET)? >> 4) * 4)
+}
+
+fn update_checksum(segment: &mut [u8], change: Delta) -> Option<()> {
+    let field: &mut [u8; 2] = segment.get_mut(CHECKSUM..)?.first_chunk_mut()?;
+    *field = change.apply(u16::from_be_bytes(*field)).to_be_bytes();
+    Some(())
+}
+
+/// Overwrites bytes of a segment. `position` must be even.
+pub(in crate::core) fn overwrite(segment: &mut [u8], position: usize, new: &[u8]) -> Option<()> {
+    let old = segment.get_mut(position..position + new.len())?;
+    let change = Delta::NONE.sums(checksum::sum(old), checksum::sum(new));
+    old.copy_from_slice(new);
+    update_checksum(segment, change)
+}
+
+fn clear_flag(segment: &mut [u8], flag: u8) -> Option<()> {
+    let &[offset, flags] = segment.get(DATA_OFFSET..)?.first_chunk()?;
+    overwrite(segment, DATA_OFFSET, &[offset, flags & !flag])
+}
+
+/// Calls `visit` with each option, kind and length included. Returns `None` if the list is malformed.
+fn each_option(mut rest: &mut [u8], mut visit: impl FnMut(&mut [u8])) -> Option<()> {
+    while let [kind, ..] = rest {
+        let len = match (*kind, rest.get(1)) {
+            (0, _) => break,
+            (NO_OPERATION, _) => 1,
+            (_, Some(len @ 2..)) => usize::from(*len),
+            _ => return None,
+        };
+        let (option, tail) = rest.split_at_mut_checked(len)?;
+        visit(option);
+        rest = tail;
+    }
+    Some(())
+}
+
+/// A copy of a segment's options, and their length.
+fn copy_options(segment: &[u8]) -> Option<([u8; MAX_OPTIONS], usize)> {
+    let bytes = segment.get(tcp::HEADER_LEN..header_len(segment)?)?;
+    let mut copy = [0; MAX_OPTIONS];
+    copy.get_mut(..bytes.len())?.copy_from_slice(bytes);
+    Some((copy, bytes.len()))
+}
+
+/// Lets `change` edit each option in place. A malformed list is left unchanged and yields `None`.
+pub(in crate::core) fn edit_options(
+    segment: &mut [u8],
+    change: impl FnMut(&mut [u8]),
+) -> Option<()> {
+    let (mut new, len) = copy_options(segment)?;
+    let new = new.get_mut(..len)?;
+    each_option(new, change)?;
+    overwrite(segment, tcp::HEADER_LEN, new)
+}
+
+/// Writes a packet's new length. `removed` and `added` are the checksum sums of the removed and the added bytes.
+fn set_length(
+    frame: &mut Frame<'_>,
+    meta: &Meta,
+    total_len: u16,
+    (removed, added): (u64, u64),
+) -> Option<Meta> {
+    let ip = frame.packet_mut().get_mut(ethernet::HEADER_LEN..)?;
+    if meta.is_v6 {
+        let length = total_len.checked_sub(ipv6::HEADER_LEN as u16)?;
+        ip.get_mut(4..6)?.copy_from_slice(&length.to_be_bytes());
+    } else {
+        let header: &mut [u8; ipv4::HEADER_LEN] = ip.first_chunk_mut()?;
+        let check = u16::from_be_bytes([header[10], header[11]]);
+        let check = Delta::NONE.word(meta.total_len, total_len).apply(check);
+        [header[2], header[3]] = total_len.to_be_bytes();
+        [header[10], header[11]] = check.to_be_bytes();
+    }
+    // The pseudo header contains the length, too.
+    let change =
+        Delta::NONE.sums(removed + u64::from(meta.total_len), added + u64::from(total_len));
+    let meta = Meta { total_len, ..*meta };
+    update_checksum(segment_of(frame, &meta)?, change)?;
+    Some(meta)
+}
+
+/// Replaces `old` bytes at the even offset `position` of a segment by `new`. The headers in front of them move. A fragment
+/// cannot change its length, because the offsets of the following fragments would be wrong.
+fn splice(
+    frame: &mut Frame<'_>,
+    meta: &Meta,
+    (position, old): (usize, usize),
+    new: &[u8],
+) -> Option<Meta> {
+    if is_fragment(frame.packet()) {
+        return None;
+    }
+    let growth = new.len() as isize - old as isize;
+    let total_len = meta.total_len.checked_add_signed(i16::try_from(growth).ok()?)?;
+    let removed = checksum::sum(segment_of(frame, meta)?.get(position..position + old)?);
+    let before = ethernet::HEADER_LEN + usize::from(meta.ip_header_len) + position;
+    let shift = growth.unsigned_abs();
+    if growth < 0 {
+        frame.packet_mut().copy_within(..before, shift);
+        frame.move_start(-growth).then_some(())?;
+    } else {
+        frame.move_start(-growth).then_some(())?;
+        frame.packet_mut().copy_within(shift..shift + before, 0);
+    }
+    frame.packet_mut().get_mut(before..before + new.len())?.copy_from_slice(new);
+    set_length(frame, meta, total_len, (removed, checksum::sum(new)))
+}
+
+/// Inserts `option` as the first option, and keeps those existing options that `keep` selects. Returns `None`, with
+/// the segment unchanged, if they do not fit together.
+pub(in crate::core) fn prepend_option(
+    frame: &mut Frame<'_>,
+    meta: &Meta,
+    option: &[u8],
+    mut keep: impl FnMut(&[u8]) -> bool,
+) -> Option<Meta> {
+    let segment = segment_of(frame, meta)?;
+    let (mut existing, old) = copy_options(segment)?;
+    let &[offset, flags] = segment.get(DATA_OFFSET..)?.first_chunk()?;
+    let (mut new, mut len) = ([NO_OPERATION; MAX_OPTIONS], option.len());
+    new.get_mut(..len)?.copy_from_slice(option);
+    each_option(existing.get_mut(..old)?, |other| {
+        if other != [NO_OPERATION] && keep(other) {
+            if let Some(to) = new.get_mut(len..len + other.len()) {
+                to.copy_from_slice(other);
+            }
+            len += other.len();
+        }
+    })?;
+    let new = new.get(..len.next_multiple_of(4))?;
+    let meta = splice(frame, meta, (tcp::HEADER_LEN, old), new)?;
+    let words = ((tcp::HEADER_LEN + new.len()) / 4) as u8;
+    overwrite(segment_of(frame, &meta)?, DATA_OFFSET, &[words << 4 | offset & 0x0f, flags])?;
+    Some(meta)
+}
+
+/// Inserts `data` (of even length) in front of the payload.
+///
+/// The urgent pointer is moved past the new data. Otherwise the receiver would take one of its bytes out of the stream
+/// (RFC 6093 section 3.1).
+pub(in crate::core) fn prepend_payload(
+    frame: &mut Frame<'_>,
+    meta: &Meta,
+    data: &[u8],
+) -> Option<Meta> {
+    let header = header_len(segment_of(frame, meta)?)?;
+    let meta = splice(frame, meta, (header, 0), data)?;
+    let segment = segment_of(frame, &meta)?;
+    if segment.get(DATA_OFFSET + 1)? & URGENT != 0 {
+        let pointer = u16::from_be_bytes(*segment.get(URGENT_POINTER..)?.first_chunk()?);
+        let pointer = pointer.max(1).saturating_add(data.len() as u16);
+        overwrite(segment, URGENT_POINTER, &pointer.to_be_bytes())?;
+    }
+    Some(meta)
+}
+
+/// Cuts the end of the payload off, so that the packet has at most `max_len` bytes. The sender retransmits the rest,
+/// and its FIN.
+pub(in crate::core) fn truncate(
+    frame: &mut Frame<'_>,
+    meta: &Meta,
+    max_len: usize,
+) -> Option<Meta> {
+    if is_fragment(frame.packet()) {
+        return None;
+    }
+    let segment = segment_of(frame, meta)?;
+    let kept_len = max_len.checked_sub(meta.ip_header_len.into())? & !1;
+    if kept_len >= segment.len() {
+        return Some(*meta);
+    }
+    (kept_len >= header_len(segment)?).then_some(())?;
+    clear_flag(segment, TcpFlags::FIN.0)?;
+    let removed = checksum::sum(segment.get(kept_len..)?);
+    let total_len = u16::from(meta.ip_header_len) + kept_len as u16;
+    frame.resize(ethernet::HEADER_LEN + usize::from(total_len)).then_some(())?;
+    set_length(frame, meta, total_len, (removed, 0))
+}
+
+/// Removes the whole payload, and the urgent flag that could refer to it.
+pub(in crate::core) fn remove_payload(frame: &mut Frame<'_>, meta: &Meta) -> Option<Meta> {
+    let segment = segment_of(frame, meta)?;
+    clear_flag(segment, URGENT)?;
+    let headers = usize::from(meta.ip_header_len) + header_len(segment)?;
+    truncate(frame, meta, headers)
+}

@@ -1,0 +1,99 @@
+//! Sends health checks over the same path as client packets, and handles the replies (see [`crate::reach_check`]).
+
+use holdfast_schema::flow::FlowKey;
+
+use crate::core::counters::Count;
+use crate::core::forwarding::general_path::own_lip;
+use crate::core::packet::frame::{Frame, HEADROOM, Verdict};
+use crate::core::packet::packet_meta::{self, Class, Segment};
+use crate::core::{BatchContext, Core, Release};
+use crate::drop_reason::DropReason;
+use crate::reach::ReachCheck;
+use crate::tables::ForwardingTables;
+use crate::wire::TcpFlags;
+use crate::wire::emit::{BARE_FRAME, BareSegment, bare_frame};
+use holdfast_schema::cluster::BackendId;
+
+impl Core {
+    /// Sends the SYN of a check, or records that it could not be sent.
+    pub fn check_reach(
+        &mut self,
+        tables: &ForwardingTables,
+        now_ns: u64,
+        check: &ReachCheck,
+        release: &mut Release<'_>,
+    ) {
+        let ctx = self.begin_batch(tables, now_ns);
+        let mut chunk = [0; HEADROOM + BARE_FRAME];
+        let mut frame = Frame::new(&mut chunk, HEADROOM, BARE_FRAME);
+        let sent = own_lip(tables, &check.vip).and_then(|lip| {
+            let syn = BareSegment {
+                src: (lip, check.local_port()),
+                dst: (check.vip, check.port),
+                seq: check.isn,
+                ack: 0,
+                flags: TcpFlags::SYN,
+            };
+            self.send_directly(&ctx, &mut frame, &syn, check.backend)
+        });
+        if sent.is_some() {
+            self.counters.add(Count::ReachChecks, 1);
+            release(&mut frame, Verdict::Transmit);
+        } else {
+            self.table.reach().record_unsent(check);
+        }
+        self.end_batch();
+    }
+
+    /// Writes a segment into a frame, and sends it to a backend as a client's packet.
+    fn send_directly(
+        &self,
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
+        segment: &BareSegment,
+        backend: BackendId,
+    ) -> Option<()> {
+        let (vip, port) = &segment.dst;
+        let protocol = holdfast_schema::flow::Protocol::Tcp;
+        let mode = ctx.tables.listener(vip, *port, protocol)?.mode;
+        let (bytes, len) = bare_frame(segment, [0; 6], [0; 6]);
+        frame.resize(len).then_some(())?;
+        frame.packet_mut().iter_mut().zip(bytes).for_each(|(to, from)| *to = from);
+        match packet_meta::classify(frame.packet()) {
+            Ok(Class::Flow(key, meta)) if mode.is_direct() => {
+                self.send_direct(ctx, frame, &key, &meta, (mode, backend)).ok()
+            }
+            _ => None,
+        }
+    }
+
+    /// Handles a backend's reply to a check, which arrives from a VIP at a LIP. The connection is reset even if the
+    /// reply is to an earlier check, because a leftover connection would answer the next check.
+    #[cold]
+    pub(in crate::core) fn handle_reach_reply(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
+        key: &FlowKey,
+        segment: &Segment,
+    ) -> Verdict {
+        let refused = segment.flags.has(TcpFlags::RST);
+        let checked_backend = self.table.reach().record_reply(key.dst_port, segment.ack, refused);
+        let reset = BareSegment {
+            src: (key.dst, key.dst_port),
+            dst: (key.src, key.src_port),
+            seq: segment.ack,
+            ack: 0,
+            flags: TcpFlags::RST,
+        };
+        match checked_backend {
+            Some(backend)
+                if !refused && self.send_directly(ctx, frame, &reset, backend).is_some() =>
+            {
+                self.counters.add(Count::AnsweredReach, 1);
+                Verdict::Transmit
+            }
+            _ => self.drop(DropReason::ReachAnswer),
+        }
+    }
+}

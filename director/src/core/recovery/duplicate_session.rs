@@ -1,0 +1,246 @@
+//! Resolves duplicate sessions, which a retransmitted SYN has opened on two directors (see [`crate::session`]). The
+//! client's next segment decides which session stays, and the other session's backend is reset.
+//!
+//! That segment may arrive before the duplicate has been reported. If it reached a backend whose sequence number it
+//! does not acknowledge, that backend would reset the client's connection with the other backend. So the segment waits
+//! while the other directors are queried for the session that expects its acknowledgement number. If there is none:
+//!
+//! - The segment is forwarded if it acknowledges slightly more than the local backend's initial sequence number. The
+//!   handshake was then completed at a director that died before it could report this.
+//! - If that number is unknown, because replies went through another director or the SYN was lost, the backend is
+//!   probed ([`super::tcp_probe`]). The backend that the client is connected to replies with its numbers, and any other
+//!   with a reset. If neither reply arrives here after two probes and after enough time for SYN-ACK retransmissions,
+//!   the local session is assumed to be the right one.
+//! - Otherwise the segment is dropped.
+
+use holdfast_schema::flow::{FlowKey, Protocol};
+use holdfast_schema::session::SessionFlags;
+
+use super::tcp_probe::idle_numbers;
+use super::waiting_room::WaitFor;
+use crate::core::counters::Count;
+use crate::core::packet::frame::{Frame, Verdict};
+use crate::core::packet::packet_meta::{Content, Meta, Segment};
+use crate::core::{BatchContext, Core, Release};
+use crate::counter_slots::Sender;
+use crate::drop_reason::DropReason;
+use crate::session::{DuplicateVerdict, HalfOpenReset, Session, Side, Slot};
+use crate::tables::ForwardingTables;
+use crate::wire::TcpFlags;
+use crate::wire::emit::{BareSegment, bare_frame};
+
+/// The maximum number of half-open backend connections reset per worker iteration.
+const MAX_RESETS: usize = 16;
+
+/// The session age (ms) by which the backend would have retransmitted an unanswered SYN-ACK three times: after one,
+/// three and seven seconds (RFC 6298 section 2), plus a margin for network delay.
+const SYN_ACK_RETRIES_MS: u64 = 7_500;
+
+/// How long (ms) to wait for a backend's reset after a probe. This exceeds the round-trip time, and the client's next
+/// retransmission follows soon after (RFC 6298 section 2).
+const RESET_WAIT_MS: u64 = 500;
+
+/// How much data a client may have received before the completed handshake is reported. Another backend's sequence
+/// number falls within this range once in 4,096 times.
+const MAX_ACK_LEAD: u32 = 1 << 20;
+
+/// The acknowledgement number that completes the handshake with this session's backend, if the SYN-ACK was seen.
+#[inline]
+fn handshake_ack(session: &Session<'_>) -> Option<u32> {
+    let answered = session.flags().has(SessionFlags::BACKEND_ANSWERED);
+    session.seq_numbers(Side::Backend).filter(|_| answered).map(|(end, _)| end)
+}
+
+/// Whether a client's segment may belong to a duplicate of this session. It may if it does not acknowledge this
+/// backend's SYN-ACK, or if the SYN-ACK's number is unknown.
+#[inline]
+pub(in crate::core) fn may_belong_to_duplicate(
+    session: &Session<'_>,
+    now_ms: u64,
+    segment: &Segment,
+) -> bool {
+    let midstream = segment.flags.has(TcpFlags::ACK) && !segment.flags.has(TcpFlags::SYN);
+    midstream
+        && handshake_ack(session) != Some(segment.ack)
+        && (has_probed_sequence(session)
+            || !(session.was_queried() && may_belong_to_session(session, now_ms, segment)))
+}
+
+/// Whether the backend's sequence number is known although no director saw its SYN-ACK.
+fn has_probed_sequence(session: &Session<'_>) -> bool {
+    handshake_ack(session).is_none() && idle_numbers(session, Side::Backend).next[0].is_some()
+}
+
+/// Whether a mismatching segment may belong to this session, provided that no duplicate is found.
+fn may_belong_to_session(session: &Session<'_>, now_ms: u64, segment: &Segment) -> bool {
+    if let Some(number) = handshake_ack(session) {
+        return segment.ack.wrapping_sub(number) < MAX_ACK_LEAD;
+    }
+    match idle_numbers(session, Side::Backend).next {
+        // The backend has answered the probe. It may have sent more than the client has received.
+        [Some(end), _] => {
+            segment.ack.wrapping_sub(end).wrapping_add(MAX_ACK_LEAD) <= 2 * MAX_ACK_LEAD
+        }
+        _ => is_presumed_connected(session, now_ms, segment),
+    }
+}
+
+/// Whether the client is most likely connected to this backend, although none of the backend's packets arrive here. The
+/// backend has had time to retransmit its SYN-ACK and to reset the probe. A pure ACK is harmless at the wrong backend
+/// and needs one probe; a segment with data needs two.
+fn is_presumed_connected(session: &Session<'_>, now_ms: u64, segment: &Segment) -> bool {
+    session.age_ms(now_ms) >= SYN_ACK_RETRIES_MS
+        && session
+            .undenied_probe_age_ms(segment.len > 0, now_ms)
+            .is_some_and(|since| since >= RESET_WAIT_MS)
+}
+
+/// Whether a backend's segment belongs to this half-open session: the backend has answered the SYN, or acknowledges a
+/// number shortly after it. (A port in TIME_WAIT answers a SYN with an acknowledgement of the previous connection.)
+pub(in crate::core) fn belongs_to_handshake(
+    after: SessionFlags,
+    isn: u32,
+    segment: &Segment,
+) -> bool {
+    after.has(SessionFlags::BACKEND_ANSWERED)
+        || (1..MAX_ACK_LEAD).contains(&segment.ack.wrapping_sub(isn))
+}
+
+/// Whether a client's acknowledgement completes the handshake with the session's backend. Only the receiver of the
+/// SYN-ACK has its number. A slightly higher number means that the handshake was completed at another director.
+pub(in crate::core) fn completes_handshake(session: &Session<'_>, ack: u32) -> bool {
+    session.seq_numbers(Side::Backend).is_none_or(|(end, _)| {
+        end == ack || session.was_queried() && ack.wrapping_sub(end) < MAX_ACK_LEAD
+    })
+}
+
+impl Core {
+    /// Finds the session of a client's segment that may belong to a duplicate of the local session.
+    #[cold]
+    pub(in crate::core) fn resolve_duplicate(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
+        key: &FlowKey,
+        meta: &Meta,
+        slot: Slot,
+    ) -> Verdict {
+        let Content::Transport(segment) = &meta.content else {
+            return self.drop(DropReason::Internal); // only segments get here
+        };
+        let session = self.table.session(slot);
+        let known = handshake_ack(&session).is_some();
+        // An acknowledgement slightly beyond the local backend's number does not belong to the duplicate.
+        let near_local = known && may_belong_to_session(&session, ctx.now_ms, segment);
+        if session.has_duplicate() {
+            // A duplicate whose backend's number is unknown is a guess, because there may be a third session. It is
+            // taken only when the query has found nothing, or cannot be sent.
+            let last_resort = match self.waited_since_ns {
+                Some(since_ns) => self.has_timed_out(ctx.now_ns, since_ns),
+                None => !self.room.holds(key) && !self.budget.is_half_full(ctx.now_ns),
+            };
+            let excluded = known && !near_local && last_resort;
+            match self.table.resolve_duplicate(slot, ctx.now_ms, excluded, segment.ack) {
+                DuplicateVerdict::Replaced(other) => {
+                    self.replaced = self.replaced.wrapping_add(1);
+                    return self.process_known(ctx, frame, key, meta, (other, Side::Client));
+                }
+                DuplicateVerdict::Contended => {
+                    return self.park(ctx, frame, key, meta, WaitFor::Lock);
+                }
+                DuplicateVerdict::Kept => {}
+            }
+        }
+        let may_belong = may_belong_to_session(&session, ctx.now_ms, segment);
+        let queried = session.was_queried();
+        match self.waited_since_ns {
+            _ if queried && may_belong => {}
+            Some(since_ns) if may_belong || self.has_timed_out(ctx.now_ns, since_ns) => {}
+            // Keep querying.
+            Some(_) => {
+                let verdict = self.park(ctx, frame, key, meta, WaitFor::Answer);
+                self.room.set_ack(key, segment.ack);
+                return verdict;
+            }
+            // Leave half of the budget to packets whose session is entirely unknown.
+            None if !self.room.holds(key) && !self.budget.is_half_full(ctx.now_ns) => {
+                if !may_belong {
+                    return self.drop(DropReason::AskBudget);
+                }
+            }
+            None => {
+                if self.try_query(ctx, frame, key, meta).is_ok() {
+                    self.room.set_ack(key, segment.ack);
+                    return Verdict::Parked;
+                }
+            }
+        }
+        if !may_belong && !known {
+            return self.probe_on_mismatch(ctx, frame, slot, segment, DropReason::OtherBackend);
+        }
+        if !may_belong {
+            return self.drop(DropReason::OtherBackend);
+        }
+        self.table.session(slot).note_queried();
+        if has_probed_sequence(&self.table.session(slot)) {
+            self.mark_established(slot);
+        }
+        self.process_known(ctx, frame, key, meta, (slot, Side::Client))
+    }
+
+    /// Marks a session as established although no director saw its SYN-ACK. The client acknowledges the number that the
+    /// backend has reported, so the handshake is complete and no SYN-ACK will follow.
+    fn mark_established(&mut self, slot: Slot) {
+        let session = self.table.session(slot);
+        let undecided = session.has_duplicate();
+        let answered = SessionFlags::BACKEND_ANSWERED;
+        session.set_flags(session.flags().with(answered).with(SessionFlags::ESTABLISHED));
+        self.queue_registration(slot);
+        if undecided {
+            self.table.note_won_over_duplicate(slot);
+        }
+    }
+
+    /// Whether the session is half-open, so that its client's packets may be waiting for a duplicate to be found.
+    pub(in crate::core) fn is_half_open(&self, key: &FlowKey, (slot, side): (Slot, Side)) -> bool {
+        let session = self.table.session(slot);
+        let is_decided = |ack| self.table.duplicate_expects_ack(slot, ack);
+        key.protocol == Protocol::Tcp
+            && side == Side::Client
+            && !session.flags().established()
+            && !(session.has_duplicate() && self.room.ack_of(key).is_some_and(is_decided))
+    }
+
+    /// Resets the half-open backend connections of sessions that lost to a duplicate. Call it once per worker
+    /// iteration. It is cheap when there are none.
+    pub fn reset_half_open(
+        &mut self,
+        tables: &ForwardingTables,
+        now_ns: u64,
+        release: &mut Release<'_>,
+    ) {
+        for _ in 0..MAX_RESETS {
+            let Some(reset) = self.table.next_reset() else { return };
+            let _ = self.begin_batch(tables, now_ns);
+            if let Some(hop) = tables.next_hop(&reset.reply.src) {
+                let segment = reset_segment(&reset);
+                let (mut bytes, len) = bare_frame(&segment, hop.dst_mac, hop.src_mac);
+                self.counters.add(Count::TwinsReset, 1);
+                self.table.counter_slots().count_reset(reset.counter_slot, Sender::Director);
+                release(&mut Frame::new(&mut bytes, 0, len), Verdict::Transmit);
+            }
+            self.end_batch();
+        }
+    }
+}
+
+fn reset_segment(reset: &HalfOpenReset) -> BareSegment {
+    let reply = &reset.reply;
+    BareSegment {
+        src: (reply.dst, reply.dst_port),
+        dst: (reply.src, reply.src_port),
+        seq: reset.seq,
+        ack: 0,
+        flags: TcpFlags::RST,
+    }
+}

@@ -1,0 +1,291 @@
+//! Queries about unknown sessions, their answers, and a short-lived cache of denials.
+
+use std::ops::Range;
+
+use ahash::RandomState;
+use holdfast_schema::flow::FlowKey;
+use holdfast_schema::session::{Incarnation, SessionRecord};
+
+/// The kind of packet whose session is unknown.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum MissKind {
+    /// A client's TCP segment.
+    Tcp,
+    /// A client's datagram.
+    Udp,
+    /// An ICMP error. `key` is that of the affected flow's incoming packets.
+    IcmpError,
+    /// A backend's segment or datagram to a LIP.
+    LipReply,
+    /// A fragment. `key` is the key that it shares with the first fragment ([`FlowKey::of_fragment`]).
+    Fragment,
+}
+
+/// A query to the other directors for a session.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct MissQuery {
+    /// Matches the answer to the query. A repeated query keeps its ID.
+    pub id: u64,
+    /// The packet's flow key, which may be that of either direction.
+    pub key: FlowKey,
+    /// The kind of packet that waits.
+    pub kind: MissKind,
+    /// The incarnation that this director already has. The query is for a newer one.
+    pub known: Option<Incarnation>,
+    /// The client's acknowledgement number, if it does not fit the half-open session that is known here. The query is
+    /// then for the duplicate session whose backend sent that number. Never set together with `known`.
+    pub ack: Option<u32>,
+}
+
+/// The result of a query. It is passed by value, because a worker must not free memory that another thread allocated.
+#[allow(clippy::large_enum_variant)]
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum MissAnswer {
+    /// A director has the session.
+    Found {
+        /// The query's ID.
+        id: u64,
+        /// The newest record among the replies.
+        record: SessionRecord,
+    },
+    /// An authoritative denial: every director that could have the session replied that it does not exist.
+    Denied {
+        /// The query's ID.
+        id: u64,
+    },
+    /// The session was neither found nor authoritatively denied, and no more replies are expected.
+    Unknown {
+        /// The query's ID.
+        id: u64,
+    },
+}
+
+impl MissAnswer {
+    /// The ID of the query that this answers.
+    pub fn id(&self) -> u64 {
+        match self {
+            MissAnswer::Found { id, .. }
+            | MissAnswer::Denied { id }
+            | MissAnswer::Unknown { id } => *id,
+        }
+    }
+}
+
+/// The capacity of the denial cache, with [`SET_SIZE`] entries per hash value. A new denial evicts the oldest with the
+/// same hash. The evicted client then needs another query, and is reset later.
+const CAPACITY: usize = 16_384;
+
+/// Entries per hash value. With two, a pair of clients that retransmit alternately do not evict each other.
+const SET_SIZE: usize = 2;
+
+/// How long (ns) a first refusal stays valid. This exceeds a client's longest retransmission interval (two minutes in
+/// Linux).
+const REFUSAL_TTL_NS: u64 = 150_000_000_000;
+
+/// How far the sequence and acknowledgement numbers of two unanswered segments from one client may differ. The client
+/// retransmits at most one window, and its acknowledgement barely advances.
+const NEAR: (u32, u32) = (1 << 24, 1 << 20);
+
+/// A cached denial.
+#[derive(Clone, Copy, Debug)]
+struct Denial {
+    key: FlowKey,
+    /// The time of the latest denial.
+    last_ns: u64,
+    /// The first client segment that was refused because of the denial.
+    first: Option<Refusal>,
+}
+
+/// A segment of a client that was refused.
+#[derive(Clone, Copy, Debug)]
+struct Refusal {
+    at_ns: u64,
+    seq: u32,
+    ack: u32,
+}
+
+impl Refusal {
+    /// Whether a segment may be a retry on the same connection. A later connection from the port has other numbers.
+    fn may_precede(&self, seq: u32, ack: u32, now_ns: u64) -> bool {
+        let near = |one: u32, other: u32, distance: u32| {
+            one.wrapping_sub(other).wrapping_add(distance) <= 2 * distance
+        };
+        now_ns.saturating_sub(self.at_ns) < REFUSAL_TTL_NS
+            && near(seq, self.seq, NEAR.0)
+            && near(ack, self.ack, NEAR.1)
+    }
+}
+
+/// Caches recent denials, so that a flow's next packets need no query. The session table is searched first, so a new
+/// session needs no invalidation here. A session that is registered with this director as a witness does invalidate
+/// its denial ([`SessionTable::registered_since`]).
+///
+/// A single denial never resets a client, because every director denies a new session until its registration reaches
+/// the witnesses. The first refusal is therefore kept for longer, and the client is reset only when a retry is denied
+/// as well.
+///
+/// [`SessionTable::registered_since`]: crate::session::SessionTable::heard_since
+pub(in crate::core) struct DenialCache {
+    entries: Vec<Option<Denial>>,
+    hasher: RandomState,
+}
+
+impl DenialCache {
+    pub(in crate::core) fn new(hasher: RandomState) -> DenialCache {
+        DenialCache { entries: vec![None; CAPACITY], hasher }
+    }
+
+    /// The range of entries for a key's hash.
+    fn set_range(&self, key: &FlowKey) -> Range<usize> {
+        let first = self.hasher.hash_one(key) as usize % (CAPACITY / SET_SIZE) * SET_SIZE;
+        first..first + SET_SIZE
+    }
+
+    /// The entry that holds this key's denial, or else the entry that a new denial would replace.
+    fn entry_for(&mut self, key: &FlowKey) -> Option<&mut Option<Denial>> {
+        let range = self.set_range(key);
+        let eviction_order = |entry: &Option<Denial>| match entry {
+            Some(denial) if denial.key == *key => (0, 0),
+            Some(denial) => (1, denial.last_ns + 1),
+            None => (1, 0),
+        };
+        self.entries.get_mut(range)?.iter_mut().min_by_key(|entry| eviction_order(entry))
+    }
+
+    /// Records a denial of this key.
+    pub(in crate::core) fn insert(&mut self, key: &FlowKey, now_ns: u64) {
+        let Some(entry) = self.entry_for(key) else { return };
+        let before = entry.as_ref().filter(|denial| denial.key == *key);
+        let first = before.and_then(|denial| denial.first);
+        *entry = Some(Denial { key: *key, last_ns: now_ns, first });
+    }
+
+    /// Removes the denial of a key whose session was found.
+    pub(in crate::core) fn remove(&mut self, key: &FlowKey) {
+        if let Some(entry) = self.entry_for(key) {
+            entry.take_if(|denial| denial.key == *key);
+        }
+    }
+
+    /// The time of this key's latest denial.
+    pub(in crate::core) fn last_ns(&self, key: &FlowKey) -> Option<u64> {
+        let mut denials = self.entries.get(self.set_range(key))?.iter().flatten();
+        denials.find(|denial| denial.key == *key).map(|denial| denial.last_ns)
+    }
+
+    /// Whether the client was refused before and then denied again at least `after_ns` later. If it was not refused
+    /// before, this segment is recorded as the first refusal.
+    pub(in crate::core) fn confirm(
+        &mut self,
+        key: &FlowKey,
+        (seq, ack): (u32, u32),
+        now_ns: u64,
+        after_ns: u64,
+    ) -> bool {
+        let denial =
+            self.entry_for(key).and_then(Option::as_mut).filter(|denial| denial.key == *key);
+        let Some(denial) = denial else { return false };
+        match denial.first.filter(|first| first.may_precede(seq, ack, now_ns)) {
+            Some(first) => denial.last_ns.saturating_sub(first.at_ns) >= after_ns,
+            None => {
+                denial.first = Some(Refusal { at_ns: now_ns, seq, ack });
+                false
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_schema::flow::Protocol;
+
+    const AFTER_NS: u64 = 150;
+
+    fn key(port: u16) -> FlowKey {
+        FlowKey::new(Protocol::Tcp, ([192, 0, 2, 1], port).into(), ([10, 0, 0, 1], 80).into())
+    }
+
+    fn denials() -> DenialCache {
+        DenialCache::new(RandomState::with_seeds(1, 2, 3, 4))
+    }
+
+    #[test]
+    fn denial_is_cached_until_forgotten() {
+        let mut denials = denials();
+        denials.insert(&key(1), 60);
+        assert_eq!((denials.last_ns(&key(1)), denials.last_ns(&key(2))), (Some(60), None));
+        denials.remove(&key(2));
+        denials.insert(&key(1), 70);
+        assert_eq!(denials.last_ns(&key(1)), Some(70));
+        denials.remove(&key(1));
+        assert_eq!(denials.last_ns(&key(1)), None);
+    }
+
+    #[test]
+    fn later_denial_confirms_the_first() {
+        let mut denials = denials();
+        let (key, numbers) = (key(1), (100, 200));
+        assert!(!denials.confirm(&key, numbers, 0, AFTER_NS), "not denied yet");
+        denials.insert(&key, 10);
+        for at_ns in [10, 100, 400] {
+            assert!(!denials.confirm(&key, numbers, at_ns, AFTER_NS), "denied once");
+        }
+        denials.insert(&key, 159);
+        assert!(!denials.confirm(&key, numbers, 500, AFTER_NS), "too early");
+        denials.insert(&key, 160);
+        assert!(denials.confirm(&key, numbers, 500, AFTER_NS));
+        assert!(denials.confirm(&key, (u32::MAX, 0), 600, AFTER_NS), "near");
+    }
+
+    /// Both clients are eventually reset. A third client evicts the one with the oldest denial.
+    #[test]
+    fn two_colliding_denials_are_both_kept() {
+        let mut denials = denials();
+        let first = denials.set_range(&key(1));
+        let mut same = (2..).map(key).filter(|key| denials.set_range(key) == first);
+        let (one, other, third) = (key(1), same.next().unwrap(), same.next().unwrap());
+        let numbers = (100, 200);
+        for (at_ns, confirmed) in [(0, false), (AFTER_NS, true)] {
+            for key in [&one, &other] {
+                denials.insert(key, at_ns);
+                assert_eq!(denials.confirm(key, numbers, at_ns, AFTER_NS), confirmed);
+            }
+        }
+        denials.insert(&one, 300);
+        denials.insert(&third, 400);
+        let last_ns = [&one, &other, &third].map(|key| denials.last_ns(key));
+        assert_eq!(last_ns, [Some(300), None, Some(400)]);
+    }
+
+    #[test]
+    fn old_or_unrelated_refusal_confirms_nothing() {
+        let (key, numbers) = (key(1), (100, 200));
+        let refused = || {
+            let mut denials = denials();
+            denials.insert(&key, 10);
+            assert!(!denials.confirm(&key, numbers, 10, AFTER_NS));
+            denials
+        };
+        for (next, at_ns, confirmed) in [
+            (numbers, 9 + REFUSAL_TTL_NS, true),
+            (numbers, 10 + REFUSAL_TTL_NS, false),
+            ((100 + NEAR.0, 200 + NEAR.1), 500, true),
+            ((101 + NEAR.0, 200), 500, false),
+            ((100, 201 + NEAR.1), 500, false),
+        ] {
+            let mut denials = refused();
+            denials.insert(&key, at_ns);
+            assert_eq!(denials.confirm(&key, next, at_ns, AFTER_NS), confirmed, "{next:?}");
+            if !confirmed {
+                let at_ns = at_ns + AFTER_NS;
+                denials.insert(&key, at_ns);
+                assert!(denials.confirm(&key, next, at_ns, AFTER_NS), "{next:?} again");
+            }
+        }
+        let mut denials = refused();
+        denials.remove(&key);
+        denials.insert(&key, 500);
+        assert!(!denials.confirm(&key, numbers, 500, AFTER_NS), "the session was found in between");
+    }
+}

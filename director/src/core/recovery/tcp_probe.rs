@@ -1,0 +1,308 @@
+//! Probes both ends of a TCP connection that has been idle too long, and resets an end whose peer is gone.
+//!
+//! An endpoint accepts a RST only with exactly the sequence number that it expects (RFC 5961 section 3.2), and the
+//! recorded numbers may be one packet behind. The probe is a bare ACK with an old sequence number. The endpoint drops
+//! it as unacceptable and replies with an ACK that carries its current numbers (RFC 9293 section 3.10.7.4).
+//!
+//! If the reply's numbers equal the recorded ones, that end is idle: it has sent and received nothing
+//! since, over any path. If the other end is idle too, both still have the connection, and the session is kept. If the
+//! other end does not answer a second probe either, at this director or any other, the idle end is reset. Any other
+//! numbers show that the connection is in use, and the session is kept.
+//!
+//! The same probe is sent to a backend when a client's segment is far from the recorded numbers. The reply updates the
+//! record, so the client's retransmission matches if it belongs to that connection.
+#![forbid(unsafe_code)]
+
+use holdfast_schema::flow::FlowKey;
+use holdfast_schema::session::SessionFlags;
+
+use super::revalidation::StaleRecord;
+use super::waiting_room::WaitFor;
+use crate::core::counters::Count;
+use crate::core::packet::frame::{Frame, Verdict};
+use crate::core::packet::packet_meta::{Meta, Segment};
+use crate::core::packet::{local_reply, proxy_header};
+use crate::core::{BatchContext, Core, Release};
+use crate::counter_slots::Sender;
+use crate::drop_reason::DropReason;
+use crate::session::{IdleVerdict, Probe, Session, Side, Slot};
+use crate::tables::ForwardingTables;
+use crate::wire::TcpFlags;
+use crate::wire::emit::{BareSegment, bare_frame};
+
+/// The end sequence number and the acknowledgement number of one direction's last packet.
+type SeqAck = Option<(u32, u32)>;
+
+/// The sequence numbers that an idle end should have, each from two sources.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::core) struct IdleNumbers {
+    /// The next number that it sends: the end of its own last packet, or its peer's acknowledgement.
+    pub(in crate::core) next: [Option<u32>; 2],
+    /// The next number that it expects: the end of its peer's last packet, or its own acknowledgement.
+    pub(in crate::core) expected: [Option<u32>; 2],
+}
+
+impl IdleNumbers {
+    /// The numbers of the end whose last packet had `own`, and whose peer's last packet had `peer`.
+    fn from_last_packets(own: SeqAck, peer: SeqAck) -> IdleNumbers {
+        // A direction that no director has seen is reported as zeros, and a SYN acknowledges nothing.
+        let seen = |numbers: SeqAck| numbers.filter(|numbers| *numbers != (0, 0));
+        let end = |numbers: SeqAck| seen(numbers).map(|(end, _)| end);
+        let acked = |numbers: SeqAck| seen(numbers).map(|(_, ack)| ack).filter(|ack| *ack != 0);
+        IdleNumbers { next: [end(own), acked(peer)], expected: [end(peer), acked(own)] }
+    }
+
+    /// Whether a segment is this end's reply to a probe and shows that it has been idle. (A keep-alive does not match,
+    /// because its sequence number is one lower.)
+    fn matches_reply(&self, segment: &Segment) -> bool {
+        const CONTROL_FLAGS: u8 = TcpFlags::FIN.0 | TcpFlags::SYN.0 | TcpFlags::RST.0;
+        let bare = segment.flags.has(TcpFlags::ACK)
+            && segment.flags.0 & CONTROL_FLAGS == 0
+            && !segment.has_data;
+        bare && self.next.contains(&Some(segment.seq)) && self.expected.contains(&Some(segment.ack))
+    }
+}
+
+/// The action for a segment of an expiring session.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::core) enum ExpiryAction {
+    /// It is forwarded.
+    Forward,
+    /// Its sender is idle. The segment is dropped, because it carries nothing new, and the other end's reply decides.
+    Wait,
+    /// Its sender is idle, and the other end has not replied here. The other directors are queried for that reply.
+    Query,
+    /// Its sender is reset.
+    Reset,
+}
+
+/// The later of two sequence numbers (RFC 1982), or the only one.
+fn later([one, two]: [Option<u32>; 2]) -> Option<u32> {
+    match (one, two) {
+        (Some(one), Some(two)) => Some(if two.wrapping_sub(one) < 1 << 31 { two } else { one }),
+        (known, None) | (None, known) => known,
+    }
+}
+
+/// The recorded sequence numbers of one end.
+pub(in crate::core) fn idle_numbers(session: &Session<'_>, side: Side) -> IdleNumbers {
+    let (client, backend) = (session.seq_numbers(Side::Client), session.seq_numbers(Side::Backend));
+    match side {
+        Side::Client => IdleNumbers::from_last_packets(client, backend),
+        Side::Backend => IdleNumbers::from_last_packets(backend, client),
+    }
+}
+
+/// Builds the probe that makes one end report its sequence numbers. It acknowledges `ack`, or by default that end's
+/// next sequence number. Returns `None` if the numbers are not even roughly known.
+fn build_probe(session: &Session<'_>, side: Side, ack: Option<u32>) -> Option<BareSegment> {
+    // With direct server return, only the client's own packets are sent to the backend.
+    if side == Side::Backend && session.mode().is_direct() {
+        return None;
+    }
+    // The probe reverses the key of that end's packets.
+    let key = match side {
+        Side::Client => session.key(),
+        Side::Backend => session.reply(),
+    };
+    let idle = idle_numbers(session, side);
+    let flags = session.flags();
+    let seq = match (side, flags.has(SessionFlags::PROXY_HEADER)) {
+        (Side::Backend, true) if flags.has(SessionFlags::PROXY_HEADER_ACKED) => {
+            // After lost data, the client's last number lies inside the backend's window and would get no answer.
+            let [sent, acknowledged] = idle.expected;
+            acknowledged
+                .or(sent)?
+                .wrapping_add(proxy_header::header_len(&session.key()))
+                .wrapping_sub(1)
+        }
+        // With a SYN cookie, a later number could open a connection that starts behind the PROXY header.
+        (Side::Backend, true) => session.incarnation().isn,
+        _ => later(idle.expected)?.wrapping_sub(1),
+    };
+    Some(BareSegment {
+        src: (key.dst, key.dst_port),
+        dst: (key.src, key.src_port),
+        seq,
+        // If that end no longer has the connection, its reset carries this as the sequence number.
+        ack: ack.or(later(idle.next))?,
+        flags: TcpFlags::ACK,
+    })
+}
+
+impl Core {
+    /// Sends the probes for an expired session, unless it was revived or freed in the meantime.
+    pub fn probe(
+        &mut self,
+        tables: &ForwardingTables,
+        now_ns: u64,
+        probe: &Probe,
+        release: &mut Release<'_>,
+    ) {
+        let _ = self.begin_batch(tables, now_ns);
+        let targets = [
+            (probe.client, Side::Client, Count::ProbesToClient),
+            (probe.backend, Side::Backend, Count::ProbesToBackend),
+        ];
+        for (requested, side, count) in targets {
+            if !requested {
+                continue;
+            }
+            let segment = self.table.session_to_probe(probe).and_then(|session| {
+                let segment = build_probe(&session, side, None)?;
+                let key = if side == Side::Client { session.key() } else { session.reply() };
+                Some((segment, tables.next_hop(&key.src)?))
+            });
+            if let Some((segment, hop)) = segment {
+                let (mut bytes, len) = bare_frame(&segment, hop.dst_mac, hop.src_mac);
+                self.counters.add(count, 1);
+                release(&mut Frame::new(&mut bytes, 0, len), Verdict::Transmit);
+            }
+        }
+        self.end_batch();
+    }
+
+    /// Sends the backend a probe in place of a client's segment that contradicts the recorded sequence numbers, or
+    /// that may belong to another backend's connection.
+    ///
+    /// If no director saw the SYN-ACK, the probe carries the client's acknowledgement number. The backend that sent
+    /// the SYN-ACK then replies with its numbers, even if its handshake is incomplete. Any other backend replies with
+    /// a reset that the client would accept, so no director forwards it
+    /// ([`denies_handshake`](crate::core::packet::tcp_state::denies_handshake)). The right backend also sends a reset if it used a SYN
+    /// cookie and kept no state (RFC 4987 section 3.6). Such a connection is lost.
+    ///
+    /// Segments that need no acknowledgement cause at most one probe. Otherwise the client's response to the
+    /// backend's reply would cause the next probe, in a loop.
+    #[cold]
+    pub(in crate::core) fn probe_on_mismatch(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
+        slot: Slot,
+        segment: &Segment,
+        drop_reason: DropReason,
+    ) -> Verdict {
+        let session = self.table.session(slot);
+        let established = session.flags().established();
+        let may_probe = segment.len > 0 || !session.was_probed();
+        let ack = (!established).then_some(segment.ack);
+        let probe = build_probe(&session, Side::Backend, ack).filter(|_| may_probe);
+        let hop = ctx.tables.next_hop(&session.reply().src);
+        let sent =
+            probe.zip(hop).and_then(|(probe, hop)| local_reply::bare_segment(frame, &probe, &hop));
+        if sent.is_none() {
+            return self.drop(drop_reason);
+        }
+        session.note_probed(ctx.now_ms);
+        self.counters.add(Count::AnsweredProbe, 1);
+        Verdict::Transmit
+    }
+
+    /// Sends the backend a probe in place of a client's segment. The probe contains nothing from that segment.
+    #[cold]
+    pub(in crate::core) fn probe_backend(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
+        slot: Slot,
+        drop_reason: DropReason,
+    ) -> Verdict {
+        let session = self.table.session(slot);
+        let probe = build_probe(&session, Side::Backend, None);
+        let hop = ctx.tables.next_hop(&session.reply().src);
+        if probe
+            .zip(hop)
+            .and_then(|(probe, hop)| local_reply::bare_segment(frame, &probe, &hop))
+            .is_none()
+        {
+            return self.drop(drop_reason);
+        }
+        self.counters.add(Count::AnsweredProbe, 1);
+        Verdict::Transmit
+    }
+
+    /// Classifies a segment of an expiring session. Anything but an idle end's probe reply or a reset revives the
+    /// session.
+    #[cold]
+    pub(in crate::core) fn classify_expiring(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        (slot, side): (Slot, Side),
+        segment: &Segment,
+    ) -> ExpiryAction {
+        let session = self.table.session(slot);
+        if segment.flags.has(TcpFlags::RST) {
+            return ExpiryAction::Forward;
+        }
+        let answered = session.accepts_probe_replies(ctx.now_ms);
+        let is_idle =
+            idle_numbers(&session, side).matches_reply(segment) || !self.table.can_cancel_expiry();
+        if answered && is_idle {
+            return match session.note_idle_reply(side, ctx.now_ms) {
+                IdleVerdict::AwaitingPeer => ExpiryAction::Wait,
+                IdleVerdict::PeerSilent if !self.was_queried => ExpiryAction::Query,
+                IdleVerdict::PeerSilent | IdleVerdict::PeerReset => ExpiryAction::Reset,
+                IdleVerdict::BothIdle => {
+                    self.counters.add(Count::IdleKept, 1);
+                    session.note_both_idle(ctx.now_ms);
+                    session.revive();
+                    ExpiryAction::Wait
+                }
+            };
+        }
+        self.counters.add(Count::ExpiriesRefuted, 1);
+        session.revive();
+        ExpiryAction::Forward
+    }
+
+    /// Parks an end's probe reply and queries the other directors about the other end. Without room or budget the
+    /// reply is dropped, and the reply to the next probe tries again.
+    #[cold]
+    pub(in crate::core) fn query_other_end(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
+        key: &FlowKey,
+        meta: &Meta,
+        slot: Slot,
+    ) -> Verdict {
+        let stale = StaleRecord { slot, incarnation: self.table.session(slot).incarnation() };
+        // Leave half of the budget to packets whose session is entirely unknown.
+        let may_query = self.room.holds(key) || self.budget.is_half_full(ctx.now_ns);
+        let parked = may_query
+            && self.charge_query(ctx, key).is_ok()
+            && self.try_park(ctx, frame, key, meta, WaitFor::Answer).is_ok();
+        if !parked {
+            return self.drop(DropReason::EndAtRest);
+        }
+        self.room.set_stale(key, stale);
+        Verdict::Parked
+    }
+
+    /// Turns an end's probe reply into a reset for that end.
+    #[cold]
+    pub(in crate::core) fn reset_end(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
+        key: &FlowKey,
+        (slot, side): (Slot, Side),
+    ) -> Verdict {
+        let Some(hop) = ctx.tables.next_hop(&key.src) else {
+            return self.drop(DropReason::NoRoute);
+        };
+        if local_reply::reset(frame, &hop).is_none() {
+            return self.drop(DropReason::Internal);
+        }
+        self.counters.add(
+            match side {
+                Side::Client => Count::ExpiredClientsReset,
+                Side::Backend => Count::ExpiredBackendsReset,
+            },
+            1,
+        );
+        self.table.counter_slots().count_reset(self.table.counter_slot(slot), Sender::Director);
+        self.table.session(slot).note_reset(side);
+        Verdict::Transmit
+    }
+}

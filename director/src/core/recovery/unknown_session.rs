@@ -1,0 +1,243 @@
+//! Handles packets whose session is unknown: opens a session, queries the other directors, or rejects the packet.
+
+use holdfast_schema::config::{NewUdp, ReplicateAfter, UnknownSession};
+use holdfast_schema::flow::{Addr, FlowKey, Protocol};
+
+use super::miss::MissKind;
+use super::waiting_room::WaitFor;
+use crate::core::counters::Count;
+use crate::core::packet::frame::{Frame, Verdict};
+use crate::core::packet::local_reply;
+use crate::core::packet::packet_meta::{Content, Meta, Segment};
+use crate::core::rate_limit::BudgetError;
+use crate::core::{BatchContext, Core, PacketHistory};
+use crate::counter_slots::Sender;
+use crate::drop_reason::DropReason;
+use crate::tables::{ForwardingTables, ListenerEntry};
+use crate::wire::TcpFlags;
+
+/// Whether this address is a valid client address: unicast, and neither a VIP nor a LIP.
+pub(in crate::core) fn may_be_client(tables: &ForwardingTables, src: &Addr) -> bool {
+    let unicast = match src.v4_octets() {
+        // Excludes 0.0.0.0/8, loopback, multicast and the reserved range (RFC 6890).
+        Some([first, ..]) => first != 0 && first != 127 && first < 224,
+        // Excludes ::/96 (which contains unspecified and loopback), link-local and multicast (RFC 4291).
+        None => {
+            let [first, second, ..] = src.0;
+            src.0[..12] != [0; 12] && first != 0xff && !(first == 0xfe && second & 0xc0 == 0x80)
+        }
+    };
+    unicast && !tables.is_vip(src) && !tables.is_lip(src)
+}
+
+/// Whether a packet's source is a TCP listener with direct server return. Sent to a LIP, it is a health check's reply.
+fn is_from_dsr_listener(ctx: &BatchContext<'_>, key: &FlowKey) -> bool {
+    let listener = ctx.tables.listener(&key.src, key.src_port, Protocol::Tcp);
+    key.protocol == Protocol::Tcp && listener.is_some_and(|listener| listener.mode.is_direct())
+}
+
+impl Core {
+    /// Whether the session was denied recently and has not been registered here since.
+    fn has_recent_denial(&self, ctx: &BatchContext<'_>, key: &FlowKey) -> bool {
+        self.denials.last_ns(key).is_some_and(|denied_ns| {
+            ctx.now_ns.saturating_sub(denied_ns) < self.config.denial_ttl_ns
+                && !self.table.registered_since(key, denied_ns / 1_000_000)
+        })
+    }
+
+    /// Processes a packet whose session is neither in L1 nor in L2.
+    pub(in crate::core) fn process_unknown(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
+        key: &FlowKey,
+        meta: &Meta,
+        history: PacketHistory,
+    ) -> Verdict {
+        let denied = history == PacketHistory::Denied || self.has_recent_denial(ctx, key);
+        if ctx.tables.is_vip(&key.dst) {
+            let Some(listener) = ctx.tables.listener(&key.dst, key.dst_port, key.protocol) else {
+                return self.drop(DropReason::NoListener);
+            };
+            match (&meta.content, key.protocol) {
+                (Content::Error, _) if denied => self.drop(DropReason::IcmpDenied),
+                (Content::Error, _) => self.query(ctx, frame, key, meta),
+                (Content::Transport(segment), Protocol::Tcp) => {
+                    self.process_unknown_tcp(ctx, frame, key, meta, segment, denied, listener)
+                }
+                (Content::Transport(_), Protocol::Udp) => {
+                    // Sessions that are never replicated are not reported to other directors either.
+                    let cautious =
+                        self.query_udp && listener.replicate_after != ReplicateAfter::Never;
+                    let should_query = cautious || listener.new_udp == NewUdp::Ask;
+                    if denied || !should_query {
+                        self.open_udp(ctx, frame, key, meta, listener)
+                    } else {
+                        self.query_udp_flow(ctx, frame, key, meta, listener)
+                    }
+                }
+            }
+        } else if ctx.tables.is_lip(&key.dst)
+            || ctx.tables.is_dnat_source(&key.src, key.src_port, key.protocol)
+        {
+            match &meta.content {
+                Content::Transport(segment) if is_from_dsr_listener(ctx, key) => {
+                    self.handle_reach_reply(ctx, frame, key, segment)
+                }
+                Content::Transport(segment) if segment.flags.opens() => {
+                    self.drop(DropReason::SynToLip)
+                }
+                Content::Transport(_) if denied => self.drop(DropReason::ReplyDenied),
+                Content::Error if denied => self.drop(DropReason::IcmpDenied),
+                _ => self.query(ctx, frame, key, meta),
+            }
+        } else {
+            self.drop(DropReason::NotOurs)
+        }
+    }
+
+    #[allow(clippy::too_many_arguments)] // all arguments describe one packet
+    fn process_unknown_tcp(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
+        key: &FlowKey,
+        meta: &Meta,
+        segment: &Segment,
+        denied: bool,
+        listener: &ListenerEntry,
+    ) -> Verdict {
+        if segment.flags.opens() {
+            return self.open(ctx, frame, key, meta, segment, listener, None);
+        }
+        if segment.flags.has(TcpFlags::SYN) && !segment.flags.has(TcpFlags::ACK) {
+            return self.drop(DropReason::TcpFlags); // SYN with RST or FIN
+        }
+        if !denied {
+            return self.query(ctx, frame, key, meta);
+        }
+        if listener.unknown_session == UnknownSession::Drop || segment.flags.has(TcpFlags::RST) {
+            return self.drop(DropReason::SessionDenied);
+        }
+        // The session's registration may not have reached its witnesses yet, and the client will retransmit.
+        let numbers = (segment.seq, segment.ack);
+        if !self.denials.confirm(key, numbers, ctx.now_ns, self.config.confirm_denial_ns) {
+            return self.drop(DropReason::DeniedOnce);
+        }
+        let Some(hop) = ctx.tables.next_hop(&key.src) else {
+            return self.drop(DropReason::NoRoute);
+        };
+        match local_reply::reset(frame, &hop) {
+            Some(()) => {
+                self.counters.add(Count::AnsweredReset, 1);
+                let counter_slots = self.table.counter_slots();
+                counter_slots
+                    .count_reset(counter_slots.slot_for(listener.id, None), Sender::Director);
+                Verdict::Transmit
+            }
+            None => self.drop(DropReason::SessionDenied),
+        }
+    }
+
+    /// Parks the packet and queries the other directors. Drops the packet if the budget is used up.
+    pub(in crate::core) fn query(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
+        key: &FlowKey,
+        meta: &Meta,
+    ) -> Verdict {
+        match self.charge_query(ctx, key) {
+            Ok(()) => self.park(ctx, frame, key, meta, WaitFor::Answer),
+            Err(BudgetError::Overall) => self.drop(DropReason::AskBudget),
+            Err(BudgetError::Prefix) => self.drop(DropReason::AskBudgetPrefix),
+        }
+    }
+
+    /// Like `query`, but returns an error instead of dropping the packet.
+    pub(in crate::core) fn try_query(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &Frame<'_>,
+        key: &FlowKey,
+        meta: &Meta,
+    ) -> Result<(), ()> {
+        self.charge_query(ctx, key).map_err(|_| ())?;
+        self.try_park(ctx, frame, key, meta, WaitFor::Answer).map_err(|_| ())
+    }
+
+    /// Queries the other directors about a UDP flow. The flow is scheduled at once if a budget is used up, or if its
+    /// datagram cannot wait.
+    fn query_udp_flow(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
+        key: &FlowKey,
+        meta: &Meta,
+        listener: &ListenerEntry,
+    ) -> Verdict {
+        let worthwhile = listener.new_udp == NewUdp::Ask
+            || self.room.holds(key)
+            || self.udp_budget.allows(listener.id, ctx.now_ns);
+        if worthwhile && self.charge_query(ctx, key).is_ok() {
+            match self.try_park(ctx, frame, key, meta, WaitFor::Answer) {
+                Ok(()) => return Verdict::Parked,
+                // A query for this flow is pending, so opening a session now might create a second one.
+                Err(reason) if self.room.holds(key) => return self.drop(reason),
+                Err(_) => {}
+            }
+        }
+        self.counters.add(Count::UdpScheduledUnasked, 1);
+        self.open_udp(ctx, frame, key, meta, listener)
+    }
+
+    pub(in crate::core) fn charge_query(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        key: &FlowKey,
+    ) -> Result<(), BudgetError> {
+        if self.room.holds(key) {
+            return Ok(()); // a query is already pending
+        }
+        let client = ctx.tables.is_vip(&key.dst).then_some(&key.src);
+        self.budget.take(client, ctx.now_ns)
+    }
+
+    /// Puts a packet into the waiting room.
+    pub(in crate::core) fn park(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &Frame<'_>,
+        key: &FlowKey,
+        meta: &Meta,
+        wait_for: WaitFor,
+    ) -> Verdict {
+        match self.try_park(ctx, frame, key, meta, wait_for) {
+            Ok(()) => Verdict::Parked,
+            Err(reason) => self.drop(reason),
+        }
+    }
+
+    /// Puts a packet into the waiting room if there is room for it.
+    pub(in crate::core) fn try_park(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &Frame<'_>,
+        key: &FlowKey,
+        meta: &Meta,
+        wait_for: WaitFor,
+    ) -> Result<(), DropReason> {
+        let kind = match meta.content {
+            Content::Error => MissKind::IcmpError,
+            Content::Transport(_) if !ctx.tables.is_vip(&key.dst) => MissKind::LipReply,
+            Content::Transport(_) => match key.protocol {
+                Protocol::Tcp => MissKind::Tcp,
+                Protocol::Udp => MissKind::Udp,
+            },
+        };
+        let since_ns = self.waited_since_ns.unwrap_or(ctx.now_ns);
+        self.room.park(key, kind, wait_for, since_ns, frame.packet())?;
+        self.counters.add(Count::Parked, 1);
+        Ok(())
+    }
+}

@@ -1,0 +1,350 @@
+//! Issues the queries for waiting packets, and releases or drops the packets when an answer arrives, their session
+//! appears in the table, or they time out.
+
+use holdfast_schema::cluster::ListenerId;
+use holdfast_schema::flow::{FlowKey, Protocol};
+
+use super::miss::{MissAnswer, MissQuery};
+use super::waiting_room::{Chain, WaitFor};
+use crate::core::counters::Count;
+use crate::core::packet::frame::{Frame, HEADROOM, Verdict};
+use crate::core::packet::packet_meta::{self, Class};
+use crate::core::{BatchContext, Core, PacketHistory, Release};
+use crate::drop_reason::DropReason;
+use crate::session::Lookup;
+use crate::tables::ForwardingTables;
+
+/// The delay before retrying a lock after the second failure. The first retry is in the worker's next iteration.
+const LOCK_RETRY_NS: u64 = 250_000;
+
+/// The interval for checking whether a waiting flow's session has appeared without an answer.
+const CHECK_INTERVAL_NS: u64 = 1_000_000;
+
+/// The drop reason for packets with this key whose query timed out.
+fn timeout_reason(key: &FlowKey) -> DropReason {
+    match key.is_fragment() {
+        true => DropReason::FragmentAlone,
+        false => DropReason::MissTimeout,
+    }
+}
+
+/// The listener of a client's UDP flow, if the key is one.
+fn udp_listener(ctx: &BatchContext<'_>, key: &FlowKey) -> Option<ListenerId> {
+    let datagram = key.protocol == Protocol::Udp && !key.is_fragment();
+    let listener = ctx.tables.listener(&key.dst, key.dst_port, key.protocol);
+    listener.filter(|_| datagram).map(|listener| listener.id)
+}
+
+impl Core {
+    /// Appends the new and repeated queries that are due. There are at most
+    /// [`CoreConfig::waiting_flows`](crate::core::CoreConfig::waiting_flows), so a vector of that capacity never grows.
+    pub fn take_queries(&mut self, now_ns: u64, out: &mut Vec<MissQuery>) {
+        let counters = &mut self.counters;
+        self.room.for_each_due_query(now_ns, self.config.repeat_ns, |query, repeated| {
+            let count = if repeated { Count::QuestionsRepeated } else { Count::Questions };
+            counters.add(count, 1);
+            out.push(query);
+        });
+    }
+
+    /// Handles the answer to a query: installs the session, if any, and releases the waiting packets in order.
+    pub fn answer(
+        &mut self,
+        tables: &ForwardingTables,
+        now_ns: u64,
+        answer: &MissAnswer,
+        release: &mut Release<'_>,
+    ) {
+        let ctx = self.begin_batch(tables, now_ns);
+        let queried = self.room.key_of_query(answer.id());
+        if let Some(key) = queried
+            && let Some(listener) = udp_listener(&ctx, &key)
+        {
+            self.answer_udp(&ctx, (&key, listener), answer, release);
+            return self.end_batch();
+        }
+        // After a stall, the answer is as old as the packets and may be out of date.
+        let in_time = |key: &FlowKey| {
+            let since_ns = self.room.since_ns(key).unwrap_or(0);
+            !self.has_timed_out(now_ns, since_ns)
+        };
+        let key = queried.filter(in_time);
+        if key.is_none() {
+            self.counters.add(Count::AnswersLate, 1);
+            if let Some(answered) = &queried
+                && let Some(chain) = self.room.detach(answered)
+            {
+                self.discard_chain(chain, timeout_reason(answered), release);
+            }
+        }
+        match answer {
+            MissAnswer::Found { record, .. } => {
+                self.counters.add(Count::AnswersFound, 1);
+                if let Some(key) = &queried {
+                    self.denials.remove(key);
+                }
+                // Install the session even if no packet waits any more, because the sender will retransmit. This fails
+                // if a session here takes precedence or the table is full. A packet that still finds no session is
+                // queried again until it times out.
+                let installed = self.table.learn(record, ctx.now_ms);
+                if let Some(fragment) = queried.filter(FlowKey::is_fragment) {
+                    self.table.learn_fragment(&fragment, record);
+                }
+                // Packets of the other direction may wait for it, too.
+                self.next_check_ns = 0;
+                let stale = key.and_then(|key| self.room.stale_of(&key));
+                if let Some(key) = key
+                    && !installed
+                    && stale
+                        .is_some_and(|record_in_use| record.incarnation > record_in_use.incarnation)
+                {
+                    // The local record is stale and would send the packets to the wrong backend.
+                    if let Some(chain) = self.room.detach(&key) {
+                        self.discard_chain(chain, DropReason::MissUnknown, release);
+                    }
+                } else if let Some(key) = key {
+                    self.release_answered(&ctx, &key, release);
+                }
+            }
+            // The first fragment may still be in flight, so the query is repeated.
+            MissAnswer::Denied { .. } | MissAnswer::Unknown { .. }
+                if queried.is_some_and(|key| key.is_fragment()) =>
+            {
+                self.counters.add(Count::AnswersUnknown, 1);
+            }
+            MissAnswer::Denied { .. } | MissAnswer::Unknown { .. }
+                if key.is_some_and(|key| self.has_half_open(&key)) =>
+            {
+                self.counters.add(
+                    match answer {
+                        MissAnswer::Denied { .. } => Count::AnswersDenied,
+                        _ => Count::AnswersUnknown,
+                    },
+                    1,
+                );
+                if let Some(key) = key {
+                    self.release_answered(&ctx, &key, release);
+                }
+            }
+            MissAnswer::Denied { .. } => {
+                self.counters.add(Count::AnswersDenied, 1);
+                let queried_ms = |key| self.room.since_ns(key).unwrap_or(0) / 1_000_000;
+                match key {
+                    // The session was registered with this director after the query was sent.
+                    Some(key) if self.table.registered_since(&key, queried_ms(&key)) => {
+                        if let Some(chain) = self.room.detach(&key) {
+                            self.discard_chain(chain, DropReason::MissUnknown, release);
+                        }
+                    }
+                    Some(key) => {
+                        self.denials.insert(&key, now_ns);
+                        self.release(&ctx, &key, true, release);
+                    }
+                    None => {}
+                }
+            }
+            MissAnswer::Unknown { .. } => {
+                self.counters.add(Count::AnswersUnknown, 1);
+                if let Some(key) = key {
+                    self.abandon_query(&ctx, &key, DropReason::MissUnknown, release);
+                }
+            }
+        }
+        self.end_batch();
+    }
+
+    /// Handles the answer about a client's UDP flow. Its datagrams are never dropped for lack of a good answer, because
+    /// the client may not repeat them: the flow is scheduled as a new one instead.
+    fn answer_udp(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        (key, listener): (&FlowKey, ListenerId),
+        answer: &MissAnswer,
+        release: &mut Release<'_>,
+    ) {
+        let since_ns = self.room.since_ns(key).unwrap_or(0);
+        let in_time = !self.has_timed_out(ctx.now_ns, since_ns);
+        match answer {
+            MissAnswer::Found { record, .. } => {
+                self.counters.add(Count::AnswersFound, 1);
+                self.udp_budget.record(listener, true, ctx.now_ns);
+                self.denials.remove(key);
+                self.table.learn(record, ctx.now_ms);
+                // Replies may be waiting for this session, too.
+                self.next_check_ns = 0;
+                self.release_answered(ctx, key, release);
+            }
+            MissAnswer::Denied { .. } => {
+                self.counters.add(Count::AnswersDenied, 1);
+                // If the session was registered here meanwhile, the repeated query finds it.
+                if !(in_time && self.table.registered_since(key, since_ns / 1_000_000)) {
+                    self.udp_budget.record(listener, false, ctx.now_ns);
+                    self.denials.insert(key, ctx.now_ns);
+                    self.release(ctx, key, true, release);
+                }
+            }
+            // The query is repeated until the datagrams have waited long enough.
+            MissAnswer::Unknown { .. } => self.counters.add(Count::AnswersUnknown, 1),
+        }
+    }
+
+    /// Releases packets whose session has become known or whose lock is free again, and drops those
+    /// that waited too long. Call it after [`Core::process`], and every millisecond, while
+    /// [`Core::parked`] is not 0. Calling it more often costs next to nothing.
+    pub fn poll(&mut self, tables: &ForwardingTables, now_ns: u64, release: &mut Release<'_>) {
+        let check_due = now_ns >= self.next_check_ns;
+        if self.room.len() > 0 && (check_due || self.room.waits_for_lock()) {
+            if check_due {
+                self.next_check_ns = now_ns + CHECK_INTERVAL_NS;
+            }
+            let ctx = self.begin_batch(tables, now_ns);
+            let mut waiting = std::mem::take(&mut self.waiting_keys);
+            waiting.clear();
+            self.room.list(&mut waiting);
+            for flow in &waiting {
+                if flow.wait_for == WaitFor::Answer && !check_due {
+                    continue;
+                }
+                let timed_out = self.has_timed_out(now_ns, flow.since_ns);
+                let retry = match flow.wait_for {
+                    WaitFor::Lock => flow.next_ns <= now_ns,
+                    WaitFor::Answer if flow.key.is_fragment() => {
+                        self.table.flow_of_fragment(&flow.key).is_some()
+                    }
+                    WaitFor::Answer => match self.table.lookup(&flow.key) {
+                        Lookup::Found(slot, side) => {
+                            flow.stale_slot != Some(slot)
+                                && (timed_out || !self.is_half_open(&flow.key, (slot, side)))
+                        }
+                        Lookup::Absent | Lookup::Contended => false,
+                    },
+                };
+                if retry {
+                    self.release(&ctx, &flow.key, false, release);
+                    // The lock's holder may have been preempted, and spinning would take time from other flows.
+                    self.room.postpone_retry(&flow.key, now_ns + LOCK_RETRY_NS);
+                }
+                // Packets that were parked again keep their original start time.
+                if timed_out
+                    && flow.wait_for == WaitFor::Answer
+                    && let Some(listener) = udp_listener(&ctx, &flow.key)
+                {
+                    if self.room.holds(&flow.key) {
+                        self.udp_budget.record(listener, false, now_ns);
+                        self.counters.add(Count::UdpScheduledUnasked, 1);
+                        self.release(&ctx, &flow.key, true, release);
+                    }
+                } else if timed_out {
+                    let reason = match flow.wait_for {
+                        WaitFor::Answer => timeout_reason(&flow.key),
+                        WaitFor::Lock => DropReason::Contended,
+                    };
+                    self.abandon_query(&ctx, &flow.key, reason, release);
+                }
+            }
+            self.waiting_keys = waiting;
+        }
+        self.end_batch();
+    }
+
+    /// Whether a packet that has waited since `since_ns` has timed out.
+    pub(in crate::core) fn has_timed_out(&self, now_ns: u64, since_ns: u64) -> bool {
+        now_ns.saturating_sub(since_ns) >= self.config.wait_ns
+    }
+
+    /// Whether the session that packets with this key wait for is now in the table.
+    pub(in crate::core) fn has_session_arrived(&self, key: &FlowKey) -> bool {
+        match self.table.lookup(key) {
+            Lookup::Found(slot, side) => {
+                let is_stale =
+                    self.room.stale_of(key).is_some_and(|record_in_use| record_in_use.slot == slot);
+                !is_stale && !self.is_half_open(key, (slot, side))
+            }
+            Lookup::Absent | Lookup::Contended => false,
+        }
+    }
+
+    /// Whether packets with this key have a half-open session here, and wait only for a possible duplicate of it.
+    pub(in crate::core) fn has_half_open(&self, key: &FlowKey) -> bool {
+        match self.table.lookup(key) {
+            Lookup::Found(slot, side) => self.is_half_open(key, (slot, side)),
+            Lookup::Absent | Lookup::Contended => false,
+        }
+    }
+
+    /// Releases the packets of a flow whose query was answered.
+    pub(in crate::core) fn release_answered(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        key: &FlowKey,
+        release: &mut Release<'_>,
+    ) {
+        self.release(ctx, key, false, release);
+        // If the packets were parked again, delay the next query. Otherwise useless answers would cause a tight loop.
+        self.room.postpone_query(key, ctx.now_ns + self.config.repeat_ns);
+    }
+
+    pub(in crate::core) fn release(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        key: &FlowKey,
+        denied: bool,
+        release: &mut Release<'_>,
+    ) {
+        let Some(mut chain) = self.room.detach(key) else { return };
+        let history = if denied { PacketHistory::Denied } else { PacketHistory::Waited };
+        (self.waited_since_ns, self.was_queried) = (Some(chain.since_ns), chain.queried);
+        let mut parked_again = false;
+        while let Some(mut packet) = self.room.take(&mut chain) {
+            self.counters.add(Count::Released, 1);
+            let mut frame = Frame::new(&mut packet.data, HEADROOM, packet.len);
+            let verdict = match packet_meta::classify(frame.packet()) {
+                // The previous packet was parked again, and this one must not overtake it.
+                Ok(Class::Flow(key, meta)) if parked_again => {
+                    self.park(ctx, &frame, &key, &meta, WaitFor::Lock)
+                }
+                Ok(Class::Flow(key, meta)) => {
+                    self.process_flow(ctx, &mut frame, &key, &meta, None, history)
+                }
+                Ok(Class::Fragment) => self.process_fragment(ctx, &mut frame, history),
+                // It was a packet of a flow when it was parked.
+                Ok(Class::Echo(..) | Class::TunnelError) | Err(_) => {
+                    self.drop(DropReason::Internal)
+                }
+            };
+            match verdict {
+                Verdict::Parked => parked_again = true,
+                verdict => release(&mut frame, verdict),
+            }
+            self.room.recycle(packet);
+        }
+        (self.waited_since_ns, self.was_queried) = (None, false);
+    }
+
+    pub(in crate::core) fn discard_chain(
+        &mut self,
+        mut chain: Chain,
+        reason: DropReason,
+        release: &mut Release<'_>,
+    ) {
+        while let Some(mut packet) = self.room.take(&mut chain) {
+            let verdict = self.drop(reason);
+            release(&mut Frame::new(&mut packet.data, HEADROOM, packet.len), verdict);
+            self.room.recycle(packet);
+        }
+    }
+
+    /// Drops all packets that wait.
+    pub fn discard_waiting(&mut self, reason: DropReason) {
+        let mut waiting = std::mem::take(&mut self.waiting_keys);
+        waiting.clear();
+        self.room.list(&mut waiting);
+        for flow in &waiting {
+            if let Some(chain) = self.room.detach(&flow.key) {
+                self.discard_chain(chain, reason, &mut |_, _| {});
+            }
+        }
+        self.waiting_keys = waiting;
+        self.end_batch();
+    }
+}

@@ -1,0 +1,484 @@
+//! The waiting room, which holds packets of unknown sessions until a query finds their session.
+//!
+//! It limits the number of packets, flows and packets per flow, and the packet size. The caller limits the waiting
+//! time. All memory is allocated at startup. The packets of a flow form a chain and leave in order of arrival.
+
+use ahash::RandomState;
+use holdfast_schema::flow::FlowKey;
+
+use super::miss::{MissKind, MissQuery};
+use super::revalidation::StaleRecord;
+use crate::core::packet::frame::HEADROOM;
+use crate::drop_reason::DropReason;
+use crate::session::Slot;
+
+/// The null index of a packet or flow.
+const NONE: u32 = u32::MAX;
+
+/// How many fragments of one packet may wait: a packet of 64 KiB has 54 at the smallest MTU of IPv6.
+const MAX_FRAGMENTS: u32 = 64;
+
+/// Fragments may fill only one part in this many of the room, because they are easy to forge.
+const FRAGMENT_SHARE_DIVISOR: u32 = 4;
+
+/// What a waiting flow waits for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::core) enum WaitFor {
+    /// The answer to a query.
+    Answer,
+    /// A lock of the session table.
+    Lock,
+}
+
+struct Packet {
+    data: Box<[u8]>,
+    len: u32,
+    next: u32,
+}
+
+/// A flow with waiting packets.
+struct Flow {
+    key: FlowKey,
+    kind: MissKind,
+    wait_for: WaitFor,
+    id: u64,
+    since_ns: u64,
+    /// When its query is due, or when its lock is to be retried.
+    next_ns: u64,
+    queried: bool,
+    /// The possibly stale record to use unless the query finds a newer one.
+    stale: Option<StaleRecord>,
+    /// The acknowledgement number of its first segment that does not fit a half-open session.
+    ack: Option<u32>,
+    first: u32,
+    last: u32,
+    packets: u32,
+    /// Chain of the hash bucket; for an unused record, the free list.
+    hash_next: u32,
+    /// Links of the list of flows, ordered by the time at which they began to wait.
+    older: u32,
+    newer: u32,
+}
+
+/// A snapshot of a waiting flow.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::core) struct WaitingFlow {
+    pub(in crate::core) key: FlowKey,
+    pub(in crate::core) wait_for: WaitFor,
+    pub(in crate::core) since_ns: u64,
+    pub(in crate::core) next_ns: u64,
+    /// The possibly stale session that its packets do not match.
+    pub(in crate::core) stale_slot: Option<Slot>,
+}
+
+/// A flow that was taken out of the room, with the first of its packets.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::core) struct Chain {
+    pub(in crate::core) since_ns: u64,
+    /// Whether a query was sent for it.
+    pub(in crate::core) queried: bool,
+    first: u32,
+}
+
+/// A packet that was taken out of the room. Its buffer has to be given back.
+pub(in crate::core) struct TakenPacket {
+    pub(in crate::core) data: Box<[u8]>,
+    pub(in crate::core) len: usize,
+    index: u32,
+}
+
+/// How large the room is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::core) struct RoomSize {
+    pub(in crate::core) packets: u32,
+    pub(in crate::core) flows: u32,
+    pub(in crate::core) packets_per_flow: u32,
+    pub(in crate::core) bytes_per_packet: u32,
+}
+
+pub(in crate::core) struct WaitingRoom {
+    packets: Vec<Packet>,
+    flows: Vec<Flow>,
+    heads: Vec<u32>,
+    hasher: RandomState,
+    free_packet: u32,
+    free_flow: u32,
+    oldest: u32,
+    newest: u32,
+    used_packets: u32,
+    used_flows: u32,
+    /// How many of the packets are fragments.
+    fragments: u32,
+    packets_per_flow: u32,
+    next_id: u64,
+    /// How many flows wait for a lock.
+    locked_flows: u32,
+    /// No query is due before this time.
+    due_ns: u64,
+}
+
+impl WaitingRoom {
+    pub(in crate::core) fn new(size: RoomSize, hasher: RandomState) -> WaitingRoom {
+        let (packets, flows) = (size.packets.clamp(1, 1 << 20), size.flows.clamp(1, 1 << 20));
+        let unused_key = FlowKey::new(
+            holdfast_schema::flow::Protocol::Tcp,
+            ([0, 0, 0, 0], 0).into(),
+            ([0, 0, 0, 0], 0).into(),
+        );
+        let link = |index: u32, count: u32| if index + 1 < count { index + 1 } else { NONE };
+        WaitingRoom {
+            packets: (0..packets)
+                .map(|index| Packet {
+                    data: vec![0; HEADROOM + size.bytes_per_packet as usize].into_boxed_slice(),
+                    len: 0,
+                    next: link(index, packets),
+                })
+                .collect(),
+            flows: (0..flows)
+                .map(|index| Flow {
+                    key: unused_key,
+                    kind: MissKind::Tcp,
+                    wait_for: WaitFor::Answer,
+                    id: 0,
+                    since_ns: 0,
+                    next_ns: 0,
+                    queried: false,
+                    stale: None,
+                    ack: None,
+                    first: NONE,
+                    last: NONE,
+                    packets: 0,
+                    hash_next: link(index, flows),
+                    older: NONE,
+                    newer: NONE,
+                })
+                .collect(),
+            heads: vec![NONE; (flows as usize * 2).next_power_of_two()],
+            hasher,
+            free_packet: 0,
+            free_flow: 0,
+            oldest: NONE,
+            newest: NONE,
+            used_packets: 0,
+            used_flows: 0,
+            fragments: 0,
+            packets_per_flow: size.packets_per_flow.max(1),
+            next_id: 0,
+            locked_flows: 0,
+            due_ns: 0,
+        }
+    }
+
+    /// The number of waiting packets.
+    #[inline]
+    pub(in crate::core) fn len(&self) -> u32 {
+        self.used_packets
+    }
+
+    #[cfg(test)]
+    fn flows(&self) -> u32 {
+        self.used_flows
+    }
+
+    fn bucket(&self, key: &FlowKey) -> usize {
+        self.hasher.hash_one(key) as usize & (self.heads.len() - 1)
+    }
+
+    fn flow(&self, index: u32) -> Option<&Flow> {
+        self.flows.get(index as usize)
+    }
+
+    fn position(&self, key: &FlowKey) -> Option<u32> {
+        let mut index = *self.heads.get(self.bucket(key))?;
+        while let Some(flow) = self.flow(index) {
+            if flow.key == *key {
+                return Some(index);
+            }
+            index = flow.hash_next;
+        }
+        None
+    }
+
+    /// Whether packets of this flow wait.
+    pub(in crate::core) fn holds(&self, key: &FlowKey) -> bool {
+        self.used_flows > 0 && self.position(key).is_some()
+    }
+
+    /// Whether a flow waits for a lock.
+    pub(in crate::core) fn waits_for_lock(&self) -> bool {
+        self.locked_flows > 0
+    }
+
+    /// The time at which a flow began to wait.
+    pub(in crate::core) fn since_ns(&self, key: &FlowKey) -> Option<u64> {
+        self.position(key).and_then(|index| self.flow(index)).map(|flow| flow.since_ns)
+    }
+
+    /// Records the possibly stale record that a waiting flow uses unless its query finds a newer one.
+    pub(in crate::core) fn set_stale(&mut self, key: &FlowKey, set_stale: StaleRecord) {
+        if let Some(flow) = self.position(key).and_then(|index| self.flows.get_mut(index as usize))
+        {
+            flow.stale = Some(set_stale);
+        }
+    }
+
+    /// The possibly stale record of a waiting flow.
+    pub(in crate::core) fn stale_of(&self, key: &FlowKey) -> Option<StaleRecord> {
+        self.position(key).and_then(|index| self.flow(index)).and_then(|flow| flow.stale)
+    }
+
+    /// Records the acknowledgement number that a waiting flow's query carries, unless it has one.
+    pub(in crate::core) fn set_ack(&mut self, key: &FlowKey, ack: u32) {
+        if let Some(flow) = self.position(key).and_then(|index| self.flows.get_mut(index as usize))
+        {
+            flow.ack.get_or_insert(ack);
+        }
+    }
+
+    /// The acknowledgement number that a waiting flow's query carries.
+    pub(in crate::core) fn ack_of(&self, key: &FlowKey) -> Option<u32> {
+        self.position(key).and_then(|index| self.flow(index)).and_then(|flow| flow.ack)
+    }
+
+    /// Postpones a flow's next query.
+    pub(in crate::core) fn postpone_query(&mut self, key: &FlowKey, from_ns: u64) {
+        if let Some(flow) = self.position(key).and_then(|index| self.flows.get_mut(index as usize))
+            && flow.wait_for == WaitFor::Answer
+        {
+            flow.next_ns = from_ns;
+        }
+    }
+
+    /// Postpones the retry of a flow that waits for a lock.
+    pub(in crate::core) fn postpone_retry(&mut self, key: &FlowKey, until_ns: u64) {
+        if let Some(flow) = self.position(key).and_then(|index| self.flows.get_mut(index as usize))
+            && flow.wait_for == WaitFor::Lock
+        {
+            flow.next_ns = until_ns;
+        }
+    }
+
+    /// Copies a packet into the room, at the end of its flow's chain.
+    pub(in crate::core) fn park(
+        &mut self,
+        key: &FlowKey,
+        kind: MissKind,
+        wait_for: WaitFor,
+        since_ns: u64,
+        bytes: &[u8],
+    ) -> Result<(), DropReason> {
+        let known = self.position(key);
+        let packets = known.and_then(|index| self.flow(index)).map_or(0, |flow| flow.packets);
+        let fragment = kind == MissKind::Fragment;
+        if fragment {
+            let max_fragments = self.packets.len() as u32 / FRAGMENT_SHARE_DIVISOR;
+            if packets >= MAX_FRAGMENTS || self.fragments >= max_fragments {
+                return Err(DropReason::FragmentRoomFull);
+            }
+        } else if packets >= self.packets_per_flow {
+            return Err(DropReason::WaitingFlowFull);
+        }
+        let packet_index = self.free_packet;
+        let Some(packet) = self.packets.get_mut(packet_index as usize) else {
+            return Err(DropReason::WaitingRoomFull);
+        };
+        if bytes.len() + HEADROOM > packet.data.len() {
+            return Err(DropReason::ParkTooLarge);
+        }
+        let flow_index = match known {
+            Some(index) => index,
+            None => self
+                .insert_flow(key, kind, wait_for, since_ns)
+                .ok_or(DropReason::WaitingRoomFull)?,
+        };
+        let (Some(packet), Some(flow)) =
+            (self.packets.get_mut(packet_index as usize), self.flows.get_mut(flow_index as usize))
+        else {
+            return Err(DropReason::Internal);
+        };
+        self.free_packet = packet.next;
+        packet.next = NONE;
+        packet.len = bytes.len() as u32;
+        if let Some(to) = packet.data.get_mut(HEADROOM..HEADROOM + bytes.len()) {
+            to.copy_from_slice(bytes);
+        }
+        if wait_for == WaitFor::Answer && flow.wait_for == WaitFor::Lock {
+            // A flow that waited for a lock may turn out to be unknown.
+            (flow.wait_for, flow.next_ns) = (WaitFor::Answer, 0);
+            self.locked_flows -= 1;
+            self.due_ns = 0;
+        }
+        if flow.kind == MissKind::IcmpError {
+            flow.kind = kind;
+        }
+        flow.packets += 1;
+        self.fragments += u32::from(fragment);
+        let before = std::mem::replace(&mut flow.last, packet_index);
+        match self.packets.get_mut(before as usize) {
+            Some(before) => before.next = packet_index,
+            None => flow.first = packet_index,
+        }
+        self.used_packets += 1;
+        Ok(())
+    }
+
+    fn insert_flow(
+        &mut self,
+        key: &FlowKey,
+        kind: MissKind,
+        wait_for: WaitFor,
+        since_ns: u64,
+    ) -> Option<u32> {
+        let (index, bucket) = (self.free_flow, self.bucket(key));
+        let (newest, id) = (self.newest, self.next_id << 32 | u64::from(index));
+        let head = self.heads.get_mut(bucket)?;
+        let flow = self.flows.get_mut(index as usize)?;
+        self.free_flow = flow.hash_next;
+        *flow = Flow {
+            key: *key,
+            kind,
+            wait_for,
+            id,
+            since_ns,
+            next_ns: 0,
+            queried: false,
+            stale: None,
+            ack: None,
+            first: NONE,
+            last: NONE,
+            packets: 0,
+            hash_next: std::mem::replace(head, index),
+            older: newest,
+            newer: NONE,
+        };
+        match self.flows.get_mut(newest as usize) {
+            Some(newest) => newest.newer = index,
+            None => self.oldest = index,
+        }
+        self.newest = index;
+        self.used_flows += 1;
+        match wait_for {
+            WaitFor::Lock => self.locked_flows += 1,
+            WaitFor::Answer => self.due_ns = 0,
+        }
+        self.next_id = (self.next_id + 1) & u64::from(u32::MAX);
+        Some(index)
+    }
+
+    /// Takes a flow out of the room; its packets are to be taken one by one with [`Self::take`].
+    pub(in crate::core) fn detach(&mut self, key: &FlowKey) -> Option<Chain> {
+        let index = self.position(key)?;
+        let bucket = self.bucket(key);
+        let flow = self.flow(index)?;
+        let (hash_next, older, newer) = (flow.hash_next, flow.older, flow.newer);
+        let chain = Chain { since_ns: flow.since_ns, queried: flow.queried, first: flow.first };
+        // Unlink the flow from its hash chain.
+        let head = self.heads.get_mut(bucket)?;
+        if *head == index {
+            *head = hash_next;
+        } else {
+            let mut before = *head;
+            while let Some(flow) = self.flows.get_mut(before as usize) {
+                if flow.hash_next == index {
+                    flow.hash_next = hash_next;
+                    break;
+                }
+                before = flow.hash_next;
+            }
+        }
+        // Unlink the flow from the list by age.
+        match self.flows.get_mut(older as usize) {
+            Some(older) => older.newer = newer,
+            None => self.oldest = newer,
+        }
+        match self.flows.get_mut(newer as usize) {
+            Some(newer) => newer.older = older,
+            None => self.newest = older,
+        }
+        let free = std::mem::replace(&mut self.free_flow, index);
+        let flow = self.flows.get_mut(index as usize)?;
+        flow.hash_next = free;
+        flow.id = u64::MAX;
+        self.used_flows -= 1;
+        self.locked_flows -= u32::from(flow.wait_for == WaitFor::Lock);
+        if flow.kind == MissKind::Fragment {
+            self.fragments -= flow.packets;
+        }
+        Some(chain)
+    }
+
+    /// Takes the next packet of a chain.
+    pub(in crate::core) fn take(&mut self, chain: &mut Chain) -> Option<TakenPacket> {
+        let index = chain.first;
+        let packet = self.packets.get_mut(index as usize)?;
+        chain.first = packet.next;
+        self.used_packets -= 1;
+        // The empty box left in its place does not allocate.
+        Some(TakenPacket {
+            data: std::mem::take(&mut packet.data),
+            len: packet.len as usize,
+            index,
+        })
+    }
+
+    /// Gives a packet's buffer back.
+    pub(in crate::core) fn recycle(&mut self, taken: TakenPacket) {
+        if let Some(packet) = self.packets.get_mut(taken.index as usize) {
+            packet.data = taken.data;
+            packet.next = std::mem::replace(&mut self.free_packet, taken.index);
+        }
+    }
+
+    /// The flow of query `id`, if it is still waiting.
+    pub(in crate::core) fn key_of_query(&self, id: u64) -> Option<FlowKey> {
+        self.flow(id as u32).filter(|flow| flow.id == id).map(|flow| flow.key)
+    }
+
+    /// Calls `emit` for every flow whose query is due, oldest first. Queries are repeated every `repeat_ns`.
+    pub(in crate::core) fn for_each_due_query(
+        &mut self,
+        now_ns: u64,
+        repeat_ns: u64,
+        mut emit: impl FnMut(MissQuery, bool),
+    ) {
+        if now_ns < self.due_ns {
+            return;
+        }
+        let (mut index, mut next_ns) = (self.oldest, u64::MAX);
+        while let Some(flow) = self.flows.get_mut(index as usize) {
+            if flow.wait_for == WaitFor::Answer {
+                if flow.next_ns <= now_ns {
+                    let known = flow.stale.map(|stale| stale.incarnation);
+                    let (id, key, kind) = (flow.id, flow.key, flow.kind);
+                    let ack = flow.ack.filter(|_| known.is_none());
+                    emit(MissQuery { id, key, kind, known, ack }, flow.queried);
+                    flow.queried = true;
+                    flow.next_ns = now_ns + repeat_ns;
+                }
+                next_ns = next_ns.min(flow.next_ns);
+            }
+            index = flow.newer;
+        }
+        self.due_ns = next_ns;
+    }
+
+    /// Appends the waiting flows to `list`, oldest first, up to its capacity.
+    pub(in crate::core) fn list(&self, list: &mut Vec<WaitingFlow>) {
+        let mut index = self.oldest;
+        while let Some(flow) = self.flow(index)
+            && list.len() < list.capacity()
+        {
+            list.push(WaitingFlow {
+                key: flow.key,
+                wait_for: flow.wait_for,
+                since_ns: flow.since_ns,
+                next_ns: flow.next_ns,
+                stale_slot: flow.stale.map(|stale| stale.slot),
+            });
+            index = flow.newer;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,104 @@
+//! Forced removal of sessions that are still carrying packets.
+//!
+//! A draining listener or backend stays in the configuration until its sessions have ended. If it disappears earlier,
+//! an operator has forced the removal. Its sessions are then removed too, because another machine may get the backend's
+//! address. Every director frees its copies and refuses further ones, which slower directors may still report and which
+//! the store keeps until they expire. Later packets of those sessions are treated as unknown.
+#![forbid(unsafe_code)]
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use holdfast_schema::cluster::{BackendId, ListenerId};
+use holdfast_schema::flow::FlowKey;
+
+use super::open::OpenError;
+use crate::session::handle::Session;
+use crate::session::storage::index::Wait;
+use crate::session::storage::key::PackedKey;
+use crate::session::storage::sync::fence;
+use crate::session::table::SessionTable;
+use crate::session::{Side, Slot};
+use crate::tables::ConfiguredIds;
+
+/// The number of records scanned per guest registration. Freed slots cannot be reused during that time.
+const SCAN_CHUNK: u32 = 4_096;
+
+impl SessionTable {
+    /// Updates the set of listeners and backends. Sessions of removed ones are freed, and refused from now on. Returns
+    /// the number of sessions freed. Scans the slab if anything was removed.
+    ///
+    /// Call it after giving the workers the new tables. An open based on the old tables is then refused, and retried
+    /// with the new ones.
+    pub fn configure(&self, configured: &Arc<ConfiguredIds>) -> usize {
+        let before = std::mem::replace(&mut *self.configured.write(), configured.clone());
+        if !configured.has_removals_since(&before) {
+            self.release_counter_slots(configured);
+            return 0;
+        }
+        let removed = |listener, backend| configured.is_removed(listener, backend);
+        self.refused.lock().remove_where(|record| removed(record.listener, record.backend));
+        // Pairs with the fence in `check_published`: either the thread that publishes a session sees the removal, or
+        // this scan sees the session.
+        fence(Ordering::SeqCst);
+        let ended = self.remove_where(|session| removed(session.listener(), session.backend()));
+        self.counts.removed.fetch_add(ended as u64, Ordering::Relaxed);
+        self.release_counter_slots(configured);
+        ended
+    }
+
+    /// Fails if the listener or the backend was removed.
+    pub(in crate::session) fn check_configured(
+        &self,
+        listener: ListenerId,
+        backend: BackendId,
+        wait: Wait,
+    ) -> Result<(), OpenError> {
+        let configured = match wait {
+            Wait::Yes => self.configured.read(),
+            Wait::No => self.configured.try_read().ok_or_else(|| self.contended())?,
+        };
+        match configured.is_removed(listener, backend) {
+            true => Err(OpenError::Removed),
+            false => Ok(()),
+        }
+    }
+
+    /// Like `check_configured`, for a session that was just published.
+    pub(in crate::session) fn check_published(
+        &self,
+        slot: Slot,
+        wait: Wait,
+    ) -> Result<(), OpenError> {
+        fence(Ordering::SeqCst);
+        let session = self.session(slot);
+        self.check_configured(session.listener(), session.backend(), wait)
+    }
+
+    /// Ends a session at once. False if `key` is not its client key any more.
+    pub fn remove(&self, slot: Slot, key: &FlowKey) -> bool {
+        let _guest = self.slab.epochs.guest();
+        let Some(version) = self.record(slot).live_version() else { return false };
+        self.matches(slot, Side::Client, &PackedKey::new(key))
+            && self.free(slot, version, Wait::Yes)
+    }
+
+    /// Immediately ends all sessions for which `predicate` returns true, and returns their number.
+    pub fn remove_where(&self, predicate: impl Fn(&Session<'_>) -> bool) -> usize {
+        let end = self.slab.high_water();
+        let mut removed = 0;
+        for first in (0..end).step_by(SCAN_CHUNK as usize) {
+            let _guest = self.slab.epochs.guest();
+            for slot in (first..end.min(first + SCAN_CHUNK)).map(Slot) {
+                // Freeing by version: a record that was rewritten meanwhile is left alone.
+                if let Some(version) = self.record(slot).live_version()
+                    && predicate(&self.session(slot))
+                    && self.free(slot, version, Wait::Yes)
+                {
+                    removed += 1;
+                }
+            }
+        }
+        removed
+    }
+}

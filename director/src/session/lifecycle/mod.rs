@@ -1,0 +1,9 @@
+//! The life cycle of a session on one director: opening, port reuse, expiry and removal.
+
+pub(super) mod forced_removal;
+pub(super) mod idle_expiry;
+pub(super) mod linger;
+pub(super) mod open;
+pub(super) mod port_reuse;
+pub(super) mod sweep;
+pub(super) mod syn_flood;

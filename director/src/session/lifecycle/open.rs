@@ -1,0 +1,271 @@
+//! Opens a session: checks the limits, allocates a slot, writes the record and inserts both index entries.
+#![forbid(unsafe_code)]
+
+use std::sync::atomic::Ordering;
+
+use holdfast_schema::bucket::Bucket;
+use holdfast_schema::cluster::{BackendId, ListenerId};
+use holdfast_schema::config::ReplicateAfter;
+use holdfast_schema::flow::FlowKey;
+use holdfast_schema::session::{ForwardingMode, Incarnation, SessionFlags};
+
+use crate::session::stats::count;
+use crate::session::storage::index::{Busy, Target, Wait};
+use crate::session::storage::key::PackedKey;
+use crate::session::storage::record::{
+    TIME_BASE_MS, half, pack, pack_replicate_after, state, word,
+};
+use crate::session::table::SessionTable;
+use crate::session::{Side, Slot};
+
+/// The maximum number of freed slots that a worker reclaims when the free list is empty.
+const RECLAIM_IN_OPEN: usize = 64;
+
+/// The parameters of a new session.
+#[derive(Clone, Debug)]
+pub struct NewSession {
+    /// The flow key from the client to the VIP.
+    pub key: FlowKey,
+    /// The flow key from the backend to the LIP.
+    pub reply: FlowKey,
+    /// The session's listener.
+    pub listener: ListenerId,
+    /// The chosen backend.
+    pub backend: BackendId,
+    /// How its packets are rewritten.
+    pub mode: ForwardingMode,
+    /// Its bucket (FullNAT: also that of the reply's destination port).
+    pub bucket: Bucket,
+    /// The listener's idle timeout.
+    pub idle_timeout_ms: u32,
+    /// The listener's replicate-after.
+    pub replicate_after: ReplicateAfter,
+    /// Unix time in ms; raised above the stamp of a session it replaces.
+    pub stamp: u64,
+    /// The client's initial sequence number (TCP), 0 for UDP.
+    pub isn: u32,
+    /// The flags after the first packet.
+    pub flags: SessionFlags,
+    /// The sequence number that follows the first packet.
+    pub seq_end: u32,
+    /// Acknowledgement number of the first packet.
+    pub ack: u32,
+    /// The session that it replaces under the same client key (a SYN on a closing session).
+    pub replaces: Option<Slot>,
+}
+
+/// Why a session was not opened.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum OpenError {
+    /// The table holds `max_sessions` sessions (or slots wait for quiescence).
+    #[error("the session table is full")]
+    Full,
+    /// The pool of half-open sessions is full.
+    #[error("the pool of half-open sessions is full")]
+    HalfOpenFull,
+    /// Half-open sessions hold a quarter of this port class: try another LIP or backend.
+    #[error("the half-open quota of this port class is exhausted")]
+    ClassFull,
+    /// Another session has this reply key: try another local port.
+    #[error("the local port is in use")]
+    ReplyTaken,
+    /// The client key has a session already.
+    #[error("the flow already has a session")]
+    Exists(Slot),
+    /// The listener or backend was removed. Retry in the next batch, with the new tables.
+    #[error("the listener or the backend was removed")]
+    Removed,
+    /// Another thread held a lock for one of the keys. Retry in the next batch.
+    #[error("another thread holds a lock for one of the keys")]
+    Contended,
+}
+
+impl SessionTable {
+    /// Opens a session. When this returns, every thread can look up both directions.
+    pub fn open(&self, new: NewSession, now_ms: u64) -> Result<Slot, OpenError> {
+        let (key, reply) = (PackedKey::new(&new.key), PackedKey::new(&new.reply));
+        // Check the reply key first, because a port in use is the most common failure and must be cheap.
+        let closed = match self.target(&reply, Wait::No)? {
+            Some(holder) => Some(self.closed_dnat(holder, &new).ok_or(OpenError::ReplyTaken)?),
+            None => None,
+        };
+        let old = self.target(&key, Wait::No)?.map(Target::slot);
+        let mut stamp = new.stamp;
+        if let Some(old) = old {
+            if self.record(old).live_version().is_none() {
+                // The old session was freed, and its index entry is about to be removed.
+                self.finish_free(old, Wait::No);
+                return Err(self.contended());
+            }
+            if new.replaces != Some(old) {
+                return Err(OpenError::Exists(old));
+            }
+            stamp = stamp.max(self.record(old).get(word::STAMP).saturating_add(1));
+        }
+        if let Some((closed, version)) = closed {
+            // Directors that still hold the closed session give its reply key to the newer incarnation.
+            stamp = stamp.max(self.record(closed).get(word::STAMP).saturating_add(1));
+            if self.free(closed, version, Wait::No) {
+                count(&self.counts.superseded);
+            }
+        }
+        let half_open = !new.flags.established();
+        let class = if half_open { Some(self.reserve_half_open(&reply, new.mode)?) } else { None };
+        let slot = self.slab.take().or_else(|| {
+            self.slab.reclaim(RECLAIM_IN_OPEN);
+            self.slab.take()
+        });
+        let Some(slot) = slot else {
+            if let Some(class) = class {
+                self.release_half_open(class);
+            }
+            count(&self.counts.full);
+            return Err(OpenError::Full);
+        };
+        let now = now_ms + TIME_BASE_MS;
+        let version = self.write_new(slot, &new, (&key, &reply), stamp, now);
+        self.insert_keys(slot, version, old, Wait::No)?;
+        self.count_opened(slot);
+        Ok(slot)
+    }
+
+    /// The slot and version of the holder of a reply key, if it is a closed `dnat` session that yields the key to `new`.
+    ///
+    /// With `dnat` the reply key has the client's port, so the new session cannot choose another one.
+    fn closed_dnat(&self, holder: Target, new: &NewSession) -> Option<(Slot, u64)> {
+        if new.mode != ForwardingMode::Dnat || new.replaces == Some(holder.slot()) {
+            return None;
+        }
+        let record = self.record(holder.slot());
+        let version = record.live_version()?;
+        let yields = record.mode() == ForwardingMode::Dnat && record.flags().closing();
+        yields.then_some((holder.slot(), version))
+    }
+
+    pub(in crate::session) fn contended(&self) -> OpenError {
+        count(&self.counts.contended);
+        OpenError::Contended
+    }
+
+    pub(in crate::session) fn release_half_open(&self, class: usize) {
+        self.counts.half_open.fetch_sub(1, Ordering::Relaxed);
+        self.classes.end_half_open(class);
+    }
+
+    pub(in crate::session) fn write_new(
+        &self,
+        slot: Slot,
+        new: &NewSession,
+        (key, reply): (&PackedKey, &PackedKey),
+        stamp: u64,
+        now: u64,
+    ) -> u64 {
+        let record = self.record(slot);
+        let (replicate_after, never) = pack_replicate_after(new.replicate_after);
+        record.begin_write();
+        record.put_keys(key, reply, new.mode, new.bucket);
+        record.put_counter_slot(self.counter_slots.slot_for(new.listener, Some(new.backend)));
+        record.put(word::TARGET, pack(new.listener.0, new.backend.0));
+        record.put_incarnation(&Incarnation {
+            stamp,
+            creator: self.me,
+            counter: self.next_counter.fetch_add(1, Ordering::Relaxed),
+            isn: new.isn,
+        });
+        record.put(word::CREATED, now);
+        record.put(word::TIMES, pack(new.idle_timeout_ms, replicate_after));
+        record.put(word::FLOW_ENTRIES, 0);
+        record.put(word::OWNER, pack(self.me.0, 0));
+        record.put(word::CLIENT + half::LOCAL, now);
+        record.put(word::CLIENT + half::LOCAL_SEQ_ACK, pack(new.seq_end, new.ack));
+        record.put(word::CLIENT + half::REMOTE, 0);
+        record.put(word::BACKEND + half::LOCAL, 0);
+        record.put(word::BACKEND + half::REMOTE, 0);
+        record.put(word::REPORTED, 0);
+        record.put(word::REFRESHED, now);
+        record.put(word::DUE, 0);
+        let mut bits = u64::from(new.flags.0) | state::OWNED;
+        if !new.flags.established() {
+            bits |= state::HALF_OPEN;
+        }
+        if never {
+            bits |= state::NEVER_REPLICATE;
+        }
+        self.init_state(record, bits);
+        record.publish()
+    }
+
+    /// Inserts both keys of a published record into L2. The client key replaces that of `old`. If either key is taken,
+    /// the new session is freed.
+    pub(in crate::session) fn insert_keys(
+        &self,
+        slot: Slot,
+        version: u64,
+        old: Option<Slot>,
+        wait: Wait,
+    ) -> Result<(), OpenError> {
+        if let Err(error) = self.check_published(slot, wait) {
+            self.free(slot, version, wait);
+            return Err(error);
+        }
+        let link = |side| {
+            let taken = self.l2.insert(&self.slab, Target::new(slot, side), wait);
+            taken.map_err(|Busy| self.contended())
+        };
+        // Count the port before inserting the entry, because the thread that removes the entry decrements the count.
+        let class = self.classes.counter_index(&self.record(slot).key(Side::Backend));
+        self.classes.occupy(class);
+        let backend = link(Side::Backend).and_then(|taken| match taken {
+            Some(_) => Err(OpenError::ReplyTaken),
+            None => Ok(()),
+        });
+        if backend.is_err() {
+            self.classes.release(class);
+        }
+        let outcome = backend.and_then(|()| match old {
+            Some(old) => self.displace(old, slot, wait),
+            None => match link(Side::Client)? {
+                Some(other) => Err(OpenError::Exists(other.slot())),
+                None => Ok(()),
+            },
+        });
+        let freed_concurrently = match outcome {
+            Ok(()) => self.record(slot).live_version() != Some(version),
+            Err(_) => !self.free(slot, version, wait),
+        };
+        if !freed_concurrently {
+            return outcome;
+        }
+        // A session with a better claim to the reply key, or a removal, freed this session concurrently, and may have
+        // looked for its entries before they existed. The entries must not stay, so even a worker waits for the lock
+        // here. This is very rare: two directors must use one port, or an operator must remove the listener or backend,
+        // within a few nanoseconds.
+        for side in [Side::Client, Side::Backend] {
+            let _ = self.unlink(slot, side, Wait::Yes);
+        }
+        outcome.and_then(|()| Err(self.contended()))
+    }
+
+    /// Moves the client key from the replaced session to the new one. This is the last step, and it is atomic, so that
+    /// after a failure the next attempt still finds the old session and its timestamp.
+    fn displace(&self, old: Slot, new: Slot, wait: Wait) -> Result<(), OpenError> {
+        let Some(version) = self.record(old).live_version() else { return Err(self.contended()) };
+        let (from, to) = (Target::new(old, Side::Client), Target::new(new, Side::Client));
+        match self.l2.replace(&self.slab, from, to, wait) {
+            Ok(true) => {
+                self.detach_or_free(old, version, wait);
+                Ok(())
+            }
+            Ok(false) | Err(Busy) => Err(self.contended()),
+        }
+    }
+
+    /// Looks up a key in L2, and counts the contention if its shard is locked.
+    pub(in crate::session) fn target(
+        &self,
+        key: &PackedKey,
+        wait: Wait,
+    ) -> Result<Option<Target>, OpenError> {
+        self.l2.get(&self.slab, key, wait).map_err(|Busy| self.contended())
+    }
+}

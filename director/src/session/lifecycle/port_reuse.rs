@@ -1,0 +1,128 @@
+//! Handles port reuse on a session that still looks open.
+//!
+//! If this director has missed the end of a connection, the next SYN from the same client port follows the old record
+//! to the old backend, which accepts it as a new connection. The SYN-ACK reveals this, because it acknowledges a
+//! different initial sequence number. (With direct server return, the client's next segment reveals it.) The new
+//! connection then gets its own record, with a new incarnation. Under the old incarnation it would lose to any session
+//! that a copy of the SYN opened at another director, although the client is not connected through that session.
+#![forbid(unsafe_code)]
+
+use holdfast_schema::cluster::BackendId;
+use holdfast_schema::config::ReplicateAfter;
+use holdfast_schema::session::{ForwardingMode, SessionFlags};
+
+use super::open::{NewSession, OpenError};
+use crate::session::handle::Session;
+use crate::session::stats::count;
+use crate::session::storage::index::{Busy, Target, Wait};
+use crate::session::storage::record::{TIME_BASE_MS, high, low, state, word};
+use crate::session::table::SessionTable;
+use crate::session::{Side, Slot};
+
+/// The maximum number of freed slots to reclaim when the free list is empty.
+const RECLAIM_BUDGET: usize = 64;
+
+impl SessionTable {
+    /// Moves both keys of the session in `slot` to a new session, because the client has opened a new connection with
+    /// initial sequence number `isn`. `to` must be the old backend and mode, unless the keys do not determine them.
+    /// `stamp` is as in [`NewSession`]. After `Contended`, retry in the next batch; the retry resumes the partial work.
+    pub fn reopen(
+        &self,
+        slot: Slot,
+        to: (BackendId, ForwardingMode),
+        isn: u32,
+        stamp: u64,
+        now_ms: u64,
+    ) -> Result<Slot, OpenError> {
+        let old = self.record(slot);
+        let Some(version) = old.live_version() else { return Err(self.contended()) };
+        let (key, reply) = (old.key(Side::Client), old.key(Side::Backend));
+        let holder = self.target(&key, Wait::No)?.map(Target::slot);
+        let is_reopened = |holder: Slot| {
+            let record = self.record(holder);
+            let same = record.incarnation().isn == isn && record.key(Side::Backend) == reply;
+            same && record.live_version().is_some()
+        };
+        let new = match holder {
+            Some(holder) if holder == slot => self.take_client_key(slot, to, isn, stamp, now_ms)?,
+            Some(holder) if is_reopened(holder) => holder,
+            _ => return Err(self.contended()),
+        };
+        let (from, to) = (Target::new(slot, Side::Backend), Target::new(new, Side::Backend));
+        match self.l2.replace(&self.slab, from, to, Wait::No) {
+            Ok(true) => {
+                count(&self.counts.superseded);
+                self.free(slot, version, Wait::No);
+                if self.record(new).live_version().is_some() {
+                    return Ok(new);
+                }
+                // A removal freed the new session before its entries were inserted. They must not stay (as in `index`).
+                for side in [Side::Client, Side::Backend] {
+                    let _ = self.unlink(new, side, Wait::Yes);
+                }
+                Err(self.contended())
+            }
+            Ok(false) | Err(Busy) => Err(self.contended()),
+        }
+    }
+
+    fn take_client_key(
+        &self,
+        slot: Slot,
+        (backend, mode): (BackendId, ForwardingMode),
+        isn: u32,
+        stamp: u64,
+        now_ms: u64,
+    ) -> Result<Slot, OpenError> {
+        let old = self.record(slot);
+        let session: Session<'_> = self.session(slot);
+        let times = old.get(word::TIMES);
+        let never = old.get(word::STATE) & state::NEVER_REPLICATE != 0;
+        let replicate_after =
+            if never { ReplicateAfter::Never } else { ReplicateAfter::Millis(low(times)) };
+        let next = NewSession {
+            key: session.key(),
+            reply: session.reply(),
+            listener: session.listener(),
+            backend,
+            mode,
+            bucket: session.bucket(),
+            idle_timeout_ms: high(times),
+            replicate_after,
+            stamp,
+            isn,
+            flags: SessionFlags(session.flags().0 & SessionFlags::PROXY_HEADER.0)
+                .with(SessionFlags::CLIENT_OPENED),
+            seq_end: isn.wrapping_add(1),
+            ack: 0,
+            replaces: Some(slot),
+        };
+        let stamp = stamp.max(old.get(word::STAMP).saturating_add(1));
+        let class = self.reserve_half_open(&old.key(Side::Backend), old.mode())?;
+        let reclaim_and_take = || {
+            self.slab.reclaim(RECLAIM_BUDGET);
+            self.slab.take()
+        };
+        let Some(new) = self.slab.take().or_else(reclaim_and_take) else {
+            self.release_half_open(class);
+            count(&self.counts.full);
+            return Err(OpenError::Full);
+        };
+        let keys = (&old.key(Side::Client), &old.key(Side::Backend));
+        let version = self.write_new(new, &next, keys, stamp, now_ms + TIME_BASE_MS);
+        // Copy the whole word, to preserve a replicate-after that defers to the listener (see `word::TIMES`).
+        self.record(new).put(word::TIMES, times);
+        let taken = self.check_published(new, Wait::No).and_then(|()| {
+            let (from, to) = (Target::new(slot, Side::Client), Target::new(new, Side::Client));
+            match self.l2.replace(&self.slab, from, to, Wait::No) {
+                Ok(true) => Ok(new),
+                Ok(false) | Err(Busy) => Err(self.contended()),
+            }
+        });
+        match taken {
+            Ok(_) => self.count_opened(new),
+            Err(_) => drop(self.free(new, version, Wait::No)),
+        }
+        taken
+    }
+}

@@ -1,0 +1,569 @@
+//! The sweep scans the slab in small steps, frees ended sessions, and collects the changes to propose to the store. The
+//! caller sends them.
+//!
+//! Every record stores the time at which it next needs attention (its *due* time), so a pass reads only one cache line
+//! of most sessions. Changing a record's flags makes it due at once.
+#![forbid(unsafe_code)]
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use holdfast_schema::bucket::{BUCKETS, Bucket, ShardId, ShardSet};
+use holdfast_schema::cluster::DirectorId;
+use holdfast_schema::config::ReplicateAfter;
+use holdfast_schema::session::{DirectionState, SessionChange, SessionFlags, SessionUpdate};
+
+use super::idle_expiry::{Probe, ProbeBudget};
+use super::linger::Linger;
+use crate::session::Slot;
+use crate::session::stats::{PassCounts, count};
+use crate::session::storage::index::Wait;
+use crate::session::storage::quiescence::WorkerHandle;
+use crate::session::storage::record::{
+    LISTENER_REPLICATE_AFTER, Record, SENT_SHIFT, TIME_BASE_MS, age, half, high, low, state, word,
+};
+use crate::session::storage::sync::fence;
+use crate::session::table::SessionTable;
+use crate::session::transition::Transition;
+use crate::tables::ForwardingTables;
+
+/// A create or close that the store has not confirmed is proposed again after this time.
+const REPEAT_MS: u64 = 1_000;
+
+/// A session is adopted from a serving owner that has reported no client packet for this long.
+const OWNER_SILENT_MS: u64 = 10_000;
+
+/// How long a session is kept beyond its expiry if its create was proposed but not confirmed.
+const UNCONFIRMED_MS: u64 = 5_000;
+
+/// How long, beyond a second idle limit, a session waits for the store to expire it. After that, the store is assumed
+/// to have lost it (for example when a shard was re-formed), and it is freed locally so that it does not leak.
+const LOST_BY_STORE_MS: u64 = 600_000;
+
+/// The maximum rate, in sessions per second, at which adoptions from a departed owner are proposed.
+const ADOPTIONS_PER_S: u64 = 20_000;
+
+/// Replicate-after when the listener is gone.
+const DEFAULT_REPLICATE_AFTER_MS: u32 = 3_000;
+
+/// The state bits that other threads change and on which the sweep's decisions depend.
+const CONCURRENT_BITS: u64 = state::FLAGS | state::ACKED | state::DETACHED | state::EXPIRING;
+
+/// The cluster state on which the sweep's decisions depend. It is passed in at every step.
+#[derive(Clone, Copy, Debug)]
+pub struct SweepPolicy<'a> {
+    /// A change is planned: propose every session at once, half-open ones included.
+    pub flush: bool,
+    /// The shards that have a quorum. Nothing is proposed to the other shards. Their expired sessions are freed locally
+    /// if the store has recorded the close, or if they are not open connections and room is needed. A shard without a
+    /// quorum does not affect the others.
+    pub quorum: ShardSet,
+    /// The shards whose proposal queue is full. Changes to their sessions wait for a later pass, without delaying those
+    /// of other shards.
+    pub full: ShardSet,
+    /// The directors whose sessions may be adopted at once: down, draining, drained or removed. The list is sorted, and
+    /// has every ID ever assigned that is not serving.
+    pub departed: &'a [DirectorId],
+    /// The shards that this director leads. It probes their expiring sessions when the owner cannot.
+    pub led_shards: &'a [ShardId],
+}
+
+impl SweepPolicy<'static> {
+    /// The steady state: no planned change, no departed director, all shards available, and none led by this director.
+    pub const STEADY: SweepPolicy<'static> = SweepPolicy {
+        flush: false,
+        quorum: ShardSet::ALL,
+        full: ShardSet::NONE,
+        departed: &[],
+        led_shards: &[],
+    };
+}
+
+/// The results of one step.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct SweepProgress {
+    /// Records scanned.
+    pub scanned: usize,
+    /// Whether this step reached the end of the slab (the next one begins at its start).
+    pub pass_complete: bool,
+    /// Sessions that a flush has to wait for, in the whole table, now.
+    pub unreplicated: u64,
+    /// Creates proposed.
+    pub created: usize,
+    /// Updates proposed.
+    pub updated: usize,
+    /// Sessions freed.
+    pub freed: usize,
+}
+
+/// Sweeps one table. There must be only one per table, because the records store what was proposed.
+pub struct Sweeper {
+    handle: WorkerHandle,
+    cursor: u32,
+    pass: PassCounts,
+    /// Table time since when each shard has had a quorum without interruption.
+    quorum_since: [Option<u64>; BUCKETS],
+    probes: Vec<Probe>,
+    probe_budget: ProbeBudget,
+    /// The table time of the last pass that probed clients of dead backends. One pass per second does that.
+    last_dead_backend_pass: u64,
+    probe_dead_backends: bool,
+}
+
+/// The context of one step.
+pub(in crate::session) struct Step<'s> {
+    pub(in crate::session) table: &'s SessionTable,
+    pub(in crate::session) forwarding: &'s ForwardingTables,
+    pub(in crate::session) policy: &'s SweepPolicy<'s>,
+    pub(in crate::session) now: u64,
+    quorum_since: &'s [Option<u64>; BUCKETS],
+    /// Whether every shard has a quorum, which saves looking up each session's shard.
+    quorum_everywhere: bool,
+    pub(in crate::session) probes: &'s mut Vec<Probe>,
+    pub(in crate::session) probe_budget: &'s mut ProbeBudget,
+    probe_dead_backends: bool,
+    out: &'s mut Vec<(ShardId, SessionChange)>,
+    progress: SweepProgress,
+    flooded: bool,
+}
+
+impl Sweeper {
+    /// A sweeper at the start of the slab.
+    pub fn new(table: &Arc<SessionTable>) -> Sweeper {
+        let handle = table.register_worker();
+        handle.offline();
+        Sweeper {
+            handle,
+            cursor: 0,
+            pass: PassCounts::default(),
+            quorum_since: [None; BUCKETS],
+            probes: Vec::new(),
+            probe_budget: ProbeBudget::default(),
+            last_dead_backend_pass: 0,
+            probe_dead_backends: false,
+        }
+    }
+
+    /// Takes the probes that the last step requested. Probes not taken before the next step are discarded, and are
+    /// requested again later.
+    pub fn take_probes(&mut self) -> std::vec::Drain<'_, Probe> {
+        self.probes.drain(..)
+    }
+
+    /// The budget for a step every `interval_ms`, so that a pass takes half a second.
+    pub fn budget(table: &SessionTable, interval_ms: u64) -> usize {
+        let slots = u64::from(table.slab.high_water());
+        (slots * interval_ms / 500 + 64) as usize
+    }
+
+    /// Looks at up to `budget` records and appends at most as many changes to `out`. A step ends at
+    /// the end of the slab.
+    pub fn step(
+        &mut self,
+        table: &SessionTable,
+        forwarding: &ForwardingTables,
+        now_ms: u64,
+        policy: &SweepPolicy<'_>,
+        budget: usize,
+        out: &mut Vec<(ShardId, SessionChange)>,
+    ) -> SweepProgress {
+        let (key, shards) = forwarding.cluster_keys();
+        table.set_cluster(key, shards);
+        table.tick(now_ms);
+        self.handle.online();
+        let now = now_ms + TIME_BASE_MS;
+        for (shard, since) in (0u16..).zip(&mut self.quorum_since) {
+            let has_quorum = policy.quorum.contains(ShardId(shard));
+            *since = has_quorum.then(|| since.unwrap_or(now));
+        }
+        let quorum_everywhere = Bucket::all().all(|b| policy.quorum.contains(shards.shard(b)));
+        let progress = SweepProgress::default();
+        self.probes.clear();
+        self.probe_budget.refill(now);
+        if self.cursor == 0 {
+            self.probe_dead_backends = now >= self.last_dead_backend_pass + REPEAT_MS;
+            self.last_dead_backend_pass =
+                if self.probe_dead_backends { now } else { self.last_dead_backend_pass };
+        }
+        let (probes, probe_budget) = (&mut self.probes, &mut self.probe_budget);
+        let mut step = Step {
+            table,
+            forwarding,
+            policy,
+            now,
+            quorum_since: &self.quorum_since,
+            quorum_everywhere,
+            probes,
+            probe_budget,
+            probe_dead_backends: self.probe_dead_backends,
+            out,
+            progress,
+            flooded: table.is_flooded(),
+        };
+        let end = table.slab.high_water();
+        while step.progress.scanned < budget && self.cursor < end {
+            step.visit(Slot(self.cursor), &mut self.pass);
+            self.cursor += 1;
+            step.progress.scanned += 1;
+        }
+        let mut progress = step.progress;
+        if self.cursor >= end {
+            self.cursor = 0;
+            progress.pass_complete = true;
+            *table.pass.lock() = std::mem::take(&mut self.pass);
+            count(&table.counts.passes);
+        }
+        self.handle.offline();
+        if progress.pass_complete {
+            table.retry_refused();
+        }
+        table.reclaim(budget.max(1_024));
+        table.slab.prefault();
+        progress.unreplicated = table.unreplicated();
+        progress
+    }
+}
+
+/// The refresh interval of a session: a quarter of its idle timeout less up to an eighth of that,
+/// which depends on the slot, so that sessions opened together are not refreshed together.
+fn refresh_ms(record: Record<'_>, slot: Slot) -> u64 {
+    let quarter = u64::from(high(record.get(word::TIMES))) / 4;
+    quarter - quarter / 8 * u64::from(spread(slot)) / 256
+}
+
+/// A number below 256 that looks random (Fibonacci hashing).
+fn spread(slot: Slot) -> u32 {
+    slot.0.wrapping_mul(0x9e37_79b9) >> 24
+}
+
+impl Step<'_> {
+    fn visit(&mut self, slot: Slot, pass: &mut PassCounts) {
+        let record = self.table.record(slot);
+        let Some(version) = record.live_version() else {
+            return self.table.finish_free(slot, Wait::Yes);
+        };
+        let bits = record.get(word::STATE);
+        let flags = SessionFlags((bits & state::FLAGS) as u16);
+        tally(pass, bits, flags);
+        if self.forwarding.has_dead() {
+            if bits & state::IN_FAST_LANE != 0 {
+                self.table.pause_if_backend_dead(self.forwarding, slot, self.now - TIME_BASE_MS);
+            }
+            if self.probe_dead_backends {
+                self.probe_client_of_dead_backend(slot, version, bits);
+            }
+        }
+        let due = record.get(word::DUE);
+        if self.now < due && !self.is_urgent(record, bits, flags) {
+            return;
+        }
+        let proposed_before = self.progress.updated + self.progress.created;
+        let next = self.examine(slot, record, version, bits, due);
+        record.put(word::DUE, next);
+        // Pairs with the fence in `mark_due`, so that no concurrent state change is missed.
+        fence(Ordering::SeqCst);
+        // If this visit sent an update, `SEQ_DRIFTED` may have been cleared and set again meanwhile.
+        let new_bits = record.get(word::STATE);
+        let proposed = self.progress.updated + self.progress.created > proposed_before;
+        if (new_bits ^ bits) & CONCURRENT_BITS != 0
+            || (proposed || bits & state::SEQ_DRIFTED == 0) && new_bits & state::SEQ_DRIFTED != 0
+        {
+            record.put(word::DUE, 0);
+        }
+    }
+
+    /// Whether the policy makes a record due before its time.
+    fn is_urgent(&self, record: Record<'_>, bits: u64, flags: SessionFlags) -> bool {
+        let unproposed = bits & state::UNREPLICATED != 0 && bits & state::PROPOSED == 0;
+        let open = flags.established() && !flags.closing();
+        let foreign = bits & state::OWNED == 0;
+        self.should_flush(bits)
+            && (unproposed || record.handshake_unsent(bits))
+            && self.has_quorum(record)
+            || !open && !self.has_quorum(record)
+            || foreign && !self.policy.departed.is_empty() && self.has_departed(record.owner())
+    }
+
+    /// Whether a session is proposed regardless of its age. Half-open sessions are excluded during a flood.
+    fn should_flush(&self, bits: u64) -> bool {
+        self.policy.flush && !(self.flooded && bits & state::HALF_OPEN != 0)
+    }
+
+    /// Expires, adopts, refreshes or proposes a session as needed. Returns its next due time.
+    fn examine(
+        &mut self,
+        slot: Slot,
+        record: Record<'_>,
+        version: u64,
+        bits: u64,
+        due: u64,
+    ) -> u64 {
+        self.table.collect_activity(record);
+        if bits & state::EXPIRING != 0 {
+            return self.advance_expiry(slot, record, version, bits, due);
+        }
+        let mut due = due;
+        if bits & (state::OWNED | state::DETACHED) == 0 && self.adopt(slot, record, due) {
+            due = self.now + self.adoption_delay(slot, record);
+        }
+        let expires = record.expires_at();
+        if self.now >= expires
+            && bits & state::ACKED == 0
+            && let Some(recheck_at) = self.table.half_closed_recheck_at(record, self.now)
+        {
+            return recheck_at;
+        }
+        if self.now >= expires && self.should_end(record, bits, expires) {
+            if !self.can_confirm_expiry(record, bits)
+                || !self.table.begin_expiring(record, self.now)
+            {
+                self.free(slot, version);
+            }
+            return 0;
+        }
+        match self.table.linger(record, bits, self.now) {
+            Some(Linger::Evict) => {
+                self.free(slot, version);
+                return 0;
+            }
+            Some(Linger::Until(recheck_at)) => return recheck_at.min(expires),
+            None => {}
+        }
+        if bits & state::ACKED != 0 {
+            self.refresh(slot, record, due)
+        } else if self.now < expires {
+            self.promote(record, bits, due, expires).min(expires)
+        } else {
+            expires + UNCONFIRMED_MS
+        }
+    }
+
+    /// Makes this director the owner if it sees the client and the owner does not. True if a departed
+    /// owner was replaced, which others should learn before the next refresh.
+    fn adopt(&mut self, slot: Slot, record: Record<'_>, due: u64) -> bool {
+        let seen_locally = record.get(word::CLIENT + half::LOCAL);
+        let seen_remotely = record.get(word::CLIENT + half::REMOTE);
+        let me = self.table.me;
+        if seen_locally == 0
+            || seen_locally <= seen_remotely
+            || record.owner() == me
+            || self.has_departed(me)
+        {
+            return false;
+        }
+        let departed = self.has_departed(record.owner());
+        // Adopt from a serving owner only together with a refresh, and only after the owner has had time to report a
+        // packet. Two routers that hash differently send the client's packets to both directors, and the ownership must
+        // not flap.
+        let refreshed = record.get(word::REFRESHED) + refresh_ms(record, slot);
+        let report_deadline =
+            seen_remotely + u64::from(high(record.get(word::TIMES))) / 4 + OWNER_SILENT_MS;
+        let silent = self.now >= due.max(refreshed).max(report_deadline)
+            && seen_locally >= seen_remotely + OWNER_SILENT_MS;
+        if !departed && !silent {
+            return false;
+        }
+        let generation = low(record.get(word::OWNER)).wrapping_add(1);
+        self.table.apply_transition(record, Transition::Adopted);
+        self.table.set_owner(record, self.table.me, generation);
+        count(&self.table.counts.adopted);
+        departed
+    }
+
+    /// Whether this director can be sure that a session has expired everywhere: its shard has a quorum, or the session
+    /// is never replicated.
+    fn can_confirm_expiry(&self, record: Record<'_>, bits: u64) -> bool {
+        bits & state::NEVER_REPLICATE != 0 || self.has_quorum(record)
+    }
+
+    /// Since when the shard of a session has had a quorum without interruption.
+    pub(in crate::session) fn quorum_since(&self, record: Record<'_>) -> Option<u64> {
+        let shard = self.forwarding.shard(record.bucket());
+        self.quorum_since.get(usize::from(shard.0)).copied().flatten()
+    }
+
+    fn has_quorum(&self, record: Record<'_>) -> bool {
+        self.quorum_everywhere || self.quorum_since(record).is_some()
+    }
+
+    /// Whether the session's shard accepts proposals now.
+    fn accepts_proposals(&self, record: Record<'_>) -> bool {
+        let full = self.policy.full;
+        let has_room = || !full.contains(self.forwarding.shard(record.bucket()));
+        self.has_quorum(record) && (full == ShardSet::NONE || has_room())
+    }
+
+    /// Frees a session.
+    pub(in crate::session) fn free(&mut self, slot: Slot, version: u64) {
+        if self.table.free(slot, version, Wait::Yes) {
+            self.table.count_if_failed(slot);
+            self.progress.freed += 1;
+        }
+    }
+
+    pub(in crate::session) fn has_departed(&self, director: DirectorId) -> bool {
+        self.policy.departed.binary_search(&director).is_ok()
+    }
+
+    /// The delay before an adoption is proposed, which spreads out the proposals when there are millions.
+    fn adoption_delay(&self, slot: Slot, record: Record<'_>) -> u64 {
+        let window = u64::from(self.table.sessions()) * 1_000 / ADOPTIONS_PER_S;
+        window.min(refresh_ms(record, slot)) * u64::from(spread(slot)) / 256
+    }
+
+    /// Whether a session past its idle limit should be ended locally now.
+    fn should_end(&self, record: Record<'_>, bits: u64, expires: u64) -> bool {
+        let flags = SessionFlags((bits & state::FLAGS) as u16);
+        let open = flags.established() && !flags.closing();
+        if bits & (state::DETACHED | state::NEVER_REPLICATE) != 0 {
+            true
+        } else if bits & state::ACKED != 0 {
+            // The store expires the session, but its clock stops without a quorum. Sessions that are not open
+            // connections need not wait for it, with two exceptions that stay while there is room. A close must first
+            // reach the store, which would otherwise report the connection as open. And a session that is half-open
+            // here may be established elsewhere, and its later updates would find no record.
+            let limit = u64::from(flags.idle_limit_ms(high(record.get(word::TIMES))));
+            let stored = SessionFlags(record.get(word::REPORTED) as u16);
+            let close_stored = flags.closing() && stored.has(flags);
+            match self.quorum_since(record) {
+                None => !open && (close_stored || self.table.blocks_new_sessions(record)),
+                Some(since) => self.now >= expires.max(since) + limit + LOST_BY_STORE_MS,
+            }
+        } else if open && !self.has_quorum(record) {
+            // Another director may have taken the session over and cannot report it. Keep it until the quorum returns,
+            // as long as the table and its port class have room.
+            self.table.blocks_new_sessions(record)
+        } else {
+            // Its create may be in flight. The store then expires it, and this director must not do so first.
+            bits & state::PROPOSED == 0 || self.now >= expires + UNCONFIRMED_MS
+        }
+    }
+
+    /// Sends an update for an acknowledged session if the store lacks a change or a refresh is due.
+    fn refresh(&mut self, slot: Slot, record: Record<'_>, due: u64) -> u64 {
+        let bits = record.get(word::STATE);
+        let flags = SessionFlags((bits & state::FLAGS) as u16);
+        let reported = record.get(word::REPORTED);
+        let (stored, sent) =
+            (SessionFlags(reported as u16), SessionFlags((reported >> SENT_SHIFT) as u16));
+        if !stored.has(flags) {
+            if !self.accepts_proposals(record) {
+                return self.now + REPEAT_MS;
+            }
+            if sent == flags && self.now < due {
+                return due;
+            }
+            return self.update(record, flags);
+        }
+        let interval = refresh_ms(record, slot);
+        let last = record.get(word::REFRESHED);
+        let forced = bits & (state::ADOPTED | state::SEQ_DRIFTED) != 0;
+        let is_due = self.now >= last + interval || forced && self.now >= due;
+        if !is_due {
+            return if forced { due } else { last + interval };
+        }
+        if !forced && (record.last_local_packet() <= last || flags.closing()) {
+            return self.now + interval;
+        }
+        if !self.accepts_proposals(record) {
+            return self.now + REPEAT_MS;
+        }
+        self.update(record, flags);
+        self.now + interval
+    }
+
+    /// Emits an update. Returns the time at which to repeat it unless it is confirmed.
+    fn update(&mut self, record: Record<'_>, flags: SessionFlags) -> u64 {
+        // Clear the pending bits first, so that later changes cause another update.
+        self.table.apply_transition(record, Transition::Updated);
+        // Report only local observations. Repeating other directors' reports would make them slightly younger each
+        // time.
+        let half = |first: usize| {
+            let (seen_at, numbers) =
+                (record.get(first + half::LOCAL), record.get(first + half::LOCAL_SEQ_ACK));
+            (seen_at != 0).then(|| DirectionState {
+                age_ms: age(self.now, seen_at),
+                seq: high(numbers),
+                ack: low(numbers),
+            })
+        };
+        let update = SessionUpdate {
+            key: record.key(crate::session::Side::Client).unpack(),
+            incarnation: record.incarnation(),
+            from: self.table.me,
+            owner: record.owner(),
+            flags,
+            client: half(word::CLIENT),
+            backend_seen: half(word::BACKEND),
+        };
+        self.propose(record, flags, SessionChange::Update(update));
+        self.progress.updated += 1;
+        self.now + REPEAT_MS
+    }
+
+    /// Proposes a session that the store is not known to have, once it is old enough.
+    fn promote(&mut self, record: Record<'_>, bits: u64, due: u64, expires: u64) -> u64 {
+        if bits & state::UNREPLICATED == 0 {
+            return expires;
+        }
+        let flags = SessionFlags((bits & state::FLAGS) as u16);
+        let proposed = bits & state::PROPOSED != 0;
+        let propose_at = if proposed {
+            due
+        } else if self.should_flush(bits) {
+            self.now
+        } else if flags.established() {
+            record.get(word::CREATED) + self.replicate_after_ms(record)
+        } else {
+            // Becoming established makes it due.
+            return expires;
+        };
+        if self.now < propose_at {
+            return propose_at;
+        }
+        if self.accepts_proposals(record) {
+            self.table.apply_transition(record, Transition::Proposed);
+            let description = record.describe(self.now);
+            self.propose(record, description.flags, SessionChange::Create(description));
+            self.progress.created += 1;
+        }
+        self.now + REPEAT_MS
+    }
+
+    fn replicate_after_ms(&self, record: Record<'_>) -> u64 {
+        let own = low(record.get(word::TIMES));
+        if own != LISTENER_REPLICATE_AFTER {
+            return u64::from(own);
+        }
+        let listener = holdfast_schema::cluster::ListenerId(high(record.get(word::TARGET)));
+        let after = self.forwarding.listener_by_id(listener).map(|entry| entry.replicate_after);
+        u64::from(match after {
+            Some(ReplicateAfter::Millis(ms)) => ms,
+            Some(ReplicateAfter::Never) | None => DEFAULT_REPLICATE_AFTER_MS,
+        })
+    }
+
+    fn propose(&mut self, record: Record<'_>, flags: SessionFlags, change: SessionChange) {
+        // The low half has another writer (the store's calls), so only the high half is exchanged.
+        let cell = &record.0[word::REPORTED];
+        let sent = u64::from(flags.0) << SENT_SHIFT;
+        let set = |reported: u64| Some(reported & u64::from(u16::MAX) | sent);
+        let _ = cell.fetch_update(Ordering::Relaxed, Ordering::Relaxed, set);
+        record.put(word::REFRESHED, self.now);
+        self.out.push((self.forwarding.shard(record.bucket()), change));
+    }
+}
+
+fn tally(pass: &mut PassCounts, bits: u64, flags: SessionFlags) {
+    let closing = flags.closing();
+    let expiring = !closing && bits & state::EXPIRING != 0;
+    pass.closing += u64::from(closing);
+    pass.expiring += u64::from(expiring);
+    pass.established += u64::from(!closing && !expiring && flags.established());
+    pass.half_open += u64::from(!closing && !flags.established());
+    let owned = bits & state::OWNED != 0;
+    pass.owned += u64::from(owned);
+    pass.owned_open += u64::from(owned && !closing && !expiring);
+    pass.replicated += u64::from(bits & state::ACKED != 0);
+    pass.never_replicated += u64::from(bits & state::NEVER_REPLICATE != 0);
+}

@@ -1,0 +1,148 @@
+//! Makes room for new sessions during a SYN flood.
+//!
+//! Half-open sessions have their own pool, and each port class has a quota of it. When either is full, a new session
+//! evicts a half-open one: the oldest of a few random candidates. A real client completes its handshake within one
+//! round trip, long before it would be evicted, while a flood's sessions never do. So a flood evicts its own sessions,
+//! and its cost does not grow with its duration.
+//!
+//! The backend of an evicted session is reset, because it would keep retransmitting its SYN-ACK and the port is reused
+//! soon.
+#![forbid(unsafe_code)]
+
+use holdfast_schema::flow::{FlowKey, Protocol};
+use holdfast_schema::session::ForwardingMode;
+
+use super::open::OpenError;
+use crate::session::stats::count;
+use crate::session::storage::duplicate_queues::HalfOpenReset;
+use crate::session::storage::index::Wait;
+use crate::session::storage::key::PackedKey;
+use crate::session::storage::port_classes::CLASS_HALF_OPEN;
+use crate::session::storage::record::{Record, state, word};
+use crate::session::storage::sync::Ordering;
+use crate::session::table::SessionTable;
+use crate::session::{Side, Slot};
+use crate::tables::CLASS_PORTS;
+
+/// The number of half-open candidates, of which the oldest is evicted.
+const CANDIDATES: usize = 4;
+
+/// The maximum number of slots or ports sampled for candidates. When an eviction is needed, a quarter of them are
+/// half-open, so the search almost never fails.
+const MAX_SAMPLES: u64 = 128;
+
+/// The number of half-open sessions that counts as a flood, however large the pool is.
+pub(in crate::session) const FLOOD_THRESHOLD: u32 = 4_096;
+
+/// Maps consecutive numbers to pseudo-random ones (SplitMix64).
+fn mix(n: u64) -> u64 {
+    let n = (n ^ n >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let n = (n ^ n >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+    n ^ n >> 31
+}
+
+/// A half-open session that may be evicted: its slot and version, and the time of its client's last packet.
+struct Candidate {
+    slot: Slot,
+    version: u64,
+    protocol: Protocol,
+    last_packet: u64,
+}
+
+impl SessionTable {
+    /// Whether the number of half-open sessions indicates a flood. A flush then does not wait for them.
+    pub fn is_flooded(&self) -> bool {
+        let half_open = self.counts.half_open.load(Ordering::Relaxed);
+        half_open >= (self.max_half_open / 2).min(FLOOD_THRESHOLD)
+    }
+
+    /// Reserves room for a half-open session with this reply key, and evicts an older one if necessary.
+    pub(in crate::session) fn reserve_half_open(
+        &self,
+        reply: &PackedKey,
+        mode: ForwardingMode,
+    ) -> Result<usize, OpenError> {
+        let add = |n: u32| (n < self.max_half_open).then(|| n + 1);
+        let half_open = &self.counts.half_open;
+        let reserve_in_pool =
+            || half_open.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok();
+        if !(reserve_in_pool() || self.evict_from_pool(reply) && reserve_in_pool()) {
+            count(&self.counts.half_open_full);
+            return Err(OpenError::HalfOpenFull);
+        }
+        let class = self.classes.half_open_index(reply, mode);
+        let reserve_in_class = || self.classes.begin_half_open(class, CLASS_HALF_OPEN);
+        if !(reserve_in_class() || self.evict_from_class(reply) && reserve_in_class()) {
+            half_open.fetch_sub(1, Ordering::Relaxed);
+            count(&self.counts.class_full);
+            return Err(OpenError::ClassFull);
+        }
+        Ok(class)
+    }
+
+    fn random_samples(&self) -> impl Iterator<Item = u64> {
+        let first = self.samples_drawn.fetch_add(MAX_SAMPLES, std::sync::atomic::Ordering::Relaxed);
+        (0..MAX_SAMPLES)
+            .map(move |n| mix(first.wrapping_add(n).wrapping_mul(0x9e37_79b9_7f4a_7c15)))
+    }
+
+    fn evict_from_pool(&self, reply: &PackedKey) -> bool {
+        let slots = u64::from(self.slab.high_water()).max(1);
+        let slot = |draw| Slot((draw % slots) as u32);
+        let candidates = self.random_samples().filter_map(|draw| self.candidate(slot(draw)));
+        self.evict_oldest(reply.unpack().protocol, candidates)
+    }
+
+    fn evict_from_class(&self, reply: &PackedKey) -> bool {
+        let reply = reply.unpack();
+        let bucket = reply.dst_port % 64;
+        let candidate_at = |draw: u64| {
+            let port_index = 16 + (draw % u64::from(CLASS_PORTS)) as u16;
+            let other = PackedKey::new(&FlowKey { dst_port: port_index * 64 + bucket, ..reply });
+            let found = self.l2.get(&self.slab, &other, Wait::No).ok()??;
+            self.candidate(found.slot())
+        };
+        self.evict_oldest(reply.protocol, self.random_samples().filter_map(candidate_at))
+    }
+
+    fn candidate(&self, slot: Slot) -> Option<Candidate> {
+        let record: Record<'_> = self.record(slot);
+        let version = record.live_version()?;
+        let half_open = record.get(word::STATE) & state::HALF_OPEN != 0;
+        half_open.then(|| {
+            let protocol = record.key(Side::Backend).unpack().protocol;
+            Candidate {
+                slot,
+                version,
+                protocol,
+                last_packet: record.latest_observation(word::CLIENT).0,
+            }
+        })
+    }
+
+    /// Evicts the oldest candidate, preferring the new session's protocol. Unanswered UDP flows may be old, but they
+    /// are not part of a SYN flood.
+    fn evict_oldest(
+        &self,
+        protocol: Protocol,
+        candidates: impl Iterator<Item = Candidate>,
+    ) -> bool {
+        let order = |candidate: &Candidate| (candidate.protocol != protocol, candidate.last_packet);
+        let oldest = candidates.take(CANDIDATES).min_by_key(order);
+        let Some(Candidate { slot, version, .. }) = oldest else { return false };
+        let record = self.record(slot);
+        let (reply, isn) = (record.key(Side::Backend).unpack(), record.incarnation().isn);
+        let (counter_slot, mode) = (record.counter_slot(), record.mode());
+        if !self.free(slot, version, Wait::No) {
+            return false;
+        }
+        count(&self.counts.half_open_evicted);
+        self.count_if_failed(slot);
+        // In other modes the backend sees the client's address and port, so another session may share the connection.
+        let exclusive_port = mode == ForwardingMode::FullNat;
+        if exclusive_port && reply.protocol == Protocol::Tcp && self.has_room_for_optional_reset() {
+            self.reset_backend(HalfOpenReset { reply, seq: isn.wrapping_add(1), counter_slot });
+        }
+        true
+    }
+}

@@ -1,0 +1,282 @@
+//! Duplicate sessions. A retransmitted SYN opens a second session if the router sends it to another director.
+//!
+//! Usually a witness detects this (see `state-store`) and notifies each director of the other's session. If the
+//! client's next segment arrives first and does not acknowledge the local backend's sequence number, the director
+//! queries the others for the segment's session. The fate of the local session depends on its progress:
+//!
+//! - If its backend has not answered, an older duplicate replaces it at once.
+//! - If its backend has answered but the client has not, the client's next segment decides, because it acknowledges
+//!   the sequence number of one of the two backends. Until then the duplicate's record is kept aside.
+//! - If it is established, it stays. It is registered again, so that all directors prefer it to the duplicate.
+//! - If the duplicate is established, the duplicate replaces it.
+//!
+//! An expired duplicate never replaces a session. (A witness's record can outlive the director that registered it.)
+//!
+//! Both directors agree on which session is older ([`supersedes`]), so only one yields even if they are notified at the
+//! same time.
+//!
+//! The replaced session's half-open backend connection is reset. Otherwise the backend would keep retransmitting its
+//! SYN-ACK, and the client's response to that stray segment would make the backend reset the client.
+#![forbid(unsafe_code)]
+
+use std::sync::atomic::Ordering;
+
+use holdfast_schema::flow::Protocol;
+use holdfast_schema::session::{
+    DirectionState, Incarnation, SessionFlags, SessionRecord, supersedes,
+};
+
+use super::remote_records::Source;
+use crate::session::lifecycle::open::OpenError;
+use crate::session::stats::count;
+use crate::session::storage::duplicate_queues::{
+    CANDIDATE_TIMEOUT_MS, HalfOpenReset, MAX_CANDIDATES, QUEUE_CAPACITY,
+};
+use crate::session::storage::index::Wait;
+use crate::session::storage::key::PackedKey;
+use crate::session::storage::record::TIME_BASE_MS;
+use crate::session::table::SessionTable;
+use crate::session::transition::Transition;
+use crate::session::{Side, Slot};
+
+/// How long (ms) a half-open duplicate must still live to replace a session at once. If it expired right afterwards, a
+/// late SYN-ACK could bring back the replaced session from a witness, although its backend was reset.
+const MIN_REMAINING_MS: u32 = 1_000;
+
+/// The result of matching a client's segment against a session's duplicate.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DuplicateVerdict {
+    /// The segment belongs to the duplicate, which has replaced the local session.
+    Replaced(Slot),
+    /// The local session stays.
+    Kept,
+    /// Another thread holds a lock. Retry in the next batch.
+    Contended,
+}
+
+/// A local session of which another director has a duplicate.
+struct LocalSession {
+    slot: Slot,
+    version: u64,
+    incarnation: Incarnation,
+    flags: SessionFlags,
+}
+
+impl SessionTable {
+    /// Handles a notification that another director has `other`, which may duplicate a local session.
+    pub fn handle_duplicate(&self, other: &SessionRecord) {
+        let _guest = self.slab.epochs.guest();
+        if let Ok(Some(local)) = self.find_local_duplicate(other, Wait::Yes) {
+            self.decide_duplicate(&local, other, self.now(), Wait::Yes);
+        }
+    }
+
+    /// Installs the record that another director returned for a query, unless a local session takes precedence. Called
+    /// by workers. Returns false if there was no room or another thread held a lock.
+    pub fn learn(&self, remote: &SessionRecord, now_ms: u64) -> bool {
+        let _guest = self.slab.epochs.guest();
+        match self.find_local_duplicate(remote, Wait::No) {
+            Ok(Some(local)) if remote.incarnation.is_duplicate_of(&local.incarnation) => {
+                self.decide_duplicate(&local, remote, now_ms + TIME_BASE_MS, Wait::No)
+            }
+            Ok(_) => matches!(self.install(remote, now_ms), Ok(_) | Err(OpenError::Exists(_))),
+            Err(_) => false,
+        }
+    }
+
+    /// Finds the local session that was opened by the same SYN as `other` and is not closed.
+    fn find_local_duplicate(
+        &self,
+        other: &SessionRecord,
+        wait: Wait,
+    ) -> Result<Option<LocalSession>, OpenError> {
+        let local = self.with_record(&PackedKey::new(&other.key), wait, |record, target| {
+            let version = record.live_version()?;
+            let (incarnation, flags) = (record.incarnation(), record.flags());
+            let same_syn =
+                incarnation.isn == other.incarnation.isn && incarnation != other.incarnation;
+            let local = LocalSession { slot: target.slot(), version, incarnation, flags };
+            (same_syn && !flags.closing()).then_some(local)
+        })?;
+        Ok(local.flatten())
+    }
+
+    /// Decides between two duplicates, or leaves the decision to the client's next segment. Returns false if there is
+    /// no room to keep `other` aside, or if another thread holds the lock.
+    fn decide_duplicate(
+        &self,
+        local: &LocalSession,
+        other: &SessionRecord,
+        now: u64,
+        wait: Wait,
+    ) -> bool {
+        let (flags, other_established) = (local.flags, other.flags.established());
+        if flags.established() {
+            // If both sessions are established, the store decides.
+            if !other_established {
+                count(&self.duplicates.rejected);
+                self.queue_reregistration(local.slot);
+            }
+            return true;
+        }
+        // The duplicate has expired. The next sweep would free it and leave no session at all.
+        if other.idle_ms() >= other.idle_limit_ms() {
+            return true;
+        }
+        let is_duplicate = other.incarnation.is_duplicate_of(&local.incarnation);
+        let loses = !is_duplicate
+            || supersedes((&other.incarnation, other.flags), (&local.incarnation, flags));
+        let lives_long_enough = !is_duplicate
+            || other.idle_ms().saturating_add(MIN_REMAINING_MS) < other.idle_limit_ms();
+        if other_established
+            || loses && lives_long_enough && !flags.has(SessionFlags::BACKEND_ANSWERED)
+        {
+            self.yield_to_duplicate(local.slot, local.version, other, wait);
+            let _ = self.accept(other, now, Source::Peer);
+        } else if !other.flags.closing() {
+            if !self.add_candidate(other, now, wait) {
+                return false;
+            }
+            self.apply_transition(self.record(local.slot), Transition::DuplicateFound);
+        }
+        true
+    }
+
+    fn add_candidate(&self, other: &SessionRecord, now: u64, wait: Wait) -> bool {
+        let candidates = match wait {
+            Wait::Yes => Some(self.duplicates.candidates.lock()),
+            Wait::No => self.duplicates.candidates.try_lock(),
+        };
+        let Some(mut candidates) = candidates else { return false };
+        if candidates.len() >= MAX_CANDIDATES {
+            candidates.retain(|_, (since, _)| now < *since + CANDIDATE_TIMEOUT_MS);
+        }
+        let has_room = candidates.len() < MAX_CANDIDATES;
+        if has_room {
+            candidates.insert(PackedKey::new(&other.key), (now, other.clone()));
+        }
+        has_room
+    }
+
+    /// Whether the duplicate of the session in this slot expects this acknowledgement number. Never waits: while
+    /// another thread holds the lock, the result is false.
+    pub(crate) fn duplicate_expects_ack(&self, slot: Slot, ack: u32) -> bool {
+        let key = self.record(slot).key(Side::Client);
+        let expects = |(_, other): &(u64, SessionRecord)| {
+            other.flags.has(SessionFlags::BACKEND_ANSWERED) && other.backend_seen.seq == ack
+        };
+        self.duplicates
+            .candidates
+            .try_lock()
+            .is_some_and(|candidates| candidates.get(&key).is_some_and(expects))
+    }
+
+    /// Replaces the session in `slot` with its duplicate if `ack`, which does not match the session, belongs to the
+    /// duplicate. That requires the sequence number of one of the two backends. `excluded` means that the local
+    /// backend's number rules out the local session.
+    pub fn resolve_duplicate(
+        &self,
+        slot: Slot,
+        now_ms: u64,
+        excluded: bool,
+        ack: u32,
+    ) -> DuplicateVerdict {
+        let record = self.record(slot);
+        let key = record.key(Side::Client);
+        let Some(mut candidates) = self.duplicates.candidates.try_lock() else {
+            return DuplicateVerdict::Contended;
+        };
+        let matches_duplicate =
+            |other: &SessionRecord| match other.flags.has(SessionFlags::BACKEND_ANSWERED) {
+                true => other.backend_seen.seq == ack,
+                // If its backend has denied the connection, the segment belongs to a third session or to none.
+                false => excluded && !other.flags.has(SessionFlags::DENIED),
+            };
+        if candidates.get(&key).is_some_and(|(_, other)| !matches_duplicate(other)) {
+            return DuplicateVerdict::Kept;
+        }
+        let other = candidates.remove(&key);
+        drop(candidates);
+        self.apply_transition(record, Transition::DuplicateResolved);
+        let Some((since, mut other)) = other else { return DuplicateVerdict::Kept };
+        let Some(version) = record.live_version() else { return DuplicateVerdict::Contended };
+        self.yield_to_duplicate(slot, version, &other, Wait::No);
+        let elapsed = u32::try_from(now_ms + TIME_BASE_MS - since.min(now_ms + TIME_BASE_MS));
+        let elapsed = elapsed.unwrap_or(u32::MAX);
+        other.created_age_ms = other.created_age_ms.saturating_add(elapsed);
+        other.client.age_ms = other.client.age_ms.saturating_add(elapsed);
+        other.backend_seen.age_ms = other.backend_seen.age_ms.saturating_add(elapsed);
+        if !other.flags.has(SessionFlags::BACKEND_ANSWERED) {
+            // The client has completed its handshake with one of the two backends, and not with the local one.
+            other.flags = other.flags.with(SessionFlags::BACKEND_ANSWERED);
+            let acknowledged = other.incarnation.isn.wrapping_add(1);
+            other.backend_seen = DirectionState { age_ms: 0, seq: ack, ack: acknowledged };
+        }
+        match self.install(&other, now_ms) {
+            Ok(slot) => DuplicateVerdict::Replaced(slot),
+            // The witnesses have the session, so the next packet's query finds it.
+            Err(_) => DuplicateVerdict::Contended,
+        }
+    }
+
+    /// Whether mismatching segments are checked for a duplicate session. Always true, except in a simulation that
+    /// verifies that it detects the resulting failures.
+    #[inline]
+    pub(crate) fn checks_duplicates(&self) -> bool {
+        #[cfg(feature = "simulation")]
+        return !self.duplicate_check_disabled.load(Ordering::Relaxed);
+        #[cfg(not(feature = "simulation"))]
+        true
+    }
+
+    /// Disables the check for duplicates, so that every segment is forwarded by the local session.
+    #[cfg(feature = "simulation")]
+    pub fn disable_duplicate_check(&self) {
+        self.duplicate_check_disabled.store(true, Ordering::Relaxed);
+    }
+
+    /// Records that a session with a duplicate is now established, and queues it to be registered again.
+    pub fn note_won_over_duplicate(&self, slot: Slot) {
+        let record = self.record(slot);
+        self.apply_transition(record, Transition::DuplicateResolved);
+        count(&self.duplicates.rejected);
+        self.queue_reregistration(slot);
+    }
+
+    fn queue_reregistration(&self, slot: Slot) {
+        // If the queue is full, the next full resync registers the session.
+        let _ = self.duplicates.to_reregister.push(slot);
+    }
+
+    fn yield_to_duplicate(&self, slot: Slot, version: u64, other: &SessionRecord, wait: Wait) {
+        let record = self.record(slot);
+        let reply = record.key(Side::Backend).unpack();
+        let (isn, counter_slot) = (record.incarnation().isn, record.counter_slot());
+        if self.free(slot, version, wait) {
+            count(&self.duplicates.adopted);
+            if reply.protocol == Protocol::Tcp && reply != other.reply {
+                self.reset_backend(HalfOpenReset { reply, seq: isn.wrapping_add(1), counter_slot });
+            }
+        }
+    }
+
+    /// Whether an optional reset may be queued. Half of the queue is reserved for the resets of duplicates.
+    pub(in crate::session) fn has_room_for_optional_reset(&self) -> bool {
+        self.duplicates.resets.len() < QUEUE_CAPACITY / 2
+    }
+
+    /// Queues the reset of a half-open backend connection. If the queue is full, the backend times it out itself.
+    pub(in crate::session) fn reset_backend(&self, reset: HalfOpenReset) {
+        let _ = self.duplicates.resets.push(reset);
+    }
+
+    /// Takes the next half-open backend connection to reset. Called by workers.
+    pub fn next_reset(&self) -> Option<HalfOpenReset> {
+        self.duplicates.resets.pop()
+    }
+
+    /// Takes the next session to register with its witnesses again.
+    pub fn next_reregistration(&self) -> Option<Slot> {
+        self.duplicates.to_reregister.pop()
+    }
+}

@@ -1,0 +1,25 @@
+//! Counts the sessions that a flush has to wait for.
+#![forbid(unsafe_code)]
+
+use crate::session::Slot;
+use crate::session::storage::record::{TIME_BASE_MS, state, word};
+use crate::session::table::SessionTable;
+
+impl SessionTable {
+    /// Counts the sessions created before `created_ms` that a flush has to wait for: those that the store lacks, and
+    /// those whose handshake state it lacks. While new sessions keep arriving, [`unreplicated`](Self::unreplicated) may
+    /// never reach 0, but this count does once all older sessions are acknowledged. Scans the whole slab.
+    pub fn unreplicated_before(&self, created_ms: u64) -> u64 {
+        let before = created_ms + TIME_BASE_MS;
+        let ignored_bits = if self.is_flooded() { state::HALF_OPEN } else { 0 };
+        let is_pending = |index: u32| {
+            let record = self.record(Slot(index));
+            let bits = record.get(word::STATE);
+            record.live_version().is_some()
+                && bits & ignored_bits == 0
+                && (bits & state::UNREPLICATED != 0 || record.handshake_unstored(bits))
+                && record.get(word::CREATED) < before
+        };
+        (0..self.slab.high_water()).filter(|index| is_pending(*index)).count() as u64
+    }
+}

@@ -1,0 +1,354 @@
+//! Inserts session records from other directors: those that the store applies (`sink`), and answers to queries.
+#![forbid(unsafe_code)]
+
+use holdfast_schema::session::{
+    DirectionState, Incarnation, SessionFlags, SessionRecord, supersedes,
+};
+
+use crate::session::Slot;
+use crate::session::lifecycle::idle_expiry::{REPLY_START_MS, is_expiring, reported_idle_bits};
+use crate::session::lifecycle::open::OpenError;
+use crate::session::stats::count;
+use crate::session::storage::index::{Busy, Target, Wait};
+use crate::session::storage::key::PackedKey;
+use crate::session::storage::record::{
+    LISTENER_REPLICATE_AFTER, Record, TIME_BASE_MS, half, pack, state, word,
+};
+use crate::session::storage::sync::yield_now;
+use crate::session::table::SessionTable;
+use crate::session::transition::Transition;
+
+/// How often a worker retries an insertion while the table changes concurrently, before it defers to the next batch.
+const WORKER_ATTEMPTS: usize = 8;
+
+/// How often the store's threads retry. They wait for only a few instructions of another thread, but that thread may
+/// have been preempted, so they yield between attempts.
+const STORE_ATTEMPTS: usize = 100_000;
+
+/// The maximum number of refused records retried in one call.
+const MAX_RETRIES_PER_CALL: usize = 1_024;
+
+/// A snapshot of the session that currently holds a key in L2.
+struct Holder {
+    slot: Slot,
+    version: u64,
+    incarnation: Incarnation,
+    flags: SessionFlags,
+}
+
+/// The current holder of a key.
+enum KeyState {
+    Vacant,
+    /// A session that is being freed. Its L2 entry is about to be removed.
+    BeingFreed(Slot),
+    Session(Holder),
+}
+
+/// Where a record came from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::session) enum Source {
+    /// The store applied it.
+    Store,
+    /// Another director answered a query with it.
+    Peer,
+}
+
+impl Source {
+    fn wait(self) -> Wait {
+        match self {
+            Source::Store => Wait::Yes,
+            Source::Peer => Wait::No,
+        }
+    }
+}
+
+impl SessionTable {
+    /// Runs `visit` on the record for a key. The session may be ending, but its slot is not reused, because the caller
+    /// is a guest. Returns `Err` if the index shard is locked, which cannot happen with `Wait::Yes`.
+    pub(in crate::session) fn with_record<T>(
+        &self,
+        key: &PackedKey,
+        wait: Wait,
+        visit: impl FnOnce(Record<'_>, Target) -> T,
+    ) -> Result<Option<T>, OpenError> {
+        let target = self.target(key, wait)?;
+        Ok(target.map(|target| visit(self.record(target.slot()), target)))
+    }
+
+    fn key_state(&self, key: &PackedKey, wait: Wait) -> Result<KeyState, OpenError> {
+        let found = self.with_record(key, wait, |record, target| match record.live_version() {
+            None => KeyState::BeingFreed(target.slot()),
+            Some(version) => KeyState::Session(Holder {
+                slot: target.slot(),
+                version,
+                incarnation: record.incarnation(),
+                flags: record.flags(),
+            }),
+        })?;
+        Ok(found.unwrap_or(KeyState::Vacant))
+    }
+
+    /// Inserts a session that another director returned for a query. The slot is valid until the caller's next
+    /// quiescent point.
+    ///
+    /// Fails with `Exists` if a local session with that key takes precedence, with `ReplyTaken` if one has a better
+    /// claim to the reply key, and with `Removed` if the listener or backend no longer exists.
+    pub fn install(&self, record: &SessionRecord, now_ms: u64) -> Result<Slot, OpenError> {
+        self.accept(record, now_ms + TIME_BASE_MS, Source::Peer)
+    }
+
+    pub(in crate::session) fn accept(
+        &self,
+        remote: &SessionRecord,
+        now: u64,
+        source: Source,
+    ) -> Result<Slot, OpenError> {
+        let attempts = match source {
+            Source::Store => STORE_ATTEMPTS,
+            Source::Peer => WORKER_ATTEMPTS,
+        };
+        let accepted = self.accept_with_attempts(attempts, remote, now, source);
+        if accepted.is_err() {
+            count(&self.counts.refused);
+        }
+        accepted
+    }
+
+    fn accept_with_attempts(
+        &self,
+        attempts: usize,
+        remote: &SessionRecord,
+        now: u64,
+        source: Source,
+    ) -> Result<Slot, OpenError> {
+        self.check_configured(remote.listener, remote.backend, source.wait())?;
+        let _guest = self.slab.epochs.guest();
+        let keys = (PackedKey::new(&remote.key), PackedKey::new(&remote.reply));
+        for attempt in 0..attempts {
+            match self.try_accept(&keys, remote, now, source)? {
+                Some(slot) => return Ok(slot),
+                None if attempt > 2 && source == Source::Store => yield_now(),
+                None => {}
+            }
+        }
+        Err(OpenError::Contended)
+    }
+
+    /// Retries the insertion of store records that the table refused earlier. Workers must not call this.
+    pub(in crate::session) fn retry_refused(&self) {
+        let now = self.now();
+        for _ in 0..MAX_RETRIES_PER_CALL {
+            // Hold the lock throughout, so that the store's changes to this record apply entirely before or after.
+            let Some(mut refused) = self.refused.lock_if_nonempty() else { return };
+            let Some((key, remote)) = refused.next_retry(now) else { return };
+            match self.accept_with_attempts(WORKER_ATTEMPTS, &remote, now, Source::Store) {
+                Ok(_) | Err(OpenError::Exists(_) | OpenError::Removed) => {
+                    refused.remove(&key, &remote.incarnation);
+                }
+                Err(OpenError::Full) => return,
+                Err(error) => refused.note_retry_failed(&key, error == OpenError::ReplyTaken),
+            }
+        }
+    }
+
+    /// Whether the store should do a full resync: more records were refused than could be kept aside, and the table
+    /// now has room.
+    pub fn needs_resync(&self) -> bool {
+        let capacity = self.slab.capacity();
+        self.refused.needs_resync() && self.sessions() < capacity - capacity / 8
+    }
+
+    /// Makes one attempt. Returns `None` if the table changed concurrently or a conflicting session had to be removed.
+    fn try_accept(
+        &self,
+        (key, reply): &(PackedKey, PackedKey),
+        remote: &SessionRecord,
+        now: u64,
+        source: Source,
+    ) -> Result<Option<Slot>, OpenError> {
+        if let Some(slot) = self.merge_existing(key, remote, now, source)? {
+            return Ok(Some(slot));
+        }
+        match self.key_state(key, source.wait())? {
+            KeyState::Vacant => {}
+            KeyState::BeingFreed(slot) => {
+                self.finish_free(slot, source.wait());
+                return Ok(None);
+            }
+            // The same session was inserted concurrently. The next attempt merges with it.
+            KeyState::Session(holder) if holder.incarnation == remote.incarnation => {
+                return Ok(None);
+            }
+            KeyState::Session(holder) => {
+                let existing = (&holder.incarnation, holder.flags);
+                // Apply the shard's rule, so that table and shard keep the same one of two duplicate sessions.
+                if !supersedes((&remote.incarnation, remote.flags), existing) {
+                    if source == Source::Store {
+                        self.propose_over_stored(&holder);
+                    }
+                    return Err(OpenError::Exists(holder.slot));
+                }
+                let superseded = self.supersede(holder.slot, holder.version, source.wait());
+                superseded.map_err(|Busy| self.contended())?;
+                return Ok(None);
+            }
+        }
+        match self.key_state(reply, source.wait())? {
+            KeyState::Vacant => {}
+            KeyState::BeingFreed(slot) => {
+                self.finish_free(slot, source.wait());
+                return Ok(None);
+            }
+            KeyState::Session(holder) if !has_better_claim(remote, &holder) => {
+                return Err(OpenError::ReplyTaken);
+            }
+            KeyState::Session(holder) => {
+                count(&self.counts.superseded);
+                self.free(holder.slot, holder.version, source.wait());
+                return Ok(None);
+            }
+        }
+        match self.insert_remote(key, reply, remote, now, source) {
+            // Another thread inserted one of the keys concurrently, so look again.
+            Err(OpenError::Exists(_) | OpenError::ReplyTaken) => Ok(None),
+            Err(error) => Err(error),
+            Ok(slot) => {
+                count(&self.counts.received);
+                Ok(Some(slot))
+            }
+        }
+    }
+
+    /// Merges a record into the local session with the same incarnation, if there is one.
+    fn merge_existing(
+        &self,
+        key: &PackedKey,
+        remote: &SessionRecord,
+        now: u64,
+        source: Source,
+    ) -> Result<Option<Slot>, OpenError> {
+        let merged = self.with_record(key, source.wait(), |record, target| {
+            if record.live_version().is_none() || !self.applies_to(&remote.incarnation, record) {
+                return None;
+            }
+            record.store_report(word::CLIENT, &remote.client, now);
+            if backend_was_seen(remote) {
+                record.store_report(word::BACKEND, &remote.backend_seen, now);
+            }
+            let mut transition = Transition::QueryAnswered(remote.flags);
+            if source == Source::Store {
+                transition = Transition::Stored(remote.flags);
+                // Record this before setting the flags, or the sweep would send them back to the store as a change.
+                self.note_stored_flags(record, remote.flags);
+                if remote.generation >= record.get(word::OWNER) as u32 {
+                    self.set_owner(record, remote.owner, remote.generation);
+                }
+            }
+            self.apply_transition(record, transition);
+            self.mark_due(record);
+            Some(target.slot())
+        })?;
+        Ok(merged.flatten())
+    }
+
+    /// Proposes the local session again, because the store keeps another session under its key. The store would have
+    /// decided otherwise had it known that the local one is established. It now ignores updates of the local session,
+    /// but a new create wins. A session that is already expiring is not proposed.
+    fn propose_over_stored(&self, holder: &Holder) {
+        let record = self.record(holder.slot);
+        let bits = record.get(word::STATE);
+        let same = record.live_version() == Some(holder.version);
+        if same && bits & state::ACKED != 0 && bits & state::EXPIRING == 0 {
+            self.propose_again(record);
+        }
+    }
+
+    /// Records flags that the store is known to have.
+    pub(in crate::session) fn note_stored_flags(&self, record: Record<'_>, flags: SessionFlags) {
+        use std::sync::atomic::Ordering::Relaxed;
+        record.0[word::REPORTED].fetch_or(u64::from(flags.0), Relaxed);
+    }
+
+    fn insert_remote(
+        &self,
+        key: &PackedKey,
+        reply: &PackedKey,
+        remote: &SessionRecord,
+        now: u64,
+        source: Source,
+    ) -> Result<Slot, OpenError> {
+        // Other directors' half-open sessions do not count in the local half-open pool, and must not take the room that
+        // established sessions need.
+        if !remote.flags.established() && self.is_nearly_full() {
+            return Err(OpenError::HalfOpenFull);
+        }
+        let expiring = source == Source::Peer && is_expiring(remote);
+        if expiring && self.is_nearly_full() {
+            return Err(OpenError::Full);
+        }
+        let slot = self.slab.take().or_else(|| {
+            self.slab.reclaim(64);
+            self.slab.take()
+        });
+        let slot = slot.ok_or(OpenError::Full)?;
+        let record = self.record(slot);
+        record.begin_write();
+        record.put_keys(key, reply, remote.mode, self.bucket_of(remote));
+        record.put_counter_slot(self.counter_slots.slot_for(remote.listener, Some(remote.backend)));
+        record.put(word::TARGET, pack(remote.listener.0, remote.backend.0));
+        record.put_incarnation(&remote.incarnation);
+        record.put(word::CREATED, now.saturating_sub(u64::from(remote.created_age_ms)).max(1));
+        record.put(word::TIMES, pack(remote.idle_timeout_ms, LISTENER_REPLICATE_AFTER));
+        record.put(word::FLOW_ENTRIES, 0);
+        record.put(word::OWNER, pack(remote.owner.0, remote.generation));
+        for first in [word::CLIENT, word::BACKEND] {
+            record.put(first + half::LOCAL, 0);
+            record.put(first + half::REMOTE, 0);
+        }
+        let max_age_ms = if expiring { remote.idle_limit_ms() } else { u32::MAX };
+        let capped =
+            |half: &DirectionState| DirectionState { age_ms: half.age_ms.min(max_age_ms), ..*half };
+        record.store_report(word::CLIENT, &capped(&remote.client), now);
+        if backend_was_seen(remote) {
+            record.store_report(word::BACKEND, &capped(&remote.backend_seen), now);
+        }
+        record.put(word::REFRESHED, now);
+        record.put(word::DUE, 0);
+        let mut bits = u64::from(remote.flags.0);
+        if expiring {
+            count(&self.counts.expired);
+            record.put(word::REFRESHED, now.saturating_sub(REPLY_START_MS));
+            bits |= state::EXPIRING;
+        }
+        if source == Source::Store {
+            bits |= state::ACKED;
+            record.put(word::REPORTED, u64::from(remote.flags.0));
+        } else {
+            bits |= state::QUERIED;
+            record.put(word::REPORTED, if expiring { reported_idle_bits(remote) } else { 0 });
+        }
+        if remote.owner == self.me {
+            bits |= state::OWNED;
+        }
+        self.init_state(record, bits);
+        let version = record.publish();
+        self.insert_keys(slot, version, None, source.wait()).map(|()| slot)
+    }
+}
+
+/// Whether a record has real data for the backend's side, and not just the creation time. This matters because the
+/// backend's sequence numbers decide which session a client's ACK belongs to.
+fn backend_was_seen(remote: &SessionRecord) -> bool {
+    remote.flags.has(SessionFlags::BACKEND_ANSWERED) || remote.flags.closing()
+}
+
+/// Whether a record takes a reply key from the local session that holds it. An open, established session wins, because
+/// the other session's SYN has hit its connection at the backend. Otherwise the newer session wins.
+fn has_better_claim(remote: &SessionRecord, holder: &Holder) -> bool {
+    let open = |flags: SessionFlags| flags.established() && !flags.closing();
+    match (open(remote.flags), open(holder.flags)) {
+        (true, false) => true,
+        (false, true) => false,
+        _ => remote.incarnation > holder.incarnation,
+    }
+}

@@ -1,0 +1,197 @@
+//! Recovers sessions from the memory of this director's previous process.
+//!
+//! The slab's memory outlives its process if a service manager keeps the file descriptor. The next process creates a
+//! new slab and copies the sessions that the store lacks, mainly young ones, from the old slab. All other sessions come
+//! from the store. A record's version word shows whether it was being written, and such records are skipped.
+//!
+//! Meanwhile another director may have taken a session over, and its client may have reused the port. So recovered
+//! records are treated as remotely learned ([`super::remote_records`], `core/recovery/revalidation.rs`).
+//!
+//! If a process crashes soon after starting, the recovered memory may be the cause. After two such crashes in a row,
+//! the next process starts with an empty table.
+#![forbid(unsafe_code)]
+
+use std::io;
+use std::os::fd::{BorrowedFd, OwnedFd};
+
+use holdfast_schema::bucket::BucketKey;
+use holdfast_schema::cluster::DirectorId;
+use holdfast_schema::session::SessionFlags;
+
+use super::remote_records::Source;
+use crate::session::lifecycle::syn_flood::FLOOD_THRESHOLD;
+use crate::session::stats::count_many;
+use crate::session::storage::record::{Record, TIME_BASE_MS, low, pack, state, word};
+use crate::session::storage::shared_memory::SharedWords;
+use crate::session::storage::slab::{HEADER_WORDS, WORDS, header};
+use crate::session::storage::sync::Ordering;
+use crate::session::table::SessionTable;
+use crate::session::transition::Transition;
+
+/// Identifies the layout and meaning of the words in the header and the records. Increment it whenever they change.
+const LAYOUT: u64 = 0x686f_6c64_0000_0003;
+
+/// A crash after this much uptime is not attributed to the recovered memory.
+const EARLY_CRASH_MS: u64 = 60_000;
+
+/// After this many early crashes in a row, the next process starts with an empty table.
+const MAX_EARLY_CRASHES: u64 = 2;
+
+/// The header value that marks a clean shutdown.
+const CLEAN_SHUTDOWN: u64 = 1;
+
+/// Why no sessions are recovered from the previous process's memory.
+#[derive(Debug, thiserror::Error)]
+pub enum RecoveryError {
+    /// It cannot be mapped, or is not a session table.
+    #[error("the previous session table cannot be read: {0}")]
+    Unreadable(#[from] io::Error),
+    /// A release with a different layout created it.
+    #[error("the previous session table was created by a release with a different memory layout")]
+    Layout,
+    /// It belongs to another cluster or director.
+    #[error("the previous session table belongs to another director or cluster")]
+    Foreign,
+    /// Too many processes in a row crashed soon after starting.
+    #[error(
+        "the last {MAX_EARLY_CRASHES} processes that used the session table crashed within a minute of starting"
+    )]
+    CrashLoop,
+}
+
+/// The memory of a process that has ended.
+pub struct PreviousSlab {
+    words: SharedWords,
+}
+
+impl PreviousSlab {
+    /// Maps the memory of a descriptor that [`SessionTable::memory`] returned.
+    pub fn open(fd: OwnedFd) -> Result<PreviousSlab, RecoveryError> {
+        let words = SharedWords::open(fd)?;
+        match words.get(header::LAYOUT).map(|layout| layout.load(Ordering::Acquire)) {
+            Some(LAYOUT) => Ok(PreviousSlab { words }),
+            _ => Err(RecoveryError::Layout),
+        }
+    }
+
+    fn header(&self, word: usize) -> u64 {
+        self.words[word].load(Ordering::Acquire)
+    }
+
+    /// The records of all slots that were ever used.
+    fn records(&self) -> impl Iterator<Item = Record<'_>> {
+        let (records, _) = self.words[HEADER_WORDS..].as_chunks::<WORDS>();
+        let used = usize::try_from(self.header(header::HIGH_WATER)).unwrap_or(usize::MAX);
+        records.iter().take(used).map(Record)
+    }
+}
+
+fn identity_hash(me: DirectorId, key: &BucketKey) -> u64 {
+    let (halves, _) = key.0.as_chunks::<8>();
+    halves.iter().fold(u64::from(me.0), |all, half| all.rotate_left(7) ^ u64::from_le_bytes(*half))
+}
+
+impl SessionTable {
+    /// The descriptor of the slab's memory, which a service manager can keep for the next process.
+    pub fn memory(&self) -> BorrowedFd<'_> {
+        self.slab.words().fd()
+    }
+
+    /// Writes the director's identity and the start time into the header.
+    pub(in crate::session) fn write_identity(&self, key: &BucketKey) {
+        let write_header =
+            |word: usize, value| self.slab.header(word).store(value, Ordering::Relaxed);
+        write_header(header::IDENTITY, identity_hash(self.me, key));
+        write_header(header::STARTED_AT, self.now());
+        self.slab.header(header::LAYOUT).store(LAYOUT, Ordering::Release);
+    }
+
+    /// Records a clean shutdown in the header.
+    pub fn mark_clean_shutdown(&self) {
+        self.slab.header(header::SHUTDOWN).store(CLEAN_SHUTDOWN, Ordering::Release);
+    }
+
+    /// Recovers the previous process's sessions that are missing or out of date in the store, and returns their number.
+    /// Call it after `set_cluster` and before any other use of the table.
+    pub fn recover_from(
+        &self,
+        previous: &PreviousSlab,
+        now_ms: u64,
+    ) -> Result<usize, RecoveryError> {
+        let now = now_ms + TIME_BASE_MS;
+        if previous.header(header::IDENTITY)
+            != self.slab.header(header::IDENTITY).load(Ordering::Relaxed)
+        {
+            return Err(RecoveryError::Foreign);
+        }
+        let early = now.saturating_sub(previous.header(header::STARTED_AT)) < EARLY_CRASH_MS;
+        let early_crashes = match early && previous.header(header::SHUTDOWN) != CLEAN_SHUTDOWN {
+            true => previous.header(header::EARLY_CRASHES) + 1,
+            false => 0,
+        };
+        self.slab.header(header::EARLY_CRASHES).store(early_crashes, Ordering::Relaxed);
+        if early_crashes >= MAX_EARLY_CRASHES {
+            return Err(RecoveryError::CrashLoop);
+        }
+        let mut half_open = 0;
+        let recover = |record: &Record<'_>| {
+            // More half-open sessions than this come from a flood. Real clients among them retransmit their SYN.
+            half_open += u32::from(!record.flags().established());
+            (half_open <= FLOOD_THRESHOLD || record.flags().established())
+                && self.recover_session(*record, now)
+        };
+        let recovered = previous.records().filter(recover).count();
+        count_many(&self.counts.recovered, recovered as u64);
+        Ok(recovered)
+    }
+
+    fn recover_session(&self, old: Record<'_>, now: u64) -> bool {
+        const GONE: u64 = state::DEAD | state::LINKED | state::DETACHED | state::EXPIRING;
+        let bits = old.get(word::STATE);
+        let stored = SessionFlags(old.get(word::REPORTED) as u16).has(old.flags());
+        let stored = bits & state::ACKED != 0 && stored;
+        if old.live_version().is_none() || bits & GONE != 0 || stored {
+            return false;
+        }
+        let description = old.describe(now);
+        if description.idle_ms() >= description.idle_limit_ms() {
+            return false;
+        }
+        // Any error, such as a removed listener, is a reason to skip the session.
+        let Ok(slot) = self.accept(&description, now, Source::Peer) else { return false };
+        let record = self.record(slot);
+        record.put(word::TIMES, pack(description.idle_timeout_ms, low(old.get(word::TIMES))));
+        // Another director may have opened a duplicate session meanwhile, and no query has checked that.
+        self.apply_transition(
+            record,
+            Transition::Recovered { never: bits & state::NEVER_REPLICATE != 0 },
+        );
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `record.rs` defines the meaning of a record's words. After changing that, increment [`LAYOUT`] and update the
+    /// checksum here.
+    #[test]
+    fn layout_change_requires_new_version() {
+        let sources = [
+            include_str!("../storage/record.rs"),
+            include_str!("../storage/key.rs"),
+            include_str!("../../../../state-store/schema/src/session.rs"),
+        ];
+        let lines = sources.iter().flat_map(|source| source.lines());
+        let code = lines.filter(|line| line.contains("const "));
+        let sum = code.flat_map(str::bytes).fold(0xcbf2_9ce4_8422_2325_u64, |sum, byte| {
+            (sum ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
+        });
+        assert_eq!(
+            (LAYOUT & 0xffff, sum),
+            (3, 4_112_949_498_971_667_303),
+            "record the new checksum, and increment LAYOUT if the layout or meaning of a word changed"
+        );
+    }
+}

@@ -1,0 +1,218 @@
+//! Applies the store's session changes to the table, and answers its lookups.
+//!
+//! The calls come from the store's apply threads (one at a time per shard) and from its network tasks. They register as
+//! guests of the quiescence protocol while they access records.
+#![forbid(unsafe_code)]
+
+use std::collections::HashMap;
+
+use ahash::RandomState;
+use holdfast_schema::bucket::ShardId;
+use holdfast_schema::flow::FlowKey;
+use holdfast_schema::session::{
+    Incarnation, SessionLookup, SessionRecord, SessionSink, SessionUpdate,
+};
+
+use super::remote_records::Source;
+use crate::session::lifecycle::open::OpenError;
+use crate::session::storage::index::Wait;
+use crate::session::storage::key::PackedKey;
+use crate::session::storage::record::{Record, age, half, high, state, word};
+use crate::session::table::SessionTable;
+use crate::session::transition::Transition;
+use crate::session::{Side, Slot};
+
+impl SessionSink for SessionTable {
+    fn created(&self, record: &SessionRecord) {
+        let now = self.now();
+        match self.accept(record, now, Source::Store) {
+            Ok(_) | Err(OpenError::Exists(_) | OpenError::Removed) => {
+                if let Some(mut refused) = self.refused.lock_if_nonempty() {
+                    refused.replace(record);
+                }
+            }
+            Err(error) => {
+                let shard = self.shard_of(self.bucket_of(record));
+                let mut refused = self.refused.lock();
+                // Check under the lock that a removal holds while it discards refused records.
+                let configured = self.check_configured(record.listener, record.backend, Wait::Yes);
+                if configured.is_ok() {
+                    refused.insert(record, shard, now, error == OpenError::ReplyTaken);
+                }
+            }
+        }
+    }
+
+    fn updated(&self, update: &SessionUpdate) {
+        let now = self.now();
+        self.refused.update(update, now);
+        let _guest = self.slab.epochs.guest();
+        let _ = self.with_record(&PackedKey::new(&update.key), Wait::Yes, |record, _| {
+            if record.live_version().is_none() || !self.applies_to(&update.incarnation, record) {
+                return;
+            }
+            self.note_stored_flags(record, update.flags);
+            let halves = [(word::CLIENT, &update.client), (word::BACKEND, &update.backend_seen)];
+            for (first, seen) in halves {
+                // Ignore this director's own report, unless it has restarted and lost the local observation.
+                let own = update.from == self.me && record.get(first + half::LOCAL) != 0;
+                if let Some(seen) = seen.as_ref().filter(|_| !own) {
+                    record.store_report(first, seen, now);
+                }
+            }
+            if let Some(owner) = update.new_owner().filter(|owner| *owner != record.owner()) {
+                let generation = record.get(word::OWNER) as u32;
+                self.set_owner(record, owner, generation.wrapping_add(1));
+                self.apply_transition(record, Transition::OwnerConfirmed);
+            }
+            if !record.flags().has(update.flags) {
+                self.apply_transition(record, Transition::FlagsSet(update.flags));
+                self.mark_due(record);
+            }
+        });
+    }
+
+    fn expired(&self, key: &FlowKey, incarnation: &Incarnation) {
+        let key = PackedKey::new(key);
+        if let Some(mut refused) = self.refused.lock_if_nonempty() {
+            refused.remove(&key, incarnation);
+        }
+        self.end_lost_session(&key, true, |record| self.applies_to(incarnation, record));
+    }
+
+    fn installed(&self, shard: ShardId, records: &[SessionRecord]) {
+        let mut snapshot: HashMap<PackedKey, Incarnation, RandomState> =
+            HashMap::with_capacity_and_hasher(records.len(), RandomState::new());
+        for record in records {
+            snapshot.insert(PackedKey::new(&record.key), record.incarnation);
+        }
+        self.refused.begin_resync(shard, |refused| {
+            self.shard_of(self.bucket_of(refused)) != Some(shard)
+                || snapshot.get(&PackedKey::new(&refused.key)) == Some(&refused.incarnation)
+        });
+        records.iter().for_each(|record| self.created(record));
+        self.refused.end_resync(shard);
+        for index in 0..self.slab.high_water() {
+            let record = self.record(Slot(index));
+            let Some(version) = record.live_version() else { continue };
+            let (bits, bucket) = (record.get(word::STATE), record.bucket());
+            let (key, incarnation) = (record.key(Side::Client), record.incarnation());
+            // The values belong to one session if the version is unchanged. `end_lost_session` checks the session again.
+            if !record.is_unchanged(version)
+                || bits & state::ACKED == 0
+                || self.shard_of(bucket) != Some(shard)
+                || snapshot.get(&key) == Some(&incarnation)
+            {
+                continue;
+            }
+            self.end_lost_session(&key, false, |record| {
+                record.incarnation() == incarnation && record.get(word::STATE) & state::ACKED != 0
+            });
+        }
+    }
+
+    fn duplicate_found(&self, first: &SessionRecord) {
+        self.handle_duplicate(first);
+    }
+
+    fn registered(&self, records: &[SessionRecord]) {
+        for record in records {
+            self.note_registration(&record.key);
+            self.note_registration(&record.reply);
+        }
+    }
+
+    fn find(&self, key: &FlowKey) -> SessionLookup {
+        if key.is_fragment() {
+            return self.find_fragment(key);
+        }
+        let now = self.now();
+        let key = PackedKey::new(key);
+        let refused_answer = self.refused.find(&key, now);
+        let _guest = self.slab.epochs.guest();
+        let found = self.with_record(&key, Wait::Yes, |record, _| {
+            record.live_version()?;
+            // The session exists, so the answer must not be a denial even if the record cannot be reported.
+            self.collect_activity(record);
+            let answer = record.query_answer(now);
+            Some(answer.map_or(SessionLookup::Inconclusive, |answer| {
+                SessionLookup::Session(Box::new(answer))
+            }))
+        });
+        match found {
+            Ok(Some(Some(known))) => known,
+            Ok(_) => refused_answer,
+            Err(_) => SessionLookup::Inconclusive,
+        }
+    }
+}
+
+impl SessionTable {
+    /// Whether a store change for incarnation `incarnation` applies to this record. (A simulation disables the check to verify
+    /// that it detects the resulting failures.)
+    pub(in crate::session) fn applies_to(
+        &self,
+        incarnation: &Incarnation,
+        record: Record<'_>,
+    ) -> bool {
+        #[cfg(feature = "simulation")]
+        if self.incarnation_check_disabled.load(std::sync::atomic::Ordering::Relaxed) {
+            return true;
+        }
+        record.incarnation() == *incarnation
+    }
+
+    /// Applies store changes to the local session with the same key, whatever their incarnation.
+    #[cfg(feature = "simulation")]
+    pub fn disable_incarnation_check(&self) {
+        self.incarnation_check_disabled.store(true, std::sync::atomic::Ordering::Relaxed);
+    }
+
+    /// Whether this director itself saw a packet within the session's idle limit.
+    fn is_active_locally(&self, record: Record<'_>, now: u64) -> bool {
+        if !self.can_cancel_expiry() {
+            return false;
+        }
+        let limit = record.flags().idle_limit_ms(high(record.get(word::TIMES)));
+        self.collect_activity(record);
+        let seen = record.last_local_packet();
+        seen != 0 && age(now, seen) < limit
+    }
+
+    /// Ends an acknowledged session that the store no longer has, unless it is active at this director. With `query_answer`,
+    /// its ends are probed first.
+    fn end_lost_session(
+        &self,
+        key: &PackedKey,
+        probe_ends: bool,
+        is_lost: impl FnOnce(Record<'_>) -> bool,
+    ) {
+        let _guest = self.slab.epochs.guest();
+        let now = self.now();
+        let to_free = self.with_record(key, Wait::Yes, |record, target| {
+            let version = record.live_version()?;
+            if !is_lost(record) {
+                return None;
+            }
+            if self.is_active_locally(record, now) {
+                self.cancel_expiry(record);
+                return None;
+            }
+            if self.half_closed_recheck_at(record, now).is_some() {
+                // A closed session is not proposed, so only this director's copy remains.
+                self.propose_again(record);
+                return None;
+            }
+            if probe_ends && self.begin_expiring(record, now) {
+                return None;
+            }
+            Some((target.slot(), version))
+        });
+        if let Ok(Some(Some((slot, version)))) = to_free
+            && self.free(slot, version, Wait::Yes)
+            && probe_ends
+        {
+            self.count_if_failed(slot);
+        }
+    }
+}

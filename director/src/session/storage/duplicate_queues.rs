@@ -1,0 +1,74 @@
+//! The state that resolving duplicate sessions needs: records that are kept aside, and queues of pending work.
+#![forbid(unsafe_code)]
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use ahash::RandomState;
+use crossbeam_queue::ArrayQueue;
+use holdfast_schema::flow::FlowKey;
+use holdfast_schema::session::SessionRecord;
+use parking_lot::Mutex;
+
+use super::key::PackedKey;
+use crate::counter_slots::CounterSlot;
+use crate::session::Slot;
+
+/// The capacity of the queues for resets and for sessions to register again.
+pub(in crate::session) const QUEUE_CAPACITY: usize = 1_024;
+
+/// The maximum number of duplicates kept aside. Further ones are discarded, and the local session then stays.
+pub(in crate::session) const MAX_CANDIDATES: usize = 1_024;
+
+/// How long (ms) a duplicate is kept aside.
+pub(in crate::session) const CANDIDATE_TIMEOUT_MS: u64 = 30_000;
+
+/// The backend's side of a half-open connection that is to be reset.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct HalfOpenReset {
+    /// The flow key from the backend to the LIP.
+    pub reply: FlowKey,
+    /// The sequence number that the backend expects.
+    pub seq: u32,
+    /// The session's counter slot.
+    pub(crate) counter_slot: CounterSlot,
+}
+
+/// Pending work and counters for duplicate sessions.
+pub(in crate::session) struct Duplicates {
+    pub(in crate::session) candidates: Mutex<HashMap<PackedKey, (u64, SessionRecord), RandomState>>,
+    pub(in crate::session) resets: ArrayQueue<HalfOpenReset>,
+    pub(in crate::session) to_reregister: ArrayQueue<Slot>,
+    pub(in crate::session) adopted: AtomicU64,
+    pub(in crate::session) rejected: AtomicU64,
+}
+
+impl Duplicates {
+    pub(in crate::session) fn new() -> Duplicates {
+        Duplicates {
+            // Allocate twice the capacity, so that the map never grows. Workers insert here and must not allocate.
+            candidates: Mutex::new(HashMap::with_capacity_and_hasher(
+                2 * MAX_CANDIDATES,
+                RandomState::new(),
+            )),
+            resets: ArrayQueue::new(QUEUE_CAPACITY),
+            to_reregister: ArrayQueue::new(QUEUE_CAPACITY),
+            adopted: AtomicU64::new(0),
+            rejected: AtomicU64::new(0),
+        }
+    }
+
+    /// The number of unexpired duplicates kept aside, and the number of queued items.
+    #[cfg(feature = "simulation")]
+    pub(in crate::session) fn pending_counts(&self, now: u64) -> (u64, u64) {
+        let candidates = self.candidates.lock();
+        let candidates =
+            candidates.values().filter(|(since, _)| now < since + CANDIDATE_TIMEOUT_MS).count();
+        (candidates as u64, (self.resets.len() + self.to_reregister.len()) as u64)
+    }
+
+    /// The numbers of sessions that were replaced by their duplicate, and that were kept.
+    pub(in crate::session) fn counts(&self) -> (u64, u64) {
+        (self.adopted.load(Ordering::Relaxed), self.rejected.load(Ordering::Relaxed))
+    }
+}

@@ -1,0 +1,13 @@
+//! The data structures behind the session table. They do not depend on the table, and make no decisions about sessions.
+
+pub(super) mod duplicate_queues;
+pub(super) mod index;
+pub(super) mod key;
+pub(super) mod port_classes;
+pub(super) mod quiescence;
+pub(super) mod record;
+pub(super) mod refused_records;
+#[cfg(not(all(test, feature = "loom")))]
+pub(super) mod shared_memory;
+pub(super) mod slab;
+pub(super) mod sync;

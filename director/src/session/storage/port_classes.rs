@@ -1,0 +1,119 @@
+//! Counts the local ports in use in each port class, in total and by half-open sessions.
+//!
+//! A class is a combination of LIP, backend and bucket. Classes are hashed into a fixed array of counters, so counting
+//! needs no allocation and no lookup. Two classes may share a counter (with 2,560 classes, about one in 25 does). They
+//! then share one half-open quota, and the free ports of both are underestimated, which is safe.
+#![forbid(unsafe_code)]
+
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+
+use ahash::RandomState;
+use holdfast_schema::session::ForwardingMode;
+
+use super::key::PackedKey;
+use crate::tables::CLASS_PORTS;
+
+const COUNTERS: usize = 1 << 16;
+
+/// How many half-open sessions a class may have: a quarter of its ports.
+pub(in crate::session) const CLASS_HALF_OPEN: u32 = CLASS_PORTS / 4;
+
+/// The counter index for modes other than full NAT. Those sessions use the client's own port, so no quota applies.
+const NO_QUOTA: usize = COUNTERS;
+
+/// The bits of the last key word that are the destination (local) port's bucket.
+const NON_BUCKET_BITS: u64 = 0xffc0 << 16;
+
+pub(in crate::session) struct ClassCounts {
+    hasher: RandomState,
+    used: Vec<AtomicU32>,
+    half_open: Vec<AtomicU32>,
+    confined: AtomicBool,
+}
+
+fn zeros() -> Vec<AtomicU32> {
+    std::iter::repeat_with(|| AtomicU32::new(0)).take(COUNTERS).collect()
+}
+
+fn decrement(count: &AtomicU32) {
+    // Saturates at zero, which only a decrement without a matching increment could pass.
+    let outcome = count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
+    debug_assert!(outcome.is_ok(), "a class count went below zero");
+}
+
+impl ClassCounts {
+    pub(in crate::session) fn new(hasher: RandomState) -> ClassCounts {
+        ClassCounts { hasher, used: zeros(), half_open: zeros(), confined: false.into() }
+    }
+
+    /// The counter index of a reply key's class. Only the bucket bits of the local port are hashed.
+    pub(in crate::session) fn counter_index(&self, reply: &PackedKey) -> usize {
+        let mut class = *reply;
+        class.0[4] &= !NON_BUCKET_BITS;
+        self.hasher.hash_one(class) as usize % COUNTERS
+    }
+
+    /// The counter index for a half-open session with this reply key.
+    pub(in crate::session) fn half_open_index(
+        &self,
+        reply: &PackedKey,
+        mode: ForwardingMode,
+    ) -> usize {
+        if mode == ForwardingMode::FullNat { self.counter_index(reply) } else { NO_QUOTA }
+    }
+
+    pub(in crate::session) fn used(&self, index: usize) -> u32 {
+        self.used[index % COUNTERS].load(Ordering::Relaxed)
+    }
+
+    /// Sets whether new sessions may use only half of the ports of each class.
+    pub(in crate::session) fn set_confined(&self, confined: bool) {
+        self.confined.store(confined, Ordering::Relaxed);
+    }
+
+    /// Whether the ports in use are at least half as many as new sessions may use. The used ports may lie in the other
+    /// half of the class, in which case closed sessions are freed earlier than necessary.
+    pub(in crate::session) fn is_half_used(&self, index: usize) -> bool {
+        let ports = CLASS_PORTS >> u32::from(self.confined.load(Ordering::Relaxed));
+        self.used(index) >= ports / 2
+    }
+
+    /// The number of half-open sessions at this counter index.
+    pub(in crate::session) fn half_open(&self, index: usize) -> u32 {
+        if index == NO_QUOTA { 0 } else { self.half_open[index % COUNTERS].load(Ordering::Relaxed) }
+    }
+
+    /// The total numbers of used ports and of half-open sessions, over all classes.
+    #[cfg(feature = "simulation")]
+    pub(in crate::session) fn totals(&self) -> (u64, u64) {
+        let total = |counts: &[AtomicU32]| {
+            counts.iter().map(|count| u64::from(count.load(Ordering::Relaxed))).sum()
+        };
+        (total(&self.used), total(&self.half_open))
+    }
+
+    pub(in crate::session) fn occupy(&self, index: usize) {
+        self.used[index % COUNTERS].fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(in crate::session) fn release(&self, index: usize) {
+        decrement(&self.used[index % COUNTERS]);
+    }
+
+    /// Counts a half-open session, unless the class already has `limit`. Returns whether it was counted.
+    pub(in crate::session) fn begin_half_open(&self, index: usize, limit: u32) -> bool {
+        if index == NO_QUOTA {
+            return true;
+        }
+        let add = |n: u32| (n < limit).then(|| n + 1);
+        self.half_open[index % COUNTERS]
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add)
+            .is_ok()
+    }
+
+    pub(in crate::session) fn end_half_open(&self, index: usize) {
+        if index != NO_QUOTA {
+            decrement(&self.half_open[index % COUNTERS]);
+        }
+    }
+}

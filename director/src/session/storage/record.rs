@@ -1,0 +1,457 @@
+//! The memory layout of a session record.
+//!
+//! Every word is an atomic, so reading a record during a rewrite gives wrong values but no undefined behaviour. The
+//! version word detects this case. The keys and the other words marked *fixed* are written before the record goes
+//! live, and do not change until the slot is reused. Each direction has its own cache line, because the two directions
+//! may arrive at different workers.
+#![forbid(unsafe_code)]
+
+use holdfast_schema::bucket::Bucket;
+use holdfast_schema::cluster::{BackendId, DirectorId, ListenerId};
+use holdfast_schema::config::ReplicateAfter;
+use holdfast_schema::session::{
+    DirectionState, ForwardingMode, Incarnation, SessionFlags, SessionRecord,
+};
+
+use super::key::{KEY_WORDS, LAST_WORD, PackedKey};
+use super::slab::WORDS;
+use super::sync::{AtomicU64, Ordering, fence};
+use crate::counter_slots::CounterSlot;
+use crate::session::Side;
+
+/// Indexes of words.
+pub(in crate::session) mod word {
+    /// How often the slot was used, and [`Phase`](super::Phase) in the two low bits.
+    pub const VERSION: usize = 0;
+    /// [`SessionFlags`] and the bits of [`state`](super::state).
+    pub const STATE: usize = 1;
+    /// The key from client to VIP. The counter slot is stored above the key bits of the last word. Fixed.
+    pub const KEY: usize = 2;
+    /// The table time at which the sweep must next examine the record.
+    pub const DUE: usize = 7;
+    /// The key from backend to LIP. Mode and bucket are stored above the key bits of the last word. Fixed.
+    pub const REPLY: usize = 8;
+    /// Listener (high half), backend. Fixed.
+    pub const TARGET: usize = 13;
+    /// Incarnation: stamp. Fixed.
+    pub const STAMP: usize = 14;
+    /// Incarnation: counter. Fixed.
+    pub const COUNTER: usize = 15;
+    /// The client's direction: four words, see [`half`](super::half).
+    pub const CLIENT: usize = 16;
+    /// Table time of creation. Fixed.
+    pub const CREATED: usize = 20;
+    /// Idle timeout (high half) and replicate-after. [`LISTENER_REPLICATE_AFTER`](super::LISTENER_REPLICATE_AFTER) selects the listener's
+    /// value. Fixed.
+    pub const TIMES: usize = 21;
+    /// The indexes plus one of the fast lane's flow entries, or 0 for none: client (high half) and backend.
+    pub const FLOW_ENTRIES: usize = 22;
+    /// Owner (high half), generation.
+    pub const OWNER: usize = 23;
+    /// The backend's direction.
+    pub const BACKEND: usize = 24;
+    /// Bits 0 to 15: the flags that the store is known to have. Bits 16 to 31: the flags last sent to it. High half:
+    /// for an expiring session, the times of the client's and the backend's first idle probe reply.
+    pub const REPORTED: usize = 28;
+    /// Incarnation: creator (high half), ISN. Fixed.
+    pub const CREATOR: usize = 29;
+    /// The table time of the last refresh that this director sent, or else of the record's insertion. For an expiring
+    /// session, the time of its expiry.
+    pub const REFRESHED: usize = 30;
+    /// The next slot in a list of unused ones.
+    pub const NEXT: usize = 31;
+}
+
+/// Offsets of the words within a direction. Local and remote observations have separate words and separate writers (a
+/// worker and the store's apply thread), so neither can overwrite the other's update.
+pub(in crate::session) mod half {
+    /// Table time of the last packet seen here; 0: none.
+    pub const LOCAL: usize = 0;
+    /// Its sequence end (high half) and acknowledgement.
+    pub const LOCAL_SEQ_ACK: usize = 1;
+    /// Table time of the last packet that another director reported; 0: none.
+    pub const REMOTE: usize = 2;
+    /// Its sequence end and acknowledgement.
+    pub const REMOTE_SEQ_ACK: usize = 3;
+}
+
+/// Bits of the state word above the session's flags.
+pub(in crate::session) mod state {
+    /// The mask of the session's flags.
+    pub const FLAGS: u64 = 0xffff;
+    /// Counted in the pool of half-open sessions and in its port class.
+    pub const HALF_OPEN: u64 = 1 << 16;
+    /// A flush has to wait for it. Derived, see `transition.rs`.
+    pub const UNREPLICATED: u64 = 1 << 17;
+    /// Its listener disables replication.
+    pub const NEVER_REPLICATE: u64 = 1 << 18;
+    /// The store has it.
+    pub const ACKED: u64 = 1 << 19;
+    /// Its create was proposed at least once.
+    pub const PROPOSED: u64 = 1 << 20;
+    /// A newer session took its client key. It only reserves its local port during the backend's TIME_WAIT.
+    pub const DETACHED: u64 = 1 << 21;
+    /// Its owner is this director.
+    pub const OWNED: u64 = 1 << 22;
+    /// This director has adopted it and has not yet sent that change to the store.
+    pub const ADOPTED: u64 = 1 << 23;
+    /// Freed.
+    pub const DEAD: u64 = 1 << 24;
+    /// Freed by a worker that could not lock the index. An index entry remains, and the next thread to find it removes
+    /// it.
+    pub const LINKED: u64 = 1 << 25;
+    /// It has timed out and the store no longer has it. It stays until its ends have been probed, or until it proves to
+    /// be alive.
+    pub const EXPIRING: u64 = 1 << 26;
+    /// The client was sent a reset that it accepts.
+    pub const CLIENT_RESET: u64 = 1 << 27;
+    /// The backend was sent a reset that it accepts.
+    pub const BACKEND_RESET: u64 = 1 << 28;
+    /// The lower of two bits that count how often the ends were probed.
+    pub const PROBES_SHIFT: u32 = 29;
+    /// Its owner departed while it was expiring.
+    pub const ORPHANED: u64 = 1 << 31;
+    /// Eligible for the fast lane: its packets may be forwarded without a worker. Derived, see `transition.rs`.
+    pub const FAST_LANE_ELIGIBLE: u64 = 1 << 32;
+    /// It was entered into the fast lane.
+    pub const IN_FAST_LANE: u64 = 1 << 33;
+    /// A worker has forwarded one of its packets while it was eligible for the fast lane.
+    pub const FORWARDED_ELIGIBLE: u64 = 1 << 34;
+    /// All bits that describe an expiry in progress.
+    pub const EXPIRY_BITS: u64 =
+        EXPIRING | CLIENT_RESET | BACKEND_RESET | 3 << PROBES_SHIFT | ORPHANED;
+    /// With any of these bits, other directors need no further updates of the session.
+    pub const NO_UPDATES: u64 = NEVER_REPLICATE | DETACHED | DEAD | EXPIRING;
+    /// Another director has a duplicate session. The client's next segment decides which one stays.
+    pub const HAS_DUPLICATE: u64 = 1 << 40;
+    /// It came from another director, or the other directors were queried for a duplicate session.
+    pub const QUERIED: u64 = 1 << 41;
+    /// Its backend was sent a SYN with a different initial sequence number.
+    pub const FOREIGN_SYN: u64 = 1 << 42;
+    /// Its local sequence numbers are far from the replicated ones.
+    pub const SEQ_DRIFTED: u64 = 1 << 43;
+    /// Its backend was probed for its sequence numbers.
+    pub const PROBED: u64 = 1 << 44;
+    /// Its backend was probed a second time.
+    pub const PROBED_TWICE: u64 = 1 << 45;
+    /// The offset of the 16 bits that hold the time of the first or second probe, in units of [`PROBED_UNIT_MS`].
+    pub const PROBED_AT_SHIFT: u32 = 48;
+    /// The mask of the probe time.
+    pub const PROBED_AT: u64 = 0xffff << PROBED_AT_SHIFT;
+}
+
+/// The unit (ms) of the stored probe time. That time wraps after more than an hour, while a half-open session lives
+/// only for seconds.
+pub(in crate::session) const PROBED_UNIT_MS: u64 = 64;
+
+/// A record's life-cycle phase, stored in the low bits of its version.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::session) enum Phase {
+    /// Never used, or freed. It is zero so that untouched memory reads as free.
+    Free = 0,
+    /// Being written.
+    Writing = 1,
+    /// In use.
+    Live = 2,
+}
+
+const PHASE: u64 = 3;
+
+/// The bit offset in [`word::REPORTED`] of the flags that were last sent to the store.
+pub(in crate::session) const SENT_SHIFT: u32 = 16;
+
+/// The bit offset of the counter slot in the last word of the client's key.
+const COUNTER_SLOT_SHIFT: u32 = 40;
+
+/// Replicate-after of a record that came from another director.
+pub(in crate::session) const LISTENER_REPLICATE_AFTER: u32 = u32::MAX;
+
+/// Table time is CLOCK_MONOTONIC plus this offset. It keeps 0 free to mean "never", and allows subtracting a 32-bit age
+/// that reaches back before the machine booted.
+pub(in crate::session) const TIME_BASE_MS: u64 = 1 << 32;
+
+#[inline]
+pub(in crate::session) fn pack(high: u32, low: u32) -> u64 {
+    u64::from(high) << 32 | u64::from(low)
+}
+
+#[inline]
+pub(in crate::session) fn high(word: u64) -> u32 {
+    (word >> 32) as u32
+}
+
+#[inline]
+pub(in crate::session) fn low(word: u64) -> u32 {
+    word as u32
+}
+
+/// The milliseconds from `seen_at` to `now` (both in table time), saturated to 32 bits.
+pub(in crate::session) fn age(now: u64, seen_at: u64) -> u32 {
+    u32::try_from(now.saturating_sub(seen_at)).unwrap_or(u32::MAX)
+}
+
+/// The words of one record.
+#[derive(Clone, Copy)]
+pub(in crate::session) struct Record<'t>(pub(in crate::session) &'t [AtomicU64; WORDS]);
+
+impl Record<'_> {
+    #[inline]
+    pub(in crate::session) fn get(&self, word: usize) -> u64 {
+        self.0[word].load(Ordering::Relaxed)
+    }
+
+    #[inline]
+    pub(in crate::session) fn put(&self, word: usize, value: u64) {
+        self.0[word].store(value, Ordering::Relaxed);
+    }
+
+    /// The version, if the record is live. Later reads are valid if [`is_unchanged`](Self::is_unchanged) then returns true.
+    #[inline]
+    pub(in crate::session) fn live_version(&self) -> Option<u64> {
+        let version = self.0[word::VERSION].load(Ordering::Acquire);
+        (version & PHASE == Phase::Live as u64).then_some(version)
+    }
+
+    /// Whether the record was not rewritten since its version was read.
+    #[inline]
+    pub(in crate::session) fn is_unchanged(&self, version: u64) -> bool {
+        // The reading half of a sequence lock: the words read before may not move below this.
+        fence(Ordering::Acquire);
+        self.get(word::VERSION) == version
+    }
+
+    /// Starts writing a record. The caller must have exclusive use of the slot.
+    pub(in crate::session) fn begin_write(&self) {
+        let version = self.get(word::VERSION);
+        self.put(word::VERSION, (version | PHASE) + 1 + Phase::Writing as u64);
+        // The writing half of the sequence lock: the words written after may not move above.
+        fence(Ordering::Release);
+    }
+
+    /// Finishes writing and makes the record live. Returns the version that identifies the session.
+    pub(in crate::session) fn publish(&self) -> u64 {
+        let version = self.get(word::VERSION) & !PHASE | Phase::Live as u64;
+        self.0[word::VERSION].store(version, Ordering::Release);
+        version
+    }
+
+    /// Marks the session with this version as free. Returns true to exactly one caller.
+    pub(in crate::session) fn mark_free(&self, version: u64) -> bool {
+        let free = version & !PHASE | Phase::Free as u64;
+        self.0[word::VERSION]
+            .compare_exchange(version, free, Ordering::AcqRel, Ordering::Relaxed)
+            .is_ok()
+    }
+
+    #[inline]
+    fn packed(&self, first: usize) -> PackedKey {
+        let mut key = PackedKey([0; KEY_WORDS]);
+        for (to, at) in key.0.iter_mut().zip(first..) {
+            *to = self.get(at);
+        }
+        key.0[KEY_WORDS - 1] &= LAST_WORD;
+        key
+    }
+
+    #[inline]
+    pub(in crate::session) fn key(&self, side: Side) -> PackedKey {
+        self.packed(match side {
+            Side::Client => word::KEY,
+            Side::Backend => word::REPLY,
+        })
+    }
+
+    pub(in crate::session) fn put_keys(
+        &self,
+        key: &PackedKey,
+        reply: &PackedKey,
+        mode: ForwardingMode,
+        bucket: Bucket,
+    ) {
+        for i in 0..KEY_WORDS {
+            self.put(word::KEY + i, key.0[i]);
+            self.put(word::REPLY + i, reply.0[i]);
+        }
+        let extra = (mode as u64) << 40 | (bucket.index() as u64) << 48;
+        self.put(word::REPLY + KEY_WORDS - 1, reply.0[KEY_WORDS - 1] | extra);
+    }
+
+    /// Stores the session's counter slot. Call it after `put_keys`.
+    pub(in crate::session) fn put_counter_slot(&self, counter_slot: CounterSlot) {
+        let last = word::KEY + KEY_WORDS - 1;
+        self.put(
+            last,
+            self.get(last) & LAST_WORD | u64::from(counter_slot.0) << COUNTER_SLOT_SHIFT,
+        );
+    }
+
+    #[inline]
+    pub(in crate::session) fn counter_slot(&self) -> CounterSlot {
+        CounterSlot((self.get(word::KEY + KEY_WORDS - 1) >> COUNTER_SLOT_SHIFT) as u16)
+    }
+
+    pub(in crate::session) fn mode(&self) -> ForwardingMode {
+        match (self.get(word::REPLY + KEY_WORDS - 1) >> 40) as u8 {
+            0 => ForwardingMode::FullNat,
+            1 => ForwardingMode::Dnat,
+            2 => ForwardingMode::DsrL2,
+            _ => ForwardingMode::DsrTunnel,
+        }
+    }
+
+    pub(in crate::session) fn bucket(&self) -> Bucket {
+        // `of_local_port` takes the low six bits, which is all there is.
+        Bucket::of_local_port((self.get(word::REPLY + KEY_WORDS - 1) >> 48) as u16)
+    }
+
+    #[inline]
+    pub(in crate::session) fn flags(&self) -> SessionFlags {
+        SessionFlags((self.get(word::STATE) & state::FLAGS) as u16)
+    }
+
+    /// Whether the store has the session but lacks its current handshake state. That matters because a director that
+    /// takes over will not see the handshake. `bits` is the state word.
+    pub(in crate::session) fn handshake_unstored(&self, bits: u64) -> bool {
+        self.lacks_handshake(bits, 0)
+    }
+
+    /// Like `handshake_unstored`, and the handshake state has not been sent to the store either.
+    pub(in crate::session) fn handshake_unsent(&self, bits: u64) -> bool {
+        self.lacks_handshake(bits, 0) && self.lacks_handshake(bits, SENT_SHIFT)
+    }
+
+    /// Whether the backend has denied the connection with a reset, and the store has not confirmed that flag.
+    pub(in crate::session) fn denial_unstored(&self, bits: u64) -> bool {
+        let flags = SessionFlags((bits & state::FLAGS) as u16);
+        let stored = || SessionFlags(self.get(word::REPORTED) as u16).has(SessionFlags::DENIED);
+        flags.has(SessionFlags::DENIED)
+            && !flags.established()
+            && !flags.closing()
+            && bits & state::NO_UPDATES == 0
+            && !(bits & state::ACKED != 0 && stored())
+    }
+
+    fn lacks_handshake(&self, bits: u64, flags_shift: u32) -> bool {
+        const HANDSHAKE: u64 =
+            (SessionFlags::BACKEND_ANSWERED.0 | SessionFlags::ESTABLISHED.0) as u64;
+        // Read `REPORTED` last, because it is in a different cache line than the state.
+        bits & state::ACKED != 0
+            && bits & state::NO_UPDATES == 0
+            && bits & HANDSHAKE != 0
+            && !SessionFlags((bits & state::FLAGS) as u16).closing()
+            && bits & !(self.get(word::REPORTED) >> flags_shift) & HANDSHAKE != 0
+    }
+
+    pub(in crate::session) fn incarnation(&self) -> Incarnation {
+        let creator = self.get(word::CREATOR);
+        Incarnation {
+            stamp: self.get(word::STAMP),
+            creator: DirectorId(high(creator)),
+            counter: self.get(word::COUNTER),
+            isn: low(creator),
+        }
+    }
+
+    pub(in crate::session) fn put_incarnation(&self, incarnation: &Incarnation) {
+        self.put(word::STAMP, incarnation.stamp);
+        self.put(word::COUNTER, incarnation.counter);
+        self.put(word::CREATOR, pack(incarnation.creator.0, incarnation.isn));
+    }
+
+    pub(in crate::session) fn owner(&self) -> DirectorId {
+        DirectorId(high(self.get(word::OWNER)))
+    }
+
+    /// The later of the local and the reported observation, as (table time, sequence numbers).
+    pub(in crate::session) fn latest_observation(&self, first: usize) -> (u64, u64) {
+        let (local, remote) = (self.get(first + half::LOCAL), self.get(first + half::REMOTE));
+        if local >= remote {
+            (local, self.get(first + half::LOCAL_SEQ_ACK))
+        } else {
+            (remote, self.get(first + half::REMOTE_SEQ_ACK))
+        }
+    }
+
+    /// Table time of the last packet of either side that this director saw itself; 0: none.
+    pub(in crate::session) fn last_local_packet(&self) -> u64 {
+        self.get(word::CLIENT + half::LOCAL).max(self.get(word::BACKEND + half::LOCAL))
+    }
+
+    /// How long ago (ms) this director itself saw a packet of the client, or `None` if it never did.
+    pub(in crate::session) fn local_client_age(&self, now: u64) -> Option<u32> {
+        match self.get(word::CLIENT + half::LOCAL) {
+            0 => None,
+            seen_at => Some(age(now, seen_at)),
+        }
+    }
+
+    /// The table time of the last packet of either side that any director saw, or else of creation.
+    pub(in crate::session) fn last_packet(&self) -> u64 {
+        self.latest_observation(word::CLIENT)
+            .0
+            .max(self.latest_observation(word::BACKEND).0)
+            .max(self.get(word::CREATED))
+    }
+
+    /// The table time at which the session expires unless a packet arrives.
+    pub(in crate::session) fn expires_at(&self) -> u64 {
+        let limit = self.flags().idle_limit_ms(high(self.get(word::TIMES)));
+        self.last_packet() + u64::from(limit)
+    }
+
+    /// Stores another director's report of a direction, unless it is older than the last report.
+    pub(in crate::session) fn store_report(&self, first: usize, seen: &DirectionState, now: u64) {
+        let seen_at = now.saturating_sub(u64::from(seen.age_ms)).max(1);
+        if seen_at >= self.get(first + half::REMOTE) {
+            self.put(first + half::REMOTE_SEQ_ACK, pack(seen.seq, seen.ack));
+            self.put(first + half::REMOTE, seen_at);
+        }
+    }
+
+    /// One direction as reported to other directors. A side that was never seen counts as seen at creation.
+    pub(in crate::session) fn half_seen(&self, first: usize, now: u64) -> DirectionState {
+        let (seen_at, numbers) = match self.latest_observation(first) {
+            // The sequence numbers are left over from the slot's previous session.
+            (0, _) => (self.get(word::CREATED), 0),
+            seen => seen,
+        };
+        DirectionState { age_ms: age(now, seen_at), seq: high(numbers), ack: low(numbers) }
+    }
+
+    /// The session as a record for other directors, with ages relative to `now` (table time).
+    pub(in crate::session) fn describe(&self, now: u64) -> SessionRecord {
+        let target = self.get(word::TARGET);
+        SessionRecord {
+            key: self.key(Side::Client).unpack(),
+            reply: self.key(Side::Backend).unpack(),
+            incarnation: self.incarnation(),
+            generation: low(self.get(word::OWNER)),
+            listener: ListenerId(high(target)),
+            backend: BackendId(low(target)),
+            mode: self.mode(),
+            owner: self.owner(),
+            flags: self.flags(),
+            created_age_ms: age(now, self.get(word::CREATED)),
+            idle_timeout_ms: high(self.get(word::TIMES)),
+            isn_delta: 0,
+            timestamp_delta: 0,
+            client: self.half_seen(word::CLIENT, now),
+            backend_seen: self.half_seen(word::BACKEND, now),
+        }
+    }
+}
+
+/// Encodes replicate-after for a record, and returns whether replication is disabled.
+pub(in crate::session) fn pack_replicate_after(after: ReplicateAfter) -> (u32, bool) {
+    match after {
+        ReplicateAfter::Millis(ms) => (ms.min(LISTENER_REPLICATE_AFTER - 1), false),
+        ReplicateAfter::Never => (0, true),
+    }
+}
+
+pub(in crate::session) fn side_offset(side: Side) -> usize {
+    match side {
+        Side::Client => word::CLIENT,
+        Side::Backend => word::BACKEND,
+    }
+}

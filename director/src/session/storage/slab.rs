@@ -1,0 +1,267 @@
+//! The slab: memory for all records, allocated once, and the lists of unused slots.
+//!
+//! A record is [`WORDS`] atomic words on four cache lines of its own. The memory comes zeroed from the kernel and is
+//! touched only when a slot is first used, so a large limit costs address space, not memory. It can outlive the process
+//! ([`crate::session::replication::restart_recovery`]). Unused slots form two intrusive lists, which need no allocation and cannot overflow: the *free*
+//! list, and *limbo* for slots that wait until all workers have been quiescent.
+#![forbid(unsafe_code)]
+
+use std::sync::Arc;
+
+use super::quiescence::Epochs;
+use super::record::{Record, word};
+use super::sync::{AtomicU32, AtomicU64, Mutex, Ordering, SharedWords, dummy_record, zeros};
+use crate::memory_hints::prefer_huge_pages;
+use crate::session::Slot;
+
+/// Words of a record: four cache lines of 64 bytes.
+pub(in crate::session) const WORDS: usize = 32;
+
+/// The words of the header: one cache line before the first record, which describes the memory to a later process.
+pub(in crate::session) const HEADER_WORDS: usize = 8;
+
+/// Indexes of the header's words.
+pub(in crate::session) mod header {
+    /// Slots below this have been used at some time.
+    pub const HIGH_WATER: usize = 0;
+    /// The layout version. This and the following words belong to `restart_recovery`.
+    pub const LAYOUT: usize = 1;
+    /// A hash of the director's and the cluster's identity.
+    pub const IDENTITY: usize = 2;
+    /// When (ms, CLOCK_MONOTONIC) the process began.
+    pub const STARTED_AT: usize = 3;
+    /// The number of consecutive earlier processes that crashed soon after starting.
+    pub const EARLY_CRASHES: usize = 4;
+    /// Whether the process shut down cleanly.
+    pub const SHUTDOWN: usize = 5;
+}
+
+/// Records on a small page.
+const PAGE_RECORDS: usize = 4_096 / (WORDS * size_of::<u64>());
+
+/// The number of slots that are prefaulted beyond those in use: two huge pages.
+const PREFAULT_AHEAD: u32 = 16_384;
+
+/// Slots that were taken out of limbo together, and the epoch they wait for.
+#[derive(Default)]
+struct Pending {
+    /// Index + 1 of the first; 0: none.
+    head: u64,
+    epoch: u64,
+}
+
+pub(in crate::session) struct Slab {
+    words: SharedWords,
+    capacity: u32,
+    /// Memory of slots below this has been touched.
+    prefaulted: AtomicU32,
+    /// Free list: index + 1 of its first (low half), a count of changes against ABA (high half).
+    free: AtomicU64,
+    /// Limbo: index + 1 of its first.
+    limbo: AtomicU64,
+    pending: Mutex<Pending>,
+    pub(in crate::session) epochs: Arc<Epochs>,
+}
+
+impl Slab {
+    /// Room for `capacity` records. Panics when the address space cannot hold them: at start only.
+    pub(in crate::session) fn new(capacity: u32) -> Slab {
+        let words = zeros(HEADER_WORDS + capacity as usize * WORDS);
+        // This takes effect only if the system allows huge pages for shared memory (`shmem_enabled`).
+        let _ = prefer_huge_pages(&words);
+        Slab {
+            words,
+            capacity,
+            prefaulted: AtomicU32::new(0),
+            free: AtomicU64::new(0),
+            limbo: AtomicU64::new(0),
+            pending: Mutex::default(),
+            epochs: Arc::default(),
+        }
+    }
+
+    pub(in crate::session) fn capacity(&self) -> u32 {
+        self.capacity
+    }
+
+    /// Every slot ever used is below this.
+    pub(in crate::session) fn high_water(&self) -> u32 {
+        (self.header(header::HIGH_WATER).load(Ordering::Acquire) as u32).min(self.capacity)
+    }
+
+    /// A word of the header.
+    pub(in crate::session) fn header(&self, word: usize) -> &AtomicU64 {
+        &self.words[word]
+    }
+
+    /// The slab's memory, which can be handed to a later process.
+    #[cfg(not(all(test, feature = "loom")))]
+    pub(in crate::session) fn words(&self) -> &SharedWords {
+        &self.words
+    }
+
+    /// Prefaults memory beyond the slots in use, so that the kernel zeroes pages (possibly of 2 MB) on this thread and
+    /// not on a worker.
+    pub(in crate::session) fn prefault(&self) {
+        let end = self.high_water().saturating_add(PREFAULT_AHEAD).min(self.capacity);
+        let from = self.prefaulted.load(Ordering::Relaxed);
+        for index in (from..end).step_by(PAGE_RECORDS) {
+            // This write changes nothing, so it is safe even if another thread is using the slot.
+            let version = &self.record(Slot(index)).0[word::VERSION];
+            let _ = version.compare_exchange(0, 0, Ordering::Relaxed, Ordering::Relaxed);
+        }
+        self.prefaulted.fetch_max(end, Ordering::Relaxed);
+    }
+
+    #[inline]
+    pub(in crate::session) fn record(&self, slot: Slot) -> Record<'_> {
+        let first = HEADER_WORDS + slot.0 as usize * WORDS;
+        let words = self.words.get(first..first + WORDS).and_then(|w| w.try_into().ok());
+        match words {
+            Some(words) => Record(words),
+            None => Record(dummy_record()),
+        }
+    }
+
+    fn next(&self, slot: Slot) -> &AtomicU64 {
+        &self.record(slot).0[word::NEXT]
+    }
+
+    /// Takes an unused slot.
+    pub(in crate::session) fn take(&self) -> Option<Slot> {
+        let mut head = self.free.load(Ordering::Acquire);
+        while let Some(index) = (head as u32).checked_sub(1) {
+            // If another thread has taken the slot, this word is arbitrary, but the exchange fails on the ABA counter.
+            let next = self.next(Slot(index)).load(Ordering::Relaxed);
+            let new = (head >> 32).wrapping_add(1) << 32 | (next & u64::from(u32::MAX));
+            match self.free.compare_exchange_weak(head, new, Ordering::AcqRel, Ordering::Acquire) {
+                Ok(_) => return Some(Slot(index)),
+                Err(seen) => head = seen,
+            }
+        }
+        self.header(header::HIGH_WATER)
+            .fetch_update(Ordering::AcqRel, Ordering::Relaxed, |n| {
+                (n < u64::from(self.capacity)).then(|| n + 1)
+            })
+            .ok()
+            .map(|n| Slot(n as u32))
+    }
+
+    /// Puts a slot on the free list. No thread may still hold it.
+    pub(in crate::session) fn release(&self, slot: Slot) {
+        let mut head = self.free.load(Ordering::Relaxed);
+        loop {
+            self.next(slot).store(head & u64::from(u32::MAX), Ordering::Relaxed);
+            let new = (head >> 32).wrapping_add(1) << 32 | u64::from(slot.0 + 1);
+            match self.free.compare_exchange_weak(head, new, Ordering::AcqRel, Ordering::Relaxed) {
+                Ok(_) => return,
+                Err(seen) => head = seen,
+            }
+        }
+    }
+
+    /// Puts a slot into limbo. Its index entries must have been removed.
+    pub(in crate::session) fn retire(&self, slot: Slot) {
+        let mut head = self.limbo.load(Ordering::Relaxed);
+        loop {
+            self.next(slot).store(head, Ordering::Relaxed);
+            let new = u64::from(slot.0 + 1);
+            match self.limbo.compare_exchange_weak(head, new, Ordering::AcqRel, Ordering::Relaxed) {
+                Ok(_) => return,
+                Err(seen) => head = seen,
+            }
+        }
+    }
+
+    /// The number of previously used slots that are free or waiting to be reclaimed.
+    #[cfg(feature = "simulation")]
+    pub(in crate::session) fn unused(&self) -> u64 {
+        let pending = self.pending.lock().head;
+        let heads =
+            [self.free.load(Ordering::Acquire), self.limbo.load(Ordering::Acquire), pending];
+        let chain = |head: u64| {
+            let next = |slot: &Slot| Some(self.next(*slot).load(Ordering::Relaxed));
+            let slot = |head: u64| (head as u32).checked_sub(1).map(Slot);
+            std::iter::successors(slot(head), |at| next(at).and_then(slot)).count() as u64
+        };
+        heads.into_iter().map(chain).sum()
+    }
+
+    /// Moves up to `budget` slots from limbo to the free list, provided that all workers have been quiescent. Does
+    /// nothing if another thread is reclaiming. Returns the number of slots moved.
+    pub(in crate::session) fn reclaim(&self, budget: usize) -> usize {
+        let Some(mut pending) = self.pending.try_lock() else { return 0 };
+        if pending.head == 0 {
+            pending.head = self.limbo.swap(0, Ordering::AcqRel);
+            if pending.head == 0 {
+                return 0;
+            }
+            pending.epoch = self.epochs.advance();
+        }
+        if !self.epochs.passed(pending.epoch) {
+            return 0;
+        }
+        let mut moved = 0;
+        while let Some(index) = (pending.head as u32).checked_sub(1)
+            && moved < budget
+        {
+            pending.head = self.next(Slot(index)).load(Ordering::Relaxed);
+            self.release(Slot(index));
+            moved += 1;
+        }
+        moved
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn records_lie_on_cache_lines() {
+        let slab = Slab::new(3);
+        for i in 0..3 {
+            assert_eq!(std::ptr::from_ref(slab.record(Slot(i)).0) as usize % 64, 0);
+        }
+    }
+
+    #[test]
+    fn retired_slot_is_reused_only_after_quiescence() {
+        let slab = Slab::new(2);
+        let worker = slab.epochs.register();
+        let (a, b) = (slab.take().unwrap(), slab.take().unwrap());
+        assert!(slab.take().is_none());
+        slab.retire(a);
+        assert_eq!(slab.reclaim(8), 0);
+        slab.retire(b);
+        worker.quiescent();
+        assert_eq!(slab.reclaim(8), 1, "b was retired after the epoch began");
+        assert_eq!(slab.take(), Some(a));
+        assert!(slab.take().is_none());
+        assert_eq!(slab.reclaim(8), 0);
+        worker.quiescent();
+        assert_eq!(slab.reclaim(8), 1);
+        assert_eq!(slab.take(), Some(b));
+    }
+
+    #[test]
+    fn threads_never_get_the_same_slot() {
+        let slab = Slab::new(64);
+        std::thread::scope(|scope| {
+            for id in 1..=4u64 {
+                let slab = &slab;
+                scope.spawn(move || {
+                    for _ in 0..20_000 {
+                        let Some(slot) = slab.take() else { continue };
+                        let cell = &slab.record(slot).0[0];
+                        assert_eq!(cell.swap(id, Ordering::AcqRel), 0);
+                        assert_eq!(cell.swap(0, Ordering::AcqRel), id);
+                        slab.release(slot);
+                    }
+                });
+            }
+        });
+        let all: std::collections::BTreeSet<_> = std::iter::from_fn(|| slab.take()).collect();
+        assert_eq!(all.len(), 64);
+    }
+}

@@ -1,0 +1,70 @@
+//! The synchronisation primitives of the slab, the records, the quiescence protocol and L2. The models in
+//! `tests/models` replace them with loom's, which explore every order in which loads and stores may take effect.
+#![forbid(unsafe_code)]
+
+pub(in crate::session) use real_or_model::*;
+
+#[cfg(not(all(test, feature = "loom")))]
+mod real_or_model {
+    pub(in crate::session) use std::sync::atomic::{AtomicU32, AtomicU64, Ordering, fence};
+    pub(in crate::session) use std::thread::yield_now;
+
+    pub(in crate::session) use dashmap::DashMap;
+    pub(in crate::session) use parking_lot::Mutex;
+
+    pub(in crate::session) use crate::session::storage::shared_memory::SharedWords;
+    use crate::session::storage::slab::WORDS;
+
+    /// The maximum number of concurrent guests. Further threads wait briefly.
+    pub(in crate::session) const GUESTS: usize = 64;
+
+    /// Zeros that cost memory only when they are touched. Panics when the address space cannot hold them: at
+    /// start only (see `Slab::new`).
+    pub(in crate::session) fn zeros(words: usize) -> SharedWords {
+        SharedWords::new(words).expect(
+            "cannot allocate memory for max_sessions records; choose a smaller max_sessions",
+        )
+    }
+
+    /// The record returned for an index outside the slab. It is never live.
+    pub(in crate::session) fn dummy_record() -> &'static [AtomicU64; WORDS] {
+        static DUMMY: [AtomicU64; WORDS] = [const { AtomicU64::new(0) }; WORDS];
+        &DUMMY
+    }
+}
+
+#[cfg(all(test, feature = "loom"))]
+mod real_or_model {
+    pub(in crate::session) use loom::sync::atomic::{AtomicU32, AtomicU64, Ordering, fence};
+    pub(in crate::session) use loom::thread::yield_now;
+
+    use crate::session::storage::slab::WORDS;
+    pub(in crate::session) use crate::session::tests::loom_models::mock_dashmap::DashMap;
+
+    /// One thread without a handle, which may be a guest twice at a time.
+    pub(in crate::session) const GUESTS: usize = 2;
+
+    pub(in crate::session) type Words = Vec<AtomicU64>;
+
+    pub(in crate::session) fn zeros(words: usize) -> SharedWords {
+        (0..words).map(|_| AtomicU64::new(0)).collect()
+    }
+
+    pub(in crate::session) fn dummy_record() -> &'static [AtomicU64; WORDS] {
+        panic!("no model uses an index outside its slab")
+    }
+
+    /// loom's lock with the interface of parking_lot's.
+    #[derive(Default)]
+    pub(in crate::session) struct Mutex<T>(loom::sync::Mutex<T>);
+
+    impl<T> Mutex<T> {
+        pub(in crate::session) fn lock(&self) -> loom::sync::MutexGuard<'_, T> {
+            self.0.lock().expect("not poisoned")
+        }
+
+        pub(in crate::session) fn try_lock(&self) -> Option<loom::sync::MutexGuard<'_, T>> {
+            self.0.try_lock().ok()
+        }
+    }
+}

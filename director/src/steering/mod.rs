@@ -1,0 +1,507 @@
+//! The XDP program that steers frames to the sockets, its maps, and its attachment.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::hash_map::RandomState;
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, Hasher};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use aya::maps::{HashMap, Map, MapData, PerCpuArray, XskMap};
+use aya::programs::{ProgramError, Xdp};
+use aya::{Ebpf, EbpfLoader};
+use holdfast_schema::config::XdpMode;
+use holdfast_schema::flow::{Addr, Protocol};
+
+use crate::counter_slots::COUNTER_SLOTS;
+use crate::fast_lane::layout::Setup;
+use crate::fast_lane::{FastLane, Memory};
+use crate::xdp::sys::{self, Mapping, XdpFlags};
+use crate::xdp::{DisabledFeatures, FrameLayout, Interface, SharedWords, Socket, XdpError};
+
+/// The compiled `bpf/steer.bpf.c`.
+static PROGRAM: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/steer.bpf.o"));
+
+/// The same program for multi-buffer frames, which not every kernel supports.
+static JUMBO_PROGRAM: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/jumbo.bpf.o"));
+
+/// Maximum number of VIPs and LIPs together. Must match `bpf/steer.bpf.c`.
+pub const MAX_ADDRESSES: usize = 16_384;
+
+/// How long to wait for another program to be detached.
+const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Value of a VIP in the map of addresses.
+const KIND_VIP: u32 = 1;
+/// Value of a LIP in the map of addresses.
+const KIND_LIP: u32 = 2;
+/// Value of this machine's own addresses in the map of addresses. Packets to them are never replies to clients.
+const KIND_OWN: u32 = 3;
+
+/// How the program is attached.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AttachedMode {
+    /// Native mode: the driver runs the program.
+    Native,
+    /// SKB mode: the kernel runs the program after the driver, which is slower.
+    Skb {
+        /// Why native mode is not used.
+        reason: String,
+    },
+}
+
+/// The program's counters, summed over all CPUs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SteerCounters {
+    /// Frames passed to the kernel.
+    pub passed: u64,
+    /// Frames for a VIP or LIP, redirected to a socket. The socket counts those that it had no room for.
+    pub redirected: u64,
+    /// Frames for a VIP or LIP on a queue without a socket, dropped.
+    pub dropped_no_socket: u64,
+    /// Frames too short for their own headers, dropped.
+    pub dropped_malformed: u64,
+    /// Frames for a VIP or LIP behind a VLAN tag, dropped.
+    pub dropped_vlan: u64,
+    /// Frames that the program forwarded but the driver did not send, if the driver counts them.
+    pub unsent: u64,
+}
+
+/// The loaded program. Detached when dropped, or by the kernel when the process is gone.
+pub struct Steering {
+    // Dropped in this order: the link first, so that the program never runs without its maps.
+    links: Vec<OwnedFd>,
+    restore: Vec<(Interface, DisabledFeatures)>,
+    ebpf: Ebpf,
+    addresses: HashMap<MapData, [u8; 16], u32>,
+    installed: BTreeMap<Addr, u32>,
+    sources: HashMap<MapData, [u8; 20], u32>,
+    installed_sources: BTreeSet<[u8; 20]>,
+    own: BTreeSet<Addr>,
+    sockets: XskMap<MapData>,
+    fast_lane: Arc<FastLane>,
+    counters: PerCpuArray<MapData, u64>,
+}
+
+impl std::fmt::Debug for Steering {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Steering")
+            .field("attached", &self.links.len())
+            .field("addresses", &self.installed.len())
+            .finish_non_exhaustive()
+    }
+}
+
+/// Takes a map out of the object. The map always exists, because the object is embedded in this binary.
+fn take<T>(ebpf: &mut Ebpf, name: &'static str) -> Result<T, XdpError>
+where
+    T: TryFrom<Map>,
+    T::Error: std::fmt::Display,
+{
+    let map = ebpf
+        .take_map(name)
+        .ok_or(XdpError::Map { map: name, reason: "not in the compiled program".to_owned() })?;
+    T::try_from(map).map_err(|e| XdpError::Map { map: name, reason: e.to_string() })
+}
+
+impl Steering {
+    /// Loads the program into the kernel without attaching it. `sessions` is the fast lane's capacity, `layout` is the
+    /// frame layout of the sockets, and `second` is the index of the second interface, if there is one.
+    pub fn load(
+        sessions: u32,
+        layout: FrameLayout,
+        second: Option<u32>,
+    ) -> Result<Steering, XdpError> {
+        let key = random_key();
+        let (program, hint) = match layout.is_multi_buffer() {
+            true => (JUMBO_PROGRAM, " (with this MTU it needs Linux 6.6)"),
+            false => (PROGRAM, ""),
+        };
+        let load = |sessions, enabled| {
+            let mut setup = FastLane::setup(sessions, layout.chunk_bytes, key, enabled);
+            setup[7] = second.unwrap_or(0);
+            Steering::load_as(program, setup).map_err(|error| match error {
+                XdpError::Load { reason } => XdpError::Load { reason: reason + hint },
+                other => other,
+            })
+        };
+        // BPF has no memory barriers, so the program reads flow entries without them. That is safe only on x86-64.
+        if !cfg!(target_arch = "x86_64") {
+            let steering = load(sessions, false)?;
+            steering.fast_lane.close("it is not supported on this CPU architecture yet");
+            return Ok(steering);
+        }
+        // A kernel that rejects the fast lane, or has no memory for it, may accept the program without it.
+        let error = match load(sessions, true) {
+            Ok(steering) => return Ok(steering),
+            Err(error) => error,
+        };
+        let steering = load(sessions, false).or_else(|_| load(0, false))?;
+        tracing::warn!(%error, "the kernel rejected the XDP program with the fast lane enabled");
+        steering.fast_lane.close(
+            "the kernel rejected it (see the log for the reason; it also needs CAP_PERFMON)",
+        );
+        Ok(steering)
+    }
+
+    fn load_as(program: &[u8], setup: Setup) -> Result<Steering, XdpError> {
+        let failed = |e: &dyn std::error::Error| XdpError::Load { reason: error_chain(e) };
+        let cpus = aya::util::nr_cpus()
+            .map_err(|(file, e)| XdpError::Load { reason: format!("reading {file}: {e}") })?
+            as u32;
+        let mut ebpf = EbpfLoader::new()
+            .override_global("setup", &setup, true)
+            .map_max_entries("lines", setup[4] + 1)
+            .map_max_entries("tallies", cpus)
+            .map_max_entries("accounts", cpus * COUNTER_SLOTS as u32)
+            .load(program)
+            .map_err(|e| failed(&e))?;
+        let (addresses, sources, sockets, counters) = (
+            take(&mut ebpf, "addresses")?,
+            take(&mut ebpf, "sources")?,
+            take(&mut ebpf, "sockets")?,
+            take(&mut ebpf, "counters")?,
+        );
+        let memory = Memory::allocate(&setup, cpus as usize, |name, words| {
+            map_shared_array(&ebpf, name, words)
+        })?;
+        let fast_lane = Arc::new(FastLane::new(memory, setup));
+        let mut steering = Steering {
+            links: Vec::new(),
+            restore: Vec::new(),
+            ebpf,
+            addresses,
+            installed: BTreeMap::new(),
+            sources,
+            installed_sources: BTreeSet::new(),
+            own: BTreeSet::new(),
+            sockets,
+            fast_lane,
+            counters,
+        };
+        steering.program()?.load().map_err(|e| failed(&e))?;
+        Ok(steering)
+    }
+
+    fn program(&mut self) -> Result<&mut Xdp, XdpError> {
+        let missing = || XdpError::Load { reason: "the object has no program `steer`".to_owned() };
+        let program = self.ebpf.program_mut("steer").ok_or_else(missing)?;
+        program.try_into().map_err(|e: ProgramError| XdpError::Load { reason: e.to_string() })
+    }
+
+    /// A socket for queue 0 that receives nothing. It has to stay open.
+    #[cfg(test)]
+    pub(crate) fn add_idle_socket(&mut self) -> impl Sized + use<> {
+        let layout = FrameLayout { chunk_bytes: 2_048, frame_bytes: 2_048 };
+        let size = crate::xdp::SocketConfig { chunks: 64, layout };
+        let idle = Socket::with_memory((0, 0), size).unwrap();
+        self.add_socket(&idle.0).unwrap();
+        idle
+    }
+
+    /// The loaded program itself.
+    #[cfg(test)]
+    pub(crate) fn program_fd(&mut self) -> Result<std::os::fd::OwnedFd, XdpError> {
+        let failed = |reason| XdpError::Load { reason };
+        let fd = self.program()?.fd().map_err(|e| failed(e.to_string()))?;
+        fd.as_fd().try_clone_to_owned().map_err(|e| failed(e.to_string()))
+    }
+
+    /// Replaces the steered addresses. New addresses are added before old ones are removed.
+    pub fn set_addresses(
+        &mut self,
+        vips: impl IntoIterator<Item = Addr>,
+        lips: impl IntoIterator<Item = Addr>,
+    ) -> Result<(), XdpError> {
+        let mut desired: BTreeMap<Addr, u32> = lips.into_iter().map(|a| (a, KIND_LIP)).collect();
+        desired.extend(vips.into_iter().map(|a| (a, KIND_VIP)));
+        if desired.len() > MAX_ADDRESSES {
+            return Err(XdpError::TooManyAddresses {
+                requested: desired.len(),
+                max: MAX_ADDRESSES,
+            });
+        }
+        let failed =
+            |e: &dyn std::error::Error| XdpError::Map { map: "addresses", reason: error_chain(e) };
+        // Remove the old addresses first only if both sets might not fit in the map together.
+        let remove_first = desired.len() + self.installed.len() > MAX_ADDRESSES;
+        if remove_first {
+            self.remove_obsolete(&desired)?;
+        }
+        for (address, kind) in &desired {
+            if self.installed.get(address) != Some(kind) {
+                self.addresses.insert(address.0, kind, 0).map_err(|e| failed(&e))?;
+                self.installed.insert(*address, *kind);
+            }
+        }
+        self.remove_obsolete(&desired)
+    }
+
+    /// Replaces the sources whose packets are steered whatever their destination: backends that reply to clients.
+    pub fn set_sources(
+        &mut self,
+        sources: impl IntoIterator<Item = (Addr, u16, Protocol)>,
+    ) -> Result<(), XdpError> {
+        let key = |(addr, port, protocol): (Addr, u16, Protocol)| {
+            let mut key = [0; 20];
+            key[..16].copy_from_slice(&addr.0);
+            key[16..18].copy_from_slice(&port.to_be_bytes());
+            key[18..].copy_from_slice(&u16::from(protocol.number()).to_ne_bytes());
+            key
+        };
+        let desired: BTreeSet<[u8; 20]> = sources.into_iter().map(key).collect();
+        // Replies to health checks come from the same sources, but go to this machine and must not be steered.
+        let own = if desired.is_empty() { Ok(Vec::new()) } else { sys::own_addresses() };
+        let own = own.map_err(|e| XdpError::Map { map: "addresses", reason: e.to_string() })?;
+        self.set_own(own.into_iter().collect())?;
+        // Each source also has an entry with port 0, for fragments.
+        let max = 2 * MAX_ADDRESSES;
+        if desired.len() > max {
+            return Err(XdpError::TooManyAddresses { requested: desired.len(), max });
+        }
+        let failed =
+            |e: &dyn std::error::Error| XdpError::Map { map: "sources", reason: error_chain(e) };
+        for obsolete in self.installed_sources.difference(&desired) {
+            self.sources.remove(obsolete).map_err(|e| failed(&e))?;
+        }
+        for new in desired.difference(&self.installed_sources) {
+            self.sources.insert(new, 1, 0).map_err(|e| failed(&e))?;
+        }
+        self.installed_sources = desired;
+        Ok(())
+    }
+
+    fn set_own(&mut self, own: BTreeSet<Addr>) -> Result<(), XdpError> {
+        let failed =
+            |e: &dyn std::error::Error| XdpError::Map { map: "addresses", reason: error_chain(e) };
+        for obsolete in self.own.difference(&own).filter(|a| !self.installed.contains_key(a)) {
+            self.addresses.remove(&obsolete.0).map_err(|e| failed(&e))?;
+        }
+        for new in own.difference(&self.own).filter(|a| !self.installed.contains_key(a)) {
+            self.addresses.insert(new.0, KIND_OWN, 0).map_err(|e| failed(&e))?;
+        }
+        self.own = own;
+        Ok(())
+    }
+
+    fn remove_obsolete(&mut self, desired: &BTreeMap<Addr, u32>) -> Result<(), XdpError> {
+        let obsolete: Vec<Addr> =
+            self.installed.keys().filter(|a| !desired.contains_key(a)).copied().collect();
+        for address in obsolete {
+            self.addresses
+                .remove(&address.0)
+                .map_err(|e| XdpError::Map { map: "addresses", reason: error_chain(&e) })?;
+            self.installed.remove(&address);
+        }
+        Ok(())
+    }
+
+    /// Steers the frames of the socket's queue to the socket.
+    pub fn add_socket(&mut self, socket: &Socket) -> Result<(), XdpError> {
+        self.sockets
+            .set(socket.global_queue_index(), socket.as_fd().as_raw_fd(), 0)
+            .map_err(|e| XdpError::Map { map: "sockets", reason: error_chain(&e) })
+    }
+
+    /// Frames of this queue for a VIP or a LIP are dropped from now on.
+    pub fn remove_socket(&mut self, queue: u32) -> Result<(), XdpError> {
+        self.sockets
+            .unset(queue)
+            .map_err(|e| XdpError::Map { map: "sockets", reason: error_chain(&e) })
+    }
+
+    /// Its fast lane.
+    pub fn fast_lane(&self) -> &Arc<FastLane> {
+        &self.fast_lane
+    }
+
+    /// Attaches the program to an interface. With two interfaces, attach the first one first. `Auto` mode tries native
+    /// mode and falls back to SKB mode. `previous_link` is the native-mode link of a process that has exited; it is switched
+    /// to this program atomically.
+    pub fn attach(
+        &mut self,
+        interface: &Interface,
+        mode: XdpMode,
+        previous_link: Option<OwnedFd>,
+    ) -> Result<AttachedMode, XdpError> {
+        let crashes = interface.crashes_on_xdp_tx();
+        let attached = self.attach_in_mode(interface, mode, previous_link)?;
+        // Nothing has been forwarded yet: the workers start later.
+        if crashes && attached == AttachedMode::Native {
+            self.fast_lane.close(
+                "virtio_net would crash the kernel, because it uses more queues than there are processors",
+            );
+        }
+        Ok(attached)
+    }
+
+    fn attach_in_mode(
+        &mut self,
+        interface: &Interface,
+        mode: XdpMode,
+        previous_link: Option<OwnedFd>,
+    ) -> Result<AttachedMode, XdpError> {
+        self.fast_lane.set_mac_address(self.restore.len(), interface.mac_address()?);
+        // Record the changes before anything can fail, so that dropping `self` reverts them.
+        let disabled = interface.disable_offloads();
+        self.restore.push((interface.clone(), disabled));
+        match previous_link {
+            Some(link) if mode != XdpMode::Skb => {
+                if self.take_over(interface, link)? {
+                    return Ok(AttachedMode::Native);
+                }
+            }
+            // The old native-mode link would prevent attaching in SKB mode.
+            other => drop(other),
+        }
+        let reason = match mode {
+            XdpMode::Native if interface.is_bond() => {
+                let (interface, mode) = (interface.name().to_owned(), "native");
+                let reason = "a bond does not support native XDP".to_owned();
+                return Err(XdpError::Attach { interface, mode, reason });
+            }
+            XdpMode::Skb => "the node file selects SKB mode".to_owned(),
+            XdpMode::Auto if interface.is_bond() => "a bond does not support native XDP".to_owned(),
+            XdpMode::Native | XdpMode::Auto => match self.attach_as(interface, XdpFlags::Driver) {
+                Ok(()) => return Ok(AttachedMode::Native),
+                Err(XdpError::Attach { reason, .. }) if mode == XdpMode::Auto => reason,
+                Err(e) => return Err(e),
+            },
+        };
+        self.attach_as(interface, XdpFlags::Skb)?;
+        if let Some((interface, disabled)) = self.restore.last_mut() {
+            interface.disable_gro(disabled);
+        }
+        tracing::warn!(
+            interface = interface.name(),
+            "XDP is attached in SKB mode, which is slower than native: {reason}"
+        );
+        Ok(AttachedMode::Skb { reason })
+    }
+
+    /// Switches `link` to this program if it is attached to `interface`. Returns whether it was switched.
+    fn take_over(&mut self, interface: &Interface, link: OwnedFd) -> Result<bool, XdpError> {
+        let program = self.program()?.fd();
+        let program = program.map_err(|e| XdpError::Load { reason: error_chain(&e) })?.as_fd();
+        let same_interface =
+            sys::link_interface(link.as_fd()).is_ok_and(|index| index == interface.index());
+        let done = same_interface && sys::replace_program(link.as_fd(), program).is_ok();
+        self.links.extend(Some(link).filter(|_| done));
+        Ok(done)
+    }
+
+    fn attach_as(&mut self, interface: &Interface, flags: XdpFlags) -> Result<(), XdpError> {
+        let mode = if flags == XdpFlags::Skb { "SKB" } else { "native" };
+        let failed =
+            |reason| XdpError::Attach { interface: interface.name().to_owned(), mode, reason };
+        let program = self.program()?.fd().map_err(|e| failed(error_chain(&e)))?;
+        let started = Instant::now();
+        let link = loop {
+            match sys::xdp_link(program.as_fd(), interface.index(), flags) {
+                Ok(link) => break link,
+                // EEXIST: a program is attached in the other mode; EBUSY: in this one.
+                Err(e) if matches!(e.raw_os_error(), Some(libc::EBUSY | libc::EEXIST)) => {
+                    // The guard of a dead daemon keeps that daemon's program attached for a moment.
+                    if started.elapsed() > DETACH_TIMEOUT {
+                        return Err(XdpError::Occupied { interface: interface.name().to_owned() });
+                    }
+                    std::thread::sleep(Duration::from_millis(5));
+                }
+                Err(e) => return Err(failed(explain(&e))),
+            }
+        };
+        self.links.push(link);
+        Ok(())
+    }
+
+    /// Duplicates the descriptor of the link that keeps the program attached to the first interface.
+    pub fn link(&self) -> Option<OwnedFd> {
+        self.links.first()?.try_clone().ok()
+    }
+
+    /// The program's counters since it was loaded.
+    pub fn counters(&self) -> Result<SteerCounters, XdpError> {
+        let sum = |index: u32| -> Result<u64, XdpError> {
+            let values = self
+                .counters
+                .get(&index, 0)
+                .map_err(|e| XdpError::Map { map: "counters", reason: error_chain(&e) })?;
+            Ok(values.iter().sum())
+        };
+        Ok(SteerCounters {
+            passed: sum(0)?,
+            redirected: sum(1)?,
+            dropped_no_socket: sum(2)?,
+            dropped_malformed: sum(3)?,
+            dropped_vlan: sum(4)?,
+            unsent: 0,
+        })
+    }
+}
+
+impl Drop for Steering {
+    fn drop(&mut self) {
+        self.links.clear();
+        self.restore.iter().rev().for_each(|(interface, disabled)| interface.restore(disabled));
+    }
+}
+
+/// Maps the memory of an array that the program shares.
+pub(crate) fn map_shared_array(
+    ebpf: &Ebpf,
+    name: &'static str,
+    words: usize,
+) -> Result<SharedWords, XdpError> {
+    let failed = |reason| XdpError::Map { map: name, reason };
+    match ebpf.map(name) {
+        Some(Map::Array(map)) => Mapping::shared(map.fd().as_fd(), words * size_of::<u64>(), 0)
+            .map(SharedWords)
+            .map_err(|e| failed(format!("mapping its memory: {e}"))),
+        _ => Err(failed("not in the compiled program".to_owned())),
+    }
+}
+
+/// A key that clients cannot guess.
+fn random_key() -> [u32; 4] {
+    // The standard library's keys come from the operating system's random numbers.
+    let random = || RandomState::new().build_hasher().finish();
+    let (one, other) = (random(), random());
+    [one as u32, (one >> 32) as u32, other as u32, (other >> 32) as u32]
+}
+
+/// An error with its causes, in one line.
+fn error_chain(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    let mut source = error.source();
+    while let Some(cause) = source {
+        let cause_text = cause.to_string();
+        if !text.contains(&cause_text) {
+            text = format!("{text}: {cause_text}");
+        }
+        source = cause.source();
+    }
+    text
+}
+
+/// Describes an attach error. For some errno values the likely cause is more useful than the standard text.
+fn explain(error: &io::Error) -> String {
+    match error.raw_os_error() {
+        Some(libc::EOPNOTSUPP) => {
+            "the driver has no native XDP, at least with this MTU and these offloads (see `dmesg`)"
+                .to_owned()
+        }
+        Some(libc::ERANGE) => {
+            "the MTU of the interface (or of its veth peer) is too large for native XDP".to_owned()
+        }
+        Some(libc::EINVAL) => {
+            "the kernel or the driver rejected it (see `dmesg`; Linux 5.9 or later is required)"
+                .to_owned()
+        }
+        Some(libc::EPERM) => "not permitted; CAP_NET_ADMIN and CAP_BPF are needed".to_owned(),
+        _ => error.to_string(),
+    }
+}

@@ -1,0 +1,218 @@
+//! Tests the verdicts of both steering programs by running them in the kernel (`BPF_PROG_TEST_RUN`).
+#![allow(unsafe_code)] // the bpf system call
+
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::{AsRawFd, OwnedFd};
+
+use etherparse::icmpv4::DestUnreachableHeader;
+use etherparse::{Icmpv4Type, Icmpv6Type, IpHeaders, PacketBuilder, PacketBuilderStep};
+use holdfast_schema::flow::{Addr, Protocol};
+
+use super::{MAX_ADDRESSES, Steering};
+use crate::xdp::{FrameLayout, MAX_QUEUES};
+
+const XDP_DROP: u32 = 1;
+const XDP_PASS: u32 = 2;
+const XDP_REDIRECT: u32 = 4;
+
+const MAC: [u8; 6] = [2, 0, 0, 0, 0, 0xd0];
+const CLIENT: u8 = 1;
+const VIP: u8 = 2;
+const BACKEND: u8 = 3;
+const DIRECTOR: u8 = 4;
+
+fn address(host: u8, is_v6: bool) -> IpAddr {
+    match is_v6 {
+        true => [0x2001, 0xdb8, 0, 0, 0, 0, 0, host.into()].into(),
+        false => [203, 0, 113, host].into(),
+    }
+}
+
+/// Runs a program over a frame whose first buffer has `linear` bytes.
+fn run(program: &OwnedFd, frame: &[u8], linear: usize) -> io::Result<u32> {
+    /// The `test` member of `union bpf_attr`.
+    #[repr(C)]
+    #[derive(Default)]
+    struct Attributes {
+        program: u32,
+        verdict: u32,
+        size_in: u32,
+        size_out: u32,
+        data_in: u64,
+        data_out: u64,
+        repeat: u32,
+        duration: u32,
+        context_size_in: u32,
+        context_size_out: u32,
+        context_in: u64,
+    }
+    // `struct xdp_md`; its second member is `data_end`.
+    let context = [0, linear as u32, 0, 0, 0, 0];
+    let mut attributes = Attributes {
+        program: program.as_raw_fd().cast_unsigned(),
+        size_in: frame.len() as u32,
+        data_in: frame.as_ptr() as u64,
+        ..Attributes::default()
+    };
+    if linear < frame.len() {
+        attributes.context_size_in = size_of_val(&context) as u32;
+        attributes.context_in = context.as_ptr() as u64;
+    }
+    const BPF_PROG_TEST_RUN: i32 = 10;
+    // SAFETY: the attributes are those of this command, and point to buffers that outlive the call.
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_bpf,
+            BPF_PROG_TEST_RUN,
+            &raw mut attributes,
+            size_of::<Attributes>(),
+        )
+    };
+    if result == 0 { Ok(attributes.verdict) } else { Err(io::Error::last_os_error()) }
+}
+
+fn packet(from: u8, to: u8, is_v6: bool) -> PacketBuilderStep<IpHeaders> {
+    let link = PacketBuilder::ethernet2([2, 0, 0, 0, 0, 1], MAC);
+    match (address(from, is_v6), address(to, is_v6)) {
+        (IpAddr::V4(from), IpAddr::V4(to)) => link.ipv4(from.octets(), to.octets(), 64),
+        (IpAddr::V6(from), IpAddr::V6(to)) => link.ipv6(from.octets(), to.octets(), 64),
+        _ => unreachable!("both are of one family"),
+    }
+}
+
+/// Frames of one family with their verdicts. The backend serves `dnat` at UDP port 53.
+fn cases(is_v6: bool) -> Vec<(&'static str, Vec<u8>, u32)> {
+    let datagram = |from, to, ports: (u16, u16)| {
+        let mut frame = Vec::new();
+        packet(from, to, is_v6).udp(ports.0, ports.1).write(&mut frame, &[7; 20]).unwrap();
+        frame
+    };
+    let error_about = |port| {
+        let (quote, mut frame) = (datagram(CLIENT, BACKEND, (40_000, port)), Vec::new());
+        let (error, unreachable) = (packet(9, CLIENT, is_v6), DestUnreachableHeader::Port);
+        match is_v6 {
+            true => error
+                .icmpv6(Icmpv6Type::PacketTooBig { mtu: 1_400 })
+                .write(&mut frame, &quote[14..]),
+            false => error
+                .icmpv4(Icmpv4Type::DestinationUnreachable(unreachable))
+                .write(&mut frame, &quote[14..]),
+        }
+        .unwrap();
+        frame
+    };
+    let one_byte_fragment = |from| {
+        let mut frame = datagram(from, CLIENT, (53, 40_000));
+        if is_v6 {
+            frame[18..21].copy_from_slice(&[0, 9, 44]);
+            frame.splice(54.., [17, 0, 0x05, 0xa8, 0, 0, 0, 1, 7]);
+        } else {
+            frame[16..22].copy_from_slice(&[0, 21, 0, 1, 0, 185]);
+            frame.truncate(35);
+        }
+        frame
+    };
+    let mut bgp = Vec::new();
+    packet(CLIENT, DIRECTOR, is_v6).tcp(179, 40_000, 1, 512).write(&mut bgp, &[0xff; 19]).unwrap();
+    let query = datagram(CLIENT, VIP, (40_000, 53));
+    let tagged = |frame: &[u8]| [&frame[..12], &[0x81, 0, 0, 5], &frame[12..]].concat();
+    vec![
+        ("ARP", [&query[..12], &[8, 6], &[0; 28]].concat(), XDP_PASS),
+        ("BGP in a VLAN", tagged(&bgp), XDP_PASS),
+        ("BGP", bgp, XDP_PASS),
+        ("a query in a VLAN", tagged(&query), XDP_DROP),
+        ("a query for another MAC address", [&[2; 6], &query[6..]].concat(), XDP_PASS),
+        ("a truncated header", query[..33].to_vec(), XDP_DROP),
+        ("a query", query, XDP_REDIRECT),
+        ("a dnat reply", datagram(BACKEND, CLIENT, (53, 40_000)), XDP_REDIRECT),
+        ("another port of the backend", datagram(BACKEND, CLIENT, (54, 40_000)), XDP_PASS),
+        ("a one-byte fragment of a dnat reply", one_byte_fragment(BACKEND), XDP_REDIRECT),
+        ("a one-byte fragment of another host", one_byte_fragment(9), XDP_PASS),
+        ("an error about a dnat query", error_about(53), XDP_REDIRECT),
+        ("an error about another port", error_about(54), XDP_PASS),
+    ]
+}
+
+fn privileged() -> bool {
+    // SAFETY: no arguments, cannot fail.
+    let root = unsafe { libc::geteuid() } == 0;
+    assert!(
+        root || std::env::var_os("HOLDFAST_SKIP_PRIVILEGED").is_some(),
+        "this test needs root: run it as root, or set HOLDFAST_SKIP_PRIVILEGED=1 to skip all such tests"
+    );
+    root
+}
+
+/// Calls `check` with the program for frames of this size, and with each case.
+fn for_each_case(frame_bytes: u32, check: impl Fn(&OwnedFd, &str, &[u8], u32)) {
+    if !privileged() {
+        return;
+    }
+    let mut steering =
+        Steering::load(16, FrameLayout { chunk_bytes: 4_096, frame_bytes }, None).unwrap();
+    assert!(!cfg!(target_arch = "x86_64") || steering.fast_lane().closed_reason().is_none());
+    let _socket = steering.add_idle_socket();
+    let both = |host| [false, true].map(|is_v6| Addr::from(address(host, is_v6)));
+    steering.set_addresses(both(VIP), []).unwrap();
+    let sources = both(BACKEND).map(|addr| [53, 0].map(|port| (addr, port, Protocol::Udp)));
+    steering.set_sources(sources.into_iter().flatten()).unwrap();
+    steering.fast_lane().set_mac_address(0, MAC);
+    let program = steering.program_fd().unwrap();
+    for (is_v6, family) in [(false, "IPv4"), (true, "IPv6")] {
+        for (name, frame, verdict) in cases(is_v6) {
+            check(&program, &format!("{name}, {family}"), &frame, verdict);
+        }
+    }
+}
+
+#[test]
+fn both_programs_steer_single_buffer_frames() {
+    for frame_bytes in [4_096, 9_274] {
+        for_each_case(frame_bytes, |program, name, frame, verdict| {
+            assert_eq!(run(program, frame, frame.len()).unwrap(), verdict, "{name}");
+        });
+    }
+}
+
+/// mlx5 leaves the first buffer empty. A test run puts at least the Ethernet header there.
+#[test]
+fn headers_outside_the_first_buffer_are_steered() {
+    for_each_case(9_274, |program, name, frame, verdict| {
+        for linear in 14..frame.len() {
+            let got = run(program, frame, linear).expect("a short first buffer needs Linux 6.18");
+            assert_eq!(got, verdict, "{name}, {linear} bytes in the first buffer");
+        }
+    });
+}
+
+/// The verifier is stricter without that capability, and the daemon then runs without the fast lane.
+#[test]
+fn both_programs_load_without_cap_perfmon() {
+    if !privileged() {
+        return;
+    }
+    let load = || {
+        const CAP_SYS_ADMIN: u32 = 21;
+        const CAP_PERFMON: u32 = 38;
+        // Version 3, for this thread; then the effective, permitted and inheritable sets in two halves.
+        let (mut header, mut sets) = ([0x2008_0522_u32, 0], [[0u32; 3]; 2]);
+        // SAFETY: both arguments have the layout of that version, and outlive the call.
+        assert_eq!(unsafe { libc::syscall(libc::SYS_capget, &raw mut header, &raw mut sets) }, 0);
+        sets[0][0] &= !(1 << CAP_SYS_ADMIN);
+        sets[1][0] &= !(1 << (CAP_PERFMON - 32));
+        // SAFETY: as above. Only this short-lived thread loses capabilities.
+        assert_eq!(unsafe { libc::syscall(libc::SYS_capset, &raw mut header, &raw mut sets) }, 0);
+        for frame_bytes in [4_096, 9_274] {
+            Steering::load(16, FrameLayout { chunk_bytes: 4_096, frame_bytes }, None).unwrap();
+        }
+    };
+    std::thread::spawn(load).join().unwrap();
+}
+
+#[test]
+fn limits_match_the_bpf_source() {
+    let source = include_str!("../../bpf/steer.bpf.c");
+    assert!(source.contains(&format!("#define MAX_ADDRESSES {MAX_ADDRESSES}\n")));
+    assert!(source.contains(&format!("#define MAX_QUEUES {MAX_QUEUES}\n")));
+}

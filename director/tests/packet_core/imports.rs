@@ -1,0 +1,62 @@
+//! Imports between the crate's folders run one way, so that each can be read knowing only those below it.
+
+use std::path::{Path, PathBuf};
+
+/// Each list names modules from the lowest to the highest, after the folder that contains them.
+const LAYERS: [(&str, &[&str]); 3] = [
+    (
+        "",
+        &[
+            "memory_hints",
+            "wire",
+            "drop_reason",
+            "xdp",
+            "reach",
+            "tables",
+            "counter_slots",
+            "fast_lane",
+            "steering",
+            "session",
+            "core",
+            "worker",
+            "director",
+        ],
+    ),
+    ("session/", &["storage", "lifecycle", "replication"]),
+    ("core/", &["packet", "recovery", "forwarding", "admission", "probes"]),
+];
+
+/// The source files of a module, without its tests.
+fn sources(module: &Path) -> Vec<PathBuf> {
+    if module.file_stem().is_some_and(|name| name == "tests") {
+        Vec::new()
+    } else if module.is_dir() {
+        std::fs::read_dir(module)
+            .unwrap()
+            .flat_map(|entry| sources(&entry.unwrap().path()))
+            .collect()
+    } else {
+        vec![module.with_extension("rs")]
+    }
+}
+
+#[test]
+fn no_module_imports_a_higher_layer() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let mut upward = Vec::new();
+    for (folder, layers) in LAYERS {
+        for (level, layer) in layers.iter().enumerate() {
+            for file in sources(&root.join(folder).join(layer)) {
+                let text = std::fs::read_to_string(&file).unwrap();
+                let product = text.split("\nmod tests {").next().unwrap();
+                for line in product.lines().filter(|line| !line.trim_start().starts_with("//")) {
+                    let path = |higher| format!("crate::{}{higher}::", folder.replace('/', "::"));
+                    if layers[level + 1..].iter().any(|higher| line.contains(&path(higher))) {
+                        upward.push(format!("{}: {line}", file.display()));
+                    }
+                }
+            }
+        }
+    }
+    assert!(upward.is_empty(), "{upward:#?}");
+}

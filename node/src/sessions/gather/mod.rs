@@ -1,0 +1,225 @@
+//! Sessions of the whole cluster, merged from what each director holds.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_schema::admin::{SessionCount, SessionEntry, SessionList, SessionQuery};
+use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_schema::flow::FlowKey;
+use holdfast_schema::session::SessionRecord;
+use tokio::task::JoinHandle;
+
+use super::query;
+use crate::node::Node;
+use crate::peers::{HeldCount, HeldSessions, Request, ResourceSet, Response};
+
+/// How long a director may take to answer.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The answers by director, and the directors that did not answer.
+type Answers<T> = (Vec<(DirectorId, T)>, Vec<DirectorId>);
+
+async fn query_all<T>(
+    node: &Arc<Node>,
+    request: Request,
+    take: impl Fn(Response) -> Option<T>,
+) -> Answers<T> {
+    let others = node.live_others();
+    let requests = others.iter().map(|id| node.request(*id, &request, RESPONSE_TIMEOUT));
+    let answers = futures_util::future::join_all(requests).await;
+    let (mut received, mut missing) = (Vec::new(), Vec::new());
+    for (id, answer) in others.into_iter().zip(answers) {
+        match answer.ok().and_then(&take) {
+            Some(answer) => received.push((id, answer)),
+            None => missing.push(id),
+        }
+    }
+    (received, missing)
+}
+
+/// Translates IDs into the configured names, for display.
+struct Names<'c>(Option<&'c ClusterState>);
+
+impl Names<'_> {
+    fn director(&self, id: DirectorId) -> String {
+        let member = self.0.and_then(|c| c.members.get(&id));
+        member.map_or_else(|| format!("director {id}"), |m| m.name.clone())
+    }
+
+    fn listener(&self, record: &SessionRecord) -> String {
+        let listeners = self.0.iter().flat_map(|c| &c.listeners);
+        let mut named = listeners.filter(|(_, l)| l.id == record.listener);
+        named.next().map_or_else(|| format!("listener {}", record.listener), |(n, _)| n.clone())
+    }
+
+    fn backend(&self, record: &SessionRecord) -> String {
+        let groups = self.0.iter().flat_map(|c| &c.groups);
+        let mut named = groups.flat_map(|(group, g)| {
+            let matching = g.backends.iter().filter(|(_, b)| b.id == record.backend);
+            matching.map(move |(name, _)| format!("{group}/{name}"))
+        });
+        named.next().unwrap_or_else(|| format!("backend {}", record.backend))
+    }
+}
+
+/// The sessions of all live directors.
+pub async fn list(node: &Arc<Node>, query: SessionQuery) -> SessionList {
+    let (own, filter) = (node.clone(), query.clone());
+    let local = tokio::task::spawn_blocking(move || query::held(&own, &filter));
+    let take = |response| match response {
+        Response::Sessions(held) => Some(held),
+        _ => None,
+    };
+    let (mut answers, missing) = query_all(node, Request::Sessions(query.clone()), take).await;
+    if let (Some(me), Ok(local)) = (node.me(), local.await) {
+        answers.push((me, local));
+    }
+    let cluster = node.cluster();
+    let names = Names(cluster.as_deref());
+    let mut list = merge(&names, answers, query.effective_limit());
+    list.missing = missing.into_iter().map(|id| names.director(id)).collect();
+    list
+}
+
+/// One session, merged from the records of several directors.
+struct Merged {
+    record: SessionRecord,
+    replicated: bool,
+    holders: Vec<DirectorId>,
+    /// The director that forwards the client's side, which is the one that last received a packet from the client.
+    forwarder: DirectorId,
+    /// How long ago that packet arrived; `None` if no responding director has received one.
+    seen_ms: Option<u32>,
+}
+
+fn merge(names: &Names<'_>, answers: Vec<(DirectorId, HeldSessions)>, limit: usize) -> SessionList {
+    let mut truncated = false;
+    let mut sessions: BTreeMap<FlowKey, Merged> = BTreeMap::new();
+    for (from, held) in answers {
+        truncated |= held.truncated;
+        let seen = held.client_seen_ms;
+        for (index, (record, replicated)) in held.sessions.into_iter().enumerate() {
+            let seen_ms = match &seen {
+                Some(seen) => seen.get(index).copied().flatten(),
+                // An older release does not send this field. Assume that the owner received the client's packets.
+                None => (record.owner == from).then_some(record.client.age_ms),
+            };
+            // A replica's record has an approximate age of the client's last packet, but does not identify the
+            // director that received it. Unless the sender received packets itself, assume the owner.
+            let forwarder = if seen_ms.is_some() { from } else { record.owner };
+            let fresh = Merged { holders: vec![from], forwarder, seen_ms, record, replicated };
+            match sessions.get_mut(&fresh.record.key) {
+                Some(known) if known.record.incarnation == fresh.record.incarnation => {
+                    known.merge_from(fresh);
+                }
+                // Port reuse: the newer incarnation is the current session.
+                Some(known) if known.record.incarnation > fresh.record.incarnation => {}
+                _ => {
+                    sessions.insert(fresh.record.key, fresh);
+                }
+            }
+        }
+    }
+    truncated |= sessions.len() > limit;
+    let entries = sessions.into_values().take(limit).map(|merged| SessionEntry {
+        state: merged.record.flags.state_name().to_owned(),
+        listener: names.listener(&merged.record),
+        backend: names.backend(&merged.record),
+        director: names.director(merged.forwarder),
+        replicated: merged.replicated,
+        holders: merged.holders.iter().map(|id| names.director(*id)).collect(),
+        record: merged.record,
+    });
+    SessionList { sessions: entries.collect(), truncated, missing: Vec::new() }
+}
+
+impl Merged {
+    /// Ranks a record, lowest first: the director that most recently received the client's packets itself, then the
+    /// record with the latest adoption.
+    fn distance(&self) -> (u32, Reverse<u32>, u32) {
+        let SessionRecord { generation, client, .. } = &self.record;
+        (self.seen_ms.unwrap_or(u32::MAX), Reverse(*generation), client.age_ms)
+    }
+
+    fn merge_from(&mut self, other: Merged) {
+        let nearer = other.distance() < self.distance();
+        self.holders.extend(other.holders);
+        self.holders.sort();
+        self.replicated |= other.replicated;
+        let flags = self.record.flags.with(other.record.flags);
+        let backend_seen = match other.record.backend_seen.age_ms < self.record.backend_seen.age_ms
+        {
+            true => other.record.backend_seen,
+            false => self.record.backend_seen,
+        };
+        if nearer {
+            (self.forwarder, self.seen_ms) = (other.forwarder, other.seen_ms);
+            self.record = other.record;
+        }
+        self.record.flags = flags;
+        self.record.backend_seen = backend_seen;
+    }
+}
+
+/// Counts the matching sessions across all live directors.
+pub async fn count(node: &Arc<Node>, query: SessionQuery) -> SessionCount {
+    let (own, filter) = (node.clone(), query.clone());
+    let local = tokio::task::spawn_blocking(move || query::count(&own, &filter));
+    total(node, local, Request::Count(query)).await
+}
+
+/// Counts the open sessions that use any of these resources, across all live directors.
+pub async fn live(node: &Arc<Node>, uses: ResourceSet) -> SessionCount {
+    let (own, filter) = (node.clone(), uses.clone());
+    let local = tokio::task::spawn_blocking(move || query::live(&own, &filter));
+    total(node, local, Request::Live(uses)).await
+}
+
+async fn total(node: &Arc<Node>, local: JoinHandle<HeldCount>, request: Request) -> SessionCount {
+    let take = |response| match response {
+        Response::Count(held) => Some(held),
+        _ => None,
+    };
+    let (mut answers, missing) = query_all(node, request, take).await;
+    if let (Some(me), Ok(local)) = (node.me(), local.await) {
+        answers.push((me, local));
+    }
+    let cluster = node.cluster();
+    let names = Names(cluster.as_deref());
+    let mut total = sum_counts(&names, answers);
+    total.missing = missing.into_iter().map(|id| names.director(id)).collect();
+    total
+}
+
+/// Sums the counts per owner. An owner's own count takes precedence. For an owner that did not respond, the highest
+/// count among its replicas is used.
+fn sum_counts(names: &Names<'_>, answers: Vec<(DirectorId, HeldCount)>) -> SessionCount {
+    let mut owned: BTreeMap<DirectorId, (bool, u64, BTreeMap<String, u64>)> = BTreeMap::new();
+    for (from, held) in answers {
+        for (owner, states) in held.by_owner {
+            let sum = states.values().sum();
+            let from_owner = owner == from;
+            let known = owned.entry(owner).or_default();
+            if from_owner || (!known.0 && sum > known.1) {
+                *known = (from_owner, sum, states);
+            }
+        }
+    }
+    let mut by_state: BTreeMap<String, u64> = BTreeMap::new();
+    for (_, _, states) in owned.values() {
+        for (state, n) in states {
+            *by_state.entry(state.clone()).or_default() += n;
+        }
+    }
+    SessionCount {
+        total: owned.values().map(|(_, sum, _)| sum).sum(),
+        by_director: owned.iter().map(|(id, (_, sum, _))| (names.director(*id), *sum)).collect(),
+        by_state: by_state.into_iter().collect(),
+        missing: Vec::new(),
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests;

@@ -1,0 +1,297 @@
+//! A query to other directors for a session that this director does not have: when to repeat it, and how the answers
+//! combine into a verdict.
+//!
+//! This is a pure state machine. Times are microseconds of any monotonic clock. The caller sends the query to the
+//! directors that [`Query::poll_recipients`] returns, passes in their answers, and checks [`Query::verdict`] after each answer
+//! and when [`Query::wake_us`] has passed.
+
+use holdfast_schema::cluster::DirectorId;
+use holdfast_schema::session::{Incarnation, SessionLookup, SessionRecord};
+
+use super::WitnessLookup;
+use super::duplicates::{AckTag, awaited_ack, outranks};
+use super::recipients::Recipients;
+use crate::MissVerdict;
+
+/// Directors that have not answered after this time are queried once more, because QUIC takes 25 ms to recover from a
+/// lost packet.
+pub const REPEAT_US: u64 = 5_000;
+
+/// After the first record arrives, other directors have this long to return a newer one. The wait ends early if two
+/// directors return the same record.
+pub const GRACE_US: u64 = 800;
+
+/// Applies when a director revalidates a possibly stale record. After the first answer with the same incarnation, other
+/// directors have this long to return a later one. That is long enough to query them twice.
+pub const REVALIDATION_WAIT_US: u64 = 8_000;
+
+/// Builds a director's answer from its witness store and its session table. Look in the witness store first: an applied
+/// session moves from there to the table, never the other way.
+pub fn local_answer(witnessed: WitnessLookup, table: SessionLookup) -> Answer {
+    match (witnessed, table) {
+        (WitnessLookup::Session(young), SessionLookup::Session(record)) => {
+            Answer::Found(prevailing(young, record))
+        }
+        (WitnessLookup::Session(record), _) | (_, SessionLookup::Session(record)) => {
+            Answer::Found(record)
+        }
+        (WitnessLookup::Unknown, _) | (_, SessionLookup::Inconclusive) => Answer::Unknown,
+        (WitnessLookup::Absent { authority }, SessionLookup::NotFound) => {
+            Answer::NotFound { as_leader: false, as_witness: authority }
+        }
+    }
+}
+
+/// Like [`local_answer`], but among half-open duplicates the one that waits for an ACK with this tag wins. The answer is never
+/// a denial: the querying director has a session already, so no quorum has to confirm anything.
+pub fn local_answer_by_ack(
+    witnessed: WitnessLookup,
+    table: SessionLookup,
+    duplicate: Option<SessionRecord>,
+    tag: AckTag,
+) -> Answer {
+    let witnessed = match witnessed {
+        WitnessLookup::Session(record) => Some(record),
+        WitnessLookup::Absent { .. } | WitnessLookup::Unknown => None,
+    };
+    let records = [witnessed, table.session().map(Box::new), duplicate.map(Box::new)];
+    let best =
+        records.into_iter().flatten().reduce(|a, b| prefer_acknowledged(a, b, |r| tag.selects(r)));
+    best.map_or(Answer::Unknown, Answer::Found)
+}
+
+/// [`prevailing`], except that of two half-open duplicates the one that the client acknowledges wins.
+fn prefer_acknowledged(
+    current: Box<SessionRecord>,
+    new: Box<SessionRecord>,
+    is_acknowledged: impl Fn(&SessionRecord) -> bool,
+) -> Box<SessionRecord> {
+    match (is_acknowledged(&current), is_acknowledged(&new)) {
+        (true, false) if outranks(&current, &new) => current,
+        (false, true) if outranks(&new, &current) => new,
+        _ => prevailing(current, new),
+    }
+}
+
+/// Returns the prevailing one of two records for a key. Records of the same incarnation are merged.
+fn prevailing(current: Box<SessionRecord>, new: Box<SessionRecord>) -> Box<SessionRecord> {
+    let same = current.incarnation == new.incarnation;
+    let (mut best, other) = if new.supersedes(&current) { (new, current) } else { (current, new) };
+    if same {
+        best.merge(&other);
+    }
+    best
+}
+
+/// What one director answers.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Answer {
+    /// The director has the session.
+    Found(Box<SessionRecord>),
+    /// The director does not have the session.
+    NotFound {
+        /// The director leads the shard, and a quorum confirmed that after the query arrived.
+        as_leader: bool,
+        /// The director is a witness that is in sync with every live director.
+        as_witness: bool,
+    },
+    /// The director cannot rule out that the session exists.
+    Unknown,
+    /// The query did not reach the director.
+    Failed,
+}
+
+/// The answer received so far from one queried director.
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum AnswerState {
+    Pending,
+    Failed,
+    Found(Incarnation),
+    NotFound { as_leader: bool, as_witness: bool },
+    Unknown,
+}
+
+struct Recipient {
+    id: DirectorId,
+    state: AnswerState,
+}
+
+/// One query in progress.
+pub struct Query {
+    recipients: Recipients,
+    queried: Vec<Recipient>,
+    best: Option<Box<SessionRecord>>,
+    repeat_us: Option<u64>,
+    deadline_us: u64,
+    sent: bool,
+    /// When revalidating: the querying director, and the possibly stale incarnation that it has.
+    stale: Option<(DirectorId, Incarnation)>,
+    /// The client's acknowledgement number, if the query is for the duplicate session that it belongs to.
+    ack: Option<u32>,
+}
+
+impl Query {
+    /// Starts a query that must be decided within `stall_timeout_us`.
+    pub fn start(now_us: u64, timeout_us: u64, recipients: Recipients) -> Query {
+        let mut queried: Vec<Recipient> = Vec::new();
+        for id in recipients.witnesses.iter().chain(&recipients.leader).chain(&recipients.others) {
+            if queried.iter().all(|a| a.id != *id) {
+                queried.push(Recipient { id: *id, state: AnswerState::Pending });
+            }
+        }
+        Query {
+            recipients,
+            queried,
+            best: None,
+            repeat_us: Some(now_us + REPEAT_US),
+            deadline_us: now_us + timeout_us,
+            sent: false,
+            stale: None,
+            ack: None,
+        }
+    }
+
+    /// Makes this a revalidation: `requester` has the incarnation `local_answer` and looks for a later one. Answers with the same
+    /// incarnation do not decide the query until all directors have answered, and its own copy never counts.
+    #[must_use]
+    pub fn revalidating(self, requester: DirectorId, known: Option<Incarnation>) -> Query {
+        Query { stale: known.map(|known| (requester, known)), ..self }
+    }
+
+    /// The requester has a half-open session, and its client acknowledges another number. Other half-open sessions then
+    /// decide nothing until all directors have answered, because a single one may have the right duplicate.
+    #[must_use]
+    pub fn with_ack(self, ack: Option<u32>) -> Query {
+        Query { ack, ..self }
+    }
+
+    /// Whether a record is of a half-open session that the client does not acknowledge.
+    fn is_unacknowledged(&self, record: &SessionRecord) -> bool {
+        self.ack.is_some() && !record.flags.established() && awaited_ack(record) != self.ack
+    }
+
+    /// Whether an incarnation is later than the one that the requester has, if it has one.
+    fn is_later(&self, incarnation: &Incarnation) -> bool {
+        self.stale.as_ref().is_none_or(|(_, known)| incarnation > known)
+    }
+
+    /// Whether an answer is the requester's own copy of the record that it is revalidating.
+    fn is_own_stale_copy(&self, from: DirectorId, answer: &Answer) -> bool {
+        let Answer::Found(record) = answer else { return false };
+        self.stale == Some((from, record.incarnation))
+    }
+
+    /// Returns the directors to send the query to now: all of them at first, then once more those without an answer.
+    pub fn poll_recipients(&mut self, now_us: u64) -> Vec<DirectorId> {
+        let repeat_due = self.repeat_us.is_some_and(|at| now_us >= at);
+        if self.sent && !repeat_due {
+            return Vec::new();
+        }
+        self.sent = true;
+        if repeat_due {
+            self.repeat_us = None;
+        }
+        let silent = |a: &&Recipient| matches!(a.state, AnswerState::Pending | AnswerState::Failed);
+        self.queried.iter().filter(silent).map(|a| a.id).collect()
+    }
+
+    /// Records a director's answer.
+    pub fn on_answer(&mut self, now_us: u64, from: DirectorId, on_answer: Answer) {
+        let answer = match self.is_own_stale_copy(from, &on_answer) {
+            true => Answer::Unknown,
+            false => on_answer,
+        };
+        let first = match &answer {
+            Answer::Found(record) => {
+                let found_later =
+                    |a: &Recipient| matches!(&a.state, AnswerState::Found(i) if self.is_later(i));
+                self.is_later(&record.incarnation) && !self.queried.iter().any(found_later)
+            }
+            _ => false,
+        };
+        let unacknowledged =
+            matches!(&answer, Answer::Found(record) if self.is_unacknowledged(record));
+        let Some(queried) = self.queried.iter_mut().find(|a| a.id == from) else { return };
+        queried.state = match answer {
+            // Keep the result of the other attempt, which may have succeeded.
+            Answer::Failed if queried.state != AnswerState::Pending => return,
+            Answer::Failed => AnswerState::Failed,
+            Answer::Unknown => AnswerState::Unknown,
+            Answer::NotFound { as_leader, as_witness } => {
+                AnswerState::NotFound { as_leader, as_witness }
+            }
+            Answer::Found(record) => {
+                let incarnation = record.incarnation;
+                if unacknowledged {
+                    self.deadline_us = self.deadline_us.min(now_us + REVALIDATION_WAIT_US);
+                } else if first || self.ack.is_some() {
+                    self.deadline_us = self.deadline_us.min(now_us + GRACE_US);
+                } else if self.stale.is_some_and(|(_, known)| known == incarnation) {
+                    self.deadline_us = self.deadline_us.min(now_us + REVALIDATION_WAIT_US);
+                }
+                // Arrival order does not matter: the newest incarnation wins. Among duplicates, the session whose
+                // handshake the client completed wins. Records of the same incarnation are merged.
+                let acknowledged =
+                    |r: &SessionRecord| self.ack.is_some() && awaited_ack(r) == self.ack;
+                self.best = Some(match self.best.take() {
+                    Some(best) => prefer_acknowledged(best, record, acknowledged),
+                    None => record,
+                });
+                AnswerState::Found(incarnation)
+            }
+        };
+    }
+
+    /// When to check again if no answer arrives earlier.
+    pub fn wake_us(&self) -> u64 {
+        self.repeat_us.unwrap_or(u64::MAX).min(self.deadline_us)
+    }
+
+    /// The result of the query, or `None` while it is undecided.
+    pub fn verdict(&self, now_us: u64) -> Option<MissVerdict> {
+        // A revalidation falls back on the requester's own record, so a hung director would only delay the packet.
+        // Wait for such a director until the query is repeated, in case it is merely slow.
+        let skip_silent = self.stale.is_some() && self.repeat_us.is_none_or(|at| now_us >= at);
+        let given_up = |a: &Recipient| skip_silent && self.recipients.silent.contains(&a.id);
+        let waiting = |done: fn(&AnswerState) -> bool| {
+            !self.queried.iter().all(|a| done(&a.state) || given_up(a))
+        };
+        if let Some(best) = &self.best {
+            let agree = |a: &&Recipient| a.state == AnswerState::Found(best.incarnation);
+            let agreed = self.queried.iter().filter(agree).count() >= 2;
+            let agreed =
+                agreed && self.is_later(&best.incarnation) && !self.is_unacknowledged(best);
+            let decided =
+                agreed || now_us >= self.deadline_us || !waiting(|h| *h != AnswerState::Pending);
+            return decided.then(|| MissVerdict::Found(best.clone()));
+        }
+        let incomplete = waiting(|h| !matches!(h, AnswerState::Pending | AnswerState::Failed));
+        (!incomplete || now_us >= self.deadline_us).then(|| self.denial())
+    }
+
+    /// The verdict when no director returned the session.
+    fn denial(&self) -> MissVerdict {
+        let denies = |a: &Recipient| matches!(a.state, AnswerState::NotFound { .. });
+        if self.queried.is_empty() || !self.queried.iter().all(denies) {
+            return MissVerdict::Unknown;
+        }
+        let answered_with = |id: &DirectorId, predicate: fn(&AnswerState) -> bool| {
+            self.queried.iter().any(|a| a.id == *id && predicate(&a.state))
+        };
+        let witness_denial =
+            |h: &AnswerState| matches!(h, AnswerState::NotFound { as_witness: true, .. });
+        let leader_denial =
+            |h: &AnswerState| matches!(h, AnswerState::NotFound { as_leader: true, .. });
+        let authoritative = self.recipients.settled
+            && !self.recipients.witnesses.is_empty()
+            && self.recipients.witnesses.iter().all(|id| answered_with(id, witness_denial))
+            && self.recipients.leader.iter().any(|id| answered_with(id, leader_denial));
+        match authoritative {
+            true => MissVerdict::Denied,
+            false => MissVerdict::NotFound,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

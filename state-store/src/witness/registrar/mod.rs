@@ -1,0 +1,390 @@
+//! The registrar: sends an owner's young sessions to their witnesses in batches.
+//!
+//! Each new session is queued for its witnesses and sent with the next batch. A witness may deny a session only if it
+//! has received a *full resync* (a walk over all young sessions that the owner must register) and has missed no batch
+//! since. A missed batch, a queue overflow and every membership change therefore require another full resync. Every
+//! live director receives batches even when there is nothing new, because a witness loses its authority when an owner
+//! is silent.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use holdfast_schema::bucket::{Bucket, BucketKey};
+use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_schema::session::SessionRecord;
+use holdfast_schema::witness::WitnessTable;
+
+use crate::codec::wire::Register;
+
+/// Maximum number of records in a batch.
+pub const MAX_BATCH: usize = 512;
+
+/// A walk fills a queue up to this length. That leaves room in the next batch, so a new session never waits behind
+/// repeated ones. It also never overtakes a queued record, which might be older.
+const WALK_QUEUE_LIMIT: usize = MAX_BATCH * 3 / 4;
+
+/// Time (ms) between two batches to the same witness.
+pub const INTERVAL_MS: u64 = 2;
+
+/// Time (ms) after which an empty batch is sent as a heartbeat.
+pub const HEARTBEAT_MS: u64 = 50;
+
+/// How long (ms) after a change the previous witnesses still receive registrations and queries.
+pub const TRANSITION_MS: u64 = 10_000;
+
+/// Interval (ms) at which all young sessions are registered again. Witnesses expire records that are not repeated.
+pub const REPEAT_MS: u64 = 10_000;
+
+/// Delay (ms) of the full resync after an overflow. Without it the queue would overflow again at once.
+const RECOVERY_MS: u64 = 500;
+
+/// The current assignment of witnesses and, shortly after a change, the previous one.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct WitnessAssignment {
+    current: WitnessTable,
+    previous: Option<(WitnessTable, u64)>,
+}
+
+impl WitnessAssignment {
+    /// The assignment for this cluster state.
+    pub fn of(cluster: &ClusterState) -> WitnessAssignment {
+        WitnessAssignment { current: WitnessTable::from_cluster(cluster), previous: None }
+    }
+
+    /// Switches to the assignment for a new cluster state.
+    pub fn update(&mut self, now_ms: u64, cluster: &ClusterState) {
+        let next = WitnessTable::from_cluster(cluster);
+        if next != self.current {
+            self.previous =
+                Some((std::mem::replace(&mut self.current, next), now_ms + TRANSITION_MS));
+        }
+    }
+
+    /// The witnesses for this owner's young sessions in a bucket: the current ones, then the previous ones.
+    fn witnesses(
+        &self,
+        now_ms: u64,
+        bucket: Bucket,
+        owner: DirectorId,
+    ) -> impl Iterator<Item = DirectorId> {
+        let mut all: Vec<DirectorId> = self.current.witnesses(bucket, owner).collect();
+        for id in self.previous(now_ms).into_iter().flat_map(|t| t.witnesses(bucket, owner)) {
+            if !all.contains(&id) {
+                all.push(id);
+            }
+        }
+        all.into_iter()
+    }
+
+    /// The directors to query for a young session in a bucket: the current witnesses, which must answer, and the
+    /// previous ones, which may also have it.
+    pub fn query_targets(&self, now_ms: u64, bucket: Bucket) -> (&[DirectorId], &[DirectorId]) {
+        let previous = self.previous(now_ms).map_or(&[][..], |t| t.candidates(bucket));
+        (self.current.candidates(bucket), previous)
+    }
+
+    fn previous(&self, now_ms: u64) -> Option<&WitnessTable> {
+        self.previous.as_ref().filter(|(_, until)| now_ms < *until).map(|(table, _)| table)
+    }
+}
+
+/// The state of the full resync of one witness.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum ResyncState {
+    /// A resync is needed, but must not begin before this time.
+    Needed(u64),
+    /// A walk is under way, which began with this batch.
+    Walking(u64),
+    /// The resync that began with this batch is complete as soon as the queue is empty.
+    Complete(u64),
+}
+
+/// The pending registrations for one witness.
+struct Queue {
+    records: VecDeque<SessionRecord>,
+    number: u64,
+    resync: ResyncState,
+    /// Whether the current walk includes this witness, which may be in sync already.
+    walking: bool,
+    /// Whether sending to this witness is paused.
+    paused: bool,
+    last_sent_ms: Option<u64>,
+    last_synced_since: Option<u64>,
+}
+
+impl Queue {
+    fn new(now_ms: u64, number: u64) -> Queue {
+        Queue {
+            records: VecDeque::new(),
+            number,
+            resync: ResyncState::Needed(now_ms),
+            walking: false,
+            paused: false,
+            last_sent_ms: None,
+            last_synced_since: None,
+        }
+    }
+
+    /// The `told` field for the next batch. The witness is not in sync while a record is pending, in this queue or on
+    /// its way to the registrar.
+    fn synced_since(&self, behind: bool) -> Option<u64> {
+        match self.resync {
+            ResyncState::Complete(since) if self.records.is_empty() && !behind => Some(since),
+            _ => None,
+        }
+    }
+}
+
+/// The registrar of one owner, with a queue for each witness. Times are milliseconds of any monotonic clock.
+pub struct Registrar {
+    me: DirectorId,
+    incarnation: u64,
+    epoch: u64,
+    bucket_key: BucketKey,
+    assignment: Option<WitnessAssignment>,
+    queues: BTreeMap<DirectorId, Queue>,
+    /// Greater than every batch number used so far. A new queue starts here, because a witness that was down and is
+    /// back would ignore lower numbers as late batches.
+    unused_number: u64,
+    /// Whether there may be new sessions that have not reached the registrar yet.
+    behind: bool,
+    /// Maximum number of queued records per witness.
+    limit: usize,
+    repeated_ms: u64,
+    sent: u64,
+    dropped: u64,
+    pauses: u64,
+    resyncs: u64,
+    #[cfg(feature = "simulation")]
+    disabled: super::DisabledMechanisms,
+}
+
+/// Statistics of a registrar.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct RegistrarStats {
+    /// Pending registrations, summed over all witnesses.
+    pub queued: u64,
+    /// Maximum number of pending registrations per witness.
+    pub limit: u64,
+    /// Registrations sent.
+    pub sent: u64,
+    /// Registrations dropped because a witness's queue was full. A full resync makes up for them.
+    pub dropped: u64,
+    /// How often sending to a witness was paused because the link to it became congested.
+    pub pauses: u64,
+    /// Completed full resyncs.
+    pub resyncs: u64,
+}
+
+impl Registrar {
+    /// Creates the registrar for one boot of a director. Up to `limit` registrations can be queued for each witness.
+    pub fn new(me: DirectorId, incarnation: u64, limit: usize) -> Registrar {
+        Registrar {
+            me,
+            incarnation,
+            epoch: 0,
+            bucket_key: BucketKey([0; 16]),
+            assignment: None,
+            queues: BTreeMap::new(),
+            unused_number: 0,
+            behind: false,
+            limit: limit.max(MAX_BATCH),
+            repeated_ms: 0,
+            sent: 0,
+            dropped: 0,
+            pauses: 0,
+            resyncs: 0,
+            #[cfg(feature = "simulation")]
+            disabled: super::DisabledMechanisms::default(),
+        }
+    }
+
+    /// Disables mechanisms, for the negative controls of the simulation.
+    #[cfg(feature = "simulation")]
+    pub fn disable(&mut self, disabled: super::DisabledMechanisms) {
+        self.disabled = disabled;
+    }
+
+    /// Applies the last committed membership. A new epoch requires a full resync of every witness.
+    pub fn set_membership(&mut self, now_ms: u64, cluster: &ClusterState) {
+        self.bucket_key = cluster.bucket_key;
+        match &mut self.assignment {
+            Some(assignment) => assignment.update(now_ms, cluster),
+            None => self.assignment = Some(WitnessAssignment::of(cluster)),
+        }
+        let me = self.me;
+        let live = |id: &DirectorId| *id != me && cluster.members.get(id).is_some_and(|m| !m.down);
+        self.queues.retain(|id, _| live(id));
+        for id in cluster.members.keys().filter(|id| live(id)) {
+            self.queues.entry(*id).or_insert_with(|| Queue::new(now_ms, self.unused_number));
+        }
+        if self.epoch != cluster.membership_epoch {
+            self.epoch = cluster.membership_epoch;
+            for queue in self.queues.values_mut() {
+                queue.resync = ResyncState::Needed(now_ms);
+                queue.walking = false;
+            }
+        }
+    }
+
+    /// Queues a session that was opened on this director.
+    pub fn on_opened(&mut self, now_ms: u64, record: &SessionRecord) {
+        self.queue(now_ms, record, false);
+    }
+
+    fn queue(&mut self, now_ms: u64, record: &SessionRecord, walk: bool) {
+        #[cfg(feature = "simulation")]
+        if self.disabled.registration {
+            return;
+        }
+        let Some(assignment) = &self.assignment else { return };
+        let bucket = record.bucket(&self.bucket_key);
+        for witness in assignment.witnesses(now_ms, bucket, self.me) {
+            let Some(queue) = self.queues.get_mut(&witness) else { continue };
+            if walk && !queue.walking {
+                continue;
+            }
+            if queue.records.len() < self.limit {
+                queue.records.push_back(record.clone());
+                continue;
+            }
+            self.dropped += 1;
+            queue.resync = ResyncState::Needed(now_ms + RECOVERY_MS);
+            queue.walking = false;
+        }
+    }
+
+    /// Schedules a full resync because new sessions were dropped before they reached the registrar.
+    pub fn on_sessions_dropped(&mut self, now_ms: u64) {
+        for queue in self.queues.values_mut() {
+            if !matches!(queue.resync, ResyncState::Needed(_)) {
+                queue.resync = ResyncState::Needed(now_ms + RECOVERY_MS);
+                queue.walking = false;
+            }
+        }
+    }
+
+    /// Sets whether there may be new sessions that have not reached the registrar. If so, no witness is in sync.
+    pub fn set_behind(&mut self, behind: bool) {
+        self.behind = behind;
+    }
+
+    /// Pauses sending to witnesses whose links are congested, and resumes it for the others. Registrations are queued
+    /// meanwhile. If the queue overflows, the witness gets a full resync.
+    pub fn pause_congested(&mut self, now_ms: u64, congested: impl Fn(DirectorId) -> bool) {
+        for (witness, queue) in &mut self.queues {
+            let was_paused = std::mem::replace(&mut queue.paused, congested(*witness));
+            self.pauses += u64::from(queue.paused && !was_paused);
+            if queue.paused && queue.walking {
+                // A walk advances at the pace of its slowest witness, so this witness gets a separate walk later.
+                queue.resync = ResyncState::Needed(now_ms + RECOVERY_MS);
+                queue.walking = false;
+            }
+        }
+    }
+
+    /// Handles a witness's report that it missed a batch with a number below `previous`.
+    pub fn request_resync(&mut self, now_ms: u64, witness: DirectorId, before: u64) {
+        if let Some(queue) = self.queues.get_mut(&witness)
+            && matches!(queue.resync, ResyncState::Complete(since) if since < before)
+        {
+            queue.resync = ResyncState::Needed(now_ms);
+            queue.walking = false;
+        }
+    }
+
+    /// Whether a walk over all young sessions has to begin, for [`Registrar::queue_walked`].
+    pub fn is_walk_due(&self, now_ms: u64) -> bool {
+        let needed = |q: &Queue| matches!(q.resync, ResyncState::Needed(from) if now_ms >= from);
+        let repeat = now_ms >= self.repeated_ms + REPEAT_MS && !self.queues.is_empty();
+        !self.is_walking() && (repeat || self.queues.values().any(needed))
+    }
+
+    /// Whether a walk is in progress. A walk that has become obsolete ends by itself.
+    pub fn is_walking(&self) -> bool {
+        self.queues.values().any(|q| q.walking)
+    }
+
+    /// Begins a walk.
+    pub fn begin_walk(&mut self, now_ms: u64) {
+        let repeat = now_ms >= self.repeated_ms + REPEAT_MS;
+        if repeat {
+            self.repeated_ms = now_ms;
+        }
+        for queue in self.queues.values_mut() {
+            match queue.resync {
+                ResyncState::Needed(from) if now_ms >= from => {
+                    // Records already queued are sent in this batch or later, and the walk repeats them anyway.
+                    queue.resync = ResyncState::Walking(queue.number);
+                    queue.walking = true;
+                }
+                ResyncState::Complete(_) => queue.walking = repeat,
+                _ => {}
+            }
+        }
+    }
+
+    /// How many more records the walk may add now, leaving room for new sessions.
+    pub fn walk_capacity(&self) -> usize {
+        let walking = self.queues.values().filter(|q| q.walking);
+        walking.map(|q| WALK_QUEUE_LIMIT.saturating_sub(q.records.len())).min().unwrap_or(0)
+    }
+
+    /// Queues a session that the walk has found.
+    pub fn queue_walked(&mut self, now_ms: u64, record: &SessionRecord) {
+        self.queue(now_ms, record, true);
+    }
+
+    /// Ends the walk after it has visited all young sessions.
+    pub fn end_walk(&mut self) {
+        for queue in self.queues.values_mut().filter(|q| q.walking) {
+            queue.walking = false;
+            if let ResyncState::Walking(since) = queue.resync {
+                queue.resync = ResyncState::Complete(since);
+                self.resyncs += 1;
+            }
+        }
+    }
+
+    /// Returns the batches to send now, ordered by witness ID.
+    pub fn tick(&mut self, now_ms: u64) -> Vec<(DirectorId, Register)> {
+        let mut out = Vec::new();
+        for (witness, queue) in &mut self.queues {
+            let silent_ms = queue.last_sent_ms.map_or(u64::MAX, |last| now_ms.saturating_sub(last));
+            let changed = !queue.records.is_empty()
+                || queue.synced_since(self.behind) != queue.last_synced_since;
+            if queue.paused || silent_ms < INTERVAL_MS || !changed && silent_ms < HEARTBEAT_MS {
+                continue;
+            }
+            let count = queue.records.len().min(MAX_BATCH);
+            let records: Vec<SessionRecord> = queue.records.drain(..count).collect();
+            self.sent += records.len() as u64;
+            let synced_since = queue.synced_since(self.behind);
+            let sequence = queue.number;
+            queue.number += 1;
+            self.unused_number = self.unused_number.max(queue.number);
+            queue.last_sent_ms = Some(now_ms);
+            queue.last_synced_since = synced_since;
+            let (epoch, incarnation) = (self.epoch, self.incarnation);
+            out.push((
+                *witness,
+                Register { epoch, incarnation, sequence, synced_from: synced_since, records },
+            ));
+        }
+        out
+    }
+
+    /// The statistics so far.
+    pub fn stats(&self) -> RegistrarStats {
+        RegistrarStats {
+            queued: self.queues.values().map(|q| q.records.len() as u64).sum(),
+            limit: self.limit as u64,
+            sent: self.sent,
+            dropped: self.dropped,
+            pauses: self.pauses,
+            resyncs: self.resyncs,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
