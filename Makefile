@@ -9,6 +9,8 @@ SHELL := /bin/bash
 CARGO ?= cargo
 TARGET_DIR := $(if $(CARGO_TARGET_DIR),$(CARGO_TARGET_DIR),$(CURDIR)/target)
 BIN := $(TARGET_DIR)/release
+# If HOLDFAST_BIN_DIR is set, lab-up, lab-down and test-kernels use the binaries in that folder and build nothing.
+LAB_BIN := $(or $(HOLDFAST_BIN_DIR),$(BIN))
 SUDO := $(shell [ "$$(id -u)" = 0 ] || echo sudo)
 # Compiles RocksDB outside cargo, which takes half the time, and exports its location for cargo.
 ROCKSDB = rocksdb=$$(CARGO=$(CARGO) deploy/rocksdb.sh $(TARGET_DIR)) && eval "$$rocksdb" &&
@@ -96,13 +98,13 @@ chaos: lab-packages build ## Run a matrix of faults in labs of up to six directo
 	$(SUDO) $(BIN)/holdfast-chaos chaos --bin-dir $(BIN) $(CHAOS_SEEDS) $(if $(watched),--prometheus) $(if $(FAULTS),--faults $(FAULTS)) $(ARGS) --commit $(COMMIT) --report $(abspath $(MATRIX))
 
 .PHONY: lab-up
-lab-up: lab-packages build ## Start the lab and leave it running (DIRECTORS, BACKENDS, CLIENTS, LAB=lab.json, PROMETHEUS=1)
+lab-up: $(if $(HOLDFAST_BIN_DIR),,lab-packages build) ## Start the lab and leave it running (DIRECTORS, BACKENDS, CLIENTS, LAB=lab.json, PROMETHEUS=1)
 	$(if $(watched),@$(SUDO) deploy/packages.sh watch)
-	$(SUDO) $(BIN)/holdfast-chaos lab up --bin-dir $(BIN) --directors $(DIRECTORS) --backends $(BACKENDS) --clients $(CLIENTS) --lab $(abspath $(LAB)) $(if $(watched),--prometheus)
+	$(SUDO) $(LAB_BIN)/holdfast-chaos lab up --bin-dir $(LAB_BIN) --directors $(DIRECTORS) --backends $(BACKENDS) --clients $(CLIENTS) --lab $(abspath $(LAB)) $(if $(watched),--prometheus)
 
 .PHONY: lab-down
 lab-down: ## Remove the lab that LAB=lab.json describes
-	$(SUDO) $(BIN)/holdfast-chaos lab down --lab $(abspath $(LAB))
+	$(SUDO) $(LAB_BIN)/holdfast-chaos lab down --lab $(abspath $(LAB))
 
 .PHONY: check
 check: packages ## Run the format check, the lints and the tests that need no lab
@@ -115,12 +117,11 @@ test: packages ## Run all CI checks
 .PHONY: test-all
 test-all: test chaos test-kernels ## Run the CI checks, the fault matrix and the tests on real kernels (three hours)
 
-# If HOLDFAST_BIN_DIR is set, the binaries in that folder are tested and nothing is built.
 .PHONY: test-kernels
 test-kernels: $(if $(HOLDFAST_BIN_DIR),,build) ## Test a small cluster on real kernels with emulated network cards (KERNELS, CARDS)
 	@$(SUDO) deploy/packages.sh kernels
 	@$(SUDO) env KERNELS="$(KERNELS)" CARDS="$(CARDS)" LIMIT="$(LIMIT)" \
-	    tests/kernels/run.sh "$(or $(HOLDFAST_BIN_DIR),$(BIN))" "$(TARGET_DIR)/kernels"
+	    tests/kernels/run.sh "$(LAB_BIN)" "$(TARGET_DIR)/kernels"
 
 # SEEDS on the command line overrides this default.
 soak: SEEDS = $(SOAK_SEEDS)

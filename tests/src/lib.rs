@@ -11,6 +11,7 @@ pub mod exchange;
 pub mod lab;
 pub mod load;
 pub mod manager;
+pub mod manual;
 pub mod netns;
 pub mod quic;
 pub mod reply_routes;

@@ -21,6 +21,7 @@ mod no_trace;
 mod outages;
 mod programs;
 mod prometheus;
+mod quickstart;
 mod real_clients;
 mod recovery;
 mod scenario;

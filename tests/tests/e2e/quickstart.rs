@@ -1,0 +1,69 @@
+//! Runs the commands of docs/quickstart.md as they are written, in one shell.
+
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use holdfast_tests::manual::{Page, repository};
+use holdfast_tests::{binary, run, temp_dir};
+
+/// Printed after each block of commands, to separate their outputs.
+const SEPARATOR: &str = "-- end of block --";
+
+/// Removes the lab if a command fails before the page's last step does.
+struct LabFile<'a>(&'a Path);
+
+impl Drop for LabFile<'_> {
+    fn drop(&mut self) {
+        let mut down = Command::new(binary("holdfast-chaos"));
+        run(down.args(["lab", "down", "--lab"]).arg(self.0), Duration::from_secs(60)).ok();
+    }
+}
+
+#[test]
+fn commands_succeed_and_print_what_the_page_shows() -> Result<()> {
+    let page = Page::read(&repository().join("docs/quickstart.md"))?;
+    let mut script = String::new();
+    // For each block of commands, the lines that the page shows as its output.
+    let mut expected: Vec<Vec<&str>> = Vec::new();
+    for block in &page.blocks {
+        if block.language == "sh" {
+            script += &format!("{}echo '{SEPARATOR}'\n", block.text);
+            expected.push(Vec::new());
+        } else {
+            expected
+                .last_mut()
+                .context("output before the first command")?
+                .extend(block.text.lines());
+        }
+    }
+    ensure!(expected.iter().any(|lines| !lines.is_empty()), "the page shows no output");
+
+    // A checkout in which the binaries are already built.
+    let checkout = temp_dir()?;
+    let binaries = binary("holdfast-chaos").parent().context("a binary has a folder")?.to_owned();
+    for name in ["Makefile", "deploy"] {
+        symlink(repository().join(name), checkout.path().join(name))?;
+    }
+    std::fs::create_dir(checkout.path().join("target"))?;
+    symlink(&binaries, checkout.path().join("target/release"))?;
+    let lab_file = checkout.path().join("lab.json");
+    let _lab = LabFile(&lab_file);
+
+    let mut shell = Command::new("bash");
+    shell.args(["-euxc", &script]).current_dir(checkout.path());
+    shell.env("HOLDFAST_BIN_DIR", &binaries).env_remove("CARGO_TARGET_DIR").env_remove("MAKEFLAGS");
+    let output = run(&mut shell, Duration::from_secs(300))?.ok()?;
+    for (printed, lines) in output.split(SEPARATOR).zip(&expected) {
+        for line in lines {
+            ensure!(
+                printed.lines().any(|actual| actual.trim() == *line),
+                "`{line}` is not in:\n{printed}"
+            );
+        }
+    }
+    ensure!(!lab_file.exists(), "the page's last step leaves the lab running");
+    Ok(())
+}
