@@ -90,7 +90,7 @@ pub fn table(nodes: &[NodeStatus], local_name: &str) -> String {
     table.print()
 }
 
-/// Returns `yes_no`, `no`, or an empty string if the value is unknown.
+/// Returns `yes`, `no`, or an empty string if the value is unknown.
 pub fn yes_no(value: Option<bool>) -> String {
     match value {
         Some(true) => "yes".to_owned(),

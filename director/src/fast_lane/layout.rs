@@ -31,7 +31,7 @@ pub(super) mod word {
     pub const STATE: usize = 0;
     /// Source and destination address.
     pub const ADDRESSES: usize = 1;
-    /// Ports, the bits of [`route`](super::forwarding), counter slot.
+    /// Ports, the bits of [`route`](super::route), counter slot.
     pub const ROUTE: usize = 2;
     /// Source and destination address after translation.
     pub const NEW_ADDRESSES: usize = 3;

@@ -3,7 +3,7 @@
 //! A view ([`Ethernet`], [`Ipv4`], [`Tcp`], [`Udp`], [`Icmp`], [`Quote`]) checks once, while parsing, that the fixed
 //! header is complete. It then holds the header as an array reference, so its accessors cannot go out of bounds and
 //! nothing here can panic. Malformed input is expected, and each kind of malformation has its own [`WireError`].
-//! Headers are modified by small functions over the same arrays ([`ipv4::nat_ipv6`], [`Delta`]).
+//! Headers are modified by small functions over the same arrays ([`ipv4::rewrite`], [`Delta`]).
 #![forbid(unsafe_code)]
 
 pub mod checksum;

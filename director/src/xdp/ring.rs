@@ -3,7 +3,7 @@
 //!
 //! One [`Cursor`] type does all the index work, for either role; [`FillRing`], [`CompletionRing`],
 //! [`RxRing`] and [`TxRing`] give it the right entry type and the right half of its methods.
-//! [`pair`] makes the two ends of a ring without a kernel, so that the I/O loop is tested in memory.
+//! `pair` makes the two ends of a ring without a kernel, so that the I/O loop is tested in memory.
 //!
 //! The memory model is that of the kernel's net/xdp/xsk_queue.h: entries are written before the
 //! producer index is stored with release, and read after it was loaded with acquire; the same for

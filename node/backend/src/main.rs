@@ -1,7 +1,7 @@
 //! `holdfast-backend`: restores client addresses on backends and decapsulates the directors' tunnel packets.
 //!
-//! [`wanted`] derives the desired state from the cluster's facts. [`survey`] collects the machine's actual state, and
-//! [`judge`] validates it. [`agent`] applies changes, through [`programs`] and [`maps`] for BPF and through
+//! [`desired`] derives the desired state from the cluster's facts. [`survey`] collects the machine's actual state, and
+//! [`validate`] validates it. [`agent`] applies changes, through [`programs`] and [`maps`] for BPF and through
 //! [`machine`] for addresses and kernel settings.
 #![deny(unsafe_code)]
 

@@ -43,7 +43,7 @@ fn documented_limits_match_the_code() {
         ("VIPs and LIPs together", vec![MAX_ADDRESSES as u64]),
         ("LIP pool", vec![limits::POOL_ADDRESSES, limits::POOL_PREFIXES as u64]),
         (
-            "packets that wait for an answer",
+            "packets waiting for a query",
             vec![
                 core.waiting_packets.into(),
                 core.waiting_packets_per_flow.into(),
@@ -51,10 +51,10 @@ fn documented_limits_match_the_code() {
             ],
         ),
         (
-            "questions about unknown sessions",
+            "queries for unknown sessions",
             vec![node.asks_per_second.into(), node.asks_per_second_and_prefix.into()],
         ),
-        ("young sessions kept for other directors", vec![]),
+        ("young sessions held as a witness", vec![]),
         (
             "new sessions that wait to be registered with another director",
             vec![Limits::default().registrations_per_witness as u64],

@@ -283,7 +283,7 @@ pub fn next_director_id(record: &ControlRecord) -> DirectorId {
 }
 
 /// Restarts a backup's cluster with this director, whose ID is [`next_director_id`]. The director's other fields are as
-/// [`super::init`] sets them.
+/// [`super::init_cluster`] sets them.
 pub fn restore_with_founder(record: &mut ControlRecord, founder: Member) {
     let cluster = &mut record.cluster;
     let replica = ReplicaId(cluster.next.replica);

@@ -1,4 +1,4 @@
-//! Sends health checks over the same path as client packets, and handles the replies (see [`crate::reach_check`]).
+//! Sends health checks over the same path as client packets, and handles the replies (see [`crate::reach`]).
 
 use holdfast_schema::flow::FlowKey;
 

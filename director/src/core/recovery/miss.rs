@@ -124,7 +124,7 @@ impl Refusal {
 /// the witnesses. The first refusal is therefore kept for longer, and the client is reset only when a retry is denied
 /// as well.
 ///
-/// [`SessionTable::registered_since`]: crate::session::SessionTable::heard_since
+/// [`SessionTable::registered_since`]: crate::session::SessionTable::registered_since
 pub(in crate::core) struct DenialCache {
     entries: Vec<Option<Denial>>,
     hasher: RandomState,

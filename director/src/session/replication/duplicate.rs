@@ -19,6 +19,7 @@
 //! SYN-ACK, and the client's response to that stray segment would make the backend reset the client.
 #![forbid(unsafe_code)]
 
+#[cfg(feature = "simulation")]
 use std::sync::atomic::Ordering;
 
 use holdfast_schema::flow::Protocol;

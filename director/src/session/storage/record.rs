@@ -23,7 +23,7 @@ use crate::session::Side;
 pub(in crate::session) mod word {
     /// How often the slot was used, and [`Phase`](super::Phase) in the two low bits.
     pub const VERSION: usize = 0;
-    /// [`SessionFlags`] and the bits of [`state`](super::state).
+    /// `SessionFlags` and the bits of [`state`](super::state).
     pub const STATE: usize = 1;
     /// The key from client to VIP. The counter slot is stored above the key bits of the last word. Fixed.
     pub const KEY: usize = 2;
@@ -134,7 +134,7 @@ pub(in crate::session) mod state {
     pub const PROBED: u64 = 1 << 44;
     /// Its backend was probed a second time.
     pub const PROBED_TWICE: u64 = 1 << 45;
-    /// The offset of the 16 bits that hold the time of the first or second probe, in units of [`PROBED_UNIT_MS`].
+    /// The offset of the 16 bits that hold the time of the first or second probe, in units of `PROBED_UNIT_MS`.
     pub const PROBED_AT_SHIFT: u32 = 48;
     /// The mask of the probe time.
     pub const PROBED_AT: u64 = 0xffff << PROBED_AT_SHIFT;

@@ -44,7 +44,7 @@ mod real_or_model {
     /// One thread without a handle, which may be a guest twice at a time.
     pub(in crate::session) const GUESTS: usize = 2;
 
-    pub(in crate::session) type Words = Vec<AtomicU64>;
+    pub(in crate::session) type SharedWords = Vec<AtomicU64>;
 
     pub(in crate::session) fn zeros(words: usize) -> SharedWords {
         (0..words).map(|_| AtomicU64::new(0)).collect()
