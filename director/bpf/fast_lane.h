@@ -5,13 +5,13 @@
  *
  * The daemon adds and removes sessions in shared memory (director/src/fast_lane). Each direction of a session has a
  * flow entry with the key to match, the rewrite to apply, and the time and sequence numbers of the last packet. An
- * entry has at most one owner. Its first word holds its state, and is read before and after the other fields to detect
- * a concurrent change.
+ * entry has at most one owner. The entry's first word holds its state, and is read before and after the other fields to
+ * detect a concurrent change.
  *
  * Ordering: the fast lane must not overtake packets of the same direction that the worker still holds. So each packet
  * passed to the worker carries a numbered ticket, and the worker reports the last ticket that it has finished. Until
- * then, later packets of that direction are passed to the worker too. A new entry lacks the ticket of its last packet,
- * so it waits until the worker has finished the whole queue.
+ * then, later packets of that direction are passed to the worker too. A new entry has no ticket for its direction's
+ * last packet, so the entry is not used until the worker has finished the whole queue.
  */
 #ifndef HOLDFAST_FAST_LANE_H
 #define HOLDFAST_FAST_LANE_H
@@ -23,8 +23,8 @@
 #define HOPS 4096                   /* next hops per generation */
 #define GENERATIONS 4               /* generations of next hops that are kept */
 #define FAST_LANE_QUEUES 256
-#define COUNTER_SLOTS 16384         /* for counting packets by listener and backend */
-#define MAX_SEQ_DISTANCE (1u << 24) /* between a segment's sequence numbers and the last ones of its direction */
+#define COUNTER_SLOTS 16384         /* number of slots for counting packets by listener and backend */
+#define MAX_SEQ_DISTANCE (1u << 24) /* limit on a segment's distance from its direction's last sequence numbers */
 #define TICKET 0x544b4801           /* marks a ticket; as a frame's first bytes it would be a multicast address */
 
 enum entry_state { NEVER_USED, TOMBSTONE, WRITING, LIVE };
@@ -72,7 +72,7 @@ struct hop {
 /* The control block, written by the daemon. */
 struct control {
 	__u64 mac;        /* the first interface's MAC address in the first six bytes; 0: accept any address */
-	__u64 generation; /* of the next hops */
+	__u64 generation; /* current version of the next hops; changes when a next hop changes */
 	__u64 lease;      /* time (ms) until which packets may be forwarded here; a hung daemon stops renewing it */
 	__u64 second;     /* the second interface's MAC address */
 	__u64 unused[4];
@@ -101,7 +101,7 @@ struct counter_slot {
 	} from[2]; /* from clients, from backends */
 };
 
-/* Set when the program is loaded. */
+/* The parameters that the daemon sets when the program is loaded. */
 struct setup {
 	__u32 key[4];           /* hash key; needed because clients choose the hashed values */
 	__u32 mask;             /* number of groups minus one */
@@ -468,7 +468,7 @@ static __always_inline int fast_lane(struct xdp_md *ctx, struct pass_info *pass)
 			return -1;
 		done = ONCE(queue->done);
 		if ((__u8)(order >> 32) == UNKNOWN) {
-			/* This queue's worker may have parked a packet of a session that another worker has entered. */
+			/* This queue's worker may have parked a packet of a session that another worker has added to the fast lane. */
 			if (done >> 32)
 				return -1;
 			order = (__u32)queue->sent;

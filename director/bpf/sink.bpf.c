@@ -1,5 +1,5 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
-/* For the benchmarks: counts what arrives at an interface and drops it, or sends it back. */
+/* Benchmark programs that count and drop the frames that arrive at an interface, or send them back. */
 #include "helpers.h"
 
 char license_text[] SEC("license") = "Dual BSD/GPL";

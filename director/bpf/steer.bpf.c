@@ -1,13 +1,14 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
 /*
- * Steering: frames for a VIP or a LIP go to the AF_XDP socket of their receive queue, everything
- * else goes on to the kernel.
+ * The steering program sends frames for a VIP or a LIP to the AF_XDP socket of their receive queue, and passes all
+ * other frames to the kernel. A local IP (LIP) is an address that directors use as the source of full-NAT and tunnel
+ * packets.
  *
  * Packets for a VIP or a LIP never reach the kernel from here, because the kernel would forward them
  * or answer the client with an ICMP error (docs/internals/packet-path.md). They are dropped and counted if
  * their queue has no socket, or if they have a VLAN tag.
  *
- * Frames for another MAC address are passed to the kernel, which drops them. Otherwise a flooding switch or a
+ * Frames for another MAC address are passed to the kernel, which drops them. Without this check, a flooding switch or a
  * promiscuous interface would make two directors forward the same packet.
  *
  * Fragments are steered like whole packets. Only the first fragment has ports, so later fragments from a backend's
@@ -18,7 +19,7 @@
 
 char license_text[] SEC("license") = "Dual BSD/GPL";
 
-/* Mirrored by director/src/steering/mod.rs. */
+/* These definitions are mirrored by director/src/steering/mod.rs. */
 #define MAX_ADDRESSES 16384
 #define MAX_QUEUES 256
 
@@ -318,7 +319,7 @@ int steer(struct xdp_md *ctx)
 		return count(DROPPED_VLAN, XDP_DROP);
 
 	queue = queue_index(ctx);
-	/* Without a socket, no worker would ever report the ticket as finished. */
+	/* A queue without a socket gets no tickets, because no worker would ever report them as finished. */
 	if (pass.needs_ticket && bpf_map_lookup_elem(&sockets, &queue))
 		give_ticket(ctx, pass.entry, queue);
 	/* The low bits of the flags are the action to return if the queue has no socket. */

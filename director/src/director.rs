@@ -1,11 +1,17 @@
-//! The director's API for the daemon: start it with forwarding tables, install new tables, and answer its queries.
+//! Provides the API through which the daemon starts a director, installs new forwarding tables and answers queries.
 //!
 //! ```text
 //! Director::start(config, tables)   allocates sessions, attaches XDP, starts one thread per receive queue
-//!   wait_for_questions(..), take_questions(..) ──▶ query other directors ──▶ answer(worker, answer)
+//!   wait_for_queries(..), take_queries(..) ──▶ query other directors ──▶ answer(worker, answer)
 //!   take_young(..)     ──▶ register new sessions with their witnesses
 //!   install(tables)                   every worker switches to the new tables between two batches
 //! ```
+//!
+//! A query asks the other directors for the session of a packet that this director does not know. A young session is a
+//! session that has not been replicated yet. A witness is a director that keeps a copy of another director's session
+//! until the session is replicated. The fast lane is the XDP program's forwarding of established sessions inside the
+//! kernel, without a worker thread. The guard is the process that withdraws a director's routes when its daemon crashes
+//! or hangs. A local IP (LIP) is an address that directors use as the source of full-NAT and tunnel packets.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -40,7 +46,7 @@ pub struct WorkerId(pub u16);
 pub struct DirectorConfig {
     /// The interface that carries VIP and LIP traffic.
     pub interface: String,
-    /// A second interface for that traffic, for example one that faces the backends.
+    /// A second interface for VIP and LIP traffic, for example one that faces the backends.
     pub second_interface: Option<String>,
     /// Number of workers. They serve consecutive receive queues, starting at 0.
     pub workers: u16,
@@ -128,7 +134,7 @@ pub struct CounterSnapshot {
     pub probes_refused: u64,
 }
 
-/// A running director. Dropping it stops it.
+/// A running director. Dropping this value stops the director.
 pub struct Director {
     fast_lane: Arc<FastLane>,
     pool: Pool,
@@ -254,21 +260,22 @@ impl Director {
         &self.sessions
     }
 
-    /// Waits until a worker queues a query, for at most `most`. Returns at once if a query was queued since the
+    /// Waits until a worker queues a query, for at most `timeout`. Returns at once if a query was queued since the
     /// previous call. Must always be called from the same thread.
     ///
-    /// Young sessions do not wake the caller, so it must poll for them often. Those that overflow the ring are counted.
+    /// Young sessions do not wake the caller, so the caller must poll for them often. Young sessions that overflow the
+    /// ring are counted.
     pub fn wait_for_queries(&self, timeout: Duration) {
         self.consumer.wait(timeout);
     }
 
-    /// Takes up to `most` queries from the workers, and returns whether there may be more. A query that did not fit in
+    /// Takes up to `max` queries from the workers, and returns whether there may be more. A query that did not fit in
     /// its ring is repeated later.
     pub fn take_queries(&self, max: usize, take: impl FnMut(WorkerId, MissQuery)) -> bool {
         self.take(max, |from| &mut from.queries, take)
     }
 
-    /// Takes up to `most` young sessions that must be registered with their witnesses, and returns whether there may be
+    /// Takes up to `max` young sessions that must be registered with their witnesses, and returns whether there may be
     /// more.
     pub fn take_young(&self, max: usize, mut take: impl FnMut(Slot)) -> bool {
         self.take(max, |from| &mut from.young, |_, slot| take(slot))
@@ -315,7 +322,7 @@ impl Director {
     }
 
     /// Asks a worker to probe the endpoints of an expired session. Returns false, and drops and counts the probe, if
-    /// the worker's queue is full; the sweep then requests the probe again. Never blocks.
+    /// the worker's queue is full; the periodic scan for expired sessions then requests the probe again. Never blocks.
     pub fn probe(&self, probe: Probe) -> bool {
         let worker = probe.slot().index() as usize % self.workers.len().max(1);
         let accepted = self.workers.get(worker).is_some_and(|(w, _)| w.probes.push(probe).is_ok());
@@ -340,20 +347,20 @@ impl Director {
         self.pool.heartbeats()
     }
 
-    /// Discards the frames in the receive rings. Workers do this themselves after the process stalls; this method is
-    /// for a caller that detects a stall that they missed.
+    /// Discards the frames in the receive rings. Workers do this themselves after a long pause of the process (a
+    /// stall); this method is for a caller that detects a stall that they missed.
     pub fn discard_rings(&self) {
         self.pool.discard_rings();
     }
 
-    /// Sets whether every UDP miss queries the other directors. This is enabled for a while after a change of
-    /// membership or announcements.
+    /// Sets whether every datagram of an unknown UDP flow causes a query to the other directors. This is enabled for a
+    /// while after a change of membership or announcements.
     pub fn set_query_udp(&self, enabled: bool) {
         self.workers.iter().for_each(|(shared, _)| shared.set_query_udp(enabled));
     }
 
-    /// Sets whether new sessions are confined to this incarnation's half of the local ports. Tables built from the
-    /// current ones inherit the setting.
+    /// Sets whether new sessions are confined to the half of the local ports that belongs to this start of the
+    /// director. Tables built from the current ones inherit the setting.
     pub fn set_confined_ports(&self, confined: bool) {
         self.tables.load().ports().set_confined(confined);
         self.sessions.set_confined(confined);

@@ -1,4 +1,4 @@
-//! Drop reasons. Every dropped packet is counted under exactly one of them.
+//! Defines the reasons for dropping a packet. Every dropped packet is counted under exactly one reason.
 #![forbid(unsafe_code)]
 
 use crate::wire::WireError;
@@ -16,12 +16,12 @@ macro_rules! reasons {
             /// All reasons, in the order of their discriminants.
             pub const ALL: &[DropReason] = &[$(DropReason::$variant,)*];
 
-            /// The reason as a metric label: `snake_case`, never changing.
+            /// The reason as a metric label. Labels are in `snake_case` and never change.
             pub const fn label(self) -> &'static str {
                 match self { $(DropReason::$variant => $label,)* }
             }
 
-            /// What happened, in one sentence.
+            /// A one-sentence description of the reason.
             pub const fn help(self) -> &'static str {
                 match self { $(DropReason::$variant => $help,)* }
             }

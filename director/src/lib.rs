@@ -1,6 +1,6 @@
-//! The packet forwarder. It decides what to do with each frame ([`core`]) from the forwarding tables ([`tables`]) and
-//! the sessions ([`session`]), and moves frames between AF_XDP rings ([`xdp`], [`worker`]). It does not depend on Raft,
-//! RocksDB or tokio. `docs/internals/packet-path.md` describes the path of a packet.
+//! This crate is the packet forwarder. It decides what to do with each frame ([`core`]) from the forwarding tables
+//! ([`tables`]) and the sessions ([`session`]), and moves frames between AF_XDP rings ([`xdp`], [`worker`]). It does
+//! not depend on Raft, RocksDB or tokio. `docs/internals/packet-path.md` describes the path of a packet.
 
 #![deny(unsafe_code)]
 

@@ -1,4 +1,5 @@
-//! Two performance hints that need unsafe code. Neither changes the contents of memory.
+//! Provides two performance hints that need unsafe code: prefetching and huge pages. Neither hint changes the contents
+//! of memory.
 
 /// Prefetches the cache line of `value`.
 #[allow(unsafe_code)]

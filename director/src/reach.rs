@@ -1,8 +1,9 @@
 //! Checks that direct-server-return backends are reachable over the path that clients use.
 //!
 //! Such a backend can be healthy and still unusable, because it does not decapsulate the tunnel or does not have the
-//! VIP. The director therefore sends it a SYN from one of its own LIPs, forwarded like a packet from a client of the
-//! listener, and the reply returns to that LIP. Each running check occupies a slot, which determines its local port.
+//! VIP. The director therefore sends the backend a SYN from one of its own local IPs (LIPs), forwarded like a packet
+//! from a client of the listener, and the reply returns to that LIP. Each running check occupies a slot, which
+//! determines its local port.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};

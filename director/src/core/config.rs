@@ -1,4 +1,9 @@
-//! The limits of one worker's packet core.
+//! Defines the limits of one worker's packet core.
+//!
+//! The packet core is the part of a worker thread that decides what happens to each packet. The waiting room holds
+//! packets while a worker queries the other directors for their session. A denial is an authoritative reply from the
+//! other directors that a session does not exist. A witness is a director that keeps a copy of another director's
+//! session until the session is replicated.
 
 /// Limits of a [`Core`](super::Core). Rates and sizes are one worker's share, see
 /// [`CoreConfig::for_workers`].
@@ -20,8 +25,9 @@ pub struct CoreConfig {
     pub repeat_ns: u64,
     /// How long (ns) a denial is cached.
     pub denial_ttl_ns: u64,
-    /// The minimum time (ns) between a client's first denial and the denial that resets it. It must exceed the time
-    /// to register a session with its witnesses, and stay below the retransmission timeout (200 ms in Linux).
+    /// The minimum time (ns) between a client's first denial and the denial that resets the client. This time must
+    /// exceed the time to register a session with its witnesses, and stay below the retransmission timeout (200 ms in
+    /// Linux).
     pub confirm_denial_ns: u64,
     /// The average number of queries per second.
     pub queries_per_second: u32,
@@ -33,15 +39,15 @@ pub struct CoreConfig {
     pub prefix_query_burst: u32,
     /// Queries per second about one listener's UDP flows that may find no session, after a change in the cluster.
     pub futile_udp_queries_per_second: u32,
-    /// The burst of these queries.
+    /// The maximum burst of queries about one listener's UDP flows.
     pub futile_udp_query_burst: u32,
     /// Packet-too-big errors per second, to all prefixes together.
     pub too_big_per_second: u32,
-    /// The burst of these errors.
+    /// The maximum burst of packet-too-big errors, to all prefixes together.
     pub too_big_burst: u32,
     /// Time-exceeded errors per second, and packet-too-big errors per second to one prefix (RFC 1812 section 4.3.2.8).
     pub icmp_errors_per_second: u32,
-    /// The maximum burst of these ICMP errors.
+    /// The maximum burst of time-exceeded errors, and of packet-too-big errors to one prefix.
     pub icmp_error_burst: u32,
     /// The Unix time (ms) at which the monotonic clock was 0. Used for the timestamps of new sessions.
     pub unix_ms_at_zero: u64,
@@ -100,7 +106,7 @@ impl Default for QueryLimits {
 
 impl CoreConfig {
     /// Divides a director's query limits among its workers. The overall burst is a tenth of a second's queries, and
-    /// the burst per prefix a fifth.
+    /// the burst per prefix is a fifth of a second's queries.
     #[must_use]
     pub fn with_query_limits(self, limits: &QueryLimits, workers: u16) -> CoreConfig {
         let share = |total: u32| total.div_ceil(u32::from(workers.max(1))).max(1);

@@ -1,7 +1,10 @@
-//! The packet core's counters. Each worker updates plain integers, and publishes them at the end of each batch.
+//! Defines the packet core's counters. Each worker updates plain integers, and publishes them at the end of each batch.
 //!
 //! Every received packet has exactly one outcome, so at the end of each batch
 //! `received + unsent = forwarded + answered + dropped + parked` ([`Counters::unaccounted`] is 0).
+//!
+//! The packet core is the part of a worker thread that decides what happens to each packet. A packet is parked while it
+//! is in the waiting room, where it waits for the other directors to supply its session.
 
 use std::ops::AddAssign;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,7 +30,7 @@ macro_rules! counts {
                 match self { $(Count::$variant => $label,)* }
             }
 
-            /// What is counted, in one sentence.
+            /// The metric's help text, in one sentence.
             pub const fn help(self) -> &'static str {
                 match self { $(Count::$variant => $help,)* }
             }

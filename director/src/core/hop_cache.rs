@@ -10,7 +10,7 @@ const ENTRIES: usize = 64;
 #[derive(Clone, Copy)]
 struct Entry {
     dst: [u8; 4],
-    /// The batch in which this was looked up.
+    /// The batch in which this next hop was looked up.
     batch: u32,
     hop: NextHop,
 }

@@ -1,4 +1,4 @@
-//! The packet core, which decides what happens to each packet. It does no I/O, reads no clock and never blocks.
+//! The packet core decides what happens to each packet. It does no I/O, reads no clock and never blocks.
 //!
 //! Each worker has one [`Core`]. It takes frames and the current time, and returns rewritten frames and verdicts.
 //! Queries for other directors come out of [`Core::take_queries`], and their answers go into [`Core::answer`]. After
@@ -7,7 +7,8 @@
 //! 1. Eligible packets of sessions in the fast lane are forwarded by their flow entries.
 //! 2. Every other frame is parsed (`packet`). Malformed frames are dropped, echo requests are answered, and the rest
 //!    yield a flow key.
-//! 3. All keys are looked up together in L1, and the misses in L2.
+//! 3. All keys are looked up together in the worker's own flow cache (L1), and those not found there in the session
+//!    index that all workers share (L2).
 //! 4. Packets of known sessions are rewritten and update the session's state (`forwarding`). The first packet of a flow
 //!    opens a session (`admission`). Any other packet waits while the other directors are queried for its session
 //!    (`recovery`).
@@ -17,6 +18,12 @@
 //!
 //! Every packet is counted once ([`counters`]): as forwarded, answered, dropped for one
 //! [`DropReason`], or waiting.
+//!
+//! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread. A
+//! flow entry holds the key to match and the rewrite to apply for one direction of a session. The waiting room holds
+//! packets while a worker queries the other directors for their session. A denial is an authoritative reply from the
+//! other directors that a session does not exist. A young session is a session that has not been replicated yet. A
+//! witness is a director that keeps a copy of another director's session until the session is replicated.
 #![forbid(unsafe_code)]
 
 mod admission;
@@ -296,7 +303,7 @@ impl Core {
         {
             match self.try_park(ctx, frame, key, meta, WaitFor::Lock) {
                 Ok(()) => return Verdict::Parked,
-                // The waiting packets are about to be released. Reordering this one is better than dropping it.
+                // The waiting packets are about to be released. Reordering this packet is better than dropping it.
                 Err(_) if self.has_session_arrived(key) => {}
                 Err(reason) => return self.drop(reason),
             }
@@ -411,7 +418,8 @@ impl Core {
         &self.table
     }
 
-    /// The worker's handle in the quiescence protocol. Use it to go offline before a long sleep.
+    /// The worker's handle in the quiescence protocol. That protocol delays the reuse of session memory until no worker
+    /// can still read it. Use the handle to go offline before a long sleep.
     pub fn worker(&self) -> &WorkerHandle {
         &self.worker
     }

@@ -1,4 +1,7 @@
-//! Token buckets, which limit the average rate and the burst size of an action.
+//! Implements token buckets, which limit the average rate and the burst size of an action.
+//!
+//! The budgets in this module limit queries, which a director sends to the other directors when a packet's session is
+//! unknown.
 
 use ahash::RandomState;
 use holdfast_schema::cluster::ListenerId;
@@ -88,8 +91,9 @@ impl PrefixBudget {
         self.overall.full_at_ns.saturating_sub(now_ns) <= self.overall_rate.burst_ns / 2
     }
 
-    /// Takes a token from both buckets, or from neither. Without `source`, only the overall bucket applies. That is
-    /// meant for backends: they are few and trusted, and a LIP that moves to this director causes a burst of queries.
+    /// Takes a token from both buckets, or from neither. Without `source`, only the overall bucket applies. That case
+    /// is meant for backends: they are few and trusted, and a local IP (LIP) that moves to this director causes a burst
+    /// of queries.
     pub fn take(&mut self, source: Option<&Addr>, now_ns: u64) -> Result<(), BudgetError> {
         let prefix = source.and_then(|addr| {
             let number = u128::from_be_bytes(addr.0);
@@ -115,15 +119,15 @@ impl PrefixBudget {
 /// The number of listener buckets. Listeners that hash to the same bucket share its tokens.
 const LISTENER_BUCKETS: usize = 1024;
 
-/// How many futile queries one successful query pays for.
+/// The number of unsuccessful queries that one successful query adds to the budget.
 const FOUND_CREDIT: u64 = 16;
 
 /// Limits the queries about UDP flows that find no session, listener by listener.
 ///
-/// After a change in the cluster, an unknown datagram may belong to a young session of another director. On a listener
-/// such as DNS nearly all datagrams start new flows, and a query for each of them would overload the cluster. So only
-/// the outcome of a query is charged: a listener whose flows are found keeps querying, and one whose flows are new
-/// soon stops, without affecting other listeners.
+/// After a change in the cluster, an unknown datagram may belong to a session that another director has not replicated
+/// yet. On a listener such as DNS nearly all datagrams start new flows, and a query for each of them would overload the
+/// cluster. So only the outcome of a query is charged: a listener whose flows are found keeps querying, and one whose
+/// flows are new soon stops, without affecting other listeners.
 #[derive(Debug)]
 pub struct UdpQueryBudget {
     rate: Rate,

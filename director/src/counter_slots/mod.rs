@@ -1,12 +1,17 @@
-//! Counters per listener and backend.
+//! Counts packets and events per listener and backend.
 //!
-//! Each (listener, backend) pair that has had a session on this director gets a *counter slot* (`CounterSlot`). The slot's
-//! index is stored in the pair's session records and in the fast lane's flow entries, so counting a packet takes one
-//! array access (`traffic`). Rarer events use counters that all threads share.
+//! Each (listener, backend) pair that has had a session on this director gets a *counter slot* (`CounterSlot`). The
+//! slot's index is stored in the pair's session records and in the fast lane's flow entries, so counting a packet takes
+//! one array access (`traffic`). Rarer events use counters that all threads share.
 //!
-//! The number of slots is limited: a pair that finds no free slot is counted in `CounterSlot::OVERFLOW`. A slot is closed
-//! when its listener or backend is removed from the configuration, and reused once no thread can still be counting for
-//! the old pair. Its totals are carried over to the listener or backend that remains, so no total ever decreases.
+//! The number of slots is limited: a pair that finds no free slot is counted in `CounterSlot::OVERFLOW`. A slot is
+//! closed when its listener or backend is removed from the configuration, and reused once no thread can still be
+//! counting for the old pair. Its totals are carried over to the listener or backend that remains, so no total ever
+//! decreases.
+//!
+//! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread. A
+//! flow entry holds the key to match and the rewrite to apply for one direction of a session. The store consists of the
+//! Raft groups that replicate sessions.
 #![forbid(unsafe_code)]
 
 #[cfg(test)]
@@ -27,7 +32,7 @@ use totals::{EVENTS, OPENED, REPLICATED, SESSIONS, UNREPLICATED};
 pub use totals::{Failure, Sender, Totals};
 use traffic::Traffic;
 
-/// Number of counter slots. Must match `bpf/fast_lane.h`.
+/// The number of counter slots. It must match `bpf/fast_lane.h`.
 pub const COUNTER_SLOTS: usize = 1 << 14;
 
 /// Number of slots probed for a pair, starting at the pair's hash position.
@@ -45,7 +50,7 @@ impl CounterSlot {
     pub(crate) const OVERFLOW: CounterSlot = CounterSlot(0);
 }
 
-/// Placeholder for "no listener" or "no backend". This ID is never allocated, so it never counts as removed.
+/// The placeholder for "no listener" or "no backend". This ID is never allocated, so it never counts as removed.
 const NONE: u32 = u32::MAX;
 
 /// The totals of a (listener, backend) pair.
@@ -59,7 +64,7 @@ pub struct PairTotals {
     pub totals: Totals,
 }
 
-/// State needed only to read and close slots.
+/// The state that is needed only to read and close slots.
 #[derive(Default)]
 struct Registry {
     traffic: Vec<Arc<Traffic>>,

@@ -1,4 +1,7 @@
-//! The counters in a counter slot.
+//! Defines the counters in a counter slot, which holds the counters of one pair of listener and backend.
+//!
+//! A session is in the store once a Raft group has replicated it. A director owns a session if it forwards the client's
+//! packets.
 #![forbid(unsafe_code)]
 
 use std::ops::AddAssign;
@@ -61,7 +64,7 @@ pub enum Failure {
     NoBackend,
     /// There is no route to the backend.
     NoRoute,
-    /// This director owns no LIP.
+    /// This director owns no local IP (LIP) to use as the source address.
     NoLip,
     /// No local port is free.
     NoFreePort,
@@ -171,7 +174,7 @@ impl Totals {
         self.events[sender.event()]
     }
 
-    /// Connections that failed.
+    /// The number of connections that failed for this reason.
     pub fn failed(&self, reason: Failure) -> u64 {
         self.events[reason.event()]
     }

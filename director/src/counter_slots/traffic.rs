@@ -1,4 +1,6 @@
-//! Packet and byte counters per counter slot. Each row has a single writer: a worker, or the XDP program on one CPU.
+//! Counts packets and bytes per counter slot. A counter slot holds the counters of one pair of listener and backend.
+//!
+//! A row is one array of all slots. Each row has a single writer: a worker, or the XDP program on one CPU.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::{COUNTER_SLOTS, CounterSlot};
 use crate::xdp::SharedWords;
 
-/// Words per slot: packets and bytes from clients, then from backends. Must match `bpf/fast_lane.h`.
+/// The number of words per slot: packets and bytes from clients, then from backends. Must match `bpf/fast_lane.h`.
 pub(crate) const SLOT_WORDS: usize = 4;
 
 /// One or more rows, each with the packet counters of all slots.

@@ -1,8 +1,12 @@
-//! Forwards packets by their flow entry alone, as `bpf/fast_lane.h` does. Workers use this for eligible packets that
-//! reach them anyway, and for all eligible packets when the XDP program cannot forward.
+//! Forwards packets by their flow entry alone, as `bpf/fast_lane.h` does. Workers use this module for eligible packets
+//! that reach them anyway, and for all eligible packets when the XDP program cannot forward.
 //!
-//! A worker processes a batch in two passes, so that the cache misses of all packets overlap: first [`ParsedHeaders::parse`] and
-//! [`FastLane::prefetch`], then [`FastLane::translate`].
+//! A worker processes a batch in two passes, so that the cache misses of all packets overlap: first
+//! [`ParsedHeaders::parse`] and [`FastLane::prefetch`], then [`FastLane::translate`].
+//!
+//! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread. A
+//! flow entry holds the key to match and the rewrite to apply for one direction of a session. A packet is eligible if
+//! the fast lane may forward it. A counter slot holds the counters of one pair of listener and backend.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU64, Ordering, fence};
@@ -23,9 +27,9 @@ const MAX_SEQ_DISTANCE: u32 = 1 << 24;
 
 /// The length of the Ethernet header and an IPv4 header without options.
 const IP_END: usize = 34;
-/// The length of those headers plus a UDP header.
+/// The length of the Ethernet, IPv4 and UDP headers.
 const HEAD: usize = 42;
-/// The length of those headers plus a TCP header without options.
+/// The length of the Ethernet, IPv4 and TCP headers without options.
 const TCP_HEAD: usize = 54;
 
 const TCP: u8 = 6;
@@ -95,18 +99,18 @@ impl ParsedHeaders {
 }
 
 impl ParsedHeaders {
-    /// Bytes of the packet with its Ethernet header.
+    /// The packet's length in bytes, including its Ethernet header.
     pub(super) fn bytes(&self) -> u64 {
         u64::from(self.length) + 14
     }
 
-    /// One of 64 bits, chosen by the flow, if the packet is a TCP segment that may end its connection. Otherwise 0.
+    /// Returns `flow_bit` if the packet is a TCP segment that may end its connection, and 0 otherwise.
     #[inline]
     pub(crate) fn closing_bit(&self) -> u64 {
         if self.protocol == TCP && !self.eligible { self.flow_bit() } else { 0 }
     }
 
-    /// One of 64 bits, chosen by the flow.
+    /// A 64-bit mask with a single bit set. The packet's flow determines which bit.
     #[inline]
     pub(crate) fn flow_bit(&self) -> u64 {
         1 << (self.hash >> 26)
@@ -147,7 +151,7 @@ impl FlowEntry<'_> {
         headers.ack.wrapping_sub(if by_backend { PROXY_HEADER_LEN } else { 0 })
     }
 
-    /// The generation of its next hop.
+    /// The generation (version) of the next-hop array to which this entry refers.
     pub(super) fn generation(&self) -> u32 {
         (self.state >> state::GENERATION_SHIFT) as u32
     }
@@ -168,7 +172,7 @@ impl FastLane {
     pub(crate) fn prefetch(&self, headers: &mut ParsedHeaders) {
         let ParsedHeaders { source, destination, ports, protocol, .. } = *headers;
         headers.hash = self.hash(source, destination, ports, protocol);
-        // Prefetch two entries, because the second is the right one in a third of the lookups.
+        // Prefetch two entries, because the second entry is the matching one in a third of the lookups.
         for entry in self.probe_sequence(headers.hash).take(2).filter_map(|index| self.entry(index))
         {
             prefetch(entry);
@@ -300,7 +304,7 @@ impl FastLane {
         [bytes[24], bytes[25]] = new.to_ne_bytes();
         bytes[26..34].copy_from_slice(&entry.new_addresses.to_ne_bytes());
         bytes[34..38].copy_from_slice(&(entry.new_ports as u32).to_ne_bytes());
-        // The program's clock may be a tick behind.
+        // The XDP program's clock may be a tick behind the worker's.
         if entry.words[word::SEEN].load(Ordering::Relaxed) < now_ms {
             entry.words[word::SEEN].store(now_ms, Ordering::Relaxed);
         }

@@ -1,28 +1,34 @@
-//! The layout of the memory shared with the XDP program. It mirrors `bpf/fast_lane.h`, in 64-bit words.
+//! Defines the layout of the memory that the workers share with the XDP program. The layout mirrors `bpf/fast_lane.h`,
+//! in 64-bit words.
+//!
+//! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread. A
+//! flow entry holds the key to match and the rewrite to apply for one direction of a session. A generation is one
+//! version of the array of next hops. A ticket is a number that the XDP program puts in front of a packet for the
+//! worker. The worker reports the number once the packet has left, so that the fast lane does not overtake the packet.
 #![forbid(unsafe_code)]
 
-/// Flow entries per hash group.
+/// The number of flow entries per hash group.
 pub(super) const GROUP: usize = 16;
-/// Next hops per generation.
+/// The number of next hops per generation.
 pub(crate) const HOPS: usize = crate::tables::MAX_NEXT_HOP_IDS;
-/// Generations of next hops that are kept.
+/// The number of generations of next hops that are kept.
 pub(super) const GENERATIONS: usize = 4;
-/// Receive queues.
+/// The maximum number of receive queues.
 pub(super) const QUEUES: usize = 256;
 /// The magic number that marks a ticket in front of a frame.
 pub(super) const TICKET: u32 = 0x544b_4801;
 
-/// Words per flow entry. An entry describes one direction of a session and fills one cache line.
+/// The number of words per flow entry. An entry describes one direction of a session and fills one cache line.
 pub(super) const ENTRY_WORDS: usize = 8;
-/// Words of a next hop.
+/// The number of words per next hop.
 pub(super) const HOP_WORDS: usize = 2;
-/// Words of a queue.
+/// The number of words per queue.
 pub(super) const QUEUE_WORDS: usize = 16;
 /// The index of the queue's word in which the worker reports which packets it has finished.
 pub(super) const DONE: usize = 8;
-/// Words of one CPU's counters.
+/// The number of words in one CPU's counters.
 pub(super) const CPU_STATS_WORDS: usize = 16;
-/// Words of the control block, which the daemon writes.
+/// The number of words in the control block, which the daemon writes.
 pub(super) const CONTROL_WORDS: usize = 8;
 
 /// Indexes of the words of a flow entry.
@@ -76,13 +82,13 @@ pub(super) mod control {
 
 /// States of a flow entry.
 pub(super) mod state {
-    /// Never used. A lookup stops here.
+    /// The entry was never used. A lookup stops here.
     pub const NEVER_USED: u64 = 0;
-    /// Free, but a lookup continues past it (a tombstone).
+    /// The entry is free, but a lookup continues past it (a tombstone).
     pub const TOMBSTONE: u64 = 1;
-    /// A thread is writing it.
+    /// A thread is writing the entry.
     pub const WRITING: u64 = 2;
-    /// It is in use.
+    /// The entry is in use.
     pub const LIVE: u64 = 3;
     /// The mask of the state.
     pub const MASK: u64 = 0xff;

@@ -1,17 +1,22 @@
-//! The fast lane: the XDP program forwards packets of established sessions itself.
+//! Manages the fast lane, in which the XDP program forwards packets of established sessions without a worker thread.
 //!
-//! A worker enters a session when it becomes eligible, and the session is removed as soon as it no longer is
-//! ([`SessionTable`](crate::session::SessionTable) decides both). Each direction has a *flow entry* with the key to
-//! match, the rewrite to apply, and the time and sequence numbers of the last packet. The program (`bpf/fast_lane.h`)
-//! looks for a flow entry first. A packet that has none, or that fails any check, is passed to the worker.
+//! A worker adds a session to the fast lane when the session becomes eligible, and the session is removed as soon as it
+//! is no longer eligible ([`SessionTable`](crate::session::SessionTable) decides both). Each direction has a *flow
+//! entry* with the key to match, the rewrite to apply, and the time and sequence numbers of the last packet. The
+//! program (`bpf/fast_lane.h`) looks for a flow entry first. A packet that has none, or that fails any check, is passed
+//! to the worker.
 //!
 //! - A flow entry has one owner, which claims its state word by compare-and-swap. A reuse counter lets readers detect
 //!   that the entry changed while they read it.
-//! - Next hops are in a separate array. When one changes, the array's *generation* changes, and packets are passed to
-//!   the worker until it has entered their session again.
+//! - Next hops are in a separate array. When a next hop changes, the array's *generation* changes, and packets are
+//!   passed to the worker until the worker has added their session again.
 //! - Packet order is preserved. A packet passed to the worker carries a *ticket*, and later packets of that direction
 //!   are passed too, until the worker reports that the ticket's packet has left.
-//! - The program forwards only while its *lease* is valid. The workers renew the lease.
+//! - The program forwards only while its *lease*, a deadline in the shared memory, has not expired. The workers renew
+//!   the lease.
+//!
+//! The guard is the process that withdraws a director's routes when its daemon crashes or hangs. A counter slot holds
+//! the counters of one pair of listener and backend.
 #![deny(unsafe_code)]
 
 mod forward;
@@ -47,7 +52,7 @@ const MAX_ENTRIES: usize = 1 << 22;
 /// The index of the per-CPU counter of packets sent by the second interface.
 const SECOND_INTERFACE_PACKETS: usize = 6;
 
-/// Bytes of a ticket.
+/// The length of a ticket in bytes.
 const TICKET_BYTES: usize = 8;
 
 /// The bytes that the kernel keeps free in front of a received frame.
@@ -69,11 +74,11 @@ pub(crate) struct Memory {
 pub struct FastLaneCounters {
     /// Packets to backends.
     pub to_backend_packets: u64,
-    /// Their bytes, Ethernet headers included.
+    /// The bytes of the packets to backends, Ethernet headers included.
     pub to_backend_bytes: u64,
     /// Packets to clients.
     pub to_client_packets: u64,
-    /// Their bytes.
+    /// The bytes of the packets to clients.
     pub to_client_bytes: u64,
 }
 
@@ -89,22 +94,22 @@ pub(crate) struct LastPacket {
 /// The parameters of a new flow entry, for one direction of a session.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FlowEntrySpec {
-    /// The flow key of its packets.
+    /// The flow key of this direction's packets.
     pub(crate) key: FlowKey,
     /// The flow key of the other direction's packets.
     pub(crate) other: FlowKey,
-    /// Whether it comes from the backend.
+    /// Whether this direction's packets come from the backend.
     pub(crate) from_backend: bool,
     /// Whether the backend has received a PROXY header before the client's data.
     pub(crate) has_proxy_header: bool,
-    /// The index and generation of its next hop.
+    /// The index and generation of this direction's next hop.
     pub(crate) hop: (u16, u32),
-    /// The counter slot for its packets.
+    /// The counter slot for this direction's packets.
     pub(crate) counter_slot: CounterSlot,
-    /// The time and sequence numbers of its last packet.
+    /// The time and sequence numbers of this direction's last packet.
     pub(crate) last_packet: LastPacket,
-    /// Set if none of its packets can be in flight to a worker. Otherwise the next packet is passed to the worker too,
-    /// unless the worker's queue is empty.
+    /// Set if none of this direction's packets can be in flight to a worker. Otherwise the next packet is passed to the
+    /// worker too, unless the worker's queue is empty.
     pub(crate) none_in_flight: bool,
 }
 
@@ -320,7 +325,8 @@ impl FastLane {
         self.set_hops(hop_ids.generation(), hop_ids.hops().iter());
     }
 
-    /// Switches to the next hops of these tables. Sessions entered with another generation are passed to the workers.
+    /// Switches to the next hops of these tables. Sessions that were added with another generation are passed to the
+    /// workers.
     pub fn activate(&self, tables: &ForwardingTables) {
         self.set_generation(tables.hop_ids().generation());
     }
@@ -342,7 +348,8 @@ impl FastLane {
         }
     }
 
-    /// Sets the current generation of next hops. Sessions entered with another one are passed to the workers.
+    /// Sets the current generation of next hops. Sessions that were added with another generation are passed to the
+    /// workers.
     pub(crate) fn set_generation(&self, generation: u32) {
         self.write_control(control::GENERATION, generation.into());
     }

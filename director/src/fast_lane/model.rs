@@ -1,4 +1,10 @@
-//! A Rust model of the XDP program in `bpf/fast_lane.h`, used in simulations and to test the program against it.
+//! Models the XDP program of `bpf/fast_lane.h` in Rust. Simulations use the model, and tests compare the program with
+//! it.
+//!
+//! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread. A
+//! flow entry holds the key to match and the rewrite to apply for one direction of a session. A ticket is a number that
+//! the XDP program puts in front of a packet for the worker. The worker reports the number once the packet has left, so
+//! that the fast lane does not overtake the packet.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::Ordering;

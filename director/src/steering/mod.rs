@@ -1,4 +1,9 @@
-//! The XDP program that steers frames to the sockets, its maps, and its attachment.
+//! Loads and attaches the XDP program that steers frames to the AF_XDP sockets, and maintains the program's maps.
+//!
+//! The program steers the frames that are addressed to a VIP or a LIP. A local IP (LIP) is an address that directors
+//! use as the source of full-NAT and tunnel packets. The fast lane is the XDP program's forwarding of established
+//! sessions inside the kernel, without a worker thread. The guard is the process that withdraws a director's routes
+//! when its daemon crashes or hangs.
 
 #[cfg(test)]
 mod tests;
@@ -71,9 +76,9 @@ pub struct SteerCounters {
     pub unsent: u64,
 }
 
-/// The loaded program. Detached when dropped, or by the kernel when the process is gone.
+/// The loaded program. It is detached when this value is dropped, or by the kernel when the process exits.
 pub struct Steering {
-    // Dropped in this order: the link first, so that the program never runs without its maps.
+    // The fields are dropped in this order. The link comes first, so that the program never runs without its maps.
     links: Vec<OwnedFd>,
     restore: Vec<(Interface, DisabledFeatures)>,
     ebpf: Ebpf,
@@ -193,7 +198,7 @@ impl Steering {
         program.try_into().map_err(|e: ProgramError| XdpError::Load { reason: e.to_string() })
     }
 
-    /// A socket for queue 0 that receives nothing. It has to stay open.
+    /// Adds a socket for queue 0 that receives nothing. The caller must keep the socket open.
     #[cfg(test)]
     pub(crate) fn add_idle_socket(&mut self) -> impl Sized + use<> {
         let layout = FrameLayout { chunk_bytes: 2_048, frame_bytes: 2_048 };
@@ -307,21 +312,21 @@ impl Steering {
             .map_err(|e| XdpError::Map { map: "sockets", reason: error_chain(&e) })
     }
 
-    /// Frames of this queue for a VIP or a LIP are dropped from now on.
+    /// Removes a queue's socket. The queue's frames for a VIP or a LIP are then dropped.
     pub fn remove_socket(&mut self, queue: u32) -> Result<(), XdpError> {
         self.sockets
             .unset(queue)
             .map_err(|e| XdpError::Map { map: "sockets", reason: error_chain(&e) })
     }
 
-    /// Its fast lane.
+    /// The program's fast lane.
     pub fn fast_lane(&self) -> &Arc<FastLane> {
         &self.fast_lane
     }
 
-    /// Attaches the program to an interface. With two interfaces, attach the first one first. `Auto` mode tries native
-    /// mode and falls back to SKB mode. `previous_link` is the native-mode link of a process that has exited; it is switched
-    /// to this program atomically.
+    /// Attaches the program to an interface. With two interfaces, attach to the first interface before the second.
+    /// `Auto` mode tries native mode and falls back to SKB mode. `previous_link` is the native-mode link of a process
+    /// that has exited; it is switched to this program atomically.
     pub fn attach(
         &mut self,
         interface: &Interface,
@@ -403,7 +408,8 @@ impl Steering {
         let link = loop {
             match sys::xdp_link(program.as_fd(), interface.index(), flags) {
                 Ok(link) => break link,
-                // EEXIST: a program is attached in the other mode; EBUSY: in this one.
+                // EEXIST means that a program is attached in the other mode, and EBUSY that one is attached in this
+                // mode.
                 Err(e) if matches!(e.raw_os_error(), Some(libc::EBUSY | libc::EEXIST)) => {
                     // The guard of a dead daemon keeps that daemon's program attached for a moment.
                     if started.elapsed() > DETACH_TIMEOUT {
@@ -465,7 +471,7 @@ pub(crate) fn map_shared_array(
     }
 }
 
-/// A key that clients cannot guess.
+/// Returns a random hash key that clients cannot guess.
 fn random_key() -> [u32; 4] {
     // The standard library's keys come from the operating system's random numbers.
     let random = || RandomState::new().build_hasher().finish();

@@ -1,4 +1,7 @@
 //! Tests the verdicts of both steering programs by running them in the kernel (`BPF_PROG_TEST_RUN`).
+//!
+//! A steering program is the XDP program that directs each frame to a worker or to the kernel. One program handles
+//! single-buffer frames, and the other handles jumbo frames.
 #![allow(unsafe_code)] // the bpf system call
 
 use std::io;
@@ -186,7 +189,7 @@ fn headers_outside_the_first_buffer_are_steered() {
     });
 }
 
-/// The verifier is stricter without that capability, and the daemon then runs without the fast lane.
+/// The verifier is stricter without `CAP_PERFMON`, and the daemon then runs without the fast lane.
 #[test]
 fn both_programs_load_without_cap_perfmon() {
     if !privileged() {
@@ -195,7 +198,8 @@ fn both_programs_load_without_cap_perfmon() {
     let load = || {
         const CAP_SYS_ADMIN: u32 = 21;
         const CAP_PERFMON: u32 = 38;
-        // Version 3, for this thread; then the effective, permitted and inheritable sets in two halves.
+        // The header selects capability version 3 and this thread. The data are the effective, permitted and
+        // inheritable sets, in two halves.
         let (mut header, mut sets) = ([0x2008_0522_u32, 0], [[0u32; 3]; 2]);
         // SAFETY: both arguments have the layout of that version, and outlive the call.
         assert_eq!(unsafe { libc::syscall(libc::SYS_capget, &raw mut header, &raw mut sets) }, 0);

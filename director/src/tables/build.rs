@@ -1,4 +1,7 @@
 //! Builds forwarding tables from the cluster state, deterministically.
+//!
+//! A backend is eligible if it may receive new sessions. A group's scheduler distributes new sessions among the group's
+//! eligible backends.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::Hasher;
@@ -185,7 +188,7 @@ fn listeners(
 /// The bytes that a listener's options add to the hash. The text is frozen, even if the Rust types are renamed.
 ///
 /// A new option must add no bytes while it has its default value, and must otherwise append its bytes after these.
-/// Every configuration that an older release can read then keeps its hash.
+/// Every configuration that an older software release can read then keeps its hash.
 fn option_bytes(options: &ListenerOptions) -> String {
     // No `..` here: a new field must not compile until it is handled.
     let ListenerOptions { fast_lane, reset_dead_after_ms, tunnel, client_address, mss } = *options;

@@ -25,7 +25,8 @@ impl IdSet {
     }
 
     fn has_removals_since(&self, before: &IdSet) -> bool {
-        // An ID that was allocated and removed between the two configurations may have sessions from other directors.
+        // An ID that was allocated and removed between the two configurations may still be used by sessions from other
+        // directors.
         let in_between = before.next..self.next;
         before.used.iter().copied().chain(in_between).any(|id| self.is_removed(id))
     }

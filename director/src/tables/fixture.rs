@@ -1,4 +1,4 @@
-//! A small cluster for tests.
+//! Builds a small cluster state and its forwarding tables for tests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,8 +34,8 @@ fn member(id: u32) -> Member {
     }
 }
 
-/// A cluster of two directors with two LIPs each, and one listener (ID 1, TCP port 80) whose backends have the given
-/// weights. Backend IDs start at 1.
+/// A cluster of two directors with two local IPs (LIPs) each, and one listener (ID 1, TCP port 80) whose backends have
+/// the given weights. Backend IDs start at 1.
 pub(crate) fn cluster(weights: &[u16]) -> ClusterState {
     let backends: BTreeMap<String, Backend> = weights
         .iter()

@@ -1,4 +1,10 @@
-//! The forwarding tables and their lookups.
+//! Defines the forwarding tables, which hold the listeners, backends, addresses and next hops, and their lookups.
+//!
+//! A local IP (LIP) is an address that directors use as the source of full-NAT and tunnel packets. A backend is
+//! eligible if it may receive new sessions. The health version is the version number of the backends' health states. A
+//! bucket is one of 64 hash values of the client's address, port and protocol. A shard is one of the Raft groups that
+//! store sessions. The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a
+//! worker thread.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -19,9 +25,9 @@ use super::ports::{CLASS_PORTS, PortCursors};
 /// A listener.
 #[derive(Clone, Debug)]
 pub struct ListenerEntry {
-    /// Its ID.
+    /// The listener's ID.
     pub id: ListenerId,
-    /// Its name.
+    /// The listener's name.
     pub name: Arc<str>,
     /// The virtual IP.
     pub vip: Addr,
@@ -31,7 +37,7 @@ pub struct ListenerEntry {
     pub protocol: Protocol,
     /// How packets reach the backends.
     pub mode: ForwardingMode,
-    /// Age from which a session is replicated.
+    /// The age at which a session is replicated.
     pub replicate_after: ReplicateAfter,
     /// Idle timeout.
     pub idle_timeout_ms: u32,
@@ -39,9 +45,9 @@ pub struct ListenerEntry {
     pub unknown_session: UnknownSession,
     /// What happens to the first datagram of an unknown UDP flow.
     pub new_udp: NewUdp,
-    /// Its server group, or `None` if the configuration names a group that does not exist.
+    /// The listener's server group, or `None` if the configuration names a group that does not exist.
     pub group: Option<GroupId>,
-    /// Its other options.
+    /// The listener's other options.
     pub options: ListenerOptions,
     /// The group's scheduler.
     pub(super) scheduler: Option<Arc<Scheduler>>,
@@ -50,26 +56,26 @@ pub struct ListenerEntry {
 /// A backend.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BackendEntry {
-    /// Its ID.
+    /// The backend's ID.
     pub id: BackendId,
-    /// Its name.
+    /// The backend's name.
     pub name: Arc<str>,
-    /// Its server group.
+    /// The backend's server group.
     pub group: GroupId,
-    /// Its address.
+    /// The backend's address.
     pub addr: Addr,
-    /// Its port.
+    /// The backend's port.
     pub port: u16,
-    /// Its share of new sessions.
+    /// The backend's share of new sessions.
     pub weight: u16,
-    /// Whether it is draining, and so gets no new sessions.
+    /// Whether the backend is draining, and so gets no new sessions.
     pub draining: bool,
-    /// Whether it is healthy in the health version that the tables were built from.
+    /// Whether the backend is healthy in the health version that the tables were built from.
     pub healthy: bool,
 }
 
 impl BackendEntry {
-    /// Whether it gets new sessions.
+    /// Whether the backend gets new sessions.
     pub fn eligible(&self) -> bool {
         self.healthy && !self.draining && self.weight > 0
     }
@@ -89,15 +95,15 @@ pub struct PortsFree {
     pub total: u64,
     /// Ports that no session uses.
     pub free: u64,
-    /// Free ports of the class that has the fewest.
+    /// The number of free ports in the port class that has the fewest. Each bucket has its own class of ports.
     pub min_per_class: u64,
 }
 
 /// All the configuration that a director needs to forward packets. Immutable.
 pub struct ForwardingTables {
-    /// Configuration revision it was built from.
+    /// The configuration revision that the tables were built from.
     pub revision: u64,
-    /// Health version it was built from ([`with_health_version`](Self::with_health_version)).
+    /// The health version that the tables were built from ([`with_health_version`](Self::with_health_version)).
     pub health_version: u64,
     /// Hash of everything that determines how new sessions are handled. It is equal on all directors with the same
     /// revision and health version. It does not cover LIP ownership or next hops.
@@ -151,7 +157,8 @@ impl ForwardingTables {
         self
     }
 
-    /// Whether the listener gives up on connections to this backend, which has been dead for its `reset-dead-after`.
+    /// Whether the listener resets connections to this backend, because the backend has been dead for its
+    /// `reset-dead-after`.
     pub fn resets_dead_backend(
         &self,
         listener: ListenerId,
@@ -161,7 +168,7 @@ impl ForwardingTables {
         self.resetting_for_ms(listener, backend, now_ms).is_some()
     }
 
-    /// How long ago (ms) the listener gave up on this backend, if it has.
+    /// How long ago (ms) the listener began to reset connections to this backend, if it has begun.
     pub fn resetting_for_ms(
         &self,
         listener: ListenerId,

@@ -1,4 +1,4 @@
-//! Maglev hashing (Eisenbud et al., NSDI 2016, section 3.4) with weights.
+//! Implements Maglev hashing (Eisenbud et al., NSDI 2016, section 3.4) with weights.
 //!
 //! Each backend has a permutation of the table's slots that is derived from its identity alone. Backends take turns
 //! claiming the next free slot in their permutation. Every director therefore builds the same table from the same
@@ -18,7 +18,7 @@ const LARGE: usize = 65_521;
 /// With up to this many equally weighted backends, the small table gives each at least 255 slots.
 const MAX_SMALL_BACKENDS: usize = 64;
 
-/// A lookup table over the eligible backends of a group.
+/// A lookup table over those backends of a group that may receive new sessions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Maglev {
     /// For each slot, an index into the list of backends that the table was built from.
@@ -31,7 +31,8 @@ pub struct Maglev {
 /// a backend with a low weight may be thousands of slots away, and clients control how often this lookup runs.
 const MAX_STEPS: usize = 64;
 
-/// Domain separators. They make these hashes independent of the bucket hash, which uses the same key.
+/// Domain separators. They make these hashes independent of the hash that assigns flows to buckets, which uses the same
+/// key.
 const DOMAIN_FLOW: u8 = 1;
 const DOMAIN_OFFSET: u8 = 2;
 const DOMAIN_STEP: u8 = 3;

@@ -1,5 +1,5 @@
-//! The forwarding tables: listeners, backends, LIPs and next hops. They are immutable: a change builds a new
-//! [`ForwardingTables`], which is swapped in between batches.
+//! The forwarding tables hold the listeners, backends, local IPs (LIPs) and next hops. The tables are immutable: a
+//! change builds a new [`ForwardingTables`], which is swapped in between batches.
 #![forbid(unsafe_code)]
 
 mod build;

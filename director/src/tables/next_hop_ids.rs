@@ -1,4 +1,8 @@
 //! Assigns the IDs by which the fast lane refers to next hops.
+//!
+//! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread. A
+//! generation is one assignment of IDs. When an address's next hop changes, a new generation starts, and the IDs of the
+//! old generation become invalid.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -57,7 +61,7 @@ impl NextHopIds {
         self.ids.get(hop).map(|id| (*id, self.generation))
     }
 
-    /// The generation.
+    /// The number of this generation.
     pub(crate) fn generation(&self) -> u32 {
         self.generation
     }

@@ -1,4 +1,6 @@
-//! Next hops: maps a destination address to the MAC address that its packets are sent to.
+//! Maps a destination address to its next hop, the MAC address to which its packets are sent.
+//!
+//! A next hop is provisional while the neighbour's MAC address still has to be resolved or confirmed.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,9 +14,9 @@ use super::requests::NeighbourRequests;
 /// How a frame leaves this director.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub struct NextHop {
-    /// Source MAC: the data interface's.
+    /// The source MAC address, which is that of the data interface.
     pub src_mac: [u8; 6],
-    /// Destination MAC: the neighbour's.
+    /// The destination MAC address, which is that of the neighbour.
     pub dst_mac: [u8; 6],
     /// Largest IP packet that the route carries.
     pub mtu: u16,
@@ -23,15 +25,16 @@ pub struct NextHop {
 /// How packets reach the addresses of a prefix.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Route {
-    /// Unreachable: the route uses another interface, or its gateway or backend does not answer.
+    /// The prefix is unreachable: the route uses another interface, or its gateway or backend does not answer.
     Unusable,
-    /// Through a gateway.
+    /// Packets go through a gateway.
     Gateway(NextHop),
-    /// Directly. The daemon keeps the neighbour's MAC address current.
+    /// Packets go directly to the neighbour. The daemon keeps the neighbour's MAC address current.
     Neighbour(NextHop),
-    /// Directly, by an entry in the kernel's cache that may be stale. Using it requests resolution.
+    /// Packets go directly to the neighbour, by an entry in the kernel's cache that may be stale. Using this route
+    /// requests resolution.
     Cached(NextHop),
-    /// The prefix is on the link. Using it requests resolution; until then packets take this gateway, if any.
+    /// The prefix is on the link. Using this route requests resolution; until then packets take this gateway, if any.
     OnLink(Option<NextHop>),
 }
 
@@ -60,7 +63,7 @@ struct PrefixLength {
     routes: HashMap<u128, Route, RandomState>,
 }
 
-/// Longest-prefix match over the routes of the data interface. One probe per prefix length in use.
+/// Longest-prefix match over the routes of the data interface. A lookup makes one probe per prefix length in use.
 #[derive(Default)]
 pub struct NextHops {
     /// Longest first. Lengths are those of mapped addresses: an IPv4 /24 is a /120 here.
@@ -73,8 +76,8 @@ fn to_u128(addr: &Addr) -> u128 {
 }
 
 impl NextHops {
-    /// Next hops that need no resolution: a host route leads to a neighbour, any other route to a gateway, and
-    /// `None` marks an unusable route.
+    /// Builds the table from next hops that need no resolution. A host route leads to a neighbour, any other route to a
+    /// gateway, and `None` marks an unusable route.
     pub fn new(routes: Vec<(Prefix, Option<NextHop>)>) -> NextHops {
         let route = |(prefix, hop): (Prefix, Option<NextHop>)| match hop {
             None => (prefix, Route::Unusable),

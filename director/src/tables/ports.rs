@@ -1,12 +1,14 @@
 //! Chooses the local ports that full NAT tries for a new session.
 //!
-//! A port class belongs to a (LIP, backend, bucket) triple. It contains the ports from 1024 up whose low six bits equal
-//! the bucket, about a thousand. A port is free if its reply key is not in the L2 session index. The only state kept
-//! here is therefore a rotating cursor, which makes a recently freed port the last to be tried.
+//! A local IP (LIP) is an address that directors use as the source of full-NAT and tunnel packets. A bucket is one of
+//! 64 hash values of the client's address, port and protocol. A port class belongs to a (LIP, backend, bucket) triple.
+//! The class contains the ports from 1024 up whose low six bits equal the bucket, about a thousand. A port is free if
+//! the key of the backend's replies to that port is not in the shared session index. The only state kept here is
+//! therefore a rotating cursor, which makes a recently freed port the last to be tried.
 //!
-//! Each class has two halves, and a director prefers the half that matches the parity of its incarnation. After an
-//! unclean shutdown it cannot determine which ports of its previous half are still in use, so it is confined to the new
-//! half until the old sessions are known or gone.
+//! Each class has two halves, and a director prefers the half that matches the parity of its incarnation, the number
+//! that distinguishes its successive starts. After an unclean shutdown it cannot determine which ports of its previous
+//! half are still in use, so it is confined to the new half until the old sessions are known or gone.
 
 use std::hash::Hasher;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -40,7 +42,7 @@ pub struct PortCursors {
 }
 
 impl PortCursors {
-    /// Cursors of a director in this incarnation.
+    /// Creates the cursors of a director in this incarnation.
     pub fn new(incarnation: u64) -> PortCursors {
         PortCursors {
             cursors: std::iter::repeat_with(|| AtomicU32::new(0)).take(CURSORS).collect(),
@@ -49,8 +51,8 @@ impl PortCursors {
         }
     }
 
-    /// Raises the incarnation, but never lowers it. Until this start is committed, the cluster state may still hold an
-    /// earlier incarnation, whose half must be avoided.
+    /// Raises the incarnation, but never lowers it. Until this start of the director is committed, the cluster state
+    /// may still hold an earlier incarnation, whose half must be avoided.
     pub fn set_incarnation(&self, incarnation: u64) {
         self.incarnation.fetch_max(incarnation, Ordering::Relaxed);
     }

@@ -1,4 +1,5 @@
-//! Passes on-link addresses whose MAC address a worker needs to the daemon's resolver.
+//! Passes address resolution requests from the workers to the daemon. A worker makes a request when it needs the MAC
+//! address of an on-link address.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -6,7 +7,7 @@ use ahash::RandomState;
 use crossbeam_queue::ArrayQueue;
 use holdfast_schema::flow::Addr;
 
-/// Queue capacity. If a request does not fit, the next packet to the same address repeats it.
+/// The queue's capacity. If a request does not fit, the next packet to the same address repeats it.
 const CAPACITY: usize = 1_024;
 
 /// A bounded queue of addresses to resolve. Adding to it neither allocates nor waits.
@@ -42,7 +43,7 @@ impl NeighbourRequests {
         if cell.load(Ordering::Relaxed) == mark || self.queue.is_full() {
             return;
         }
-        // Marked before it is queued: `take` must not clear the mark before it is set.
+        // The address is marked before it is queued, so that `take` cannot clear the mark before it is set.
         cell.store(mark, Ordering::Relaxed);
         if self.queue.push(*addr).is_err() {
             cell.store(0, Ordering::Relaxed);

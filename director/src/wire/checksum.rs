@@ -1,10 +1,10 @@
-//! The Internet checksum (RFC 1071) and its incremental update (RFC 1624).
+//! Computes the Internet checksum (RFC 1071) and its incremental update (RFC 1624).
 
 use super::ip::pseudo_header;
 use super::{Ip, Udp, ipv4, udp};
 
 /// The ones' complement sum of bytes as big-endian 16-bit words, not yet folded. An odd last byte
-/// counts as the high half of a word. Good for packets up to 16 GB: the sum never overflows.
+/// counts as the high half of a word. The sum cannot overflow for inputs of up to 16 GB.
 #[inline]
 pub fn sum(bytes: &[u8]) -> u64 {
     let (words, rest) = bytes.as_chunks::<4>();

@@ -1,8 +1,8 @@
-//! Ethernet II frames (IEEE 802.3 clause 3).
+//! Parses and writes Ethernet II frames (IEEE 802.3 clause 3).
 
 use super::{WireError, be16};
 
-/// Bytes of an Ethernet header.
+/// The length in bytes of an Ethernet header.
 pub const HEADER_LEN: usize = 14;
 /// EtherType of IPv4.
 pub const TYPE_IPV4: u16 = 0x0800;
@@ -18,7 +18,7 @@ pub enum EtherType {
     Ipv6,
     /// A VLAN tag follows (802.1Q, 802.1ad, and the older 0x9100).
     Vlan,
-    /// Something else.
+    /// Any other EtherType.
     Other(u16),
 }
 

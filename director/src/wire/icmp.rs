@@ -1,8 +1,8 @@
-//! ICMP for IPv4 (RFC 792).
+//! Parses ICMP messages for IPv4 (RFC 792).
 
 use super::{WireError, be16, checksum};
 
-/// Bytes of an ICMP header: type, code, checksum, and four bytes whose meaning depends on the type.
+/// The length in bytes of an ICMP header: type, code, checksum, and four bytes whose meaning depends on the type.
 pub const HEADER_LEN: usize = 8;
 
 /// Type of an echo reply.
@@ -27,9 +27,9 @@ pub enum IcmpKind {
     EchoRequest,
     /// An echo reply.
     EchoReply,
-    /// Destination unreachable, "fragmentation needed" included: it quotes a packet.
+    /// Destination unreachable, which includes "fragmentation needed". The message quotes a packet.
     Unreachable,
-    /// Time exceeded: it quotes a packet.
+    /// Time exceeded. The message quotes a packet.
     TimeExceeded,
     /// Anything else.
     Other,

@@ -1,4 +1,4 @@
-//! A common view of IPv4 and IPv6 packets, for code outside the hot path.
+//! Provides a common view of IPv4 and IPv6 packets, for code outside the hot path.
 
 use holdfast_schema::flow::Addr;
 
@@ -120,7 +120,7 @@ impl<'a> Ip<'a> {
         }
     }
 
-    /// Bytes of all headers before the payload.
+    /// The length in bytes of all headers before the payload.
     pub fn header_len(&self) -> usize {
         match self {
             Ip::V4(ip) => ip.header_len(),

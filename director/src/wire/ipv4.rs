@@ -1,9 +1,9 @@
-//! IPv4 headers (RFC 791).
+//! Parses and rewrites IPv4 headers (RFC 791).
 
 use super::checksum::{self, Delta};
 use super::{WireError, be16};
 
-/// Bytes of an IPv4 header without options.
+/// The length in bytes of an IPv4 header without options.
 pub const HEADER_LEN: usize = 20;
 
 /// Protocol number of ICMP.
@@ -50,7 +50,7 @@ impl<'a> Ipv4<'a> {
         Ok(Ipv4 { header, options, payload })
     }
 
-    /// Bytes of the header with its options.
+    /// The length in bytes of the header with its options.
     #[inline]
     pub fn header_len(&self) -> usize {
         HEADER_LEN + self.options.len()

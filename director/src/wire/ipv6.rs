@@ -1,15 +1,16 @@
-//! IPv6 headers (RFC 8200).
+//! Parses IPv6 headers (RFC 8200).
 
 use super::ip::Fragment;
 use super::{WireError, be16};
 
-/// Bytes of the fixed header.
+/// The length in bytes of the fixed header.
 pub const HEADER_LEN: usize = 40;
 
 /// Next header number of ICMPv6.
 pub const ICMP: u8 = 58;
 
-/// Maximum total length of the headers before the transport header. No sender needs more; such packets are dropped.
+/// Maximum total length of the headers before the transport header. No sender needs more; packets with longer headers
+/// are dropped.
 const MAX_HEADERS_LEN: usize = 240;
 
 /// The minimum IPv6 MTU (RFC 8200 section 5).
@@ -85,7 +86,7 @@ impl<'a> Ipv6<'a> {
         self.fragment
     }
 
-    /// Bytes of all headers before the payload.
+    /// The length in bytes of all headers before the payload.
     pub fn header_len(&self) -> usize {
         HEADER_LEN + self.extensions
     }

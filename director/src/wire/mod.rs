@@ -1,4 +1,4 @@
-//! Bounds-checked views over packet bytes, and checksums.
+//! Provides bounds-checked views of packet bytes, and computes checksums.
 //!
 //! A view ([`Ethernet`], [`Ipv4`], [`Tcp`], [`Udp`], [`Icmp`], [`Quote`]) checks once, while parsing, that the fixed
 //! header is complete. It then holds the header as an array reference, so its accessors cannot go out of bounds and
@@ -30,9 +30,9 @@ pub use udp::Udp;
 /// Why a packet could not be parsed.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum WireError {
-    /// Shorter than an Ethernet header.
+    /// The frame is shorter than an Ethernet header.
     EthernetShort,
-    /// Shorter than an IPv4 header, or than its header length field.
+    /// The packet is shorter than an IPv4 header, or than its header length field.
     Ipv4Short,
     /// The version field is not 4.
     Ipv4Version,
@@ -46,17 +46,17 @@ pub enum WireError {
     Ipv6Malformed,
     /// The IPv6 packet has extension headers that are not forwarded.
     Ipv6Extension,
-    /// Shorter than a TCP header, or than its data offset.
+    /// The segment is shorter than a TCP header, or than its data offset.
     TcpShort,
     /// The data offset is less than 20 bytes.
     TcpDataOffset,
     /// An option's length is 0 or 1, or extends past the header.
     TcpOption,
-    /// Shorter than a UDP header.
+    /// The datagram is shorter than a UDP header.
     UdpShort,
     /// The UDP length is less than 8 or more than the packet.
     UdpLength,
-    /// Shorter than an ICMP header.
+    /// The message is shorter than an ICMP header.
     IcmpShort,
     /// The ICMP checksum is wrong.
     IcmpChecksum,

@@ -1,19 +1,19 @@
-//! The packet that an ICMP error quotes, and its translation (RFC 5508 section 4).
+//! Parses and translates the packet that an ICMP error quotes (RFC 5508 section 4).
 
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 
 use super::checksum::Delta;
 use super::{Ipv4, WireError, ipv4};
 
-/// Bytes of a transport header that every quote has (RFC 792).
+/// The number of transport header bytes that every quote includes (RFC 792).
 const QUOTED_L4: usize = 8;
 
 /// A quoted packet that is long enough to include its ports.
 #[derive(Clone, Copy, Debug)]
 pub struct Quote {
-    /// The flow of the quoted packet, as it was on the wire: our address is its source.
+    /// The flow of the quoted packet, as it was on the wire. Its source is the address from which a director sent it.
     pub flow: FlowKey,
-    /// Bytes of the quoted IPv4 header.
+    /// The length in bytes of the quoted IPv4 header.
     pub header_len: usize,
 }
 

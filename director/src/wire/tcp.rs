@@ -1,8 +1,8 @@
-//! TCP segments (RFC 9293 section 3.1).
+//! Parses TCP segments (RFC 9293 section 3.1).
 
 use super::{WireError, be16, be32};
 
-/// Bytes of a TCP header without options.
+/// The length in bytes of a TCP header without options.
 pub const HEADER_LEN: usize = 20;
 
 /// The control bits of a segment.
@@ -122,9 +122,9 @@ pub fn has_usual_options(segment: &[u8]) -> bool {
 /// A TCP option: its kind, and the bytes after its length field.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TcpOption<'a> {
-    /// Its kind (IANA).
+    /// The option's kind (IANA).
     pub kind: u8,
-    /// Its data.
+    /// The option's data.
     pub data: &'a [u8],
 }
 

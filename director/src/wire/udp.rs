@@ -1,8 +1,8 @@
-//! UDP datagrams (RFC 768).
+//! Parses UDP datagrams (RFC 768).
 
 use super::{WireError, be16};
 
-/// Bytes of a UDP header.
+/// The length in bytes of a UDP header.
 pub const HEADER_LEN: usize = 8;
 
 /// A datagram whose length field was validated against the buffer.

@@ -1,4 +1,8 @@
 //! Connects the packet core to a worker: supplies the current tables, delivers answers and passes queries on.
+//!
+//! The packet core is the part of a worker thread that decides what happens to each packet. A query asks the other
+//! directors for the session of an unknown packet. A young session is a session that has not been replicated yet. The
+//! node is the part of the daemon that sends the queries and registers young sessions with other directors.
 
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hasher};
@@ -19,13 +23,13 @@ use crate::session::{Probe, SessionTable, Slot};
 use crate::tables::ForwardingTables;
 use crate::xdp::monotonic_ns;
 
-/// Maximum number of answers handled per turn under load, so that packets of known sessions are not delayed.
+/// Maximum number of answers handled per loop iteration under load, so that packets of known sessions are not delayed.
 const ANSWERS_PER_ITERATION: usize = 64;
 
 /// Capacity of a worker's answer queue. It exceeds the number of queries that can be outstanding.
 const ANSWERS: usize = 4096;
 
-/// Capacity of a worker's probe queue and of its health check queue. There are never this many at once.
+/// Capacity of a worker's probe queue and of its health check queue. Neither queue ever needs this many entries.
 const PROBES: usize = 1024;
 
 /// How often the offset between the wall clock and the monotonic clock is refreshed.
@@ -47,7 +51,7 @@ pub(crate) struct Outgoing {
 pub(crate) struct RingConsumer(OnceLock<Thread>);
 
 impl RingConsumer {
-    /// Waits until a query is queued, for at most `most`. Returns at once if one was queued since the previous call.
+    /// Waits until a query is queued, for at most `timeout`. Returns at once if one was queued since the previous call.
     /// Only one thread may call this; the first call registers it for wake-ups.
     pub(crate) fn wait(&self, timeout: Duration) {
         self.0.get_or_init(std::thread::current);
@@ -99,7 +103,7 @@ impl Shared {
         }
     }
 
-    /// Sets whether every UDP miss queries the other directors.
+    /// Sets whether every datagram of an unknown UDP flow causes a query to the other directors.
     pub(crate) fn set_query_udp(&self, enabled: bool) {
         self.query_udp.store(enabled, Ordering::Relaxed);
     }
@@ -117,7 +121,7 @@ pub(crate) struct Forwarder {
 
 /// The Unix time (ms) at which the monotonic clock was 0.
 fn unix_ms_at_zero(now_ns: u64) -> u64 {
-    // A wall clock before 1970 only makes the stamps of new sessions older than all others.
+    // A wall clock before 1970 only makes the timestamps of new sessions older than all others.
     let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     (unix.as_millis() as u64).saturating_sub(now_ns / 1_000_000)
 }
@@ -186,7 +190,8 @@ impl PacketCore for Forwarder {
             };
             self.core.answer(self.tables.load(), now_ns, &answer, release);
         }
-        // Processing a batch is a quiescent point. If there was no batch, this poll is the quiescent point.
+        // Processing a batch is a quiescent point, at which the worker holds no reference to a session. If there was no
+        // batch, this poll is the quiescent point.
         if self.core.parked() > 0 || received == 0 {
             let release = &mut |frame: &mut Frame<'_>, verdict| {
                 Self::send_released(send, &mut unsent, frame, verdict);
@@ -246,7 +251,8 @@ impl PacketCore for Forwarder {
 
     fn on_discarded(&mut self, frames: u64, bytes: u64) {
         self.core.count_discarded(DropReason::Stale, frames, bytes);
-        // Also discard parked packets, and answers that other directors sent before they took over.
+        // Also discard parked packets, and answers that other directors sent before they took over this director's
+        // traffic.
         self.core.discard_waiting(DropReason::Stale);
         for _ in 0..self.shared.answers.len() {
             if self.shared.answers.pop().is_none() {

@@ -1,4 +1,7 @@
-//! Heartbeats, which show that a thread's loop is still running.
+//! Records heartbeats, which show that a thread's loop is still running.
+//!
+//! The guard monitors the heartbeats. The guard is the process that withdraws a director's routes when its daemon
+//! crashes or hangs.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -9,7 +12,7 @@ pub struct Heartbeat(Cell);
 #[derive(Debug)]
 enum Cell {
     Own(AtomicU64),
-    /// In memory shared with the guard.
+    /// The cell is in memory shared with the guard.
     Shared(&'static AtomicU64),
 }
 

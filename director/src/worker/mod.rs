@@ -1,9 +1,13 @@
-//! Workers: one thread per receive queue, which moves packets between the rings and the packet core.
+//! Runs the workers. A worker is a thread that moves the packets of one receive queue between the rings and the packet
+//! core.
 //!
-//! A queue pair (`QueuePair`) owns the rings and the packet memory of one queue, and a [`PacketCore`] decides what happens
-//! to each packet. The thread in `run` drives both: it receives a batch, gets the verdicts, queues the frames to send,
-//! wakes the kernel once, and recycles chunks. It waits in poll() only when idle, and never for more than a few
-//! milliseconds, because each loop iteration records a heartbeat ([`Heartbeat`]).
+//! A queue pair (`QueuePair`) owns the rings and the packet memory of one queue, and a [`PacketCore`] decides what
+//! happens to each packet. The thread in `run` drives both: it receives a batch, gets the verdicts, queues the frames
+//! to send, wakes the kernel once, and recycles chunks. It waits in poll() only when idle, and never for more than a
+//! few milliseconds, because each loop iteration records a heartbeat ([`Heartbeat`]).
+//!
+//! A chunk is a fixed-size buffer in the packet memory that a worker shares with the kernel. A stall is a long pause of
+//! a worker's loop, during which other directors may have taken over its traffic.
 
 mod counters;
 mod forwarder;
@@ -35,7 +39,7 @@ pub trait PacketCore: Send {
     /// after that iteration's `received` packets. `send` sends a packet.
     fn run_pending(&mut self, now_ns: u64, received: usize, send: &mut SendPacket<'_>);
 
-    /// Whether packets are waiting in the core for an answer. If so, the core needs more frequent turns.
+    /// Whether packets are waiting in the core for an answer. If so, the core must be called more often.
     fn has_waiting_packets(&self) -> bool;
 
     /// Reports that a frame with [`Verdict::Transmit`] could not be sent.

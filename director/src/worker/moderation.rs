@@ -1,8 +1,8 @@
 //! Wake-up moderation: decides when a worker lets packets accumulate, like interrupt moderation in a network card.
 //!
-//! A worker that wakes on a busy CPU preempts the running task, which is often the task that delivers its packets. That
-//! is best for a single packet. Under load it causes small batches and many context switches, so the worker waits for
-//! its time slice instead. On an idle CPU it runs at once in either case.
+//! A worker that wakes on a busy CPU preempts the running task, which is often the task that delivers the worker's
+//! packets. Preemption is best for a single packet. Under load, preemption causes small batches and many context
+//! switches, so the worker waits for its time slice instead. On an idle CPU the worker runs at once in either case.
 
 use crate::core::BATCH;
 

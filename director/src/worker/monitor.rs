@@ -1,5 +1,8 @@
 //! Monitors the interface properties that can change while workers run. Querying them takes a kernel lock that may be
 //! held for seconds while a card resets, so a dedicated thread does it.
+//!
+//! The monitor also closes the fast lane if the driver does not send its packets. The fast lane is the XDP program's
+//! forwarding of established sessions inside the kernel, without a worker thread.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -16,8 +19,8 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// send are lost.
 const STARTUP_PERIOD: Duration = Duration::from_millis(10);
 
-/// Why the fast lane is closed when the driver does not send. It does not reopen by itself: the only test of the driver
-/// is to forward clients' packets again, and each failed test would lose some.
+/// Why the fast lane is closed when the driver does not send. The fast lane does not reopen by itself: the only test of
+/// the driver is to forward clients' packets again, and each failed test would lose some.
 const UNSENT_REASON: &str = "the driver does not send the packets that the XDP program forwards (the other end of a veth \
     device needs `ethtool -K ... gro on`); correct that, then restart holdfastd to reopen the fast lane";
 
@@ -54,7 +57,7 @@ struct Observations {
     unsent: AtomicU64,
 }
 
-/// A running interface monitor. Dropping it stops the thread without waiting for the kernel.
+/// A running interface monitor. Dropping the monitor stops the thread without waiting for the kernel.
 #[derive(Debug)]
 pub(super) struct InterfaceMonitor {
     interface: String,
@@ -133,7 +136,7 @@ impl InterfaceMonitor {
         self.observations.unsent.load(Ordering::Relaxed)
     }
 
-    /// Queues in use now.
+    /// The numbers of queues that are in use now.
     pub(super) fn queues(&self) -> Queues {
         Queues {
             receive: self.observations.receive.load(Ordering::Relaxed),

@@ -1,4 +1,8 @@
-//! The workers of one or two interfaces, with the XDP program that feeds them.
+//! Starts and stops the worker threads of one or two interfaces, and the XDP program that passes frames to them.
+//!
+//! A chunk is a fixed-size buffer in the packet memory that a worker shares with the kernel. The fast lane is the XDP
+//! program's forwarding of established sessions inside the kernel, without a worker thread. A local IP (LIP) is an
+//! address that directors use as the source of full-NAT and tunnel packets.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -30,7 +34,7 @@ pub const DEFAULT_CHUNKS: u32 = 4096;
 pub struct PoolConfig {
     /// The interface.
     pub interface: String,
-    /// A second interface. Each worker also serves the receive queue with its index there.
+    /// A second interface. Each worker also serves the second interface's receive queue that has the worker's index.
     pub second_interface: Option<String>,
     /// Number of workers. They serve consecutive receive queues, starting at 0.
     pub workers: u16,
@@ -99,7 +103,7 @@ struct WorkerThread {
     thread: Option<JoinHandle<()>>,
 }
 
-/// Running workers. Dropping it stops them.
+/// The running workers. Dropping the pool stops them.
 #[derive(Debug)]
 pub struct Pool {
     workers: Vec<WorkerThread>,
@@ -122,8 +126,8 @@ impl Pool {
 
     /// Loads the XDP program, binds a socket to each queue, attaches the program, and starts a thread per worker.
     ///
-    /// `previous_link` is the link that keeps a previous process's program attached in native mode; the new program replaces
-    /// that program. `core` creates a worker's packet core. On an error nothing is left behind.
+    /// `previous_link` is the link that keeps a previous process's program attached in native mode; the new program
+    /// replaces that program. `core` creates a worker's packet core. On an error nothing is left behind.
     pub fn start_replacing<C: PacketCore + 'static>(
         previous_link: Option<OwnedFd>,
         config: &PoolConfig,
@@ -236,13 +240,13 @@ impl Pool {
         self.steering.lock().link()
     }
 
-    /// The fast lane of its XDP program.
+    /// The fast lane of the pool's XDP program.
     pub fn fast_lane(&self) -> Arc<FastLane> {
         self.steering.lock().fast_lane().clone()
     }
 
     /// Number of receive queues without a worker. Packets for VIPs and LIPs on these queues are dropped, so a director
-    /// that has any is not ready.
+    /// that has such a queue is not ready.
     pub fn unserved_queues(&self) -> u32 {
         let workers = self.workers.len() as u32;
         self.monitors.iter().map(|monitor| monitor.queues().receive.saturating_sub(workers)).sum()

@@ -1,4 +1,10 @@
-//! The thread of a worker.
+//! Runs the loop of a worker thread, which forwards the packets of one receive queue.
+//!
+//! Each loop iteration records a heartbeat for the guard. The guard is the process that withdraws a director's routes
+//! when its daemon crashes or hangs. A stall is a long pause of a worker's loop, during which other directors may have
+//! taken over its traffic. The fast lane is the XDP program's forwarding of established sessions inside the kernel,
+//! without a worker thread. A ticket is a number that the XDP program puts in front of a packet for the worker. The
+//! worker reports the number once the packet has left, so that the fast lane does not overtake the packet.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -14,10 +20,10 @@ use crate::fast_lane::FastLane;
 use crate::xdp::Socket;
 use crate::xdp::sys::{self, EventFd, Ready};
 
-/// Longest wait when idle. It is short because the guard monitors the heartbeats.
+/// The longest wait of an idle worker. The wait is short because the guard monitors the heartbeats.
 const IDLE_WAIT_MS: i32 = 5;
 
-/// Longest wait while packets wait for an answer or for the driver.
+/// The longest wait while packets wait for an answer or for the driver.
 const BUSY_WAIT_MS: i32 = 1;
 
 /// A gap this long between loop iterations is a stall, and everything queued for the worker is then stale.
@@ -123,7 +129,7 @@ impl<C: PacketCore> Worker<C> {
                     queue,
                     "the worker stopped because its AF_XDP socket failed: {error}"
                 );
-                // Cannot fail: only this thread sets the failure.
+                // This call cannot fail, because only this thread sets the failure.
                 let _ = self.control.failure.set(format!("queue {queue}: {error}"));
                 return;
             }
@@ -177,7 +183,7 @@ impl<C: PacketCore> Worker<C> {
             let _ = sys::set_thread_preempts(!accumulates);
         }
         if received > 0 {
-            return Ok(()); // There may be more; an empty iteration is cheaper than a system call.
+            return Ok(()); // More may be waiting; an empty iteration is cheaper than a system call.
         }
         let timeout_ms =
             if tx_pending || self.core.has_waiting_packets() { BUSY_WAIT_MS } else { IDLE_WAIT_MS };

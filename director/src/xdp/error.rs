@@ -1,4 +1,4 @@
-//! Errors in setting up XDP. Their messages include the remedy.
+//! Defines the errors that can occur while XDP is set up. Their messages include the remedy.
 
 use std::io;
 
@@ -37,7 +37,7 @@ pub enum XdpError {
     SameMacAddress {
         /// The second interface.
         interface: String,
-        /// The first one.
+        /// The first interface.
         other: String,
     },
     /// Fewer receive queues than workers.
@@ -49,9 +49,9 @@ pub enum XdpError {
     TooFewQueues {
         /// The interface.
         interface: String,
-        /// Its receive queues.
+        /// The number of receive queues that the interface has.
         available: u32,
-        /// The workers that were configured.
+        /// The configured number of workers.
         requested: u32,
     },
     /// The number of workers is out of range.
@@ -59,9 +59,9 @@ pub enum XdpError {
         "{workers} workers are configured, but `workers` in the node file must be between 1 and {max}"
     )]
     WorkerCount {
-        /// The workers that were configured.
+        /// The configured number of workers.
         workers: u32,
-        /// The maximum.
+        /// The maximum number of workers.
         max: u32,
     },
     /// The interface's MTU is too large.
@@ -72,7 +72,7 @@ pub enum XdpError {
     MtuTooLarge {
         /// The interface.
         interface: String,
-        /// Its MTU.
+        /// The interface's MTU.
         mtu: u32,
         /// The largest supported MTU.
         max: u32,
@@ -121,12 +121,12 @@ pub enum XdpError {
         /// The kernel's error.
         reason: String,
     },
-    /// More VIPs and LIPs than the program's map holds.
+    /// There are more VIPs and local IPs (LIPs) than the program's map holds.
     #[error("{requested} VIPs and LIPs, but the XDP program supports at most {max}")]
     TooManyAddresses {
-        /// VIPs and LIPs together.
+        /// The total number of VIPs and LIPs.
         requested: usize,
-        /// The maximum.
+        /// The capacity of the map.
         max: usize,
     },
     /// An AF_XDP socket could not be set up.

@@ -1,4 +1,4 @@
-//! The properties and settings of a network interface that matter to XDP.
+//! Reads and changes those properties and settings of a network interface that matter to XDP.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::error::XdpError;
 use super::ethtool::{Offload, Queues, Request, control_socket};
 
-/// Ethernet header, and a VLAN tag that a card may have left in.
+/// The length in bytes of the Ethernet header plus a VLAN tag, which a card may not have stripped.
 const LINK_HEADER: u32 = 18;
 
 /// The headroom that the kernel reserves before every received packet (XDP_PACKET_HEADROOM).
@@ -16,7 +16,7 @@ pub(crate) const KERNEL_HEADROOM: u32 = 256;
 /// The largest supported MTU. Most switches support no more.
 const MAX_MTU: u32 = 9216;
 
-/// A network interface of the network namespace it was looked up in.
+/// A network interface, in the network namespace in which it was looked up.
 #[derive(Clone, Debug)]
 pub struct Interface {
     name: String,
@@ -74,7 +74,7 @@ impl Interface {
         self.is_bond
     }
 
-    /// The lower interfaces on which its packets arrive: the members of a bond, or the parent of a VLAN.
+    /// The lower interfaces on which this interface's packets arrive: the members of a bond, or the parent of a VLAN.
     fn lower(&self) -> Vec<Interface> {
         let Ok(entries) = std::fs::read_dir(format!("/sys/class/net/{}", self.name)) else {
             return Vec::new();
@@ -85,17 +85,17 @@ impl Interface {
         names.filter_map(|name| Interface::named(&name, self.control.clone()).ok()).collect()
     }
 
-    /// Its name.
+    /// The interface's name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Its index.
+    /// The interface's index.
     pub fn index(&self) -> u32 {
         self.index
     }
 
-    /// Whether its name now belongs to a different interface.
+    /// Whether this interface's name now belongs to a different interface.
     pub fn is_replaced(&self) -> bool {
         self.query("looking it up", Request::index).is_ok_and(|index| index != self.index)
     }
@@ -157,12 +157,12 @@ impl Interface {
         self.query("reading its counters", Request::program_errors).ok().flatten()
     }
 
-    /// Its MAC address.
+    /// The interface's MAC address.
     pub fn mac_address(&self) -> Result<[u8; 6], XdpError> {
         self.query("reading its MAC address", Request::mac_address)
     }
 
-    /// The layout of its packets in packet memory.
+    /// The layout of the interface's packets in packet memory.
     pub fn frame_layout(&self) -> Result<FrameLayout, XdpError> {
         let mtu = self.query("reading its MTU", Request::mtu)?;
         FrameLayout::for_mtu(mtu).ok_or_else(|| XdpError::MtuTooLarge {
@@ -201,7 +201,8 @@ impl Interface {
         switch: &str,
         consequence: &str,
     ) {
-        // A driver that lacks the offload reports it as off. If the query fails, assume that it has none.
+        // A driver that lacks the offload reports it as off. If the query fails, assume that the driver lacks the
+        // offload.
         if !matches!(self.query("reading its offloads", |r| r.has(offload)), Ok(true)) {
             return;
         }
@@ -266,14 +267,15 @@ fn lacks_spare_queues(used: u32, max: u32, cpus: u32) -> bool {
 pub(crate) struct DisabledFeatures {
     gro: bool,
     offloads: Vec<Offload>,
-    /// The changes to its lower interfaces.
+    /// The changes to the interface's lower interfaces.
     lower: Vec<(Interface, DisabledFeatures)>,
 }
 
 /// The layout of an interface's packets in packet memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FrameLayout {
-    /// Size of a chunk, 2048 or 4096: it may not be larger than a page (xdp_umem_reg).
+    /// The size in bytes of a chunk (one buffer of the packet memory), 2048 or 4096. A chunk must not be larger than a
+    /// page (xdp_umem_reg).
     pub chunk_bytes: u32,
     /// The longest frame, including headroom. A frame longer than a chunk arrives in several buffers.
     pub frame_bytes: u32,

@@ -1,4 +1,4 @@
-//! AF_XDP: a thin layer over the kernel's own objects, on libc alone.
+//! Wraps the kernel's AF_XDP objects in a thin layer that depends only on libc.
 //!
 //! [`Socket`] is an AF_XDP socket bound to one receive queue, `Umem` the packet memory that it shares with the kernel,
 //! and `ring` the four rings between the two. [`Interface`] queries and configures the network interface.

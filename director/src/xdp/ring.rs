@@ -1,12 +1,12 @@
-//! The rings shared with the kernel. Each is an array of entries with a producer index and a consumer index, which
-//! only increase and wrap at 2^32.
+//! Implements the AF_XDP rings that are shared with the kernel. Each ring is an array of entries with a producer index
+//! and a consumer index, which only increase and wrap at 2^32.
 //!
 //! One [`Cursor`] type does all the index work, for either role; [`FillRing`], [`CompletionRing`],
 //! [`RxRing`] and [`TxRing`] give it the right entry type and the right half of its methods.
 //! `pair` makes the two ends of a ring without a kernel, so that the I/O loop is tested in memory.
 //!
 //! The memory model is that of the kernel's net/xdp/xsk_queue.h: entries are written before the
-//! producer index is stored with release, and read after it was loaded with acquire; the same for
+//! producer index is stored with release, and read after it was loaded with acquire; the same holds for
 //! the consumer index in the other direction.
 
 use std::io;
@@ -20,9 +20,9 @@ use super::sys::Mapping;
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Descriptor {
-    /// Where its first byte is, from the start of the UMEM.
+    /// The offset of the packet's first byte from the start of the UMEM.
     pub(crate) address: u64,
-    /// Its length in bytes.
+    /// The packet's length in bytes.
     pub(crate) length: u32,
     /// Flags: whether the packet continues in the next descriptor.
     pub(crate) options: u32,
@@ -120,7 +120,7 @@ impl<T: Copy> Cursor<T> {
         unsafe { self.producer.as_ref() }.store(self.own, Ordering::Release);
     }
 
-    /// Producer: entries the other side has not consumed yet, unpublished ones included.
+    /// Producer: the number of entries that the consumer has not read yet, unpublished ones included.
     fn outstanding(&mut self) -> u32 {
         self.other = self.load_consumer();
         self.own.wrapping_sub(self.other)
@@ -169,7 +169,7 @@ impl FillRing {
         Cursor::new(memory, layout, size, true).map(FillRing)
     }
 
-    /// Writes a chunk's address; false if the ring is full.
+    /// Writes a chunk's address. Returns false if the ring is full.
     pub(crate) fn push(&mut self, address: u64) -> bool {
         self.0.push(address)
     }
@@ -243,7 +243,7 @@ impl TxRing {
         self.0.size - self.0.outstanding().min(self.0.size)
     }
 
-    /// Writes a packet; false if the ring is full.
+    /// Writes a packet. Returns false if the ring is full.
     pub(crate) fn push(&mut self, packet: Descriptor) -> bool {
         self.0.push(packet)
     }
@@ -252,7 +252,7 @@ impl TxRing {
         self.0.publish();
     }
 
-    /// Packets that the kernel has not taken yet.
+    /// The number of packets that the kernel has not taken yet.
     pub(crate) fn outstanding(&mut self) -> u32 {
         self.0.outstanding()
     }
@@ -270,7 +270,7 @@ pub(crate) mod testing {
 
     const LAYOUT: Layout = Layout { producer: 0, consumer: 64, flags: 128, entries: 192 };
 
-    /// Memory of a ring whose indices begin at `start`, and whose producer needs wake-ups.
+    /// Allocates the memory of a ring whose indices begin at `start`, and whose producer needs wake-ups.
     fn memory<T>(size: u32, start: u32) -> Arc<Mapping> {
         let bytes = LAYOUT.entries + size as usize * size_of::<T>();
         let mapping = Mapping::anonymous(bytes).expect("memory for a ring");

@@ -1,11 +1,11 @@
-//! Words that the XDP program and the workers share.
+//! Provides an array of atomic 64-bit words that the XDP program and the workers share.
 
 use std::sync::atomic::AtomicU64;
 
 use super::sys::Mapping;
 
 /// The memory of a BPF array, or private memory if there is no program (simulations and tests). It is page-aligned, so
-/// that each flow entry is one cache line.
+/// that each flow entry (the XDP program's record of one direction of a session) is one cache line.
 #[derive(Debug)]
 pub(crate) struct SharedWords(pub(crate) Mapping);
 

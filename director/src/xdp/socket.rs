@@ -1,4 +1,6 @@
-//! An AF_XDP socket on one receive queue, in copy mode with wake-ups on demand.
+//! Opens and operates an AF_XDP socket on one receive queue, in copy mode with wake-ups on demand.
+//!
+//! A chunk is a fixed-size buffer in the packet memory that a worker shares with the kernel.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -49,15 +51,15 @@ const XDP_USE_SG: u16 = 1 << 4;
 /// The kernel's counters for a socket: `struct xdp_statistics`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KernelStatistics {
-    /// Dropped on receive for another reason than a full ring (too long for a chunk).
+    /// Packets dropped on receive for a reason other than a full ring (too long for a chunk).
     pub rx_dropped: u64,
     /// Invalid chunk addresses in the fill ring.
     pub rx_invalid: u64,
     /// Invalid descriptors in the transmit ring.
     pub tx_invalid: u64,
-    /// Dropped because the receive ring was full: the worker is too slow.
+    /// Packets dropped because the receive ring was full: the worker is too slow.
     pub rx_ring_full: u64,
-    /// Dropped because the fill ring was empty: too many packets are being sent.
+    /// Packets dropped because the fill ring was empty: too many packets are being sent.
     pub fill_ring_empty: u64,
     /// Wake-ups that found nothing to send.
     pub tx_ring_empty: u64,
@@ -80,7 +82,7 @@ pub(crate) struct Rings {
     pub(crate) umem: Umem,
     /// The longest frame, including headroom.
     pub(crate) frame_bytes: u32,
-    /// All chunks, none of them lent.
+    /// All chunks of the packet memory. None of them has been lent to the kernel yet.
     pub(crate) chunks: Vec<Chunk>,
     pub(crate) fill: FillRing,
     pub(crate) completion: CompletionRing,
@@ -93,7 +95,7 @@ pub(crate) struct Rings {
 pub struct Socket {
     fd: OwnedFd,
     queue: u32,
-    /// The director's interface that it is bound to: 0 or 1.
+    /// The director's interface that the socket is bound to: 0 or 1.
     port: u32,
 }
 
@@ -147,17 +149,17 @@ impl Socket {
         Ok((socket, umem, chunks))
     }
 
-    /// The receive queue it is bound to.
+    /// The receive queue that the socket is bound to.
     pub fn queue(&self) -> u32 {
         self.queue
     }
 
-    /// The director's interface that it is bound to: 0 or 1.
+    /// The director's interface that the socket is bound to: 0 or 1.
     pub(crate) fn port(&self) -> usize {
         self.port as usize
     }
 
-    /// Its queue's index among the queues of both interfaces.
+    /// The index of the socket's queue among the queues of both interfaces.
     pub fn global_queue_index(&self) -> u32 {
         self.queue + self.port * (MAX_QUEUES / 2)
     }

@@ -1,8 +1,8 @@
 //! Reads a driver's statistics through ethtool requests (linux/ethtool.h).
 //!
-//! It takes three requests: the number of counters, their names and their values. That number changes when the card is
-//! reconfigured (`ethtool -L`), and many kernels then write the new number of entries whatever the caller allocated. So
-//! the buffer ends in a guard page, and a reading whose counts differ is discarded.
+//! A reading takes three requests: the number of counters, their names and their values. That number changes when the
+//! card is reconfigured (`ethtool -L`), and many kernels then write the new number of entries whatever the caller
+//! allocated. So the buffer ends in a guard page, and a reading whose counts differ is discarded.
 
 use std::io;
 
@@ -16,7 +16,7 @@ const ETHTOOL_GSSET_INFO: u32 = 0x37;
 const ETH_SS_STATS: u32 = 1;
 /// Bytes of a counter's name.
 const NAME_BYTES: usize = 32;
-/// More counters than any driver has.
+/// An upper limit on the number of counters. No driver has this many.
 const MAX_COUNTERS: u32 = 1 << 16;
 
 /// Sums the driver's `XDP_TX` error counters. Returns `None` if the driver has no such counter or was reconfigured

@@ -1,4 +1,4 @@
-//! The system calls that rings and workers need, each behind a safe function.
+//! Wraps each system call that the rings and the workers need in a safe function.
 
 use std::fs::File;
 use std::io;
@@ -71,12 +71,12 @@ impl Mapping {
         check(result).map(drop)
     }
 
-    /// Its length in bytes.
+    /// The mapping's length in bytes.
     pub(crate) fn length(&self) -> usize {
         self.length
     }
 
-    /// Its first byte.
+    /// The address of the mapping's first byte.
     pub(crate) fn address(&self) -> NonNull<u8> {
         self.address
     }

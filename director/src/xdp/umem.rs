@@ -1,4 +1,5 @@
-//! Packet memory shared with the kernel, cut into chunks of one size.
+//! Manages the packet memory (UMEM) that is shared with the kernel. The memory is divided into chunks, which are
+//! buffers of equal size.
 //!
 //! A [`Chunk`] is an ownership token for one buffer, and each buffer has exactly one token. Lending a buffer to the
 //! kernel consumes its token, and only a lent buffer can be reclaimed. Two tokens therefore never refer to the same
@@ -21,7 +22,7 @@ pub(crate) struct Umem {
 }
 
 impl Umem {
-    /// Memory for `count` chunks of `chunk_bytes` (a power of two), and all of its chunks.
+    /// Allocates memory for `count` chunks of `chunk_bytes` (a power of two). Returns the memory and all of its chunks.
     pub(crate) fn new(count: u32, chunk_bytes: u32) -> Result<(Umem, Vec<Chunk>), XdpError> {
         assert!(chunk_bytes.is_power_of_two(), "AF_XDP's aligned mode needs a power of two");
         let bytes = count as usize * chunk_bytes as usize;

@@ -1,10 +1,11 @@
-//! Moves clients to another backend when their session's backend is dead.
+//! Moves clients to another backend when their session's backend is dead, that is, unhealthy while another backend of
+//! the same group can take new sessions.
 //!
 //! A session normally stays with its backend, because only that backend has the connection's state. In three cases
 //! there is no state to preserve, and another backend serves the client better: a SYN that was never answered, a
 //! datagram, and a new connection from a port whose previous connection was lost with the backend. For established
-//! connections, the listener's `reset-dead-after` decides. If no other backend is healthy, the session stays, because
-//! the health check may be wrong.
+//! connections, the listener's `reset-dead-after` setting determines when the client is reset. If no other backend is
+//! healthy, the session stays, because the health check may be wrong.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::flow::{FlowKey, Protocol};
@@ -19,14 +20,14 @@ use crate::counter_slots::Sender;
 use crate::drop_reason::DropReason;
 use crate::session::{Side, Slot};
 
-/// How long (ms) a dead backend must have been silent before its sessions move. Health checks can be wrong, and some
-/// backends fail them on purpose before they shut down.
+/// How long (ms) a dead backend must have sent no packets before its sessions move. Health checks can be wrong, and
+/// some backends fail them on purpose before they shut down.
 const SILENT_MS: u64 = 1_000;
 
 /// How long (ms) a new connection's SYN must have gone unanswered. Clients retransmit a SYN after one second.
 const UNANSWERED_MS: u64 = 900;
 
-/// The precision (ms) with which a session records the time of that SYN.
+/// The precision (ms) with which a session records the time of an unanswered SYN.
 const PRECISION_MS: u64 = 128;
 
 impl Core {
@@ -67,7 +68,7 @@ impl Core {
         }
     }
 
-    /// Resets a client whose backend is dead, so that it reconnects. The client accepts the reset, because its
+    /// Resets a client whose backend is dead, so that it reconnects. The client accepts the reset, because the reset's
     /// sequence number is the one that the client's segment acknowledges.
     #[cold]
     pub(in crate::core) fn reset_dead_connection(
@@ -81,7 +82,7 @@ impl Core {
             return self.drop(DropReason::NoRoute);
         };
         if local_reply::reset(frame, &hop).is_none() {
-            return self.drop(DropReason::SessionDenied); // it was a reset itself
+            return self.drop(DropReason::SessionDenied); // the segment was a reset itself
         }
         self.counters.add(Count::AnsweredDead, 1);
         self.table.session(slot).set_flags(SessionFlags::RESET);

@@ -1,4 +1,8 @@
 //! Opens sessions: chooses the backend, the local address and the local port.
+//!
+//! A local IP (LIP) is an address that directors use as the source of full-NAT and tunnel packets. The local ports of a
+//! LIP are divided into port classes, and a hash of the client's address, port and protocol selects the class from
+//! which a session takes its port.
 
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::config::ClientAddress;
@@ -23,8 +27,8 @@ use crate::wire::checksum::transport_ok;
 /// The maximum number of backends tried for one new session.
 const BACKEND_TRIES: usize = 3;
 
-/// The maximum number of port classes searched exhaustively for one packet. Such searches are rare, because the cursor
-/// meets a run of used ports only once per cycle.
+/// The maximum number of port classes searched exhaustively for one packet. Such searches are rare, because a class's
+/// rotating cursor meets a run of used ports only once per pass through the class.
 const MAX_FULL_SEARCHES: usize = 2;
 
 /// Verifies the transport checksum. Fragments pass unchecked, because their checksum covers the whole datagram.
@@ -41,8 +45,8 @@ fn opening_flags(listener: &ListenerEntry) -> SessionFlags {
     }
 }
 
-/// The backends for a new session, in the order of preference. It depends only on the tables and the key, so all
-/// directors choose alike.
+/// The backends for a new session, in the order of preference. The order depends only on the tables and the key, so all
+/// directors choose the same backends.
 ///
 /// With `dnat`, backends at the client's own address are skipped: the packet would arrive with equal source and
 /// destination, and the reply would never leave that host.
@@ -64,12 +68,12 @@ enum OpenOutcome {
     Exists(Slot),
     /// A lock was held, or newer tables are about to arrive. Retry later.
     Contended,
-    /// No session was opened. Includes the backend that caused this, if any.
+    /// No session was opened. The value includes the backend that caused the failure, if any.
     Refused(DropReason, Option<BackendId>),
 }
 
 impl OpenOutcome {
-    /// Converts an error that trying another port, address or backend cannot fix.
+    /// Converts an error into an outcome. The error is one that another port, address or backend cannot fix.
     fn from_error(error: &OpenError) -> OpenOutcome {
         match error {
             OpenError::Exists(slot) => OpenOutcome::Exists(*slot),

@@ -1,4 +1,7 @@
-//! Enters eligible sessions into the fast lane.
+//! Adds sessions to the fast lane once a worker no longer needs to see their packets.
+//!
+//! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread. A
+//! flow entry holds the key to match and the rewrite to apply for one direction of a session.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::config::ClientAddress;
@@ -10,7 +13,8 @@ use crate::session::{Side, Slot};
 use crate::tables::ListenerEntry;
 
 impl Core {
-    /// After a worker has forwarded a packet, enters its session into the fast lane or updates its flow entry.
+    /// After a worker has forwarded a packet, adds the packet's session to the fast lane or updates the session's flow
+    /// entry.
     #[cold]
     pub(in crate::core) fn update_fast_lane(
         &mut self,
@@ -30,13 +34,13 @@ impl Core {
         self.enter_fast_lane(ctx, slot, None);
     }
 
-    /// Enters a connection when the client's segment completes the handshake. The backend sends nothing until it
-    /// receives that segment, so even its first reply can take the fast lane without being reordered.
+    /// Adds a connection to the fast lane when the client's segment completes the handshake. The backend sends nothing
+    /// until it receives that segment, so even its first reply can take the fast lane without being reordered.
     #[cold]
     pub(in crate::core) fn enter_after_handshake(&self, ctx: &BatchContext<'_>, slot: Slot) {
         let session = self.table.session(slot);
         let first = session.incarnation().isn.wrapping_add(1);
-        // A backend that has accepted data with the SYN (TCP Fast Open) does not wait.
+        // A backend that has accepted data with the SYN (TCP Fast Open) may send before the handshake is complete.
         let waits = session.seq_numbers(Side::Backend).is_some_and(|(_, ack)| ack == first);
         self.enter_fast_lane(ctx, slot, waits.then_some(Side::Backend));
     }
@@ -60,7 +64,7 @@ impl Core {
         {
             return;
         }
-        // The fast lane would overtake the waiting packets.
+        // If the session were added now, its later packets would overtake those that are waiting.
         let waits = self.room.len() > 0 && (self.room.holds(&key) || self.room.holds(&reply));
         if waits || self.waited_since_ns.is_some() {
             return;

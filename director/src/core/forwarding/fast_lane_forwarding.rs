@@ -1,4 +1,7 @@
-//! Forwards packets by the fast lane's flow entries, within the worker.
+//! Lets a worker forward packets by the fast lane's flow entries, without a lookup in the session table.
+//!
+//! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread. A
+//! flow entry holds the key to match and the rewrite to apply for one direction of a session.
 #![forbid(unsafe_code)]
 
 use crate::core::counters::Count;
@@ -20,7 +23,8 @@ impl Core {
         let has_waiting = self.room.len() > 0;
         let generation = ctx.tables.hop_ids().generation();
         let (mut forwarded, mut packets, mut bytes) = (0, [0; 2], [0; 2]);
-        // Flows with a FIN or RST earlier in this batch: their later segments depend on its effect.
+        // The flows that had a FIN or RST earlier in this batch. Their later segments depend on how that FIN or RST
+        // changes the session.
         let mut closing = 0;
         for (frames, first) in frames.chunks_mut(PREFETCH_BATCH).zip((0..).step_by(PREFETCH_BATCH))
         {

@@ -1,4 +1,10 @@
-//! Forwards packets of known sessions.
+//! Forwards packets of known sessions, and updates each session's TCP state.
+//!
+//! An end is the client or the backend of a connection. A probe is a bare ACK that makes an endpoint reply with its
+//! current sequence numbers. A duplicate session is a second session for one connection, opened when a retransmitted
+//! SYN reaches another director. A takeover occurs when a director starts to forward a session that another director
+//! created. A witness is a director that keeps a copy of another director's session until the session is replicated.
+//! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread.
 
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{ForwardingMode, SessionFlags};
@@ -21,7 +27,7 @@ use crate::wire::TcpFlags;
 /// Why a packet is not forwarded.
 pub(in crate::core) enum Obstacle {
     Drop(DropReason),
-    /// The sender is to receive this ICMP error.
+    /// The sender must receive this ICMP error.
     SendError(IcmpError),
     /// The packet exceeds the next hop's MTU and may be split into fragments of this many bytes.
     Fragment(usize),
@@ -66,8 +72,9 @@ fn continues_foreign_syn(session: &Session<'_>, segment: &Segment) -> bool {
 const HALF_CLOSED_MS: u64 = 3_000;
 
 /// Whether a client proves that its connection with direct server return is only half-closed. Directors never see the
-/// backend's FIN, so the session counts as closed from the client's FIN on, and is no longer replicated. A new session
-/// with the same backend then replaces it, and is replicated and expires like any other.
+/// backend's FIN, so the session counts as closed from the client's FIN on, and is no longer replicated. If the
+/// connection is only half-closed, a new session with the same backend replaces the closed session. The new session is
+/// replicated and expires like any other.
 #[cold]
 fn is_half_closed(session: &Session<'_>, now_ms: u64, segment: &Segment) -> bool {
     // An advance of exactly 1 only acknowledges the backend's FIN.
@@ -304,20 +311,22 @@ impl Core {
         {
             if tcp_state::denies_handshake(flags, side, segment) {
                 if !flags.has(SessionFlags::DENIED) {
-                    // The reset came here, so register it for the directors that forward the client's side.
+                    // The reset arrived at this director, so register it for the directors that forward the client's
+                    // packets.
                     session.set_flags(SessionFlags::DENIED);
                     self.queue_registration(slot);
                 }
                 return Err(Obstacle::Drop(DropReason::OtherBackend));
             }
-            // Do not record an implausible reset, or its sequence number would make the next one look valid.
+            // Do not record an implausible reset, or its sequence number would make the next reset look valid.
             if side == Side::Client
                 && flags.has(SessionFlags::PROXY_HEADER_ACKED)
                 && !flags.has(SessionFlags::RESET)
                 && proxy_guard::sees_backend(ctx, &session)
             {
-                // The backend might accept it, and the session would outlive its connection. A client that has really
-                // gone answers the backend's reply to the probe with the expected number.
+                // The backend might accept the reset, and the session would then outlive its connection. So a probe is
+                // sent instead. If the client has really closed, it answers the backend's reply with a reset that has
+                // the expected sequence number.
                 return Err(Obstacle::Probe);
             }
             self.counters.add(Count::ResetsUnbelieved, 1);
@@ -354,11 +363,12 @@ impl Core {
                 session.age_ms(ctx.now_ms),
             );
         }
-        // Skipped for direct server return: the backend's numbers are unknown, and after a takeover so are most of the
-        // client's.
+        // This check is skipped for direct server return: the backend's numbers are unknown, and after a takeover so
+        // are most of the client's.
         if tcp && flags.established() && !direct && contradicts_record(&session, side, segment) {
             // Either an attacker who has only the addresses and ports forged the segment, or the backend's numbers have
-            // advanced far through another director. In that case, recording them lets both sides' next segments match.
+            // advanced far through another director. In the second case, recording the numbers lets both sides' next
+            // segments match.
             if side == Side::Client || !self.is_remotely_learned(ctx.now_ms, (slot, side)) {
                 self.counters.add(Count::SegmentsUnbelieved, 1);
                 return Ok(());
@@ -388,7 +398,8 @@ impl Core {
         if after != flags {
             session.set_flags(after);
             if after.ending() {
-                // Leaving the fast lane has restored the numbers of an earlier segment of this millisecond.
+                // Removing the session from the fast lane has restored the sequence numbers of an earlier segment from
+                // the same millisecond.
                 session.touch(side, seen_ms, end, segment.ack);
             }
             let newly_set = |flag| after.has(flag) && !flags.has(flag);
@@ -463,7 +474,8 @@ impl Core {
         sent.map_err(|_| Obstacle::Drop(DropReason::TooBig))
     }
 
-    /// Forwards an ICMP error. It neither refreshes nor ends its session (RFC 5508 REQ-7), because it is easy to forge.
+    /// Forwards an ICMP error. The error neither refreshes nor ends the session (RFC 5508 REQ-7), because ICMP errors
+    /// are easy to forge.
     fn forward_error(
         &mut self,
         ctx: &BatchContext<'_>,

@@ -8,6 +8,9 @@
 //! Clients that share a LIP may use the same identification at the same time. Translated fragments therefore get a new
 //! identification. It is derived from the flow's ports, so all directors compute the same one.
 //!
+//! The waiting room holds packets while a worker queries the other directors for their session. A local IP (LIP) is an
+//! address that directors use as the source of full-NAT and tunnel packets.
+//!
 //! [`SessionTable::note_fragment`]: crate::session::SessionTable::note_fragment
 
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
@@ -178,7 +181,7 @@ impl Core {
         };
         let forwarded = self.counters.forwarded_packets();
         let verdict = self.process_flow(ctx, frame, &key, &meta, None, history);
-        // Otherwise the fragment was parked, dropped or replaced by a reply.
+        // If the count has not grown, the fragment was parked, dropped or replaced by a reply.
         if self.counters.forwarded_packets() > forwarded {
             self.counters.add(Count::FragmentsForwarded, 1);
             if !self.table.note_fragment(&parsed.key, &key) {
@@ -231,7 +234,8 @@ impl Core {
         Verdict::Transmit
     }
 
-    /// Forwards a later fragment like the first. It never causes an ICMP error (RFC 1122 section 3.2.2).
+    /// Forwards a later fragment in the same way as the first fragment. A later fragment never causes an ICMP error
+    /// (RFC 1122 section 3.2.2).
     fn forward_later_fragment(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -245,13 +249,13 @@ impl Core {
             return Err(drop_for(DropReason::TtlExpired));
         }
         let session = self.table.session(slot);
-        // It could overwrite TCP options that were checked in the first fragment.
+        // The fragment could overwrite TCP options that were checked in the first fragment.
         let checked = key.protocol == Protocol::Tcp && session.mode() == ForwardingMode::FullNat;
         if checked && side == Side::Client && parsed.fragment.offset < tcp::HEADER_LEN + MAX_OPTIONS
         {
             return Err(drop_for(DropReason::FragmentTiny));
         }
-        // It would complete a segment whose first fragment passed before the connection ended.
+        // The fragment would complete a segment whose first fragment passed before the connection ended.
         let flags = session.flags();
         if side == Side::Client
             && flags.has(SessionFlags::PROXY_HEADER)
@@ -283,7 +287,7 @@ impl Core {
         translate(frame, parsed, key.protocol, &to, &hop).ok_or(drop_for(DropReason::Internal))
     }
 
-    /// Parks a fragment and queries the other directors. The first fragment is late or went to one of them.
+    /// Parks a fragment and queries the other directors. The first fragment is late or went to another director.
     fn wait_for_first_fragment(
         &mut self,
         ctx: &BatchContext<'_>,

@@ -2,6 +2,8 @@
 //!
 //! The frame keeps the first fragment. The remainder is put into the waiting room, like a fragment that has overtaken
 //! the first one, and is sent in the worker's next iteration.
+//!
+//! The waiting room holds packets while a worker queries the other directors for their session.
 
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 
@@ -19,8 +21,8 @@ use crate::wire::{Ip, checksum, ethernet, ipv4};
 /// The length of the Ethernet and IPv4 headers that each fragment has.
 const HEADERS: usize = ethernet::HEADER_LEN + ipv4::HEADER_LEN;
 
-/// The smallest fragment payload. No real path needs less. (RFC 791 guarantees only 68 bytes, but the transport header
-/// must not be split.)
+/// The smallest fragment payload. No real path requires smaller fragments. (RFC 791 guarantees only 68 bytes, but the
+/// transport header must not be split.)
 const MIN_PAYLOAD: usize = 128;
 
 /// The maximum payload of an unfragmented IPv4 packet.

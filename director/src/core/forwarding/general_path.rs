@@ -1,4 +1,7 @@
-//! The general forwarding path for known sessions. It handles IPv6 and direct server return; `nat` handles plain IPv4.
+//! Forwards those packets of known sessions that need more than plain IPv4 NAT: IPv6 and direct server return. The
+//! module `nat_ipv4` handles plain IPv4.
+//!
+//! A local IP (LIP) is an address that directors use as the source of full-NAT and tunnel packets.
 
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::config::ClientAddress;
@@ -19,8 +22,8 @@ use crate::session::{Lookup, Session, Side, Slot};
 use crate::tables::{ForwardingTables, NextHop};
 use crate::wire::{Ip, ethernet, ipv4, ipv6};
 
-/// Handles a packet that exceeds the next hop's MTU: yields the fragment size, or the MTU to report to the sender. Both
-/// allow for the change in length from `in_len` to `out_len`.
+/// Handles a packet that exceeds the next hop's MTU: returns the fragment size, or the MTU to report to the sender.
+/// Both values allow for the change in length from `in_len` to `out_len`.
 pub(in crate::core) fn too_big(
     meta: &Meta,
     hop: &NextHop,
@@ -38,9 +41,9 @@ pub(in crate::core) fn too_big(
 
 /// The next hop with the MTU that applies to a packet translated for `to`.
 ///
-/// IPv6 routers do not fragment, and an IPv4 sender that leaves DF clear does not expect "packet too big". So its
-/// packets are fragmented to fit every IPv6 link (RFC 7915 section 4.1). Packets with IPv4 options are never fragmented
-/// here.
+/// IPv6 routers do not fragment, and an IPv4 sender that leaves DF clear does not expect "packet too big". So that
+/// sender's packets are fragmented to fit every IPv6 link (RFC 7915 section 4.1). Packets with IPv4 options are never
+/// fragmented here.
 pub(in crate::core) fn with_path_mtu(hop: NextHop, meta: &Meta, to: &Addr) -> NextHop {
     let may_fragment = !meta.dont_fragment && usize::from(meta.ip_header_len) == ipv4::HEADER_LEN;
     match may_fragment && !meta.is_v6 && !to.is_v4() {

@@ -1,8 +1,10 @@
-//! The edits that a listener's options make to TCP segments: the MSS limit, and the client's address by
+//! Edits TCP segments as a listener's options require. The edits limit the MSS, and pass the client's address by
 //! [TOA](crate::core::packet::toa) or [PROXY header](crate::core::packet::proxy_header).
 //!
 //! Both ways of passing the address make segments longer. The MSS that the client receives, and the MTU in every
-//! packet-too-big message to it, are therefore smaller by that length.
+//! packet-too-big message to the client, are therefore smaller by the added length.
+//!
+//! TOA is a TCP option that carries the client's address and port to the backend.
 
 use holdfast_schema::config::{ClientAddress, ListenerOptions};
 use holdfast_schema::session::SessionFlags;
@@ -64,8 +66,8 @@ fn edit_syn(segment: &mut [u8], limit: Option<u16>, overhead: u16, removed: &[u8
 }
 
 /// Edits a client's SYN. Where the director passes the client's address, the SYN loses its data, which would arrive
-/// before the address; the client retransmits them after the handshake. With TOA it also loses Multipath TCP, whose
-/// options leave no room for the address.
+/// before the address; the client retransmits the data after the handshake. With TOA the SYN also loses Multipath TCP,
+/// whose options leave no room for the address.
 fn edit_client_syn(
     frame: &mut Frame<'_>,
     meta: &Meta,
@@ -184,9 +186,9 @@ impl Core {
         }
     }
 
-    /// Edits an ICMP error about a client's TCP segment, before its addresses are translated: the reported MTU loses
-    /// the bytes that directors add, and the quoted sequence number becomes the client's, which validates it
-    /// (RFC 5927 section 4.1).
+    /// Edits an ICMP error about a client's TCP segment, before its addresses are translated: the reported MTU is
+    /// reduced by the bytes that directors add, and the quoted sequence number is translated into the client's
+    /// numbering, because the client validates it (RFC 5927 section 4.1).
     #[cold]
     pub(in crate::core) fn edit_icmp_error(
         &self,

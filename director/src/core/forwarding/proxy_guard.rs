@@ -1,11 +1,12 @@
 //! Keeps clients from writing the PROXY header themselves.
 //!
-//! A backend trusts the first bytes of each connection. A client could reach them in three ways:
+//! A backend trusts the first bytes of each connection. A client could control those bytes in three ways:
 //!
 //! - **Directly**, with a segment that starts before its first byte, or with data in the SYN
-//!   ([`shape`](super::listener_edits) removes these).
-//! - **By a second handshake** over the session's local port, after which the shift no longer skips the header. So a
-//!   session forwards SYNs of one initial sequence number only, and none once the handshake is complete.
+//!   ([`listener_edits`](super::listener_edits) removes these).
+//! - **By a second handshake** over the session's local port, after which the offset that directors add to the client's
+//!   sequence numbers no longer skips the header. So a session forwards SYNs of one initial sequence number only, and
+//!   none once the handshake is complete.
 //! - **By a SYN cookie.** A backend that uses cookies opens a connection for any segment whose sequence and
 //!   acknowledgement numbers differ by the right amount, at whatever sequence number. So the client must acknowledge
 //!   exactly the SYN-ACK until the header is acknowledged, and cannot send data after the connection has ended.
@@ -29,14 +30,15 @@ use crate::wire::TcpFlags;
 
 const REFUSED: Result<(), Obstacle> = Err(Obstacle::Drop(DropReason::ProxyHeader));
 
-/// Whether the backend's segments of a session pass through this director, so that its numbers here are current.
+/// Whether the backend's segments of a session pass through this director, so that the backend's sequence numbers
+/// recorded here are current.
 pub(in crate::core) fn sees_backend(ctx: &BatchContext<'_>, session: &Session<'_>) -> bool {
     session.local_idle_ms(Side::Backend, ctx.now_ms) != u64::MAX
         && ctx.tables.own_lips().contains(&session.reply().dst)
 }
 
 /// Whether the backend may have forgotten the connection. A backend that closed first may still be reading, and its
-/// TIME_WAIT state keeps cookies out afterwards.
+/// TIME_WAIT state prevents a SYN cookie from opening a new connection afterwards.
 pub(in crate::core) fn has_ended(flags: SessionFlags) -> bool {
     flags.has(SessionFlags::RESET)
         || flags.closing() && !flags.has(SessionFlags::BACKEND_CLOSED_FIRST)
@@ -72,7 +74,7 @@ pub(in crate::core) fn check_syn(
         return Err(Obstacle::Reopen);
     }
     // The SYN may be forged, so the session stays. If the old connection is gone, the probe makes the backend or the
-    // client reset it, and the retransmitted SYN opens a new session.
+    // client reset the session, and the retransmitted SYN opens a new session.
     session.note_foreign_syn(ctx.now_ms);
     Err(Obstacle::Probe)
 }
@@ -111,13 +113,15 @@ pub(in crate::core) fn check_segment(
     let acknowledges_more =
         session.seq_numbers(Side::Backend).is_some_and(|(end, _)| end != segment.ack);
     if acknowledges_more && !shift.carries_header(segment.seq) && sees_backend(ctx, session) {
-        // If the backend has the header after all, its answer proves that, and the retransmission passes.
+        // If the backend has received the header after all, its reply proves that, and the client's retransmission is
+        // then forwarded.
         return Err(Obstacle::Probe);
     }
     Ok(())
 }
 
-/// Adjusts what is recorded of a segment that follows the client's FIN: its end, and the session's new flags.
+/// Adjusts the values recorded for a segment that follows the client's FIN: its end sequence number, and the session's
+/// new flags.
 ///
 /// The client's recorded end stays at its earliest FIN. The backend's FIN then shows whether the backend had received
 /// all data, and the client cannot make it seem otherwise.

@@ -1,7 +1,7 @@
 //! Translates fragments between IPv4 and IPv6 (RFC 7915 sections 4.1 and 5.1.1).
 //!
-//! Each fragment keeps its offset, which IPv4 carries in the IP header and IPv6 in a Fragment header. The caller
-//! rewrites the identification.
+//! Each fragment keeps its offset, which IPv4 carries in the IP header and IPv6 carries in a Fragment header. The
+//! caller rewrites the identification.
 
 use holdfast_schema::flow::Protocol;
 

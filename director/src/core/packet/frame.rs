@@ -1,4 +1,7 @@
-//! A frame within its memory chunk, and the verdict on it.
+//! Defines a frame within its memory chunk, and the verdict that the packet core gives a frame.
+//!
+//! A chunk is a fixed-size buffer in the packet memory that a worker shares with the kernel. The packet core is the
+//! part of a worker thread that decides what happens to each packet.
 
 use crate::drop_reason::DropReason;
 
@@ -73,17 +76,18 @@ impl Frame<'_> {
     }
 }
 
-/// Free bytes before a frame, enough for any header growth: translation to IPv6 or a tunnel header, plus TCP options.
+/// The number of free bytes before a frame. It is enough for any header growth: translation to IPv6 or a tunnel header,
+/// plus TCP options.
 pub const HEADROOM: usize = 96;
 
 /// The outcome of processing a frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// Send it: it was rewritten in place, or an answer was built in its place.
+    /// Send the frame. It was rewritten in place, or a reply was built in its place.
     Transmit,
-    /// Drop it. The drop is counted under this reason.
+    /// Drop the frame. The drop is counted under this reason.
     Drop(DropReason),
-    /// It was copied into the waiting room; the frame may be used for something else.
+    /// The packet was copied into the waiting room, where it waits for its session. The frame may be reused.
     Parked,
 }
 

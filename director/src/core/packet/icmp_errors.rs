@@ -20,11 +20,11 @@ const MAX_LEN_V4: usize = 576;
 /// The meaning of an ICMP error, expressed in ICMPv6 types and codes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::core) enum ErrorReport {
-    /// Type 1, with its code.
+    /// Destination unreachable (type 1), with its code.
     Unreachable(u8),
     /// The packet exceeds this path MTU.
     TooBig(u16),
-    /// Type 3, with its code.
+    /// Time exceeded (type 3), with its code.
     TimeExceeded(u8),
 }
 

@@ -1,5 +1,5 @@
-//! Replies that the core generates itself: echo replies, TCP resets and ICMP errors. Each reply overwrites the frame
-//! of the packet that caused it.
+//! Builds the replies that a director generates itself: echo replies, TCP resets and ICMP errors. Each reply overwrites
+//! the frame of the packet that caused it.
 
 use super::frame::Frame;
 use super::icmp_errors::{self, ErrorReport};
@@ -43,7 +43,7 @@ pub(in crate::core) fn echo(frame: &mut Frame<'_>, hop: &NextHop) -> Option<()> 
     message[0] = icmp::ECHO_REPLY;
     let mut check = Delta::NONE.word(type_and_code, reply).apply(old);
     if check == 0 && checksum::sum(&message[4..]) + checksum::sum(body) == 0 {
-        // The message is all zeros. The incremental update then yields the wrong one of the two ones' complement
+        // If the message is all zeros, the incremental update yields the wrong one of the two ones' complement
         // zeros (RFC 1624 section 3), which does not verify.
         check = 0xffff;
     }

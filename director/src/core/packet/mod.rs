@@ -1,4 +1,4 @@
-//! Functions that parse, rewrite and generate single packets. They do not depend on [`Core`](super::Core).
+//! Parses, rewrites and generates single packets. These functions do not depend on [`Core`](super::Core).
 
 pub(super) mod fragment_translation;
 pub(super) mod frame;

@@ -1,4 +1,5 @@
-//! Rewrites packets of sessions with an IPv6 side. (`nat` has the faster path for IPv4 on both sides.)
+//! Rewrites packets of sessions whose client or backend uses IPv6. The module `nat_ipv4` has the faster path for IPv4
+//! on both sides.
 //!
 //! If client and backend have different address families, the whole IP header is replaced (RFC 7915 sections 4.1 and
 //! 5.1), and the frame grows or shrinks at its start.

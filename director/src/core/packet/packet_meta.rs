@@ -1,4 +1,5 @@
-//! Packet metadata that the first pass over a batch extracts, so that later passes need not parse again.
+//! Extracts each packet's metadata in the first pass over a batch, so that later passes need not parse the packet
+//! again.
 
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 
@@ -16,9 +17,9 @@ pub(in crate::core) struct Segment {
     pub(in crate::core) flags: TcpFlags,
     pub(in crate::core) seq: u32,
     pub(in crate::core) ack: u32,
-    /// SEG.LEN: data, SYN and FIN.
+    /// The segment's length in sequence space (SEG.LEN), which includes data, SYN and FIN.
     pub(in crate::core) len: u32,
-    /// Whether there is data.
+    /// Whether the segment carries data.
     pub(in crate::core) has_data: bool,
 }
 
@@ -36,9 +37,9 @@ pub(in crate::core) enum Content {
 #[derive(Clone, Copy, Debug)]
 pub(in crate::core) struct Meta {
     pub(in crate::core) content: Content,
-    /// Whether it is IPv6.
+    /// Whether the packet is IPv6.
     pub(in crate::core) is_v6: bool,
-    /// Bytes of the IP header with options, or extension headers.
+    /// The length in bytes of the IP header, including options or extension headers.
     pub(in crate::core) ip_header_len: u8,
     pub(in crate::core) ttl: u8,
     pub(in crate::core) dont_fragment: bool,
@@ -111,7 +112,7 @@ pub(in crate::core) fn classify(frame: &[u8]) -> Result<Class, DropReason> {
 }
 
 /// Parses the protocol, the ports and the TCP fields of a transport header.
-#[inline(always)] // as above
+#[inline(always)] // the result is large, and a call would copy it
 pub(in crate::core) fn parse_transport(
     protocol: u8,
     payload: &[u8],
@@ -144,7 +145,7 @@ fn classify_v6(bytes: &[u8]) -> Result<Class, DropReason> {
     if src.is_v4() || dst.is_v4() {
         return Err(DropReason::BadSource);
     }
-    // No VIP or LIP is a multicast address, and fragment keys use that prefix.
+    // No VIP or local IP (LIP) is a multicast address, and the lookup keys of fragments use the multicast prefix.
     if dst.0[0] == 0xff {
         return Err(DropReason::NotOurs);
     }

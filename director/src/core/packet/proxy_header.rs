@@ -1,10 +1,11 @@
-//! The PROXY protocol header (version 2) in front of a client's first byte, and the sequence numbers that it shifts.
+//! Inserts the PROXY protocol header (version 2) in front of a client's first byte, and shifts the sequence numbers by
+//! the header's length.
 //!
 //! The header is added to each segment that starts at the client's first byte, until the backend has acknowledged it.
 //! All other client sequence numbers are higher by the header's length at the backend, and the backend's
 //! acknowledgements are lowered on the way back. A director only needs two flags of the session for this
-//! ([`SessionFlags::PROXY_HEADER`] and [`SessionFlags::PROXY_HEADER_ACKED`]), so any director can take over. Session records
-//! always hold the client's numbers.
+//! ([`SessionFlags::PROXY_HEADER`] and [`SessionFlags::PROXY_HEADER_ACKED`]), so any director can take over. Session
+//! records always hold the client's numbers.
 //!
 //! [`proxy_guard`](crate::core::forwarding::proxy_guard) decides which segments may be forwarded at all.
 
@@ -32,12 +33,12 @@ const SACK: u8 = 5;
 /// The largest distance between two sequence numbers that are in use at the same time.
 const NEAR: u32 = 1 << 24;
 
-/// The length of the header for this client: signature, four bytes, addresses and ports.
+/// The length of the header for this client: signature, four fixed bytes, addresses and ports.
 pub(in crate::core) fn header_len(key: &FlowKey) -> u32 {
     if key.src.is_v4() { PROXY_HEADER_LEN } else { MAX_HEADER as u32 }
 }
 
-/// An address in the length of its family.
+/// The bytes of an address: 4 for IPv4, and 16 for IPv6.
 pub(in crate::core) fn address_bytes(addr: &Addr) -> &[u8] {
     if addr.is_v4() { &addr.0[12..] } else { &addr.0 }
 }
@@ -77,7 +78,7 @@ impl Shift {
     }
 
     /// Whether a number precedes the connection's first byte. It then belongs to an earlier connection on the same
-    /// ports, or is forged. Once the header is acknowledged no number does, because sequence numbers wrap.
+    /// ports, or is forged. Once the header is acknowledged the result is always false, because sequence numbers wrap.
     pub(in crate::core) fn precedes_stream(&self, number: u32) -> bool {
         match (self.acknowledged, self.established) {
             (true, _) => false,
@@ -114,7 +115,7 @@ fn header(key: &FlowKey) -> [u8; MAX_HEADER] {
     header
 }
 
-/// Adds the header to a client's segment, or shifts its sequence number. Not for SYNs.
+/// Adds the header to a client's segment, or shifts its sequence number. Must not be called for SYNs.
 pub(in crate::core) fn edit_for_backend(
     frame: &mut Frame<'_>,
     meta: &Meta,
@@ -124,7 +125,7 @@ pub(in crate::core) fn edit_for_backend(
     let shift = Shift::of(session);
     let starts = shift.carries_header(segment.seq);
     if segment.flags.has(TcpFlags::RST) && (starts || shift.precedes_stream(segment.seq)) {
-        // It answers an acknowledgement that was not translated either.
+        // The segment answers an acknowledgement that was not translated either.
         return Some(*meta);
     }
     if starts {
@@ -134,7 +135,7 @@ pub(in crate::core) fn edit_for_backend(
     overwrite(segment_of(frame, meta)?, SEQUENCE, &seq.to_be_bytes()).map(|()| *meta)
 }
 
-/// Translates the acknowledgements of a backend's segment. Not for SYNs.
+/// Translates the acknowledgements of a backend's segment. Must not be called for SYNs.
 pub(in crate::core) fn edit_for_client(
     frame: &mut Frame<'_>,
     meta: &Meta,

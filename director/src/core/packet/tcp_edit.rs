@@ -1,4 +1,4 @@
-//! Edits of a TCP segment inside its frame. Every edit updates lengths and checksums incrementally (RFC 1624), so a
+//! Edits a TCP segment inside its frame. Every edit updates lengths and checksums incrementally (RFC 1624), so a
 //! segment that arrived damaged still has a wrong checksum when it leaves.
 
 use super::frame::Frame;
@@ -18,7 +18,7 @@ const URGENT: u8 = 0x20;
 /// The largest size of a segment's options, in bytes.
 pub(in crate::core) const MAX_OPTIONS: usize = 40;
 
-/// The option that pads, and that replaces removed options.
+/// The no-operation option, which serves as padding and replaces removed options.
 pub(in crate::core) const NO_OPERATION: u8 = 1;
 
 /// The TCP header and payload of a frame.
@@ -116,8 +116,8 @@ fn set_length(
     Some(meta)
 }
 
-/// Replaces `old` bytes at the even offset `position` of a segment by `new`. The headers in front of them move. A fragment
-/// cannot change its length, because the offsets of the following fragments would be wrong.
+/// Replaces `old` bytes at the even offset `position` of a segment by `new`. The headers in front of those bytes are
+/// moved. A fragment cannot change its length, because the offsets of the following fragments would be wrong.
 fn splice(
     frame: &mut Frame<'_>,
     meta: &Meta,
@@ -173,8 +173,8 @@ pub(in crate::core) fn prepend_option(
 
 /// Inserts `data` (of even length) in front of the payload.
 ///
-/// The urgent pointer is moved past the new data. Otherwise the receiver would take one of its bytes out of the stream
-/// (RFC 6093 section 3.1).
+/// The urgent pointer is moved past the new data. Without this, the receiver would take one byte of the new data out of
+/// the stream (RFC 6093 section 3.1).
 pub(in crate::core) fn prepend_payload(
     frame: &mut Frame<'_>,
     meta: &Meta,

@@ -1,4 +1,4 @@
-//! TCP state tracking: derives a session's flags from the packets that pass through.
+//! Tracks TCP state by deriving a session's flags from the packets that pass through the director.
 
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::SessionFlags;
@@ -13,8 +13,8 @@ use crate::wire::TcpFlags;
 /// side's last packet.
 ///
 /// An implausible reset is still forwarded. If the endpoint accepts it, the session ends by its idle timeout. The
-/// exception is a backend's reset for a segment that acknowledges another backend's number ([`denies_handshake`]). It
-/// has exactly the sequence number that the client expects from the other backend.
+/// exception is a backend's reset for a segment that acknowledges another backend's number ([`denies_handshake`]). That
+/// reset has exactly the sequence number that the client expects from the other backend.
 #[cold]
 pub(in crate::core) fn is_plausible_reset(
     flags: SessionFlags,
@@ -46,9 +46,9 @@ pub(in crate::core) fn is_plausible_reset(
         return true;
     }
     // A reset may have the number that the peer expects (0 means that the peer has sent only a SYN). It may also have
-    // the end of the sender's last packet, which is ahead while data are in flight. More than a window ahead suggests
-    // that both data and reset are forged. If nothing was seen of the backend, the client may be connected to a
-    // different one, so matching the client's expected number proves nothing.
+    // the end of the sender's last packet, which is ahead while data are in flight. A number more than a window ahead
+    // suggests that both data and reset are forged. If nothing was seen of the backend, the client may be connected to
+    // a different backend, so matching the client's expected number proves nothing.
     refuses
         || (answered || own.is_some())
             && peer.is_some_and(|(_, expected)| expected != 0 && expected == segment.seq)
@@ -99,8 +99,8 @@ pub(in crate::core) fn flags_after(
     }
 }
 
-/// Like `flags_after`, for direct server return. The backend's packets bypass the directors, so its state is inferred from
-/// the client's packets.
+/// Like `flags_after`, for direct server return. The backend's packets bypass the directors, so its state is inferred
+/// from the client's packets.
 pub(in crate::core) fn flags_after_direct(
     flags: SessionFlags,
     protocol: Protocol,
@@ -111,7 +111,7 @@ pub(in crate::core) fn flags_after_direct(
     let open = flags.with(F::CLIENT_OPENED).with(F::BACKEND_ANSWERED).with(F::ESTABLISHED);
     let is = |bits| segment.flags.has(bits);
     match protocol {
-        // A single request and reply need no established session. A later datagram establishes it.
+        // A single request and reply need no established session. A later datagram establishes the session.
         Protocol::Udp if age_ms == 0 => flags.with(F::CLIENT_OPENED),
         Protocol::Udp => open,
         Protocol::Tcp if is(TcpFlags::RST) => flags.with(F::RESET),
@@ -166,7 +166,8 @@ fn flags_after_backend(flags: SessionFlags, segment: &Segment, isn: u32) -> Sess
     let mut updated = flags;
     if !flags.established() && is(TcpFlags::ACK) {
         // A bare ACK of nothing but the SYN proves nothing: it may be the challenge ACK of a
-        // TIME_WAIT or half-open port. Data, a FIN, or an ACK of the client's data do.
+        // TIME_WAIT or half-open port. Data, a FIN, or an ACK of the client's data prove that the connection is
+        // established.
         let acknowledged = segment.ack.wrapping_sub(isn.wrapping_add(1));
         let acks_data = flags.has(SessionFlags::BACKEND_ANSWERED)
             && acknowledged != 0
@@ -245,7 +246,7 @@ mod tests {
         let half = F::CLIENT_OPENED;
         let answered = half.with(F::BACKEND_ANSWERED);
         let open = flags(&[F::CLIENT_OPENED, F::BACKEND_ANSWERED, F::ESTABLISHED]);
-        // Sequence end and acknowledgement of the last packets: the client's, the backend's.
+        // The end sequence number and the acknowledgement of the client's last packet, then of the backend's.
         let (client, backend) =
             (Some((ISN.wrapping_add(51), 900)), Some((1_000, ISN.wrapping_add(31))));
         let syn = Some((ISN.wrapping_add(1), 0));

@@ -1,8 +1,9 @@
-//! The TOA option: a TCP option of kind 254 that carries the client's address and port.
+//! Inserts and removes the TOA option, a TCP option of kind 254 that carries the client's address and port.
 //!
-//! A backend trusts this option on every connection from a LIP. Therefore the option is removed from all client
-//! segments of all full-NAT listeners. On a `toa` listener the director then adds its own to each client segment until
-//! the backend has acknowledged data, because any of these segments may be the one that completes the handshake.
+//! A backend trusts this option on every connection from a local IP (LIP), the source address of a director's full-NAT
+//! packets. Therefore the option is removed from all client segments of all full-NAT listeners. On a `toa` listener the
+//! director then adds its own option to each client segment until the backend has acknowledged data, because any of
+//! these segments may be the one that completes the handshake.
 
 use holdfast_schema::flow::FlowKey;
 
@@ -20,7 +21,8 @@ const KIND: u8 = 254;
 const TIMESTAMPS: u8 = 8;
 
 /// A segment within this distance of the backend's last acknowledgement belongs to the same connection, and not to a
-/// later one (initial sequence numbers take 64 ms or more to advance by 2^20). A wrong guess only adds a needless option.
+/// later one (initial sequence numbers take 64 ms or more to advance by 2^20). A wrong guess only adds a needless
+/// option.
 const NEAR: u32 = 1 << 20;
 
 /// The length of the option for this client.

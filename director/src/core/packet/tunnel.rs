@@ -1,9 +1,9 @@
 //! Encapsulates packets for their backend (RFC 2003, RFC 2473, RFC 2784, and RFC 8086's port rule for GUE).
 //!
-//! The outer header forbids fragmentation and copies the inner DSCP and ECN (RFC 6040). Its source is a LIP, so ICMP
-//! errors from the path return to a director. Over IPv4, GUE's UDP checksum is 0, so that receivers do not merge
-//! datagrams before decapsulating them. IPv6 requires the checksum (RFC 8200 section 8.1). An outer IPv6
-//! header has a flow label derived from the inner flow (RFC 6438).
+//! The outer header forbids fragmentation and copies the inner DSCP and ECN (RFC 6040). Its source is one of the
+//! directors' local IPs (LIPs), so ICMP errors from the path return to a director. Over IPv4, GUE's UDP checksum is 0,
+//! so that receivers do not merge datagrams before decapsulating them. IPv6 requires the checksum (RFC 8200 section
+//! 8.1). An outer IPv6 header has a flow label derived from the inner flow (RFC 6438).
 
 use holdfast_schema::config::Tunnel;
 use holdfast_schema::flow::{Addr, FlowKey};
@@ -21,7 +21,7 @@ const GRE: u8 = 47;
 const IPV4: u8 = 4;
 const IPV6: u8 = 41;
 
-/// Bytes between the outer IP header and the packet.
+/// The number of bytes between the outer IP header and the inner packet.
 fn shim_len(tunnel: Tunnel) -> usize {
     match tunnel {
         Tunnel::Ipip => 0,

@@ -3,6 +3,9 @@
 //! A probe differs from an ordinary echo request in two ways. It is answered for every VIP and LIP, whatever the health
 //! of the backends. And the reply goes back to the router that delivered the request, because the sender may be this
 //! machine, which has no next hop to its own address.
+//!
+//! The probes test whether the routers deliver packets for these addresses. A local IP (LIP) is an address that
+//! directors use as the source of full-NAT and tunnel packets.
 
 use holdfast_schema::flow::Addr;
 

@@ -1,4 +1,6 @@
 //! Sends health checks over the same path as client packets, and handles the replies (see [`crate::reach`]).
+//!
+//! A local IP (LIP) is an address that directors use as the source of full-NAT and tunnel packets.
 
 use holdfast_schema::flow::FlowKey;
 
@@ -68,7 +70,7 @@ impl Core {
     }
 
     /// Handles a backend's reply to a check, which arrives from a VIP at a LIP. The connection is reset even if the
-    /// reply is to an earlier check, because a leftover connection would answer the next check.
+    /// reply is to an earlier check, because a leftover connection on the backend would interfere with the next check.
     #[cold]
     pub(in crate::core) fn handle_reach_reply(
         &mut self,

@@ -1,16 +1,17 @@
 //! Resolves duplicate sessions, which a retransmitted SYN has opened on two directors (see [`crate::session`]). The
-//! client's next segment decides which session stays, and the other session's backend is reset.
+//! client's next segment decides which session stays, and the other session's backend connection is reset.
 //!
 //! That segment may arrive before the duplicate has been reported. If it reached a backend whose sequence number it
 //! does not acknowledge, that backend would reset the client's connection with the other backend. So the segment waits
-//! while the other directors are queried for the session that expects its acknowledgement number. If there is none:
+//! while the other directors are queried for the session that expects its acknowledgement number. If no director has
+//! such a session:
 //!
 //! - The segment is forwarded if it acknowledges slightly more than the local backend's initial sequence number. The
 //!   handshake was then completed at a director that died before it could report this.
 //! - If that number is unknown, because replies went through another director or the SYN was lost, the backend is
 //!   probed ([`super::tcp_probe`]). The backend that the client is connected to replies with its numbers, and any other
-//!   with a reset. If neither reply arrives here after two probes and after enough time for SYN-ACK retransmissions,
-//!   the local session is assumed to be the right one.
+//!   backend with a reset. If neither reply arrives here after two probes and after enough time for SYN-ACK
+//!   retransmissions, the local session is assumed to be the right one.
 //! - Otherwise the segment is dropped.
 
 use holdfast_schema::flow::{FlowKey, Protocol};
@@ -29,15 +30,15 @@ use crate::tables::ForwardingTables;
 use crate::wire::TcpFlags;
 use crate::wire::emit::{BareSegment, bare_frame};
 
-/// The maximum number of half-open backend connections reset per worker iteration.
+/// The maximum number of half-open backend connections that are reset per worker iteration.
 const MAX_RESETS: usize = 16;
 
 /// The session age (ms) by which the backend would have retransmitted an unanswered SYN-ACK three times: after one,
 /// three and seven seconds (RFC 6298 section 2), plus a margin for network delay.
 const SYN_ACK_RETRIES_MS: u64 = 7_500;
 
-/// How long (ms) to wait for a backend's reset after a probe. This exceeds the round-trip time, and the client's next
-/// retransmission follows soon after (RFC 6298 section 2).
+/// How long (ms) to wait for a backend's reset after a probe. The wait exceeds the round-trip time, and the client's
+/// next retransmission follows soon after (RFC 6298 section 2).
 const RESET_WAIT_MS: u64 = 500;
 
 /// How much data a client may have received before the completed handshake is reported. Another backend's sequence
@@ -87,7 +88,7 @@ fn may_belong_to_session(session: &Session<'_>, now_ms: u64, segment: &Segment) 
 
 /// Whether the client is most likely connected to this backend, although none of the backend's packets arrive here. The
 /// backend has had time to retransmit its SYN-ACK and to reset the probe. A pure ACK is harmless at the wrong backend
-/// and needs one probe; a segment with data needs two.
+/// and is forwarded after one probe; a segment with data is forwarded after two.
 fn is_presumed_connected(session: &Session<'_>, now_ms: u64, segment: &Segment) -> bool {
     session.age_ms(now_ms) >= SYN_ACK_RETRIES_MS
         && session
@@ -133,8 +134,8 @@ impl Core {
         // An acknowledgement slightly beyond the local backend's number does not belong to the duplicate.
         let near_local = known && may_belong_to_session(&session, ctx.now_ms, segment);
         if session.has_duplicate() {
-            // A duplicate whose backend's number is unknown is a guess, because there may be a third session. It is
-            // taken only when the query has found nothing, or cannot be sent.
+            // A duplicate whose backend's number is unknown may be the wrong one, because there may be a third session.
+            // Such a duplicate is adopted only when the query has found nothing, or cannot be sent.
             let last_resort = match self.waited_since_ns {
                 Some(since_ns) => self.has_timed_out(ctx.now_ns, since_ns),
                 None => !self.room.holds(key) && !self.budget.is_half_full(ctx.now_ns),
@@ -162,7 +163,7 @@ impl Core {
                 self.room.set_ack(key, segment.ack);
                 return verdict;
             }
-            // Leave half of the budget to packets whose session is entirely unknown.
+            // Leave half of the query budget to packets whose session is entirely unknown.
             None if !self.room.holds(key) && !self.budget.is_half_full(ctx.now_ns) => {
                 if !may_belong {
                     return self.drop(DropReason::AskBudget);
@@ -211,7 +212,7 @@ impl Core {
             && !(session.has_duplicate() && self.room.ack_of(key).is_some_and(is_decided))
     }
 
-    /// Resets the half-open backend connections of sessions that lost to a duplicate. Call it once per worker
+    /// Resets the half-open backend connections of sessions that were replaced by a duplicate. Call it once per worker
     /// iteration. It is cheap when there are none.
     pub fn reset_half_open(
         &mut self,

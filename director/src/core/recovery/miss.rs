@@ -1,4 +1,9 @@
-//! Queries about unknown sessions, their answers, and a short-lived cache of denials.
+//! Defines the queries about unknown sessions and their answers, and caches denials for a short time.
+//!
+//! A miss is a packet whose session is unknown or possibly stale on this director. It causes a query to the other
+//! directors. A denial is an authoritative reply from the other directors that a session does not exist. A refusal is
+//! the record of a client's segment that was dropped because of a denial. A witness is a director that keeps a copy of
+//! another director's session until the session is replicated.
 
 use std::ops::Range;
 
@@ -30,7 +35,8 @@ pub struct MissQuery {
     pub key: FlowKey,
     /// The kind of packet that waits.
     pub kind: MissKind,
-    /// The incarnation that this director already has. The query is for a newer one.
+    /// The incarnation that this director already has. The query is for a newer one. An incarnation distinguishes
+    /// successive connections with the same addresses and ports.
     pub known: Option<Incarnation>,
     /// The client's acknowledgement number, if it does not fit the half-open session that is known here. The query is
     /// then for the duplicate session whose backend sent that number. Never set together with `known`.
@@ -71,11 +77,12 @@ impl MissAnswer {
     }
 }
 
-/// The capacity of the denial cache, with [`SET_SIZE`] entries per hash value. A new denial evicts the oldest with the
-/// same hash. The evicted client then needs another query, and is reset later.
+/// The capacity of the denial cache, with [`SET_SIZE`] entries per hash value. A new denial evicts the oldest denial
+/// with the same hash. The evicted client then needs another query, and is reset later.
 const CAPACITY: usize = 16_384;
 
-/// Entries per hash value. With two, a pair of clients that retransmit alternately do not evict each other.
+/// The number of entries per hash value. With two entries, a pair of clients that retransmit alternately do not evict
+/// each other.
 const SET_SIZE: usize = 2;
 
 /// How long (ns) a first refusal stays valid. This exceeds a client's longest retransmission interval (two minutes in
@@ -96,7 +103,7 @@ struct Denial {
     first: Option<Refusal>,
 }
 
-/// A segment of a client that was refused.
+/// A client's segment that was refused because of a denial.
 #[derive(Clone, Copy, Debug)]
 struct Refusal {
     at_ns: u64,

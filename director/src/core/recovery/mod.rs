@@ -1,5 +1,5 @@
-//! Packets whose session is unknown, possibly stale or duplicated: they wait while other directors are queried or the
-//! connection's ends are probed.
+//! Handles packets whose session is unknown, possibly stale or duplicated. These packets wait while the director
+//! queries the other directors or probes the connection's client and backend.
 
 pub(super) mod duplicate_session;
 pub(super) mod miss;

@@ -2,27 +2,29 @@
 //!
 //! If this director has seen no recent packet of a session, the record counts as remotely learned. Its connection may
 //! have ended at another director, and a new connection from the same client port may have begun there. This director
-//! misses that if it was partitioned, or if the update has not arrived yet. The stale record would send the new
-//! connection's packets to a backend that resets it. So when a packet does not match a remotely learned record, the
-//! director first queries the others for a newer incarnation of the key. These packets cause a query:
+//! does not learn of the new connection if it was partitioned, or if the update has not arrived yet. The stale record
+//! would send the new connection's packets to a backend that resets it. So when a packet does not match a remotely
+//! learned record, the director first queries the others for a newer incarnation, that is, a later session with the
+//! same addresses and ports. These packets cause a query:
 //!
 //! - A segment whose sequence numbers are far from all known numbers of the connection. Initial sequence numbers come
 //!   from a hash and a clock (RFC 6528), so those of another connection seldom match. A high-throughput session that
 //!   moves to this director may not match either, which costs it one query.
-//! - For a closed session, only the client's segments (with one exception for `dnat`). They cause a query even if the
-//!   session was seen here recently, and also if no sequence numbers are known.
+//! - For a closed session, only a mismatching segment from the client (with one exception for `dnat`). Such segments
+//!   cause a query even if the session was seen here recently, and also if no sequence numbers are known.
 //! - For a session that one end has closed, a client's mismatching segment even if the session was seen here
 //!   recently, because the other end may have closed through another director.
 //! - For an open session, a SYN or SYN-ACK that does not belong to the session's handshake.
 //!
 //! The replies may carry newer sequence numbers, which show that the packet matches after all. Otherwise, if no newer
 //! incarnation is found or no director is reachable, a packet of an open session is forwarded by the local record, so a
-//! partitioned director keeps serving. The exception is a client's segment that contradicts the record ([`contradicts_record`]),
-//! because the record's backend would reset the newer connection.
+//! partitioned director keeps serving. The exception is a client's segment that contradicts the record
+//! ([`contradicts_record`]), because the record's backend would reset the newer connection.
 //!
 //! Heavy traffic in one direction does not contradict a record, but heavy traffic in both can. The director then sends
-//! the backend a probe in place of the segment ([`super::tcp_probe`]). Backend segments are always forwarded, and their
-//! sequence numbers are replicated at once, so the client's retransmission matches.
+//! the backend a probe, which makes it report its sequence numbers, in place of the segment ([`super::tcp_probe`]).
+//! Backend segments are always forwarded, and their sequence numbers are replicated at once, so the client's
+//! retransmission matches.
 //!
 //! Packets that match the record are always forwarded, and so are the last segments of a closing connection.
 
@@ -39,7 +41,7 @@ use crate::wire::TcpFlags;
 use holdfast_schema::flow::FlowKey;
 
 /// How long (ms) a direction must have been idle at this director before its record counts as remotely learned. A
-/// connection's own closing segments arrive sooner, or can wait for a query.
+/// connection's own closing segments arrive sooner than this, or can wait for a query.
 const UNSEEN_MS: u64 = 200;
 
 /// How far a segment's sequence numbers may be from the known ones. This exceeds the data in flight on nearly all
@@ -65,7 +67,8 @@ fn is_beyond(distance: u32, number: u32, known: [Option<u32>; 2]) -> bool {
 }
 
 /// Whether a segment most likely belongs to another connection than the session's. One of its numbers must be beyond
-/// `NEAR` and the other beyond `REVERSE_TOLERANCE`. A far sequence number also suffices if the acknowledgement went backwards.
+/// `NEAR` and the other beyond `REVERSE_TOLERANCE`. A far sequence number also suffices if the acknowledgement went
+/// backwards.
 pub(in crate::core) fn contradicts_record(
     session: &Session<'_>,
     side: Side,
@@ -88,7 +91,7 @@ pub(in crate::core) fn contradicts_record(
 /// because the network may have lost all of its acknowledgements but the last.
 const WINDOW: u32 = 1 << 23;
 
-/// Whether a client's segment continues from its previous one, judged by the client's numbers alone. An attacker
+/// Whether a client's segment continues from its previous one, based on the client's numbers alone. An attacker
 /// guesses both numbers once in a million tries.
 pub(in crate::core) fn continues_stream(session: &Session<'_>, segment: &Segment) -> bool {
     let known = session.seq_numbers(Side::Client);
@@ -174,8 +177,8 @@ impl Core {
             && is_mismatch(&session, side, segment)
     }
 
-    /// Handles a mismatching packet when no newer record was found or no query was possible. `drop_reason` is used if the
-    /// packet is dropped.
+    /// Handles a mismatching packet when no newer record was found or no query was possible. `drop_reason` is used if
+    /// the packet is dropped.
     #[cold]
     pub(in crate::core) fn handle_mismatch(
         &mut self,
@@ -228,7 +231,7 @@ impl Core {
             self.room.set_stale(key, stale);
             return verdict;
         }
-        // Leave half of the budget to packets whose session is entirely unknown.
+        // Leave half of the query budget to packets whose session is entirely unknown.
         let may_query = self.room.holds(key) || self.budget.is_half_full(ctx.now_ns);
         if !may_query || self.charge_query(ctx, key).is_err() {
             return self.handle_mismatch(ctx, frame, key, meta, found, DropReason::AskBudget);

@@ -1,13 +1,14 @@
-//! Probes both ends of a TCP connection that has been idle too long, and resets an end whose peer is gone.
+//! Probes both ends of a TCP connection that has been idle too long, and resets an end whose peer is gone. The ends are
+//! the client and the backend.
 //!
 //! An endpoint accepts a RST only with exactly the sequence number that it expects (RFC 5961 section 3.2), and the
 //! recorded numbers may be one packet behind. The probe is a bare ACK with an old sequence number. The endpoint drops
 //! it as unacceptable and replies with an ACK that carries its current numbers (RFC 9293 section 3.10.7.4).
 //!
 //! If the reply's numbers equal the recorded ones, that end is idle: it has sent and received nothing
-//! since, over any path. If the other end is idle too, both still have the connection, and the session is kept. If the
-//! other end does not answer a second probe either, at this director or any other, the idle end is reset. Any other
-//! numbers show that the connection is in use, and the session is kept.
+//! since the numbers were recorded, over any path. If the other end is idle too, both still have the connection, and
+//! the session is kept. If the other end does not answer a second probe either, at this director or any other, the idle
+//! end is reset. Any other numbers show that the connection is in use, and the session is kept.
 //!
 //! The same probe is sent to a backend when a client's segment is far from the recorded numbers. The reply updates the
 //! record, so the client's retransmission matches if it belongs to that connection.
@@ -33,12 +34,12 @@ use crate::wire::emit::{BareSegment, bare_frame};
 /// The end sequence number and the acknowledgement number of one direction's last packet.
 type SeqAck = Option<(u32, u32)>;
 
-/// The sequence numbers that an idle end should have, each from two sources.
+/// The sequence numbers that an idle end should have, each derived from two sources.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::core) struct IdleNumbers {
-    /// The next number that it sends: the end of its own last packet, or its peer's acknowledgement.
+    /// The next number that the end sends: the end of its own last packet, or its peer's acknowledgement.
     pub(in crate::core) next: [Option<u32>; 2],
-    /// The next number that it expects: the end of its peer's last packet, or its own acknowledgement.
+    /// The next number that the end expects: the end of its peer's last packet, or its own acknowledgement.
     pub(in crate::core) expected: [Option<u32>; 2],
 }
 
@@ -66,13 +67,15 @@ impl IdleNumbers {
 /// The action for a segment of an expiring session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::core) enum ExpiryAction {
-    /// It is forwarded.
+    /// The segment is forwarded.
     Forward,
-    /// Its sender is idle. The segment is dropped, because it carries nothing new, and the other end's reply decides.
+    /// The segment's sender is idle. The segment is dropped, because it carries nothing new, and the other end's reply
+    /// decides.
     Wait,
-    /// Its sender is idle, and the other end has not replied here. The other directors are queried for that reply.
+    /// The segment's sender is idle, and the other end has not replied here. The other directors are queried for that
+    /// reply.
     Query,
-    /// Its sender is reset.
+    /// The segment's sender is reset.
     Reset,
 }
 
@@ -124,7 +127,8 @@ fn build_probe(session: &Session<'_>, side: Side, ack: Option<u32>) -> Option<Ba
         src: (key.dst, key.dst_port),
         dst: (key.src, key.src_port),
         seq,
-        // If that end no longer has the connection, its reset carries this as the sequence number.
+        // If that end no longer has the connection, its reset carries this acknowledgement number as its sequence
+        // number.
         ack: ack.or(later(idle.next))?,
         flags: TcpFlags::ACK,
     })
@@ -168,10 +172,10 @@ impl Core {
     /// If no director saw the SYN-ACK, the probe carries the client's acknowledgement number. The backend that sent
     /// the SYN-ACK then replies with its numbers, even if its handshake is incomplete. Any other backend replies with
     /// a reset that the client would accept, so no director forwards it
-    /// ([`denies_handshake`](crate::core::packet::tcp_state::denies_handshake)). The right backend also sends a reset if it used a SYN
-    /// cookie and kept no state (RFC 4987 section 3.6). Such a connection is lost.
+    /// ([`denies_handshake`](crate::core::packet::tcp_state::denies_handshake)). The right backend also sends a reset
+    /// if it used a SYN cookie and kept no state (RFC 4987 section 3.6). Such a connection is lost.
     ///
-    /// Segments that need no acknowledgement cause at most one probe. Otherwise the client's response to the
+    /// Segments that need no acknowledgement cause at most one probe. Without this limit, the client's response to the
     /// backend's reply would cause the next probe, in a loop.
     #[cold]
     pub(in crate::core) fn probe_on_mismatch(
@@ -255,8 +259,9 @@ impl Core {
         ExpiryAction::Forward
     }
 
-    /// Parks an end's probe reply and queries the other directors about the other end. Without room or budget the
-    /// reply is dropped, and the reply to the next probe tries again.
+    /// Parks an end's probe reply and queries the other directors about the other end. If the waiting room is full or
+    /// the query budget is used up, the reply is dropped, and the query is attempted again for the reply to the next
+    /// probe.
     #[cold]
     pub(in crate::core) fn query_other_end(
         &mut self,
@@ -267,7 +272,7 @@ impl Core {
         slot: Slot,
     ) -> Verdict {
         let stale = StaleRecord { slot, incarnation: self.table.session(slot).incarnation() };
-        // Leave half of the budget to packets whose session is entirely unknown.
+        // Leave half of the query budget to packets whose session is entirely unknown.
         let may_query = self.room.holds(key) || self.budget.is_half_full(ctx.now_ns);
         let parked = may_query
             && self.charge_query(ctx, key).is_ok()

@@ -1,4 +1,9 @@
 //! Handles packets whose session is unknown: opens a session, queries the other directors, or rejects the packet.
+//!
+//! The waiting room holds packets while a worker queries the other directors for their session. A denial is an
+//! authoritative reply from the other directors that a session does not exist. A witness is a director that keeps a
+//! copy of another director's session until the session is replicated. A local IP (LIP) is an address that directors
+//! use as the source of full-NAT and tunnel packets.
 
 use holdfast_schema::config::{NewUdp, ReplicateAfter, UnknownSession};
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
@@ -30,7 +35,8 @@ pub(in crate::core) fn may_be_client(tables: &ForwardingTables, src: &Addr) -> b
     unicast && !tables.is_vip(src) && !tables.is_lip(src)
 }
 
-/// Whether a packet's source is a TCP listener with direct server return. Sent to a LIP, it is a health check's reply.
+/// Whether a packet's source is a TCP listener with direct server return. If such a packet is addressed to a LIP, it is
+/// the reply to a health check.
 fn is_from_dsr_listener(ctx: &BatchContext<'_>, key: &FlowKey) -> bool {
     let listener = ctx.tables.listener(&key.src, key.src_port, Protocol::Tcp);
     key.protocol == Protocol::Tcp && listener.is_some_and(|listener| listener.mode.is_direct())
@@ -45,7 +51,8 @@ impl Core {
         })
     }
 
-    /// Processes a packet whose session is neither in L1 nor in L2.
+    /// Processes a packet whose session is neither in the worker's flow cache (L1) nor in the shared session index
+    /// (L2).
     pub(in crate::core) fn process_unknown(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -166,8 +173,8 @@ impl Core {
         self.try_park(ctx, frame, key, meta, WaitFor::Answer).map_err(|_| ())
     }
 
-    /// Queries the other directors about a UDP flow. The flow is scheduled at once if a budget is used up, or if its
-    /// datagram cannot wait.
+    /// Queries the other directors about a UDP flow. The flow is assigned to a backend at once if a budget is used up,
+    /// or if its datagram cannot wait.
     fn query_udp_flow(
         &mut self,
         ctx: &BatchContext<'_>,

@@ -1,5 +1,8 @@
 //! Issues the queries for waiting packets, and releases or drops the packets when an answer arrives, their session
 //! appears in the table, or they time out.
+//!
+//! A packet is parked in the waiting room while its session is unknown or a lock of the session table is held.
+//! Releasing a packet takes it out of the waiting room and processes it again.
 
 use holdfast_schema::cluster::ListenerId;
 use holdfast_schema::flow::{FlowKey, Protocol};
@@ -28,7 +31,7 @@ fn timeout_reason(key: &FlowKey) -> DropReason {
     }
 }
 
-/// The listener of a client's UDP flow, if the key is one.
+/// The listener of a client's UDP flow, if the key belongs to such a flow.
 fn udp_listener(ctx: &BatchContext<'_>, key: &FlowKey) -> Option<ListenerId> {
     let datagram = key.protocol == Protocol::Udp && !key.is_fragment();
     let listener = ctx.tables.listener(&key.dst, key.dst_port, key.protocol);
@@ -63,7 +66,7 @@ impl Core {
             self.answer_udp(&ctx, (&key, listener), answer, release);
             return self.end_batch();
         }
-        // After a stall, the answer is as old as the packets and may be out of date.
+        // After a long pause of the worker, the answer is as old as the packets and may be out of date.
         let in_time = |key: &FlowKey| {
             let since_ns = self.room.since_ns(key).unwrap_or(0);
             !self.has_timed_out(now_ns, since_ns)
@@ -85,12 +88,12 @@ impl Core {
                 }
                 // Install the session even if no packet waits any more, because the sender will retransmit. This fails
                 // if a session here takes precedence or the table is full. A packet that still finds no session is
-                // queried again until it times out.
+                // the subject of further queries until it times out.
                 let installed = self.table.learn(record, ctx.now_ms);
                 if let Some(fragment) = queried.filter(FlowKey::is_fragment) {
                     self.table.learn_fragment(&fragment, record);
                 }
-                // Packets of the other direction may wait for it, too.
+                // Packets of the other direction may be waiting for this session, too.
                 self.next_check_ns = 0;
                 let stale = key.and_then(|key| self.room.stale_of(&key));
                 if let Some(key) = key
@@ -154,7 +157,7 @@ impl Core {
     }
 
     /// Handles the answer about a client's UDP flow. Its datagrams are never dropped for lack of a good answer, because
-    /// the client may not repeat them: the flow is scheduled as a new one instead.
+    /// the client may not repeat them: the flow is assigned to a backend as a new flow instead.
     fn answer_udp(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -280,7 +283,8 @@ impl Core {
         release: &mut Release<'_>,
     ) {
         self.release(ctx, key, false, release);
-        // If the packets were parked again, delay the next query. Otherwise useless answers would cause a tight loop.
+        // If the packets were parked again, delay the next query. Without the delay, useless answers would cause a
+        // tight loop.
         self.room.postpone_query(key, ctx.now_ns + self.config.repeat_ns);
     }
 
@@ -307,7 +311,7 @@ impl Core {
                     self.process_flow(ctx, &mut frame, &key, &meta, None, history)
                 }
                 Ok(Class::Fragment) => self.process_fragment(ctx, &mut frame, history),
-                // It was a packet of a flow when it was parked.
+                // The frame was classified as a packet of a flow when it was parked.
                 Ok(Class::Echo(..) | Class::TunnelError) | Err(_) => {
                     self.drop(DropReason::Internal)
                 }

@@ -1,4 +1,9 @@
 //! Compares the XDP program with its model: both must give each packet the same verdict and the same bytes.
+//!
+//! The model is a Rust implementation of the fast lane. The fast lane is the XDP program's forwarding of established
+//! sessions inside the kernel, without a worker thread. A flow entry holds the key to match and the rewrite to apply
+//! for one direction of a session. A ticket is a number that the XDP program puts in front of a packet for the worker.
+//! The worker reports the number once the packet has left, so that the fast lane does not overtake the packet.
 
 mod run;
 mod speed;
@@ -21,7 +26,7 @@ const XDP_PASS: u32 = 2;
 const XDP_TX: u32 = 3;
 const XDP_REDIRECT: u32 = 4;
 
-/// A TOA option that a client has written itself.
+/// A TOA option (the TCP option that carries a client's address) that a client has written itself.
 const CLIENT_TOA: [u8; 8] = [254, 8, 0, 80, 192, 0, 2, 99];
 
 fn privileged() -> bool {
@@ -181,7 +186,7 @@ fn xdp_program_matches_its_model() {
     for round in 0..1_000_000u32 {
         let n = rng.random_range(0..SESSIONS);
         let keys = key(n, protocol_of(n));
-        // Sessions come and go.
+        // Add and remove sessions during the test.
         if round % 16 == 0 {
             match entries.remove(&n) {
                 Some(indexes) => {

@@ -4,7 +4,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 /// The result of a run.
 pub(super) struct RunResult {
-    /// `XDP_DROP` and so on.
+    /// The program's verdict, such as `XDP_DROP`.
     pub(super) verdict: u32,
     /// The resulting frame, including any bytes that the program prepended.
     pub(super) frame: Vec<u8>,

@@ -1,4 +1,4 @@
-//! Measures the XDP program's time per packet. `tests/bench.sh` runs it.
+//! Measures the XDP program's time per packet. `tests/bench.sh` runs this measurement.
 
 use aya::programs::Xdp;
 use aya::{Ebpf, EbpfLoader};

@@ -1,8 +1,12 @@
-//! A queue pair: the rings and packet memory of one receive queue, and the movement of frames through them.
+//! Moves frames through a queue pair, which consists of the rings and the packet memory of one receive queue.
 //!
-//! A chunk is in one of four states: in the free list, lent to the kernel for receiving (fill ring, receive ring), held
-//! by the worker during a batch, or lent to the kernel for sending (transmit ring, completion ring). A forwarded frame
-//! is rewritten in place and sent from the same chunk.
+//! A chunk is a fixed-size buffer in the packet memory that a worker shares with the kernel. It is in one of four
+//! states: in the free list, lent to the kernel for receiving (fill ring, receive ring), held by the worker during a
+//! batch, or lent to the kernel for sending (transmit ring, completion ring). A forwarded frame is rewritten in place
+//! and sent from the same chunk.
+//!
+//! A ticket is a number that the XDP program puts in front of a packet for the worker. The worker reports the number
+//! once the packet has left, so that the fast lane does not overtake the packet.
 
 mod reassembly;
 
@@ -21,7 +25,8 @@ use crate::xdp::umem::{Chunk, Umem};
 /// Sends a packet through another interface if it has to leave there. Returns `None` otherwise.
 pub(crate) type OtherInterface<'e> = dyn FnMut(&[u8]) -> Option<Result<(), DropReason>> + 'e;
 
-/// A typical small batch. It gets smaller arrays, because setting up full-size arrays would dominate its cost.
+/// The size of a typical small batch. Such a batch gets smaller arrays, because setting up full-size arrays would
+/// dominate its cost.
 const SMALL_BATCH: usize = 4;
 
 /// Maximum number of transmit wake-ups per flush. Remaining frames wait for the next loop iteration.
@@ -131,7 +136,7 @@ impl QueuePair {
         core: &mut C,
         mut other_interface: Option<&mut OtherInterface<'_>>,
     ) {
-        // The core sets a verdict for every frame. If it missed one, that frame would be dropped.
+        // The core sets a verdict for every frame. If the core missed a frame, that frame would be dropped.
         let mut verdicts = [Verdict::Drop(DropReason::Internal); CAPACITY];
         let umem = &self.umem;
         let Some(held) = self.held.first_chunk_mut::<CAPACITY>() else { return };

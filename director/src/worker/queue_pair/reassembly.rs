@@ -1,5 +1,6 @@
-//! Multi-buffer packets, which are longer than a chunk. They are received in several buffers, copied into contiguous
-//! memory for the packet core, and sent in several buffers.
+//! Reassembles multi-buffer packets, which are longer than a chunk. They are received in several buffers, copied into
+//! contiguous memory for processing, and sent in several buffers. A chunk is a fixed-size buffer in the packet memory
+//! that a worker shares with the kernel.
 
 use crate::xdp::KERNEL_HEADROOM;
 use crate::xdp::umem::{Chunk, Umem};
@@ -13,7 +14,7 @@ struct PartialPacket {
     bytes: Box<[u8]>,
     /// The offset after the last byte. It exceeds the length of `bytes` if the packet is too long.
     end: usize,
-    /// The chunk of the first buffer. The packet keeps it and is sent from it.
+    /// The chunk of the first buffer. The packet keeps this chunk and is sent from it.
     chunk: Chunk,
 }
 
@@ -47,7 +48,7 @@ impl Reassembler {
         self.partial.is_some()
     }
 
-    /// Appends a buffer. Returns its chunk if that is no longer needed.
+    /// Appends a buffer. Returns the buffer's chunk if the chunk is no longer needed.
     pub(super) fn add(
         &mut self,
         umem: &Umem,

@@ -1,4 +1,8 @@
 //! Tests the queue pair against a simulated kernel, in memory.
+//!
+//! A queue pair consists of the AF_XDP rings and the packet memory of one receive queue. A chunk is a fixed-size buffer
+//! in the packet memory that a worker shares with the kernel. A kick is the system call that makes the kernel send the
+//! transmit ring.
 
 use std::collections::BTreeSet;
 
@@ -39,7 +43,7 @@ fn queue_pair_for(frame_bytes: u32, start: u32) -> (QueuePair, Kernel, Arc<IoCou
 }
 
 impl Kernel {
-    /// Receives a packet of `length` bytes, if there is the fill ring has a chunk.
+    /// Receives a packet of `length` bytes, if the fill ring has a chunk.
     fn deliver(&mut self, length: u32) -> bool {
         if self.rx.outstanding() == CHUNKS / 2 {
             return false;

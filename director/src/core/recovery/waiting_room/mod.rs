@@ -1,7 +1,7 @@
-//! The waiting room, which holds packets of unknown sessions until a query finds their session.
+//! The waiting room holds packets of unknown sessions until a query to the other directors finds their session.
 //!
-//! It limits the number of packets, flows and packets per flow, and the packet size. The caller limits the waiting
-//! time. All memory is allocated at startup. The packets of a flow form a chain and leave in order of arrival.
+//! The room limits the number of packets, flows and packets per flow, and the packet size. The caller limits the
+//! waiting time. All memory is allocated at startup. The packets of a flow form a chain and leave in order of arrival.
 
 use ahash::RandomState;
 use holdfast_schema::flow::FlowKey;
@@ -18,7 +18,7 @@ const NONE: u32 = u32::MAX;
 /// How many fragments of one packet may wait: a packet of 64 KiB has 54 at the smallest MTU of IPv6.
 const MAX_FRAGMENTS: u32 = 64;
 
-/// Fragments may fill only one part in this many of the room, because they are easy to forge.
+/// Fragments may fill at most the room's capacity divided by this number, because they are easy to forge.
 const FRAGMENT_SHARE_DIVISOR: u32 = 4;
 
 /// What a waiting flow waits for.
@@ -43,17 +43,17 @@ struct Flow {
     wait_for: WaitFor,
     id: u64,
     since_ns: u64,
-    /// When its query is due, or when its lock is to be retried.
+    /// When the flow's query is due, or when the lock that it waits for must be retried.
     next_ns: u64,
     queried: bool,
     /// The possibly stale record to use unless the query finds a newer one.
     stale: Option<StaleRecord>,
-    /// The acknowledgement number of its first segment that does not fit a half-open session.
+    /// The acknowledgement number of the flow's first segment that does not fit a half-open session.
     ack: Option<u32>,
     first: u32,
     last: u32,
     packets: u32,
-    /// Chain of the hash bucket; for an unused record, the free list.
+    /// The next flow in the same hash bucket or, for an unused record, in the free list.
     hash_next: u32,
     /// Links of the list of flows, ordered by the time at which they began to wait.
     older: u32,
@@ -67,7 +67,7 @@ pub(in crate::core) struct WaitingFlow {
     pub(in crate::core) wait_for: WaitFor,
     pub(in crate::core) since_ns: u64,
     pub(in crate::core) next_ns: u64,
-    /// The possibly stale session that its packets do not match.
+    /// The possibly stale session that the flow's packets do not match.
     pub(in crate::core) stale_slot: Option<Slot>,
 }
 
@@ -75,19 +75,19 @@ pub(in crate::core) struct WaitingFlow {
 #[derive(Clone, Copy, Debug)]
 pub(in crate::core) struct Chain {
     pub(in crate::core) since_ns: u64,
-    /// Whether a query was sent for it.
+    /// Whether a query was sent for the flow.
     pub(in crate::core) queried: bool,
     first: u32,
 }
 
-/// A packet that was taken out of the room. Its buffer has to be given back.
+/// A packet that was taken out of the room. The caller must return its buffer with `recycle`.
 pub(in crate::core) struct TakenPacket {
     pub(in crate::core) data: Box<[u8]>,
     pub(in crate::core) len: usize,
     index: u32,
 }
 
-/// How large the room is.
+/// The capacity limits of the waiting room.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::core) struct RoomSize {
     pub(in crate::core) packets: u32,
@@ -227,7 +227,7 @@ impl WaitingRoom {
         self.position(key).and_then(|index| self.flow(index)).and_then(|flow| flow.stale)
     }
 
-    /// Records the acknowledgement number that a waiting flow's query carries, unless it has one.
+    /// Records the acknowledgement number that a waiting flow's query carries, unless the query already has one.
     pub(in crate::core) fn set_ack(&mut self, key: &FlowKey, ack: u32) {
         if let Some(flow) = self.position(key).and_then(|index| self.flows.get_mut(index as usize))
         {
