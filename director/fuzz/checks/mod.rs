@@ -1,5 +1,5 @@
-//! The fuzzed functions. Each takes any bytes and panics only if the director violates an invariant. The libFuzzer
-//! targets and the replay of the corpus in `cargo test` share them.
+//! Provides the functions that are fuzzed. Each function takes arbitrary bytes and panics only if the director violates
+//! an invariant. Both the libFuzzer targets and the corpus replay in `cargo test` call these functions.
 
 pub mod oracle;
 pub mod parsers;

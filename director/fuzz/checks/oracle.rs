@@ -1,4 +1,7 @@
-//! The invariants of every frame that the director sends.
+//! Checks the invariants that every frame sent by the director must satisfy.
+//!
+//! A parked packet is held in memory, usually while the director queries other directors for its session. TOA is a TCP
+//! option (kind 254) that passes the client's address to the backend.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,7 +19,7 @@ const TOA: u8 = 254;
 const GUE_PORT: u16 = 6_080;
 const MTU: usize = 1_500;
 
-/// What a script reached. The replay test uses it to show that the seeds exercise every check.
+/// Records which cases a script reached. The replay test uses this to show that the seeds exercise every check.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Coverage {
     pub established: bool,
@@ -31,8 +34,8 @@ type Fragments = BTreeMap<usize, (bool, Vec<u8>)>;
 
 pub struct Oracle {
     setup: Setup,
-    /// Whether every packet received so far had a valid checksum. A packet that was parked cannot be matched with the
-    /// received one, so its checksum is checked only while this holds.
+    /// Whether every packet received so far had a valid checksum. A frame that is sent after being parked cannot be
+    /// matched with the received frame, so its checksum is checked only while this flag is true.
     all_valid: bool,
     fragments: BTreeMap<(IpAddr, IpAddr, u8, u32), Fragments>,
     pub coverage: Coverage,

@@ -1,4 +1,4 @@
-//! The `wire` target: every parser over the same bytes.
+//! Implements the `wire` fuzz target, which runs every packet parser over the same bytes.
 
 use holdfast_director::wire::quote::Endpoints;
 use holdfast_director::wire::{Ethernet, Icmp, Ip, Ipv4, Ipv6, Quote, Tcp, Udp, checksum};
@@ -53,7 +53,8 @@ fn agrees_with_reference(data: &[u8]) {
     }
 }
 
-/// Checks that rewriting a quote and rewriting it back restores it, and that the reported checksum change is correct.
+/// Checks that rewriting the packet quoted in an ICMP error and then undoing the rewrite restores the original bytes,
+/// and that the reported checksum change is correct.
 fn quote(data: &[u8]) {
     let Ok(quote) = Quote::parse(data) else { return };
     let v4 = |addr: holdfast_schema::flow::Addr| addr.v4_octets().expect("quotes are IPv4");

@@ -1,4 +1,4 @@
-//! A simple IP parser and checksum that share no code with the director.
+//! Implements a simple IP parser and checksum that share no code with the director and serve to check its output.
 
 use std::net::{IpAddr, SocketAddr};
 

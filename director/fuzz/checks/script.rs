@@ -1,4 +1,8 @@
-//! The `core` target: a script of packets, answers and time, run through the whole packet core.
+//! Implements the `core` fuzz target. The input is a script whose steps send packets to the packet core, answer its
+//! session queries and advance the time.
+//!
+//! The packet core is the part of a worker that decides what happens to each frame; it performs no I/O. A parked packet
+//! is held in memory, usually while the director queries other directors for its session.
 //!
 //! Random bytes almost never complete a handshake. So most steps describe a packet relative to the state of its
 //! connection, and [`super::traffic`] builds it with valid lengths and checksums.
@@ -61,7 +65,7 @@ fn steps(mut data: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     })
 }
 
-/// Runs a script, and returns what it reached.
+/// Runs a script, and returns the cases that it reached.
 pub fn core(data: &[u8]) -> Coverage {
     let setup = steps(data).next().filter(|(kind, _)| *kind == SETUP);
     let mut run = Run::new(Setup::decode(setup.map_or(&[], |(_, bytes)| bytes)));
@@ -106,7 +110,7 @@ struct Run {
     last_sent: Vec<u8>,
 }
 
-/// A director with small limits, so that scripts reach them.
+/// Creates a director with small limits, so that scripts can reach the limits.
 fn director(setup: &Setup, boot_count: u64) -> Lab {
     let config = CoreConfig {
         waiting_packets: 16,

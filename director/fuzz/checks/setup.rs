@@ -1,4 +1,4 @@
-//! The listener that a script exercises, beside the plain IPv4 listeners of the test cluster.
+//! Configures the listener that a fuzz script exercises. It is added to the plain IPv4 listeners of the test cluster.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -1,4 +1,4 @@
-//! Builds well-formed frames from the bytes of a script.
+//! Builds well-formed frames from the bytes of a fuzz script.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -56,7 +56,7 @@ impl Spec<'_> {
     pub const UDP: u8 = 4;
     pub const MAY_FRAGMENT: u8 = 8;
     pub const NO_CHECKSUM: u8 = 16;
-    /// The distances count in units of 65,536.
+    /// The `seq` and `ack` distances are in units of 65,536.
     pub const FAR_SEQ: u8 = 32;
     pub const FAR_ACK: u8 = 64;
     pub const LAST_HOP: u8 = 128;
@@ -93,7 +93,7 @@ impl Spec<'_> {
         self.flow_bits & bit != 0
     }
 
-    /// Which of the four flows it belongs to.
+    /// The index of the flow (one of four) that this packet belongs to.
     pub fn flow(&self) -> usize {
         usize::from(self.flow_bits >> 1 & 3)
     }
@@ -261,7 +261,7 @@ fn set_transport_checksum(ip: &mut [u8]) -> Option<()> {
     Some(())
 }
 
-/// A frame with this IP packet, whose length and checksums are corrected.
+/// Builds a frame around this IP packet, and corrects the packet's length and checksums.
 pub fn corrected(ip: &[u8]) -> Vec<u8> {
     let mut ip = ip.to_vec();
     set_length(&mut ip);

@@ -1,4 +1,7 @@
 //! Counts sessions by listener and backend.
+//!
+//! A counter slot holds the counters of one pair of listener and backend. A session's owner is the director that
+//! forwards the client's packets.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::flow::Protocol;
@@ -66,7 +69,8 @@ impl SessionTable {
         }
     }
 
-    /// Counts a failed connection if a session that just timed out was never established. Only the owner counts it.
+    /// Counts a failed connection if a session that just timed out was never established. Only the owner counts the
+    /// failure.
     pub(super) fn count_if_failed(&self, slot: Slot) {
         let record = self.record(slot);
         let (bits, flags) =

@@ -1,11 +1,15 @@
 //! Adds sessions to the fast lane and removes them.
 //!
-//! One bit of the state word marks a session as eligible for the fast lane ([`state::FAST_LANE_ELIGIBLE`]). It is computed from the
-//! other bits in [`derive`](super::transition) and nowhere else. A worker that forwards a packet of an eligible session
-//! enters the session. Any state change that ends the eligibility removes the session in the same call.
+//! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker.
 //!
-//! While a session is in the fast lane, its flow entries hold the time and sequence numbers of its last packets.
-//! [`SessionTable::collect_activity`] copies them into the record before the record is used.
+//! One bit of a session's state word marks the session as eligible for the fast lane ([`state::FAST_LANE_ELIGIBLE`]).
+//! The bit is computed from the other bits in [`derive`](super::transition) and nowhere else. A worker that forwards a
+//! packet of an eligible session adds the session to the fast lane. Any state change that ends the eligibility removes
+//! the session in the same call.
+//!
+//! While a session is in the fast lane, each direction has a flow entry in memory that is shared with the XDP program.
+//! The entry holds the time and sequence numbers of the last packet. [`SessionTable::collect_activity`] copies these
+//! values into the session's record before the record is used.
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;
@@ -51,8 +55,8 @@ impl SessionTable {
         (fast_lane_bits == state::FAST_LANE_ELIGIBLE, fast_lane_bits & state::IN_FAST_LANE != 0)
     }
 
-    /// Whether to enter an eligible session after a worker has forwarded one of its packets. A UDP flow is entered only
-    /// on the second such packet, because many flows end with their first reply.
+    /// Whether to add an eligible session to the fast lane after a worker has forwarded one of its packets. A UDP flow
+    /// is added only on the second such packet, because many flows end with their first reply.
     #[inline]
     pub(crate) fn should_enter_fast_lane(&self, slot: Slot, protocol: Protocol) -> bool {
         protocol == Protocol::Tcp || self.record(slot).note_eligible_packet()
@@ -92,7 +96,8 @@ impl SessionTable {
         // A direction that gets no flow entry is still forwarded by the worker.
         let before = record.0[word::FLOW_ENTRIES].swap(pack(enter(0), enter(1)), Ordering::AcqRel);
         self.remove_flow_entries(record, before);
-        // Pairs with the fence in `leave_fast_lane`: either it sees the flow entries, or its state change is seen here.
+        // Pairs with the fence in `leave_fast_lane`: either that function sees the flow entries, or its state change is
+        // seen here.
         fence(Ordering::SeqCst);
         if record.get(word::STATE) & state::IN_FAST_LANE == 0 {
             self.leave_fast_lane(record);
@@ -123,8 +128,8 @@ impl SessionTable {
         self.leave_fast_lane(record);
     }
 
-    /// Removes a session with a dead backend from the fast lane if a worker can help its client. Workers move UDP
-    /// flows to another backend, and reset connections that their listener has given up.
+    /// Removes a session with a dead backend from the fast lane if a worker can help the client. Workers move UDP flows
+    /// to another backend, and reset TCP connections once the listener has given up on the backend.
     #[cold]
     pub(super) fn pause_if_backend_dead(&self, tables: &ForwardingTables, slot: Slot, now_ms: u64) {
         let session = self.session(slot);
@@ -161,7 +166,8 @@ impl SessionTable {
         let entries = record.0[word::FLOW_ENTRIES].load(Ordering::Acquire);
         let activity = [high(entries), low(entries)]
             .map(|entry| entry.checked_sub(1).map(|l| fast_lane.last_packet(l)));
-        // If the session left meanwhile, the entries may be another session's. Leaving has then updated the record.
+        // If the session left the fast lane meanwhile, the entries may belong to another session. In that case the
+        // removal has already updated the record.
         fence(Ordering::Acquire);
         if record.get(word::FLOW_ENTRIES) == entries {
             for (side, activity) in SIDES.into_iter().zip(activity) {
@@ -176,8 +182,9 @@ impl SessionTable {
         self.collect_activity(self.record(slot));
     }
 
-    /// Copies what a worker has recorded of a direction into its flow entry. Returns false if the session should be
-    /// entered again, usually because its next hops are not of this generation.
+    /// Copies the values that a worker has recorded for one direction into that direction's flow entry. Returns false
+    /// if the session should be added to the fast lane again, usually because its next hops are not from `generation`,
+    /// the current version of the next hops.
     #[cold]
     pub(crate) fn update_flow_entry(&self, slot: Slot, side: Side, generation: u32) -> bool {
         let (record, Some(fast_lane)) = (self.record(slot), self.fast_lane()) else { return true };
@@ -185,7 +192,7 @@ impl SessionTable {
         let entry = if side == Side::Client { high(entries) } else { low(entries) };
         let first = side_offset(side);
         let Some(entry) = entry.checked_sub(1) else {
-            // This direction got no flow entry. One may be free by now, so retry on one packet in a few hundred.
+            // This direction got no flow entry. An entry may be free by now, so retry on one packet in a few hundred.
             return record.get(first + half::LOCAL) & 0xff != u64::from(slot.0) & 0xff;
         };
         let numbers = record.get(first + half::LOCAL_SEQ_ACK);

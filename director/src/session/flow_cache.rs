@@ -1,4 +1,7 @@
-//! L1: one worker's flow table. No locks, no allocation after start, lookups in batches.
+//! Implements L1, a worker's private cache in front of the session index that all threads share (L2). The cache takes
+//! no locks, does not allocate after startup, and performs lookups in batches.
+//!
+//! The slab is the preallocated array of session records, and a slot is an index into it.
 //!
 //! The cache uses open addressing. Each bucket is one cache line with eight entries. An entry holds a tag (32 bits of
 //! the key's hash), a side and a slot. The key itself is in the slab, where it is compared in full. That comparison
@@ -157,8 +160,8 @@ impl FlowCache {
                 found = Some((slot, side));
                 break;
             }
-            // The entry's session is gone. Once in four billion times the tag is another key's, but a cache may drop
-            // that entry, too.
+            // The entry's session is gone. With a chance of one in four billion the tag instead belongs to another key,
+            // but dropping that entry is harmless in a cache.
             *entry = 0;
             stale += 1;
         }

@@ -23,7 +23,8 @@ const RECENT_MS: u64 = 20;
 /// The number of entries per hash value.
 const WAYS: usize = 8;
 
-/// The number of entries per share, and the number of shares. Sources with the same hash use the same share.
+/// The number of entries that one source may use (its share), and the number of shares. Sources with the same hash use
+/// the same share.
 const SHARE_ENTRIES: usize = 1_024;
 const SHARES: usize = 32;
 
@@ -135,12 +136,13 @@ impl SessionTable {
         self.fragments.put(fragment, flow, self.now())
     }
 
-    /// The flow that fragments with this key ([`FlowKey::of_fragment`]) belong to, if their first one was here.
+    /// The flow that fragments with this key ([`FlowKey::of_fragment`]) belong to, if this director has recorded their
+    /// first fragment.
     pub fn flow_of_fragment(&self, fragment: &FlowKey) -> Option<FlowKey> {
         self.fragments.get(fragment, self.now())
     }
 
-    /// Records the flow of a first fragment that another director forwarded by the session `record`.
+    /// Records the flow of a first fragment that another director forwarded using the session `record`.
     pub fn learn_fragment(&self, fragment: &FlowKey, record: &SessionRecord) {
         let id = u32::from(fragment.src_port) << 16 | u32::from(fragment.dst_port);
         let matches_fragment = |flow: &&FlowKey| {
@@ -151,8 +153,8 @@ impl SessionTable {
         }
     }
 
-    /// Answers another director's query for the flow of a fragment. The answer is never a denial, because the first
-    /// fragment may still be in flight.
+    /// Answers another director's query for the flow of a fragment. The answer is never an authoritative "no such
+    /// session", because the first fragment may still be in flight.
     pub(super) fn find_fragment(&self, fragment: &FlowKey) -> SessionLookup {
         match self.flow_of_fragment(fragment) {
             Some(flow) => match self.find(&flow) {

@@ -1,4 +1,8 @@
-//! The handle through which a session in the slab is used.
+//! Defines the handle through which callers read and update one session.
+//!
+//! The slab is the preallocated array of session records, and a slot is an index into it. The store is the set of Raft
+//! groups (shards) that replicate sessions to all directors. A local IP (LIP) is a source address that directors use
+//! towards backends.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::bucket::Bucket;
@@ -16,7 +20,7 @@ use crate::session::storage::record::{
 /// A session in the slab.
 ///
 /// A worker can use the handle from its lookup until its next quiescent point, even if another thread frees the session
-/// meanwhile. The module's documentation explains why.
+/// meanwhile. The documentation of the `session` module explains why.
 #[derive(Clone, Copy)]
 pub struct Session<'t> {
     pub(super) table: &'t SessionTable,
@@ -59,13 +63,13 @@ impl Session<'_> {
         BackendId(low(self.record.get(word::TARGET)))
     }
 
-    /// How its packets are rewritten.
+    /// How the session's packets are rewritten.
     #[inline]
     pub fn mode(&self) -> ForwardingMode {
         self.record.mode()
     }
 
-    /// The session's bucket.
+    /// The session's bucket: a hash of the client's address, port and protocol.
     #[inline]
     pub fn bucket(&self) -> Bucket {
         self.record.bucket()
@@ -108,13 +112,14 @@ impl Session<'_> {
         }
     }
 
-    /// Makes the sweep replicate the local sequence numbers at once, without waiting for the next refresh.
+    /// Makes the sweep (the periodic scan of all sessions) replicate the local sequence numbers at once, without
+    /// waiting for the next refresh.
     pub fn replicate_soon(&self) {
         self.table.apply_transition(self.record, Transition::SeqDrifted);
         self.table.mark_due(self.record);
     }
 
-    /// Records a packet of one side: two plain stores.
+    /// Records a packet from one side. This costs only two plain memory writes.
     #[inline]
     pub fn touch(&self, side: Side, now_ms: u64, seq_end: u32, ack: u32) {
         let first = side_offset(side);
@@ -195,7 +200,8 @@ impl Session<'_> {
         self.record.get(word::STATE) & state::FOREIGN_SYN != 0
     }
 
-    /// Records that the backend was sent such a SYN. For an established session, the time is recorded, too.
+    /// Records that the backend was sent a SYN with a different initial sequence number. For an established session,
+    /// the time is recorded, too.
     pub fn note_foreign_syn(&self, now_ms: u64) {
         if self.flags().established() {
             self.table.apply_transition(self.record, Transition::ForeignSyn(Some(now_ms)));
@@ -204,13 +210,14 @@ impl Session<'_> {
         }
     }
 
-    /// The time (ms, in steps of 64) since the last such SYN. Meaningful only for an established session.
+    /// The time (ms, in steps of 64) since the last SYN with a different initial sequence number. Meaningful only for
+    /// an established session.
     pub fn foreign_syn_age_ms(&self, now_ms: u64) -> Option<u64> {
         let bits = self.record.get(word::STATE);
         (bits & state::FOREIGN_SYN != 0).then(|| probe_age_ms(bits, now_ms))
     }
 
-    /// Whether its client has a newer session, and this one only keeps its local port.
+    /// Whether the client has a newer session, so that this session only keeps its local port reserved.
     pub fn is_detached(&self) -> bool {
         self.record.get(word::STATE) & state::DETACHED != 0
     }

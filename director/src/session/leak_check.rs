@@ -1,5 +1,8 @@
 //! Counts the resources that a table holds apart from its sessions. The simulation uses this to detect leaks after all
 //! sessions have ended. The data structures are inspected directly, without relying on the statistics.
+//!
+//! L2 is the index from flow keys to sessions that all threads share. A port class is the set of local ports for one
+//! local IP (LIP), backend and hash bucket.
 #![forbid(unsafe_code)]
 
 use super::table::SessionTable;
@@ -9,16 +12,16 @@ use super::table::SessionTable;
 pub struct HeldResources {
     /// Keys in L2, of either direction. A local port is free when its reply key is not in L2.
     pub keys: u64,
-    /// Local ports that count as used in their classes.
+    /// The number of local ports that the port classes count as used.
     pub ports: u64,
-    /// Half-open sessions that count in their classes.
+    /// The number of half-open sessions that the port classes count.
     pub half_open: u64,
     /// Slots of the slab that are not in use, not free and not waiting to be reclaimed.
     pub lost_slots: u64,
     /// Store records that the table refused and that are kept aside.
     pub refused: u64,
-    /// Duplicate sessions that are kept aside until a client's segment decides. Expired ones are not counted: they
-    /// hold no resources and are overwritten when room is needed.
+    /// Duplicate sessions that are kept aside until a client's segment selects one of the two sessions. Expired ones
+    /// are not counted: they hold no resources and are overwritten when room is needed.
     pub duplicates: u64,
     /// Queued resets of half-open backend connections, and sessions queued to be registered again.
     pub queued: u64,

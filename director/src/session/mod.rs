@@ -1,4 +1,6 @@
-//! A director's session table: storage, lookup and replication of sessions.
+//! Implements a director's session table, which stores, looks up and replicates sessions.
+//!
+//! The store is the set of Raft groups (shards) that replicate sessions to all directors.
 //!
 //! - [`SessionTable`] consists of the slab and L2. The slab has one record per session, in memory that is allocated
 //!   once. L2 is the index shared by all threads, and maps the keys of both directions to a [`Slot`].
@@ -18,10 +20,10 @@
 //! 3. Threads without a handle, such as those of the store and the admin API, register as *guests* while they access
 //!    records. A guest counts like a worker that has not been quiescent.
 //!
-//! So a slot never changes its session while a thread is using it. The session may have ended, which has the same
-//! effect as if its last packet had arrived a moment earlier.
+//! So a slot never changes its session while a thread is using it. The session may end meanwhile, but the effect is the
+//! same as if the current packet had arrived just before the end.
 //!
-//! # How a worker uses it
+//! # How a worker uses the table
 //!
 //! ```text
 //! table.tick(now_ms);                                       once a batch
@@ -92,6 +94,6 @@ impl Slot {
 pub enum Side {
     /// From the client to the VIP.
     Client,
-    /// From the backend to the LIP.
+    /// From the backend to the local IP (LIP).
     Backend,
 }

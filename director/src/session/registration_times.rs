@@ -1,7 +1,11 @@
-//! Records when a session was last registered for a key, which invalidates earlier denials of that key.
+//! Records when a session was last registered for a flow key. A registration invalidates earlier denials ("no such
+//! session" answers) for that key.
 //!
-//! A witness stores sessions that are not in its session table, so a worker with a cached denial of such a session
-//! must query again. Keys with the same hash share a timestamp, which causes an occasional needless query.
+//! A witness is a director that keeps a copy of another director's session until the session is replicated.
+//!
+//! A witness keeps registered sessions outside its session table, so a lookup does not find them. A worker that has
+//! cached a denial for such a session must therefore query again. Keys with the same hash share a timestamp, which
+//! causes an occasional needless query.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,8 @@
-//! Statistics of the session table.
+//! Defines the statistics of the session table.
+//!
+//! The store is the set of Raft groups (shards) that replicate sessions to all directors. The sweep is the periodic
+//! scan that frees ended sessions and proposes changes for replication. A flush replicates all sessions at once,
+//! because a director is about to join, drain or undrain.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
@@ -8,19 +12,19 @@ use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
 pub struct PassCounts {
     /// Sessions whose owner is this director.
     pub owned: u64,
-    /// Established, not closing.
+    /// Sessions that are established and not closing.
     pub established: u64,
-    /// Neither established nor closing.
+    /// Sessions that are neither established nor closing.
     pub half_open: u64,
-    /// Closing (both FINs, or reset).
+    /// Sessions that are closing, after both FINs or a reset.
     pub closing: u64,
-    /// Owned and not closing. A drain still has to hand these over.
+    /// Sessions that this director owns and that are not closing. A drain still has to hand these over.
     pub owned_open: u64,
-    /// Acknowledged by the store.
+    /// Sessions that the store has acknowledged.
     pub replicated: u64,
     /// Sessions of listeners that disable replication.
     pub never_replicated: u64,
-    /// Expired, and kept until their ends have been probed.
+    /// Sessions that have expired and are kept until their client and backend have been probed.
     pub expiring: u64,
 }
 
@@ -55,7 +59,7 @@ pub struct TableStats {
     pub full: u64,
     /// Opens refused because the half-open pool was full.
     pub half_open_full: u64,
-    /// Opens refused because of a class's half-open quota.
+    /// Opens refused because of a port class's half-open quota.
     pub class_full: u64,
     /// Sessions of other directors that found no room, lost a conflict over a key, or belong to a
     /// listener or backend that was removed.
@@ -69,9 +73,9 @@ pub struct TableStats {
     pub expiries_cancelled: u64,
     /// Open TCP sessions that reached their idle timeout and were kept for probing.
     pub expired: u64,
-    /// Ends of such sessions that answered no probe.
+    /// Clients and backends of expired sessions that answered no probe.
     pub ends_unanswered: u64,
-    /// Ends of such sessions that were not probed, for lack of table space or probe budget.
+    /// Clients and backends of expired sessions that were not probed, for lack of table space or probe budget.
     pub ends_unprobed: u64,
     /// Sessions adopted from other directors.
     pub adopted: u64,

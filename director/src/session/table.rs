@@ -1,4 +1,9 @@
-//! The table of all sessions on this director: the slab and its shared index (L2).
+//! Implements the table of all sessions on this director. It consists of the slab and L2, the index from flow keys to
+//! slots that all threads share.
+//!
+//! The slab is the preallocated array of session records, and a slot is an index into it. The store is the set of Raft
+//! groups (shards) that replicate sessions to all directors. The sweep is the periodic scan that frees ended sessions
+//! and proposes changes for replication. A worker is quiescent when it holds no slot, as it does between batches.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
@@ -31,7 +36,7 @@ use crate::session::storage::slab::Slab;
 use crate::session::storage::sync::fence;
 use crate::tables::ConfiguredIds;
 
-/// A shard that is not known yet.
+/// The placeholder for a shard that is not known yet.
 const NO_SHARD: u16 = u16::MAX;
 
 /// The result of a lookup in L2.
@@ -146,12 +151,12 @@ impl SessionTable {
         }
     }
 
-    /// This director.
+    /// This director's ID.
     pub fn me(&self) -> DirectorId {
         self.me
     }
 
-    /// The checks of backends that answer clients directly.
+    /// The reachability checks of backends that answer clients directly.
     pub fn reach(&self) -> &ReachChecks {
         &self.reach
     }
@@ -178,8 +183,8 @@ impl SessionTable {
         self.now.load(Ordering::Relaxed)
     }
 
-    /// Sets the bucket key and the mapping from buckets to shards. Both are fixed at `cluster init`. The sweep passes
-    /// them on from its forwarding tables.
+    /// Sets the key that hashes clients to buckets, and the mapping from buckets to shards. Both are fixed at `cluster
+    /// init`. The sweep calls this with the values from its forwarding tables.
     pub fn set_cluster(&self, key: &BucketKey, table: &ShardTable) {
         if self.bucket_key.set(*key).is_ok() {
             #[cfg(not(all(test, feature = "loom")))]
@@ -204,7 +209,7 @@ impl SessionTable {
         }
     }
 
-    /// Which session a packet with this key belongs to. Never waits.
+    /// Looks up the session that a packet with this key belongs to. Never waits.
     pub fn lookup(&self, key: &FlowKey) -> Lookup {
         let key = PackedKey::new(key);
         let target = match self.l2.get(&self.slab, &key, Wait::No) {
@@ -223,15 +228,15 @@ impl SessionTable {
         Lookup::Contended
     }
 
-    /// The session in a slot. Always safe to call; only meaningful for a slot the calling thread
-    /// looked up (or compared) since its last quiescent point.
+    /// Returns the session in a slot. The call is always safe, but the result is meaningful only if the calling thread
+    /// has looked up or verified the slot since its last quiescent point.
     #[inline]
     pub fn session(&self, slot: Slot) -> Session<'_> {
         Session { table: self, record: self.slab.record(slot), slot }
     }
 
-    /// The session in a slot if it is live and `key` is its key of that side: makes a slot kept since
-    /// before the last quiescent point usable again.
+    /// Returns the session in a slot if it is live and `key` is its key for that side. Use this to revalidate a slot
+    /// that was kept across a quiescent point.
     #[inline]
     pub fn verify(&self, slot: Slot, side: Side, key: &FlowKey) -> Option<Session<'_>> {
         self.matches(slot, side, &PackedKey::new(key)).then(|| self.session(slot))
@@ -370,7 +375,7 @@ impl SessionTable {
         self.classes.used(self.classes.counter_index(&PackedKey::new(reply)))
     }
 
-    /// The state of the table.
+    /// The table's statistics.
     pub fn stats(&self) -> TableStats {
         let counts = &self.counts;
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -422,8 +427,9 @@ impl SessionTable {
         self.sessions() >= capacity - capacity / 8
     }
 
-    /// Whether a lingering session takes room that new ones need. It does if the table is nearly full or its port class
-    /// is half used. A half-open session also does if the half-open pool or its class's quota is half used.
+    /// Whether a lingering session takes room that new sessions need. That is the case if the table is nearly full or
+    /// the session's port class is half used. For a half-open session, it is also the case if the half-open pool or the
+    /// class's quota is half used.
     pub(super) fn blocks_new_sessions(&self, record: Record<'_>) -> bool {
         let reply = record.key(Side::Backend);
         let class = self.classes.counter_index(&reply);
@@ -436,8 +442,9 @@ impl SessionTable {
                     || self.classes.half_open(half_open_class) >= CLASS_HALF_OPEN / 2)
     }
 
-    /// The number of sessions that a flush has to wait for: those that are not acknowledged, not closing and not
-    /// excluded from replication. During a flood, half-open sessions are not counted.
+    /// The number of sessions that a flush (the immediate replication before a planned change) has to wait for: those
+    /// that are not acknowledged, not closing and not excluded from replication. During a flood, half-open sessions are
+    /// not counted.
     pub fn unreplicated(&self) -> u64 {
         let all = self.counts.unreplicated.load(Ordering::Relaxed);
         let flooded = self.is_flooded();

@@ -1,4 +1,9 @@
-//! Session state transitions. Every change is named here, and no other module writes a state word.
+//! Defines the state transitions of a session. Every change is named here, and no other module writes a session's state
+//! word.
+//!
+//! The store is the set of Raft groups (shards) that replicate sessions to all directors. A flush replicates all
+//! sessions at once, because a director is about to join, drain or undrain. The fast lane is the XDP program's
+//! forwarding of established sessions inside the kernel, without a worker.
 //!
 //! A transition describes an event. Its consequences are derived in one place: whether a flush waits for the session,
 //! whether it counts as half-open, and whether it is eligible for the fast lane.
@@ -11,46 +16,47 @@ use super::table::SessionTable;
 use crate::session::storage::record::{PROBED_UNIT_MS, Record, state, word};
 use crate::session::storage::sync::Ordering;
 
-/// What can happen to a session after it has begun.
+/// An event that changes the state of an existing session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Transition {
     /// Packets have set these flags, at this director or at one that reported them to the store.
     FlagsSet(SessionFlags),
-    /// Another director has answered with its record.
+    /// Another director has answered a query with its record of the session.
     QueryAnswered(SessionFlags),
-    /// The store has applied its record. This cancels any local expiry.
+    /// The store has applied its record of the session. This cancels any local expiry.
     Stored(SessionFlags),
-    /// It was proposed to the store.
+    /// The session was proposed to the store.
     Proposed,
-    /// Its changes were sent to the store.
+    /// The session's changes were sent to the store.
     Updated,
-    /// The store does not have it, or has lost it, and it is alive.
+    /// The session is alive, but the store does not have it or has lost it.
     NotStored,
-    /// Its owner has changed: true for this director, false for another.
+    /// The session's owner has changed: true for this director, false for another.
     Owned(bool),
     /// This director has made itself the owner, and has yet to update the store.
     Adopted,
-    /// The store has named an owner since.
+    /// The store has named an owner since the adoption.
     OwnerConfirmed,
     /// The local sequence numbers are far from the replicated ones.
     SeqDrifted,
 
     /// Sets whether the other directors were queried for a duplicate session.
     Queried(bool),
-    /// It was recovered from the previous process's memory. `never` is set if its listener disables replication.
+    /// The session was recovered from the previous process's memory. `never` is set if its listener disables
+    /// replication.
     Recovered { never: bool },
     /// Another director has a duplicate session.
     DuplicateFound,
     /// It was decided which of the two duplicate sessions stays.
     DuplicateResolved,
-    /// Its backend was probed at this time (ms). The other directors have to be queried again.
+    /// The backend was probed at this time (ms). The other directors have to be queried again.
     BackendProbed(u64),
-    /// Its backend was sent a SYN with a different ISN. For an established session, this includes the time (ms).
+    /// The backend was sent a SYN with a different ISN. For an established session, this includes the time (ms).
     ForeignSyn(Option<u64>),
 
-    /// It has timed out. Its ends are probed before it is freed.
+    /// The session has timed out. Its ends (the client and the backend) are probed before it is freed.
     Expired,
-    /// An end of an expiring session closed it by itself.
+    /// The client or backend of an expiring session closed the connection itself.
     Closed,
     /// The owner of an expiring session has departed.
     Orphaned,
@@ -59,9 +65,9 @@ pub(super) enum Transition {
     /// This end was sent a reset.
     Reset(Side),
 
-    /// A newer session took its client key; it keeps its local port.
+    /// A newer session took this session's client key. This session keeps its local port.
     Superseded,
-    /// It was freed.
+    /// The session was freed.
     Freed,
     /// An index entry still points to the freed session.
     StillLinked,

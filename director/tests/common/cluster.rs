@@ -1,4 +1,7 @@
-//! The smallest cluster a director can forward for: one member, one group, TCP and UDP listeners.
+//! Builds the smallest cluster that a director can forward for: one member, one backend group, and TCP and UDP
+//! listeners.
+//!
+//! A local IP (LIP) is a source address that directors use towards backends.
 #![allow(dead_code)] // the tests and each benchmark use only a part
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! A link between two network namespaces, for tests and benchmarks that need the kernel.
+//! Sets up a link between two network namespaces, for tests and benchmarks that need the kernel.
 //!
 //! The namespaces are unnamed, so the kernel removes them when their last descriptor is closed, even if the test is
 //! killed.
@@ -165,7 +165,7 @@ pub struct RawSocket {
 }
 
 impl RawSocket {
-    /// On an interface of the calling thread's network namespace.
+    /// Opens a raw socket on an interface of the calling thread's network namespace.
     pub fn open(interface: &str) -> RawSocket {
         let all = (libc::ETH_P_ALL as u16).to_be();
         let name = std::ffi::CString::new(interface).expect("a name");

@@ -1,4 +1,6 @@
-//! A packet core that returns every frame to its sender, behind a real XDP program.
+//! Provides a packet core that runs behind a real XDP program and returns every frame to its sender.
+//!
+//! The packet core is the part of a worker that decides what happens to each frame; it performs no I/O.
 
 use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
@@ -17,7 +19,7 @@ pub const LIP: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
 
 /// Swaps the MAC addresses and sends the frame back; when woken, it may send a frame of its own.
 pub struct Reflector {
-    /// Whether it sends a frame of its own first.
+    /// Whether the reflector sends a frame of its own first.
     pub announce: bool,
 }
 

@@ -1,5 +1,7 @@
 //! Sends arbitrary input in every mode and for both address families. Nothing may panic, etherparse must be able to
 //! parse every frame that is sent, and a valid checksum must stay valid.
+//!
+//! A parked packet is held in memory, usually while the director queries other directors for its session.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -32,7 +34,7 @@ fn listeners() -> impl Strategy<Value = (ForwardingMode, (bool, bool), ListenerO
     (select(modes), any::<(bool, bool)>(), options, tunnels).prop_map(
         |(mode, (outside, inside), (client_address, mss), tunnel)| {
             let both = matches!(mode, ForwardingMode::FullNat | ForwardingMode::DsrTunnel);
-            // Only full NAT hides the client's address, so only it passes the address to the backend.
+            // Only full NAT hides the client's address, so only that mode passes the address to the backend.
             let client_address = match mode {
                 ForwardingMode::FullNat => client_address,
                 _ => ClientAddress::None,

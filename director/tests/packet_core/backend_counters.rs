@@ -1,4 +1,7 @@
-//! Tests the counters per listener and backend. Every packet core test also checks that they miss no packet.
+//! Tests the counters per listener and backend. Every other packet core test also checks that these counters include
+//! every packet.
+//!
+//! A `Lab` is one director's packet core and tables, in memory and without I/O.
 
 use std::net::SocketAddrV4;
 
@@ -90,7 +93,7 @@ fn a_connection_counts_for_its_listener_and_its_backend() {
 fn failures_are_counted_by_their_cause() {
     let mut lab = Lab::new();
     let vip = at(VIP, WEB);
-    // Refused.
+    // The backend refuses the connection.
     let (local, backend) = open(&mut lab, &Packet::tcp(at(CLIENT, 1), vip, SYN, 100, 0));
     let refusal = Packet::tcp(backend, local, RST | ACK, 0, 101).bytes();
     lab.sent(&refusal);
@@ -99,7 +102,7 @@ fn failures_are_counted_by_their_cause() {
     assert_only_failure(&backend_sums(&lab, backend), Failure::Refused, 1);
     assert_eq!(backend_sums(&lab, backend).resets(Sender::Backend), 2);
 
-    // Never answered; and answered, but not completed.
+    // One SYN is never answered. Another is answered, but its handshake is not completed.
     open(&mut lab, &Packet::tcp(at(CLIENT, 2), at(VIP, DROPPING_WEB), SYN, 100, 0));
     assert_eq!(listener_sums(&lab, "quiet").sessions(), 1);
     lab.advance_ms(3_600_000);

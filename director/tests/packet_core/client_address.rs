@@ -1,4 +1,6 @@
 //! Tests listener options that modify segments: the MSS limit, and passing the client's address to backends.
+//!
+//! TOA is a TCP option (kind 254) that passes the client's address to the backend.
 
 use holdfast_director::core::{DropReason, Verdict};
 use holdfast_schema::config::{ClientAddress, ListenerOptions};
@@ -171,7 +173,7 @@ fn old_ack_does_not_acknowledge_the_proxy_header() {
     assert_eq!((seen.tcp.1, seen.payload), (100_001, header));
 }
 
-/// The client must leave room for the bytes that the director inserts.
+/// The client's packets must leave room for the bytes that the director inserts.
 #[test]
 fn reported_mtu_leaves_room_for_toa() {
     let mut case = case(ClientAddress::Toa, None, (false, false));

@@ -1,4 +1,7 @@
-//! Clients whose session's backend is dead.
+//! Tests what happens to a client whose session's backend has failed its health checks.
+//!
+//! A `Lab` is one director's packet core and tables, in memory and without I/O. The fast lane is the XDP program's
+//! forwarding of established sessions inside the kernel, without a worker.
 
 use holdfast_director::core::Verdict;
 use holdfast_director::session::{SweepPolicy, Sweeper};
@@ -52,7 +55,8 @@ fn client_port_is_reusable_after_backend_death() {
     lab.advance_ms(3_000);
     let again = Packet::tcp(client, vip, SYN, 900_000, 0);
     let chosen_backend = |lab: &mut Lab| {
-        // Other directors might know a later connection, so the SYN is parked. None does.
+        // Other directors might have a later connection, so the SYN is held while they are queried. No director has
+        // such a connection.
         assert_eq!(lab.process_one(&again.bytes()).0, Verdict::Parked);
         lab.advance_ms(100);
         let (verdict, sent) = lab.poll().remove(0);

@@ -1,4 +1,6 @@
-//! Delivery probes: echo requests that directors send through a router to VIPs and LIPs.
+//! Tests delivery probes, the echo requests that directors send through a router to VIPs and LIPs.
+//!
+//! A local IP (LIP) is a source address that directors use towards backends.
 
 use std::net::Ipv4Addr;
 

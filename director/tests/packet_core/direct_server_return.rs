@@ -1,4 +1,5 @@
-//! Direct server return: packets reach their backend untranslated, and its replies bypass the directors.
+//! Tests direct server return (DSR), in which packets reach their backend untranslated and the backend's replies bypass
+//! the directors.
 
 use std::net::IpAddr;
 
@@ -307,7 +308,8 @@ fn reach_check_uses_client_path_and_resets_its_connection() {
             tcp: (SYN | ACK, 40, ack),
             payload: b"",
         };
-        // A connection left from an earlier check is reset. Otherwise it would answer instead of this one.
+        // A connection left from an earlier check is reset. Without the reset, that connection would answer instead of
+        // the new one.
         let reset = case.lab.sent(&write(&answer(9)));
         assert_eq!((parse_inner(&reset).dst, parse_inner(&reset).tcp), (case.vip, (RST, 9, 0)));
         assert_eq!(case.lab.table.reach().result(&check), None);

@@ -1,4 +1,6 @@
 //! Tests which packets are dropped, and with which reason.
+//!
+//! A port class is the set of local ports for one local IP (LIP), backend and hash bucket.
 
 use holdfast_director::core::{CoreConfig, Count, DropReason, Verdict};
 

@@ -1,4 +1,5 @@
-//! Test support: IPv4 and IPv6 packets built and parsed by etherparse, and a director with a listener for them.
+//! Provides helpers that build and parse IPv4 and IPv6 packets with etherparse, and a director with listeners for these
+//! packets.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -1,4 +1,6 @@
-//! Tests when the fast lane starts to forward a session, using the model of the XDP program.
+//! Tests when the fast lane starts to forward a session, using a model of the XDP program.
+//!
+//! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker.
 
 use holdfast_director::core::Count;
 use holdfast_director::fast_lane::XdpOutcome;

@@ -1,4 +1,6 @@
-//! Floods of new sessions and of unknown packets must not affect known sessions.
+//! Tests that floods of new sessions and of unknown packets do not affect known sessions.
+//!
+//! A `Lab` is one director's packet core and tables, in memory and without I/O.
 
 use holdfast_director::core::{BATCH, CoreConfig, Count, DropReason, Verdict};
 
@@ -84,7 +86,7 @@ fn syn_flood_does_not_delay_known_sessions() {
         let not_sent = verdicts.iter().find(|v| !matches!(v, Verdict::Transmit));
         assert_eq!(not_sent, None);
         lab.table.reclaim(1_024); // as the sweep does
-        // The thread that registers sessions with their witnesses does not keep up.
+        // The thread that registers sessions with their witnesses (the directors that keep a copy) does not keep up.
         lab.core.take_young(|_| {
             let fits = room > 0;
             queued += u64::from(fits);

@@ -1,4 +1,7 @@
-//! An idle connection must survive forged segments with the right addresses and ports but random sequence numbers.
+//! Tests that an idle connection survives forged segments with the right addresses and ports but random sequence
+//! numbers.
+//!
+//! A `Lab` is one director's packet core and tables, in memory and without I/O.
 
 use std::net::SocketAddrV4;
 
@@ -67,7 +70,7 @@ fn process_without_answer(lab: &mut Lab, packet: &Packet) -> (Verdict, Vec<u8>) 
     lab.poll().pop().expect("the packet is released")
 }
 
-/// Forges segments from these endpoints, idles for `rest_ms`, and checks that the connections still work.
+/// Forges segments from these endpoints, idles for `idle_ms`, and checks that the connections still work.
 fn attack(ends: &[bool], flags: [u8; 2], idle_ms: u64) {
     let mut random = StdRng::seed_from_u64(7);
     let mut lab = Lab::new();

@@ -1,4 +1,7 @@
 //! Tests fragmented datagrams in any order. etherparse builds the fragments and checks the output.
+//!
+//! A `Lab` is one director's packet core and tables, in memory and without I/O. A parked packet is held in memory,
+//! usually while the director queries other directors for its session.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

@@ -1,4 +1,7 @@
 //! Tests full NAT in both directions, byte for byte.
+//!
+//! A `Lab` is one director's packet core and tables, in memory and without I/O. A local IP (LIP) is a source address
+//! that directors use towards backends.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -21,7 +24,7 @@ pub fn open(lab: &mut Lab, first: &Packet) -> (std::net::SocketAddrV4, std::net:
     (local, backend)
 }
 
-/// [`open`], and the backend answers with this initial sequence number.
+/// Like [`open`], but also lets the backend answer with this initial sequence number.
 #[track_caller]
 pub fn open_answered(
     lab: &mut Lab,

@@ -1,5 +1,5 @@
-//! Replays the fuzz corpus on the stable compiler: the same files through the same functions as the
-//! libFuzzer targets in director/fuzz.
+//! Replays the fuzz corpus on the stable compiler. The corpus files run through the same functions as the libFuzzer
+//! targets in director/fuzz.
 //!
 //! `HOLDFAST_WRITE_CORPUS=1 cargo test -p holdfast-director fuzz_replay` regenerates the seeds.
 

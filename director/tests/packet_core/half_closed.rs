@@ -1,4 +1,8 @@
-//! With direct server return, a client closes its direction and waits for a slow answer.
+//! Tests direct server return with a client that closes its direction of the connection and then waits for a slow
+//! answer.
+//!
+//! The store is the set of Raft groups (shards) that replicate sessions to all directors. The sweep is the periodic
+//! scan that frees ended sessions and proposes changes for replication.
 
 use holdfast_director::session::{SweepPolicy, Sweeper};
 use holdfast_schema::config::ListenerOptions;

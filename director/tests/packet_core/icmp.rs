@@ -1,4 +1,6 @@
 //! Tests ICMP: echo, errors that the director generates, and errors translated in both directions.
+//!
+//! A `Lab` is one director's packet core and tables, in memory and without I/O.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
@@ -278,7 +280,7 @@ fn error_about_unknown_flow_causes_query_but_no_reset() {
     let released = lab.answer(MissAnswer::Denied { id: queries[0].id });
     assert_eq!(released.len(), 1);
     assert_eq!(released[0].0, Verdict::Drop(DropReason::IcmpDenied));
-    // The denial is cached, so there is no second query.
+    // The "no such session" answer is cached, so there is no second query.
     assert_eq!(lab.process_one(&error).0, Verdict::Drop(DropReason::IcmpDenied));
 }
 

@@ -1,8 +1,9 @@
-//! Imports between the crate's folders run one way, so that each can be read knowing only those below it.
+//! Tests that each of the crate's folders imports only from lower layers, so that a folder can be understood without
+//! reading the layers above it.
 
 use std::path::{Path, PathBuf};
 
-/// Each list names modules from the lowest to the highest, after the folder that contains them.
+/// Each entry names a folder and lists its modules from the lowest layer to the highest.
 const LAYERS: [(&str, &[&str]); 3] = [
     (
         "",

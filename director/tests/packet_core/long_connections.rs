@@ -1,4 +1,6 @@
-//! Connections that start near the wrap of their sequence numbers and carry more than 4 GiB in each direction.
+//! Tests connections that start near the wrap of their sequence numbers and carry more than 4 GiB in each direction.
+//!
+//! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker.
 
 use holdfast_schema::config::{ClientAddress, ListenerOptions};
 use holdfast_schema::flow::Protocol;

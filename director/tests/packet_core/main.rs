@@ -1,4 +1,7 @@
-//! Packets in, packets out: the packet core against packets written and read by etherparse.
+//! Tests the packet core by passing packets in and checking the packets that come out. etherparse builds and parses
+//! them.
+//!
+//! The packet core is the part of a worker that decides what happens to each frame; it performs no I/O.
 
 mod arbitrary_input;
 mod backend_counters;

@@ -1,4 +1,8 @@
-//! Packets of sessions that this director does not know.
+//! Tests misses, which are packets of sessions that this director does not know.
+//!
+//! A parked packet is held in memory, usually while the director queries other directors for its session. A denial is
+//! the authoritative answer that no such session exists. A stall is a long pause of a worker thread. A `Lab` is one
+//! director's packet core and tables, in memory and without I/O.
 
 use std::net::SocketAddrV4;
 
@@ -121,7 +125,7 @@ fn packets_wait_for_the_answer_and_leave_in_order() {
             .collect();
         assert_eq!(released, expected);
         assert_eq!(lab.core.parked(), 0);
-        // From now on it is known, in both directions.
+        // From now on the session is known, in both directions.
         let up = Packet::tcp(remote.client, remote.vip, ACK, 200, 600);
         assert_eq!(lab.sent(&up.bytes()), up.forwarded(remote.local, remote.backend).bytes());
         let down = Packet::tcp(remote.backend, remote.local, ACK, 600, 200);
@@ -235,7 +239,8 @@ fn datagram_too_large_to_park_is_scheduled() {
     let game = |port, size| Packet::udp(at(CLIENT, port), at(VIP, GAME)).payload(&vec![1; size]);
     open(&mut lab, &game(1, 1_000));
     assert_eq!(lab.counters().count(Count::UdpScheduledUnasked), 1);
-    // It is not scheduled if a query for its flow is pending, because the answer may arrive at any moment.
+    // The datagram is not assigned a backend if a query for its flow is pending, because the answer may arrive at any
+    // moment.
     assert_eq!(lab.process_one(&game(2, 10).bytes()).0, Verdict::Parked);
     let large = lab.process_one(&game(2, 1_000).bytes()).0;
     assert_eq!(large, Verdict::Drop(DropReason::ParkTooLarge));
@@ -501,7 +506,7 @@ fn query_budget_limits_queries_and_schedules_udp() {
     assert_eq!(lab.process_one(&ack(1, 0)).0, Verdict::Parked);
     // Known and new sessions are unaffected.
     open(&mut lab, &Packet::tcp(at(CLIENT, 1), at(VIP, WEB), SYN, 1, 0));
-    // UDP is scheduled rather than dropped.
+    // A UDP flow is assigned a backend rather than dropped.
     open(&mut lab, &Packet::udp(at(CLIENT, 1), at(VIP, GAME)));
     assert_eq!(lab.counters().count(Count::UdpScheduledUnasked), 1);
     lab.advance_ms(1);

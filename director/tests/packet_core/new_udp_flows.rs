@@ -1,4 +1,7 @@
-//! New UDP flows while directors query each other about unknown flows, as they do after a change in the cluster.
+//! Tests new UDP flows during the period after a cluster change, when directors query each other about every unknown
+//! flow.
+//!
+//! A `Lab` is one director's packet core and tables, in memory and without I/O.
 
 use std::net::SocketAddrV4;
 
@@ -80,7 +83,7 @@ fn moved_flows_keep_their_sessions_among_new_ones() {
         let key = FlowKey::new(Protocol::Udp, (CLIENT, port).into(), (VIP, DNS).into());
         let released = lab.answer(match previous.table.find(&key).session() {
             Some(mut record) => {
-                // Both directors of this test allocate from the same LIPs.
+                // Both directors of this test allocate from the same local IPs (LIPs).
                 record.reply.dst = std::net::IpAddr::from(FOREIGN_LIP).into();
                 record.reply.dst_port = port;
                 record.flags = record.flags.with(SessionFlags::ESTABLISHED);

@@ -1,5 +1,8 @@
-//! The packet path must not allocate after startup. This covers known sessions, new sessions, parked packets, dropped
-//! packets, and the probes and resets of expired sessions.
+//! Tests that the packet path does not allocate after startup. This covers known sessions, new sessions, parked
+//! packets, dropped packets, and the probes and resets of expired sessions.
+//!
+//! A parked packet is held in memory, usually while the director queries other directors for its session. A duplicate
+//! is a second session for one connection, opened when a retransmitted SYN reaches another director.
 
 mod counting {
     #![allow(unsafe_code)] // a global allocator cannot be written otherwise
@@ -157,7 +160,7 @@ impl Bench {
         released
     }
 
-    /// Moves the new sessions into the ring that leads to their witnesses.
+    /// Moves the new sessions into the ring that leads to their witnesses (the directors that keep a copy).
     fn queue_registrations(&mut self, opened: &mut rtrb::Producer<Slot>) {
         let before = counting::count();
         self.lab.core.take_young(|slot| opened.push(slot).is_ok());

@@ -1,4 +1,4 @@
-//! Packets that become too big because a director adds the client's address to them.
+//! Tests packets that become too big because a director adds the client's address to them.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -1,4 +1,6 @@
-//! Property tests that hold for all packets.
+//! Tests properties that must hold for all packets, using generated input.
+//!
+//! A `Lab` is one director's packet core and tables, in memory and without I/O.
 
 use etherparse::Icmpv4Type;
 use etherparse::icmpv4::DestUnreachableHeader;

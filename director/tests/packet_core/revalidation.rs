@@ -1,4 +1,8 @@
-//! Tests packets that may belong to a later connection than this director's possibly stale record for their key.
+//! Tests revalidation. A director's record of a session may be stale, because the client may have reused its port for a
+//! later connection. When a packet does not match the record, the director therefore queries the other directors.
+//!
+//! An incarnation distinguishes successive sessions with the same addresses and ports. A parked packet is held in
+//! memory, usually while the director queries other directors for its session.
 
 use std::net::SocketAddrV4;
 
@@ -424,8 +428,8 @@ fn without_query_budget_unrefuted_segments_are_forwarded() {
     assert_eq!(stale.lab.counters().count(Count::Parked), 0);
 }
 
-/// The client reused its port at another director, which died before it could report that. By the old connection's
-/// record, the new connection's packets would go to a backend that resets it.
+/// The client reused its port at another director, which died before it could report that. If the old connection's
+/// record were used, the new connection's packets would go to a backend that resets it.
 #[test]
 fn new_connection_is_not_forwarded_by_closed_record() {
     let remote = remote_session(44_100, false);
@@ -452,7 +456,7 @@ fn new_connection_is_not_forwarded_by_closed_record() {
         assert_eq!(lab.poll(), [], "the old record does not release the packet");
         let released = lab.answer(found(&query, answer_record));
         if answer_record == &old {
-            // It proves nothing that other directors have the same old record.
+            // The same old record at other directors proves nothing.
             assert_eq!(released, [(Verdict::Drop(DropReason::MissUnknown), data.bytes())]);
             continue;
         }

@@ -1,4 +1,7 @@
 //! Tests how packets update their session's state, and how SYNs on existing sessions are handled.
+//!
+//! A `Lab` is one director's packet core and tables, in memory and without I/O. A denial is the authoritative answer
+//! that no such session exists.
 
 use holdfast_director::core::{CoreConfig, Count, DropReason, MissAnswer, Verdict};
 use holdfast_director::session::{Lookup, Side};
@@ -167,7 +170,7 @@ fn a_syn_on_a_closing_session_opens_a_new_one() {
         assert!(new.incarnation > old && new.incarnation.isn == 7_000);
         assert_eq!(new.flags.0, F::CLIENT_OPENED.0);
         assert_eq!(lab.counters().count(Count::SessionsReplaced), 1);
-        // Both directions of the new one work.
+        // Both directions of the new session work.
         let down = Packet::tcp(new_backend, new_local, SYN | ACK, 1, 7_001);
         assert_eq!(lab.sent(&down.bytes()), down.forwarded(vip, client).bytes());
         let up = Packet::tcp(client, vip, ACK, 7_001, 2);

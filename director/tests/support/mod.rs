@@ -1,5 +1,7 @@
-//! A small in-memory cluster, and packets built by etherparse, an encoder that shares no code with Holdfast. Used by
-//! the packet core's tests, fuzz targets and benchmark.
+//! Provides a small in-memory cluster for the packet core's tests, fuzz targets and benchmark. Packets are built by
+//! etherparse, an encoder that shares no code with Holdfast.
+//!
+//! The packet core is the part of a worker that decides what happens to each frame; it performs no I/O.
 #![allow(dead_code, missing_docs)] // each user needs only a part, and this is not an API
 
 pub mod packet;
@@ -33,9 +35,9 @@ pub const FOREIGN_LIP: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 3);
 pub const CLIENT: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 7);
 pub const BACKENDS: [Ipv4Addr; 3] =
     [Ipv4Addr::new(10, 1, 0, 1), Ipv4Addr::new(10, 1, 0, 2), Ipv4Addr::new(10, 1, 0, 3)];
-/// Reached over a next hop with an MTU of 1400.
+/// A backend whose next hop has an MTU of 1400.
 pub const SMALL_MTU_BACKEND: Ipv4Addr = Ipv4Addr::new(10, 1, 9, 1);
-/// Reached over a next hop that is not resolved.
+/// A backend whose next hop is not resolved.
 pub const UNRESOLVED: Ipv4Addr = Ipv4Addr::new(10, 1, 8, 1);
 
 /// The data interface of the director.
@@ -45,17 +47,17 @@ pub const MAC_ROUTER: [u8; 6] = [2, 0, 0, 0, 0, 0xa];
 /// The router towards backends.
 pub const MAC_BACKENDS: [u8; 6] = [2, 0, 0, 0, 0, 0xb];
 
-/// TCP, unknown sessions are reset.
+/// The port of a TCP listener that resets unknown sessions.
 pub const WEB: u16 = 80;
-/// TCP, unknown sessions are dropped.
+/// The port of a TCP listener that drops the packets of unknown sessions.
 pub const DROPPING_WEB: u16 = 81;
-/// TCP, backends behind a next hop with a small MTU.
+/// The port of a TCP listener whose backends are behind a next hop with a small MTU.
 pub const SMALL_MTU_WEB: u16 = 82;
-/// TCP, a backend whose next hop is not resolved.
+/// The port of a TCP listener with a backend whose next hop is not resolved.
 pub const UNROUTABLE_WEB: u16 = 83;
-/// UDP, new flows are scheduled.
+/// The port of a UDP listener that assigns a backend to a new flow at once.
 pub const DNS: u16 = 53;
-/// UDP, new flows cause a query.
+/// The port of a UDP listener that queries the other directors about a new flow.
 pub const GAME: u16 = 5000;
 
 pub const BACKEND_PORT: u16 = 8080;
@@ -153,7 +155,7 @@ pub fn cluster() -> ClusterState {
     }
 }
 
-/// Next hops; the router towards backends has this MAC address.
+/// Builds the next hops, with this MAC address for the router towards backends.
 pub fn next_hops_with(backends: [u8; 6]) -> Arc<NextHops> {
     let hop = |dst_mac, mtu| Some(NextHop { src_mac: MAC_ME, dst_mac, mtu });
     Arc::new(NextHops::new(vec![
@@ -209,7 +211,8 @@ pub struct Lab {
 
 impl Lab {
     pub fn new() -> Lab {
-        // The waiting room is smaller than in production, because it is re-created for each of many cases.
+        // The buffer for packets that await a query's answer is smaller than in production, because it is re-created
+        // for each of many cases.
         let config = CoreConfig { waiting_packets: 256, ..CoreConfig::for_workers(10_000, 1) };
         Lab::with_config(10_000, config)
     }
@@ -306,7 +309,8 @@ impl Lab {
         released
     }
 
-    /// For tests with many packets, where summing all counter slots after every batch would take most of the time.
+    /// Disables the check of the counters per listener and backend. In tests with many packets, summing those counters
+    /// after every batch would take most of the time.
     pub fn skip_counter_slot_checks(&mut self) {
         self.check_counter_slots = false;
     }

@@ -1,4 +1,4 @@
-//! Packet descriptions, encoded and parsed by etherparse.
+//! Describes test packets, and encodes and parses them with etherparse.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 

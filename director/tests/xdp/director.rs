@@ -1,5 +1,8 @@
 //! Tests a complete director on a veth pair. Real TCP and UDP traffic between sockets in the peer's namespace passes
 //! through full NAT in the director's workers.
+//!
+//! A local IP (LIP) is a source address that directors use towards backends. A witness is a director that keeps a copy
+//! of another director's session until the session is replicated.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};

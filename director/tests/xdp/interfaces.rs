@@ -1,4 +1,4 @@
-//! A director with two interfaces, one towards clients and one towards backends, on two veth pairs.
+//! Tests a director with two interfaces, one towards clients and one towards backends, on two veth pairs.
 
 use std::net::Ipv4Addr;
 
@@ -119,7 +119,7 @@ fn interfaces_with_the_same_mac_are_refused() {
     assert!(error.contains("`d1` and `d0` have the same MAC address"), "{error}");
 }
 
-/// The remaining interface keeps the workers running, and their sockets on the removed one merely go idle.
+/// The remaining interface keeps the workers running, and their sockets on the removed interface merely go idle.
 #[test]
 fn losing_one_interface_is_a_failure() {
     if !common::privileged() {

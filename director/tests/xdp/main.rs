@@ -1,4 +1,4 @@
-//! Tests of the XDP program, the sockets and the workers, on veth pairs in network namespaces.
+//! Tests the XDP program, the sockets and the workers, on veth pairs in network namespaces.
 
 #[path = "../common/mod.rs"]
 mod common;

@@ -1,4 +1,6 @@
 //! Tests which packets the XDP program, sockets and workers take from a real kernel, on a veth pair.
+//!
+//! A local IP (LIP) is a source address that directors use towards backends.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};

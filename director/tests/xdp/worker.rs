@@ -1,5 +1,8 @@
 //! Tests workers in unusual situations: after a stall, when the interface goes down for a while, without native XDP,
 //! and with a changed priority.
+//!
+//! A stall is a long pause of a worker thread. The packet core is the part of a worker that decides what happens to
+//! each frame; it performs no I/O.
 
 use std::net::Ipv4Addr;
 use std::sync::mpsc;

@@ -1,9 +1,12 @@
-//! Forced removal of sessions that are still carrying packets.
+//! Removes the sessions of a listener or backend that an operator has removed by force.
+//!
+//! The store is the set of Raft groups (shards) that replicate sessions to all directors.
 //!
 //! A draining listener or backend stays in the configuration until its sessions have ended. If it disappears earlier,
 //! an operator has forced the removal. Its sessions are then removed too, because another machine may get the backend's
-//! address. Every director frees its copies and refuses further ones, which slower directors may still report and which
-//! the store keeps until they expire. Later packets of those sessions are treated as unknown.
+//! address. Every director frees its copies of these sessions. It also refuses further copies, because slower directors
+//! may still report the sessions and the store keeps them until they expire. Later packets of those sessions are
+//! treated as unknown.
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;
@@ -21,15 +24,16 @@ use crate::session::table::SessionTable;
 use crate::session::{Side, Slot};
 use crate::tables::ConfiguredIds;
 
-/// The number of records scanned per guest registration. Freed slots cannot be reused during that time.
+/// The number of records to scan before registering again as a guest (a temporary reader of records). Freed slots
+/// cannot be reused while a guest is registered.
 const SCAN_CHUNK: u32 = 4_096;
 
 impl SessionTable {
     /// Updates the set of listeners and backends. Sessions of removed ones are freed, and refused from now on. Returns
     /// the number of sessions freed. Scans the slab if anything was removed.
     ///
-    /// Call it after giving the workers the new tables. An open based on the old tables is then refused, and retried
-    /// with the new ones.
+    /// Call this after giving the workers the new tables. An attempt to open a session with the old tables is then
+    /// refused, and is retried with the new tables.
     pub fn configure(&self, configured: &Arc<ConfiguredIds>) -> usize {
         let before = std::mem::replace(&mut *self.configured.write(), configured.clone());
         if !configured.has_removals_since(&before) {
@@ -75,7 +79,7 @@ impl SessionTable {
         self.check_configured(session.listener(), session.backend(), wait)
     }
 
-    /// Ends a session at once. False if `key` is not its client key any more.
+    /// Ends a session at once. Returns false if `key` is no longer the session's client key.
     pub fn remove(&self, slot: Slot, key: &FlowKey) -> bool {
         let _guest = self.slab.epochs.guest();
         let Some(version) = self.record(slot).live_version() else { return false };
@@ -90,7 +94,7 @@ impl SessionTable {
         for first in (0..end).step_by(SCAN_CHUNK as usize) {
             let _guest = self.slab.epochs.guest();
             for slot in (first..end.min(first + SCAN_CHUNK)).map(Slot) {
-                // Freeing by version: a record that was rewritten meanwhile is left alone.
+                // `free` checks the version, so a record that was rewritten meanwhile is left alone.
                 if let Some(version) = self.record(slot).live_version()
                     && predicate(&self.session(slot))
                     && self.free(slot, version, Wait::Yes)

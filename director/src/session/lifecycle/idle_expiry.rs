@@ -1,8 +1,11 @@
 //! Expires open TCP connections that were idle for their whole idle timeout.
 //!
-//! If both ends still have the connection, its session is kept: RFC 5382 REQ-5 asks for hours, and so do ssh users. If
-//! one end is gone, the other must be reset, or it would hang for ever. The connection may also have been active at a
-//! partitioned director. So an expired session stays in the table while these steps run:
+//! The two ends of a connection are the client and the backend. A session's owner is the director that forwards the
+//! client's packets. The store is the set of Raft groups (shards) that replicate sessions to all directors.
+//!
+//! If both ends still have the connection, its session is kept: RFC 5382 REQ-5 requires a timeout of hours, and ssh
+//! users expect one. If one end is gone, the other must be reset, or it would hang for ever. The connection may also
+//! have been active at a partitioned director. So an expired session stays in the table while these steps run:
 //!
 //! 1. For [`CANCEL_WINDOW_MS`], nothing is sent. The expiry is cancelled by a packet from either end, or by a director that saw
 //!    a packet within the timeout and proposes the session again.
@@ -48,7 +51,8 @@ const PROBE_INTERVAL_MS: u64 = 1_000;
 /// How long the leader leaves the probing to an owner that may have lost the session.
 const LEADER_DELAY_MS: u64 = 2 * PROBE_INTERVAL_MS;
 
-/// For how long clients are probed after their listener has given up their backend. A large table extends this.
+/// How long clients are probed after their listener has given up on their backend. With a large table, the probing
+/// lasts longer.
 const DEAD_BACKEND_PROBE_MS: u64 = 5 * PROBE_INTERVAL_MS;
 
 /// The maximum number of probes per end.
@@ -60,8 +64,8 @@ const REPLY_TIME_UNIT_MS: u64 = 64;
 /// The mask of a stored reply time. The value 0 means that the end has not replied.
 const REPLY_TIME_MASK: u64 = 0xffff;
 
-/// How many units must pass after the first reply before another counts as the reply to a later probe. An earlier one
-/// may be a duplicate made by the network.
+/// The number of time units that must pass after the first reply before another reply counts as the answer to a later
+/// probe. A reply that arrives sooner may be a copy made by the network.
 const MIN_REPLY_GAP: u64 = 400 / REPLY_TIME_UNIT_MS + 1;
 
 /// The longest time that a session waits to be probed.
@@ -130,7 +134,8 @@ impl ProbeBudget {
 /// The packet age that marks an expiring session in an answer to a query. It exceeds every timeout.
 const EXPIRING_AGE: u32 = u32::MAX;
 
-/// Whether the record's sender has the session as expiring. (An end that has replied there has its real age.)
+/// Whether the session is expiring at the director that sent the record. (For an end that has replied to a probe there,
+/// the record has the real packet age.)
 pub(in crate::session) fn is_expiring(remote: &SessionRecord) -> bool {
     remote.client.age_ms == EXPIRING_AGE || remote.backend_seen.age_ms == EXPIRING_AGE
 }
@@ -212,8 +217,8 @@ impl SessionTable {
         self.expiry_cancellation_disabled.store(true, std::sync::atomic::Ordering::Relaxed);
     }
 
-    /// Keeps a timed-out session until its ends have been probed. Returns false if there is no end to probe or the
-    /// table is nearly full. The caller must then free the session.
+    /// Keeps a timed-out session until its client and backend have been probed. Returns false if there is no end to
+    /// probe or the table is nearly full. The caller must then free the session.
     pub(in crate::session) fn begin_expiring(&self, record: Record<'_>, now: u64) -> bool {
         let flags = record.flags();
         let open = flags.established() && !flags.closing();
@@ -418,7 +423,7 @@ impl Step<'_> {
         self.now + PROBE_INTERVAL_MS
     }
 
-    /// Whether this director is to probe the session's ends. `first` is the earliest time for a probe.
+    /// Whether this director should probe the session's ends. `first_probe` is the earliest time for a probe.
     fn should_probe(&self, record: Record<'_>, bits: u64, first_probe: u64) -> bool {
         let leads = |shard: ShardId| self.policy.led_shards.contains(&shard);
         let orphaned = || {
@@ -431,7 +436,8 @@ impl Step<'_> {
     }
 
     /// Whether no other director probes this session, so that missing replies count as failures here. The leader also
-    /// probes sessions that a live owner has adopted, in case it has restarted, but does not learn of its resets.
+    /// probes sessions that a live owner has adopted, in case that owner has restarted, but the leader does not learn
+    /// of the resets that the owner sends.
     fn is_sole_prober(&self, record: Record<'_>, bits: u64) -> bool {
         let owner = record.owner();
         owner == self.table.me

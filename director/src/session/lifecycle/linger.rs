@@ -1,8 +1,11 @@
 //! Keeps a closed session, so that its local port is not reused while the backend may be in TIME_WAIT.
 //!
-//! This is only an optimisation: a new connection on that port might first get a reply for the old one, and have to
-//! retransmit its SYN. So a closed session is freed early when new sessions need the room. Otherwise a few thousand
-//! short connections per second would fill the table, and a thousand per second would use up one backend's ports.
+//! The store is the set of Raft groups (shards) that replicate sessions to all directors.
+//!
+//! This is only an optimisation: if the port is reused early, the new connection might first get a reply meant for the
+//! old connection and have to retransmit its SYN. So a closed session is freed early when new sessions need the room.
+//! Without that rule, a few thousand short connections per second would fill the table, and a thousand per second would
+//! use up the local ports for one backend.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::session::{CLOSE_LINGER_MS, SessionFlags};
@@ -15,7 +18,7 @@ const RECHECK_MS: u64 = 2_000;
 
 /// The result of checking a closed session.
 pub(in crate::session) enum Linger {
-    /// Free it, because new sessions need the room.
+    /// Free the session, because new sessions need the room.
     Evict,
     /// Check again at this time.
     Until(u64),
@@ -24,9 +27,9 @@ pub(in crate::session) enum Linger {
 impl SessionTable {
     /// If a closed session is kept because it may be only half-closed, returns the time of the next check.
     ///
-    /// With direct server return a session counts as closed from its client's FIN on, although the backend may still
-    /// be preparing an answer. Such a session stays for its whole idle timeout, like an open one. Most of them are
-    /// really closed, so they stay only while the table is less than half full.
+    /// With direct server return a session counts as closed from its client's FIN on, although the backend may still be
+    /// preparing an answer. Such a session stays for its whole idle timeout, like an open one. Most of these sessions
+    /// are really closed, so they stay only while the table is less than half full.
     pub(in crate::session) fn half_closed_recheck_at(
         &self,
         record: Record<'_>,

@@ -1,4 +1,4 @@
-//! The life cycle of a session on one director: opening, port reuse, expiry and removal.
+//! Implements the life cycle of a session on one director: opening, port reuse, expiry and removal.
 
 pub(super) mod forced_removal;
 pub(super) mod idle_expiry;

@@ -1,4 +1,8 @@
 //! Opens a session: checks the limits, allocates a slot, writes the record and inserts both index entries.
+//!
+//! The slab is the preallocated array of session records, and a slot is an index into it. L2 is the index from flow
+//! keys to sessions that all threads share. A port class is the set of local ports for one local IP (LIP), backend and
+//! hash bucket.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::Ordering;
@@ -32,15 +36,17 @@ pub struct NewSession {
     pub listener: ListenerId,
     /// The chosen backend.
     pub backend: BackendId,
-    /// How its packets are rewritten.
+    /// How the session's packets are rewritten.
     pub mode: ForwardingMode,
-    /// Its bucket (FullNAT: also that of the reply's destination port).
+    /// The session's bucket, a hash of the client's address, port and protocol. With full NAT, the local port belongs
+    /// to the same bucket.
     pub bucket: Bucket,
     /// The listener's idle timeout.
     pub idle_timeout_ms: u32,
-    /// The listener's replicate-after.
+    /// The listener's `replicate-after` setting.
     pub replicate_after: ReplicateAfter,
-    /// Unix time in ms; raised above the stamp of a session it replaces.
+    /// The creation time (Unix time in ms). If the session replaces another, the stamp is raised above the old
+    /// session's stamp.
     pub stamp: u64,
     /// The client's initial sequence number (TCP), 0 for UDP.
     pub isn: u32,
@@ -50,14 +56,15 @@ pub struct NewSession {
     pub seq_end: u32,
     /// Acknowledgement number of the first packet.
     pub ack: u32,
-    /// The session that it replaces under the same client key (a SYN on a closing session).
+    /// The session with the same client key that the new session replaces. It is set when a SYN arrives for a closing
+    /// session.
     pub replaces: Option<Slot>,
 }
 
 /// Why a session was not opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The table holds `max_sessions` sessions (or slots wait for quiescence).
+    /// The table holds `max_sessions` sessions, or its freed slots cannot be reused yet.
     #[error("the session table is full")]
     Full,
     /// The pool of half-open sessions is full.
@@ -129,9 +136,10 @@ impl SessionTable {
         Ok(slot)
     }
 
-    /// The slot and version of the holder of a reply key, if it is a closed `dnat` session that yields the key to `new`.
+    /// Returns the slot and version of the session that holds a reply key, if that is a closed `dnat` session that must
+    /// yield the key to `new`.
     ///
-    /// With `dnat` the reply key has the client's port, so the new session cannot choose another one.
+    /// With `dnat` the reply key has the client's port, so the new session cannot choose another reply key.
     fn closed_dnat(&self, holder: Target, new: &NewSession) -> Option<(Slot, u64)> {
         if new.mode != ForwardingMode::Dnat || new.replaces == Some(holder.slot()) {
             return None;

@@ -1,10 +1,13 @@
-//! Handles port reuse on a session that still looks open.
+//! Handles a client that reuses its port for a new connection while the old session still looks open.
+//!
+//! An incarnation distinguishes successive sessions with the same addresses and ports.
 //!
 //! If this director has missed the end of a connection, the next SYN from the same client port follows the old record
 //! to the old backend, which accepts it as a new connection. The SYN-ACK reveals this, because it acknowledges a
 //! different initial sequence number. (With direct server return, the client's next segment reveals it.) The new
-//! connection then gets its own record, with a new incarnation. Under the old incarnation it would lose to any session
-//! that a copy of the SYN opened at another director, although the client is not connected through that session.
+//! connection then gets its own record, with a new incarnation. A retransmission of the SYN may have opened a session
+//! at another director. With the old incarnation, the new connection would lose to that session, although the client is
+//! not connected through it.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::cluster::BackendId;
@@ -56,7 +59,8 @@ impl SessionTable {
                 if self.record(new).live_version().is_some() {
                     return Ok(new);
                 }
-                // A removal freed the new session before its entries were inserted. They must not stay (as in `index`).
+                // A removal freed the new session before its entries were inserted. The entries must not stay (as in
+                // `insert_keys`).
                 for side in [Side::Client, Side::Backend] {
                     let _ = self.unlink(new, side, Wait::Yes);
                 }

@@ -1,8 +1,12 @@
-//! The sweep scans the slab in small steps, frees ended sessions, and collects the changes to propose to the store. The
-//! caller sends them.
+//! Implements the sweep, which scans the slab in small steps, frees ended sessions, and collects the changes to propose
+//! to the store. The caller sends these changes.
 //!
-//! Every record stores the time at which it next needs attention (its *due* time), so a pass reads only one cache line
-//! of most sessions. Changing a record's flags makes it due at once.
+//! The slab is the preallocated array of session records, and a slot is an index into it. The store is the set of Raft
+//! groups (shards) that replicate sessions to all directors. A session's owner is the director that forwards the
+//! client's packets. A flush replicates all sessions at once, because a director is about to join, drain or undrain.
+//!
+//! Every record stores the time at which it next needs attention (its *due* time), so for most sessions a pass reads
+//! only one cache line. Changing a record's flags makes the record due at once.
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;
@@ -30,20 +34,21 @@ use crate::tables::ForwardingTables;
 /// A create or close that the store has not confirmed is proposed again after this time.
 const REPEAT_MS: u64 = 1_000;
 
-/// A session is adopted from a serving owner that has reported no client packet for this long.
+/// This director adopts a session from a serving owner that has reported no client packet for this long.
 const OWNER_SILENT_MS: u64 = 10_000;
 
 /// How long a session is kept beyond its expiry if its create was proposed but not confirmed.
 const UNCONFIRMED_MS: u64 = 5_000;
 
-/// How long, beyond a second idle limit, a session waits for the store to expire it. After that, the store is assumed
-/// to have lost it (for example when a shard was re-formed), and it is freed locally so that it does not leak.
+/// How long a session waits for the store to expire it, after its idle limit has passed twice. The store is then
+/// assumed to have lost the session (for example when a shard was re-formed), and the session is freed locally so that
+/// it does not leak.
 const LOST_BY_STORE_MS: u64 = 600_000;
 
 /// The maximum rate, in sessions per second, at which adoptions from a departed owner are proposed.
 const ADOPTIONS_PER_S: u64 = 20_000;
 
-/// Replicate-after when the listener is gone.
+/// The `replicate-after` value for a session whose listener no longer exists.
 const DEFAULT_REPLICATE_AFTER_MS: u32 = 3_000;
 
 /// The state bits that other threads change and on which the sweep's decisions depend.
@@ -54,9 +59,9 @@ const CONCURRENT_BITS: u64 = state::FLAGS | state::ACKED | state::DETACHED | sta
 pub struct SweepPolicy<'a> {
     /// A change is planned: propose every session at once, half-open ones included.
     pub flush: bool,
-    /// The shards that have a quorum. Nothing is proposed to the other shards. Their expired sessions are freed locally
-    /// if the store has recorded the close, or if they are not open connections and room is needed. A shard without a
-    /// quorum does not affect the others.
+    /// The shards that have a quorum. Nothing is proposed to the other shards. The expired sessions of a shard without
+    /// a quorum are freed locally if the store has recorded the close, or if they are not open connections and room is
+    /// needed. A shard without a quorum does not affect the others.
     pub quorum: ShardSet,
     /// The shards whose proposal queue is full. Changes to their sessions wait for a later pass, without delaying those
     /// of other shards.
@@ -86,7 +91,7 @@ pub struct SweepProgress {
     pub scanned: usize,
     /// Whether this step reached the end of the slab (the next one begins at its start).
     pub pass_complete: bool,
-    /// Sessions that a flush has to wait for, in the whole table, now.
+    /// The current number of sessions in the whole table that a flush has to wait for.
     pub unreplicated: u64,
     /// Creates proposed.
     pub created: usize,
@@ -96,12 +101,12 @@ pub struct SweepProgress {
     pub freed: usize,
 }
 
-/// Sweeps one table. There must be only one per table, because the records store what was proposed.
+/// Sweeps one table. There must be only one sweeper per table, because the records store what was proposed.
 pub struct Sweeper {
     handle: WorkerHandle,
     cursor: u32,
     pass: PassCounts,
-    /// Table time since when each shard has had a quorum without interruption.
+    /// For each shard, the table time since which it has had a quorum without interruption.
     quorum_since: [Option<u64>; BUCKETS],
     probes: Vec<Probe>,
     probe_budget: ProbeBudget,
@@ -150,7 +155,7 @@ impl Sweeper {
         self.probes.drain(..)
     }
 
-    /// The budget for a step every `interval_ms`, so that a pass takes half a second.
+    /// The number of records to scan per step so that a pass takes half a second, given one step every `interval_ms`.
     pub fn budget(table: &SessionTable, interval_ms: u64) -> usize {
         let slots = u64::from(table.slab.high_water());
         (slots * interval_ms / 500 + 64) as usize
@@ -224,14 +229,14 @@ impl Sweeper {
     }
 }
 
-/// The refresh interval of a session: a quarter of its idle timeout less up to an eighth of that,
-/// which depends on the slot, so that sessions opened together are not refreshed together.
+/// Returns a session's refresh interval, which is a quarter of its idle timeout. The interval is shortened by up to an
+/// eighth, depending on the slot, so that sessions opened together are not refreshed together.
 fn refresh_ms(record: Record<'_>, slot: Slot) -> u64 {
     let quarter = u64::from(high(record.get(word::TIMES))) / 4;
     quarter - quarter / 8 * u64::from(spread(slot)) / 256
 }
 
-/// A number below 256 that looks random (Fibonacci hashing).
+/// Derives a pseudo-random number below 256 from the slot (Fibonacci hashing).
 fn spread(slot: Slot) -> u32 {
     slot.0.wrapping_mul(0x9e37_79b9) >> 24
 }
@@ -338,8 +343,8 @@ impl Step<'_> {
         }
     }
 
-    /// Makes this director the owner if it sees the client and the owner does not. True if a departed
-    /// owner was replaced, which others should learn before the next refresh.
+    /// Makes this director the owner if it receives the client's packets and the current owner does not. Returns true
+    /// if a departed owner was replaced; the other directors should learn of that before the next refresh.
     fn adopt(&mut self, slot: Slot, record: Record<'_>, due: u64) -> bool {
         let seen_locally = record.get(word::CLIENT + half::LOCAL);
         let seen_remotely = record.get(word::CLIENT + half::REMOTE);
@@ -434,7 +439,8 @@ impl Step<'_> {
             // as long as the table and its port class have room.
             self.table.blocks_new_sessions(record)
         } else {
-            // Its create may be in flight. The store then expires it, and this director must not do so first.
+            // The session's create may be in flight. The store would then expire the session, and this director must
+            // not do so first.
             bits & state::PROPOSED == 0 || self.now >= expires + UNCONFIRMED_MS
         }
     }
@@ -515,7 +521,7 @@ impl Step<'_> {
         } else if flags.established() {
             record.get(word::CREATED) + self.replicate_after_ms(record)
         } else {
-            // Becoming established makes it due.
+            // The session becomes due when it is established.
             return expires;
         };
         if self.now < propose_at {

@@ -1,12 +1,14 @@
 //! Makes room for new sessions during a SYN flood.
 //!
-//! Half-open sessions have their own pool, and each port class has a quota of it. When either is full, a new session
-//! evicts a half-open one: the oldest of a few random candidates. A real client completes its handshake within one
-//! round trip, long before it would be evicted, while a flood's sessions never do. So a flood evicts its own sessions,
-//! and its cost does not grow with its duration.
+//! A port class is the set of local ports for one local IP (LIP), backend and hash bucket.
 //!
-//! The backend of an evicted session is reset, because it would keep retransmitting its SYN-ACK and the port is reused
-//! soon.
+//! Half-open sessions have their own pool, and each port class has a quota of half-open sessions. When the pool or the
+//! quota is full, a new session evicts the oldest of a few randomly chosen half-open sessions. A real client completes
+//! its handshake within one round trip, long before it would be evicted, while a flood's handshakes never complete. So
+//! a flood evicts its own sessions, and its cost does not grow with its duration.
+//!
+//! The backend of an evicted session is sent a reset. Without it, the backend would keep retransmitting its SYN-ACK to
+//! a local port that is soon reused.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::flow::{FlowKey, Protocol};
@@ -50,7 +52,8 @@ struct Candidate {
 }
 
 impl SessionTable {
-    /// Whether the number of half-open sessions indicates a flood. A flush then does not wait for them.
+    /// Whether the number of half-open sessions indicates a flood. During a flood, a flush (the immediate replication
+    /// before a planned change) does not wait for half-open sessions.
     pub fn is_flooded(&self) -> bool {
         let half_open = self.counts.half_open.load(Ordering::Relaxed);
         half_open >= (self.max_half_open / 2).min(FLOOD_THRESHOLD)

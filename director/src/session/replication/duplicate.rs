@@ -1,7 +1,11 @@
-//! Duplicate sessions. A retransmitted SYN opens a second session if the router sends it to another director.
+//! Resolves duplicate sessions. A duplicate arises when the router sends a retransmitted SYN to another director, which
+//! opens a second session for the same connection.
 //!
-//! Usually a witness detects this (see `state-store`) and notifies each director of the other's session. If the
-//! client's next segment arrives first and does not acknowledge the local backend's sequence number, the director
+//! A witness is a director that keeps a copy of another director's session until the session is replicated. The store
+//! is the set of Raft groups (shards) that replicate sessions to all directors.
+//!
+//! Usually a witness detects the duplicate (see `state-store`) and notifies each director of the other's session. If
+//! the client's next segment arrives first and does not acknowledge the local backend's sequence number, the director
 //! queries the others for the segment's session. The fate of the local session depends on its progress:
 //!
 //! - If its backend has not answered, an older duplicate replaces it at once.
@@ -40,8 +44,9 @@ use crate::session::table::SessionTable;
 use crate::session::transition::Transition;
 use crate::session::{Side, Slot};
 
-/// How long (ms) a half-open duplicate must still live to replace a session at once. If it expired right afterwards, a
-/// late SYN-ACK could bring back the replaced session from a witness, although its backend was reset.
+/// The minimum remaining lifetime (ms) that a half-open duplicate needs to replace a session at once. If the duplicate
+/// expired right afterwards, a late SYN-ACK could bring back the replaced session from a witness, although that
+/// session's backend was reset.
 const MIN_REMAINING_MS: u32 = 1_000;
 
 /// The result of matching a client's segment against a session's duplicate.
@@ -190,7 +195,8 @@ impl SessionTable {
         let matches_duplicate =
             |other: &SessionRecord| match other.flags.has(SessionFlags::BACKEND_ANSWERED) {
                 true => other.backend_seen.seq == ack,
-                // If its backend has denied the connection, the segment belongs to a third session or to none.
+                // If the duplicate's backend has denied the connection, the segment belongs to a third session or to
+                // none.
                 false => excluded && !other.flags.has(SessionFlags::DENIED),
             };
         if candidates.get(&key).is_some_and(|(_, other)| !matches_duplicate(other)) {
@@ -266,7 +272,8 @@ impl SessionTable {
         self.duplicates.resets.len() < QUEUE_CAPACITY / 2
     }
 
-    /// Queues the reset of a half-open backend connection. If the queue is full, the backend times it out itself.
+    /// Queues the reset of a half-open backend connection. If the queue is full, the backend times the connection out
+    /// itself.
     pub(in crate::session) fn reset_backend(&self, reset: HalfOpenReset) {
         let _ = self.duplicates.resets.push(reset);
     }

@@ -1,4 +1,7 @@
 //! Counts the sessions that a flush has to wait for.
+//!
+//! A flush replicates all sessions at once, because a director is about to join, drain or undrain. The store is the set
+//! of Raft groups (shards) that replicate sessions to all directors.
 #![forbid(unsafe_code)]
 
 use crate::session::Slot;
@@ -8,7 +11,7 @@ use crate::session::table::SessionTable;
 impl SessionTable {
     /// Counts the sessions created before `created_ms` that a flush has to wait for: those that the store lacks, and
     /// those whose handshake state it lacks. While new sessions keep arriving, [`unreplicated`](Self::unreplicated) may
-    /// never reach 0, but this count does once all older sessions are acknowledged. Scans the whole slab.
+    /// never reach 0, but this count reaches 0 once all older sessions are acknowledged. Scans the whole slab.
     pub fn unreplicated_before(&self, created_ms: u64) -> u64 {
         let before = created_ms + TIME_BASE_MS;
         let ignored_bits = if self.is_flooded() { state::HALF_OPEN } else { 0 };

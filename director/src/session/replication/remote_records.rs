@@ -1,4 +1,8 @@
-//! Inserts session records from other directors: those that the store applies (`sink`), and answers to queries.
+//! Inserts session records from other directors. A record arrives either from the store (see `store_sink`) or in the
+//! answer to a query.
+//!
+//! The store is the set of Raft groups (shards) that replicate sessions to all directors. L2 is the index from flow
+//! keys to sessions that all threads share.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::session::{
@@ -64,7 +68,8 @@ impl Source {
 
 impl SessionTable {
     /// Runs `visit` on the record for a key. The session may be ending, but its slot is not reused, because the caller
-    /// is a guest. Returns `Err` if the index shard is locked, which cannot happen with `Wait::Yes`.
+    /// is registered as a guest (a temporary reader of records). Returns `Err` if the index shard is locked, which
+    /// cannot happen with `Wait::Yes`.
     pub(in crate::session) fn with_record<T>(
         &self,
         key: &PackedKey,
@@ -238,7 +243,8 @@ impl SessionTable {
             let mut transition = Transition::QueryAnswered(remote.flags);
             if source == Source::Store {
                 transition = Transition::Stored(remote.flags);
-                // Record this before setting the flags, or the sweep would send them back to the store as a change.
+                // Record that the store has these flags before setting them, or the sweep would send them back to the
+                // store as a change.
                 self.note_stored_flags(record, remote.flags);
                 if remote.generation >= record.get(word::OWNER) as u32 {
                     self.set_owner(record, remote.owner, remote.generation);
@@ -251,9 +257,9 @@ impl SessionTable {
         Ok(merged.flatten())
     }
 
-    /// Proposes the local session again, because the store keeps another session under its key. The store would have
-    /// decided otherwise had it known that the local one is established. It now ignores updates of the local session,
-    /// but a new create wins. A session that is already expiring is not proposed.
+    /// Proposes the local session again, because the store keeps another session under the same key. The store chose
+    /// that session without knowing that the local session is established. The store now ignores updates of the local
+    /// session, but a new create would win. A session that is already expiring is not proposed.
     fn propose_over_stored(&self, holder: &Holder) {
         let record = self.record(holder.slot);
         let bits = record.get(word::STATE);

@@ -1,5 +1,9 @@
 //! Recovers sessions from the memory of this director's previous process.
 //!
+//! The slab is the preallocated array of session records, and a slot is an index into it. The store is the set of Raft
+//! groups (shards) that replicate sessions to all directors. A young session is a session that has not been replicated
+//! yet.
+//!
 //! The slab's memory outlives its process if a service manager keeps the file descriptor. The next process creates a
 //! new slab and copies the sessions that the store lacks, mainly young ones, from the old slab. All other sessions come
 //! from the store. A record's version word shows whether it was being written, and such records are skipped.
@@ -43,13 +47,13 @@ const CLEAN_SHUTDOWN: u64 = 1;
 /// Why no sessions are recovered from the previous process's memory.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
-    /// It cannot be mapped, or is not a session table.
+    /// The memory cannot be mapped, or is not a session table.
     #[error("the previous session table cannot be read: {0}")]
     Unreadable(#[from] io::Error),
-    /// A release with a different layout created it.
+    /// The memory was created by a software release with a different layout.
     #[error("the previous session table was created by a release with a different memory layout")]
     Layout,
-    /// It belongs to another cluster or director.
+    /// The memory belongs to another cluster or director.
     #[error("the previous session table belongs to another director or cluster")]
     Foreign,
     /// Too many processes in a row crashed soon after starting.
@@ -135,7 +139,8 @@ impl SessionTable {
         }
         let mut half_open = 0;
         let recover = |record: &Record<'_>| {
-            // More half-open sessions than this come from a flood. Real clients among them retransmit their SYN.
+            // Half-open sessions beyond this number come from a flood. Any real clients among them will retransmit
+            // their SYN.
             half_open += u32::from(!record.flags().established());
             (half_open <= FLOOD_THRESHOLD || record.flags().established())
                 && self.recover_session(*record, now)

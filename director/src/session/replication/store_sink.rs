@@ -1,7 +1,10 @@
 //! Applies the store's session changes to the table, and answers its lookups.
 //!
-//! The calls come from the store's apply threads (one at a time per shard) and from its network tasks. They register as
-//! guests of the quiescence protocol while they access records.
+//! The store is the set of Raft groups (shards) that replicate sessions to all directors. An incarnation distinguishes
+//! successive sessions with the same addresses and ports.
+//!
+//! The calls come from the store's apply threads (one at a time per shard) and from its network tasks. While these
+//! threads access records, they register as *guests*, which keeps the records from being reused.
 #![forbid(unsafe_code)]
 
 use std::collections::HashMap;

@@ -1,4 +1,8 @@
-//! Provides young sessions for registration with their witnesses: singly when they open, and all in a full resync.
+//! Provides the records of young sessions for registration with their witnesses. A session is registered when it opens,
+//! and all young sessions are registered again in a full resync.
+//!
+//! A young session is a session that has not been replicated yet. A witness is a director that keeps a copy of another
+//! director's session until the session is replicated.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::session::SessionRecord;
@@ -8,10 +12,11 @@ use crate::session::storage::record::{TIME_BASE_MS, state, word};
 use crate::session::table::SessionTable;
 
 impl SessionTable {
-    /// The record to register with the witnesses for the session in this slot, if it needs registering. It does if this
-    /// director owns it and the store lacks it or its handshake state. It also does, whatever its owner, if the backend
-    /// has denied the connection, because the owner may be gone or may never see the reset. Safe to call with a stale
-    /// slot; the result then describes the slot's current session.
+    /// Returns the record to register with the witnesses for the session in this slot, if the session needs
+    /// registering. That is the case if this director owns the session and the store lacks the session or its handshake
+    /// state. A session whose backend has denied the connection with a reset is registered whatever its owner, because
+    /// the owner may be gone or may never see the reset. A stale slot is safe; the result then describes the slot's
+    /// current session.
     pub fn young_record(&self, slot: Slot, now_ms: u64) -> Option<SessionRecord> {
         let record = self.record(slot);
         let version = record.live_version()?;

@@ -1,4 +1,6 @@
-//! The state that resolving duplicate sessions needs: records that are kept aside, and queues of pending work.
+//! Holds the state for resolving duplicate sessions: the records that are kept aside, and the queues of pending work.
+//!
+//! A duplicate is a second session for one connection, opened when a retransmitted SYN reaches another director.
 #![forbid(unsafe_code)]
 
 use std::collections::HashMap;
@@ -26,7 +28,7 @@ pub(in crate::session) const CANDIDATE_TIMEOUT_MS: u64 = 30_000;
 /// The backend's side of a half-open connection that is to be reset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HalfOpenReset {
-    /// The flow key from the backend to the LIP.
+    /// The flow key from the backend to the local IP (LIP).
     pub reply: FlowKey,
     /// The sequence number that the backend expects.
     pub seq: u32,

@@ -1,11 +1,14 @@
-//! L2: the index from a flow key to its slot and side, shared by all threads.
+//! Implements L2, the index that all threads share. It maps a flow key to a session's slot and side (direction).
 //!
-//! It is a dashmap of four-byte entries, used through its raw interface. Keys are stored only in the slab, where they
-//! have to be compared anyway. This makes the index a tenth of the size and saves one cache miss per lookup. The index
-//! is sized at startup and never grows (see [`shard_sizing`]).
+//! The slab is the preallocated array of session records, and a slot is an index into it.
 //!
-//! Callers take part in the quiescence protocol, as workers or guests, and an entry is removed before its slot is
-//! released. So a record's keys cannot change while they are being compared.
+//! The index is a dashmap of four-byte entries, used through its raw interface. Keys are stored only in the slab, where
+//! they have to be compared anyway. Omitting the keys shrinks the index to a tenth and saves one cache miss per lookup.
+//! The index is sized at startup and never grows (see [`shard_sizing`]). In this file, a shard is a separately locked
+//! part of the dashmap.
+//!
+//! Every caller is registered with the quiescence protocol, which delays the reuse of freed slots, and an entry is
+//! removed before its slot is released. So a record's keys cannot change while they are being compared.
 #![forbid(unsafe_code)]
 
 use ahash::RandomState;
@@ -38,7 +41,7 @@ impl Target {
     }
 }
 
-/// Whether a thread may wait for another one's short write to a shard. Workers may not.
+/// Whether a thread may wait for another thread's short write to a shard. Workers may not.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::session) enum Wait {
     Yes,

@@ -1,4 +1,4 @@
-//! Flow keys as five machine words: quick to hash, to compare, and to keep in atomics.
+//! Packs a flow key into five machine words, which are quick to hash and compare and can be stored in atomics.
 #![forbid(unsafe_code)]
 
 use std::hash::{Hash, Hasher};

@@ -1,4 +1,5 @@
-//! The data structures behind the session table. They do not depend on the table, and make no decisions about sessions.
+//! Provides the data structures behind the session table. They do not depend on the table, and make no decisions about
+//! sessions.
 
 pub(super) mod duplicate_queues;
 pub(super) mod index;

@@ -1,4 +1,7 @@
-//! Counts the local ports in use in each port class, in total and by half-open sessions.
+//! Counts the local ports in use in each port class: the total, and the number that half-open sessions use.
+//!
+//! A local IP (LIP) is a source address that directors use towards backends. A bucket is one of 64 hash values of the
+//! client's address, port and protocol.
 //!
 //! A class is a combination of LIP, backend and bucket. Classes are hashed into a fixed array of counters, so counting
 //! needs no allocation and no lookup. Two classes may share a counter (with 2,560 classes, about one in 25 does). They
@@ -21,7 +24,7 @@ pub(in crate::session) const CLASS_HALF_OPEN: u32 = CLASS_PORTS / 4;
 /// The counter index for modes other than full NAT. Those sessions use the client's own port, so no quota applies.
 const NO_QUOTA: usize = COUNTERS;
 
-/// The bits of the last key word that are the destination (local) port's bucket.
+/// The bits of the destination (local) port in the last key word that are not part of the port's bucket.
 const NON_BUCKET_BITS: u64 = 0xffc0 << 16;
 
 pub(in crate::session) struct ClassCounts {
@@ -36,7 +39,7 @@ fn zeros() -> Vec<AtomicU32> {
 }
 
 fn decrement(count: &AtomicU32) {
-    // Saturates at zero, which only a decrement without a matching increment could pass.
+    // The count saturates at zero. Only a decrement without a matching increment could take it lower.
     let outcome = count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
     debug_assert!(outcome.is_ok(), "a class count went below zero");
 }
@@ -71,8 +74,9 @@ impl ClassCounts {
         self.confined.store(confined, Ordering::Relaxed);
     }
 
-    /// Whether the ports in use are at least half as many as new sessions may use. The used ports may lie in the other
-    /// half of the class, in which case closed sessions are freed earlier than necessary.
+    /// Whether at least half of the ports available to new sessions are in use. If new sessions are confined to one
+    /// half of the class, ports in the other half are counted too, so closed sessions may be freed earlier than
+    /// necessary.
     pub(in crate::session) fn is_half_used(&self, index: usize) -> bool {
         let ports = CLASS_PORTS >> u32::from(self.confined.load(Ordering::Relaxed));
         self.used(index) >= ports / 2

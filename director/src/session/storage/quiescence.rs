@@ -1,4 +1,8 @@
-//! Quiescent-state-based reclamation: delays the reuse of freed slots until no worker can still hold them.
+//! Implements quiescent-state-based reclamation, which delays the reuse of a freed slot until no worker can still hold
+//! it.
+//!
+//! The slab is the preallocated array of session records, and a slot is an index into it. A worker is quiescent when it
+//! holds no slot, as it does between batches.
 //!
 //! The table has an epoch counter, and each worker publishes the epoch that it saw when it last held no slot. Slots
 //! freed before the counter reached `e` may be reused once every worker has published at least `e`.
@@ -33,8 +37,8 @@ impl Default for Epochs {
     }
 }
 
-/// A guard for brief access by a thread without a worker handle. Slots that the thread sees are not reused until the
-/// guard is dropped.
+/// Registers a thread without a worker handle (a *guest*) for brief access. Slots that the thread sees are not reused
+/// until this value is dropped.
 pub(in crate::session) struct Guest<'e>(&'e AtomicU64);
 
 impl Drop for Guest<'_> {
@@ -89,8 +93,8 @@ impl Epochs {
 
 /// One thread's registration in the quiescence protocol of a [`SessionTable`](crate::session::SessionTable).
 ///
-/// Slots that the thread looked up are not used again before its next [`quiescent`](Self::quiescent).
-/// Dropping the handle unregisters the thread.
+/// Slots that the thread looked up are not reused before its next [`quiescent`](Self::quiescent). Dropping the handle
+/// unregisters the thread.
 pub struct WorkerHandle {
     epochs: Arc<Epochs>,
     observed: ObservedEpoch,
@@ -100,8 +104,8 @@ impl WorkerHandle {
     /// Declares that this thread holds no slot. Called between batches; costs two plain memory accesses.
     #[inline]
     pub fn quiescent(&self) {
-        // Acquire: later lookups see what was removed before that epoch began. Release: reads of
-        // records made so far are over before a reuse of their slots.
+        // The acquire makes later lookups see every removal from before that epoch began. The release makes all earlier
+        // reads of records finish before their slots are reused.
         let epoch = self.epochs.current.load(Ordering::Acquire);
         self.observed.store(epoch, Ordering::Release);
     }

@@ -1,4 +1,8 @@
-//! The memory layout of a session record.
+//! Defines the memory layout of a session record.
+//!
+//! The store is the set of Raft groups that replicate sessions. The sweep is the periodic scan of all records. The fast
+//! lane is the XDP program's forwarding of established sessions inside the kernel. A flush replicates all sessions at
+//! once before a planned change.
 //!
 //! Every word is an atomic, so reading a record during a rewrite gives wrong values but no undefined behaviour. The
 //! version word detects this case. The keys and the other words marked *fixed* are written before the record goes
@@ -29,13 +33,13 @@ pub(in crate::session) mod word {
     pub const KEY: usize = 2;
     /// The table time at which the sweep must next examine the record.
     pub const DUE: usize = 7;
-    /// The key from backend to LIP. Mode and bucket are stored above the key bits of the last word. Fixed.
+    /// The key from backend to local IP. Mode and bucket are stored above the key bits of the last word. Fixed.
     pub const REPLY: usize = 8;
-    /// Listener (high half), backend. Fixed.
+    /// The listener ID (high half) and the backend ID (low half). Fixed.
     pub const TARGET: usize = 13;
-    /// Incarnation: stamp. Fixed.
+    /// The incarnation's timestamp. Fixed.
     pub const STAMP: usize = 14;
-    /// Incarnation: counter. Fixed.
+    /// The incarnation's counter. Fixed.
     pub const COUNTER: usize = 15;
     /// The client's direction: four words, see [`half`](super::half).
     pub const CLIENT: usize = 16;
@@ -46,14 +50,14 @@ pub(in crate::session) mod word {
     pub const TIMES: usize = 21;
     /// The indexes plus one of the fast lane's flow entries, or 0 for none: client (high half) and backend.
     pub const FLOW_ENTRIES: usize = 22;
-    /// Owner (high half), generation.
+    /// The owning director (high half) and the generation of its ownership (low half).
     pub const OWNER: usize = 23;
     /// The backend's direction.
     pub const BACKEND: usize = 24;
     /// Bits 0 to 15: the flags that the store is known to have. Bits 16 to 31: the flags last sent to it. High half:
     /// for an expiring session, the times of the client's and the backend's first idle probe reply.
     pub const REPORTED: usize = 28;
-    /// Incarnation: creator (high half), ISN. Fixed.
+    /// The incarnation's creating director (high half) and the client's initial sequence number. Fixed.
     pub const CREATOR: usize = 29;
     /// The table time of the last refresh that this director sent, or else of the record's insertion. For an expiring
     /// session, the time of its expiry.
@@ -65,13 +69,13 @@ pub(in crate::session) mod word {
 /// Offsets of the words within a direction. Local and remote observations have separate words and separate writers (a
 /// worker and the store's apply thread), so neither can overwrite the other's update.
 pub(in crate::session) mod half {
-    /// Table time of the last packet seen here; 0: none.
+    /// Table time of the last packet seen here, or 0 if there was none.
     pub const LOCAL: usize = 0;
-    /// Its sequence end (high half) and acknowledgement.
+    /// The end sequence number (high half) and acknowledgement number of the last packet seen here.
     pub const LOCAL_SEQ_ACK: usize = 1;
-    /// Table time of the last packet that another director reported; 0: none.
+    /// Table time of the last packet that another director reported, or 0 if there was none.
     pub const REMOTE: usize = 2;
-    /// Its sequence end and acknowledgement.
+    /// The end sequence number and acknowledgement number of the last reported packet.
     pub const REMOTE_SEQ_ACK: usize = 3;
 }
 
@@ -79,28 +83,28 @@ pub(in crate::session) mod half {
 pub(in crate::session) mod state {
     /// The mask of the session's flags.
     pub const FLAGS: u64 = 0xffff;
-    /// Counted in the pool of half-open sessions and in its port class.
+    /// The session is counted in the pool of half-open sessions and in its port class.
     pub const HALF_OPEN: u64 = 1 << 16;
-    /// A flush has to wait for it. Derived, see `transition.rs`.
+    /// A flush has to wait for the session. The bit is derived in `transition.rs`.
     pub const UNREPLICATED: u64 = 1 << 17;
-    /// Its listener disables replication.
+    /// The session's listener disables replication.
     pub const NEVER_REPLICATE: u64 = 1 << 18;
-    /// The store has it.
+    /// The store has the session.
     pub const ACKED: u64 = 1 << 19;
-    /// Its create was proposed at least once.
+    /// The session's create was proposed at least once.
     pub const PROPOSED: u64 = 1 << 20;
-    /// A newer session took its client key. It only reserves its local port during the backend's TIME_WAIT.
+    /// A newer session took the client key. This session only reserves its local port during the backend's TIME_WAIT.
     pub const DETACHED: u64 = 1 << 21;
-    /// Its owner is this director.
+    /// The session's owner is this director.
     pub const OWNED: u64 = 1 << 22;
-    /// This director has adopted it and has not yet sent that change to the store.
+    /// This director has adopted the session and has not yet sent that change to the store.
     pub const ADOPTED: u64 = 1 << 23;
-    /// Freed.
+    /// The session was freed.
     pub const DEAD: u64 = 1 << 24;
     /// Freed by a worker that could not lock the index. An index entry remains, and the next thread to find it removes
     /// it.
     pub const LINKED: u64 = 1 << 25;
-    /// It has timed out and the store no longer has it. It stays until its ends have been probed, or until it proves to
+    /// The session has timed out and the store no longer has it. It stays until its ends have been probed, or until it proves to
     /// be alive.
     pub const EXPIRING: u64 = 1 << 26;
     /// The client was sent a reset that it accepts.
@@ -109,11 +113,11 @@ pub(in crate::session) mod state {
     pub const BACKEND_RESET: u64 = 1 << 28;
     /// The lower of two bits that count how often the ends were probed.
     pub const PROBES_SHIFT: u32 = 29;
-    /// Its owner departed while it was expiring.
+    /// The session's owner departed while it was expiring.
     pub const ORPHANED: u64 = 1 << 31;
     /// Eligible for the fast lane: its packets may be forwarded without a worker. Derived, see `transition.rs`.
     pub const FAST_LANE_ELIGIBLE: u64 = 1 << 32;
-    /// It was entered into the fast lane.
+    /// The session was entered into the fast lane.
     pub const IN_FAST_LANE: u64 = 1 << 33;
     /// A worker has forwarded one of its packets while it was eligible for the fast lane.
     pub const FORWARDED_ELIGIBLE: u64 = 1 << 34;
@@ -124,15 +128,15 @@ pub(in crate::session) mod state {
     pub const NO_UPDATES: u64 = NEVER_REPLICATE | DETACHED | DEAD | EXPIRING;
     /// Another director has a duplicate session. The client's next segment decides which one stays.
     pub const HAS_DUPLICATE: u64 = 1 << 40;
-    /// It came from another director, or the other directors were queried for a duplicate session.
+    /// The session came from another director, or the other directors were queried for a duplicate session.
     pub const QUERIED: u64 = 1 << 41;
-    /// Its backend was sent a SYN with a different initial sequence number.
+    /// The session's backend was sent a SYN with a different initial sequence number.
     pub const FOREIGN_SYN: u64 = 1 << 42;
-    /// Its local sequence numbers are far from the replicated ones.
+    /// The session's local sequence numbers are far from the replicated ones.
     pub const SEQ_DRIFTED: u64 = 1 << 43;
-    /// Its backend was probed for its sequence numbers.
+    /// The session's backend was probed for its sequence numbers.
     pub const PROBED: u64 = 1 << 44;
-    /// Its backend was probed a second time.
+    /// The session's backend was probed a second time.
     pub const PROBED_TWICE: u64 = 1 << 45;
     /// The offset of the 16 bits that hold the time of the first or second probe, in units of `PROBED_UNIT_MS`.
     pub const PROBED_AT_SHIFT: u32 = 48;
@@ -372,7 +376,7 @@ impl Record<'_> {
         }
     }
 
-    /// Table time of the last packet of either side that this director saw itself; 0: none.
+    /// Table time of the last packet of either side that this director saw itself, or 0 if there was none.
     pub(in crate::session) fn last_local_packet(&self) -> u64 {
         self.get(word::CLIENT + half::LOCAL).max(self.get(word::BACKEND + half::LOCAL))
     }

@@ -1,6 +1,8 @@
-//! Keeps aside the store records that the table refused, so that queries still find them and their insertion can be
-//! retried. If there are too many to keep, the table becomes *incomplete*. It then denies no key until the store has
-//! done a full resync of the affected shards.
+//! Keeps aside the records from the store that the session table refused, so that queries still find them and their
+//! insertion can be retried. If there are too many records to keep, the table becomes *incomplete*. An incomplete table
+//! never answers "no such session" until the store has resent all sessions of the affected shards (a full resync).
+//!
+//! The store is the set of Raft groups (shards) that replicate sessions to all directors.
 #![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, HashMap};
@@ -40,7 +42,7 @@ impl RefusedRecord {
     }
 }
 
-/// The records, by client key; behind the lock of [`RefusedRecords`].
+/// The refused records, indexed by client key. The lock in [`RefusedRecords`] protects them.
 #[derive(Default)]
 pub(in crate::session) struct Records {
     max_records: usize,

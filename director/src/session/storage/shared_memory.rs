@@ -1,4 +1,7 @@
-//! Memory for the slab that can outlive the process: a memfd, which a service manager may keep.
+//! Provides memory for the slab that can outlive the process. The memory is a memfd, whose descriptor a service manager
+//! may keep.
+//!
+//! The slab is the preallocated array of session records, and a slot is an index into it.
 #![allow(unsafe_code)]
 
 use std::ffi::c_void;

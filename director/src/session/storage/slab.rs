@@ -1,9 +1,11 @@
-//! The slab: memory for all records, allocated once, and the lists of unused slots.
+//! Implements the slab: the memory for all session records, which is allocated once, and the lists of unused slots. A
+//! slot is the index of a record.
 //!
 //! A record is [`WORDS`] atomic words on four cache lines of its own. The memory comes zeroed from the kernel and is
 //! touched only when a slot is first used, so a large limit costs address space, not memory. It can outlive the process
-//! ([`crate::session::replication::restart_recovery`]). Unused slots form two intrusive lists, which need no allocation and cannot overflow: the *free*
-//! list, and *limbo* for slots that wait until all workers have been quiescent.
+//! ([`crate::session::replication::restart_recovery`]). Unused slots form two intrusive lists, which need no allocation
+//! and cannot overflow: the *free* list, and *limbo* for slots that wait until all workers have been quiescent (have
+//! held no slot).
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;
@@ -36,7 +38,7 @@ pub(in crate::session) mod header {
     pub const SHUTDOWN: usize = 5;
 }
 
-/// Records on a small page.
+/// The number of records on an ordinary 4 KiB page.
 const PAGE_RECORDS: usize = 4_096 / (WORDS * size_of::<u64>());
 
 /// The number of slots that are prefaulted beyond those in use: two huge pages.
@@ -45,7 +47,7 @@ const PREFAULT_AHEAD: u32 = 16_384;
 /// Slots that were taken out of limbo together, and the epoch they wait for.
 #[derive(Default)]
 struct Pending {
-    /// Index + 1 of the first; 0: none.
+    /// The index of the first slot plus one, or 0 if there is none.
     head: u64,
     epoch: u64,
 }
@@ -53,18 +55,20 @@ struct Pending {
 pub(in crate::session) struct Slab {
     words: SharedWords,
     capacity: u32,
-    /// Memory of slots below this has been touched.
+    /// The memory of all slots below this index has been touched.
     prefaulted: AtomicU32,
-    /// Free list: index + 1 of its first (low half), a count of changes against ABA (high half).
+    /// The head of the free list. The low half is the first slot's index plus one, and the high half counts changes to
+    /// prevent the ABA problem.
     free: AtomicU64,
-    /// Limbo: index + 1 of its first.
+    /// The head of the limbo list: the first slot's index plus one.
     limbo: AtomicU64,
     pending: Mutex<Pending>,
     pub(in crate::session) epochs: Arc<Epochs>,
 }
 
 impl Slab {
-    /// Room for `capacity` records. Panics when the address space cannot hold them: at start only.
+    /// Allocates room for `capacity` records. Panics if the address space cannot hold them, which can happen only at
+    /// startup.
     pub(in crate::session) fn new(capacity: u32) -> Slab {
         let words = zeros(HEADER_WORDS + capacity as usize * WORDS);
         // This takes effect only if the system allows huge pages for shared memory (`shmem_enabled`).

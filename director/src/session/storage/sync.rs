@@ -1,5 +1,6 @@
-//! The synchronisation primitives of the slab, the records, the quiescence protocol and L2. The models in
-//! `tests/models` replace them with loom's, which explore every order in which loads and stores may take effect.
+//! Provides the synchronisation primitives for the session records, their reclamation and the shared session index. The
+//! models in `tests/loom_models` replace these primitives with loom's, which explore every order in which loads and
+//! stores may take effect.
 #![forbid(unsafe_code)]
 
 pub(in crate::session) use real_or_model::*;
@@ -15,11 +16,12 @@ mod real_or_model {
     pub(in crate::session) use crate::session::storage::shared_memory::SharedWords;
     use crate::session::storage::slab::WORDS;
 
-    /// The maximum number of concurrent guests. Further threads wait briefly.
+    /// The maximum number of concurrent guests (threads other than workers that access records). Further threads wait
+    /// briefly.
     pub(in crate::session) const GUESTS: usize = 64;
 
-    /// Zeros that cost memory only when they are touched. Panics when the address space cannot hold them: at
-    /// start only (see `Slab::new`).
+    /// Allocates zeroed words that use memory only once they are touched. Panics if the address space cannot hold them,
+    /// which can happen only at startup (see `Slab::new`).
     pub(in crate::session) fn zeros(words: usize) -> SharedWords {
         SharedWords::new(words).expect(
             "cannot allocate memory for max_sessions records; choose a smaller max_sessions",
@@ -41,7 +43,7 @@ mod real_or_model {
     use crate::session::storage::slab::WORDS;
     pub(in crate::session) use crate::session::tests::loom_models::mock_dashmap::DashMap;
 
-    /// One thread without a handle, which may be a guest twice at a time.
+    /// The models have one thread without a worker handle, and it may hold two guest registrations at once.
     pub(in crate::session) const GUESTS: usize = 2;
 
     pub(in crate::session) type SharedWords = Vec<AtomicU64>;

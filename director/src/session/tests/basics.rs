@@ -1,4 +1,8 @@
-//! Tests of opening and looking up sessions, of limits, and of releasing slots and ports.
+//! Tests opening and looking up sessions, the table's limits, and the release of slots and ports.
+//!
+//! The slab is the preallocated array of session records, and a slot is an index into it. A port class is the set of
+//! local ports for one local IP (LIP), backend and hash bucket. An incarnation distinguishes successive sessions with
+//! the same addresses and ports.
 
 use holdfast_schema::session::{SessionFlags, SessionSink};
 
@@ -217,7 +221,7 @@ fn flow_cache_drops_entries_of_freed_sessions() {
     }
     let all = lookup(&mut cache, &keys);
     for (n, pair) in all.chunks(2).enumerate() {
-        // A bucket may have overflowed: absent is allowed, wrong is not.
+        // A cache bucket may have overflowed, so a lookup may miss, but it must never return the wrong session.
         assert!(pair[0].is_none_or(|found| found == (slots[n], Side::Client)));
         assert!(pair[1].is_none_or(|found| found == (slots[n], Side::Backend)));
     }
@@ -253,7 +257,7 @@ fn operators_can_list_and_remove() {
     assert_eq!(table.stats().sessions, 3);
 }
 
-/// Other directors would take the reported numbers for the backend's real ones.
+/// Other directors would mistake stale sequence numbers for the backend's real ones.
 #[test]
 fn reused_slot_reports_no_stale_backend_numbers() {
     let (table, handle) = table(2);

@@ -1,4 +1,8 @@
-//! Tests of which sessions a planned change waits for, and which are registered with their witnesses meanwhile.
+//! Tests which sessions a flush waits for, and which sessions are registered with their witnesses meanwhile.
+//!
+//! A flush replicates all sessions at once, because a director is about to join, drain or undrain. The store is the set
+//! of Raft groups (shards) that replicate sessions to all directors. A witness is a director that keeps a copy of
+//! another director's session until the session is replicated.
 
 use holdfast_schema::session::{SessionFlags, SessionSink};
 
@@ -91,7 +95,8 @@ fn unstored_handshake_is_registered_with_witnesses() {
     assert_eq!(table.young_record(slot, 5), None);
 }
 
-/// The backend's reset may reach a director that neither sees the client nor opened the session, after the owner died.
+/// The backend denies a connection by resetting it. After the owner has died, that reset may reach a director that
+/// neither sees the client nor opened the session.
 #[test]
 fn any_director_registers_a_backend_denial() {
     let bench = Bench::new();

@@ -1,4 +1,4 @@
-//! Tests of removing listeners and backends that still have sessions.
+//! Tests the removal of listeners and backends that still have sessions.
 
 use holdfast_schema::cluster::ClusterState;
 use holdfast_schema::session::{SessionLookup, SessionSink};

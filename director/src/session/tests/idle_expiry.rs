@@ -1,4 +1,7 @@
-//! Tests of expiring idle connections: which director probes which end, and when.
+//! Tests the expiry of idle connections: which director probes which end, and when.
+//!
+//! The two ends of a connection are the client and the backend. A session's owner is the director that forwards the
+//! client's packets. The store is the set of Raft groups (shards) that replicate sessions to all directors.
 
 use holdfast_schema::bucket::ShardId;
 use holdfast_schema::flow::Protocol;
@@ -20,7 +23,7 @@ impl Bench {
         self.sweeper.take_probes().collect()
     }
 
-    /// A replicated session of this director, never used, that the store expires at `END`.
+    /// Opens a replicated session that is never used, and that the store expires at `END`.
     fn expired(&mut self, n: u32) -> Slot {
         let slot = self.replicated(n);
         self.expire(slot, END);
@@ -190,7 +193,7 @@ fn query_returns_expiring_session_after_delay() {
     assert_eq!(bench.table.find(&reply(1)).session(), Some(answer.clone()));
     let known = bench.table.session(slot).describe(END + 1_000);
     assert_eq!((answer.client.seq, answer.flags), (known.client.seq, known.flags));
-    // Idle beyond any timeout.
+    // The reported idle time exceeds every timeout.
     assert_eq!(answer.idle_ms(), u32::MAX);
 
     // The querying director installs it as expiring, and accepts probe replies at once.
@@ -262,7 +265,7 @@ fn session_probed_by_another_director_is_eventually_freed() {
     assert_eq!((stats.sessions, stats.ends_unprobed, stats.ends_unanswered), (0, 0, 0));
 }
 
-/// Another director forwarded the session while that director was partitioned.
+/// Another director forwarded the session's packets while it was cut off from the cluster.
 #[test]
 fn create_from_another_director_cancels_expiry() {
     let mut bench = Bench::new();

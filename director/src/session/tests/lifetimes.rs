@@ -1,4 +1,7 @@
-//! Tests of how long half-open and closed sessions are kept, and which sessions wait for a quorum.
+//! Tests how long half-open and closed sessions are kept, and which sessions wait for their shard's quorum.
+//!
+//! The store is the set of Raft groups (shards) that replicate sessions to all directors. A port class is the set of
+//! local ports for one local IP (LIP), backend and hash bucket.
 
 use holdfast_schema::bucket::{ShardId, ShardSet};
 use holdfast_schema::session::{
@@ -30,7 +33,7 @@ fn half_open_sessions_time_out() {
 fn unreplicated_session_awaits_quorum_while_room_remains() {
     let mut bench = Bench::new();
     bench.open(1, established(), 0);
-    // Without a quorum it cannot be proposed, and another director may have taken it over unnoticed.
+    // Without a quorum the session cannot be proposed, and another director may have taken it over unnoticed.
     assert_eq!(bench.pass(4_000, NO_QUORUM), []);
     assert_eq!(bench.progress.unreplicated, 1);
     bench.pass(2_000_000, NO_QUORUM);
@@ -46,7 +49,7 @@ fn unreplicated_session_awaits_quorum_while_room_remains() {
     assert_eq!(bench.table.sessions(), 223);
 }
 
-/// Otherwise a thousand short connections per second would use up the ports to their backend.
+/// Without eviction, a thousand short connections per second would use up the ports to their backend.
 #[test]
 fn closed_sessions_are_evicted_for_new_ones() {
     let closed = established()
@@ -130,7 +133,7 @@ fn stored_closed_session_is_not_evicted() {
     assert_eq!(lookup_slot(&table, &reply(2)), None);
 }
 
-/// No director sees whether the backend has closed too, so it may still be sending.
+/// No director sees whether the backend has closed too, so the backend may still be sending.
 #[test]
 fn closed_dsr_session_is_not_evicted() {
     let mut bench = Bench::new();
@@ -145,7 +148,7 @@ fn closed_dsr_session_is_not_evicted() {
     bench.pass(u64::from(TIME_WAIT_LINGER_MS) - 1, STEADY);
     assert_eq!(bench.progress.freed, 0);
     bench.pass(u64::from(TIME_WAIT_LINGER_MS), STEADY);
-    // The others may be half-closed, and stay while the table is less than half full.
+    // The other sessions may be half-closed, and stay while the table is less than half full.
     assert_eq!(bench.table.sessions(), bench.table.stats().capacity / 2 - 1);
 }
 
@@ -166,7 +169,7 @@ fn without_quorum_only_closed_sessions_expire() {
     assert_eq!(bench.pass(4_000, NO_QUORUM), [], "nothing is proposed");
     bench.pass(u64::from(TIME_WAIT_LINGER_MS) - 1, NO_QUORUM);
     assert_eq!(table.stats().sessions, 2);
-    // One extra millisecond, because the ages in its own create passed through the store.
+    // Add one millisecond, because the packet ages in the session's own create have passed through the store.
     bench.pass(u64::from(TIME_WAIT_LINGER_MS) + 1, NO_QUORUM);
     assert_eq!(table.stats().sessions, 1);
     bench.pass(2_000_000, NO_QUORUM);
@@ -175,7 +178,8 @@ fn without_quorum_only_closed_sessions_expire() {
     assert_eq!(bench.updates(2_002_000, STEADY).len(), 1);
 }
 
-/// Otherwise the store would still have the session as open when the quorum returns, and answer queries accordingly.
+/// If the session were freed first, the store would still have the session as open when the quorum returns, and answer
+/// queries accordingly.
 #[test]
 fn unreported_close_waits_for_quorum() {
     let mut bench = Bench::new();
@@ -193,7 +197,7 @@ fn unreported_close_waits_for_quorum() {
     assert_eq!(table.sessions(), 0);
 }
 
-/// It may have been established elsewhere before this director was partitioned.
+/// The session may have been established elsewhere before this director was partitioned.
 #[test]
 fn stored_half_open_session_waits_for_quorum() {
     let mut bench = Bench::new();

@@ -1,4 +1,6 @@
-//! Tests of the session table as a whole.
+//! Tests the session table as a whole.
+//!
+//! A local IP (LIP) is a source address that directors use towards backends.
 
 mod basics;
 mod flush;

@@ -1,4 +1,4 @@
-//! Tests of port reuse on a session that still looks open.
+//! Tests a client that reuses its port for a new connection while the old session still looks open.
 
 use holdfast_schema::session::SessionSink;
 

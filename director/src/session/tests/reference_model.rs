@@ -1,4 +1,6 @@
-//! The table against a reference model under random sequences of operations.
+//! Compares the session table with a reference model under random sequences of operations.
+//!
+//! The store is the set of Raft groups (shards) that replicate sessions to all directors.
 
 use std::collections::HashMap;
 
@@ -100,7 +102,7 @@ impl Model {
                 _ => remote.incarnation > entry.incarnation,
             };
             if !prevails {
-                // The store keeps the other session, so it no longer has this one.
+                // The store keeps the other session, so it no longer has this session.
                 entry.acked &= !acked;
                 return;
             }
@@ -230,7 +232,7 @@ fn check(table: &SessionTable, model: &Model) {
     let class = |local| table.classes.counter_index(&PackedKey::new(&reply(local)));
     for local in 0..SPACE {
         assert_eq!(lookup_slot(table, &reply(local)).is_some(), taken(local), "port {local}");
-        // (Classes may share a count.)
+        // Several port classes may share one counter.
         let used =
             (0..SPACE).filter(|other| taken(*other) && class(*other) == class(local)).count();
         assert_eq!(table.class_used(&reply(local)) as usize, used, "class of port {local}");

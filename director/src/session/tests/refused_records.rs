@@ -1,4 +1,6 @@
-//! Tests of store records that the table refuses, and of the answers to queries for their keys.
+//! Tests records from the store that the session table refuses, and the answers to queries for their keys.
+//!
+//! The store is the set of Raft groups (shards) that replicate sessions to all directors.
 
 use std::sync::Arc;
 

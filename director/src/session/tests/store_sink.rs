@@ -1,4 +1,7 @@
-//! Tests of applying the store's changes, and of answering its lookups.
+//! Tests how the session table applies the store's changes and answers the store's lookups.
+//!
+//! The store is the set of Raft groups (shards) that replicate sessions to all directors. An incarnation distinguishes
+//! successive sessions with the same addresses and ports.
 
 use holdfast_schema::bucket::{BucketKey, ShardId, ShardTable};
 use holdfast_schema::session::{SessionFlags, SessionLookup, SessionSink, SessionUpdate};

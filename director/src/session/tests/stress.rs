@@ -1,5 +1,8 @@
-//! A multi-threaded stress test. A slot that a worker looked up must hold the same, correct session until the worker's
-//! next quiescent point.
+//! Stresses the session table from several threads. A slot that a worker looked up must hold the same, correct session
+//! until the worker's next quiescent point.
+//!
+//! The slab is the preallocated array of session records, and a slot is an index into it. A worker is quiescent when it
+//! holds no slot, as it does between batches.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -12,7 +15,7 @@ use super::super::{FlowCache, SweepPolicy, Sweeper};
 use super::*;
 use crate::tables::fixture;
 
-/// Few flows, so that threads collide, and few slots, so that each is reused often.
+/// There are few flows, so that threads collide, and few slots, so that each slot is reused often.
 const FLOWS: u32 = 48;
 const SLOTS: u32 = 512;
 
@@ -176,7 +179,7 @@ fn a_slot_never_changes_its_session_under_a_worker() {
     assert!(shared.replaced.load(Ordering::Relaxed) > 100, "sessions were replaced");
     // Nothing leaked: all sessions can be removed and all slots come back.
     let table = &shared.table;
-    // Otherwise the sweep would insert the refused records again.
+    // Without this step, the sweep would insert the refused records again.
     table.refused.lock().remove_where(|_| true);
     table.remove_where(|_| true);
     assert_eq!(table.sessions(), 0);

@@ -1,4 +1,8 @@
-//! Tests of the sweep. Each test plays the store, and chooses which proposals to confirm.
+//! Tests the sweep. Each test acts as the store, and chooses which proposals to confirm.
+//!
+//! The sweep is the periodic scan that frees ended sessions and proposes changes for replication. The store is the set
+//! of Raft groups (shards) that replicate sessions to all directors. A session's owner is the director that forwards
+//! the client's packets.
 
 use holdfast_schema::bucket::{ShardId, ShardSet};
 use holdfast_schema::session::{
@@ -33,7 +37,7 @@ impl Bench {
         Bench { table, worker, sweeper, forwarding, progress: SweepProgress::default() }
     }
 
-    /// One whole pass.
+    /// Runs one complete pass of the sweep.
     pub(super) fn pass(
         &mut self,
         now_ms: u64,
@@ -69,7 +73,7 @@ impl Bench {
         self.table.open(new_session(n, n, flags), now_ms).unwrap()
     }
 
-    /// An established session that the store has, opened at 0.
+    /// Opens an established session at time 0, and lets the store acknowledge it.
     pub(super) fn replicated(&mut self, n: u32) -> Slot {
         let slot = self.open(n, established(), 0);
         let creates = self.creates(3_000, STEADY);
@@ -256,7 +260,8 @@ fn serving_owner_keeps_session_until_silent() {
     session.touch(Side::Client, 5_000, 1, 1);
     assert_eq!(bench.pass(60_000, STEADY), []);
     assert_eq!(session.owner(), OTHER);
-    // At the refresh, the local packet is only five seconds later than the owner's last, which is too little.
+    // At the refresh, the local packet is only five seconds later than the owner's last, which is too soon for an
+    // adoption.
     let updates = bench.updates(226_000, STEADY);
     assert_eq!((updates[0].owner, updates[0].from), (OTHER, ME));
     session.touch(Side::Client, 226_100, 1, 1);
@@ -277,7 +282,7 @@ fn serving_owner_keeps_session_until_silent() {
     assert_eq!(table.stats().pass.owned, 1);
 }
 
-/// Two routers that hash differently send a client's packets to both of two directors.
+/// Two routers that hash differently send a client's packets to two different directors.
 #[test]
 fn session_seen_by_two_directors_keeps_owner() {
     let mut bench = Bench::new();
@@ -357,7 +362,7 @@ fn cancelled_expiry_proposes_session_again() {
     assert_eq!(bench.creates(11_001, STEADY).len(), 1);
 }
 
-/// The store applied the duplicate's create before the update that this session is established.
+/// The store applied the duplicate's create before it received the update that marks the local session as established.
 #[test]
 fn session_replaced_in_store_is_proposed_again() {
     let mut bench = Bench::new();
@@ -457,13 +462,13 @@ fn next_access_finishes_a_deferred_unlink() {
         bench
     };
     for held in [key(1), reply(1)] {
-        // The store finishes it when it inserts a record with the same keys.
+        // The store's thread finishes the unlink when it inserts a record with the same keys.
         let table = freed(held).table;
         let remote = record(1, 1, 5_000, established());
         table.created(&remote);
         assert_eq!(table.find(&held).session().unwrap().incarnation, remote.incarnation);
         assert_eq!((table.stats().refused, table.class_used(&reply(1))), (0, 1));
-        // A worker finishes it during a lookup, so the entry is gone in the next batch.
+        // A worker finishes the unlink during a lookup, so the entry is gone in the next batch.
         let table = freed(held).table;
         let busy = table.l2.hold_read_lock(&PackedKey::new(&held));
         assert_eq!(table.lookup(&held), Lookup::Contended, "a lookup may not wait for the lock");

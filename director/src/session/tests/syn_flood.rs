@@ -1,4 +1,7 @@
-//! Tests of SYN floods: new sessions find room, and clients that complete their handshake in time keep theirs.
+//! Tests that during a SYN flood new sessions find room, and that clients that complete their handshake in time keep
+//! their sessions.
+//!
+//! A port class is the set of local ports for one local IP (LIP), backend and hash bucket.
 
 use super::*;
 
@@ -47,7 +50,7 @@ fn real_clients_survive_a_syn_flood() {
 fn full_port_class_evicts_half_open_sessions() {
     let table = SessionTable::new(4 * HALF_OPEN, HALF_OPEN, ME, 1);
     let worker = table.slab.epochs.register();
-    // All of one bucket: 252 of the 1,008 ports may be half-open.
+    // All sessions use one port class, in which 252 of the 1,008 ports may be half-open.
     for n in 0..900 {
         let slot = table.open(new_session(n, 64 * n, OPENED), u64::from(n)).expect("room");
         assert!(table.verify(slot, Side::Client, &key(n)).is_some());

@@ -1,4 +1,7 @@
-//! Tests client ACKs for a backend whose sequence number no director knows. The director then probes that backend.
+//! Tests client ACKs for a backend whose sequence number no director knows. The director then probes that backend. A
+//! backend that does not have the connection *denies* it by replying with a reset.
+//!
+//! A duplicate is a second session for one connection, opened when a retransmitted SYN reaches another director.
 
 use holdfast_director::core::{DropReason, MissAnswer, Verdict};
 use holdfast_schema::session::{SessionFlags, SessionRecord};
@@ -55,8 +58,8 @@ fn ack_for_unknown_backend_isn_triggers_a_probe() {
     }
 }
 
-/// By then the backend would have retransmitted its SYN-ACK if the client had not answered it, so its packets most
-/// likely pass through another director. But a backend that denies the connection never gets the client's data.
+/// After two probes, the backend would have retransmitted its SYN-ACK if the client had not answered it, so its packets
+/// most likely pass through another director. But a backend that denies the connection never gets the client's data.
 #[test]
 fn twice_probed_backend_is_accepted_unless_it_denies() {
     for (early, late) in [
@@ -130,7 +133,7 @@ fn data_waits_until_backend_had_time_to_deny() {
     second.lab.check_counters();
 }
 
-/// The denying backend has already been sent data, because it was silent for too long.
+/// The backend that denies the connection has already been sent data, because it did not reply for too long.
 #[test]
 fn a_denial_never_reaches_the_client() {
     let mut second = SecondDirector::new(46_023);

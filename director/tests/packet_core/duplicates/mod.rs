@@ -1,4 +1,7 @@
 //! Tests duplicate sessions, which arise when a retransmitted SYN opens a session on a second director.
+//!
+//! A parked packet is held in memory, usually while the director queries other directors for its session. A witness is
+//! a director that keeps a copy of another director's session until the session is replicated.
 
 mod backend_probes;
 
@@ -168,7 +171,8 @@ fn unanswered_session_yields_to_older_duplicate_at_once() {
     assert!(second.resets().is_empty());
 }
 
-/// Otherwise both sessions would be gone after the next sweep, and the client's next segment would find neither.
+/// If the expired duplicate replaced the session, both would soon be freed, and the client's next segment would find
+/// neither.
 #[test]
 fn expired_duplicate_does_not_replace_the_session() {
     let mut second = SecondDirector::new(46_020);
@@ -239,7 +243,8 @@ fn client_ack_decides_when_both_backends_answered() {
     }
 }
 
-/// The client may belong to a third duplicate, so a mismatch with the local session does not select the denied one.
+/// The client may belong to a third duplicate, so a mismatch with the local session does not select the duplicate whose
+/// backend has denied the connection.
 #[test]
 fn denied_duplicate_is_not_chosen_by_elimination() {
     let mut second = SecondDirector::answered(46_028);
@@ -404,7 +409,7 @@ fn segment_matching_neither_duplicate_decides_nothing() {
     assert_eq!(second.lab.sent(&ack.bytes()), second.to_first(&ack)[0].1);
 }
 
-/// The sequence numbers of two backends are close to each other in one of 4,096 cases.
+/// In one of 4,096 cases, the sequence numbers of two backends are close to each other.
 #[test]
 fn exact_match_of_duplicate_beats_near_local_match() {
     let mut second = SecondDirector::answered(46_018);

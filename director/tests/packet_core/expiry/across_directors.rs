@@ -1,8 +1,11 @@
-//! The endpoints of an expired connection may answer a director other than the one that probed them.
+//! Tests the expiry of a connection whose endpoints answer a director other than the one that probed them.
+//!
+//! A session's owner is the director that forwards the client's packets. The store is the set of Raft groups (shards)
+//! that replicate sessions to all directors.
 
 use super::*;
 
-/// The director that created the session has died, and this one has the session only from the store. Its sequence
+/// The director that created the session has died, and this director has the session only from the store. Its sequence
 /// numbers may be one packet old, like those of a refresh.
 #[test]
 fn leader_probes_both_endpoints_after_owner_departs() {

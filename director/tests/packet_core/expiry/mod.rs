@@ -1,4 +1,7 @@
 //! Tests the expiry of idle connections: probes of both endpoints, their answers, resets, and signs of life.
+//!
+//! The store is the set of Raft groups (shards) that replicate sessions to all directors. The sweep is the periodic
+//! scan that frees ended sessions and proposes changes for replication.
 
 use holdfast_director::core::{Count, DropReason, MissAnswer, Verdict};
 use holdfast_director::session::{SweepPolicy, Sweeper};

@@ -1,5 +1,8 @@
-//! A backend's TCP, as permissive as real stacks can be configured: it accepts data in a SYN, may use Linux's SYN
-//! cookies, takes urgent bytes out of the stream, and lets later IPv4 fragments overwrite earlier ones.
+//! Models a backend's TCP stack that is as permissive as real stacks can be configured to be. The model accepts data in
+//! a SYN, may use Linux's SYN cookies, takes urgent bytes out of the stream, and lets later IPv4 fragments overwrite
+//! earlier ones.
+//!
+//! TOA is a TCP option (kind 254) that passes the client's address to the backend.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

@@ -1,4 +1,7 @@
-//! A hostile client tries to choose the address that its backend sees. The backend reassembles fragments and streams.
+//! Tests that a hostile client cannot choose the client address that its backend sees. The simulated backend
+//! reassembles fragments and streams.
+//!
+//! TOA is a TCP option (kind 254) that passes the client's address to the backend.
 
 mod backend;
 
@@ -127,7 +130,7 @@ impl Attack {
         let payload = vec![FORGED; *[0, 0, 1, 60, 120].choose(&mut self.rng).unwrap()];
         let mut frame = write_with(&self.case.to_vip(Protocol::Tcp, tcp, &payload), &options);
         if self.rng.random_ratio(1, 8) {
-            // The backend does not verify checksums, so this one may stay wrong.
+            // The backend does not verify checksums, so this checksum may stay wrong.
             let start = if self.case.client.is_ipv6() { 54 } else { 34 };
             frame[start + 13] |= URG;
             frame[start + 19] = self.rng.random_range(0..60);

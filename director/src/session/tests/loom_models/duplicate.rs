@@ -1,4 +1,7 @@
-//! Models of a session that is replaced by its duplicate while a worker forwards its packets.
+//! Uses loom to model a session that is replaced by its duplicate while a worker forwards its packets.
+//!
+//! A duplicate is a second session for one connection, opened when a retransmitted SYN reaches another director. The
+//! slab is the preallocated array of session records, and a slot is an index into it.
 
 use holdfast_schema::session::SessionSink;
 use loom::thread;

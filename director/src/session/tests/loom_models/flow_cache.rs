@@ -1,4 +1,5 @@
-//! Models of L1: a worker's cache holds sessions that other threads free.
+//! Uses loom to model L1, a worker's private session cache, while other threads free the cached sessions. L2 is the
+//! shared index behind the cache.
 
 use loom::thread;
 

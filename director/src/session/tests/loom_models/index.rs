@@ -1,4 +1,7 @@
-//! Models of L2: lookups while sessions are opened, freed and replaced.
+//! Uses loom to model lookups in L2 while sessions are opened, freed and replaced.
+//!
+//! L2 is the index from flow keys to sessions that all threads share. The slab is the preallocated array of session
+//! records, and a slot is an index into it.
 
 use loom::thread;
 

@@ -17,7 +17,7 @@ const WRITER: u32 = u32::MAX;
 
 type Shard<K, V> = RwLock<Table<(K, SharedValue<V>)>>;
 
-/// The part of dashmap's interface that L2 uses.
+/// The part of dashmap's interface that the session index uses.
 pub(in crate::session) struct DashMap<K, V, S> {
     shards: [Shard<K, V>; 1],
     hasher: PhantomData<S>,

@@ -1,5 +1,8 @@
-//! Models for loom: every order in which the loads and stores of two threads may take effect on weakly
-//! ordered memory, with a bounded number of preemptions.
+//! Checks the session table with loom. Each model runs in every order in which the loads and stores of two threads may
+//! take effect on weakly ordered memory, with a bounded number of preemptions.
+//!
+//! The slab is the preallocated array of session records, and a slot is an index into it. L2 is the index from flow
+//! keys to sessions that all threads share. L1 is a worker's private cache of that index.
 //!
 //! - `slab`: records, versions and epochs by themselves.
 //! - `index`: [`SessionTable`] with its real L2 ([`Index`](crate::session::storage::index::Index)).
@@ -14,7 +17,8 @@
 //! The models have limits. loom lets a load see any earlier store that it may legally see, but never a later one. So no
 //! model fails without the release in `WorkerHandle::quiescent` and the acquire in `Epochs::passed`, which keep reads
 //! of a record from seeing the next session's words. A model also has few sessions, two threads and a bounded number of
-//! preemptions. `tests/stress.rs` has many of each, but covers only the orders that happen to occur.
+//! preemptions. `tests/stress.rs` has many sessions, threads and preemptions, but covers only the orders that happen to
+//! occur.
 
 mod duplicate;
 mod flow_cache;
@@ -33,8 +37,8 @@ use super::*;
 /// The maximum number of steps in one execution. Opening a session alone takes about a hundred.
 const STEPS: usize = 20_000;
 
-/// The maximum number of preemptions in one execution. One is needed to start, and one more for each point at which the
-/// other thread must run next.
+/// The maximum number of preemptions in one execution. One preemption is needed to start, and another for each point at
+/// which the other thread must run next.
 const PREEMPTIONS: usize = 4;
 
 /// Runs a model in all orders.

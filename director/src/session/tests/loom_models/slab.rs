@@ -1,5 +1,9 @@
-//! Models of the slab alone: records, versions and epochs. The index is reduced to one atomic word that holds a slot or
-//! none. The slab's protocol must hold with weaker ordering than the real index's locks provide.
+//! Uses loom to model the slab alone: records, versions and epochs. The index is reduced to one atomic word that holds
+//! a slot or none. The slab's protocol must hold with weaker ordering than the real index's locks provide.
+//!
+//! The slab is the preallocated array of session records, and a slot is an index into it. A worker is quiescent when it
+//! holds no slot, as it does between batches. A guest is a thread other than a worker that has registered to access
+//! records briefly.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,7 +27,7 @@ impl Bench {
         Bench { slab: Slab::new(capacity), entry: AtomicU64::new(0) }
     }
 
-    /// One slot, and a session (7) in it.
+    /// Creates a slab with one slot, which holds the session with key 7.
     fn with_session() -> (Arc<Bench>, Slot, u64) {
         let bench = Arc::new(Bench::new(1));
         let slot = bench.slab.take().unwrap();
@@ -53,7 +57,7 @@ impl Bench {
         record.get(word::KEY) == key && record.is_unchanged(version)
     }
 
-    /// Ends the session in a slot, and begins the next one (8) as soon as there is a slot for it.
+    /// Ends the session in a slot, and opens the session with key 8 as soon as a slot is available.
     fn end_and_reuse(&self, slot: Slot, version: u64) {
         assert!(self.slab.record(slot).mark_free(version));
         self.entry.store(0, Ordering::Release);
@@ -68,7 +72,7 @@ impl Bench {
 }
 
 #[test]
-fn models_a_published_session_is_found_whole() {
+fn models_published_session_is_read_completely() {
     check(|| {
         let bench = Arc::new(Bench::new(1));
         let slot = bench.slab.take().unwrap();
@@ -87,7 +91,7 @@ fn models_a_published_session_is_found_whole() {
 /// A worker uses a slot while another thread frees the session. The slot must not be reused before the worker's next
 /// quiescent point.
 #[test]
-fn models_a_slot_in_use_is_not_used_again() {
+fn models_slot_in_use_is_not_reused() {
     check(|| {
         let (bench, slot, version) = Bench::with_session();
         let worker = bench.slab.epochs.register();
@@ -164,7 +168,7 @@ fn models_version_detects_torn_unguarded_read() {
 
 /// Threads without a worker handle register as guests.
 #[test]
-fn models_a_guest_keeps_slots_from_being_used_again() {
+fn models_guest_prevents_slot_reuse() {
     check(|| {
         let (bench, slot, version) = Bench::with_session();
         let other = bench.clone();
@@ -190,7 +194,7 @@ fn models_a_guest_keeps_slots_from_being_used_again() {
 }
 
 #[test]
-fn models_one_of_two_threads_ends_a_session() {
+fn models_concurrent_frees_succeed_only_once() {
     check(|| {
         let (bench, slot, version) = Bench::with_session();
         let other = bench.clone();
