@@ -274,8 +274,8 @@ pub fn corrected(ip: &[u8]) -> Vec<u8> {
     in_frame(&ip)
 }
 
-/// A router's ICMP error about a frame. The bytes are: a choice of type, the code, the MTU (two bytes), and a quarter of
-/// the quote's length (0: 548 bytes).
+/// A router's ICMP error about a frame. The bytes are: a choice of type, the code, the MTU (two bytes), and a quarter
+/// of the quote's length (0: 548 bytes).
 pub fn icmp_error(about: &[u8], bytes: &[u8]) -> Option<Vec<u8>> {
     let [kind, code, high, low, quoted] = Input(bytes).array();
     let to = Packet::in_frame(about)?.src;

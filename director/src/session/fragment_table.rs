@@ -211,7 +211,7 @@ mod tests {
         };
         let share = |flow: &FlowKey| address(flow) / (SHARE_ENTRIES * size_of::<Entry>());
         let busy = (2..).map(|n| flow(n, 1)).find(|busy| share(busy).abs_diff(share(&quiet)) > 1);
-        let busy = busy.expect("another share");
+        let busy = busy.expect("some source hashes to another share");
         assert!(table.put(&fragment(&quiet, 7), &quiet, 1));
         let evicted = (0..10_000).filter(|id| !table.put(&fragment(&busy, *id), &busy, 2)).count();
         assert_eq!(evicted, 10_000 - SHARE_ENTRIES);

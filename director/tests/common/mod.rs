@@ -38,8 +38,11 @@ impl Namespace {
     pub fn new() -> Namespace {
         std::thread::spawn(|| {
             // SAFETY: takes an integer; moves this short-lived thread alone.
-            check(unsafe { libc::unshare(libc::CLONE_NEWNET) }).expect("a new network namespace");
-            Namespace(File::open("/proc/thread-self/ns/net").expect("its descriptor"))
+            check(unsafe { libc::unshare(libc::CLONE_NEWNET) })
+                .expect("cannot create a network namespace");
+            Namespace(
+                File::open("/proc/thread-self/ns/net").expect("cannot open the network namespace"),
+            )
         })
         .join()
         .expect("a thread in a new network namespace")
@@ -51,7 +54,7 @@ impl Namespace {
             let inside = scope.spawn(|| {
                 // SAFETY: the descriptor is an open network namespace; moves this thread alone.
                 check(unsafe { libc::setns(self.0.as_raw_fd(), libc::CLONE_NEWNET) })
-                    .expect("entering the network namespace");
+                    .expect("cannot enter the network namespace");
                 work()
             });
             match inside.join() {
@@ -95,7 +98,7 @@ impl Namespace {
             // SAFETY: takes integers, creates a descriptor that is owned from here on.
             let socket = unsafe {
                 let fd = libc::socket(libc::AF_INET, libc::SOCK_DGRAM | libc::SOCK_CLOEXEC, 0);
-                check(fd).expect("a socket");
+                check(fd).expect("cannot open a socket");
                 OwnedFd::from_raw_fd(fd)
             };
             let mut argument = Value(command, value);
@@ -107,7 +110,7 @@ impl Namespace {
             request.ifr_ifru.ifru_data = (&raw mut argument).cast();
             // SAFETY: `request` and the argument it points to outlive the call.
             check(unsafe { libc::ioctl(socket.as_raw_fd(), 0x8946, &raw mut request) })
-                .expect("ethtool request");
+                .expect("the ethtool request failed");
         });
     }
 }
@@ -168,7 +171,7 @@ impl RawSocket {
     /// Opens a raw socket on an interface of the calling thread's network namespace.
     pub fn open(interface: &str) -> RawSocket {
         let all = (libc::ETH_P_ALL as u16).to_be();
-        let name = std::ffi::CString::new(interface).expect("a name");
+        let name = std::ffi::CString::new(interface).expect("the interface name has no NUL byte");
         // SAFETY: a valid C string.
         let index = unsafe { libc::if_nametoindex(name.as_ptr()) }.cast_signed();
         assert!(index > 0, "interface {interface}");
@@ -176,7 +179,7 @@ impl RawSocket {
         let fd = unsafe {
             let kind = libc::SOCK_RAW | libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK;
             let fd = libc::socket(libc::AF_PACKET, kind, i32::from(all));
-            check(fd).expect("a raw socket");
+            check(fd).expect("cannot open a raw socket");
             OwnedFd::from_raw_fd(fd)
         };
         let socket = RawSocket { fd, index };
@@ -189,7 +192,7 @@ impl RawSocket {
                 size_of::<libc::sockaddr_ll>() as u32,
             )
         })
-        .expect("binding a raw socket");
+        .expect("cannot bind the raw socket");
         socket
     }
 

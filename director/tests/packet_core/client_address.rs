@@ -208,7 +208,7 @@ pub(super) fn proxy_header(case: &Case) -> Vec<u8> {
         (std::net::IpAddr::V6(a), std::net::IpAddr::V6(b)) => {
             (0x21, [a.octets(), b.octets()].concat())
         }
-        _ => panic!("one family"),
+        _ => panic!("both addresses must be of the same family"),
     };
     let (from, to) = (case.client.port().to_be_bytes(), case.vip.port().to_be_bytes());
     let len = addresses.len() as u8 + 4;

@@ -79,7 +79,7 @@ pub(super) fn write_with(sent: &PacketSpec<'_>, options: &[u8]) -> Vec<u8> {
             };
             link.ip(etherparse::IpHeaders::Ipv6(header, Default::default()))
         }
-        _ => panic!("one family"),
+        _ => panic!("both addresses must be of the same family"),
     };
     let mut bytes = Vec::new();
     let (from, to) = (sent.src.port(), sent.dst.port());

@@ -176,7 +176,7 @@ fn core_seeds() -> Vec<(String, Vec<u8>)> {
     use script::{ADVANCE, ANSWER, PACKET, RAW, UDP_ASK};
     let packets = packets();
     let packet = |name: &str| {
-        let (_, bytes) = packets.iter().find(|(n, _)| *n == name).expect("a known name");
+        let (_, bytes) = packets.iter().find(|(n, _)| *n == name).expect("a packet has this name");
         step(PACKET, bytes)
     };
     let script = |names: &[&str]| -> Vec<u8> {

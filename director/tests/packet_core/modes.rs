@@ -108,7 +108,7 @@ fn error_about(packet: &[u8], router: IpAddr, icmp_types: (Icmpv4Type, Icmpv6Typ
             let net = link.ipv6(router.octets(), to.octets(), 50);
             net.icmpv6(icmp_types.1).write(&mut bytes, quote).unwrap();
         }
-        _ => panic!("one family"),
+        _ => panic!("both addresses must be of the same family"),
     }
     bytes
 }

@@ -36,7 +36,7 @@ fn too_big(frame: &[u8], mtu: u16) -> Vec<u8> {
             .ipv6(router.octets(), to.octets(), 9)
             .icmpv6(Icmpv6Type::PacketTooBig { mtu: mtu.into() })
             .write(&mut bytes, &frame[14..14 + 200]),
-        _ => panic!("one family"),
+        _ => panic!("both addresses must be of the same family"),
     }
     .unwrap();
     bytes
@@ -110,7 +110,9 @@ fn send_fragmentable(case: &mut Case, seq: u32, bytes: usize) -> Vec<Vec<u8>> {
 fn segment_without_df_is_cut_and_keeps_the_address() {
     for method in METHODS {
         let mut case = opened(method, (false, false));
-        let [frame] = &send_fragmentable(&mut case, 101, 1_460)[..] else { panic!("one frame") };
+        let [frame] = &send_fragmentable(&mut case, 101, 1_460)[..] else {
+            panic!("expected exactly one frame")
+        };
         assert_eq!(frame.len(), 14 + 1_500);
         match method {
             ClientAddress::Toa => assert_eq!(options(frame)[..2], [254, 8]),

@@ -356,7 +356,9 @@ fn a_session_freed_by_another_thread_is_not_used_again() {
     let (client, vip) = (at(CLIENT, 43_007), at(VIP, WEB));
     open(&mut lab, &Packet::tcp(client, vip, SYN, 100, 0));
     let key = FlowKey::new(Protocol::Tcp, client.into(), vip.into());
-    let Lookup::Found(slot, Side::Client) = lab.table.lookup(&key) else { panic!("known") };
+    let Lookup::Found(slot, Side::Client) = lab.table.lookup(&key) else {
+        panic!("the session was not found")
+    };
     assert!(lab.table.remove(slot, &key));
     let up = Packet::tcp(client, vip, ACK, 101, 501);
     assert_eq!(lab.process_one(&up.bytes()).0, Verdict::Parked, "the session is now unknown");

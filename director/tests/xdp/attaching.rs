@@ -103,7 +103,7 @@ fn helper_that_holds_the_program_until_it_is_killed() {
     let pool = Pool::start(&config(1, XdpMode::Native), [Addr::from(VIP)], [], |_, _| Reflector {
         announce: true,
     });
-    let _pool = pool.expect("the program");
+    let _pool = pool.expect("cannot attach the XDP program");
     loop {
         std::thread::park();
     }

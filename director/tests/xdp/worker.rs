@@ -188,7 +188,7 @@ fn auto_mode_falls_back_to_skb_with_a_reason() {
     drop(control);
     match pool.mode() {
         AttachedMode::Skb { reason } => assert!(reason.contains("no native XDP"), "{reason}"),
-        AttachedMode::Native => panic!("a macvlan with native XDP"),
+        AttachedMode::Native => panic!("a macvlan device unexpectedly supports native XDP"),
     }
     let raw = link.raw();
     let frame = datagram(MACVLAN, 1);

@@ -7,12 +7,12 @@
 //! users expect one. If one end is gone, the other must be reset, or it would hang for ever. The connection may also
 //! have been active at a partitioned director. So an expired session stays in the table while these steps run:
 //!
-//! 1. For [`CANCEL_WINDOW_MS`], nothing is sent. The expiry is cancelled by a packet from either end, or by a director that saw
-//!    a packet within the timeout and proposes the session again.
-//! 2. One director then probes both ends (`core/recovery/tcp_probe.rs`). That is the owner or, if the owner has departed, the
-//!    shard's current leader. (An owner that returns has lost the sessions that expired meanwhile.) The leader also
-//!    probes, two seconds later, if the owner may have restarted unnoticed. It assumes so unless the owner created the
-//!    session and its boot count is unchanged.
+//! 1. For [`CANCEL_WINDOW_MS`], nothing is sent. The expiry is cancelled by a packet from either end, or by a director
+//!    that saw a packet within the timeout and proposes the session again.
+//! 2. One director then probes both ends (`core/recovery/tcp_probe.rs`). That is the owner or, if the owner has
+//!    departed, the shard's current leader. (An owner that returns has lost the sessions that expired meanwhile.) The
+//!    leader also probes, two seconds later, if the owner may have restarted unnoticed. It assumes so unless the owner
+//!    created the session and its boot count is unchanged.
 //! 3. Any director that receives a reply evaluates it. The reply shows that the end is idle ("at rest") if it has the
 //!    recorded sequence numbers; anything else revives the session. One idle end proves little, because the other
 //!    end's packets may be lost or in flight. If both ends are idle, the connection is alive and the session is kept.
@@ -140,7 +140,8 @@ pub(in crate::session) fn is_expiring(remote: &SessionRecord) -> bool {
     remote.client.age_ms == EXPIRING_AGE || remote.backend_seen.age_ms == EXPIRING_AGE
 }
 
-/// Encodes, for [`word::REPORTED`], the ends that another director reports as idle. They count as having replied just now.
+/// Encodes, for [`word::REPORTED`], the ends that another director reports as idle. They count as having replied just
+/// now.
 pub(in crate::session) fn reported_idle_bits(remote: &SessionRecord) -> u64 {
     let sides = [(Side::Client, &remote.client), (Side::Backend, &remote.backend_seen)];
     let idle = sides.into_iter().filter(|(_, half)| half.age_ms != EXPIRING_AGE);

@@ -100,7 +100,8 @@ impl SessionSink for SessionTable {
             let Some(version) = record.live_version() else { continue };
             let (bits, bucket) = (record.get(word::STATE), record.bucket());
             let (key, incarnation) = (record.key(Side::Client), record.incarnation());
-            // The values belong to one session if the version is unchanged. `end_lost_session` checks the session again.
+            // The values belong to one session if the version is unchanged. `end_lost_session` checks the session
+            // again.
             if !record.is_unchanged(version)
                 || bits & state::ACKED == 0
                 || self.shard_of(bucket) != Some(shard)
@@ -151,8 +152,8 @@ impl SessionSink for SessionTable {
 }
 
 impl SessionTable {
-    /// Whether a store change for incarnation `incarnation` applies to this record. (A simulation disables the check to verify
-    /// that it detects the resulting failures.)
+    /// Whether a store change for incarnation `incarnation` applies to this record. (A simulation disables the check to
+    /// verify that it detects the resulting failures.)
     pub(in crate::session) fn applies_to(
         &self,
         incarnation: &Incarnation,
@@ -182,8 +183,8 @@ impl SessionTable {
         seen != 0 && age(now, seen) < limit
     }
 
-    /// Ends an acknowledged session that the store no longer has, unless it is active at this director. With `query_answer`,
-    /// its ends are probed first.
+    /// Ends an acknowledged session that the store no longer has, unless it is active at this director. With
+    /// `probe_ends`, its ends are probed first.
     fn end_lost_session(
         &self,
         key: &PackedKey,

@@ -38,8 +38,8 @@ pub struct YoungScan {
 }
 
 impl YoungScan {
-    /// Scans up to `slots` slots and visits at most `max_sessions` sessions. Returns whether the walk is complete. Sessions
-    /// that open in slots already scanned are not visited.
+    /// Scans up to `slots` slots and visits at most `max_sessions` sessions. Returns whether the walk is complete.
+    /// Sessions that open in slots already scanned are not visited.
     pub fn step(
         &mut self,
         table: &SessionTable,

@@ -45,8 +45,8 @@ pub(in crate::session) mod word {
     pub const CLIENT: usize = 16;
     /// Table time of creation. Fixed.
     pub const CREATED: usize = 20;
-    /// Idle timeout (high half) and replicate-after. [`LISTENER_REPLICATE_AFTER`](super::LISTENER_REPLICATE_AFTER) selects the listener's
-    /// value. Fixed.
+    /// Idle timeout (high half) and replicate-after. [`LISTENER_REPLICATE_AFTER`](super::LISTENER_REPLICATE_AFTER)
+    /// selects the listener's value. Fixed.
     pub const TIMES: usize = 21;
     /// The indexes plus one of the fast lane's flow entries, or 0 for none: client (high half) and backend.
     pub const FLOW_ENTRIES: usize = 22;
@@ -104,8 +104,8 @@ pub(in crate::session) mod state {
     /// Freed by a worker that could not lock the index. An index entry remains, and the next thread to find it removes
     /// it.
     pub const LINKED: u64 = 1 << 25;
-    /// The session has timed out and the store no longer has it. It stays until its ends have been probed, or until it proves to
-    /// be alive.
+    /// The session has timed out and the store no longer has it. It stays until its ends have been probed, or until it
+    /// proves to be alive.
     pub const EXPIRING: u64 = 1 << 26;
     /// The client was sent a reset that it accepts.
     pub const CLIENT_RESET: u64 = 1 << 27;
@@ -209,7 +209,8 @@ impl Record<'_> {
         self.0[word].store(value, Ordering::Relaxed);
     }
 
-    /// The version, if the record is live. Later reads are valid if [`is_unchanged`](Self::is_unchanged) then returns true.
+    /// The version, if the record is live. Later reads are valid if [`is_unchanged`](Self::is_unchanged) then returns
+    /// true.
     #[inline]
     pub(in crate::session) fn live_version(&self) -> Option<u64> {
         let version = self.0[word::VERSION].load(Ordering::Acquire);

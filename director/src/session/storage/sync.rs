@@ -62,7 +62,7 @@ mod real_or_model {
 
     impl<T> Mutex<T> {
         pub(in crate::session) fn lock(&self) -> loom::sync::MutexGuard<'_, T> {
-            self.0.lock().expect("not poisoned")
+            self.0.lock().expect("the lock is not poisoned")
         }
 
         pub(in crate::session) fn try_lock(&self) -> Option<loom::sync::MutexGuard<'_, T>> {

@@ -48,7 +48,7 @@ fn young_sessions_outlive_their_process() {
     let (next, recovered) = restart(&table, 3_000);
     assert_eq!(recovered.unwrap(), 2, "the third session comes from the store");
     let Lookup::Found(slot, Side::Backend) = next.lookup(&reply(1)) else {
-        panic!("not recovered")
+        panic!("the session was not recovered")
     };
     let session = next.session(slot);
     assert_eq!(session.key(), key(1));
@@ -59,7 +59,9 @@ fn young_sessions_outlive_their_process() {
     assert_eq!(next.lookup(&key(3)), Lookup::Absent);
     // The first session is registered with its witnesses and later proposed. The second is never replicated.
     assert!(next.young_record(slot, 3_000).is_some());
-    let Lookup::Found(never, _) = next.lookup(&key(2)) else { panic!("not recovered") };
+    let Lookup::Found(never, _) = next.lookup(&key(2)) else {
+        panic!("the session was not recovered")
+    };
     assert!(next.young_record(never, 3_000).is_none());
 }
 

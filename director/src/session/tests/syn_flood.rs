@@ -17,8 +17,9 @@ fn flood(table: &SessionTable, sessions: u32, ports: impl Fn(u32) -> u32) -> (u3
     let (mut clients, mut lost) = (std::collections::VecDeque::new(), (0, 0));
     for n in 0..sessions {
         let now_ms = 1_000 + u64::from(n / 10);
-        let slot =
-            table.open(new_session(n, ports(n), OPENED), now_ms).expect("room for a new session");
+        let slot = table
+            .open(new_session(n, ports(n), OPENED), now_ms)
+            .expect("the table has room for a new session");
         if n % 100 == 0 {
             clients.push_back((n, slot));
         }
@@ -52,7 +53,9 @@ fn full_port_class_evicts_half_open_sessions() {
     let worker = table.slab.epochs.register();
     // All sessions use one port class, in which 252 of the 1,008 ports may be half-open.
     for n in 0..900 {
-        let slot = table.open(new_session(n, 64 * n, OPENED), u64::from(n)).expect("room");
+        let slot = table
+            .open(new_session(n, 64 * n, OPENED), u64::from(n))
+            .expect("the table has room for a new session");
         assert!(table.verify(slot, Side::Client, &key(n)).is_some());
         worker.quiescent();
     }
@@ -67,7 +70,7 @@ fn dnat_sessions_have_no_class_quota() {
     let table = SessionTable::new(4 * HALF_OPEN, HALF_OPEN, ME, 1);
     for n in 0..900 {
         let new = NewSession { mode: ForwardingMode::Dnat, ..new_session(n, 64 * n, OPENED) };
-        table.open(new, u64::from(n)).expect("room");
+        table.open(new, u64::from(n)).expect("the table has room for a new session");
     }
     assert_eq!((table.stats().half_open, table.stats().half_open_evicted), (900, 0));
 }

@@ -490,11 +490,11 @@ fn third_director_queries_again_with_the_ack_number() {
     let ack = second.ack(OWN_ISN);
     second.lab = Lab::new();
     assert_eq!(second.lab.process_one(&ack.bytes()).0, Verdict::Parked);
-    let [plain] = second.lab.take_queries()[..] else { panic!("not one query") };
+    let [plain] = second.lab.take_queries()[..] else { panic!("expected exactly one query") };
     assert_eq!(plain.ack, None, "only a plain query can be denied");
     assert_eq!(second.found(&plain, &older), []);
     second.lab.advance_ms(5);
-    let [by_ack] = second.lab.take_queries()[..] else { panic!("not one query") };
+    let [by_ack] = second.lab.take_queries()[..] else { panic!("expected exactly one query") };
     assert_eq!(by_ack.ack, Some(OWN_ISN + 1));
     assert_eq!(second.found(&by_ack, &newer), second.to_own(&ack));
     assert!(second.record().flags.established());

@@ -393,13 +393,13 @@ fn sign_of_life_is_forwarded_and_cancels_expiry() {
 }
 
 fn with_numbers(packet: Packet, more_seq: u32, more_ack: u32) -> Packet {
-    let L4::Tcp { flags, seq, ack, options } = packet.l4 else { panic!("TCP") };
+    let L4::Tcp { flags, seq, ack, options } = packet.l4 else { panic!("expected a TCP packet") };
     let (seq, ack) = (seq.wrapping_add(more_seq), ack.wrapping_add(more_ack));
     Packet { l4: L4::Tcp { flags, seq, ack, options }, ..packet }
 }
 
 fn with_flags(packet: Packet, flags: u8) -> Packet {
-    let L4::Tcp { seq, ack, options, .. } = packet.l4 else { panic!("TCP") };
+    let L4::Tcp { seq, ack, options, .. } = packet.l4 else { panic!("expected a TCP packet") };
     Packet { l4: L4::Tcp { flags, seq, ack, options }, ..packet }
 }
 

@@ -9,9 +9,9 @@
 //! - `flow_cache`: the real L1 ([`FlowCache`]) over such a table.
 //! - `duplicate`: a session that is replaced by its duplicate.
 //!
-//! loom cannot instrument dashmap, so [`mock_dashmap`] replaces it with one list behind a lock made of loom's atomics. The code
-//! around it is the production code: trying or waiting for the lock, comparing keys in the slab, and removing the
-//! entries of freed sessions. Counters, and locks that are never held across a step of the protocol, are ordinary
+//! loom cannot instrument dashmap, so [`mock_dashmap`] replaces it with one list behind a lock made of loom's atomics.
+//! The code around it is the production code: trying or waiting for the lock, comparing keys in the slab, and removing
+//! the entries of freed sessions. Counters, and locks that are never held across a step of the protocol, are ordinary
 //! ones, whose orderings are not explored.
 //!
 //! The models have limits. loom lets a load see any earlier store that it may legally see, but never a later one. So no
