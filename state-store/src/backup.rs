@@ -1,4 +1,5 @@
-//! The backup file of a cluster: members, configuration and keys, encrypted with a passphrase.
+//! Writes and reads a cluster's backup file, which holds the members, configuration and keys, encrypted with a
+//! passphrase.
 //!
 //! | bytes | field |
 //! |---|---|
@@ -22,7 +23,7 @@ use crate::pki::sha256;
 
 const MAGIC: &[u8; 16] = b"holdfast-backup\n";
 const VERSION: u16 = 1;
-/// About a quarter of a second for each guess.
+/// The number of PBKDF2 iterations. Each guess at the passphrase then takes about a quarter of a second.
 const ITERATIONS: u32 = 600_000;
 /// Higher iteration counts are rejected, so that a damaged file cannot keep a director busy.
 const MAX_ITERATIONS: u32 = 10_000_000;
@@ -47,7 +48,7 @@ pub enum BackupError {
         "the backup has version {0}, but this release reads up to {VERSION}; install a newer release"
     )]
     Newer(u16),
-    /// The end is missing.
+    /// The end of the file is missing.
     #[error("the backup is truncated: {have} of {want} bytes")]
     Truncated {
         /// The actual length in bytes.
@@ -141,7 +142,7 @@ pub fn open(file: &[u8], passphrase: &str) -> Result<ControlRecord, BackupError>
     codec::decode(plain).map_err(|e| BackupError::Content(e.to_string()))
 }
 
-/// The next bytes of a header whose length is known.
+/// Removes and returns the next `N` bytes of a header. The caller has already checked the header's length.
 fn take<const N: usize>(from: &mut &[u8]) -> [u8; N] {
     let (first, rest) = from.split_first_chunk().expect("the header has all its fields");
     *from = rest;

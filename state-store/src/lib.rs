@@ -1,9 +1,11 @@
-//! The replicated state of a Holdfast cluster: a control group and session groups on raft-rs,
-//! stored in RocksDB and replicated over QUIC.
+//! Replicates the state of a Holdfast cluster with raft-rs, stores it in RocksDB and exchanges it over QUIC. One Raft
+//! group, the control group, stores membership and configuration. The session groups, or shards, store sessions. A
+//! session is young until it has been replicated through Raft. Until then, other directors (its witnesses) hold a copy
+//! in memory.
 //!
-//! [`Store`] is the handle that the node layer uses. Sessions go in through [`Store::propose`] and
-//! come out, on every director, through the [`holdfast_schema::session::SessionSink`] attached to
-//! the store. The store does not handle packets.
+//! [`Store`] is the handle that the rest of the daemon uses. Sessions are submitted through [`Store::propose`]. On
+//! every director, the store delivers them to the attached [`holdfast_schema::session::SessionSink`]. The store does
+//! not handle packets.
 //!
 //! | module | what it is |
 //! |---|---|

@@ -1,4 +1,5 @@
-//! A network in memory: several stores in one process, for tests and benchmarks. Links can be cut.
+//! Implements an in-memory network that connects several stores in one process, for tests and benchmarks. Tests can cut
+//! its links.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -19,7 +20,7 @@ use crate::peer::{PeerInfo, PeerLiveness, TrafficClass};
 use crate::pki::JoinToken;
 use crate::transport::{Connector, Receiver, Transport};
 
-/// Messages that may be on their way between two directors.
+/// Maximum number of messages in flight between two directors.
 const IN_FLIGHT: usize = 16_384;
 /// The interval between heartbeats.
 const HEARTBEAT: Duration = Duration::from_millis(50);
@@ -49,7 +50,7 @@ struct Node {
     queues: Mutex<HashMap<(DirectorId, TrafficClass), mpsc::Sender<Bytes>>>,
     closed: AtomicBool,
     started: Instant,
-    /// Needed because senders may be plain threads outside the runtime.
+    /// A handle to the tokio runtime, which is needed because senders may be plain threads outside the runtime.
     runtime: tokio::runtime::Handle,
 }
 

@@ -1,4 +1,5 @@
-//! Replaces the configuration by compare-and-set, and assigns IDs to new listeners, groups and backends.
+//! Replaces the cluster's configuration by compare-and-set on its revision (version number), and assigns IDs to new
+//! listeners, backend groups and backends.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +28,7 @@ pub(super) fn configure(
         );
     }
     if cluster.format == Format::FIRST {
-        // In the first format, replicas validate the configuration themselves.
+        // In the first data format, every replica validates the configuration. In later formats, only the leader does.
         validate::check(cluster, spec)?;
     }
     let groups =
@@ -61,7 +62,8 @@ fn assign_listener_ids(
     listeners
 }
 
-/// A group keeps its ID as long as its name is unchanged. A backend also needs an unchanged address.
+/// Assigns IDs to a backend group and its backends. A group keeps its ID as long as its name is unchanged. A backend
+/// keeps its ID as long as both its name and its address are unchanged.
 fn assign_group_ids(cluster: &mut ClusterState, spec: &GroupSpec) -> Group {
     let old = cluster.groups.get(&spec.name);
     let next = &mut cluster.next;

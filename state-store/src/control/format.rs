@@ -1,12 +1,14 @@
-//! Decides when the cluster switches to a newer format.
+//! Decides when the cluster switches to a newer format. A format is a version of the data that directors store and
+//! exchange. Each member announces the newest format that its software release can read.
 
 use std::collections::BTreeMap;
 
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 use holdfast_schema::format::Format;
 
-/// How long (ms) all members must have been able to read a newer format. To roll a director back to the previous
-/// release, the operator has to stop it first, and a stopped director announces no format.
+/// How long (ms) all members must have announced a newer format before the cluster switches to it. An operator who
+/// rolls a director back to the previous release has to stop the director first. A stopped director announces no
+/// format, so the switch is postponed.
 const SWITCH_DELAY_MS: u64 = 60_000;
 
 /// The newest format that each member announces it can read, and since when.
@@ -27,7 +29,8 @@ impl FormatSwitch {
         FormatSwitch { announced: BTreeMap::new(), delay_ms }
     }
 
-    /// Records the format that each member announces now (`None` if it is silent). `now_ms` is from a monotonic clock.
+    /// Records the format that each member announces now, or `None` for a member whose heartbeats do not arrive.
+    /// `now_ms` is from a monotonic clock.
     pub fn observe(
         &mut self,
         cluster: &ClusterState,

@@ -1,5 +1,9 @@
-//! Assigns LIPs to directors. A LIP stays with its owner until the owner is removed, the LIP leaves the pool, or
-//! `lips-per-director` is reduced. It is then quarantined, and can be assigned again only after it is released.
+//! Assigns local IPs (LIPs) to directors. A LIP is an address that a director uses as the source of packets to
+//! backends.
+//!
+//! A LIP stays with its director until that director is removed, the LIP leaves the configured pool, or
+//! `lips-per-director` is reduced. The LIP is then quarantined, because sessions may still use it. It can be assigned
+//! again only after a `ReleaseLip` command has ended the quarantine.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,7 +22,8 @@ pub(super) fn pool(spec: &ClusterSpec) -> impl Iterator<Item = IpAddr> + '_ {
     spec.lip_pool.iter().flat_map(|p| p.addresses(MAX_POOL)).take(MAX_POOL as usize)
 }
 
-/// The address families that each director gets its own share of. The first two formats do not distinguish families.
+/// Returns one filter per address family; each director gets a share of the addresses that match each filter. The first
+/// two data formats do not distinguish between IPv4 and IPv6.
 fn families(format: Format) -> &'static [fn(&IpAddr) -> bool] {
     match format < Format::THIRD {
         true => &[|_| true],
@@ -56,7 +61,8 @@ pub(super) fn shortage(
 pub(super) fn assign(cluster: &mut ClusterState) {
     let ClusterState { lips, spec, members, format, .. } = cluster;
     let in_pool = |ip: &IpAddr| spec.lip_pool.iter().any(|p| p.contains(*ip));
-    // An assigned address that left the pool may still have sessions. Free addresses that left it are dropped.
+    // An assigned address that has left the pool may still have sessions, so it is quarantined. Unassigned addresses
+    // that have left the pool are dropped.
     lips.retain(|ip, a| in_pool(ip) || a.quarantined || a.owner.is_some());
     for (ip, assignment) in lips.iter_mut() {
         if assignment.owner.is_some() && !in_pool(ip) {

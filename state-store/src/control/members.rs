@@ -1,4 +1,5 @@
-//! Members: joining, starting, being down, changing state, leaving.
+//! Applies the commands that change the cluster's members: a director joins, starts, is declared down or up, changes
+//! its state, or is removed. A director's incarnation is its boot count.
 
 use std::net::SocketAddr;
 
@@ -70,7 +71,7 @@ fn new_replica(cluster: &mut ClusterState) -> ReplicaId {
     replica
 }
 
-/// Adds a new member. Its join slot has been validated already and is consumed here.
+/// Adds a new member. The caller has already validated the director's join token, which this function consumes.
 pub(super) fn join(cluster: &mut ClusterState, new: NewMember<'_>) -> CommandResult {
     if cluster.member_named(new.name).is_some() {
         return refuse(
@@ -128,8 +129,8 @@ pub(super) fn join(cluster: &mut ClusterState, new: NewMember<'_>) -> CommandRes
     Ok(Some(u64::from(id.0)))
 }
 
-/// Records a start. The incarnation on the member's disk must be newer than the last one seen:
-/// otherwise the disk is a copy or was restored.
+/// Records that a member has started. The incarnation on the member's disk must be higher than the last recorded
+/// incarnation. If it is not, the disk is a copy or was restored from an old state, and the start is refused.
 pub(super) fn started(
     cluster: &mut ClusterState,
     director: DirectorId,
@@ -161,8 +162,9 @@ pub(super) fn started(
     Ok(Some(replica.0))
 }
 
-/// Gives a member a new replica (seat) in the control group, because its old one has lost its data. Seat numbers grow
-/// with the member's starts, so a late command from an earlier start changes nothing.
+/// Gives a member a new replica in the control group, because its old replica has lost its data. The seat is the number
+/// that distinguishes a member's successive control replicas. Seats grow with the member's boot count, so a late
+/// command from an earlier start changes nothing.
 pub(super) fn take_seat(
     cluster: &mut ClusterState,
     director: DirectorId,
@@ -177,8 +179,8 @@ pub(super) fn take_seat(
     Ok(None)
 }
 
-/// Declares a member down or up. Its planned changes continue, because the traffic that they moved has to settle. The
-/// leader's node ends them after that.
+/// Declares a member down or up. The member's planned changes (joins, drains and undrains) stay in progress, because
+/// the traffic that they moved has to settle first. The leader's daemon ends them afterwards.
 pub(super) fn set_down(
     cluster: &mut ClusterState,
     director: DirectorId,
@@ -194,7 +196,7 @@ pub(super) fn set_down(
     Ok(None)
 }
 
-/// Moves a member to another state. Returns whether that needed force.
+/// Moves a member to another state. Returns whether the change was possible only because of `force`.
 pub(super) fn set_state(
     cluster: &mut ClusterState,
     director: DirectorId,
@@ -288,8 +290,8 @@ fn check_last_serving(cluster: &ClusterState, director: DirectorId) -> Option<Re
     })
 }
 
-/// Removes a member, and returns whether that needed force. The leader has checked already that the Raft groups keep
-/// their quorums ([`super::removal`]).
+/// Removes a member, and returns whether the removal was possible only because of `force`. The leader has already
+/// checked that the Raft groups keep their quorums ([`super::removal`]).
 pub(super) fn remove(
     cluster: &mut ClusterState,
     director: DirectorId,

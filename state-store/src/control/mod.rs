@@ -1,12 +1,14 @@
-//! The control group's state machine: pure, deterministic, no I/O and no clock.
+//! Implements the control group's state machine, which is deterministic and uses no I/O and no clock. The control group
+//! is the Raft group that stores the cluster's membership and configuration.
 //!
 //! Every replica applies the same commands in the same order and reaches the same state and the
 //! same outcomes. A refused command changes nothing but the list of known requests. Checks that need a clock or the
 //! network (a token's expiry, a director's reachability) are made by the leader before it proposes.
 //!
-//! Members of two releases apply the same entries. An entry's effect therefore depends only on the entry and the state,
-//! and may change only with the state's format. `tests/history.rs` pins the effect for each format. Rules that a
-//! release may change, such as which configurations are valid, are also checked by the leader ([`objection`]).
+//! During an upgrade, members that run different software releases apply the same entries. An entry's effect must
+//! therefore depend only on the entry and the state, and may change only with the state's format (the version of the
+//! stored data). `tests/history.rs` pins the effect for each format. Rules that may differ between releases, such as
+//! which configurations are valid, are checked by the leader ([`objection`]).
 
 mod configure;
 pub mod format;
@@ -35,9 +37,9 @@ pub use members::MAX_MEMBERS;
 pub use tokens::{Admission, MAX_SLOTS, admit};
 pub use validate::{check as check_spec, objection};
 
-/// How many requests are remembered to recognise repetitions.
+/// How many request IDs are remembered, so that a repeated request is not applied twice.
 const MAX_REQUESTS: usize = 512;
-/// How many forced changes are recorded.
+/// How many of the most recent forced changes are kept on record.
 const MAX_FORCED_ACTS: usize = 256;
 /// Maximum number of voters in a group.
 pub const MAX_VOTERS: usize = 5;
@@ -51,26 +53,26 @@ pub struct InitParams {
     pub cluster_id: String,
     /// Key of the bucket hash.
     pub bucket_key: BucketKey,
-    /// How many session groups.
+    /// The number of session groups (the Raft groups that replicate sessions).
     pub shards: u16,
     /// PEM of the CA's certificate.
     pub ca_certificate: String,
     /// PEM of the CA's key.
     pub ca_key: String,
-    /// The founder's name.
+    /// The name of the founder, which is the cluster's first director.
     pub name: String,
-    /// Where peers reach it.
+    /// The address at which peers reach the founder.
     pub address: std::net::SocketAddr,
-    /// SHA-256 of its public key.
+    /// SHA-256 of the founder's public key.
     pub key_fingerprint: [u8; 32],
-    /// Prefixes directly connected to it.
+    /// The prefixes that are directly connected to the founder.
     pub connected: Vec<Prefix>,
 }
 
 /// The ID of the director that founds a cluster, and of its replica.
 pub const FOUNDER: u32 = 1;
 
-/// The state of a new cluster: one director that serves.
+/// Returns the state of a new cluster, whose only member is the founder, already in service.
 pub fn init_cluster(f: InitParams) -> ControlRecord {
     let id = DirectorId(FOUNDER);
     let replica = ReplicaId(u64::from(FOUNDER));
@@ -137,7 +139,7 @@ pub struct Applied {
     pub request: Option<RequestId>,
     /// The outcome of the entry.
     pub outcome: ControlOutcome,
-    /// Whether it was applied before under the same request id.
+    /// Whether an entry with the same request ID was applied before.
     pub repeated: bool,
 }
 

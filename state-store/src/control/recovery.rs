@@ -1,5 +1,9 @@
-//! Recovery of a control group that has permanently lost its majority: whether this director may re-create the group
-//! from its own state, and the state that the new generation starts with.
+//! Recovers the control group after it has permanently lost its majority. The control group is the Raft group that
+//! stores the cluster's membership and configuration.
+//!
+//! This module decides whether this director may re-create the group from its own state, and computes the initial state
+//! of the re-created group. Each re-creation starts a new generation of the group. The module also restores a cluster
+//! from a backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -23,16 +27,17 @@ const LEASE_DURATION: Duration = Duration::from_secs(30);
 /// A director's report of its state when the control group has lost its majority.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RecoveryReport {
-    /// Generation of its control replica, term and index of the last entry there: compared in this order.
+    /// The generation of the director's control replica, and the term and index of its last log entry. Logs are
+    /// compared by these values, in this order.
     pub log: (u32, u64, u64),
-    /// The leader it follows.
+    /// The leader that the director follows.
     pub leader: Option<DirectorId>,
-    /// The directors whose heartbeats it receives.
+    /// The peers whose heartbeats the director receives.
     #[serde(rename = "hears")]
     pub live_peers: BTreeSet<DirectorId>,
-    /// Its replica in the control group.
+    /// The ID of the director's replica in the control group.
     pub replica: u64,
-    /// The control group's voters as far as it knows: one half, or both of a joint configuration.
+    /// The control group's voters as known to the director: two lists in a joint configuration, otherwise one.
     pub voters: Vec<Vec<u64>>,
     /// The director that holds the right to recover the group.
     #[serde(rename = "turn")]
@@ -58,7 +63,7 @@ impl RecoveryLease {
 
 /// The reports of all directors that respond.
 pub struct Survey<'a> {
-    /// The cluster as it is known here.
+    /// The cluster state as known to this director.
     pub cluster: &'a ClusterState,
     /// This director.
     pub me: DirectorId,
@@ -77,8 +82,8 @@ impl Survey<'_> {
         std::iter::once((self.me, self.own)).chain(self.others.iter().map(|(id, s)| (*id, s)))
     }
 
-    /// A director that has evidence that `director` is alive: `director` itself if it responded, or else one that
-    /// receives its heartbeats.
+    /// Returns a director that has evidence that `director` is alive. This is `director` itself if it responded, or
+    /// else a director that receives its heartbeats.
     pub fn seen_alive_by(&self, director: DirectorId) -> Option<DirectorId> {
         if self.all().any(|(id, _)| id == director) {
             return Some(director);
@@ -230,13 +235,13 @@ pub fn recover(
     members::find(&record.cluster, me)?;
     let names: Vec<String> = lost.iter().map(|id| members::name(&record.cluster, *id)).collect();
     for director in lost.iter().filter(|id| **id != me) {
-        // One of the entries just applied may have removed it.
+        // One of the entries just applied may already have removed this director.
         if record.cluster.members.contains_key(director) {
             members::remove(&mut record.cluster, *director, true)?;
         }
     }
     let cluster = &mut record.cluster;
-    // The first format cannot store the generation. Every director that responded can read the second.
+    // The first data format cannot store the generation. Every director that responded can read the second format.
     cluster.format = cluster.format.max(Format::SECOND);
     cluster.control.generation += 1;
     cluster.control.first = cluster.control.replica(me);
@@ -261,8 +266,8 @@ pub(super) fn skip_ids(next: &mut NextIds) {
     next.planned += u64::from(SKIPPED_IDS);
 }
 
-/// Removes a backup's directors and the state that depended on them, and returns their names. No sessions exist any
-/// more, so all LIPs are free.
+/// Removes a backup's directors and the state that depended on them, and returns the directors' names. No sessions
+/// exist any more, so all local IPs (LIPs) become free.
 pub fn remove_all_members(record: &mut ControlRecord) -> Vec<String> {
     let cluster = &mut record.cluster;
     let removed = cluster.members.values().map(|m| m.name.clone()).collect();

@@ -1,7 +1,8 @@
-//! Checks that a removal leaves every Raft group a quorum, using the groups' actual configurations.
+//! Checks that every Raft group keeps a quorum when a director is removed, using the groups' actual configurations.
 //!
-//! The state machine does not have these configurations, because they belong to Raft and not to the replicated state.
-//! The control leader therefore makes this check before it proposes.
+//! The control group's state machine, which stores the membership, does not have these configurations: they belong to
+//! Raft and not to the replicated state. The control group's leader therefore makes this check before it proposes the
+//! removal.
 
 use holdfast_schema::cluster::{ClusterState, DirectorId, Refusal, RefusalCode};
 
@@ -10,7 +11,7 @@ use holdfast_schema::cluster::{ClusterState, DirectorId, Refusal, RefusalCode};
 pub struct GroupVoters {
     /// The group's name, for messages.
     pub name: String,
-    /// Whether it is the control group.
+    /// Whether this group is the control group.
     pub control: bool,
     /// The voters: two lists in a joint configuration, otherwise one. `None` is a replica that belongs to no member.
     pub halves: Vec<Vec<Option<DirectorId>>>,
@@ -21,15 +22,15 @@ pub struct GroupVoters {
 pub struct Objection {
     /// The refusal that the operator sees.
     pub refusal: Refusal,
-    /// Whether the operator can override it with force and a reason.
+    /// Whether the operator can override the refusal with `--force` and a reason.
     pub forcible: bool,
 }
 
-/// Why the groups cannot do without this director, or `None` if they can.
+/// Returns the reason why the groups need this director for a quorum, or `None` if it can be removed.
 ///
-/// A majority of the old voters must commit the change of voters, and the removed director does not take part. A
-/// session group that has lost its majority already is no worse off without one of its dead voters. That removal can be
-/// forced, and the group is then re-created.
+/// A majority of the old voters must commit the change of voters, and the removed director does not take part. If a
+/// session group (a Raft group that replicates sessions) has already lost its majority, removing one of its dead voters
+/// does no further harm. Such a removal can be forced, and the group is then re-created.
 pub fn check_removal(
     cluster: &ClusterState,
     groups: &[GroupVoters],

@@ -1,4 +1,7 @@
-//! Join slots for future directors. A token's secret is stored only as a hash, and can be used once.
+//! Issues and checks join tokens, with which new directors enter the cluster.
+//!
+//! Issuing a token opens a join slot: a record of the future director's name, the token's expiry and a hash of its
+//! secret. The secret itself is not stored, and each token can be used once.
 
 use holdfast_schema::cluster::{ClusterState, DirectorId, JoinSlot, Refusal, RefusalCode};
 
@@ -7,7 +10,7 @@ use super::{CommandResult, refuse};
 /// Maximum number of open slots.
 pub const MAX_SLOTS: usize = 256;
 
-/// Opens a slot. If one is open for this name already, its older token becomes invalid.
+/// Opens a join slot. If a slot is already open for this name, the older token becomes invalid.
 pub(super) fn issue(
     cluster: &mut ClusterState,
     name: &str,
@@ -44,7 +47,7 @@ pub(super) fn issue(
     Ok(None)
 }
 
-/// Whether this secret opens this slot. The slot is consumed when the join is applied.
+/// Checks that the secret matches the join slot for `name`. The slot is consumed later, when the join is applied.
 pub(super) fn check_secret(
     cluster: &ClusterState,
     name: &str,
@@ -76,8 +79,8 @@ pub enum Admission {
 }
 
 /// Validates a join request before anything is proposed, so that a requester without an open slot cannot write to the
-/// log. `key` returns the fingerprint of the key whose possession the signing request proves. It is called only when
-/// the result depends on it.
+/// log. `key` returns the fingerprint of the public key in the requester's certificate signing request. `key` is called
+/// only when the result depends on it.
 pub fn admit(
     cluster: &ClusterState,
     name: &str,

@@ -1,5 +1,7 @@
-//! Validates a configuration: on its own (by the schema's rules, which are also applied when a file is read), and
-//! against the directors' networks.
+//! Validates a cluster configuration. The configuration must satisfy the schema's rules, which also apply when a file
+//! is read, and must not conflict with the subnets that the directors are connected to. A local IP (LIP) is an address
+//! that a director uses as the source of packets to backends. A format is a version of the data that directors store
+//! and exchange.
 
 use holdfast_schema::cluster::{ClusterState, ControlCommand, Refusal, RefusalCode};
 use holdfast_schema::config::{ClusterSpec, groups_of, validate_for};
@@ -9,7 +11,7 @@ use holdfast_schema::session::ForwardingMode;
 
 use super::lips;
 
-/// Checks a configuration against itself and the cluster's members. All problems are reported at once.
+/// Checks that a configuration is consistent and suits the cluster's members. All problems are reported at once.
 pub fn check(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), Refusal> {
     // Keep only the messages. A hint may depend on the order of a hash map, and the refusal must be the same on every
     // replica.
@@ -32,8 +34,9 @@ pub fn check(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), Refusal> 
     to_result(invalid, unsupported)
 }
 
-/// Why the leader refuses to propose this command. These are rules of this release, which replicas do not check. A
-/// command that is outdated is left for the replicas to refuse.
+/// Returns the reason why the leader refuses to propose this command, if there is one. These rules may differ between
+/// software releases, so replicas do not check them. A command that is based on an outdated state passes here, because
+/// the replicas will refuse it.
 pub fn objection(cluster: &ClusterState, command: &ControlCommand) -> Option<Refusal> {
     let needs = command.required_format();
     if needs > cluster.format && !matches!(command, ControlCommand::RaiseFormat { .. }) {

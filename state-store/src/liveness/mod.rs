@@ -1,10 +1,11 @@
-//! Failure detection: decides from heartbeats which directors are up and which are down.
+//! Detects failed directors: decides from heartbeats which directors are up and which are down.
 //!
-//! A pure core: no clock, no sockets. Time comes in as `now_ms` of one monotonic clock per director.
+//! This module has no clock and no sockets. The caller passes in the time as `now_ms`, from a monotonic clock.
 //!
-//! Every director observes every other through its heartbeats, and every heartbeat carries the sender's observations of
-//! the others ([`View`]). Each director therefore has a matrix, *observer × subject*, of [`Observation`]. The control leader
-//! evaluates it ([`Liveness::evaluate`]):
+//! Every director observes every other director through its heartbeats, and every heartbeat carries the sender's
+//! observations of the others ([`View`]). Each director therefore has one [`Observation`] for every pair of observer
+//! and observed director (the subject). The leader of the control group, which is the Raft group that stores the
+//! membership, evaluates these observations ([`Liveness::evaluate`]):
 //!
 //! - *down*: more than half of the live observers have received no heartbeat from the member for
 //!   [`Timing::down_after_ms`]. A one-way failure between two directors takes neither down while a third receives
@@ -14,10 +15,10 @@
 //! An observer is live if it is not declared down and the leader receives its heartbeats. The leader itself is always
 //! live. An observer that has no observation yet reports [`Observation::Unknown`] and is not counted.
 //!
-//! A director that was stalled (SIGSTOP, a paused machine) must not mistake its own stall for the silence of others.
-//! When more than [`Timing::stall_ms`] pass between two calls, the stall is subtracted from every age. The director is
-//! then without an observation of each peer until a heartbeat arrives from it, or until the whole timeout has passed
-//! while the director was running.
+//! A director stalls when it does not run for a while (SIGSTOP, a paused machine). It must not conclude from its own
+//! stall that the others have stopped sending. When more than [`Timing::stall_ms`] pass between two calls, the length
+//! of the stall is subtracted from the age of every heartbeat. The director then has no observation of a peer until the
+//! peer's next heartbeat arrives, or until the whole timeout has passed while the director was running.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +27,8 @@ use holdfast_schema::cluster::DirectorId;
 #[cfg(test)]
 mod tests;
 
-/// A member counts as silent after this time. Heartbeats come every 100 ms, and some are late.
+/// A member counts as silent when its last heartbeat is older than this. Heartbeats are sent every 100 ms, and some
+/// arrive late.
 const SILENT_MS: u64 = 180;
 
 /// A running director advances its time every 100 ms. A gap longer than this means that it was stalled.
@@ -35,13 +37,14 @@ const AWAKE_MS: u64 = 140;
 /// The timeouts of failure detection (ms).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Timing {
-    /// Silence after which an observer reports a member as missed.
+    /// An observer reports a member as missed after this long without a heartbeat.
     pub down_after_ms: u64,
     /// An observer counts a down member as up again if a heartbeat arrived within this time.
     pub up_within_ms: u64,
     /// A longer gap between two calls means that this director was stalled. Calls come at least every 100 ms.
     pub stall_ms: u64,
-    /// A member (or a new incarnation of one) that has sent no heartbeat yet is missed after this time.
+    /// A new member, or a member that has restarted, is reported as missed if its first heartbeat does not arrive
+    /// within this time.
     pub first_contact_ms: u64,
     /// A verdict that has not been committed is repeated after this time.
     pub repeat_ms: u64,
@@ -62,9 +65,9 @@ impl Default for Timing {
 /// An observer's observation of a subject.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Observation {
-    /// Its last heartbeat is this old (ms).
+    /// The subject's last heartbeat is this old (ms).
     Received(u32),
-    /// It was silent for too long.
+    /// The subject has sent no heartbeat for too long.
     Missed,
     /// Unknown, because the subject was just added or the observer was stalled.
     Unknown,
@@ -75,7 +78,7 @@ pub enum Observation {
 pub struct View {
     /// The observed member.
     pub subject: DirectorId,
-    /// The subject's incarnation in its last heartbeat (0 if none has arrived).
+    /// The subject's incarnation (boot count) in its last heartbeat, or 0 if no heartbeat has arrived.
     pub incarnation: u64,
     /// The observation.
     pub observation: Observation,
@@ -86,29 +89,29 @@ pub struct View {
 pub struct CommittedMember {
     /// The member.
     pub director: DirectorId,
-    /// Its incarnation.
+    /// The member's incarnation (boot count).
     pub incarnation: u64,
-    /// Whether it is declared down.
+    /// Whether the member is declared down.
     pub down: bool,
 }
 
-/// What should be committed about a member.
+/// A change of a member's liveness that the control group should commit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Decision {
     /// The member.
     pub director: DirectorId,
     /// The committed incarnation that the verdict applies to.
     pub incarnation: u64,
-    /// What it should be declared to be.
+    /// Whether to declare the member down or up.
     pub verdict: Verdict,
 }
 
-/// Down or up.
+/// Whether a member is to be declared down or up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// A majority of the live observers missed it.
+    /// A majority of the live observers reports the member as missed.
     Down,
-    /// A majority of the live observers receives its heartbeats again.
+    /// A majority of the live observers receives the member's heartbeats again.
     Up,
 }
 

@@ -1,5 +1,6 @@
-//! A cluster of cores in one thread. Every 100 ms of simulated time, each running core sends a heartbeat to every other
-//! core, over a network whose losses the test controls.
+//! Tests failure detection with several directors' detectors in one thread. Every 100 ms of simulated time, each
+//! running detector sends a heartbeat to every other detector, over a network whose losses the test controls. A stall
+//! is a period in which a director does not run. A director's incarnation is its boot count.
 
 use proptest::prelude::*;
 
@@ -119,7 +120,8 @@ fn a_silent_member_is_down_after_a_second_and_up_when_it_is_back() {
     assert!(decisions[0].0 <= 300, "{decisions:?}");
 }
 
-/// A member is reported as silent long before it is down, but never because the observer itself was stalled.
+/// A member is reported as silent (its heartbeats are overdue) long before it is declared down. It is never reported as
+/// silent merely because the observer was stalled.
 #[test]
 fn member_with_overdue_heartbeats_is_silent() {
     let mut cluster = Cluster::new(3);
@@ -140,12 +142,12 @@ fn member_with_overdue_heartbeats_is_silent() {
 fn one_way_silence_takes_no_member_down() {
     let mut cluster = Cluster::new(3);
     cluster.run(2_000, 0, true, ALL);
-    // The leader receives nothing from the third director. The second receives both.
+    // The leader receives nothing from the third director. The second director receives the heartbeats of both.
     assert_eq!(cluster.run(10_000, 0, true, &|from, to| (from, to) != (2, 0)), []);
     // The third director receives all heartbeats but none of its own arrive, so it is declared down.
     let decisions = cluster.run(2_000, 0, true, &|from, _| from != 2);
     assert_eq!(verdicts(&decisions), [(3, Verdict::Down)]);
-    // Only one of two observers receives it again, which is not a majority.
+    // Only one of two observers receives the third director's heartbeats again, which is not a majority.
     assert_eq!(cluster.run(3_000, 0, true, &|from, to| (from, to) != (2, 0)), []);
     assert_eq!(verdicts(&cluster.run(3_000, 0, true, ALL)), [(3, Verdict::Up)]);
 }

@@ -1,29 +1,30 @@
-//! Chooses a group's voters: a pure function from members, configuration and progress to the next step.
+//! Chooses the voters of a Raft group. A pure function computes the next step from the cluster's members, the group's
+//! configuration and the replicas' progress.
 //!
-//! Each group's leader calls it a few times a second and carries out the step. The goal is [`desired_voter_count`] voters, taken
-//! from live serving members first, with all other members as learners. It takes one step at a time, and never one that
-//! could not be committed.
+//! Each group's leader calls [`plan`] a few times a second and carries out the step. The goal is
+//! [`desired_voter_count`] voters, taken from live serving members first, with all other members as learners. The
+//! function returns one step at a time, and never a step that could not be committed.
 
 #[cfg(test)]
 mod tests;
 
 use crate::control::target_voter_count;
 
-/// A member as the control group knows it, named by its replica in this group.
+/// A member of the cluster, identified by its replica in the group that is being planned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MemberView {
-    /// Its replica in this group.
+    /// The ID of the member's replica in this group.
     pub replica: u64,
-    /// Not declared down.
+    /// Whether the member is up, that is, not declared down.
     pub live: bool,
-    /// Neither draining nor drained, and therefore preferred as a voter.
+    /// Whether the member is neither draining nor drained. Such members are preferred as voters.
     pub serving: bool,
 }
 
 /// A group's configuration.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Conf {
-    /// Voters (of the incoming half, while joint).
+    /// The voters. During a joint change, these are the incoming voters.
     pub voters: Vec<u64>,
     /// Learners.
     pub learners: Vec<u64>,
@@ -31,21 +32,21 @@ pub struct Conf {
     pub joint: bool,
 }
 
-/// What a replica becomes.
+/// The role that a change gives to a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Role {
-    /// It votes.
+    /// The replica votes.
     Voter,
-    /// It follows without a vote.
+    /// The replica receives the log but does not vote.
     Learner,
-    /// It is removed from the group.
+    /// The replica is removed from the group.
     Removed,
 }
 
 /// The next step.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
-    /// Change the configuration, jointly if it is more than one change.
+    /// Change the roles of these replicas. Several changes at once use a joint configuration.
     Change(Vec<(u64, Role)>),
     /// Leave the joint configuration (raft-rs does it by itself unless the leader changed meanwhile).
     Leave,
@@ -152,7 +153,7 @@ fn changes(members: &[MemberView], conf: &Conf, target: &[u64]) -> Vec<(u64, Rol
     changes
 }
 
-/// Whether both halves of a change have a live majority.
+/// Whether the old and the new voters each have a live majority, which a change needs in order to be committed.
 fn committable(me: u64, members: &[MemberView], old: &[u64], new: &[u64]) -> bool {
     let live = |r: &&u64| **r == me || members.iter().any(|m| m.replica == **r && m.live);
     [old, new].iter().all(|half| half.iter().filter(live).count() > half.len() / 2)

@@ -1,3 +1,5 @@
+//! Tests how a Raft group's voters are chosen as directors join, fail, drain and are removed.
+
 use super::*;
 
 fn member(replica: u64) -> MemberView {

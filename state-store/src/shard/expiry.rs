@@ -1,8 +1,10 @@
-//! The leader's search for idle sessions, and its advancing of the shard's clock.
+//! Finds idle sessions and advances the shard's clock. Both tasks run on the shard's leader. A shard, or session group,
+//! is one of the Raft groups that replicate sessions. Its clock is a time value in the replicated state.
 //!
-//! An owner reports a packet within a quarter of the idle timeout. An owner that dies loses its unreported activity,
-//! and it may have forwarded packets until its last moment. Its sessions therefore count as idle from its death, not
-//! from its last report. This also applies if it restarts at once, without its memory.
+//! A session's owner is the director that forwards the client's packets. The owner reports a packet to the shard within
+//! a quarter of the idle timeout; such a report is called a refresh. An owner that dies may have forwarded packets
+//! until its last moment without reporting them. Its sessions therefore count as idle from its death, not from its last
+//! report. The same applies if the owner restarts at once, because it has lost the unreported activity.
 //!
 //! A director that takes over a session reports that with its next refresh. If it dies first, no other director knows
 //! that the client was active. That is usually harmless, because directors probe both endpoints before they drop a
@@ -54,8 +56,8 @@ impl OwnerStatus {
 /// The state of a leader's walk over a shard. A new leader starts from scratch.
 #[derive(Default)]
 pub struct Expiry {
-    /// Each director's status, and since when it has held on the shard's clock. A new leader has no earlier history,
-    /// so these times are never before its own leadership.
+    /// Each director's status, and the time on the shard's clock when that status was first observed. A new leader has
+    /// no earlier observations, so these times are never before its election.
     owners: BTreeMap<DirectorId, (OwnerStatus, u64)>,
     cursor: usize,
     /// The leader's monotonic time (ms) up to which the shard's clock has been advanced.
@@ -65,19 +67,19 @@ pub struct Expiry {
 }
 
 impl Expiry {
-    /// What the clock advances by in an entry that is proposed now.
+    /// Returns the time (ms) by which an entry that is proposed now advances the shard's clock.
     pub fn elapsed(&mut self, now_ms: u64) -> u32 {
         let since = self.advanced_ms.replace(now_ms).map_or(0, |at| now_ms.saturating_sub(at));
         since.min(u64::from(MAX_CLOCK_STEP_MS)) as u32
     }
 
-    /// Whether the clock needs an entry of its own now.
+    /// Whether the leader must now propose an entry solely to advance the shard's clock.
     pub fn clock_due(&self, now_ms: u64, shard: &Shard) -> bool {
         let waited = self.advanced_ms.is_none_or(|at| now_ms.saturating_sub(at) >= CLOCK_PERIOD_MS);
         waited && !shard.is_empty()
     }
 
-    /// Records a director's current status. Returns since when it has held, on the shard's clock.
+    /// Records a director's current status. Returns the time on the shard's clock when that status was first observed.
     fn observe(&mut self, director: DirectorId, status: OwnerStatus, clock_ms: u64) -> u64 {
         let known = self.owners.entry(director).or_insert((status, clock_ms));
         if known.0 != status {

@@ -1,4 +1,6 @@
-//! Converts a shard to and from the records that checkpoints and snapshots hold.
+//! Converts a shard's state to and from the key-value records that checkpoints and snapshots hold. A shard, or session
+//! group, is one of the Raft groups that replicate sessions. The complete list of a shard's records is called its
+//! image. A tombstone marks a closed session that expired recently.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +13,7 @@ use crate::codec::{self, CodecError};
 /// Key of the record that holds [`ShardMeta`]; sessions have longer keys.
 const META: &[u8] = b"m";
 
-/// First byte of the keys of [`disk::Tombs`]. It is followed by the time in seconds, big endian.
+/// The first byte of the keys of [`disk::Tombs`] records. The rest of the key is the time in seconds, big endian.
 const TOMBSTONES: u8 = b't';
 
 fn tombstones_key(second: u64) -> Vec<u8> {
@@ -24,7 +26,7 @@ fn tombstones_record(tombstones: &[disk::Tombstone]) -> Vec<u8> {
     codec::encode(&disk::Tombs { tombstones: tombstones.to_vec() })
 }
 
-/// What changed since the last checkpoint.
+/// The records that have changed since the last checkpoint.
 #[derive(Default, Debug, PartialEq, Eq)]
 pub struct Dirty {
     /// All previously stored records are obsolete.
@@ -56,7 +58,7 @@ impl Shard {
             .into_iter()
             .map(|key| (session_key(&key), self.table.get(&key).map(codec::encode)))
             .collect();
-        // The order of a hash map differs from run to run.
+        // Sort the records, because the iteration order of a hash set differs from run to run.
         records.sort_unstable_by(|a, b| a.0.cmp(&b.0));
         let seconds = std::mem::take(&mut self.dirty_tombstones).into_iter();
         records.extend(
@@ -68,7 +70,7 @@ impl Shard {
         Dirty { replaced, records }
     }
 
-    /// The whole shard as records.
+    /// Returns the shard's whole state as records.
     pub fn image(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
         let sessions = self.table.iter().map(|s| (session_key(&s.record.key), codec::encode(s)));
         let tombstones =
@@ -76,7 +78,7 @@ impl Shard {
         sessions.chain(tombstones).chain(std::iter::once((META.to_vec(), self.meta()))).collect()
     }
 
-    /// A shard from its records.
+    /// Builds a shard from its records.
     pub fn load(
         records: impl IntoIterator<Item = (Vec<u8>, Vec<u8>)>,
     ) -> Result<Shard, CodecError> {

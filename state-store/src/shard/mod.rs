@@ -1,7 +1,11 @@
-//! The state machine of a session group: deterministic, no I/O, no clock of its own.
+//! Implements the state machine of a shard. A shard, or session group, is one of the Raft groups that replicate
+//! sessions. The state machine is deterministic, performs no I/O and reads no system clock.
 //!
 //! The shard's clock is part of the state: each log entry records how far the leader's monotonic clock has advanced
 //! since the previous entry. "Last seen" times are kept on that clock, so no machine's wall clock is involved.
+//!
+//! The sink is the receiver of applied session changes; in the daemon, it is the director's session table. A session's
+//! incarnation distinguishes successive uses of the same addresses and ports.
 
 mod expiry;
 mod image;
@@ -28,9 +32,9 @@ pub use image::Dirty;
 use table::Table;
 use tombstones::Tombstones;
 
-/// Maximum number of sessions in a shard. It must be the same on every replica, because it affects the result of a
-/// create. The largest `max-sessions` of a director, spread over 16 shards, is half of it, so a director's own limit is
-/// reached first.
+/// Maximum number of sessions in a shard. The limit must be the same on every replica, because it affects the result of
+/// a `Create` change. The largest `max-sessions` of a director, spread over 16 shards, is half of this limit, so a
+/// director reaches its own limit first.
 pub const MAX_SESSIONS: usize = 1 << 23;
 
 /// The sessions of one shard.
@@ -47,12 +51,12 @@ pub struct Shard {
     without_incarnations: bool,
 }
 
-/// What applying an entry did.
+/// Counts of what happened when an entry was applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ShardApplied {
-    /// Changes in the entry.
+    /// The number of changes in the entry.
     pub changes: u64,
-    /// Creates that found the shard full.
+    /// The number of `Create` changes that were dropped because the shard was full.
     pub full: u64,
 }
 
@@ -94,12 +98,12 @@ impl Shard {
         requested == existing
     }
 
-    /// How many sessions it keeps.
+    /// The number of sessions in the shard.
     pub fn len(&self) -> usize {
         self.table.len()
     }
 
-    /// Whether it keeps none.
+    /// Whether the shard has no sessions.
     pub fn is_empty(&self) -> bool {
         self.table.len() == 0
     }
@@ -114,7 +118,7 @@ impl Shard {
         self.table.get(key).map(|s| to_record(s, self.clock_ms))
     }
 
-    /// All sessions, with ages counting from now.
+    /// Returns all sessions, with ages relative to the shard's current clock.
     pub fn records(&self) -> Vec<SessionRecord> {
         self.table.iter().map(|s| to_record(s, self.clock_ms)).collect()
     }
@@ -149,8 +153,8 @@ impl Shard {
         Ok(done)
     }
 
-    /// Creates a session, idempotently. If the key exists, the prevailing session stays. Returns false if the shard is
-    /// full.
+    /// Creates a session, idempotently. If a different session has the same key, only the session that supersedes the
+    /// other is kept. Returns false if the shard is full.
     fn create(&mut self, record: SessionRecord, sink: Option<&dyn SessionSink>) -> bool {
         let (key, clock) = (record.key, self.clock_ms);
         let full = self.table.len() >= self.max_sessions;
@@ -203,8 +207,9 @@ impl Shard {
         self.dirty.insert(update.key);
         let Some(sink) = sink else { return };
         sink.updated(update);
-        // A director that had no quorum and was short of room may have freed its half-open record. It needs a record
-        // from now on, so send the whole session.
+        // A director that had no quorum and was short of room may have freed its record while the session was
+        // half-open. Now that the session is established, the director needs a record, so pass the whole session to the
+        // sink.
         let flags = existing.record.flags;
         if !was_established && flags.established() && !flags.closing() {
             sink.created(&to_record(existing, clock));
@@ -278,8 +283,9 @@ fn merge_record(existing: &mut StoredSession, new: &SessionRecord, clock_ms: u64
     );
 }
 
-/// Merges flags by OR. A session's linger begins when the shard knows that it is fully closed: two directors may each
-/// have seen one FIN, and one of them may have reported it late.
+/// Merges flags by OR. A closed session is kept for a short linger period, which begins when the merged flags first
+/// show that the session is closed. The period cannot begin earlier, because two directors may each have seen one FIN,
+/// and one of them may have reported its FIN late.
 fn merge_flags(existing: &mut StoredSession, new: SessionFlags, clock_ms: u64) {
     let was_closing = existing.record.flags.closing();
     existing.record.flags = existing.record.flags.with(new);

@@ -1,4 +1,5 @@
-//! Sessions of a shard by key, in slots that can be walked in budgeted steps.
+//! Stores a shard's sessions by key, in numbered slots that can be scanned a limited number at a time. A shard, or
+//! session group, is one of the Raft groups that replicate sessions.
 
 use std::collections::HashMap;
 
@@ -25,7 +26,7 @@ impl Table {
         self.slots.get(*self.index.get(key)? as usize)?.as_ref()
     }
 
-    /// The session with this key, to change.
+    /// Returns a mutable reference to the session with this key.
     pub fn get_mut(&mut self, key: &FlowKey) -> Option<&mut StoredSession> {
         self.slots.get_mut(*self.index.get(key)? as usize)?.as_mut()
     }
@@ -50,7 +51,7 @@ impl Table {
         self.index.insert(key, slot);
     }
 
-    /// Forgets the session with this key.
+    /// Removes and returns the session with this key.
     pub fn remove(&mut self, key: &FlowKey) -> Option<StoredSession> {
         let slot = self.index.remove(key)?;
         self.free.push(slot);
@@ -74,7 +75,7 @@ impl Table {
         (self.slots[from..to].iter().flatten(), next)
     }
 
-    /// Forgets everything.
+    /// Removes all sessions.
     pub fn clear(&mut self) {
         *self =
             Table { index: HashMap::with_hasher(self.index.hasher().clone()), ..Table::default() };

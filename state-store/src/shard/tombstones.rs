@@ -1,7 +1,9 @@
-//! Tombstones of closed sessions that expired recently. They keep a late create from bringing such a session back.
+//! Keeps tombstones, which mark closed sessions that expired recently. A tombstone prevents a late `Create` change from
+//! bringing such a session back into its shard (the Raft group that replicates it).
 //!
-//! Directors repeat a create until they see it applied. One copy may still be in a queue or a log while the session
-//! closes and expires. Its record lacks the closing flags, so it would live for a whole idle timeout.
+//! Directors repeat a `Create` until they see it applied. One copy may still be in a queue or a log while the session
+//! closes and expires. That copy lacks the closing flags, so without a tombstone the session would return for a whole
+//! idle timeout.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -15,7 +17,7 @@ const RETENTION_MS: u64 = 6 * CLOSE_LINGER_MS as u64;
 /// Maximum number of tombstones. It must be the same on every replica.
 const MAX_TOMBSTONES: usize = 1 << 17;
 
-/// Closed sessions by the second of the shard's clock in which they expired.
+/// The tombstones, grouped by the second of the shard's clock in which their sessions expired.
 #[derive(Default)]
 pub struct Tombstones {
     seconds: BTreeMap<u64, Vec<Tombstone>>,
@@ -45,8 +47,9 @@ impl Tombstones {
         self.count += 1;
     }
 
-    /// Whether a create predates the end of its session, which shows in missing flags. A director that still sees
-    /// packets has the closing flags, and may re-create the session.
+    /// Whether a `Create` change must be rejected because it predates the end of its session. Such a change lacks some
+    /// of the tombstone's flags. A director that still sees packets has the closing flags, and may re-create the
+    /// session.
     pub fn blocks_create(&self, incarnation: &Incarnation, flags: SessionFlags) -> bool {
         self.index.get(incarnation).is_some_and(|(_, known)| !flags.has(*known))
     }

@@ -1,4 +1,4 @@
-//! Backing up the cluster and restoring it from a backup.
+//! Provides the cluster state for a backup, and restores a cluster from a backup.
 
 use std::time::SystemTime;
 
@@ -67,7 +67,8 @@ impl Store {
         Ok(removed)
     }
 
-    /// Fails if a former member still runs: on contact with the restored cluster it would consider itself removed.
+    /// Fails if a former member is still running, because that member would consider itself removed as soon as it
+    /// contacted the restored cluster.
     async fn ensure_members_stopped(&self, record: &ControlRecord) -> Result<(), StoreError> {
         let probes = record.cluster.members.values().map(async |member| {
             let is_alive = self.shared.connector.is_alive(PeerInfo::from(member)).await;

@@ -1,4 +1,5 @@
-//! Proposing commands to the control group: find the leader, forward the command, and retry under the same request ID.
+//! Proposes commands to the control group: finds the leader, forwards the command to it, and retries under the same
+//! request ID. The control group is the Raft group that stores the cluster's membership and configuration.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ use crate::raft::Input;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// How long `issue_token` waits for the new slot to be applied locally.
+/// How long `issue_token` waits until the new join slot (the cluster's record of the token) is applied locally.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A director counts as running if its last heartbeat arrived within this time.
 const RUNNING_MS: u64 = 1_000;
@@ -141,8 +142,8 @@ impl Store {
         proposal: &Proposal,
         timeout: Duration,
     ) -> Attempt {
-        // Serialise these commands. Otherwise each of two concurrent removals could count on a voter that the other
-        // removes, and a configuration could be validated against a membership that is changing.
+        // Process these commands one at a time. Without the lock, each of two concurrent removals could rely on a voter
+        // that the other removes, and a configuration could be validated against a membership that is changing.
         let guard = match &proposal.command {
             ControlCommand::Remove { .. }
             | ControlCommand::Configure { .. }
@@ -163,7 +164,8 @@ impl Store {
         if let Some(refusal) = self.validate_as_leader(member, proposal).await {
             return Attempt::Decided(ControlOutcome::Refused(refusal));
         }
-        // A removed director must not receive the new CA key: its theft may be the reason for replacing the CA.
+        // A removed director must not receive the new CA key, because the CA may be being replaced after the theft of
+        // that machine.
         if matches!(proposal.command, ControlCommand::ReplaceAuthority { .. })
             && self.has_removed_replicas(member)
         {
@@ -206,7 +208,8 @@ impl Store {
         replicas.any(|replica| view.control_director(replica).is_none())
     }
 
-    /// Checks made before proposing: those that need a clock or liveness data, and the rules specific to this release.
+    /// Makes the checks that only the leader can make before it proposes: checks that need a clock or liveness data,
+    /// and rules that may differ between software releases.
     async fn validate_as_leader(&self, member: &Member, proposal: &Proposal) -> Option<Refusal> {
         let view = self.shared.published.view()?;
         if let Some(refusal) = control::objection(&view.cluster, &proposal.command) {
@@ -246,7 +249,7 @@ impl Store {
         })
     }
 
-    /// Opens a slot for a new director and returns the one-time token.
+    /// Opens a join slot for a new director and returns its one-time join token.
     pub async fn issue_token(&self, name: &str, ttl: Duration) -> Result<String, StoreError> {
         let member = self.member()?;
         let view = self.shared.published.view().ok_or(StoreError::NotMember)?;

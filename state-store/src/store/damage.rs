@@ -1,9 +1,11 @@
-//! Recovery from damage to a director's control database.
+//! Recovers from damage to a director's control database. This database holds the director's identity and its replica
+//! of the control group, the Raft group that stores membership and configuration. A spare copy of the identity is kept
+//! outside the database.
 //!
 //! A director that has lost part of the control log may have forgotten votes and acknowledgements, so it must not
-//! continue as the same replica. It moves the database aside and creates an empty replica with a new ID, whose seat is
-//! the director's current boot count. The other members remove the old replica from the voters and add the new replica
-//! as if it were joining.
+//! continue as the same replica. It moves the database aside and creates an empty replica with a new ID. That ID
+//! combines the director's ID with a number called the seat, which is set to the current boot count. The other members
+//! remove the old replica from the voters and add the new replica as if it were joining.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -28,9 +30,10 @@ use crate::storage::{Database, damaged, identity, spare, storage_error};
 const CONTROL: &str = "control";
 /// Where the first damaged database is moved.
 const FIRST_DAMAGED_DIR: &str = "control.damaged";
-/// Where the most recent damaged database is moved if the first is still there.
+/// Where the most recent damaged database is moved if the first damaged database has not been deleted yet.
 const LATEST_DAMAGED_DIR: &str = "control.damaged.2";
-/// Marker file in the control database's directory. It states why the database must no longer be used.
+/// The name of a marker file in the control database's directory. The file states why the database must no longer be
+/// used.
 const DAMAGE_MARKER: &str = "DAMAGED";
 
 /// Message for a director that is recovering its control replica.

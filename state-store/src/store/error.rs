@@ -1,4 +1,5 @@
-//! Store errors, worded for operators: location, cause and remedy.
+//! Defines the store's errors. Their messages are written for operators and give the location, the cause and the
+//! remedy.
 
 use std::path::PathBuf;
 
@@ -24,7 +25,7 @@ pub enum StoreError {
     AlreadyMember {
         /// The data directory.
         data_dir: PathBuf,
-        /// The cluster it belongs to.
+        /// The ID of the cluster that the directory belongs to.
         cluster_id: String,
     },
     /// Another daemon uses the data directory.
@@ -45,7 +46,7 @@ pub enum StoreError {
     Damaged {
         /// The file or database.
         location: String,
-        /// What is wrong with it.
+        /// A description of the damage.
         cause: String,
     },
     /// Damage that this director cannot repair by itself. Restarting it does not help.
@@ -56,14 +57,14 @@ pub enum StoreError {
         /// What an operator has to do.
         remedy: String,
     },
-    /// The identity on this disk is not (or no longer) this machine's.
+    /// The identity in the data directory does not belong to this machine, or no longer does.
     #[error("identity of {name}: {cause}; {remedy}")]
     Identity {
         /// The director's name.
         name: String,
         /// Why the identity was rejected.
         cause: String,
-        /// What to do.
+        /// What the operator has to do.
         remedy: String,
     },
     /// This director was a member, but was removed or superseded by another machine with its identity.
@@ -90,15 +91,15 @@ pub enum StoreError {
     Peer {
         /// The peer's director ID.
         peer: u32,
-        /// What happened.
+        /// The underlying error.
         cause: String,
     },
     /// The network endpoint could not be set up.
     #[error("peer endpoint {listen}: {cause}")]
     Network {
-        /// Where it should listen.
+        /// The address that the endpoint was to listen on.
         listen: std::net::SocketAddr,
-        /// What happened.
+        /// The underlying error.
         cause: String,
     },
     /// A backup could not be created or read.

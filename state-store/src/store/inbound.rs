@@ -1,4 +1,4 @@
-//! Dispatches messages and requests from peers to their handlers.
+//! Dispatches the messages and requests that arrive from other directors to the store's handlers.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::transport::Receiver;
 /// How long a leader waits for the outcome of a forwarded command.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The store's receiver. Does not keep the store alive.
+/// Receives inbound traffic for the store. The inbox holds only a weak reference, so it does not keep the store alive.
 pub struct Inbox {
     shared: Weak<Shared>,
 }
@@ -168,7 +168,7 @@ impl Store {
     }
 }
 
-/// How this director's replicas of the shards are configured.
+/// Returns the Raft configuration of each local replica of a shard (a Raft group that replicates sessions).
 pub(super) fn shard_configs(member: &Member) -> Vec<ReplicaConfig> {
     let states = member.sessions.get().map(|s| s.states.as_slice()).unwrap_or_default();
     states.iter().map(|state| state.replica_config()).collect()

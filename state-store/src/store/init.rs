@@ -1,4 +1,5 @@
-//! `cluster init`: creates a cluster with a single member.
+//! Implements `holdfast cluster init`, which creates a cluster with this director as its only member. A shard, or
+//! session group, is one of the Raft groups that replicate sessions.
 
 use std::time::SystemTime;
 
@@ -99,7 +100,7 @@ impl Store {
             generations: record.shards.iter().map(|form| form.generation).collect(),
             cluster: Some(Box::new(View::of(record).cluster.as_ref().clone())),
         };
-        // Last, because it makes this director a member.
+        // Write the identity last, because its presence makes this director a member.
         storage::identity::write(&self.shared.control_db, &identity)?;
         Ok(identity)
     }

@@ -1,4 +1,5 @@
-//! Joining a cluster, on both the joining director and the existing members.
+//! Implements both sides of a join: the new director's request and the existing members' handling of it. The new
+//! director presents a join token, whose secret must match an open join slot (the cluster's record of an unused token).
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
@@ -27,7 +28,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(300);
 /// How long the leader tries to commit a join.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Where a joiner keeps its key until it is a member.
+/// The directory in which a joining director keeps its key until it is a member.
 fn key_folder(data_dir: &Path) -> PathBuf {
     data_dir.join("joining")
 }
@@ -198,7 +199,7 @@ impl Store {
         let sign = |director| authority.sign(&request.signing_request, director, now);
         let director = match admission {
             Admission::Retry(director) if is_running(member, director, None) => {
-                // The director may also have died a moment ago, so let the joiner retry.
+                // The director with this key may have died only a moment ago, so let the joining director retry.
                 return JoinAnswer::Again(format!(
                     "director {} is running elsewhere with this key (do not copy a data directory; \
                      use an empty one)",

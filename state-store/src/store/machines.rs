@@ -1,4 +1,9 @@
-//! The two state machines as their drivers see them.
+//! Adapts the two state machines, of the control group and of a shard, to the interface that Raft drivers use.
+//!
+//! The control group is the Raft group that stores the cluster's membership and configuration. A shard, or session
+//! group, is one of the Raft groups that replicate sessions. A driver is the component that runs the local replicas of
+//! one or more Raft groups. The sink is the receiver of applied session changes; in the daemon, it is the director's
+//! session table. A Raft group starts a new generation each time it is re-created after losing its majority.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -31,7 +36,8 @@ const CONTROL_KEY: &[u8] = b"cluster";
 /// Maximum number of changes in a batch that a leader generates itself.
 const MAX_LEADER_BATCH: usize = 512;
 
-/// Batches of an old generation's sessions proposed per tick. The leader has room for a few from every replica.
+/// How many batches of the previous generation's sessions are proposed per tick. The leader has room for a few batches
+/// from every replica.
 const CARRIED_BATCHES_PER_TICK: usize = 8;
 
 /// The control group's state machine. It has no record until the leader's snapshot arrives.
@@ -43,7 +49,7 @@ pub struct ControlMachine {
     without_replica_ids: bool,
 }
 
-/// The records a control group begins with.
+/// Returns the stored records with which a control group starts.
 pub fn control_records(record: &ControlRecord) -> Records {
     vec![(CONTROL_KEY.to_vec(), codec::encode(record))]
 }
@@ -77,8 +83,8 @@ impl ControlMachine {
         Ok(machine)
     }
 
-    /// Lets replicas that lost their data keep their IDs (on all directors), to prove that a simulation detects the
-    /// consequences.
+    /// Lets replicas that lost their data keep their IDs. This deliberate fault, set on all directors, proves that the
+    /// simulation detects the consequences.
     #[cfg(any(test, feature = "simulation"))]
     pub fn set_without_replica_ids(&mut self) {
         self.without_replica_ids = true;
@@ -169,25 +175,25 @@ impl Machine for ControlMachine {
     }
 }
 
-/// Where the attached sink is kept.
+/// Holds the sink, once one is attached.
 pub type SinkSlot = Arc<RwLock<Option<Arc<dyn SessionSink>>>>;
 
-/// What the machines of all shards share.
+/// The state that the state machines of all shards share.
 #[derive(Clone)]
 pub struct ShardContext {
-    /// The cluster.
+    /// The published cluster state.
     pub published: Arc<Published>,
     /// The sink that receives applied changes.
     pub sink: SinkSlot,
-    /// This director's witness store.
+    /// The young (not yet replicated) sessions that this director holds for other directors.
     pub witness_store: Arc<Mutex<WitnessStore>>,
-    /// Where changes are proposed.
+    /// The queue of changes that wait to be proposed.
     pub feed: Arc<Feed>,
     /// Counters.
     pub metrics: Arc<Metrics>,
 }
 
-/// A session group's machine.
+/// The state machine of one shard.
 pub struct ShardMachine {
     id: ShardId,
     shard: Shard,
@@ -271,7 +277,7 @@ impl Machine for ShardMachine {
         let status_of = |m: &Member| OwnerStatus { incarnation: m.incarnation, down: m.down };
         let owner_status = |d: DirectorId| {
             let member = view.as_ref().and_then(|v| v.cluster.members.get(&d));
-            // A director that is no longer a member sends no refreshes, so treat it as down.
+            // A director that is no longer a member reports no activity of its sessions, so treat it as down.
             member.map_or(OwnerStatus { incarnation: 0, down: view.is_some() }, status_of)
         };
         self.expiry.observe_members(&self.shard, members().map(|m| (m.id, status_of(m))));

@@ -1,4 +1,8 @@
-//! A director that is in a cluster: its drivers, its transport and its identity.
+//! Runs the components of a director that is a member of a cluster: its Raft drivers, its transport and its identity.
+//!
+//! A driver is the component that runs the local replicas of one or more Raft groups. One driver runs the control
+//! group, which stores membership and configuration. Another runs the session groups (shards), which replicate
+//! sessions. The sink is the receiver of applied session changes; in the daemon, it is the director's session table.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -28,11 +32,11 @@ use crate::transport::Transport;
 /// Subdirectory of the data directory that holds the session groups.
 const SESSIONS: &str = "sessions";
 
-/// A driver that may have been stopped.
+/// The Raft groups of one driver. The driver may have been stopped.
 pub struct Groups {
-    /// Its inputs.
+    /// The handle for sending inputs to the driver.
     pub handle: raft::Handle,
-    /// The published state of its groups.
+    /// The published state of each group.
     pub states: Vec<Arc<GroupState>>,
     running: Mutex<Option<DriverThread>>,
 }
@@ -58,7 +62,7 @@ impl Groups {
 pub struct Member {
     /// This director.
     pub me: DirectorId,
-    /// Its boot count.
+    /// This director's boot count.
     pub incarnation: u64,
     /// The network.
     pub transport: Arc<dyn Transport>,
@@ -68,7 +72,7 @@ pub struct Member {
     pub sessions: OnceLock<Groups>,
     /// Changes that wait to be proposed.
     pub feed: Arc<Feed>,
-    /// Its young-session state, as owner and as witness.
+    /// The young (not yet replicated) sessions that this director registers with other directors or holds for them.
     pub young: Arc<YoungSessions>,
     /// How many shards there are.
     pub shards: u16,
@@ -76,9 +80,9 @@ pub struct Member {
     pub fatal: Mutex<Option<String>>,
     /// This director was removed, or superseded by another machine with its identity.
     evicted: Mutex<bool>,
-    /// The incarnation whose start has been recorded in the control group, or 0.
+    /// The boot count whose start has been recorded in the control group, or 0.
     pub announced: AtomicU64,
-    /// When membership or a planned change last changed, as seen here.
+    /// When this director last saw a change in the membership or in the planned changes (joins, drains and undrains).
     pub last_change: Mutex<Instant>,
     /// Tasks that live as long as the member.
     pub tasks: Mutex<Vec<JoinHandle<()>>>,
@@ -297,12 +301,12 @@ impl Member {
         Ok(true)
     }
 
-    /// When its certificate expires (Unix time, s).
+    /// When this director's certificate expires (Unix time, s).
     pub fn certificate_expiry_s(&self) -> Option<i64> {
         Some(self.certificate_expiry_s.load(Ordering::Relaxed)).filter(|s| *s != 0)
     }
 
-    /// Where sessions are kept.
+    /// The path of the session database.
     pub fn sessions_path(data_dir: &std::path::Path) -> std::path::PathBuf {
         data_dir.join(SESSIONS)
     }
@@ -335,7 +339,8 @@ impl Member {
         if *evicted {
             return;
         }
-        // The order matters: a peer with an allocated ID that is not in the list is notified that it was removed.
+        // Set the members first. The transport sends a removal notice to any peer whose ID has been allocated but is
+        // not in the member list.
         self.transport.set_members(&members);
         self.transport.set_next_director_id(DirectorId(view.cluster.next.director));
         drop(evicted);
@@ -375,7 +380,8 @@ impl Member {
         self.announced.load(Ordering::Relaxed) == self.incarnation
     }
 
-    /// The start has been recorded: from now on heartbeats count.
+    /// Notes that the control group has recorded this start. From now on, this director's heartbeats count for
+    /// liveness.
     pub fn set_announced(&self) {
         self.announced.store(self.incarnation, Ordering::Relaxed);
         self.transport.set_incarnation(self.incarnation);
@@ -422,7 +428,7 @@ impl Member {
         }
     }
 
-    /// Index applied here, per shard.
+    /// The last log index that this director has applied in each shard.
     pub fn applied(&self) -> Vec<u64> {
         match self.sessions.get() {
             Some(groups) => groups.states.iter().map(|s| s.progress().applied).collect(),

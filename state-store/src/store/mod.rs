@@ -1,4 +1,7 @@
-//! The handle on the store.
+//! Defines `Store`, the handle through which the rest of the daemon (the node layer) uses the replicated state.
+//!
+//! The control group is the Raft group that stores the cluster's membership and configuration. A shard, or session
+//! group, is one of the Raft groups that replicate sessions.
 
 mod backup;
 mod command;
@@ -127,13 +130,13 @@ impl Store {
         self.shared.member().map_or(0, |m| m.incarnation)
     }
 
-    /// The name given at start.
+    /// This director's name, as configured at startup.
     pub fn name(&self) -> &str {
         &self.shared.config.name
     }
 
-    /// Attaches the table that receives applied sessions and answers queries. It first gets an `installed` call with
-    /// the current contents of each shard, and then every change.
+    /// Attaches the sink: the session table that receives applied sessions and answers queries. The sink first gets an
+    /// `installed` call with the current contents of each shard, and then every change.
     pub fn attach_sink(&self, sink: Arc<dyn SessionSink>) {
         *self.shared.sink.write() = Some(sink);
         if let Some(member) = self.shared.member() {
@@ -141,7 +144,7 @@ impl Store {
         }
     }
 
-    /// The cluster as last applied here.
+    /// Subscribes to the cluster state that this director has most recently applied.
     pub fn cluster(&self) -> tokio::sync::watch::Receiver<Option<Arc<ClusterState>>> {
         self.shared.published.subscribe()
     }
@@ -184,7 +187,7 @@ impl Store {
         }
     }
 
-    /// Sends a message to the nodes of all live directors, best effort.
+    /// Sends a message to the node layers of all other live directors. Delivery is not guaranteed.
     pub fn broadcast(&self, message: Vec<u8>) {
         let Some(member) = self.shared.member() else { return };
         let message = Bytes::from(codec::encode(&NodeMessage { body: message }));

@@ -1,4 +1,5 @@
-//! Opens the data directory and starts as the member that is stored in it.
+//! Opens the data directory, and starts this director as the cluster member whose identity is stored there. Each start
+//! is recorded in the control group, the Raft group that stores membership and configuration.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -38,7 +39,7 @@ impl Store {
         Store::open_with(config, Arc::new(quic)).await
     }
 
-    /// Like [`Store::open`], over another network.
+    /// Like [`Store::open`], but uses the given connector instead of QUIC.
     pub async fn open_with(
         config: StoreConfig,
         connector: Arc<dyn Connector>,
@@ -122,7 +123,7 @@ impl Store {
         }
     }
 
-    /// Starts transport, groups and tasks.
+    /// Starts the transport, the Raft groups and the background tasks.
     pub(super) async fn start_member(
         &self,
         mut identity: Identity,
@@ -173,7 +174,8 @@ impl Store {
         Ok(member)
     }
 
-    /// Makes the member visible to other tasks, and passes it the view and the sink that were set earlier.
+    /// Makes the member visible to other tasks. Also passes it the cluster state and the sink (the receiver of applied
+    /// sessions), if they were set earlier.
     pub(super) fn publish_member(&self, member: &Arc<Member>) {
         *self.shared.member.write() = Some(member.clone());
         if let Some(view) = self.shared.published.view() {

@@ -1,4 +1,7 @@
 //! Publishes the most recently applied cluster state to the rest of the daemon.
+//!
+//! The control group is the Raft group that stores the cluster's membership and configuration. The session groups, or
+//! shards, are the Raft groups that replicate sessions.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,11 +15,11 @@ use tokio::sync::{oneshot, watch};
 use crate::codec::disk::{ControlRecord, ShardGeneration};
 use crate::membership::MemberView;
 
-/// One state of the cluster.
+/// An immutable snapshot of the cluster state.
 pub struct View {
-    /// The cluster, without the CA's key and the known requests.
+    /// The cluster state, without the CA's key and the list of recent requests.
     pub cluster: Arc<ClusterState>,
-    /// How each shard's group was last formed.
+    /// The current generation and first voter of each shard. A shard's generation increases whenever it is re-created.
     pub shards: Vec<ShardGeneration>,
     /// PEM of the CA's key; empty until the state has been loaded from the control log.
     pub ca_key: String,
@@ -31,12 +34,12 @@ impl View {
         View { cluster: Arc::new(cluster), shards: record.shards.clone(), ca_key }
     }
 
-    /// The members by their replicas in the session groups.
+    /// Lists the members, each identified by its replica in the session groups.
     pub fn session_members(&self) -> Vec<MemberView> {
         self.cluster.members.values().map(|m| member_view(m, m.replica.0)).collect()
     }
 
-    /// The members by their replicas in the control group.
+    /// Lists the members, each identified by its replica in the control group.
     pub fn control_members(&self) -> Vec<MemberView> {
         let replica = |m: &Member| self.cluster.control.replica(m.id);
         self.cluster.members.values().map(|m| member_view(m, replica(m))).collect()

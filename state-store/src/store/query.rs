@@ -1,5 +1,9 @@
-//! Miss queries: looking up a session on other directors. [`Query`] decides which queries to send and evaluates the
-//! replies. This module supplies the network and the clock.
+//! Looks up a session on other directors after a miss, which is a packet whose session is unknown or possibly stale on
+//! this director. [`Query`] decides which queries to send and evaluates the replies. This module supplies the network
+//! and the clock.
+//!
+//! A query goes to the leader of the session's shard (the Raft group that replicates it) and to its witnesses (the
+//! directors that hold a copy until it is replicated).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,9 +47,9 @@ fn response_from_answer(answer: Answer) -> Response {
 }
 
 impl Store {
-    /// Queries the witnesses of the key's bucket and the shard's leader for the key's session. The caller must already
-    /// have searched the local table, but this director still answers in its role as witness or leader. `local_answer` is the
-    /// incarnation of a possibly stale local record that is being revalidated.
+    /// Queries the key's witnesses and the shard's leader for the key's session. The caller must already have searched
+    /// the local table, but this director still answers in its role as witness or leader. If the query revalidates a
+    /// possibly stale local record, `known` is that record's incarnation, which identifies one use of the key.
     pub async fn query(
         &self,
         key: FlowKey,
@@ -55,8 +59,9 @@ impl Store {
         self.count_verdict(self.run_query(key, known, None, deadline)).await
     }
 
-    /// Like [`Store::query`], but looks for the duplicate session whose backend sent the number that the client
-    /// acknowledges. This director has a half-open session with this client key.
+    /// Like [`Store::query`], for a client whose ACK does not match this director's half-open session. A retransmitted
+    /// SYN may have opened a duplicate session on another director. The query looks for the duplicate whose backend
+    /// expects the acknowledgement number `ack`.
     pub async fn query_by_ack(&self, key: FlowKey, ack: u32, deadline: Duration) -> MissVerdict {
         self.count_verdict(self.run_query(key, None, Some(ack), deadline)).await
     }
@@ -158,7 +163,7 @@ impl Store {
         if !member.shard_state(shard).is_some_and(|s| s.is_sink_complete()) {
             return Answer::Unknown;
         }
-        // What was committed before the confirmation has been applied now.
+        // All entries that were committed before the leadership was confirmed have now been applied, so look again.
         match self.lookup_local(member, key) {
             Answer::NotFound { as_witness, .. } => {
                 Answer::NotFound { as_leader: confirmed, as_witness }

@@ -1,4 +1,4 @@
-//! The real network: [`crate::peer`] behind the [`Transport`] trait.
+//! Implements the [`Transport`] trait for the real network, using the QUIC connections of [`crate::peer`].
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::peer::{
 use crate::pki::{self, DirectorKey, JoinToken, PkiError};
 use crate::transport::{Connector, Receiver, Transport};
 
-/// Bytes of one chunk of a snapshot.
+/// The size in bytes of one chunk of a snapshot.
 const CHUNK: usize = 256 << 10;
 
 /// Makes QUIC endpoints.

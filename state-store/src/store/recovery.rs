@@ -1,4 +1,5 @@
-//! Re-creates the control group on a surviving director after its majority is permanently lost.
+//! Re-creates the control group on a surviving director after the group has permanently lost its majority. The control
+//! group is the Raft group that stores the cluster's membership and configuration.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -18,7 +19,7 @@ use crate::control::recovery::{self, RecoveryReport, Survey};
 use crate::raft::{Input, Rebuild};
 use crate::storage;
 
-/// How long the control group's driver may take.
+/// How long to wait for a reply from the driver that runs the control group's local replica.
 const DRIVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn control_error(cause: &str) -> StoreError {

@@ -1,5 +1,5 @@
-//! Certificate renewal. Every control replica has the CA's key, so each director signs its own new certificate without
-//! needing a leader, a quorum or an operator.
+//! Renews this director's certificate. The CA's key is part of the control group's state, which is replicated to every
+//! director. Each director therefore signs its own new certificate, without needing a leader, a quorum or an operator.
 
 use std::sync::Weak;
 use std::time::{Duration, SystemTime};
@@ -146,7 +146,8 @@ mod tests {
 
     const DAY: Duration = Duration::from_secs(86_400);
 
-    /// A director that was certified at `issued_at`, and its cluster with the authority's key.
+    /// Returns the identity of a director whose certificate was issued at `issued_at`, its cluster state and the CA's
+    /// key.
     fn certified(issued_at: SystemTime) -> (Identity, ClusterState, String) {
         let id = ClusterId::random();
         let authority = Authority::create(id, issued_at).unwrap();
@@ -181,7 +182,7 @@ mod tests {
             new.verify(now + 89 * DAY).unwrap();
             assert_eq!(new.director(), identity.director);
         }
-        // The clock was ahead when it was signed.
+        // The clock was ahead when the certificate was signed.
         let before = issued_at - 400 * DAY;
         tls_identity(&identity, &at(before).expect("the old certificate is not valid yet"))
             .verify(before)

@@ -1,4 +1,6 @@
-//! Status reporting for the store.
+//! Reports the status of the store: the peers, the Raft groups, and whether this director has caught up. The control
+//! group is the Raft group that stores the cluster's membership and configuration. A shard, or session group, is one of
+//! the Raft groups that replicate sessions.
 
 use std::sync::Arc;
 
@@ -74,7 +76,8 @@ impl Store {
         let local_replica = member.control.states[0].replica();
         let of_control = |replica: u64| {
             let other = view.as_ref().and_then(|v| v.control_director(replica));
-            // This director may know its own new seat before its view of the cluster includes it.
+            // After this director has re-created its control replica, it may use the new replica ID before its cluster
+            // state includes that ID.
             if replica == local_replica {
                 Some(member.me)
             } else {

@@ -1,6 +1,9 @@
-//! Detects shards that have permanently lost a majority of their voters, and selects the first voter of each such
-//! shard's next generation. The control leader runs this check. The caller supplies the input by asking all directors
-//! for the configurations of their replicas.
+//! Detects shards that have permanently lost a majority of their voters. A shard, or session group, is one of the Raft
+//! groups that replicate sessions. A lost shard is re-created as a new generation, and this module selects that
+//! generation's first voter.
+//!
+//! The check runs on the leader of the control group, the Raft group that stores the membership. The caller supplies
+//! the input by asking all directors for the configurations of their replicas.
 
 use std::time::Duration;
 
@@ -38,12 +41,12 @@ impl LostShard {
     }
 }
 
-/// What the control leader has seen of one shard.
+/// The control leader's observations of one shard.
 #[derive(Clone, Default)]
 struct ShardObservation {
-    /// Since when no member has known its voters.
+    /// The time since which no member has reported the shard's voters.
     voters_unknown_since: Option<Duration>,
-    /// When it was last re-created.
+    /// When the shard was last re-created.
     recreated_at: Option<Duration>,
 }
 
@@ -95,8 +98,9 @@ impl Survey {
     }
 }
 
-/// The director that should start the generation after `old_generation`; `None` if the voters of `old_generation` may still return.
-/// Replicas in an older generation are ignored, because they do not know these voters.
+/// Returns the director that should start the generation after `old_generation`, or `None` if the voters of
+/// `old_generation` may still return. Replicas in an older generation are ignored, because they have no record of these
+/// voters.
 fn first_voter<'a>(
     cluster: &ClusterState,
     old_generation: u32,
@@ -182,7 +186,8 @@ mod tests {
     #[test]
     fn only_ending_generation_determines_voters() {
         let cluster = cluster();
-        // Replica 9 was lost, and generation 1 with it. A log of generation 1 is longer than the new log.
+        // Replica 9, the only voter of generation 1, was lost. The log of generation 1 is longer than that of
+        // generation 2.
         let old = ReplicaConfig {
             generation: 1,
             applied: 900,

@@ -1,4 +1,5 @@
-//! Barriers: waiting until every member has applied all earlier proposals.
+//! Implements barriers, which wait until every member has applied all earlier proposals in every shard. A shard, or
+//! session group, is one of the Raft groups that replicate sessions.
 
 use std::time::{Duration, Instant};
 
@@ -18,12 +19,12 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 impl Store {
-    /// The index applied here, per shard.
+    /// The last log index that this director has applied in each shard.
     pub fn applied(&self) -> Vec<u64> {
         self.shared.member().map(|m| m.applied()).unwrap_or_default()
     }
 
-    /// Commits committing a no-op in every shard and returns its index per shard.
+    /// Commits a no-op in every shard, and returns the log index of each no-op.
     pub async fn barrier(&self, deadline: Duration) -> Result<Vec<u64>, StoreError> {
         let until = Instant::now() + deadline;
         let member = self.member()?;
@@ -100,7 +101,7 @@ impl Store {
         .await
     }
 
-    /// How far another director has applied the shards.
+    /// Returns the last log index that another director has applied in each shard.
     pub async fn applied_at(
         &self,
         director: DirectorId,
@@ -113,9 +114,9 @@ impl Store {
         }
     }
 
-    /// Waits until all live members, learners included, have applied all that was committed before.
+    /// Waits until all live members, including learners, have applied every entry that was committed before this call.
     ///
-    /// A cluster of two has a single voter, so until then an applied entry may exist only on that voter.
+    /// A cluster of two has a single voter, so until this call returns, an applied entry may exist only on that voter.
     pub async fn applied_everywhere(&self, deadline: Duration) -> Result<(), StoreError> {
         let until = Instant::now() + deadline;
         let indexes = self.barrier(deadline).await?;

@@ -1,4 +1,6 @@
-//! Step-by-step tests of the store in a single-member cluster.
+//! Tests the store's startup step by step, in a cluster with a single member. The sink is the receiver of applied
+//! session changes; in the daemon, it is the director's session table. A shard, or session group, is one of the Raft
+//! groups that replicate sessions. A miss is a packet whose session a director does not have.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -56,7 +58,7 @@ impl PeerCalls for NoCalls {
     fn message(&self, _: DirectorId, _: Vec<u8>) {}
 }
 
-/// A store that is not in a cluster yet, and the guard that keeps its directory alive.
+/// Returns a store that is not in a cluster yet, and its temporary directory, which is deleted when dropped.
 async fn waiting() -> (tempfile::TempDir, Store) {
     let dir = tempfile::tempdir().unwrap();
     let (data, listen) = (dir.path().join("data"), SocketAddr::from(([127, 0, 0, 1], 20_001)));

@@ -1,4 +1,9 @@
-//! Configuration and status types of the store.
+//! Defines the store's configuration and status types.
+//!
+//! The control group is the Raft group that stores the cluster's membership and configuration. The session groups, or
+//! shards, are the Raft groups that replicate sessions. A session is young until it has been replicated through Raft.
+//! Until then, other directors (its witnesses) hold a copy in memory. The node layer is the part of the daemon that
+//! uses the store.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -16,7 +21,7 @@ pub struct StoreConfig {
     pub data_dir: PathBuf,
     /// The director's name (`id` of its node file).
     pub name: String,
-    /// Where peers reach it (QUIC over UDP); also where it listens.
+    /// The address on which the director listens and at which its peers reach it (QUIC over UDP).
     pub listen: SocketAddr,
     /// Prefixes directly connected to this machine.
     pub connected: Vec<Prefix>,
@@ -26,7 +31,8 @@ pub struct StoreConfig {
     pub fsync: Fsync,
     /// Limits of memory and queues.
     pub limits: Limits,
-    /// Called first on the thread that sends heartbeats, queries and young sessions, so that it can set the priority.
+    /// Called at the start of the thread that sends heartbeats, queries and young sessions. The callback can set that
+    /// thread's priority.
     pub on_peer_thread: fn(),
 }
 
@@ -54,10 +60,10 @@ impl StoreConfig {
 /// When session groups sync their writes to disk. Votes, terms and the control group are always synced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fsync {
-    /// Before every acknowledgement.
+    /// Writes are synced before every acknowledgement.
     Always,
-    /// Left to the operating system. A process crash loses nothing. After a machine crash, the director rejoins its
-    /// session groups as a new replica.
+    /// Syncing is left to the operating system. A process crash loses nothing. After a machine crash, the director
+    /// rejoins its session groups as a new replica.
     Never,
 }
 
@@ -99,9 +105,9 @@ pub trait PeerCalls: Send + Sync {
 /// Whether this director is in a cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Phase {
-    /// Empty data directory: waits for `cluster init` or a join token.
+    /// The data directory is empty, and the director waits for `cluster init` or a join token.
     Waiting,
-    /// It has an identity in a cluster.
+    /// The director has an identity in a cluster.
     Member,
 }
 
@@ -115,7 +121,7 @@ pub enum MissVerdict {
     /// No live director has the session, but the cluster changed recently, a member is down, or the leader could not
     /// answer for its shard. This is enough to start a new flow, but not to terminate an existing one.
     NotFound,
-    /// A director did not answer, or was unsure.
+    /// A director did not answer, or could not rule out that the session exists.
     Unknown,
 }
 
@@ -124,11 +130,11 @@ pub enum MissVerdict {
 pub struct PeerStatus {
     /// Director ID.
     pub id: DirectorId,
-    /// Its name.
+    /// The peer's name.
     pub name: String,
-    /// Whether its heartbeats are arriving and it is not declared down.
+    /// Whether the peer's heartbeats are arriving and it is not declared down.
     pub up: bool,
-    /// Milliseconds since its last heartbeat; `None` if none has arrived.
+    /// Milliseconds since the peer's last heartbeat; `None` if no heartbeat has arrived.
     pub heartbeat_age_ms: Option<u64>,
     /// Round trip time (us) of the control connection, once measured.
     pub rtt_us: Option<u64>,
@@ -139,9 +145,9 @@ pub struct PeerStatus {
 pub struct GroupStatus {
     /// `control` or `shard-N`.
     pub name: String,
-    /// Its leader.
+    /// The group's leader.
     pub leader: Option<DirectorId>,
-    /// Its term.
+    /// The group's current Raft term.
     pub term: u64,
     /// Committed index.
     pub committed: u64,

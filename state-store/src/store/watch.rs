@@ -1,4 +1,6 @@
-//! Background tasks of a member: tracking the cluster state, detecting failed members and re-creating lost shards.
+//! Runs a member's background tasks, which track the cluster state, detect failed members and re-create lost shards. A
+//! shard, or session group, is one of the Raft groups that replicate sessions. The control leader is the leader of the
+//! Raft group that stores membership and configuration.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -94,7 +96,7 @@ fn eviction_reason(me: &Member, cluster: &ClusterState) -> Option<String> {
     }
 }
 
-/// The control leader declares members down and up.
+/// Declares members down or up, while this director is the control leader.
 async fn track_liveness(shared: Weak<Shared>, member: Weak<Member>) {
     loop {
         tokio::time::sleep(LIVENESS_INTERVAL).await;
@@ -120,7 +122,7 @@ async fn track_liveness(shared: Weak<Shared>, member: Weak<Member>) {
     }
 }
 
-/// The control leader re-creates shards whose voters are permanently lost.
+/// Re-creates shards whose voters are permanently lost, while this director is the control leader.
 async fn survey(shared: Weak<Shared>, member: Weak<Member>) {
     let started = Instant::now();
     let mut survey = Survey::default();
@@ -177,7 +179,8 @@ impl Store {
         let entry = LostShard { shard, old_generation, voter }.entry();
         let (reply, accepted) = oneshot::channel();
         let sent = member.control.handle.send(Input::Propose(Address::CONTROL, entry, reply));
-        // A repeated entry has no effect, because its generation has already ended.
+        // Proposing the entry twice is harmless: the second copy names a generation of the shard that has already
+        // ended.
         match accepted.await {
             Ok(Ok(())) if sent => Ok(()),
             _ => Err(StoreError::Closed),

@@ -1,4 +1,9 @@
-//! Young sessions: registering them with their witnesses, and acting as a witness for other directors.
+//! Registers this director's young sessions with their witnesses, and acts as a witness for other directors.
+//!
+//! A session is young until it has been replicated through Raft. Until then, other directors (its witnesses) hold a
+//! copy in memory. A session's owner is the director that forwards the client's packets. An orphan is an established
+//! young session whose owner has failed; its witnesses propose it for replication. A shard, or session group, is one of
+//! the Raft groups that replicate sessions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -206,7 +211,8 @@ impl Store {
 /// After a snapshot is installed, this many sessions are removed from the witness store per lock acquisition.
 const FORGET_CHUNK: usize = 256;
 
-/// Passes applied changes to the attached table, and then to the witness store, which can drop those sessions.
+/// Passes applied session changes to the attached session table (the sink), and then to the witness store, which no
+/// longer needs its copies of those sessions.
 pub(super) struct WitnessSink {
     pub(super) sink: Arc<dyn SessionSink>,
     pub(super) witness_store: Arc<Mutex<WitnessStore>>,

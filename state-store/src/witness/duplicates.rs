@@ -1,9 +1,12 @@
-//! Duplicate sessions (from a split SYN) that a client may still choose.
+//! Keeps the duplicate sessions that a client may still choose. Duplicate sessions arise when a retransmitted SYN
+//! reaches a second director, which opens another session for the same connection.
 //!
-//! A witness keeps one session per key: the older one, while neither is established. The client, however, completes its
-//! handshake with the backend whose SYN-ACK it received first. If its ACK reaches a director that has neither session,
-//! that director needs the one whose backend sent the acknowledged number. So witnesses keep the other answered
-//! duplicates here, and a query can name the number ([`AckTag`]).
+//! A witness (a director that holds copies of sessions that are not yet replicated) keeps one session per key. While
+//! neither duplicate is established, it keeps the older one. The client, however, completes its handshake with the
+//! backend whose SYN-ACK it received first. If the client's ACK reaches a director that has neither session, that
+//! director needs the session whose backend sent the acknowledged sequence number. Witnesses therefore also keep the
+//! losing duplicates whose backends have answered, and a query can select one by its acknowledgement number
+//! ([`AckTag`]).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -17,9 +20,10 @@ const CAPACITY: usize = 4_096;
 
 /// A client's acknowledgement number, folded to 15 bits.
 ///
-/// It travels in the `shard` field of [`Request::Miss`](crate::codec::wire::Request::Miss) with the top bit set, so the
-/// frame keeps its layout. Older releases find no such shard, and reply with the session that they would return anyway.
-/// The tag only selects a candidate: the querying director compares the whole number before it forwards anything.
+/// The tag is sent in the `shard` field of [`Request::Miss`](crate::codec::wire::Request::Miss) with the top bit set,
+/// so the frame keeps its layout. Older software releases find no shard with that number, and reply with the session
+/// that they would return without a tag. The tag only selects a candidate: the querying director compares the whole
+/// acknowledgement number before it forwards anything.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct AckTag(u16);
 
@@ -60,8 +64,8 @@ pub(super) fn awaited_ack(record: &SessionRecord) -> Option<u32> {
     waits.then_some(record.backend_seen.seq)
 }
 
-/// Whether `selected`, which the client acknowledges, replaces `other` in an answer. An established session and a
-/// session of another SYN are compared by the usual rule instead.
+/// Whether `selected`, the session that the client acknowledges, replaces `other` in an answer. This is false if
+/// `other` is established or was opened by a different SYN; `SessionRecord::supersedes` then decides.
 pub(super) fn outranks(selected: &SessionRecord, other: &SessionRecord) -> bool {
     selected.incarnation.is_duplicate_of(&other.incarnation) && !other.flags.established()
 }
@@ -73,7 +77,7 @@ type Key = (FlowKey, AckTag);
 pub(super) struct Duplicates {
     /// Each record with the time of its last registration.
     records: BTreeMap<Key, (u64, SessionRecord)>,
-    /// Every key once, oldest first.
+    /// The keys of `records`, each listed once, oldest first.
     order: VecDeque<Key>,
 }
 

@@ -1,6 +1,8 @@
-//! Witnesses: directors that hold each other's young (not yet replicated) sessions, so that these survive their owner.
+//! Implements witnesses. A session is young until it has been replicated through Raft. Until then, other directors (its
+//! witnesses) hold a copy in memory. The session therefore survives the failure of its owner, the director that
+//! forwards the client's packets.
 //!
-//! Pure cores: records, times and messages come in, answers and messages go out.
+//! The types in this module perform no I/O. They take records, times and messages, and return answers and messages.
 //!
 //! - [`Registrar`] runs on the owner. It decides which sessions go to which witness, in which batches.
 //! - [`WitnessStore`] runs on the witness. [`YoungTable`] holds its records, and [`SyncTracker`] tracks whether it is
@@ -8,7 +10,8 @@
 //! - [`Roles`] combines both sides for one director.
 //! - [`Query`] runs the query for a packet of an unknown session, and [`Recipients`] selects the directors to query.
 //!
-//! [`holdfast_schema::witness`] assigns witnesses to buckets.
+//! [`holdfast_schema::witness`] assigns witnesses to buckets. A bucket is one of 64 hash values of the client's
+//! address, port and protocol.
 
 /// Mechanisms that the simulation disables to prove that its checks detect their absence. Not built into the daemon.
 #[cfg(feature = "simulation")]
@@ -18,7 +21,7 @@ pub struct DisabledMechanisms {
     pub registration: bool,
     /// Duplicate sessions are not detected.
     pub duplicates: bool,
-    /// Every witness's denial is treated as authoritative.
+    /// Every witness's denial (its answer that no such session exists) is treated as authoritative.
     pub authority: bool,
 }
 

@@ -1,4 +1,10 @@
 //! Selects the directors to query for a session that this director does not have.
+//!
+//! A session is young until it has been replicated through Raft. Until then, other directors (its witnesses) hold a
+//! copy in memory. A shard, or session group, is one of the Raft groups that replicate sessions. A bucket is one of 64
+//! hash values of the client's address, port and protocol; it determines a session's witnesses and shard. A local IP
+//! (LIP) is an address that a director uses as the source of packets to backends. A denial is the answer that no such
+//! session exists.
 
 use holdfast_schema::bucket::Bucket;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
@@ -16,7 +22,7 @@ pub struct Recipients {
     pub leader: Option<DirectorId>,
     /// Other directors that may have the session: the witnesses from before a change and, for a reply, the LIP's owner.
     pub others: Vec<DirectorId>,
-    /// Nothing has changed in the last ten seconds, so a denial can be authoritative.
+    /// Whether the cluster has been unchanged for ten seconds, so that a denial can be authoritative.
     pub settled: bool,
     /// Directors from which nothing was received recently. They are queried, but the revalidation of a possibly stale
     /// session does not wait for them.
@@ -80,10 +86,12 @@ impl Recipients {
     }
 }
 
-/// The directors that forward a session, judging by its record: its owner receives the client's packets, and the owner
-/// of its LIP receives the backend's. Two cases need all directors. The endpoints of an expiring session may have
-/// answered a probe at any director. The reply key of a `dnat` session that is ending may have passed to a session of
-/// another VIP, which any director can have opened.
+/// Returns the directors that forward a session according to its record. The session's owner receives the client's
+/// packets, and the owner of its LIP receives the backend's packets.
+///
+/// In two cases, all live directors are returned. If the session is expiring, its endpoints' replies to a probe may
+/// have reached any director. If a `dnat` session is ending, its reply key may now belong to a session of another VIP,
+/// which any director can have opened.
 fn forwarders(cluster: &ClusterState, record: &SessionRecord) -> Vec<DirectorId> {
     let live = |id: &DirectorId| cluster.members.get(id).is_some_and(|m| !m.down);
     let expires = [&record.client, &record.backend_seen].iter().any(|half| half.age_ms == u32::MAX);

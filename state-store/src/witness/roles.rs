@@ -1,7 +1,10 @@
-//! A director's two roles for young sessions: it registers its own with their witnesses, and is a witness for others.
+//! Combines a director's two roles for young sessions: the director registers its own sessions with their witnesses,
+//! and is a witness for other directors. A session is young until it has been replicated through Raft. Until then,
+//! other directors (its witnesses) hold a copy in memory. A session's owner is the director that forwards the client's
+//! packets. A shard, or session group, is one of the Raft groups that replicate sessions.
 //!
-//! This module coordinates the [`Registrar`], the [`WitnessStore`] and the session table. The caller
-//! supplies the time and delivers the messages.
+//! This module coordinates the [`Registrar`], the [`WitnessStore`] and the session table. The caller supplies the time
+//! and delivers the messages.
 
 use std::sync::Arc;
 
@@ -17,7 +20,7 @@ use super::{
 };
 use crate::codec::wire::{Register, Registration};
 
-/// Maximum number of orphaned sessions that are handed to their shards per call.
+/// Maximum number of orphans (established young sessions whose owners are gone) that one call hands to their shards.
 const HANDOVER_BATCH: usize = 16;
 
 /// The registrar, the witness store and the assignment of witnesses. Times are milliseconds of any monotonic clock.
@@ -54,7 +57,8 @@ impl Roles {
 
     /// Applies the last committed membership.
     pub fn set_membership(&self, now_ms: u64, cluster: &ClusterState) {
-        // Update the witness store first: it must not deny in the new epoch based on confirmations from the old one.
+        // Update the witness store first. After a membership change, the witness must not answer authoritatively that a
+        // session does not exist merely because it was in sync before the change.
         self.witness_store.lock().set_membership(cluster);
         match &mut *self.assignment.write() {
             Some(assignment) => assignment.update(now_ms, cluster),
@@ -106,8 +110,8 @@ impl Roles {
         local_answer_by_ack(witnessed, table(), duplicate, tag)
     }
 
-    /// Registers sessions that were opened on this director. If other directors have registered duplicates of them,
-    /// notifies the session table and returns the duplicates.
+    /// Registers sessions that were opened on this director. If other directors have registered duplicates (sessions
+    /// for the same connections), notifies the session table and returns the duplicates.
     pub fn on_opened(
         &self,
         now_ms: u64,
@@ -126,7 +130,7 @@ impl Roles {
         duplicates
     }
 
-    /// Begins a walk over all young sessions if one is due, and returns whether it did.
+    /// Begins a walk (a scan of all young sessions, to register them again) if one is due, and returns whether it did.
     pub fn begin_walk_if_due(&self, now_ms: u64) -> bool {
         let mut registrar = self.registrar.lock();
         let due = registrar.is_walk_due(now_ms);

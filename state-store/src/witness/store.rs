@@ -1,4 +1,12 @@
-//! The witness store: holds the young sessions that other directors register, and answers queries for them.
+//! Implements the witness store, which holds the young sessions that other directors register and answers queries for
+//! them.
+//!
+//! A session is young until it has been replicated through Raft. Until then, other directors (its witnesses) hold a
+//! copy in memory. A session's owner is the director that forwards the client's packets. An orphan is an established
+//! young session whose owner has failed; its witnesses propose it for replication. A denial is the answer that no such
+//! session exists. Duplicate sessions arise when a retransmitted SYN reaches a second director, which opens another
+//! session for the same connection. A bucket is one of 64 hash values of the client's address, port and protocol; it
+//! determines a session's witnesses and shard.
 
 use std::collections::BTreeMap;
 
@@ -108,8 +116,8 @@ impl WitnessStore {
         self.young.set_live(&self.live);
     }
 
-    /// Stores a batch from an owner. For each record of the batch, `own` holds the session with the same key in this
-    /// director's session table, if there is one.
+    /// Stores a batch from an owner. For each record of the batch, `local_sessions` holds the session with the same key
+    /// in this director's session table, if there is one.
     pub fn register(
         &mut self,
         now_ms: u64,
@@ -176,8 +184,9 @@ impl WitnessStore {
             && self.detects_duplicates()
     }
 
-    /// Returns another director's registered duplicate of the local session `own`. A half-open duplicate of an
-    /// established session is not returned: the session would be registered again, and this lookup would repeat.
+    /// Returns another director's registered duplicate of `local_session`. A half-open duplicate of an established
+    /// session is not returned, because the established session would then be registered again, and this lookup would
+    /// repeat.
     pub fn duplicate_of(&mut self, now_ms: u64, own: &SessionRecord) -> Option<SessionRecord> {
         let bucket = own.bucket(&self.bucket_key);
         let known = self.young.find(now_ms, bucket, &own.key).session()?;
@@ -262,8 +271,8 @@ impl WitnessStore {
         }
         let me = self.me;
         let others = self.live.iter().filter(|(id, _)| **id != me);
-        // Queries may now go to other witnesses than those that a dead owner registered with. So a witness that still
-        // has orphans to find or hand over must not contribute to an authoritative denial.
+        // Queries may now go to witnesses other than those that a dead owner registered its sessions with. A witness
+        // that still has orphans to find or hand over must therefore not contribute to an authoritative denial.
         self.live.contains_key(&me)
             && !self.young.has_orphans()
             && self.sync.has_authority(now_ms, self.epoch, others.map(|(id, i)| (*id, *i)))
@@ -370,8 +379,8 @@ mod tests {
             None,
             "the local session is established"
         );
-        // Two directors register with each other at once. This one has the later session, so it yields and reports no
-        // duplicate.
+        // Two directors register with each other at once. The witness has the later session, so it yields and reports
+        // no duplicate.
         let late = record(1, 1, 9, 7);
         let earlier = batch(epoch + 1, 1, Some(1), vec![registered.clone()]);
         let actions = witness.register(82, b, earlier, &[Some(late)]);

@@ -1,20 +1,22 @@
-//! Decides when a witness's "no such session" is authoritative.
+//! Decides when a witness's denial (its answer that no such session exists) is authoritative. A witness is a director
+//! that holds copies of young sessions, which are sessions that have not been replicated yet. Each session's owner, the
+//! director that forwards it, sends these copies in batches.
 //!
 //! An owner numbers the batches that it sends to each witness. A batch also carries the number of the batch that began
-//! the owner's last full resync. A witness that has missed no batch since that one, and has received a batch recently,
-//! has all of the owner's young sessions that it is a witness for. Its denials are authoritative when this holds for
-//! every live owner.
+//! the owner's last full resync, in which the owner sent all of its young sessions again. A witness is in sync with the
+//! owner if it has missed no batch since then and has received a batch recently. The witness's denials are
+//! authoritative when it is in sync with every live owner.
 
 use std::collections::BTreeMap;
 
 use holdfast_schema::cluster::DirectorId;
 
-/// Delay (ms) between the last owner's confirmation and authority. It allows for two batches of registrations, so that
-/// those that were in flight at the confirmation have arrived.
+/// How long (ms) a witness must have been in sync with every owner before its denials are authoritative. The delay
+/// allows for two batches, so that registrations that were still in flight have arrived.
 pub const SETTLING_MS: u64 = 10;
 
-/// How long (ms) an owner may be silent: three times [`super::registrar::HEARTBEAT_MS`]. An owner that is silent for longer may
-/// have sessions that this witness has not received.
+/// How long (ms) an owner may send no batch: three times [`super::registrar::HEARTBEAT_MS`]. After a longer gap, the
+/// owner may have sessions that this witness has not received.
 pub const MAX_SILENCE_MS: u64 = 150;
 
 /// The header of a batch of registrations.
@@ -22,7 +24,7 @@ pub const MAX_SILENCE_MS: u64 = 150;
 pub struct BatchHeader {
     /// The owner's boot count. Batches from an earlier boot confirm nothing.
     pub incarnation: u64,
-    /// The owner's current membership epoch.
+    /// The owner's current membership epoch, which increases with every membership change.
     pub epoch: u64,
     /// Sequence number of the batch, counted from 0 for each pair of owner and witness.
     pub number: u64,
@@ -43,7 +45,7 @@ struct OwnerState {
     last_batch_ms: u64,
 }
 
-/// Confirmations of all owners.
+/// Tracks whether this witness is in sync with each owner.
 #[derive(Debug, Default)]
 pub struct SyncTracker {
     owners: BTreeMap<DirectorId, OwnerState>,

@@ -1,4 +1,7 @@
-//! Real stores (raft-rs, RocksDB) over a network in memory.
+//! Tests clusters of real stores (raft-rs, RocksDB) over an in-memory network. A lab is a test cluster of stores in one
+//! process. A shard, or session group, is one of the Raft groups that replicate sessions. The sink is the receiver of
+//! applied session changes; in the daemon, it is the director's session table. A miss is a packet whose session a
+//! director does not have.
 
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, SystemTime};
@@ -32,7 +35,7 @@ async fn a_cluster_of_one_works_and_survives_restarts() {
     lab.nodes.push(node);
     lab.until("sessions reloaded", || lab.nodes[0].sessions() == 100).await;
     lab.settled().await;
-    // It can issue backend certificates and configure the endpoint for backends.
+    // The store can issue backend certificates and configure the endpoint for backends.
     let (authority, now) = (lab.nodes[0].store.authority().unwrap(), SystemTime::now());
     backends::for_backend(&authority, "b1", now).unwrap();
     backends::server(&authority, now).unwrap();
@@ -83,7 +86,7 @@ async fn dead_leader_is_replaced_and_learner_promoted() {
     // Elections take 0.5 to 1.5 s; the rest is for busy machines.
     assert!(started.elapsed() < Duration::from_secs(15), "took {:?}", started.elapsed());
     lab.create_all(1, 50..100, 100).await;
-    // It is declared down, and its votes have moved to another director.
+    // The old leader is declared down, and its votes have moved to another director.
     let id = dead.id();
     lab.until("replaced", || {
         lab.nodes.iter().all(|n| {
@@ -92,7 +95,7 @@ async fn dead_leader_is_replaced_and_learner_promoted() {
         })
     })
     .await;
-    // It comes back as a learner and catches up.
+    // The old leader comes back as a learner and catches up.
     lab.network.heal();
     lab.nodes.push(dead);
     lab.settled().await;
@@ -117,7 +120,7 @@ async fn a_restarted_director_catches_up() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn late_joiner_gets_snapshots_and_becomes_voter() {
-    // A log so short that it is compacted all the time.
+    // Keep the log so short that it is compacted all the time.
     let short = |c: &mut holdfast_state_store::StoreConfig| c.limits.log_bytes = 2_000;
     let mut lab = Lab::with(2, short).await;
     for n in 0..2_000 {
@@ -284,7 +287,7 @@ async fn director_removed_while_partitioned_stops_on_return() {
     assert!(!gone.store.has_quorum());
     let refused = gone.store.control(ControlCommand::EndPlanned { id: 1 }, TIMEOUT).await;
     assert!(matches!(refused, Err(StoreError::Evicted(_))), "{refused:?}");
-    // Restarting it does not bring it back either.
+    // Restarting the removed director does not bring it back either.
     gone.store.shutdown().await;
     let again = lab.start(gone.dir, gone.config, gone.echo).await.err().expect("refused");
     assert!(again.to_string().contains("removed from the cluster"), "{again}");
@@ -346,7 +349,7 @@ async fn applied_everywhere_waits_for_the_learner() {
     lab.until("the learner has it", || learner.sessions() == 1).await;
 }
 
-/// A table that blocks in `installed` until it is released.
+/// A sink that blocks in `installed` until the test unblocks it.
 struct BlockingSink {
     waits: Mutex<mpsc::Receiver<()>>,
 }
@@ -371,7 +374,7 @@ async fn director_is_not_caught_up_until_sink_is_loaded() {
     let config = lab::config(&dir, 1, &echo);
     let store = Store::open_with(config.clone(), Arc::new(network.clone())).await.unwrap();
     store.init_cluster(lab::SHARDS).await.unwrap();
-    // Its table is not attached.
+    // The director's session table is not attached.
     let node = Node { store, table: Arc::default(), echo, config, dir };
     let lab = Lab { network, nodes: vec![node] };
     let store = &lab.nodes[0].store;
@@ -410,7 +413,7 @@ async fn miss_is_found_on_any_director_and_denied_only_by_all() {
     lab.nodes[1].table.sessions.lock().insert(newer.key, newer);
     let verdict = lab.nodes[2].store.query(key(1), None, brief).await;
     assert!(matches!(verdict, MissVerdict::Found(r) if r.incarnation.stamp == 5));
-    // A denial is not authoritative right after a membership change, but becomes so later.
+    // A denial ("no such session") is not authoritative right after a membership change, but becomes so later.
     // On a slow machine, that time may already have passed.
     let first = lab.nodes[0].store.query(key(2), None, brief).await;
     assert!(matches!(first, MissVerdict::NotFound | MissVerdict::Denied), "{first:?}");

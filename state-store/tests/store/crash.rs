@@ -1,4 +1,4 @@
-//! A process that is killed loses nothing that was applied.
+//! Tests that a store's process, when it is killed, loses none of the sessions that it had applied.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -12,7 +12,7 @@ use crate::lab::{Echo, Lab, SHARDS, Table};
 const DIRECTORY: &str = "HOLDFAST_TEST_CRASH_DIRECTORY";
 const SESSIONS: u16 = 500;
 
-/// Not a test by itself: the process that gets killed.
+/// The body of the child process that the test kills. This function is not a test by itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn victim() {
     let Ok(directory) = std::env::var(DIRECTORY) else { return };

@@ -1,4 +1,8 @@
 //! Tests that a director with a damaged data directory recovers by itself, or reports the remedy.
+//!
+//! A lab is a test cluster of stores in one process. The control log is the log of the Raft group that stores
+//! membership and configuration. A director's seat is the number that distinguishes its successive replicas in that
+//! group.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
@@ -12,7 +16,7 @@ use crate::lab::{Echo, Lab, Node};
 
 const SESSIONS: u16 = 200;
 
-/// The newest log of a database.
+/// Returns the path of a RocksDB database's newest write-ahead log.
 fn log(database: &Path) -> PathBuf {
     let files = std::fs::read_dir(database).unwrap().map(|entry| entry.unwrap().path());
     files.filter(|path| path.extension().is_some_and(|e| e == "log")).max().expect("a log")
@@ -68,7 +72,7 @@ async fn stop(lab: &Lab, node: Node) -> StoppedNode {
     StoppedNode { dir, config, echo }
 }
 
-/// A settled cluster of three with sessions, in which one follower has been stopped.
+/// Starts a cluster of three with sessions, waits until all directors have caught up, and stops one follower.
 async fn three_without_one() -> (Lab, StoppedNode) {
     let mut lab = Lab::new(3).await;
     lab.create_all(0, 0..SESSIONS, usize::from(SESSIONS)).await;
@@ -161,7 +165,7 @@ async fn vote_is_restored_once_others_have_a_majority() {
     let warning = node.store.damage().expect("a damage warning");
     assert!(warning.contains("it gave up its vote"), "{warning}");
     assert!(node.store.groups()[0].voters.is_empty() && node.store.caught_up().is_err());
-    // Restart it again before the others can learn of the damage.
+    // Restart the director again before the others can learn of the damage.
     let node = stop(&lab, node).await;
     let node = restart(&lab, node).await.unwrap();
     assert_eq!(seat(&lab, &node), 0, "one of three voters cannot commit the new seat");

@@ -1,4 +1,5 @@
-//! Tests against the data directories written by each release that introduced a format.
+//! Tests that the store can use the data directories of earlier software releases. There is one archive of directories
+//! for each format (version of the stored data), written by the release that introduced that format.
 //!
 //! `tests/data/1.tar.gz` was written by this program with the store of release 9c75bef. A release that introduces a
 //! format adds its own archive with `HOLDFAST_WRITE_DATA=1`. Existing archives are never overwritten.
@@ -192,7 +193,7 @@ fn spec(lips_per_director: u16) -> ClusterSpec {
     }
 }
 
-/// Not a test by itself: writes the directories of a new format.
+/// Writes the data directories of a new format. This function is not a test by itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn write() {
     let format = Format::NEWEST.0;

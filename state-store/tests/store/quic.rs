@@ -1,4 +1,4 @@
-//! Real stores over real QUIC on loopback.
+//! Tests clusters of real stores that communicate over QUIC on the loopback interface.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -100,7 +100,7 @@ async fn three_directors_over_quic() {
     until("caught up", || settled(&nodes, 3) && nodes[2].sessions() == 260).await;
     until("declared up", || !down(&nodes)).await;
 
-    // Commands find the leader from everywhere.
+    // A command reaches the leader, whichever director receives it.
     for node in &nodes {
         let command = ControlCommand::EndPlanned { id: 7 };
         let outcome = node.store.control(command, TIMEOUT).await.unwrap();
@@ -133,7 +133,7 @@ async fn three_directors_over_quic() {
 async fn second_daemon_and_conflicting_identities_are_refused() {
     let first = open("a").await;
     first.store.init_cluster(4).await.unwrap();
-    // A second daemon on the same directory.
+    // A second daemon cannot use the same data directory.
     let second_daemon = Store::open(first.config.clone()).await.err().expect("refused");
     assert!(matches!(second_daemon, StoreError::Locked(_)), "{second_daemon}");
     let joiner = open("b").await;
@@ -141,10 +141,10 @@ async fn second_daemon_and_conflicting_identities_are_refused() {
     joiner.store.join(&genuine).await.unwrap();
     let again = joiner.store.join(&genuine).await.unwrap_err();
     assert!(matches!(again, StoreError::AlreadyMember { .. }), "{again}");
-    // A name that is taken.
+    // A name that another director has is refused.
     let taken = first.store.issue_token("b", Duration::from_secs(60)).await.unwrap_err();
     assert!(taken.to_string().contains("b is already in the cluster"), "{taken}");
-    // The wrong name on the right directory.
+    // A data directory cannot be opened under another director's name.
     let Node { store, dir, mut config, echo, .. } = joiner;
     store.shutdown().await;
     config.name = "c".to_owned();

@@ -1,5 +1,6 @@
-//! Tests recovery of a control group that has permanently lost its majority, and the return of directors given up as
-//! lost.
+//! Tests the recovery of a control group that has permanently lost its majority, and the return of directors that were
+//! declared lost. The control group is the Raft group that stores the cluster's membership and configuration. A
+//! survivor is a director that was not lost. A lab is a test cluster of stores in one process.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use holdfast_state_store::{Store, StoreError, backup};
 
 use crate::lab::{Lab, Node, TIMEOUT};
 
-/// The reports of the other directors to `store`, which wants to recover the group.
+/// Collects the other directors' recovery reports for `store`, which is about to recover the group.
 async fn reports_for(others: &[Node], store: &Store) -> BTreeMap<DirectorId, RecoveryReport> {
     let mut all = BTreeMap::new();
     for node in others.iter().filter(|n| Some(n.id()) != store.me()) {

@@ -1,4 +1,7 @@
-//! Young sessions between real stores (raft-rs, RocksDB) over a network in memory.
+//! Tests the handling of young sessions by real stores (raft-rs, RocksDB) over an in-memory network. A session is young
+//! until it has been replicated through Raft. Until then, other directors (its witnesses) hold a copy in memory. A
+//! session's owner is the director that forwards the client's packets. A lab is a test cluster of stores in one
+//! process.
 
 use std::time::Duration;
 
@@ -155,13 +158,13 @@ async fn witness_denies_only_when_fully_synced() {
         assert!(started.elapsed() < TIMEOUT, "the denial never became authoritative");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    // A silent director may have sessions that no witness has received.
+    // A director that has stopped sending registrations may have sessions that no witness has received.
     owners[2].silence();
     lab.until("authority lost", || !owners[..2].iter().any(has_authority)).await;
     assert_eq!(owners[0].store.query(key(1), None, BRIEF).await, MissVerdict::NotFound);
     let resumed = Owner::of(&lab.nodes[2]);
     lab.until("authority regained", || owners[..2].iter().all(has_authority)).await;
-    // A membership change requires a full resync.
+    // After a membership change, every owner must send all of its young sessions again (a full resync).
     resumed.silence();
     let director = lab.nodes[1].id();
     let draining = ControlCommand::SetState { director, state: MemberState::Draining, force: None };

@@ -1,8 +1,13 @@
+//! Tests how the control group validates and applies a configuration, and how it assigns IDs and LIPs. The control
+//! group is the Raft group that stores the cluster's membership and configuration. A local IP (LIP) is an address that
+//! a director uses as the source of packets to backends. A format is a version of the data that directors store and
+//! exchange.
+
 use holdfast_schema::format::Format;
 
 use super::*;
 
-/// The message with which this configuration is refused.
+/// Applies `change` to the test configuration, and returns the message with which the result is refused.
 fn message(code: RefusalCode, change: impl FnOnce(&mut ClusterSpec)) -> String {
     let mut spec = spec();
     change(&mut spec);
@@ -85,8 +90,8 @@ fn invalid_values_are_refused() {
     assert!(text.contains("10.99.0.0/30 and 10.99.0.0/28, which overlap"), "{text}");
 }
 
-/// Members that support only the first two formats cannot forward these configurations. The leader does not propose
-/// them, and replicas in the first format refuse them as they always have.
+/// Members that support only the first two formats cannot forward traffic with these configurations. The leader
+/// therefore does not propose them, and replicas in the first format refuse them, as earlier releases did.
 #[test]
 fn features_of_newer_format_are_refused() {
     type Change = fn(&mut ClusterSpec);
@@ -263,6 +268,7 @@ fn replicas_validate_configuration_only_in_first_format() {
         cluster.apply_with_id(900, ControlCommand::Configure { expected, spec, force: None })
     };
     assert!(matches!(propose(Format::FIRST), ControlOutcome::Refused(_)));
-    // The leader has validated it by the rules of its release, and no replica may decide differently.
+    // The leader has validated the configuration by the rules of its own release, and no replica may decide
+    // differently.
     assert!(matches!(propose(Format::SECOND), ControlOutcome::Done { .. }));
 }

@@ -1,4 +1,5 @@
-//! Tests of the rules that the leader checks and replicas do not.
+//! Tests the rules that the control group's leader checks before it proposes a command, and that replicas do not check.
+//! A format is a version of the data that directors store and exchange.
 
 use holdfast_schema::format::Format;
 

@@ -1,4 +1,6 @@
-//! Checks that the same commands have the same effect in every release, for a given cluster format.
+//! Checks that the control group's commands have the same effect in every software release, for a given format. The
+//! control group is the Raft group that stores the cluster's membership and configuration. A format is a version of the
+//! data that directors store and exchange.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +14,7 @@ use crate::codec::frames::history::{Checksum, SplitMix64, compare};
 use crate::codec::frames::values::Samples;
 use crate::codec::wire::Response;
 
-/// How many entries a history has.
+/// The number of log entries in a generated history.
 const ENTRIES: usize = 6_000;
 
 fn director(rng: &mut SplitMix64, cluster: &ClusterState) -> DirectorId {
@@ -210,7 +212,7 @@ fn draw(name: &str, rng: &mut SplitMix64, cluster: &ClusterState) -> ControlComm
     }
 }
 
-/// Removes the text of a refusal. Nothing depends on it, so it may change between releases.
+/// Removes the text of a refusal. Nothing depends on the text, so it may change between releases.
 fn without_text(outcome: ControlOutcome) -> ControlOutcome {
     match outcome {
         ControlOutcome::Refused(Refusal { code, .. }) => {

@@ -1,3 +1,6 @@
+//! Tests the commands with which directors join the cluster, start, change their state and are removed. A join slot is
+//! the cluster's record of an unused join token. A director's incarnation is its boot count.
+
 use holdfast_schema::cluster::{PlannedKind, ReplicaId};
 
 use super::*;
@@ -74,7 +77,7 @@ fn join_without_open_slot_is_refused_before_proposal() {
     assert_eq!(try_admit(&cluster, 2, 50, 2), Ok(Admission::Open));
     cluster.expect_done(join(2));
     cluster.record.cluster.tokens.clear();
-    // The reply to its join was lost. The director is recognised by its key alone.
+    // The reply to the director's join request was lost. On the retry, the director is recognised by its key alone.
     assert_eq!(try_admit(&cluster, 9, 200, 2), Ok(Admission::Retry(DirectorId(2))));
     assert_eq!(try_admit(&cluster, 2, 50, 3), never);
     cluster.propose_with_incarnation(started(2, false, address(2)), 2).unwrap();
@@ -111,7 +114,7 @@ fn join_with_conflicting_address_key_or_subnet_is_refused() {
     let text = cluster.expect_refused(RefusalCode::Invalid, inside);
     assert!(text.contains("VIP 203.0.113.10 lies in 203.0.113.0/24"), "{text}");
     assert!(text.contains("director d3"), "{text}");
-    // The slot is still open after all that.
+    // The refused attempts have not consumed the join slot.
     cluster.expect_done(join(3));
 }
 
@@ -233,7 +236,7 @@ fn late_proceed_does_not_undo_a_drain() {
     cluster.expect_done(drained.clone());
     cluster.expect_refused(RefusalCode::Precondition, activate.clone());
     assert_eq!(now(&cluster), MemberState::Drained);
-    // It joins again.
+    // The director joins again.
     cluster.expect_done(state(2, MemberState::Joining));
     cluster.expect_refused(RefusalCode::Precondition, drained);
     cluster.expect_done(activate);

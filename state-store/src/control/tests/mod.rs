@@ -1,4 +1,5 @@
-//! A small cluster that tests apply commands to.
+//! Provides a small cluster state to which tests apply the control group's commands. The control group is the Raft
+//! group that stores the cluster's membership and configuration.
 
 mod config;
 mod format;
@@ -60,7 +61,7 @@ impl Cluster {
     pub fn of(members: u8) -> Cluster {
         let mut cluster = Cluster::new();
         for n in 2..=members {
-            let id = cluster.join(n).expect("joins");
+            let id = cluster.join(n).expect("the director can join");
             cluster.expect_done(state(id as u32, MemberState::Active));
         }
         cluster

@@ -1,4 +1,7 @@
 //! Tests of recovering a control group that has lost its majority, and of restoring a cluster from a backup.
+//!
+//! The control group is the Raft group that stores the cluster's membership and configuration. A Raft group starts a
+//! new generation each time it is re-created after losing its majority.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -25,7 +28,7 @@ fn report(id: u32, voters: &[u64], last: u64, live_peers: &[u32]) -> RecoveryRep
 
 const FIVE: [u64; 5] = [1, 2, 3, 4, 5];
 
-/// The result of the recovery check on director 4 of five, given this report from director 5.
+/// Runs the recovery check on director 4 of five directors, with the given report from director 5.
 fn check(
     own: RecoveryReport,
     fifth: Option<RecoveryReport>,

@@ -1,3 +1,6 @@
+//! Tests repeated requests to the control group, and the encoding of its state. The control group is the Raft group
+//! that stores the cluster's membership and configuration.
+
 use super::super::MAX_REQUESTS;
 use super::*;
 use crate::codec;

@@ -1,9 +1,11 @@
-//! Checks that the same entries have the same effect on a shard in every release.
+//! Checks that the same log entries have the same effect on a shard in every software release. A shard, or session
+//! group, is one of the Raft groups that replicate sessions. The sink is the receiver of applied session changes; in
+//! the daemon, it is the director's session table.
 
 use super::*;
 use crate::codec::frames::history::{Checksum, SplitMix64, compare};
 
-/// How many entries a history has.
+/// The number of log entries in a generated history.
 const ENTRIES: usize = 3_000;
 
 /// Records every notification that a sink receives.
@@ -54,7 +56,7 @@ fn half(rng: &mut SplitMix64) -> DirectionState {
     DirectionState { age_ms, seq: rng.below(1 << 32) as u32, ack: rng.below(1 << 32) as u32 }
 }
 
-/// Any flags, the usual ones more often.
+/// Generates random flags, with a bias towards the usual combinations.
 fn flags(rng: &mut SplitMix64) -> SessionFlags {
     SessionFlags(if rng.once_in(4) {
         rng.below(256) as u16

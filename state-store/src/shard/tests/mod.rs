@@ -1,3 +1,8 @@
+//! Tests the state machine of a shard. A shard, or session group, is one of the Raft groups that replicate sessions.
+//! The sink is the receiver of applied session changes; in the daemon, it is the director's session table. A session's
+//! incarnation distinguishes successive uses of the same addresses and ports. A session's owner is the director that
+//! forwards the client's packets. A closed session is kept for a short time, called its linger.
+
 mod history;
 
 use std::sync::Mutex;
@@ -198,7 +203,7 @@ fn a_late_create_does_not_bring_a_closed_session_back() {
     };
     shard.apply(&entry(1_000, vec![late(), close, expire(), late()]), None).unwrap();
     assert!(shard.is_empty());
-    // A replica that is loaded from an image has the tombstone too.
+    // A replica that is loaded from the shard's stored records has the tombstone too.
     let mut other = Shard::load(shard.image()).unwrap();
     other.apply(&entry(CLOSE_LINGER_MS, vec![late()]), None).unwrap();
     assert!(other.is_empty());
@@ -387,7 +392,7 @@ fn dsr_sessions_are_idle_from_any_directors_death() {
     }
 }
 
-/// An owner may restart before it is declared down, and it has still lost its memory.
+/// An owner may restart before it is declared down. It has then lost its unreported activity all the same.
 #[test]
 fn restarted_owners_sessions_are_idle_from_the_restart() {
     let mut shard = shard();

@@ -1,9 +1,14 @@
-//! A query to other directors for a session that this director does not have: when to repeat it, and how the answers
-//! combine into a verdict.
+//! Runs a query to other directors for a session that this director does not have. The module decides when to repeat
+//! the query and how the answers combine into a verdict.
+//!
+//! The query goes to the leader of the session's shard (the Raft group that replicates it) and to its witnesses (the
+//! directors that hold a copy until it is replicated). A denial is the answer that no such session exists. A session's
+//! incarnation distinguishes successive uses of the same addresses and ports. Duplicate sessions arise when a
+//! retransmitted SYN reaches a second director, which opens another session for the same connection.
 //!
 //! This is a pure state machine. Times are microseconds of any monotonic clock. The caller sends the query to the
-//! directors that [`Query::poll_recipients`] returns, passes in their answers, and checks [`Query::verdict`] after each answer
-//! and when [`Query::wake_us`] has passed.
+//! directors that [`Query::poll_recipients`] returns, passes in their answers, and checks [`Query::verdict`] after each
+//! answer and when [`Query::wake_us`] has passed.
 
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::session::{Incarnation, SessionLookup, SessionRecord};
@@ -21,8 +26,8 @@ pub const REPEAT_US: u64 = 5_000;
 /// directors return the same record.
 pub const GRACE_US: u64 = 800;
 
-/// Applies when a director revalidates a possibly stale record. After the first answer with the same incarnation, other
-/// directors have this long to return a later one. That is long enough to query them twice.
+/// The wait when a director revalidates a possibly stale record. After the first answer with the same incarnation as
+/// that record, other directors have this long to return a later incarnation. That is long enough to query them twice.
 pub const REVALIDATION_WAIT_US: u64 = 8_000;
 
 /// Builds a director's answer from its witness store and its session table. Look in the witness store first: an applied
@@ -42,8 +47,8 @@ pub fn local_answer(witnessed: WitnessLookup, table: SessionLookup) -> Answer {
     }
 }
 
-/// Like [`local_answer`], but among half-open duplicates the one that waits for an ACK with this tag wins. The answer is never
-/// a denial: the querying director has a session already, so no quorum has to confirm anything.
+/// Like [`local_answer`], but among half-open duplicates, the session that waits for an ACK with this tag wins. The
+/// answer is never a denial: the querying director has a session already, so no quorum has to confirm anything.
 pub fn local_answer_by_ack(
     witnessed: WitnessLookup,
     table: SessionLookup,
@@ -73,7 +78,8 @@ fn prefer_acknowledged(
     }
 }
 
-/// Returns the prevailing one of two records for a key. Records of the same incarnation are merged.
+/// Of two records for the same key, returns the record that supersedes the other. Records of the same incarnation are
+/// merged.
 fn prevailing(current: Box<SessionRecord>, new: Box<SessionRecord>) -> Box<SessionRecord> {
     let same = current.incarnation == new.incarnation;
     let (mut best, other) = if new.supersedes(&current) { (new, current) } else { (current, new) };
@@ -131,7 +137,7 @@ pub struct Query {
 }
 
 impl Query {
-    /// Starts a query that must be decided within `stall_timeout_us`.
+    /// Starts a query that must be decided within `timeout_us`.
     pub fn start(now_us: u64, timeout_us: u64, recipients: Recipients) -> Query {
         let mut queried: Vec<Recipient> = Vec::new();
         for id in recipients.witnesses.iter().chain(&recipients.leader).chain(&recipients.others) {
@@ -151,15 +157,17 @@ impl Query {
         }
     }
 
-    /// Makes this a revalidation: `requester` has the incarnation `local_answer` and looks for a later one. Answers with the same
-    /// incarnation do not decide the query until all directors have answered, and its own copy never counts.
+    /// Makes this query a revalidation: `requester` has the incarnation `known` and looks for a later one. Answers with
+    /// the same incarnation do not decide the query until all directors have answered, and the requester's own copy
+    /// never counts.
     #[must_use]
     pub fn revalidating(self, requester: DirectorId, known: Option<Incarnation>) -> Query {
         Query { stale: known.map(|known| (requester, known)), ..self }
     }
 
-    /// The requester has a half-open session, and its client acknowledges another number. Other half-open sessions then
-    /// decide nothing until all directors have answered, because a single one may have the right duplicate.
+    /// Makes this a query for the duplicate session that expects `ack`, which does not match the requester's half-open
+    /// session. Other half-open sessions then do not decide the query until all directors have answered, because the
+    /// right duplicate may be on only one director.
     #[must_use]
     pub fn with_ack(self, ack: Option<u32>) -> Query {
         Query { ack, ..self }

@@ -1,10 +1,14 @@
-//! The registrar: sends an owner's young sessions to their witnesses in batches.
+//! Implements the registrar, which sends a director's young sessions to their witnesses in batches. A session is young
+//! until it has been replicated through Raft. Until then, other directors (its witnesses) hold a copy in memory. The
+//! sending director is the sessions' owner.
 //!
-//! Each new session is queued for its witnesses and sent with the next batch. A witness may deny a session only if it
-//! has received a *full resync* (a walk over all young sessions that the owner must register) and has missed no batch
-//! since. A missed batch, a queue overflow and every membership change therefore require another full resync. Every
-//! live director receives batches even when there is nothing new, because a witness loses its authority when an owner
-//! is silent.
+//! Each new session is queued for its witnesses and sent with the next batch. A *full resync* sends all of the owner's
+//! young sessions again, found by a scan of the session table (a *walk*). A witness is in sync if it has received a
+//! full resync and has missed no batch since. Only then is its answer that a session does not exist authoritative. A
+//! missed batch, a queue overflow and every membership change therefore require another full resync.
+//!
+//! Every live director receives batches even when there is nothing new, because a witness that receives nothing from an
+//! owner can no longer answer authoritatively.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,8 +22,8 @@ use crate::codec::wire::Register;
 /// Maximum number of records in a batch.
 pub const MAX_BATCH: usize = 512;
 
-/// A walk fills a queue up to this length. That leaves room in the next batch, so a new session never waits behind
-/// repeated ones. It also never overtakes a queued record, which might be older.
+/// A walk fills a queue only up to this length. That leaves room in the next batch, so a new session never waits behind
+/// sessions that are being sent again. A new session also never overtakes a queued record, which might be older.
 const WALK_QUEUE_LIMIT: usize = MAX_BATCH * 3 / 4;
 
 /// Time (ms) between two batches to the same witness.
@@ -34,7 +38,7 @@ pub const TRANSITION_MS: u64 = 10_000;
 /// Interval (ms) at which all young sessions are registered again. Witnesses expire records that are not repeated.
 pub const REPEAT_MS: u64 = 10_000;
 
-/// Delay (ms) of the full resync after an overflow. Without it the queue would overflow again at once.
+/// Delay (ms) of the full resync after an overflow. Without the delay, the queue would overflow again at once.
 const RECOVERY_MS: u64 = 500;
 
 /// The current assignment of witnesses and, shortly after a change, the previous one.
@@ -92,9 +96,10 @@ impl WitnessAssignment {
 enum ResyncState {
     /// A resync is needed, but must not begin before this time.
     Needed(u64),
-    /// A walk is under way, which began with this batch.
+    /// A walk is under way. The value is the number of the batch with which it began.
     Walking(u64),
-    /// The resync that began with this batch is complete as soon as the queue is empty.
+    /// The walk has ended, and the resync is complete as soon as the queue is empty. The value is the number of the
+    /// batch with which the resync began.
     Complete(u64),
 }
 
@@ -124,8 +129,8 @@ impl Queue {
         }
     }
 
-    /// The `told` field for the next batch. The witness is not in sync while a record is pending, in this queue or on
-    /// its way to the registrar.
+    /// Returns the `synced_from` field for the next batch. The witness is not in sync while a record is pending, either
+    /// in this queue or on its way to the registrar.
     fn synced_since(&self, behind: bool) -> Option<u64> {
         match self.resync {
             ResyncState::Complete(since) if self.records.is_empty() && !behind => Some(since),
@@ -142,8 +147,8 @@ pub struct Registrar {
     bucket_key: BucketKey,
     assignment: Option<WitnessAssignment>,
     queues: BTreeMap<DirectorId, Queue>,
-    /// Greater than every batch number used so far. A new queue starts here, because a witness that was down and is
-    /// back would ignore lower numbers as late batches.
+    /// A number that is greater than every batch number used so far. A new queue starts with this number, because a
+    /// witness that was down and has returned would ignore lower numbers as late batches.
     unused_number: u64,
     /// Whether there may be new sessions that have not reached the registrar yet.
     behind: bool,
@@ -204,7 +209,8 @@ impl Registrar {
         self.disabled = disabled;
     }
 
-    /// Applies the last committed membership. A new epoch requires a full resync of every witness.
+    /// Applies the last committed membership. Each membership change starts a new epoch, which requires a full resync
+    /// of every witness.
     pub fn set_membership(&mut self, now_ms: u64, cluster: &ClusterState) {
         self.bucket_key = cluster.bucket_key;
         match &mut self.assignment {
@@ -282,7 +288,7 @@ impl Registrar {
         }
     }
 
-    /// Handles a witness's report that it missed a batch with a number below `previous`.
+    /// Handles a witness's report that it missed a batch with a number below `before`.
     pub fn request_resync(&mut self, now_ms: u64, witness: DirectorId, before: u64) {
         if let Some(queue) = self.queues.get_mut(&witness)
             && matches!(queue.resync, ResyncState::Complete(since) if since < before)

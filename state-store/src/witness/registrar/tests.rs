@@ -1,3 +1,7 @@
+//! Tests the registrar, which sends a director's young sessions to their witnesses in numbered batches. A session is
+//! young until it has been replicated through Raft. Until then, other directors (its witnesses) hold a copy in memory.
+//! A full resync scans (walks) all young sessions and sends them again.
+
 use std::collections::HashMap;
 
 use holdfast_schema::cluster::ControlCommand;
@@ -319,7 +323,7 @@ proptest! {
         let mut clusters = Cluster::of(4);
         let mut registrar = registrar(&clusters.record.cluster, 2 * MAX_BATCH);
         let mut open: Vec<SessionRecord> = Vec::new();
-        // The last batch that each session was in.
+        // For each session, the number of the last batch that contained it.
         let mut last_batches: BTreeMap<DirectorId, HashMap<(FlowKey, u64), u64>> = BTreeMap::new();
         let mut cursor: Option<usize> = None;
         let mut now = 0;
@@ -327,14 +331,14 @@ proptest! {
             now += delay_ms;
             let ports = match step {
                 0 | 1 => n..n + 1,
-                // More than a batch can take.
+                // Open more sessions than fit into one batch.
                 8 if n < 8 => 100..700,
                 _ => 0..0,
             };
             for port in ports {
                 let session = record(port, 1, now, now as u32);
                 open.retain(|r| r.key != session.key);
-                // Sessions that the walk has not visited yet may have moved in the list, so restart it.
+                // Sessions that the walk has not visited yet may have moved in the list, so restart the walk.
                 cursor = cursor.map(|_| 0);
                 open.push(session.clone());
                 registrar.on_opened(now, &session);

@@ -1,4 +1,11 @@
-//! A bounded in-memory table of other directors' young sessions.
+//! Stores other directors' young sessions in a bounded in-memory table.
+//!
+//! A session is young until it has been replicated through Raft. Until then, other directors (its witnesses) hold a
+//! copy in memory. A session's owner is the director that forwards the client's packets. The owner registers the
+//! session with its witnesses repeatedly. A shard, or session group, is one of the Raft groups that replicate sessions.
+//! A bucket is one of 64 hash values of the client's address, port and protocol; it determines a session's witnesses
+//! and shard. Duplicate sessions arise when a retransmitted SYN reaches a second director, which opens another session
+//! for the same connection.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -10,7 +17,7 @@ use holdfast_schema::session::{Incarnation, SessionLookup, SessionRecord};
 
 use super::registrar::REPEAT_MS;
 
-/// How long (ms) a record is kept after its last registration. Owners repeat the registration of young sessions sooner.
+/// How long (ms) a record is kept after its last registration. Owners repeat their registrations at a shorter interval.
 /// If the owner is gone, the registration cannot be repeated, so the record is kept for its idle timeout.
 pub const RETENTION_MS: u64 = 30_000;
 
@@ -33,7 +40,8 @@ const HANDOVER_INTERVAL_MS: u64 = 1_000;
 /// million records are examined within three seconds.
 const SCAN_BUDGET: usize = 1_024;
 
-/// How many records each registration or lookup expires as a side effect. This is more than the call can add.
+/// How many records each registration or lookup expires as a side effect. One call adds fewer records than this, so
+/// expiry keeps up.
 const EXPIRED_PER_CALL: usize = 16;
 
 /// A director and its boot count.
@@ -60,8 +68,8 @@ pub enum RegisterOutcome {
     },
     /// A newer incarnation of the key is stored already. Nothing was changed.
     Older,
-    /// The table is full. The youngest session is the one to drop, and that is the new one. The witness treats the
-    /// bucket as incomplete for a while.
+    /// The table is full, so the new session was dropped. The witness treats the session's bucket as incomplete for a
+    /// while.
     Full,
 }
 
@@ -70,7 +78,7 @@ pub enum RegisterOutcome {
 pub struct Orphan {
     /// The session, with its ages as they are now.
     pub record: SessionRecord,
-    /// Whether it was handed over before, and has not been applied since.
+    /// Whether the session was handed to its shard before, and has not been applied since.
     pub is_retry: bool,
 }
 
@@ -101,8 +109,8 @@ pub struct YoungTable {
     entries: Map<Entry>,
     /// Client keys by reply key.
     replies: Map<FlowKey>,
-    /// Each key once, least recently registered first. A plain queue would accumulate stale entries, and would need an
-    /// occasional sweep of its whole length.
+    /// The keys of all entries, least recently registered first. A plain queue would accumulate stale entries, and
+    /// would need an occasional scan of its whole length.
     order: BTreeMap<Position, FlowKey>,
     /// The half-open sessions, least recently registered first.
     half_open: BTreeMap<Position, FlowKey>,
@@ -149,12 +157,12 @@ impl YoungTable {
         }
     }
 
-    /// How many records it holds.
+    /// The number of records in the table.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether it holds none.
+    /// Whether the table has no records.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
@@ -169,12 +177,12 @@ impl YoungTable {
         self.evicted
     }
 
-    /// How many half-open records it holds.
+    /// The number of half-open records in the table.
     pub fn half_open(&self) -> usize {
         self.half_open.len()
     }
 
-    /// How many half-open records it holds at most.
+    /// The maximum number of half-open records.
     pub fn half_open_capacity(&self) -> usize {
         (self.capacity / HALF_OPEN_DIVISOR).max(1)
     }
@@ -189,7 +197,7 @@ impl YoungTable {
         self.handed_over
     }
 
-    /// How many records it holds at most.
+    /// The maximum number of records.
     pub fn capacity(&self) -> usize {
         self.capacity
     }
@@ -205,7 +213,8 @@ impl YoungTable {
         if self.live == *live {
             return;
         }
-        // Only directors that were live matter. Records from other directors were checked when they were registered.
+        // Search only if a director that was live has gone. Records from other directors were checked for orphans when
+        // they were registered.
         let gone = self.live.iter().any(|(id, boot_count)| live.get(id) != Some(boot_count));
         if (gone || self.live.is_empty()) && !self.order.is_empty() {
             self.unscanned = Some(0..self.last_position + 1);
@@ -264,8 +273,8 @@ impl YoungTable {
         due
     }
 
-    /// Whether there are orphans, or may be because the search is unfinished. Only witnesses have these sessions, and
-    /// not necessarily the witnesses that are queried now.
+    /// Whether the table has orphans, or may have some because the search is unfinished. Only their witnesses have
+    /// these sessions, and after a membership change, queries may go to other witnesses.
     pub fn has_orphans(&self) -> bool {
         !self.orphans.is_empty() || self.unscanned.is_some()
     }
@@ -377,7 +386,8 @@ impl YoungTable {
         }
     }
 
-    /// Forgets a session that its shard now has. Also forgets an orphan with the same key that would lose against it.
+    /// Forgets a session that its shard now has. Also forgets an orphan with the same key, unless the orphan supersedes
+    /// the replicated session.
     pub fn on_replicated(&mut self, record: &SessionRecord) {
         self.forget(&record.key, &record.incarnation);
         if self.unscanned.is_some() {

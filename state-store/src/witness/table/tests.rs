@@ -1,3 +1,10 @@
+//! Tests the table in which a witness stores young sessions. A session is young until it has been replicated through
+//! Raft. Until then, other directors (its witnesses) hold a copy in memory. A session's owner is the director that
+//! forwards the client's packets. An orphan is an established young session whose owner has failed; its witnesses
+//! propose it for replication. A bucket is one of 64 hash values of the client's address, port and protocol; it
+//! determines a session's witnesses and shard. Duplicate sessions arise when a retransmitted SYN reaches a second
+//! director, which opens another session for the same connection.
+
 use holdfast_schema::cluster::{BackendId, DirectorId, ListenerId};
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{DirectionState, ForwardingMode, Incarnation, SessionFlags};
@@ -17,7 +24,8 @@ fn bucket(n: u16) -> Bucket {
     Bucket::of_local_port(n)
 }
 
-/// A session of client port `port` that `creator` opened at `stamp`, from an opening with this ISN.
+/// A session from client port `port` that `creator` opened at time `stamp`, for a SYN with this initial sequence number
+/// (ISN).
 pub(crate) fn record(port: u16, creator: u32, stamp: u64, isn: u32) -> SessionRecord {
     let seen = DirectionState { age_ms: 5, seq: 0, ack: 0 };
     let client = ([192, 0, 2, 1], port).into();

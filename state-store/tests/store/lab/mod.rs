@@ -1,4 +1,6 @@
-//! Several stores in one process, over a network in memory.
+//! Provides the lab: a test cluster of several stores in one process, connected by an in-memory network. A shard, or
+//! session group, is one of the Raft groups that replicate sessions. A session is young until it has been replicated
+//! through Raft. Until then, other directors (its witnesses) hold a copy in memory.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -32,7 +34,7 @@ pub struct Table {
 }
 
 impl Table {
-    /// A table for this store, attached.
+    /// Creates a table and attaches it to this store.
     pub fn attach(store: &Store) -> Arc<Table> {
         let table = Arc::new(Table::default());
         // Do not hold the store itself, because that would be a reference cycle.
@@ -137,7 +139,7 @@ pub fn config(dir: &tempfile::TempDir, number: u16, echo: &Arc<Echo>) -> StoreCo
 }
 
 impl Lab {
-    /// A settled cluster with this number of directors.
+    /// Starts a cluster with this number of directors, and waits until they have caught up and all voters are in place.
     pub async fn new(directors: u16) -> Lab {
         Lab::with(directors, |_| {}).await
     }
@@ -241,8 +243,8 @@ impl Lab {
         }
     }
 
-    /// Proposes sessions repeatedly until all directors have them, as the sweep does, because a proposal is lost if its
-    /// leader dies.
+    /// Proposes sessions repeatedly until all directors have them, because a proposal is lost if its leader dies. The
+    /// daemon's periodic scan of its session table does the same.
     pub async fn create_all(&self, at: usize, numbers: std::ops::Range<u16>, total: usize) {
         let last = Mutex::new(None::<Instant>);
         self.until("created", || {
@@ -260,7 +262,7 @@ impl Lab {
         .await;
     }
 
-    /// The node that leads the control group.
+    /// The index of the node that leads the control group, which stores membership and configuration.
     pub fn leader(&self) -> usize {
         self.nodes.iter().position(|n| n.leads_control()).expect("a leader")
     }
