@@ -1,8 +1,10 @@
-//! Counters of the store: plain atomics that the metrics exporter reads.
+//! Defines the store's counters, which are plain atomics that the metrics exporter reads. A shard is one of the Raft
+//! groups that replicate sessions. A miss is a packet whose session a director does not have. A witness is a director
+//! that holds a copy of a session until the session is replicated.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Upper bounds (us) of the commit latency buckets; the last bucket has none.
+/// Upper bounds (us) of the commit latency buckets. One further bucket has no upper bound.
 pub const LATENCY_BOUNDS_US: [u64; 12] =
     [250, 500, 1_000, 2_000, 5_000, 10_000, 20_000, 50_000, 100_000, 250_000, 1_000_000, 5_000_000];
 
@@ -34,7 +36,7 @@ macro_rules! counters {
         #[derive(Debug, Default)]
         pub struct Metrics {
             $($(#[doc = $doc])* pub $name: AtomicU64,)*
-            /// Time from proposal to apply of the entries this director proposed as leader.
+            /// The time from proposing an entry to applying it, for the entries that this director proposed as leader.
             pub commit_latency: Latency,
         }
 
@@ -99,7 +101,7 @@ counters! {
     conf_changes,
 }
 
-/// Adds one.
+/// Increments a counter by one.
 pub(crate) fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }

@@ -1,4 +1,5 @@
-//! The store's interface to the network. Production uses QUIC ([`crate::peer`]), and tests use an in-memory network.
+//! Defines the store's interface to the network. Production uses QUIC ([`crate::peer`]), and tests use an in-memory
+//! network.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -38,10 +39,10 @@ pub trait Transport: Send + Sync {
     ) -> BoxFuture<'static, Result<(), String>>;
     /// Sets the members. All other directors are disconnected.
     fn set_members(&self, members: &[PeerInfo]);
-    /// Director IDs below this value have been allocated. A peer that has such an ID but is not a member was removed,
-    /// and is notified of that. 0 disables the notification.
+    /// Sets the next director ID to be allocated. A peer that has a lower ID but is not a member was removed, and is
+    /// notified of that. The value 0 disables the notification.
     fn set_next_director_id(&self, below: DirectorId);
-    /// Sets this director's incarnation once it is committed, and starts the heartbeats.
+    /// Sets this director's incarnation (boot count) once its start is committed, and starts the heartbeats.
     fn set_incarnation(&self, incarnation: u64);
     /// Uses a renewed certificate for new connections. A transport without certificates ignores it.
     fn set_identity(&self, _identity: &Identity) -> Result<(), String> {
@@ -55,7 +56,7 @@ pub trait Transport: Send + Sync {
     }
     /// The members that should be declared down or up.
     fn evaluate_liveness(&self) -> Vec<Decision>;
-    /// The counters, if it has any.
+    /// The transport's counters, if it has any.
     fn metrics(&self) -> Option<Arc<NetMetrics>> {
         None
     }
@@ -65,15 +66,15 @@ pub trait Transport: Send + Sync {
 
 /// Handles input from peers. It is called from network tasks and must not block.
 pub trait Receiver: Send + Sync {
-    /// A message.
+    /// Handles a message that needs no reply.
     fn message(&self, from: DirectorId, message: Bytes);
-    /// A request. The future yields the reply.
+    /// Handles a request. The future yields the reply.
     fn request(&self, from: DirectorId, body: Bytes) -> BoxFuture<'static, Bytes>;
-    /// A whole snapshot.
+    /// Handles a complete Raft snapshot. `image` holds the snapshot's data.
     fn snapshot(&self, from: DirectorId, header: Bytes, image: Bytes) -> Result<(), String>;
-    /// A peer reports that this director was removed from the cluster.
+    /// Handles a peer's report that this director was removed from the cluster.
     fn removed(&self, by: DirectorId);
-    /// A join request from an unauthenticated peer with a token.
+    /// Handles a join request from an unauthenticated peer with a token.
     fn join(&self, request: Bytes) -> BoxFuture<'static, Bytes>;
 }
 

@@ -62,7 +62,8 @@ impl Tombstones {
             let (second, tombstones) = entry.remove_entry();
             self.count -= tombstones.len();
             for tombstone in tombstones {
-                // It may have been brought back and have ended again since.
+                // The session may have been re-created and have ended again, in which case its newer tombstone must
+                // stay.
                 if self.index.get(&tombstone.incarnation).is_some_and(|(s, _)| *s == second) {
                     self.index.remove(&tombstone.incarnation);
                 }
