@@ -164,8 +164,8 @@ impl Store {
         if let Some(refusal) = self.validate_as_leader(member, proposal).await {
             return Attempt::Decided(ControlOutcome::Refused(refusal));
         }
-        // A removed director must not receive the new CA key, because the CA may be being replaced after the theft of
-        // that machine.
+        // A removed director must not receive the new CA key, because that machine may have been stolen, which may be
+        // why the CA is replaced.
         if matches!(proposal.command, ControlCommand::ReplaceAuthority { .. })
             && self.has_removed_replicas(member)
         {
