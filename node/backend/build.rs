@@ -4,7 +4,7 @@ use std::env;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-/// The folder with the BPF helper declarations that are shared with the directors' programs.
+/// The directory with the BPF helper declarations that are shared with the directors' programs.
 const SHARED_HEADERS: &str = "../../director/bpf";
 
 fn compile(root: &Path, out: &Path) -> Result<(), String> {
@@ -14,7 +14,7 @@ fn compile(root: &Path, out: &Path) -> Result<(), String> {
     // Keep the build machine's paths out of the object's debug information.
     command.arg(format!("-fdebug-prefix-map={}=.", root.display()));
     command.arg("-I").arg(root.join(SHARED_HEADERS));
-    // Where Debian keeps asm/types.h.
+    // Debian keeps asm/types.h in a directory for each architecture.
     let host = env::var("HOST").unwrap_or_default();
     let arch = host.split('-').next().unwrap_or_default();
     command.arg("-I").arg(format!("/usr/include/{arch}-linux-gnu"));

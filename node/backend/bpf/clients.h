@@ -1,8 +1,8 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
 /*
- * Recovers the client address of a connection. Directors send it in a TCP option (TOA) on the segment that completes
- * the handshake: kind 254, length 8 or 20, port, address. It is stored with the socket, and accept() and
- * getpeername() return it.
+ * Recovers the client address of a full-NAT connection, whose source is one of the directors' local IPs (LIPs).
+ * Directors send the address in a TCP option (TOA) on the segment that completes the handshake: kind 254, length 8 or
+ * 20, port, address. The address is stored with the socket, and accept() and getpeername() return it.
  */
 #ifndef HOLDFAST_BACKEND_CLIENTS_H
 #define HOLDFAST_BACKEND_CLIENTS_H
@@ -162,10 +162,10 @@ int show_client6(struct bpf_sock_addr *ctx)
 }
 
 /*
- * Leaves the result of a getsockopt() call as it is. After the last program, Linux copies `optlen` bytes and `optlen`
- * itself to the caller, unless that is 0. After an error this would overwrite the required length that the kernel has
- * reported, and a length beyond the buffer would turn success into EFAULT. In all other cases the copy is harmless,
- * and it may be the answer of another program.
+ * Leaves the result of a getsockopt() call unchanged. After the last program, Linux copies `optlen` bytes and `optlen`
+ * itself to the caller, unless `optlen` is 0. After an error, that copy would overwrite the required length that the
+ * kernel has reported. With a length beyond the buffer, the copy would turn success into EFAULT. In all other cases the
+ * copy is harmless, and it may carry another program's answer.
  */
 static __always_inline int keep_result(struct bpf_sockopt *ctx)
 {

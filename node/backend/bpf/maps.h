@@ -1,6 +1,10 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
 /*
- * The maps, and helpers that all programs share. Mirrored by node/backend/src/maps.rs.
+ * Defines the maps and the helpers that all programs share. node/backend/src/maps.rs mirrors these definitions.
+ *
+ * A local IP (LIP) is an address that directors use as the source of full-NAT and tunnel packets. An address's *roles*
+ * are flags that determine how the programs treat its packets. A VIP's role is *retiring* when it is kept only for
+ * sessions that began before a listener changed.
  *
  * All maps are pinned and outlive the process that loaded them. If you change the layout of a map, increase
  * LAYOUT in maps.rs.
@@ -206,8 +210,8 @@ static __always_inline struct settings *get_settings(void)
 }
 
 /*
- * The changes made to this machine apart from pins, so that they can be reverted. This is a map and not a file
- * because it has to disappear at a reboot, as the changes do. No BPF program reads it.
+ * The changes made to this machine apart from pins, so that they can be reverted. They are recorded in a map and not in
+ * a file, because the record has to disappear at a reboot, as the changes do. No BPF program reads this map.
  */
 struct change {
 	__u32 kind;

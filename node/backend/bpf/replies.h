@@ -42,8 +42,9 @@ static __always_inline void record_request(struct __sk_buff *skb, __u32 at, int 
 }
 
 /*
- * The source address for a reply, if it is a VIP. Linux fails the call for a source that the socket's namespace lacks,
- * so a released VIP is not used, and containers are left alone: connection tracking restores the VIP in their replies.
+ * Returns the source address for a reply, if the request was sent to a VIP. Linux fails the send call if the socket's
+ * namespace lacks the source address. A VIP that has been removed is therefore not used. Replies from containers are
+ * also left alone; connection tracking restores the VIP in them.
  */
 static __always_inline struct address *reply_source(struct bpf_sock_addr *ctx, const struct flow *flow)
 {

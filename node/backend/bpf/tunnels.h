@@ -3,8 +3,8 @@
  * Decapsulates packets for VIPs from the directors' tunnels: IP in IP (RFC 2003, 2473), GRE (RFC 2784, 2890) and
  * GUE (draft-ietf-intarea-gue, variants 0 and 1).
  *
- * A director's packet is recognised by its source address, and the inner packet must be addressed to a VIP. Otherwise
- * an attacker could use this machine to forge source addresses.
+ * A director's packet is recognised by its source address, and the inner packet must be addressed to a VIP. Without
+ * these checks, an attacker could use this machine to forge source addresses.
  */
 #ifndef HOLDFAST_BACKEND_TUNNELS_H
 #define HOLDFAST_BACKEND_TUNNELS_H

@@ -1,4 +1,5 @@
-//! Reconciles this machine's programs, maps, addresses and kernel settings with the cluster's facts.
+//! Reconciles this machine's BPF programs, maps, addresses and kernel settings with the cluster's facts. The *facts*
+//! are the addresses, listeners and backend groups that the directors publish for backends.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -30,7 +31,7 @@ pub struct Agent {
     warnings: Vec<Finding>,
     programs: Programs,
     cgroup: Option<PathBuf>,
-    /// The programs that this process has attached. Those attached by an earlier process are replaced.
+    /// The programs that this process has attached. Programs attached by an earlier process are replaced.
     attached: BTreeSet<(u32, bool)>,
     hooks: Option<(bool, bool)>,
     _lock: Flock<File>,
@@ -60,8 +61,8 @@ pub fn refusals(findings: &[Finding]) -> Option<String> {
 }
 
 impl Agent {
-    /// Validates the machine, and starts unless a finding forbids it. If `facts` is `None`, they are not available
-    /// yet, and the state left by an earlier process is used.
+    /// Validates the machine, and starts the agent unless a check finds a fatal problem. If the facts are not available
+    /// yet, `facts` is `None` and the state left by an earlier process is used.
     pub async fn start(config: Config, facts: Option<&BackendFacts>) -> anyhow::Result<Agent> {
         let machine = Machine::open()?;
         let own = own_addresses(&config, &machine).await?;
@@ -123,8 +124,8 @@ impl Agent {
         let survey_result = survey(&self.config, desired, &self.machine).await?;
         let findings = validate(&self.config, desired, &survey_result);
         let mut tunnels: u32 = self.config.tunnels.iter().map(|tunnel| tunnel.bit()).sum();
-        // Turn GUE off: merged packets would be lost silently, or forged ones accepted. GUE packets that are left
-        // to the kernel are at least counted.
+        // Turn GUE decapsulation off, because it would silently lose merged packets or accept forged packets. GUE
+        // packets that are left to the kernel are at least counted.
         if findings.iter().any(|finding| finding.refused && GUE_SUBJECTS.contains(&finding.subject))
         {
             tunnels &= !Tunnel::Gue.bit();
@@ -167,7 +168,8 @@ impl Agent {
     }
 
     fn warn_about_order(&mut self, findings: &[Finding]) {
-        // Until this process has attached, the order is that of its predecessor.
+        // Until this process has attached its programs, the findings describe the program order left by the previous
+        // process.
         if self.attached.is_empty() {
             return;
         }
@@ -208,7 +210,8 @@ impl Agent {
         .await
     }
 
-    /// Attaches with one mechanism, and only then removes what an earlier process attached with the other.
+    /// Attaches a program either with tcx or as a tc filter. Only then does it remove a program that an earlier process
+    /// attached with the other mechanism.
     async fn attach_filter(
         &mut self,
         link: &Link,
@@ -268,7 +271,7 @@ impl Agent {
     }
 }
 
-/// Detaches our program of a direction, however it was attached.
+/// Detaches our program for one direction, whether it was attached with tcx or as a tc filter.
 async fn detach(
     pins: &Path,
     machine: &Machine,
@@ -303,7 +306,7 @@ pub async fn detach_from_interfaces(
         for direction in [Direction::In, Direction::Out] {
             match link {
                 Some(link) => detach(pins, machine, link, direction).await?,
-                // The pin outlives its interface.
+                // The interface no longer exists, but its pinned link still has to be removed.
                 None => tcx::detach(pins, index, direction)?,
             }
         }
@@ -335,7 +338,7 @@ pub async fn release_vips(
     Ok(())
 }
 
-/// Restores the old kernel settings, except those that have been changed externally since.
+/// Restores the old kernel settings, except any that were changed externally in the meantime.
 pub fn restore_settings(maps: &mut Maps) -> anyhow::Result<()> {
     for (change, old) in maps.changes()? {
         let Change::Setting(index) = change else { continue };

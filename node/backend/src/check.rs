@@ -1,4 +1,4 @@
-//! `holdfast-backend check`: lists this machine's problems, each with its remedy.
+//! Implements `holdfast-backend check`, which lists this machine's problems, each with its remedy.
 
 use std::path::PathBuf;
 
@@ -55,7 +55,7 @@ fn check_kernel(config: &Config) -> Finding {
     folder.push(format!("-check-{}", std::process::id()));
     let folder = PathBuf::from(folder);
     let result = Programs::load(&folder).and_then(|mut programs| programs.load_all());
-    // Remove only this check's pins. If the folder could not be created, there are none.
+    // Remove only this check's pins. If their directory could not be created, there is nothing to remove.
     if let Err(error) = crate::uninstall::remove(&folder) {
         tracing::warn!("{error:#}");
     }

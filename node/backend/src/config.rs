@@ -1,4 +1,7 @@
-//! The configuration file.
+//! Reads and validates the configuration file of `holdfast-backend`.
+//!
+//! The *facts* are the addresses, listeners and backend groups that the directors publish for backends. *Pins* are the
+//! files in the BPF file system that keep maps and links alive without a process.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -25,7 +28,7 @@ pub enum Tunnel {
 }
 
 impl Tunnel {
-    /// Its bit in the programs' settings.
+    /// This tunnel's bit in the BPF programs' settings.
     pub fn bit(self) -> u32 {
         1 << match self {
             Tunnel::Ipip => Counter::TunnelIpip as u32,
@@ -45,7 +48,7 @@ impl Tunnel {
     }
 }
 
-/// Interfaces by name, or those that lead to directors and clients.
+/// The interfaces to use: either a list of names, or the interfaces that lead to directors and clients.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Interfaces {
     /// Selected from the routes to the directors and the default routes.
@@ -70,7 +73,7 @@ pub struct Directors {
     pub addresses: Vec<SocketAddr>,
     /// This backend's certificate, followed by its issuer's certificate.
     pub certificate: PathBuf,
-    /// Its key.
+    /// The private key of this backend's certificate.
     pub key: PathBuf,
     /// The cluster's CA certificate.
     pub ca: PathBuf,
@@ -81,9 +84,10 @@ pub struct Directors {
 pub struct Config {
     /// The interfaces on which tunnel packets arrive and replies leave.
     pub interfaces: Interfaces,
-    /// Root of the cgroup v2 hierarchy whose processes see client addresses. If `None`, its mount point is used.
+    /// The root of the cgroup v2 hierarchy whose processes see client addresses. If `None`, the mount point of cgroup
+    /// v2 is used.
     pub cgroup: Option<PathBuf>,
-    /// The folder in bpffs for pinned maps and links.
+    /// The directory in bpffs for pinned maps and links.
     pub pins: PathBuf,
     /// Where the cluster's facts come from.
     pub source: Source,
@@ -101,7 +105,8 @@ pub struct Config {
     pub udp_answers: bool,
     /// Whether VIPs are put on `lo`.
     pub hold_vips: bool,
-    /// Backend addresses of this machine that none of its interfaces has, as behind one-to-one NAT.
+    /// Addresses under which this machine is a backend although they are on none of its interfaces, for example behind
+    /// one-to-one NAT.
     pub addresses: Vec<IpAddr>,
     /// Whether programs are attached with tcx where the kernel has it.
     pub tcx: bool,
@@ -169,7 +174,7 @@ fn all_tunnels() -> Vec<Tunnel> {
     vec![Tunnel::Ipip, Tunnel::Gre, Tunnel::Gue]
 }
 
-/// `https://ADDRESS:PORT`.
+/// Parses a URL of the form `https://ADDRESS:PORT`.
 fn parse_director_url(url: &str) -> anyhow::Result<SocketAddr> {
     let address = url.strip_prefix("https://").map(|rest| rest.trim_end_matches('/'));
     address.and_then(|text| text.parse().ok()).with_context(|| {
@@ -193,7 +198,8 @@ impl Config {
         Config::parse(&text).with_context(|| format!("in {}", path.display()))
     }
 
-    /// Reads only the folder of the pins, so that uninstalling works even if the file is missing or has other errors.
+    /// Reads only the directory of the pins, so that uninstalling works even if the file is missing or has errors in
+    /// other keys.
     pub fn read_pins(path: &Path) -> anyhow::Result<PathBuf> {
         let text = match std::fs::read_to_string(path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(default_pins()),
@@ -280,7 +286,7 @@ mod tests {
         std::fs::write(file.path(), "pins = \"/bpf/x\"\nnonsense = 1").unwrap();
         assert_eq!(Config::read_pins(file.path()).unwrap(), PathBuf::from("/bpf/x"));
         assert_eq!(Config::read_pins(Path::new("/no/such/file")).unwrap(), default_pins());
-        // A file that cannot be parsed may name another folder, so the default must not be used.
+        // A file that cannot be parsed may specify another directory, so the default must not be used.
         std::fs::write(file.path(), "pins = \"/bpf/x").unwrap();
         assert!(Config::read_pins(file.path()).is_err());
     }

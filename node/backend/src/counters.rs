@@ -1,4 +1,5 @@
-//! The BPF programs' counters, with their descriptions and Prometheus names.
+//! Lists the BPF programs' counters, with their descriptions and Prometheus names. In the descriptions, a LIP is a
+//! local IP: an address that directors use as the source of full-NAT and tunnel packets.
 
 /// Mirrors `enum counter` in `bpf/maps.h`, in the same order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -31,7 +32,7 @@ pub struct Family {
     pub name: &'static str,
     /// The metric's help text.
     pub help: &'static str,
-    /// Each counter with its label (empty if it is the only counter) and its description in `status`.
+    /// The metric's counters. Each has a label, which is empty for a sole counter, and a description for `status`.
     pub counters: &'static [(Counter, &'static str, &'static str)],
 }
 

@@ -1,4 +1,7 @@
-//! Derives this machine's desired state from the cluster's facts. No I/O.
+//! Derives this machine's desired state from the cluster's facts, without I/O.
+//!
+//! The *facts* are the addresses, listeners and backend groups that the directors publish for backends. A *direct*
+//! listener uses direct server return, so its backends reply to clients without passing a director.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -14,21 +17,21 @@ use crate::config::Config;
 use crate::machine::Direction;
 use crate::maps::{IS_DIRECTOR, IS_RETIRING, IS_TUNNELLED, IS_VIP};
 
-/// As in `bpf/tunnels.h`.
+/// The UDP port of GUE tunnels, as defined in `bpf/tunnels.h`.
 pub const GUE_PORT: u16 = 6080;
 
 /// The smallest `mss` that a listener can have.
 const MIN_MSS: u16 = 536;
 
-/// The bytes of an outer IPv4 header, and of an IPv6 one.
+/// The sizes of an outer IPv4 header and an outer IPv6 header, in bytes.
 const OUTER_HEADER_BYTES: [u32; 2] = [20, 40];
 
 /// The desired state of this machine, mainly the contents of the BPF maps.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct DesiredState {
-    /// The roles of directors and VIPs.
+    /// The role flags (`IS_DIRECTOR`, `IS_VIP` and so on) of each director address and VIP.
     pub roles: BTreeMap<IpAddr, u32>,
-    /// The LIP prefixes.
+    /// The prefixes of the local IPs (LIPs), which directors use as source addresses.
     pub lips: BTreeSet<Prefix>,
     /// The `mss` of the direct TCP listeners that this machine serves.
     pub mss_limits: BTreeMap<SocketAddr, u16>,
@@ -36,13 +39,14 @@ pub struct DesiredState {
     pub idle_timeouts: BTreeMap<IpAddr, Duration>,
     /// This machine's addresses in the groups of direct listeners.
     pub direct_addresses: BTreeSet<IpAddr>,
-    /// The VIPs of `dnat` listeners that this machine serves, each with its address in the listener's group.
+    /// The `dnat` listeners that this machine serves, each with this machine's address in the listener's backend group.
     pub dnat_addresses: BTreeMap<SocketAddr, IpAddr>,
-    /// Interfaces that keep their programs, because the facts no longer name the address that packets arrive at.
+    /// Interfaces that keep their programs for remaining sessions, although the facts no longer contain the address at
+    /// which those packets arrive.
     pub kept_interfaces: BTreeSet<u32>,
     /// A full-NAT UDP listener whose backend is the GUE port of this machine.
     pub gue_conflict: Option<SocketAddr>,
-    /// The cluster has direct listeners, but this machine is a backend of no listener at all.
+    /// Whether the cluster has direct listeners while this machine is not a backend of any listener.
     pub unlisted: bool,
 }
 
@@ -104,7 +108,7 @@ impl DesiredState {
         Ok(desired)
     }
 
-    /// Whether packets of this direction have to pass a program.
+    /// Whether a BPF program has to be attached for packets of this direction.
     pub fn needs_program(&self, config: &Config, direction: Direction) -> bool {
         match direction {
             Direction::In => {

@@ -1,4 +1,4 @@
-//! Reads this machine's network state and makes the few changes needed: addresses on `lo` and two kernel settings.
+//! Reads this machine's network state, and changes the addresses on `lo` and two kernel settings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -25,15 +25,15 @@ pub const ARP_SETTINGS: [(&str, u32); 2] = [("arp_ignore", 1), ("arp_announce", 
 /// A network interface.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Link {
-    /// Its interface index.
+    /// The interface's index.
     pub index: u32,
-    /// Its name.
+    /// The interface's name.
     pub name: String,
-    /// Its MTU.
+    /// The interface's MTU.
     pub mtu: u32,
-    /// Whether its frames begin with an Ethernet header.
+    /// Whether the interface's frames begin with an Ethernet header.
     pub ethernet: bool,
-    /// Whether it is up.
+    /// Whether the interface is up.
     pub up: bool,
 }
 
@@ -47,7 +47,7 @@ pub enum Direction {
 }
 
 impl Direction {
-    /// Its name in `tc` commands.
+    /// The direction's name in `tc` commands.
     pub fn name(self) -> &'static str {
         match self {
             Direction::In => "ingress",
@@ -99,7 +99,7 @@ fn setting_path(interface: &str, name: &str) -> PathBuf {
 }
 
 impl Machine {
-    /// Connects. A task of the current runtime serves the connection.
+    /// Opens the netlink connection. A task on the current runtime serves it.
     pub fn open() -> anyhow::Result<Machine> {
         let (connection, handle, _) =
             rtnetlink::new_connection().context("cannot open a netlink socket")?;
@@ -176,13 +176,13 @@ impl Machine {
                     _ => {}
                 }
             }
-            // On a point-to-point link, `Address` is the peer's.
+            // On a point-to-point link, `Address` is the peer's address, so prefer `Local`.
             found.extend(local.or(address).map(|ip| (ip, message.header.index)));
         }
         Ok(found)
     }
 
-    /// The interfaces that have the qdisc `ingress`, which occupies the place of `clsact`.
+    /// The interfaces that have the qdisc `ingress`, which prevents adding the qdisc `clsact`.
     pub async fn ingress_qdiscs(&self) -> anyhow::Result<BTreeSet<u32>> {
         let kind = TcAttribute::Kind("ingress".to_owned());
         let mut found = BTreeSet::new();
@@ -244,7 +244,7 @@ impl Machine {
             match dump.try_next().await {
                 Ok(Some(message)) => {
                     let (priority, handle) = (message.header.info >> 16, message.header.handle);
-                    // A priority with filters has an entry of its own, without a handle.
+                    // The dump has an extra entry without a handle for each priority that has filters. Skip that entry.
                     if handle == TcHandle::UNSPEC {
                         continue;
                     }

@@ -1,7 +1,8 @@
-//! `holdfast-backend`: restores client addresses on backends and decapsulates the directors' tunnel packets.
+//! `holdfast-backend` restores client addresses on backends and decapsulates the directors' tunnel packets.
 //!
-//! [`desired`] derives the desired state from the cluster's facts. [`survey`] collects the machine's actual state, and
-//! [`validate`] validates it. [`agent`] applies changes, through [`programs`] and [`maps`] for BPF and through
+//! The program works from the cluster's *facts*: the addresses, listeners and backend groups that the directors publish
+//! for backends. [`desired`] derives the desired state from the facts. [`survey`] collects the machine's actual state,
+//! and [`validate`] checks that state. [`agent`] applies changes, through [`programs`] and [`maps`] for BPF and through
 //! [`machine`] for addresses and kernel settings.
 #![deny(unsafe_code)]
 

@@ -1,4 +1,7 @@
-//! The pinned maps, shared with the BPF programs. Mirrors `bpf/maps.h`.
+//! Reads and writes the pinned maps that the daemon shares with the BPF programs. This module mirrors `bpf/maps.h`.
+//!
+//! An address's *roles* are the `IS_` flags below. A local IP (LIP) is an address that directors use as the source of
+//! full-NAT and tunnel packets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -12,8 +15,9 @@ use holdfast_schema::prefix::Prefix;
 
 use crate::counters::Counter;
 
-/// The version of the maps' layout, which is part of the folder's name. A release with another layout creates its own
-/// maps. If you increase this, make the new release remove the old folder once its own links are pinned.
+/// The version of the maps' layout, which is part of their directory's name. A software release with another layout
+/// creates its own maps. If you increase this version, make the new release remove the old directory once its own links
+/// are pinned.
 pub const LAYOUT: &str = "v1";
 
 /// A director's address: a permitted source of tunnel packets.
@@ -25,7 +29,7 @@ pub const IS_TUNNELLED: u32 = 4;
 /// A VIP that keeps one of these roles only for its remaining sessions.
 pub const IS_RETIRING: u32 = 8;
 
-/// In [`Settings::tunnels`]: only a listener's `mss` lowers the MSS.
+/// A flag in [`Settings::tunnels`]. If it is set, only a listener's `mss` lowers the MSS.
 pub const NO_TUNNEL_CLAMP: u32 = 1 << 31;
 
 /// The capacities of `roles` and `lips`, as in `bpf/maps.h`.
@@ -81,7 +85,7 @@ impl Change {
     }
 }
 
-/// The folder of this layout below the configured one.
+/// The subdirectory of `pins` for the current layout.
 pub fn folder(pins: &Path) -> PathBuf {
     pins.join(LAYOUT)
 }
@@ -152,7 +156,7 @@ impl Maps {
         Ok(self.lips.keys().map(|key| key.map(prefix)).collect::<Result<_, _>>()?)
     }
 
-    /// Replaces the roles with `wanted`. New entries are added before old ones are removed.
+    /// Replaces the roles with `desired`. New entries are added before old entries are removed.
     pub fn set_roles(&mut self, desired: &BTreeMap<IpAddr, u32>) -> anyhow::Result<()> {
         let current = self.roles()?;
         check_capacity(desired.len(), MAX_ROLES, "VIPs and directors")?;
@@ -192,7 +196,7 @@ impl Maps {
         Ok(self.changes()?.into_keys().filter_map(index).collect())
     }
 
-    /// Records a change. Call this before making the change, because the process may die before it could record it.
+    /// Records a change. Call this before making the change, so that a crash cannot leave an unrecorded change.
     pub fn record_change(&mut self, change: Change, value: u32) -> anyhow::Result<()> {
         Ok(self.changes.insert(change.bytes(), value, 0)?)
     }
@@ -203,8 +207,8 @@ impl Maps {
     }
 }
 
-/// The maps that only the daemon opens. Pins of an earlier release lack them until [`crate::programs::Programs::load`]
-/// has run, and `status` and `uninstall` must work with those pins too.
+/// The maps that only the daemon opens. They are separate because `status` and `uninstall` must also work with the pins
+/// of an earlier software release, which lack these maps until [`crate::programs::Programs::load`] has run.
 pub struct DaemonMaps {
     idle_roles: HashMap<MapData, [u8; 20], u32>,
     mss_limits: HashMap<MapData, [u8; 20], u32>,
@@ -231,7 +235,7 @@ impl DaemonMaps {
         Ok(entries(&self.idle_roles)?.into_keys().collect())
     }
 
-    /// Marks these roles as idle. The next packet that needs one removes its mark.
+    /// Marks these roles as idle. The next packet that needs a role removes that role's mark.
     pub fn mark_idle(
         &mut self,
         roles: &BTreeSet<(IpAddr, u32)>,
@@ -276,7 +280,7 @@ impl DaemonMaps {
     }
 }
 
-/// `struct vip_role` or `struct listener`: an address and a number.
+/// Encodes an address and a number as a `struct vip_role` or `struct listener`.
 fn pair_key((address, number): (IpAddr, u32)) -> [u8; 20] {
     let mut key = [0; 20];
     key[..16].copy_from_slice(&Addr::from(address).0);

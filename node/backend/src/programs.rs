@@ -19,7 +19,7 @@ use crate::{sys, tcx};
 /// The compiled `bpf/backend.bpf.c`.
 static OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/backend.bpf.o"));
 
-/// The priority of our tc filters. Together with the handle, it identifies them on an interface.
+/// The priority of our tc filters. The priority and the handle together identify our filters on an interface.
 pub const FILTER_PRIORITY: u16 = 7;
 /// See [`FILTER_PRIORITY`].
 pub const FILTER_HANDLE: u16 = 0x4846;
@@ -62,7 +62,7 @@ fn log_tail(text: &str) -> &str {
 }
 
 impl Programs {
-    /// Loads the object with the maps that are pinned, or pins new ones.
+    /// Loads the BPF object. It reuses maps that are already pinned, and pins the others.
     pub fn load(pins: &Path) -> anyhow::Result<Programs> {
         let folder = folder(pins);
         std::fs::create_dir_all(&folder).with_context(|| {
@@ -156,7 +156,8 @@ impl Programs {
         Ok(())
     }
 
-    /// Attaches the program of a direction with tcx, before all others, or replaces an older one there.
+    /// Attaches the program for a direction with tcx, ahead of all other programs. It replaces an older version of
+    /// ours.
     pub fn attach_with_tcx(
         &mut self,
         pins: &Path,
@@ -172,7 +173,7 @@ impl Programs {
         })
     }
 
-    /// Attaches the program of a direction as a tc filter, or replaces an older one there.
+    /// Attaches the program for a direction as a tc filter. It replaces an older version of ours.
     pub fn attach_to_interface(
         &mut self,
         interface: &str,
@@ -211,7 +212,7 @@ impl Programs {
     }
 }
 
-/// The program of a direction.
+/// The name and attach type of the program for a direction.
 fn filter(direction: Direction) -> (&'static str, TcAttachType) {
     match direction {
         Direction::In => ("receive", TcAttachType::Ingress),

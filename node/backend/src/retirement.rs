@@ -1,7 +1,11 @@
-//! Keeps VIPs for their remaining sessions after a listener has changed its mode or its group. No I/O.
+//! Keeps VIPs for their remaining sessions after a listener has changed its mode or its backend group. This module
+//! performs no I/O.
 //!
-//! Directors forward a session in its original mode and to its original backend until it has been idle for the
-//! listener's idle timeout. So a role that no packet has needed for that long has no session left.
+//! A VIP's *roles* are the flags `IS_VIP` (this machine replies from the VIP) and `IS_TUNNELLED` (the VIP's packets
+//! arrive through tunnels). A role is *retiring* when the configuration no longer calls for it, but sessions may.
+//!
+//! Directors forward a session in its original mode and to its original backend until the session has been idle for the
+//! listener's idle timeout. If no packet has needed a role for that long, no session is left that uses the role.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,8 +19,8 @@ use crate::maps::{IS_RETIRING, IS_TUNNELLED, IS_VIP};
 pub struct Retirement(BTreeMap<(IpAddr, u32), Instant>);
 
 impl Retirement {
-    /// Adds to `desired` those `current` roles that sessions may still need, and returns them. No packet has needed the
-    /// roles in `idle` since the last call.
+    /// Adds to `desired` the roles in `current` that sessions may still need, and returns those roles. `idle` lists the
+    /// roles that no packet has needed since the last call.
     pub fn retain(
         &mut self,
         desired: &mut DesiredState,
@@ -26,7 +30,7 @@ impl Retirement {
     ) -> BTreeSet<(IpAddr, u32)> {
         let previous = std::mem::take(&mut self.0);
         for (vip, roles) in current {
-            // Sessions end with their listener, so a VIP without listeners is released at once.
+            // Sessions end with their listener, so a VIP without listeners is removed at once.
             let Some(timeout) = desired.idle_timeouts.get(vip) else { continue };
             let lost = roles & !desired.roles.get(vip).copied().unwrap_or(0);
             for role in [IS_VIP, IS_TUNNELLED].into_iter().filter(|role| lost & role != 0) {
@@ -53,8 +57,9 @@ mod tests {
     const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1));
     const BOTH: u32 = IS_VIP | IS_TUNNELLED;
 
-    /// Runs refreshes for a tunnel VIP whose listener now wants `role` and has a 10 s timeout. Each step has its second
-    /// and the roles that packets have needed since the previous step. Returns the VIP's roles after each step.
+    /// Simulates refreshes for a tunnel VIP whose listener now needs only `role` and has a 10 s timeout. Each step
+    /// consists of a time in seconds and the roles that packets have needed since the previous step. Returns the VIP's
+    /// roles after each step.
     fn roles_after(role: u32, steps: &[(u64, u32)]) -> Vec<u32> {
         let (start, mut retirement) = (Instant::now(), Retirement::default());
         let (mut current, mut idle) = (BTreeMap::from([(VIP, BOTH)]), BTreeSet::new());

@@ -1,4 +1,4 @@
-//! `holdfast-backend status`: shows the attached programs, the known addresses and the counters.
+//! Implements `holdfast-backend status`, which shows the attached programs, the known addresses and the counters.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -15,13 +15,13 @@ use crate::maps::{Change, IS_DIRECTOR, IS_RETIRING, IS_VIP, Maps};
 use crate::programs::attached;
 use crate::tcx;
 
-/// What `--json` prints.
+/// The output of `--json`.
 #[derive(Serialize, Debug)]
 #[serde(rename_all = "kebab-case")]
 struct Status {
     /// BPF programs on the cgroup.
     programs: Vec<String>,
-    /// By interface: the directions that have a program.
+    /// The directions in which a program is attached, for each interface.
     interfaces: BTreeMap<String, Vec<&'static str>>,
     /// The kinds of tunnel that are decapsulated.
     tunnels: Vec<Tunnel>,

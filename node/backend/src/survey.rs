@@ -1,4 +1,4 @@
-//! Collects the state of this machine for [`crate::validate`].
+//! Collects the state of this machine that [`crate::validate`] checks.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -16,9 +16,9 @@ use crate::{sys, tcx};
 const REQUIRED_CAPABILITIES: [Capability; 3] =
     [Capability::CAP_BPF, Capability::CAP_NET_ADMIN, Capability::CAP_PERFMON];
 
-/// The root of the cgroup v2 hierarchy: as configured, or where it is mounted.
+/// The root of the cgroup v2 hierarchy: the configured path, or else the mount point.
 pub fn cgroup(config: &Config) -> Option<PathBuf> {
-    // Every folder of such a hierarchy has this file.
+    // Every directory of a cgroup hierarchy has this file.
     let is_cgroup = |path: &PathBuf| path.join("cgroup.procs").exists();
     if let Some(path) = &config.cgroup {
         return Some(path.clone()).filter(|path| is_cgroup(path) && is_unified(path));
@@ -117,7 +117,7 @@ fn source_for(destination: SocketAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
-/// Describes the programs that run before ours, or would once ours is attached.
+/// Describes the programs that run before our program, or would do so once ours is attached.
 async fn earlier_programs(
     config: &Config,
     machine: &Machine,
@@ -131,7 +131,8 @@ async fn earlier_programs(
         return Ok(tcx::describe(&link.name, direction, &ids));
     }
     let filters = machine.filters(link.index, direction).await?;
-    // `run` will attach before all others. A filter of an earlier release counts until then.
+    // `run` will attach with tcx ahead of all other programs, so none runs earlier. The exception is a tc filter of
+    // ours from an earlier software release: until it is replaced, its position counts.
     if use_tcx && !filters.has_own {
         return Ok(Vec::new());
     }

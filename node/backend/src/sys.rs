@@ -1,4 +1,4 @@
-//! System calls that our libraries do not wrap: BPF links, the network namespace cookie and NIC features.
+//! Wraps the system calls that our libraries lack: BPF links, the network namespace cookie and NIC features.
 
 use std::ffi::CString;
 use std::io;
@@ -13,9 +13,9 @@ const PROGRAM_QUERY: libc::c_int = 16;
 const LINK_CREATE: libc::c_int = 28;
 const LINK_UPDATE: libc::c_int = 29;
 const LINK_DETACH: libc::c_int = 34;
-/// `BPF_F_BEFORE`. Without a reference to another program, the new one runs first.
+/// `BPF_F_BEFORE`. If the request does not refer to another program, the new program runs first.
 const BEFORE: u32 = 1 << 3;
-/// The kernel's limit for one tcx hook.
+/// The kernel's limit on the number of programs at one tcx hook.
 const MAX_TCX_PROGRAMS: usize = 64;
 
 /// `bpf_attr` for pinning and getting.
@@ -108,7 +108,7 @@ pub fn link_first(
     bpf(LINK_CREATE, &[fd_number(program), interface, attach_type, BEFORE]).map(owned)
 }
 
-/// Detaches a link's program now. Removing the pin alone does so only after a delay.
+/// Detaches a link's program immediately. Removing only the pin would detach the program after a delay.
 pub fn detach_link(link: BorrowedFd<'_>) -> io::Result<()> {
     bpf(LINK_DETACH, &fd_number(link)).map(drop)
 }
@@ -189,7 +189,7 @@ const SIOCETHTOOL: libc::c_ulong = 0x8946;
 const GET_STRINGS: u32 = 0x1b;
 const GET_SIZE: u32 = 0x37;
 const GET_FEATURES: u32 = 0x3a;
-/// The set of strings that names features.
+/// The ID of the ethtool string set that contains the feature names.
 const FEATURES: u32 = 4;
 const NAME_BYTES: usize = 32;
 /// An upper limit on the number of features, well above what Linux has.
@@ -213,21 +213,22 @@ fn ethtool(socket: &OwnedFd, interface: &str, words: &mut [u32]) -> io::Result<(
 
 /// The names of an interface's enabled features, as `ethtool -k` shows them.
 pub fn features(interface: &str) -> io::Result<Vec<String>> {
-    // SAFETY: takes integers, creates a descriptor.
+    // SAFETY: `socket` takes only integer arguments and accesses no memory of ours.
     let socket = unsafe { libc::socket(libc::AF_INET, libc::SOCK_DGRAM | libc::SOCK_CLOEXEC, 0) };
     if socket < 0 {
         return Err(io::Error::last_os_error());
     }
     let socket = owned(socket);
-    // Command, reserved, mask of sets (64 bits), then the size.
+    // The request's words are: command, reserved, mask of string sets (64 bits), and room for the size.
     let mut size = [GET_SIZE, 0, 1 << FEATURES, 0, 0];
     ethtool(&socket, interface, &mut size)?;
     let count = size[4].min(MAX_FEATURES);
-    // Command, set, count, then the names.
+    // The request's words are: command, string set, count, and room for the names.
     let mut names = vec![0; 3 + count as usize * NAME_BYTES / 4];
     names[..3].copy_from_slice(&[GET_STRINGS, FEATURES, count]);
     ethtool(&socket, interface, &mut names)?;
-    // Command, number of blocks, then four words per block: available, requested, active, never changed.
+    // The request's words are: command, number of blocks, and four words per block (available, requested, active, never
+    // changed).
     let blocks = count.div_ceil(32);
     let mut bits = vec![0; 2 + blocks as usize * 4];
     bits[..2].copy_from_slice(&[GET_FEATURES, blocks]);

@@ -1,4 +1,4 @@
-//! Attaches programs to interfaces with tcx (Linux 6.6). They run before all tc filters and need no qdisc.
+//! Attaches BPF programs to interfaces with tcx (Linux 6.6). Such programs run before all tc filters and need no qdisc.
 
 use std::io::ErrorKind;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -38,7 +38,8 @@ pub fn is_supported() -> bool {
 /// The IDs of all tcx programs of a direction, in the order in which they run.
 pub fn programs(index: u32, direction: Direction) -> anyhow::Result<Vec<u32>> {
     match sys::tcx_programs(index, attach_type(direction)) {
-        // No tcx, no such interface, or no capability; the last two have findings of their own.
+        // The kernel lacks tcx, the interface does not exist, or a capability is missing. Other checks report the last
+        // two cases.
         Err(error)
             if matches!(error.raw_os_error(), Some(libc::EINVAL | libc::ENODEV | libc::EPERM)) =>
         {
@@ -83,7 +84,7 @@ pub fn describe(interface: &str, direction: Direction, ids: &[u32]) -> Vec<Strin
     ids.iter().map(describe).collect()
 }
 
-/// Attaches a program before all others. An older one of ours is detached afterwards, so there is no gap.
+/// Attaches a program before all others. Our older program is detached only afterwards, so that no packet is missed.
 pub fn attach(
     pins: &Path,
     program: BorrowedFd<'_>,
@@ -108,7 +109,8 @@ pub fn detach(pins: &Path, index: u32, direction: Direction) -> anyhow::Result<(
     remove(&path)
 }
 
-/// Where a new link is pinned before it replaces the old one. A process that was killed may have left one there.
+/// The path at which a new link is pinned before it replaces the old link. A process that was killed may have left a
+/// link there.
 fn staging_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push("_new");

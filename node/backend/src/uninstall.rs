@@ -1,4 +1,4 @@
-//! `holdfast-backend uninstall`: reverts all changes to this machine.
+//! Implements `holdfast-backend uninstall`, which reverts all changes to this machine.
 
 use std::io;
 use std::path::Path;
@@ -9,7 +9,8 @@ use crate::agent::{detach_from_interfaces, lock, release_vips, restore_settings}
 use crate::machine::Machine;
 use crate::maps::{Maps, folder};
 
-/// Removes the programs, pins, addresses and settings. Open connections show a LIP as their peer from then on.
+/// Removes the programs, pins and addresses, and restores the kernel settings. From then on, open connections show a
+/// director's local IP (LIP) as their peer instead of the client.
 pub async fn uninstall(pins: &Path) -> anyhow::Result<()> {
     if folder(pins).exists() {
         let _lock = lock(pins)?;
@@ -24,7 +25,7 @@ pub async fn uninstall(pins: &Path) -> anyhow::Result<()> {
     remove(pins)
 }
 
-/// Removes the pins of every layout, and with them the links to cgroups.
+/// Removes the pins of every version of the map layout. Removing a pinned link detaches its program from the cgroup.
 pub fn remove(folder: &Path) -> anyhow::Result<()> {
     let entries = match std::fs::read_dir(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

@@ -1,5 +1,7 @@
-//! Validates this machine against the configuration, and gives a remedy for each problem. No I/O: [`crate::survey`]
-//! collects the inputs.
+//! Validates this machine against the configuration, and gives a remedy for each problem. This module performs no I/O;
+//! [`crate::survey`] collects the inputs.
+//!
+//! Each check produces *findings*. A *refusal* is a finding that prevents the daemon from starting.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -16,13 +18,13 @@ const STANDARD_MTU: u32 = 1500;
 /// Every host must accept packets of this size (RFC 791), so it is the lower limit for the MTU.
 const MIN_MTU: u32 = 576;
 
-/// With either of these features the kernel merges tunnel datagrams, and only the first one is decapsulated.
+/// With either of these features, the kernel merges tunnel datagrams, and only the first of them is decapsulated.
 const GRO_FEATURES: [&str; 2] = ["rx-udp-gro-forwarding", "rx-gro-list"];
 
 /// The subject of findings about programs that run before ours.
 pub const PROGRAM_ORDER: &str = "program order";
 
-/// The subjects of refusals that turn GUE off in a running daemon.
+/// A refusal with one of these subjects turns GUE off if the daemon is already running.
 pub const GUE_SUBJECTS: [&str; 2] = ["GRO", "GUE port"];
 
 /// An interface that carries the cluster's traffic.
@@ -40,7 +42,8 @@ pub struct Interface {
     pub from_directors: bool,
     /// Replies to clients leave through this interface.
     pub to_clients: bool,
-    /// The qdisc `ingress` occupies the place of the `clsact` that our filters need. Never set with tcx.
+    /// Whether the interface has the qdisc `ingress`, which prevents adding the `clsact` that our filters need. Never
+    /// set with tcx.
     pub ingress_qdisc: bool,
     /// Descriptions of the programs that run before ours.
     pub earlier_programs: Vec<(Direction, String)>,
@@ -55,7 +58,7 @@ pub struct Survey {
     pub cgroup: bool,
     /// Whether programs are attached with tcx instead of tc filters.
     pub tcx: bool,
-    /// The interfaces of the configuration, or those that were found.
+    /// The configured interfaces, or the interfaces that were selected automatically.
     pub interfaces: Vec<Interface>,
     /// Interfaces of the configuration that do not exist.
     pub missing_interfaces: Vec<String>,
@@ -72,7 +75,7 @@ pub struct Finding {
     pub subject: &'static str,
     /// The problem, or `None` if the check passed.
     pub problem: Option<String>,
-    /// What to do about it.
+    /// How to fix the problem.
     pub remedy: String,
     /// Whether `run` refuses to start, because traffic would be lost or forged traffic would be trusted.
     pub refused: bool,
@@ -202,10 +205,11 @@ fn check_backend_address(desired: &DesiredState) -> Vec<Finding> {
     vec![Finding::warning("backend address", problem, remedy)]
 }
 
-/// Directors never send a `dnat` client to itself, but recognize a backend only by its address in the group.
+/// Checks the source address of this machine's own connections to `dnat` listeners. Directors never send a backend's
+/// connection back to the same backend, but they recognize a backend only by its address in the group.
 fn check_dnat_sources(config: &Config, desired: &DesiredState, survey: &Survey) -> Vec<Finding> {
     let check_listener = |(listener, source): &(SocketAddr, IpAddr)| {
-        // Behind NAT, the group's address is on no interface.
+        // Behind NAT, this machine's address in the group is on none of its interfaces, so it cannot be the source.
         let own =
             desired.dnat_addresses.get(listener).filter(|own| !config.addresses.contains(own));
         let own = own.filter(|own| *own != source)?;
@@ -219,7 +223,8 @@ fn check_dnat_sources(config: &Config, desired: &DesiredState, survey: &Survey) 
     survey.dnat_sources.iter().filter_map(check_listener).collect()
 }
 
-/// The qdisc `ingress` has one list of filters, in which our egress program would replace our ingress program.
+/// Refuses the qdisc `ingress`. It has only one list of filters, in which our egress program would replace our ingress
+/// program.
 fn check_qdisc(survey: &Survey) -> Vec<Finding> {
     let refuse = |interface: &Interface| {
         let name = &interface.link.name;
@@ -234,7 +239,7 @@ fn check_qdisc(survey: &Survey) -> Vec<Finding> {
     survey.interfaces.iter().filter(|interface| interface.ingress_qdisc).map(refuse).collect()
 }
 
-/// `run` starts in spite of earlier programs, because they may well pass packets on.
+/// Warns about programs that run before ours. `run` still starts, because those programs may well pass packets on.
 fn check_program_order(survey: &Survey) -> Vec<Finding> {
     let remedy = match survey.tcx {
         true => "`systemctl restart holdfast-backend` attaches before all other programs",
@@ -256,7 +261,8 @@ fn check_program_order(survey: &Survey) -> Vec<Finding> {
     findings
 }
 
-/// Full NAT delivers a client's datagram from a LIP. At the GUE port, its payload would pass as a director's packet.
+/// Refuses a full-NAT listener that forwards to the GUE port. Full NAT delivers a client's datagram from a director's
+/// local IP (LIP), so at that port the payload would be accepted as a director's tunnel packet.
 fn check_gue_port(config: &Config, desired: &DesiredState) -> Vec<Finding> {
     let Some(listener) = desired.gue_conflict.filter(|_| config.tunnels.contains(&Tunnel::Gue))
     else {

@@ -1,4 +1,7 @@
-//! The records that the store keeps on disk. Snapshots contain the same records.
+//! Defines the records that the store keeps on disk. Snapshots contain the same records.
+//!
+//! A *shard* is a Raft group that stores sessions, and the *control group* stores membership and configuration. A
+//! group's *generation* increases whenever the group is re-created after losing its majority.
 
 use bincode::{Decode, Encode};
 use holdfast_schema::cluster::{ClusterState, DirectorId, ReplicaId};
@@ -30,12 +33,12 @@ impl Framed for Identity {
     }
 }
 
-/// A session as stored by a shard. Times are on the shard's clock, and the ages in `record` are meaningless.
+/// A session as stored by a shard. Times are on the shard's clock, and the age fields in `record` are not used.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct StoredSession {
     /// The session.
     pub record: SessionRecord,
-    /// When it was created (ms on the shard's clock; negative: before the clock began).
+    /// When the session was created, in ms on the shard's clock. A negative time is before the clock started.
     pub created_ms: i64,
     /// When the client's side was last seen.
     pub client_ms: i64,
@@ -50,10 +53,11 @@ pub struct ShardMeta {
     pub clock_ms: u64,
 }
 
-/// A tombstone for a closed session that has expired. It rejects late creates that predate the session's end.
+/// A tombstone for a closed session that has expired. It makes the shard reject a delayed `Create` from before the
+/// session's end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Tombstone {
-    /// The session.
+    /// The incarnation that identifies the session.
     pub incarnation: Incarnation,
     /// The session's final flags.
     pub flags: SessionFlags,
@@ -80,33 +84,33 @@ pub struct ControlRecord {
 /// An operation that an operator forced despite a failed precondition.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct ForcedOperation {
-    /// Configuration revision when it was done.
+    /// The configuration revision at the time of the operation.
     pub revision: u64,
-    /// Membership epoch when it was done.
+    /// The membership epoch at the time of the operation.
     pub membership_epoch: u64,
-    /// What was done.
+    /// A description of the operation.
     pub operation: String,
     /// The operator's reason.
     pub reason: String,
 }
 
-/// How a shard's group was last formed.
+/// The current generation of a shard's Raft group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct ShardGeneration {
     /// The generation.
     pub generation: u32,
-    /// The replica that began it.
+    /// The replica that started this generation as its only voter.
     pub first_voter: ReplicaId,
 }
 
 /// The metadata that a replica needs before it can read its log.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct GroupMeta {
-    /// Its generation.
+    /// The generation of the replica's group.
     pub generation: u32,
-    /// This replica.
+    /// The replica's ID.
     pub replica: u64,
-    /// Index that the stored machine has applied.
+    /// The index of the last entry that the stored state machine has applied.
     pub applied: u64,
     /// Term of the entry at `applied`.
     pub applied_term: u64,
@@ -117,29 +121,30 @@ pub struct GroupMeta {
 /// This director's persistent identity.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct Identity {
-    /// The cluster.
+    /// The cluster's ID.
     pub cluster_id: String,
     /// The director's name.
     pub name: String,
     /// Director ID.
     pub director: DirectorId,
-    /// Its replica ID in the session groups; 0 while it waits for a new ID.
+    /// The director's replica ID in the session groups, or 0 while it waits for a new ID.
     pub replica: ReplicaId,
-    /// Its boot count.
+    /// The number of times that the director has started.
     pub incarnation: u64,
-    /// The kernel's boot id when it last started.
+    /// The kernel's boot ID at the director's last start.
     pub boot_id: String,
-    /// The last run shut down cleanly, with all writes synced to disk.
+    /// Whether the last run shut down cleanly, with all writes synced to disk.
     pub clean: bool,
-    /// A replica of the session groups stopped because its disk or its state could not be trusted.
+    /// Whether a replica of the session groups stopped because its disk or its state could not be trusted.
     pub damaged: bool,
-    /// The session groups synced their writes to disk in the last run.
+    /// Whether the session groups synced their writes to disk in the last run.
     pub durable: bool,
-    /// Its certificate and the CA certificate (PEM).
+    /// The director's certificate and the CA certificate (PEM).
     pub chain_pem: String,
-    /// Its private key (PEM).
+    /// The director's private key (PEM).
     pub key_pem: String,
-    /// Generation of each shard's group when it joined, for groups that have no local data yet.
+    /// The generation of each shard's group when the director joined. It is used for groups that have no local data
+    /// yet.
     pub generations: Vec<u32>,
     /// A saved copy of the cluster state, so that the peers are known before the control log has been replayed.
     pub cluster: Option<Box<ClusterState>>,

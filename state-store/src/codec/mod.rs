@@ -1,10 +1,10 @@
-//! The byte format of all messages and on-disk records. No other module depends on its details.
+//! Encodes and decodes all messages and on-disk records. No other module depends on the details of the byte format.
 //!
 //! Every message and record is a frame: `type u16, layout u16, length u32` (little endian), then
 //! `length` bytes of bincode (legacy configuration: fixed-width integers). An unknown type or a newer
 //! layout is an error; the reader never guesses and never skips a frame.
 //!
-//! Frames are read by other releases, from disk and in clusters of mixed versions. Therefore:
+//! Frames are read by other software releases, both from disk and in clusters of mixed versions. These rules follow:
 //!
 //! - A frame's layout is the [`Format`](holdfast_schema::format::Format) that introduced it, and never changes.
 //!   `tests/frames` has one frame of each kind in each layout, and a test compares them with the encoder's output.
@@ -93,10 +93,10 @@ pub enum CodecError {
         /// Bytes announced.
         expected: usize,
     },
-    /// Extra bytes after the frame.
+    /// Extra bytes follow the frame.
     #[error("{0} trailing bytes after the frame")]
     Trailing(usize),
-    /// Another type of frame.
+    /// The frame has a different type than expected.
     #[error("frame type {found:#06x} where {expected:?} was expected")]
     Type {
         /// The type found.
@@ -104,7 +104,7 @@ pub enum CodecError {
         /// The type expected.
         expected: Kind,
     },
-    /// A layout this release does not know.
+    /// The frame's layout is unknown to this release.
     #[error("{kind:?} has format {found}, this release reads up to {known}: install a newer one")]
     Layout {
         /// The type.
@@ -124,13 +124,13 @@ pub enum CodecError {
     },
 }
 
-/// A type with a frame of its own.
+/// A type that is encoded as a frame of its own.
 pub trait Framed: bincode::Encode + bincode::Decode<()> {
-    /// Its type number.
+    /// The frame's type number.
     const KIND: Kind;
     /// The newest layout that this release reads.
     const NEWEST: u16 = 1;
-    /// Whether peers without a certificate can send it.
+    /// Whether peers without a certificate can send this type of frame.
     const UNAUTHENTICATED: bool = false;
 
     /// The layout in which this value is written: the oldest layout that can represent it.

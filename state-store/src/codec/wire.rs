@@ -1,4 +1,8 @@
-//! The messages that directors exchange, and the contents of Raft log entries.
+//! Defines the messages that directors exchange, and the contents of Raft log entries.
+//!
+//! A *shard*, or session group, is a Raft group that stores sessions. The *control group* stores membership and
+//! configuration. A *young* session has not been replicated yet, and its *witnesses* are the directors that hold a copy
+//! until then. The *node layer* is the part of the daemon above the store.
 
 use std::net::SocketAddr;
 
@@ -83,7 +87,7 @@ pub struct RaftBatch {
 pub struct Address {
     /// The group: a shard number, or [`Address::CONTROL`].
     pub group: u16,
-    /// The group's generation; re-forming a group begins a new one.
+    /// The group's generation, which increases whenever the group is re-created.
     pub generation: u32,
     /// The sending replica.
     pub from: u64,
@@ -130,7 +134,7 @@ pub struct Register {
     pub incarnation: u64,
     /// Sequence number among the sender's messages to this witness, from 0.
     pub sequence: u64,
-    /// A witness that has received every message from this sequence number on is fully in sync with the sender.
+    /// A witness that has received every message starting with this sequence number is fully in sync with the sender.
     pub synced_from: Option<u64>,
     /// The sessions.
     pub records: Vec<SessionRecord>,
@@ -141,7 +145,7 @@ pub struct Register {
 pub struct Registration {
     /// Duplicate sessions from the same SYN that another director had registered earlier.
     pub duplicates: Vec<SessionRecord>,
-    /// Messages before this sequence number were missed, so the witness needs a full resync.
+    /// If set, the witness missed messages before this sequence number and needs a full resync.
     pub resync: Option<u64>,
 }
 
@@ -152,7 +156,7 @@ pub struct SnapshotHeader {
     pub address: Address,
     /// The Raft message (MsgSnapshot) with empty data, in protobuf form.
     pub message: Vec<u8>,
-    /// Bytes of the [`super::disk::MachineImage`] frame that the chunks make up.
+    /// The total size in bytes of the chunks, which together form a [`super::disk::MachineImage`] frame.
     pub length: u64,
 }
 
@@ -163,8 +167,8 @@ pub enum Request {
     Miss {
         /// The key of either direction of the session.
         key: FlowKey,
-        /// The session's shard. If the receiver leads it, it answers as the leader. With the top bit set, this is an
-        /// [`AckTag`](crate::witness::AckTag) instead.
+        /// The session's shard. If the receiver leads that shard, it answers as the leader. If the top bit is set, this
+        /// field is an [`AckTag`](crate::witness::AckTag) instead.
         shard: u16,
     },
     /// Propose this command. Sent to the control leader.
@@ -192,22 +196,22 @@ pub enum Request {
 pub enum Response {
     /// The responder has the session.
     Found(Box<SessionRecord>),
-    /// The responder is sure that it does not have the session.
+    /// The responder does not have the session, and this answer is authoritative.
     No {
         /// The responder leads the session's shard, as confirmed by a quorum after the query arrived.
         as_leader: bool,
         /// As a witness, the responder has received all relevant young sessions from every live director.
         as_witness: bool,
     },
-    /// The responder cannot be sure.
+    /// The responder cannot give an authoritative answer.
     DontKnow,
     /// The outcome of a control command.
     Outcome(ControlOutcome),
-    /// The responder is not the leader. The value is the leader that it knows of, if any.
+    /// The responder is not the leader. The value is the current leader, if known.
     NotLeader(Option<DirectorId>),
     /// The index of each no-op, or 0 for shards that the responder does not lead.
     Barrier(Vec<u64>),
-    /// Index applied per shard.
+    /// The applied index of each shard.
     Applied(Vec<u64>),
     /// The replica configuration of each shard.
     Forms(Vec<ReplicaConfig>),
@@ -222,7 +226,7 @@ pub enum Response {
     Failed(String),
 }
 
-/// How a replica's group is configured, as far as the replica knows.
+/// A group's configuration as last applied by one replica.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct ReplicaConfig {
     /// The generation of the group that this replica is in.
@@ -249,24 +253,24 @@ pub struct Proposal {
     pub request: RequestId,
     /// The command.
     pub command: ControlCommand,
-    /// `Started` only: the boot count stored on the sender's disk.
+    /// The boot count stored on the sender's disk. Only the command `Started` uses it.
     pub incarnation: u64,
 }
 
-/// A joining director's request. It is sent over TLS to a member whose CA the joiner has verified.
+/// A joining director's request. The joiner sends it over TLS to a member, after verifying that member's CA.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct JoinAsk {
     /// Identifies retries of the same attempt.
     pub request: RequestId,
-    /// The slot's name; also the director's.
+    /// The name for which the join token was issued. It becomes the director's name.
     pub name: String,
     /// The token's secret.
     pub secret: [u8; 32],
     /// Where peers reach the joiner.
     pub address: SocketAddr,
-    /// Its signing request (DER): the public key and proof of possession of the private key.
+    /// The joiner's signing request (DER): the public key and proof of possession of the private key.
     pub signing_request: Vec<u8>,
-    /// Prefixes directly connected to it.
+    /// The network prefixes that are directly connected to the joiner.
     pub connected: Vec<Prefix>,
     /// How many times members have already forwarded this request.
     pub hops: u8,
@@ -277,11 +281,11 @@ pub struct JoinAsk {
 pub enum JoinAnswer {
     /// The director was admitted.
     Welcome {
-        /// Its director ID.
+        /// The new director's ID.
         director: DirectorId,
-        /// Its certificate and the CA certificate (PEM).
+        /// The new director's certificate and the CA certificate (PEM).
         chain_pem: String,
-        /// The cluster as the leader has it, without the CA's key.
+        /// The leader's copy of the cluster state, without the CA's key.
         cluster: Box<ClusterState>,
         /// Generation of each shard.
         generations: Vec<u32>,

@@ -1,4 +1,7 @@
-//! The accepting side: authenticates incoming connections and dispatches their streams.
+//! Accepts connections from other directors, authenticates them and dispatches their streams.
+//!
+//! A director is authenticated by the public key that is *pinned* for it in the member list. After the TLS handshake,
+//! both sides exchange a *hello*, which states the sender's ID and the connection's purpose.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,13 +22,14 @@ use super::wire::{ALPN_JOIN, ALPN_PEER, HELLO_LEN, Hello, Purpose, kind, take_fr
 use super::{TrafficClass, heartbeat, join, request, snapshot, tls};
 use crate::pki::{Fingerprint, inspect};
 
-/// Maximum number of concurrent handshakes. Above half of it, dialers must first validate their address.
+/// The maximum number of concurrent handshakes. When more than half are in use, dialers must first validate their
+/// address.
 const MAX_HANDSHAKES: usize = 64;
 
-/// How long a handshake, and then the hello, may take.
+/// The timeout for the TLS handshake, and separately for the hello.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How much is read from a stream at once (bytes).
+/// The maximum number of bytes read from a stream at once.
 const READ_BYTES: usize = 256 << 10;
 
 /// Accepts connections until the endpoint closes.
@@ -88,8 +92,9 @@ enum Admitted {
     Joiner(Connection),
 }
 
-/// Refuses a director that is not in the member list. The refusal is permanent only if the director was removed. An ID
-/// that is not known here to be allocated may belong to a new member that other directors already know.
+/// Refuses a director that is not in the member list. The refusal is permanent only if the director was removed. If the
+/// local view does not show the ID as allocated, the ID may belong to a new member that other directors have already
+/// added.
 fn refuse_unlisted(shared: &Shared, connection: &Connection, peer: DirectorId) -> Failure {
     let (code, text) = match shared.was_removed(peer) {
         true => (close::GONE, format!("director {peer} was removed from the cluster")),
@@ -312,7 +317,7 @@ async fn receive_messages(
 ) {
     let counters = shared.metrics.class(entry.purpose);
     let mut buffer = BytesMut::new();
-    // An error is the end of the connection, which its own task reports.
+    // A read error means that the connection has ended. The connection's own task reports that.
     while let Ok(Some(chunk)) = stream.read_chunk(READ_BYTES, true).await {
         buffer.extend_from_slice(&chunk.bytes);
         loop {

@@ -1,4 +1,4 @@
-//! Errors of the transport, and the codes connections are closed with.
+//! Defines the errors of the transport between directors, and the codes with which connections are closed.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -19,7 +19,7 @@ pub enum NetError {
         /// The underlying error.
         cause: String,
     },
-    /// Our own identity cannot be used.
+    /// This director's key or certificate cannot be used.
     #[error("the director's certificate cannot be used: {0}")]
     Identity(String),
     /// The director is not a member, or is this director itself.
@@ -56,7 +56,7 @@ pub enum NetError {
     TooLarge {
         /// The kind of data.
         item: &'static str,
-        /// Its size.
+        /// The data's size.
         bytes: usize,
         /// The limit.
         limit: usize,
@@ -97,7 +97,7 @@ pub enum JoinError {
     /// The request cannot be sent.
     #[error("the join request of {bytes} bytes exceeds the limit of {limit}")]
     TooLarge {
-        /// Its size.
+        /// The request's size.
         bytes: usize,
         /// The limit.
         limit: usize,
@@ -122,11 +122,11 @@ pub(super) mod close {
     pub(in crate::peer) const NOT_ALLOWED: VarInt = VarInt::from_u32(3);
     /// The peer violated the protocol.
     pub(in crate::peer) const PROTOCOL: VarInt = VarInt::from_u32(4);
-    /// Over a limit; try later.
+    /// A limit was exceeded, and the peer should retry later.
     pub(in crate::peer) const BUSY: VarInt = VarInt::from_u32(5);
     /// The same peer has a newer connection.
     pub(in crate::peer) const REPLACED: VarInt = VarInt::from_u32(6);
-    /// All done.
+    /// The connection is no longer needed.
     pub(in crate::peer) const DONE: VarInt = VarInt::from_u32(7);
     /// The peer was removed from the cluster and should not reconnect.
     pub(in crate::peer) const GONE: VarInt = VarInt::from_u32(8);
@@ -163,7 +163,7 @@ pub(super) fn describe(error: &ConnectionError) -> String {
     }
 }
 
-/// The TLS alert inside a QUIC transport error code (RFC 9001 section 4.8), in words.
+/// Describes the TLS alert inside a QUIC transport error code (RFC 9001 section 4.8).
 fn alert(code: quinn::TransportErrorCode) -> Option<String> {
     let code = u64::from(code);
     if !(0x100..0x200).contains(&code) {
@@ -201,7 +201,7 @@ pub(super) fn reports_removal(error: &ConnectionError) -> bool {
     close_code(error) == Some(close::GONE)
 }
 
-/// The code the peer closed the connection with, if it did.
+/// The application error code with which the peer closed the connection, if the peer closed it.
 pub(super) fn close_code(error: &ConnectionError) -> Option<VarInt> {
     match error {
         ConnectionError::ApplicationClosed(closed) => Some(closed.error_code),

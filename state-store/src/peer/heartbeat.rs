@@ -1,4 +1,4 @@
-//! Heartbeats: ten per second to each peer, sent from a thread that never blocks.
+//! Sends and receives the heartbeats between directors. Each peer gets ten per second, from a thread that never blocks.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,7 +18,8 @@ use super::wire::{Heartbeat, MAX_HEARTBEAT};
 /// Time between two heartbeats.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// Sends heartbeats, and advances the liveness core so that it can detect a local stall.
+/// Sends heartbeats, and advances the failure detector's clock so that it can detect a *stall*: a period in which this
+/// director itself did not run.
 pub(super) async fn run(shared: Arc<Shared>) {
     let mut ticks = tokio::time::interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -62,7 +63,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
 /// Sends a heartbeat if that is possible without waiting. Returns whether it was sent.
 fn send(connection: &Connection, heartbeat: Bytes) -> bool {
     let Some(Ok(mut stream)) = connection.open_uni().now_or_never() else { return false };
-    // Send it ahead of the messages that are queued on the same connection.
+    // Send the heartbeat ahead of the messages that are queued on the same connection.
     let _ = stream.set_priority(1);
     match stream.write_chunk(heartbeat).now_or_never() {
         Some(Ok(())) => stream.finish().is_ok(),

@@ -1,7 +1,8 @@
-//! Joining: the only request that a peer without a certificate may send.
+//! Sends and serves requests to join the cluster. A join request is the only request that a peer without a certificate
+//! may send.
 //!
-//! A connection with the protocol `hf-join/1` carries one two-way stream: the request, and the
-//! answer. The transport interprets neither; it only limits their size, rate and concurrency.
+//! A connection with the protocol `hf-join/1` carries one bidirectional stream, with the request and the answer. The
+//! transport interprets neither; it only limits their size, rate and concurrency.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -24,10 +25,10 @@ pub const MAX_REQUEST: usize = 64 << 10;
 /// The largest answer (bytes).
 const MAX_RESPONSE: usize = 16 << 20;
 
-/// How long a joiner may take for its request.
+/// How long a joining director may take to send its request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long the cluster may take for its answer.
+/// How long the cluster may take to answer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Timeout for connecting to one address.
@@ -36,7 +37,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait for the close frame to be sent before dropping the socket.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Serves one joiner.
+/// Serves the connection of one joining director.
 pub(super) async fn serve(shared: Arc<Shared>, connection: Connection) {
     let from = connection.remote_address();
     connection.set_max_concurrent_uni_streams(VarInt::from_u32(0));
@@ -68,7 +69,7 @@ pub(super) async fn serve(shared: Arc<Shared>, connection: Connection) {
     };
     add(&shared.metrics.joins, 1);
     if send.write_all(&answer).await.is_ok() && send.finish().is_ok() {
-        // The joiner closes when it has read everything.
+        // The joining director closes the connection when it has read the whole answer.
         let _ = timeout(REQUEST_TIMEOUT, connection.closed()).await;
     }
     connection.close(close::DONE, b"");
@@ -115,7 +116,7 @@ pub async fn is_running(member: &PeerInfo) -> bool {
     matches!(timeout(CONNECT_TIMEOUT, dial).await, Ok(Some(())))
 }
 
-/// A socket from which this address can be reached.
+/// Opens a client endpoint in the address family of `to`.
 fn socket(to: SocketAddr) -> std::io::Result<Endpoint> {
     let any: SocketAddr = match to {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),

@@ -1,4 +1,5 @@
-//! The sending side: for each peer and connection class, a queue and a task that keeps the connection up.
+//! Sends messages to other directors. For each peer and traffic class there is a *link*: a message queue, and a task
+//! that keeps the connection up.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,15 +27,15 @@ const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// How long one attempt to connect may take.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// An attempt younger than this is not restarted when the peer connects to us.
+/// A connection attempt runs for at least this long before an incoming connection from the peer can restart it.
 const ATTEMPT_MIN: Duration = Duration::from_millis(200);
 /// A connection that lasted this long resets the backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// Messages that have waited longer than this for a connection are dropped.
 const STALE_AFTER: Duration = Duration::from_secs(2);
-/// How much is handed to a stream at once (bytes).
+/// The approximate number of bytes written to a stream at once.
 const BATCH_BYTES: usize = 256 << 10;
-/// Messages up to this size are copied into one buffer instead of being written one by one (bytes).
+/// Messages of up to this many bytes are copied into one buffer instead of being written one by one.
 const SMALL_MESSAGE_BYTES: usize = 8 << 10;
 
 impl From<TrafficClass> for Purpose {
@@ -119,7 +120,7 @@ impl Link {
         self.error.lock().clone()
     }
 
-    /// The connection; waits for it up to `grace`.
+    /// Returns the connection, waiting up to `grace` for it to be established.
     pub(super) async fn connected(&self, grace: Duration) -> Option<Connection> {
         let mut watch = self.connection.subscribe();
         let waited = timeout(grace, watch.wait_for(Option::is_some)).await;
@@ -142,7 +143,7 @@ impl Link {
     }
 }
 
-/// Why an attempt failed: the reason for metrics, and a description.
+/// The reason why a connection attempt failed, as a metric label and as a description.
 pub(super) struct Failure {
     pub(super) reason: HandshakeFailure,
     pub(super) text: String,
@@ -153,7 +154,7 @@ impl Failure {
         Failure { reason, text: text.into() }
     }
 
-    /// Classifies the end of a connection before it was established.
+    /// Classifies an error that ended a connection before it was established.
     pub(super) fn of(error: &ConnectionError) -> Failure {
         let reason = match error {
             ConnectionError::TimedOut => HandshakeFailure::Timeout,
@@ -276,8 +277,9 @@ async fn run(shared: Arc<Shared>, link: Arc<Link>, info: PeerInfo) {
     }
 }
 
-/// Makes one connection attempt. Returns `None` if the peer connected to us meanwhile, so that the caller retries at
-/// once. Our first packets may have been lost while the peer was down, and retransmissions come at growing intervals.
+/// Makes one connection attempt. Returns `None` if the peer connected to us in the meantime, so that the caller retries
+/// at once. A new attempt is faster, because our first packets may have been lost while the peer was down, and QUIC
+/// retransmits them at growing intervals.
 async fn attempt(
     shared: &Shared,
     link: &Link,
@@ -343,7 +345,7 @@ fn frames(messages: Vec<Bytes>, bytes: &mut u64) -> Vec<Bytes> {
     chunks
 }
 
-/// Opens a dedicated connection (for a snapshot). It is closed if the peer is removed.
+/// Opens a dedicated connection for a snapshot. The connection is closed if the peer is removed.
 pub(super) async fn dial_once(
     shared: &Shared,
     info: &PeerInfo,

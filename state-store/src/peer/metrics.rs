@@ -1,4 +1,4 @@
-//! Counters of the transport: plain atomics that the metrics exporter reads.
+//! Defines the counters of the transport between directors. They are plain atomics that the metrics exporter reads.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -9,11 +9,11 @@ use super::wire::Purpose;
 pub enum HandshakeFailure {
     /// The handshake timed out.
     Timeout,
-    /// TLS refused a certificate: another authority, expired, or a broken signature.
+    /// TLS refused a certificate because it is from another CA, has expired or has an invalid signature.
     Certificate,
     /// The dialer showed no certificate.
     NoCertificate,
-    /// The certificate names no director of this cluster.
+    /// The certificate does not belong to a director of this cluster.
     WrongName,
     /// The director is not in the member list.
     NotAMember,
@@ -25,9 +25,9 @@ pub enum HandshakeFailure {
     Refused,
     /// The other side reports that we were removed from the cluster.
     Removed,
-    /// Over a limit.
+    /// A rate or concurrency limit was exceeded.
     Busy,
-    /// Anything else (network unreachable, ...).
+    /// Any other failure, such as an unreachable network.
     Other,
 }
 
@@ -164,12 +164,12 @@ impl NetMetrics {
         ["control", "log", "snapshot"].into_iter().zip(&self.classes)
     }
 
-    /// Every counter without labels with its name (without prefix), for export.
+    /// Calls `visit` with the name (without prefix) and value of every counter that has no labels.
     pub fn each(&self, visit: impl FnMut(&'static str, u64)) {
         self.general.each(visit);
     }
 
-    /// Failed handshakes for this reason.
+    /// The number of handshakes that failed for this reason.
     pub fn handshake_failures(&self, reason: HandshakeFailure) -> u64 {
         self.failures[reason as usize].load(Ordering::Relaxed)
     }

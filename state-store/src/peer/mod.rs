@@ -1,4 +1,5 @@
-//! The transport between directors: QUIC with mutual TLS. It handles bytes and identities, and is independent of Raft.
+//! Implements the transport between directors, using QUIC with mutual TLS. The transport handles bytes and identities,
+//! and is independent of Raft.
 //!
 //! # Connections
 //!
@@ -7,8 +8,9 @@
 //! is visible as such.
 //!
 //! There are three connections per peer, because the streams of one connection share its send window and a snapshot
-//! must not delay a heartbeat. *Control* (heartbeats, misses, calls) and *log* (Raft messages, proposals) are
-//! persistent. A *snapshot* connection is opened for each transfer and is rate-limited.
+//! must not delay a heartbeat. The *control* connection carries heartbeats, queries for unknown sessions and other
+//! requests. The *log* connection carries Raft messages and proposals. Both are persistent. A *snapshot* connection is
+//! opened for each transfer and is rate-limited.
 //!
 //! # Threads
 //!
@@ -19,16 +21,18 @@
 //!
 //! # Authentication
 //!
-//! With ALPN `hf-peer/1`, both sides present certificates. Each side compares the other's public key with the key
-//! pinned in the member list for the director that the certificate names. This alone authenticates the peer: the
-//! certificate's issuer and expiry are ignored, except by joiners and by directors of the first release. The dialer
-//! considers itself connected only after the acceptor's hello, because with TLS 1.3 a rejected client certificate
-//! looks like success until the first response.
+//! With ALPN `hf-peer/1`, both sides present certificates. Each certificate identifies a director, and the member list
+//! pins that director's public key. Comparing the two keys is enough to authenticate the peer. The certificate's issuer
+//! and expiry are ignored, except by joining directors and by directors that run the first software release.
+//!
+//! After the handshake, each side sends a *hello* with its ID and the connection's purpose. The dialer considers itself
+//! connected only after the acceptor's hello, because with TLS 1.3 a rejected client certificate looks like success
+//! until the first response.
 //!
 //! With ALPN `hf-join/1`, the client has no certificate and may send only one small join request per connection. Such
 //! requests are limited in rate and concurrency.
 //!
-//! A failed check closes the connection with a reason. It is logged, and counted by reason.
+//! A failed check closes the connection with a reason. The failure is logged, and counted by reason.
 //!
 //! # Delivery
 //!
@@ -84,15 +88,15 @@ pub use snapshot::SnapshotReader;
 pub struct PeerInfo {
     /// Director ID.
     pub id: DirectorId,
-    /// Its name, for messages.
+    /// The director's name, for log and error messages.
     pub name: String,
-    /// Where it listens.
+    /// The address at which the director listens.
     pub address: SocketAddr,
-    /// Its pinned key.
+    /// The fingerprint of the director's pinned key.
     pub key_fingerprint: Fingerprint,
-    /// Its committed incarnation.
+    /// The director's committed incarnation, which increases at each start.
     pub incarnation: u64,
-    /// Whether it is declared down.
+    /// Whether the director is declared down.
     pub down: bool,
 }
 
@@ -118,7 +122,7 @@ impl From<&PeerInfo> for CommittedMember {
 /// Selects one of the persistent connections to a peer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum TrafficClass {
-    /// Small and urgent: misses, calls.
+    /// Small and urgent messages, such as queries for unknown sessions and other requests.
     Control,
     /// Raft messages and proposals.
     Log,
@@ -127,7 +131,7 @@ pub enum TrafficClass {
 /// The parameters of [`Network::bind`].
 #[derive(Debug)]
 pub struct NetworkConfig {
-    /// Where to listen (UDP).
+    /// The UDP address to listen on.
     pub listen: SocketAddr,
     /// This director's key and certificate.
     pub identity: Identity,
@@ -137,12 +141,12 @@ pub struct NetworkConfig {
     pub limits: Limits,
     /// The timing parameters of failure detection.
     pub timing: Timing,
-    /// Runs first on the thread `hf-peers`.
+    /// A function that the thread `hf-peers` calls when it starts.
     pub on_thread_start: fn(),
 }
 
 impl NetworkConfig {
-    /// With default limits and times.
+    /// Creates a configuration with the default limits and timing.
     pub fn new(listen: SocketAddr, identity: Identity) -> NetworkConfig {
         let (limits, timing) = (Limits::default(), Timing::default());
         NetworkConfig { listen, identity, incarnation: 0, limits, timing, on_thread_start: || {} }
@@ -190,17 +194,18 @@ impl Default for Limits {
 pub struct PeerLiveness {
     /// Director ID.
     pub id: DirectorId,
-    /// Its name.
+    /// The peer's name.
     pub name: String,
-    /// The incarnation in its last heartbeat; 0 if none has arrived yet.
+    /// The incarnation in the peer's last heartbeat, or 0 if no heartbeat has arrived yet.
     pub incarnation: u64,
-    /// Time since its last heartbeat (ms), excluding local stalls; `None` if none has arrived yet.
+    /// The time since the peer's last heartbeat (ms), excluding periods in which this director did not run. `None` if
+    /// no heartbeat has arrived yet.
     pub heartbeat_age_ms: Option<u64>,
     /// Round-trip time (us) of the control connection.
     pub rtt_us: Option<u64>,
-    /// Whether our control connection to it is established.
+    /// Whether our control connection to the peer is established.
     pub connected: bool,
-    /// The latest failure, if it is not connected.
+    /// The latest failure, if the peer is not connected.
     pub error: Option<String>,
 }
 
@@ -210,7 +215,7 @@ pub trait Inbound: Send + Sync + 'static {
     fn message(&self, from: DirectorId, class: TrafficClass, message: Bytes);
     /// Handles a request and returns the response. The future is dropped at the requester's deadline.
     fn request(&self, from: DirectorId, request: Bytes) -> BoxFuture<'static, Bytes>;
-    /// Receives a snapshot. The result is returned to the sender's caller.
+    /// Receives a snapshot. The result is returned to the director that sent the snapshot.
     fn snapshot(
         &self,
         from: DirectorId,

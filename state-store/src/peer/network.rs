@@ -1,4 +1,5 @@
-//! The handle to the transport, and the state that its tasks share.
+//! Defines the handle to the transport between directors, and the state that the transport's tasks share. Peers are
+//! authenticated by the public keys that are *pinned* for them in the member list.
 
 use std::collections::HashMap;
 use std::net::{SocketAddr, UdpSocket};
@@ -29,7 +30,7 @@ use super::{
 use crate::liveness::{CommittedMember, Decision, Liveness};
 use crate::pki::{ClusterId, Fingerprint, Identity};
 
-/// How long a stop waits for the last packets to leave.
+/// How long the transport waits for its last packets to be sent when it stops.
 const LINGER: Duration = Duration::from_millis(300);
 
 /// Requested size of the socket's buffers (bytes).
@@ -61,7 +62,7 @@ pub(super) struct Shared {
     /// A peer has reported that we were removed.
     removal_reported: AtomicBool,
     pub(super) payload: Mutex<Bytes>,
-    /// Heartbeats on their way to the handler.
+    /// The queue of received heartbeats for the handler.
     pub(super) heartbeats: mpsc::Sender<(DirectorId, u64, Bytes)>,
     pub(super) snapshots_out: Semaphore,
     pub(super) snapshots_in: Semaphore,
@@ -134,7 +135,7 @@ impl Shared {
             .spawn(async move {
                 tokio::select! {
                     () = task => {}
-                    // An error means that the transport is gone, which is a stop as well.
+                    // An error means that the transport was dropped, so the task must stop in that case too.
                     _ = stopping.wait_for(|stop| *stop) => {}
                 }
             })
@@ -237,7 +238,7 @@ impl Network {
             snapshots_in: Semaphore::new(limits.snapshots_in),
             snapshot_pacer: Mutex::new(Pacer::new(
                 limits.snapshot_bytes_per_s,
-                // A tenth of a second's worth.
+                // Allow a burst of a tenth of a second at the full rate.
                 limits.snapshot_bytes_per_s / 10,
             )),
             join_pacer: Mutex::new(Pacer::new(
@@ -302,7 +303,7 @@ impl Network {
             }
             is_unchanged
         });
-        // After a stop began, nothing new is dialled.
+        // Dial no new peers once the transport is stopping.
         if !*shared.stopping.borrow() {
             for (id, info) in desired {
                 peers.entry(id).or_insert_with(|| Peer::start(shared, info.clone()));
@@ -326,14 +327,17 @@ impl Network {
     }
 
     /// Declares that director IDs below `below` have been allocated. A peer that has such an ID but is not in the
-    /// member list was removed, and is notified of that. With 0, no peer is notified. Call this after setting the
-    /// member list of the same view; otherwise a new member would be notified that it was removed.
+    /// member list was removed, and is notified of that. With 0, no peer is notified.
+    ///
+    /// Call this after setting the member list from the same cluster state. In the opposite order, a new member would
+    /// be notified that it was removed.
     pub fn set_next_director_id(&self, below: DirectorId) {
-        // Release: a thread that sees this value also sees the member list that was set before it.
+        // Release ordering: a thread that sees this value also sees the member list that was set before it.
         self.shared.next_director_id.store(below.0, Ordering::Release);
     }
 
-    /// Sets our incarnation once it is committed. Heartbeats start with the first value above 0.
+    /// Sets this director's incarnation (its boot count) once that is committed. Heartbeats start with the first value
+    /// above 0.
     pub fn set_incarnation(&self, incarnation: u64) {
         self.shared.incarnation.store(incarnation, Ordering::Relaxed);
     }
@@ -382,7 +386,7 @@ impl Network {
         self.shared.peers.read().get(&to).is_some_and(|peer| peer.link(class).queue.is_congested())
     }
 
-    /// Sends a request to a peer and returns the response. Waits briefly for a connection if there is none.
+    /// Sends a request to a peer and returns the response. Waits briefly if the peer is not connected yet.
     pub async fn request(
         &self,
         to: DirectorId,
@@ -393,9 +397,9 @@ impl Network {
         request::send(&self.shared, to, class, body, deadline).await
     }
 
-    /// Sends a snapshot on a dedicated connection and returns the receiver's result. Chunks
-    /// may have any size. Rate and number of snapshots are limited, so this may take long; it fails
-    /// when there is no progress for 30 s.
+    /// Sends a snapshot on a dedicated connection and returns the receiver's result. Chunks may have any size. The rate
+    /// and the number of concurrent snapshots are limited, so the transfer may take a long time. It fails when there is
+    /// no progress for 30 s.
     pub async fn send_snapshot<S>(
         &self,
         to: DirectorId,
@@ -442,10 +446,11 @@ impl Network {
         all
     }
 
-    /// The members that should be declared down or up, according to the live observers. The control leader calls this
-    /// about every 100 ms. A decision is repeated until it is committed (see [`Network::set_members`]).
+    /// Returns the members that should be declared down or up, based on the heartbeats that the live directors report.
+    /// The control group's leader calls this about every 100 ms. A decision is repeated until it is committed (see
+    /// [`Network::set_members`]).
     pub fn evaluate_liveness(&self) -> Vec<Decision> {
-        // Time is read under the lock: it must not run backwards between two callers.
+        // Read the time under the lock, so that it cannot appear to run backwards between two callers.
         let mut liveness = self.shared.liveness.lock();
         liveness.evaluate(self.shared.now_ms())
     }

@@ -1,4 +1,5 @@
-//! A token bucket that computes the delay needed to keep to a rate. It has no clock; the caller passes in the time.
+//! Implements a token bucket that computes the delay needed to keep to a rate. The bucket has no clock; the caller
+//! passes in the time.
 
 use std::time::Duration;
 
@@ -53,7 +54,7 @@ mod tests {
         for _ in 0..1_000 {
             now += pacer.reserve(now, 10_000);
         }
-        // 10 MB at 1 MB/s, less the burst of 0.1 MB.
+        // Sending 10 MB at 1 MB/s takes 10 s, minus 0.1 s for the initial burst.
         assert!((9.8..=10.0).contains(&now.as_secs_f64()), "{now:?}");
     }
 

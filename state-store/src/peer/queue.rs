@@ -1,4 +1,5 @@
-//! The send queue for one peer. It is bounded in messages and bytes, and drops its oldest message when full.
+//! Implements the send queue for one peer. The queue is bounded in messages and bytes, and drops its oldest message
+//! when full.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -10,13 +11,13 @@ use tokio::sync::Notify;
 /// How much a queue may hold.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct QueueLimits {
-    /// Messages.
+    /// The maximum number of messages.
     pub messages: usize,
-    /// Their bytes.
+    /// The maximum total size of the messages in bytes.
     pub bytes: usize,
 }
 
-/// A queue is crowded when it holds more than its limit divided by this value.
+/// A queue is congested when it holds more than its limit divided by this value.
 const CONGESTION_DIVISOR: usize = 8;
 
 #[derive(Debug)]
@@ -78,7 +79,7 @@ impl SendQueue {
             if !taken.is_empty() {
                 return taken;
             }
-            // Only one task takes, so a permit left by `push` before this line is not lost.
+            // There is only one consumer, so a notification that `push` sent before this line is not lost.
             self.not_empty.notified().await;
         }
     }
@@ -136,7 +137,8 @@ mod tests {
     #[test]
     fn holding_back_while_crowded_prevents_drops() {
         let queue = SendQueue::new(QueueLimits { messages: 4_096, bytes: 8 << 20 });
-        // The peer reads nothing for six seconds: batches of registrations each 2 ms, some heartbeats.
+        // The peer reads nothing for six seconds. Every 2 ms, a large batch that can wait and a small urgent message
+        // are due.
         let (mut dropped, mut batches) = (0, 0);
         for _ in 0..3_000 {
             if !queue.is_congested() {

@@ -1,4 +1,4 @@
-//! Tracks open connections, so that those of a removed peer can be closed immediately.
+//! Tracks open connections, so that the connections of a removed peer can be closed immediately.
 
 use parking_lot::Mutex;
 use quinn::{Connection, VarInt};

@@ -1,4 +1,4 @@
-//! Requests: each uses one two-way stream and carries its deadline.
+//! Sends and serves requests between directors. Each request uses one bidirectional stream and carries its deadline.
 
 use std::time::Duration;
 

@@ -1,7 +1,9 @@
-//! Snapshot transfers: each uses its own connection, is rate-limited, and ends with a response.
+//! Transfers Raft snapshots between directors. Each transfer uses its own connection, is rate-limited, and ends with a
+//! response.
 //!
-//! A two-way stream: kind, length and bytes of the header, then chunks (length, bytes), then
-//! [`SNAPSHOT_END`] in place of a length. The response is a status byte, followed by a message if it is an error.
+//! A transfer uses one bidirectional stream. The sender writes the stream's kind byte, the header and the chunks, and
+//! finally [`SNAPSHOT_END`] in place of a chunk length. The header and each chunk are prefixed with their length. The
+//! response is a status byte, followed by a message if the status is an error.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -74,7 +76,7 @@ where
     let written = write(shared, to, &mut send, header, chunks).await;
     match written {
         Ok(()) => {}
-        // The receiver stopped the stream. Its response gives the reason.
+        // The receiver stopped the stream. The receiver's response gives the reason.
         Err(WriteFailure::StoppedByReceiver) => {}
         Err(WriteFailure::Other(error)) => {
             // Reset the stream so that a partial snapshot is not mistaken for a complete one.

@@ -1,5 +1,6 @@
-//! Handles the case that a different director of our cluster answers at a peer's address. The cluster may have been
-//! restored from a backup without us. That director then knows that we were removed, and reports it when we connect.
+//! Handles a *successor*: a different director of our cluster that answers at a peer's address. This can happen when
+//! the cluster was restored from a backup without this director. The successor then lists this director as removed, and
+//! reports that when we connect.
 
 use std::time::Duration;
 
@@ -15,8 +16,9 @@ use crate::pki::{director_name, inspect};
 /// Timeout of the query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the director at the peer's address if it reports that we were removed. Only a director whose ID is newer
-/// than our view of the cluster is trusted, because the directors that we know do not belong at this address.
+/// Returns the director at the peer's address if it reports that we were removed. The report is trusted only if that
+/// director's ID was allocated after our last view of the cluster, because any director in that view should be at its
+/// own address.
 pub(super) async fn query_removal(shared: &Shared, info: &PeerInfo) -> Option<DirectorId> {
     let query = async {
         let config = shared.tls.read().any_director.clone();

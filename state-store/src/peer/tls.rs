@@ -1,4 +1,4 @@
-//! TLS and QUIC settings.
+//! Builds the TLS and QUIC settings for connections between directors.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,13 +19,14 @@ use super::verify::{AnyClientVerifier, ClusterVerifier, PinnedKeyVerifier};
 use super::wire::{ALPN_JOIN, ALPN_PEER, Purpose};
 use crate::pki::Identity;
 
-/// Keep-alive interval of an idle connection. It detects dead connections, independently of heartbeats.
+/// The keep-alive interval of an idle connection. Keep-alives detect dead connections, independently of heartbeats.
 const KEEP_ALIVE_CONTROL: Duration = Duration::from_millis(50);
 const KEEP_ALIVE_OTHER: Duration = Duration::from_millis(250);
 /// A connection that receives nothing for this long is closed. This does not imply that the peer is down.
 const IDLE_CONTROL: Duration = Duration::from_millis(1_500);
 const IDLE_OTHER: Duration = Duration::from_millis(3_000);
-/// Directors are near each other; the default of 333 ms would cost a second for one lost packet.
+/// The initial round-trip estimate. Directors are near each other, and with the default of 333 ms one lost packet would
+/// cost a second.
 const INITIAL_RTT: Duration = Duration::from_millis(30);
 
 pub(super) fn provider() -> Arc<CryptoProvider> {
@@ -103,15 +104,15 @@ fn identity_error(cause: &dyn std::fmt::Display) -> NetError {
 }
 
 fn idle(after: Duration) -> Option<quinn::IdleTimeout> {
-    // Fails for more than 2^62 ms only.
+    // The conversion fails only for more than 2^62 ms.
     after.try_into().ok()
 }
 
 fn dialer(purpose: Purpose) -> TransportConfig {
     let mut config = TransportConfig::default();
     let (keep_alive, idle_after, window) = match purpose {
-        // The send window exceeds the receiver's window for one stream. Otherwise messages to a peer that is not
-        // reading could use up the window and block heartbeats, and a live director would be declared down.
+        // The send window exceeds the receiver's window for one stream. With a smaller send window, messages to a peer
+        // that is not reading could use up the window and block heartbeats, and a live director would be declared down.
         Purpose::Control => (KEEP_ALIVE_CONTROL, IDLE_CONTROL, 16 << 20),
         Purpose::Log => (KEEP_ALIVE_OTHER, IDLE_OTHER, 16 << 20),
         Purpose::Snapshot => (KEEP_ALIVE_OTHER, IDLE_OTHER, 8 << 20),
@@ -171,7 +172,7 @@ impl ConnectionIdGenerator for RandomIds {
     }
 }
 
-/// HMAC-SHA256 by the TLS provider.
+/// The key for stateless resets. It signs with the TLS provider's HMAC-SHA256.
 struct ResetKey([u8; 32]);
 
 impl ResetKey {
@@ -195,19 +196,19 @@ impl quinn::crypto::HmacKey for ResetKey {
 
     fn verify(&self, data: &[u8], signature: &[u8]) -> Result<(), quinn::crypto::CryptoError> {
         let tag = self.tag(data);
-        // Constant time: every byte is looked at.
+        // Compare in constant time, by visiting every byte.
         let differ = tag.as_ref().iter().zip(signature).fold(0, |sum, (a, b)| sum | (a ^ b));
         let same = signature.len() == tag.as_ref().len() && differ == 0;
         if same { Ok(()) } else { Err(quinn::crypto::CryptoError) }
     }
 }
 
-/// The protocol that was agreed on.
+/// The application protocol that was negotiated with ALPN.
 pub(super) fn alpn(connection: &Connection) -> Option<Vec<u8>> {
     connection.handshake_data()?.downcast::<HandshakeData>().ok()?.protocol
 }
 
-/// The certificate that the other side showed.
+/// The certificate that the peer presented.
 pub(super) fn certificate(connection: &Connection) -> Option<CertificateDer<'static>> {
     let chain = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
     chain.into_iter().next()

@@ -1,4 +1,5 @@
-//! Certificate verifiers for the handshake. TLS itself proves that the presenter of a certificate holds its key.
+//! Verifies certificates in the handshake between directors. TLS itself proves that the presenter of a certificate
+//! holds its private key.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -89,7 +90,7 @@ pub(super) struct AnyClientVerifier;
 
 impl ClientCertVerifier for AnyClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
-        // Joiners have none.
+        // A joining director has no certificate yet.
         false
     }
 
@@ -109,8 +110,8 @@ impl ClientCertVerifier for AnyClientVerifier {
     proof_of_possession!();
 }
 
-/// Accepts any director of one cluster. The chain must contain the CA whose key the token names, and that CA must have
-/// signed the certificate.
+/// Accepts any director of one cluster. The chain must contain the CA whose key has the fingerprint `authority`, as
+/// given in a join token, and that CA must have signed the certificate.
 #[derive(Debug)]
 pub(super) struct ClusterVerifier {
     pub(super) cluster: ClusterId,

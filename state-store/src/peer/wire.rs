@@ -1,4 +1,5 @@
-//! The wire format of the transport. Integers are big-endian. Malformed input must cause an error, never a panic.
+//! Defines the wire format of the transport between directors. Integers are big-endian. Malformed input must cause an
+//! error, never a panic.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use holdfast_schema::cluster::DirectorId;
@@ -13,7 +14,7 @@ pub const ALPN_JOIN: &[u8] = b"hf-join/1";
 /// Version of the protocol that follows the ALPN negotiation.
 pub const VERSION: u16 = 1;
 
-/// Kinds of stream: the first byte of each.
+/// The first byte of each stream, which identifies the stream's kind.
 pub(super) mod kind {
     pub(in crate::peer) const HELLO: u8 = 1;
     pub(in crate::peer) const MESSAGES: u8 = 2;
@@ -31,7 +32,7 @@ pub(super) mod status {
 /// What a connection is for.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Purpose {
-    /// Heartbeats, misses, calls.
+    /// Heartbeats, queries for unknown sessions and other requests.
     Control = 0,
     /// Raft messages, proposals.
     Log = 1,
@@ -68,13 +69,13 @@ pub enum Malformed {
     /// The input has trailing bytes.
     #[error("the data has trailing bytes")]
     TrailingBytes,
-    /// Another version.
+    /// The protocol version is not supported.
     #[error("unsupported protocol version {0}, expected {VERSION}")]
     Version(u16),
     /// A field has an invalid value.
     #[error("invalid {0}")]
     Value(&'static str),
-    /// Too large.
+    /// A size exceeds its limit.
     #[error("the size of {0} bytes exceeds the limit")]
     TooLarge(usize),
 }
@@ -89,7 +90,7 @@ fn expect_end(rest: &[u8]) -> Result<(), Malformed> {
     if rest.is_empty() { Ok(()) } else { Err(Malformed::TrailingBytes) }
 }
 
-/// The first message of each side. The dialer's hello is preceded by [`kind::HELLO`].
+/// The first message of each side of a connection. The dialer's hello is preceded by [`kind::HELLO`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Hello {
     pub(super) director: DirectorId,
@@ -133,10 +134,10 @@ pub(super) struct Heartbeat {
 /// The largest heartbeat (bytes).
 pub(super) const MAX_HEARTBEAT: usize = 64 << 10;
 
-/// The maximum number of views in a heartbeat.
+/// The maximum number of views in a heartbeat. A view is the sender's observation of another director's heartbeats.
 const MAX_VIEWS: usize = 1_024;
 
-/// The largest payload of a heartbeat (bytes): leaves room for the views.
+/// The largest payload of a heartbeat in bytes. The limit leaves room for the views.
 pub(super) const MAX_HEARTBEAT_PAYLOAD: usize = MAX_HEARTBEAT - 32 - MAX_VIEWS * VIEW_LEN;
 
 const VIEW_LEN: usize = 17;
@@ -297,8 +298,8 @@ mod tests {
         assert_eq!(Hello::decode(&bytes), Err(Malformed::Version(2)));
     }
 
-    /// Directors of different releases must understand each other's hellos and heartbeats. These are the bytes of
-    /// release 9c75bef.
+    /// Directors that run different software releases must be able to decode each other's hellos and heartbeats. The
+    /// expected bytes are those of release 9c75bef.
     #[test]
     fn wire_bytes_match_first_release() {
         assert_eq!((ALPN_PEER, ALPN_JOIN), (&b"hf-peer/1"[..], &b"hf-join/1"[..]));

@@ -1,4 +1,4 @@
-//! The cluster's certificate authority.
+//! Implements the cluster's certificate authority (CA), which signs the certificates of directors and backends.
 
 use std::time::{Duration, SystemTime};
 
@@ -18,7 +18,7 @@ use super::{
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Certificates are backdated by this, for machines whose clock is behind.
+/// Certificates are backdated by this duration, so that machines with a slow clock accept them.
 const BACKDATED: Duration = DAY;
 
 /// How long a director's certificate is valid. It is renewed after a third of this time.
@@ -27,7 +27,7 @@ pub(super) const VALIDITY: Duration = Duration::from_secs(90 * DAY.as_secs());
 /// How long the authority itself is valid.
 const AUTHORITY_VALIDITY: Duration = Duration::from_secs(20 * 365 * DAY.as_secs());
 
-/// The CA that signs the directors' certificates. Only the control group stores its key.
+/// The CA that signs the directors' certificates. Only the control group stores the CA's key.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
     certificate_pem: String,
@@ -42,17 +42,17 @@ impl std::fmt::Debug for Authority {
     }
 }
 
-/// A certificate that was signed.
+/// A certificate chain that the CA has issued.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct IssuedChain {
-    /// The director's certificate and the authority's, PEM, in this order.
+    /// The director's certificate, followed by the CA certificate (PEM).
     pub chain_pem: String,
-    /// The key that was certified: to be pinned in the member list.
+    /// The fingerprint of the certified key, which is to be pinned in the member list.
     pub key_fingerprint: Fingerprint,
 }
 
 fn serial() -> SerialNumber {
-    // RFC 5280 section 4.1.2.2: positive, at most 20 bytes, unique; ours are random.
+    // RFC 5280 section 4.1.2.2 requires a unique, positive number of at most 20 bytes. Random bytes make it unique.
     let mut bytes: [u8; 16] = rand::random();
     bytes[0] = bytes[0] & 0x7f | 0x40;
     SerialNumber::from_slice(&bytes)
@@ -71,7 +71,7 @@ fn parse_request(request: &[u8]) -> Result<CertificateSigningRequestParams, PkiE
 }
 
 impl Authority {
-    /// Makes the authority of a new cluster.
+    /// Creates the CA of a new cluster.
     pub fn create(cluster: ClusterId, now: SystemTime) -> Result<Authority, PkiError> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
             .map_err(|e| create_error("the CA key", e))?;
@@ -89,7 +89,7 @@ impl Authority {
         Ok(Authority { issuer: Issuer::new(params, key), certificate_pem, fingerprint, cluster })
     }
 
-    /// The authority from the PEM of its certificate and key.
+    /// Loads the CA from its certificate and key in PEM format.
     pub fn load(
         certificate_pem: &str,
         key_pem: &str,
@@ -116,35 +116,36 @@ impl Authority {
         })
     }
 
-    /// PEM of its certificate.
+    /// The CA certificate in PEM format.
     pub fn certificate_pem(&self) -> &str {
         &self.certificate_pem
     }
 
-    /// PEM of its private key (PKCS #8).
+    /// The CA's private key in PEM format (PKCS #8).
     pub fn key_pem(&self) -> String {
         self.issuer.key().serialize_pem()
     }
 
-    /// The fingerprint of its public key, which join tokens carry.
+    /// The fingerprint of the CA's public key, which join tokens carry.
     pub fn fingerprint(&self) -> Fingerprint {
         self.fingerprint
     }
 
-    /// The cluster it signs for.
+    /// The cluster that this CA belongs to.
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// The key that a signing request asks to have certified, and proves possession of.
+    /// Verifies a signing request's signature, and returns the fingerprint of the key that is to be certified.
     pub fn requested_key(request: &[u8]) -> Result<Fingerprint, PkiError> {
         Ok(sha256(&parse_request(request)?.public_key.subject_public_key_info()))
     }
 
     /// Certifies the key of a signing request (DER, RFC 2986) for `director`.
     ///
-    /// The request proves that its sender has the private key. All its other fields are ignored, and this function sets
-    /// the certificate's contents. The certificate is valid from one day before `now` until 90 days after.
+    /// The request proves that its sender has the private key. Apart from the public key, the request's fields are
+    /// ignored, and this function sets the certificate's contents. The certificate is valid from one day before `now`
+    /// until 90 days after.
     pub fn sign(
         &self,
         request: &[u8],

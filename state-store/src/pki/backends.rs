@@ -1,7 +1,8 @@
-//! Certificates for backends, and for the endpoint from which they fetch the cluster's facts.
+//! Issues certificates for backends, and for the endpoint from which backends fetch the cluster's *facts*: the
+//! addresses and listeners that a backend needs for its own setup.
 //!
-//! Any member can issue them, because the CA's key is part of the cluster state. They grant no access to the peer
-//! transport, which accepts only the pinned keys of members.
+//! Any member can issue these certificates, because the CA's key is part of the cluster state. The certificates grant
+//! no access to the peer transport, which accepts only the pinned keys of members.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -24,7 +25,7 @@ const SERVER_VALIDITY: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 pub struct Credentials {
     /// PEM of the certificate.
     pub certificate: String,
-    /// PEM of its private key.
+    /// The certificate's private key in PEM format.
     pub key: String,
     /// PEM of the authority's certificate.
     pub authority: String,
@@ -39,7 +40,7 @@ pub enum Purpose {
     Client,
 }
 
-/// Issues a certificate that only allows this backend to fetch the cluster's facts from directors.
+/// Issues a backend's certificate, whose only use is to fetch the cluster's facts from directors.
 pub fn for_backend(
     authority: &Authority,
     name: &str,

@@ -1,4 +1,4 @@
-//! Key and certificate files. Writes are atomic, and private files are accessible only to their owner.
+//! Reads and writes key and certificate files. Writes are atomic, and private files are accessible only to their owner.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -15,7 +15,8 @@ fn file_error(path: &Path) -> impl FnOnce(io::Error) -> PkiError + '_ {
 pub(crate) fn write(path: &Path, contents: &[u8], private: bool) -> Result<(), PkiError> {
     let temporary = path.with_extension("new");
     let mode = if private { 0o600 } else { 0o644 };
-    // Remove any leftover from an earlier crash: it may have another mode, and `mode` applies only at creation.
+    // Remove a temporary file left by an earlier crash. Its permissions may differ, and `mode` applies only at
+    // creation.
     match fs::remove_file(&temporary) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(file_error(&temporary)(e)),
         _ => {}
@@ -41,7 +42,7 @@ pub(super) fn read(path: &Path) -> Result<Option<String>, PkiError> {
     }
 }
 
-/// The contents of a file that only its owner may read.
+/// Reads a private file. Fails if users other than the owner have access to it.
 pub(super) fn read_private(path: &Path) -> Result<Option<String>, PkiError> {
     let Some(text) = read(path)? else { return Ok(None) };
     let mode = fs::metadata(path).map_err(file_error(path))?.permissions().mode() & 0o777;

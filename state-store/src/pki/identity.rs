@@ -1,4 +1,4 @@
-//! A director's key pair and certificate, in memory and in its data directory.
+//! Holds a director's key pair and certificate, and stores them in the director's data directory.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -63,8 +63,8 @@ impl DirectorKey {
 
     /// Saves the key in `folder`, readable by its owner only.
     ///
-    /// A joiner does this before it sends its request. If it crashes between the answer and [`Identity::save`], it can
-    /// join again with the key that has been pinned.
+    /// A joining director saves its key before it sends its request. If the director crashes between the answer and
+    /// [`Identity::save`], it can join again with the key that the cluster has pinned.
     pub fn save(&self, folder: &Path) -> Result<(), PkiError> {
         files::make_folder(folder)?;
         files::write(&folder.join(KEY_FILE), self.pem().as_bytes(), true)
@@ -77,7 +77,7 @@ impl DirectorKey {
     }
 }
 
-/// A director's key pair and the certificate chain that names it.
+/// A director's key pair and the certificate chain that identifies the director.
 pub struct Identity {
     director: DirectorId,
     cluster: ClusterId,
@@ -135,12 +135,12 @@ impl Identity {
         })
     }
 
-    /// The director it names.
+    /// The ID of the director that the certificate identifies.
     pub fn director(&self) -> DirectorId {
         self.director
     }
 
-    /// The cluster it names.
+    /// The ID of the cluster in the certificate.
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
@@ -188,7 +188,7 @@ impl Identity {
         .map_err(invalid)
     }
 
-    /// The authority as the only root of trust.
+    /// A root store that contains only the cluster's CA.
     pub(crate) fn roots(&self) -> Result<RootCertStore, PkiError> {
         let mut roots = RootCertStore::empty();
         roots.add(self.chain[1].clone()).map_err(|e| PkiError::Invalid(e.to_string()))?;
@@ -203,7 +203,7 @@ impl Identity {
         PrivateKeyDer::Pkcs8(self.key_der.clone().into())
     }
 
-    /// Derives a secret from the director's private key and `purpose`. It stays the same across restarts.
+    /// Derives a secret from the director's private key and `purpose`. The secret stays the same across restarts.
     pub(crate) fn derived_secret(&self, purpose: &str) -> [u8; 32] {
         let mut input = purpose.as_bytes().to_vec();
         input.push(0);

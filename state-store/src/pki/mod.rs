@@ -1,13 +1,14 @@
-//! Keys and certificates of a cluster.
+//! Manages the keys and certificates of a cluster.
 //!
 //! `cluster init` makes the cluster's certificate authority ([`Authority`], EC P-256). A director
 //! generates its own key pair ([`DirectorKey`]), which never leaves its machine, and sends a signing
 //! request; the authority answers with a certificate that names the director and the cluster
 //! (`d7.<cluster id>.holdfast`). Key and certificate chain together are an [`Identity`].
 //!
-//! A certificate alone does not authenticate a peer. Peers compare the SHA-256 of its public key ([`Fingerprint`]) with
-//! the fingerprint pinned in the member list. A removed director is thus rejected even with an unexpired certificate,
-//! and a member is accepted even with an expired one. A joining director has no pins yet, so it relies on the CA.
+//! A certificate alone does not authenticate a peer. Peers compare the SHA-256 of the certificate's public key
+//! ([`Fingerprint`]) with the fingerprint pinned in the member list. A removed director is thus rejected even with an
+//! unexpired certificate, and a member is accepted even with an expired certificate. A joining director has no member
+//! list yet, so it relies on the CA.
 //!
 //! An operator copies a [`JoinToken`] to a new machine to let it join.
 
@@ -63,17 +64,17 @@ pub enum PkiError {
     /// A file operation failed.
     #[error("{path}: {cause}")]
     File {
-        /// Which file.
+        /// The file's path.
         path: String,
-        /// What failed.
+        /// The underlying error.
         cause: std::io::Error,
     },
-    /// A private key that others can read.
+    /// Users other than the owner can read a private key.
     #[error("{path} can be read by others (mode {mode:03o}); run `chmod 600 {path}`")]
     Permissions {
-        /// Which file.
+        /// The file's path.
         path: String,
-        /// Its mode.
+        /// The file's permission bits.
         mode: u32,
     },
 }
@@ -94,15 +95,15 @@ pub fn sha256(bytes: &[u8]) -> [u8; 32] {
 /// The fields of a certificate that Holdfast uses.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CertificateFacts {
-    /// The director and the cluster it names, if it names any.
+    /// The director and the cluster that the certificate identifies, if it is a director's certificate.
     pub director: Option<(DirectorId, ClusterId)>,
-    /// Its public key.
+    /// The fingerprint of the certificate's public key.
     pub key_fingerprint: Fingerprint,
     /// Valid from (Unix time, s).
     pub not_before_s: i64,
     /// Valid until (Unix time, s).
     pub not_after_s: i64,
-    /// Whether it may sign other certificates.
+    /// Whether this is a CA certificate, which may sign other certificates.
     pub authority: bool,
 }
 
@@ -134,7 +135,7 @@ pub fn inspect_pem(pem: &str) -> Result<CertificateFacts, PkiError> {
     inspect(&certificate.map_err(|e| parse_error("certificate", e))?)
 }
 
-/// Formats bytes as hex digits, 64 for a fingerprint.
+/// Formats bytes as hex digits. A fingerprint yields 64 digits.
 pub fn hex(bytes: &[u8]) -> String {
     use std::fmt::Write;
     bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {

@@ -1,4 +1,4 @@
-//! Names in certificates: `d<ID>.<cluster id>.holdfast`.
+//! Formats and parses the names in directors' certificates, which have the form `d<ID>.<cluster id>.holdfast`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -49,7 +49,7 @@ pub fn director_name(director: DirectorId, cluster: ClusterId) -> String {
     format!("d{director}.{cluster}.holdfast")
 }
 
-/// Reads what [`director_name`] wrote; only its exact spelling is accepted.
+/// Parses a name produced by [`director_name`]. Only the exact spelling is accepted.
 pub fn parse_director_name(name: &str) -> Option<(DirectorId, ClusterId)> {
     let (director, cluster) = name.strip_suffix(".holdfast")?.split_once('.')?;
     let director = DirectorId(director.strip_prefix('d')?.parse().ok()?);

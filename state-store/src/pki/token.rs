@@ -1,4 +1,5 @@
-//! Join tokens, which an operator copies to a new machine.
+//! Encodes and parses join tokens, which an operator copies to a new machine. Each token is issued for a *slot*: the
+//! cluster's record that a director with a given name may join.
 //!
 //! A token is `hfj1-` followed by the base64url encoding (RFC 4648 section 5, no padding) of:
 //!
@@ -29,7 +30,7 @@ const PREFIX: &str = "hfj1-";
 const VERSION: u8 = 1;
 const CHECKSUM: usize = 4;
 
-/// The most addresses a token carries.
+/// The maximum number of addresses in a token.
 pub const MAX_ADDRESSES: usize = 4;
 
 /// The longest slot name (bytes).
@@ -43,13 +44,13 @@ const MAX_TEXT: usize = 400;
 pub struct JoinToken {
     /// The cluster.
     pub cluster: ClusterId,
-    /// The fingerprint of its CA's key.
+    /// The fingerprint of the key of the cluster's CA.
     pub authority: Fingerprint,
     /// The secret that proves the permission.
     pub secret: [u8; 32],
     /// The slot's name, which is also the new director's name: 1 to 63 bytes.
     pub name: String,
-    /// Where members may be reached, 1 to 4.
+    /// One to four addresses at which members can be reached.
     pub addresses: Vec<SocketAddr>,
 }
 
@@ -72,7 +73,7 @@ pub enum TokenError {
         "this is not a join token: it does not begin with `{PREFIX}`; `holdfast node add` prints one"
     )]
     Prefix,
-    /// Made by another version of Holdfast.
+    /// The token was made by another version of Holdfast.
     #[error(
         "this join token has version {0}, but this Holdfast supports {VERSION}; install the cluster's version"
     )]
@@ -91,7 +92,7 @@ pub enum TokenError {
 }
 
 impl JoinToken {
-    /// A token with a new secret for the slot `name`. Only the first four addresses are used.
+    /// Creates a token with a new secret for the slot `name`. Only the first four addresses are used.
     pub fn new(
         cluster: ClusterId,
         authority: Fingerprint,

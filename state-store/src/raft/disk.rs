@@ -1,4 +1,4 @@
-//! A driver's queue of asynchronous disk writes.
+//! Queues a driver's asynchronous disk writes. A driver runs a set of Raft groups.
 //!
 //! Every write to the keys of a driver's groups passes through this queue in FIFO order. Writes therefore reach the
 //! disk in the order in which the driver issued them, and a crash loses only the most recent ones.
@@ -19,7 +19,7 @@ pub enum WriteItem {
     Ready {
         /// The group.
         group: u16,
-        /// Its generation.
+        /// The group's generation.
         generation: u32,
         /// The number of the `Ready`.
         number: u64,
@@ -28,7 +28,7 @@ pub enum WriteItem {
     Checkpoint {
         /// The group.
         group: u16,
-        /// Its generation.
+        /// The group's generation.
         generation: u32,
         /// The last entry that the checkpoint covers.
         index: u64,
@@ -62,7 +62,7 @@ pub struct WriterStopped;
 
 /// Writes a driver's jobs and reports on each of them, both in submission order.
 pub trait Writer: Send {
-    /// Takes a job.
+    /// Queues a job for writing.
     fn submit(&mut self, job: Job) -> Result<(), WriterStopped>;
     /// Returns the next report, if one is available.
     fn report(&mut self) -> Result<Option<Report>, WriterStopped>;
@@ -121,7 +121,7 @@ impl Disk {
         }
     }
 
-    /// Waits until everything queued has been written. Reports are kept.
+    /// Waits until all queued jobs have been written. Their items stay available to `next_written`.
     pub fn wait_idle(&mut self) -> Result<(), String> {
         while self.outstanding > 0 {
             match self.writer.wait() {

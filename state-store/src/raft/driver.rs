@@ -1,7 +1,11 @@
 //! Drives a set of Raft groups: takes inputs and the time, and produces messages and disk writes.
 //!
-//! The driver has no thread, clock, queue or randomness of its own. In the daemon a thread runs it
+//! The driver has no thread, clock, queue or randomness of its own. In the daemon a thread runs the driver
 //! ([`super::shell`]); the simulation steps it directly.
+//!
+//! The *feed* queues the session changes that this director wants to propose. The *sink* receives applied changes; in
+//! the daemon it is the session table. An *image* is a state machine's encoded records, as sent in a snapshot. A
+//! group's *generation* increases whenever the group is re-created after losing its majority.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -30,7 +34,7 @@ use crate::store::types::Limits;
 /// How long changes are collected before they are sent as a batch.
 const BATCH_DELAY: Duration = Duration::from_millis(2);
 
-/// Where a driver's messages go.
+/// The destination of a driver's outgoing messages.
 pub trait Peers: Send + Sync {
     /// Sends a message, best effort. Messages on the same `TrafficClass` stay in order.
     fn send(&self, to: DirectorId, class: TrafficClass, message: Bytes);
@@ -49,13 +53,13 @@ pub enum Input {
     Raft(DirectorId, Vec<RaftEnvelope>),
     /// A snapshot from a peer: address, message, image.
     Snapshot(DirectorId, Address, Box<Message>, Bytes),
-    /// Whether a snapshot was sent successfully.
+    /// Reports whether a snapshot was sent successfully.
     SnapshotSent(Address, bool),
     /// Propose an entry. The reply is `Ok` if it was accepted, or else the leader's replica ID (0 if unknown).
     Propose(u16, Vec<u8>, oneshot::Sender<Result<(), u64>>),
     /// A batch of changes that another director has forwarded.
     Forwarded(u16, Vec<u8>),
-    /// Changes wait in the feed.
+    /// Session changes are waiting in the feed.
     FeedReady,
     /// Confirm with a quorum that this replica is the leader. On failure the sender is dropped.
     Confirm(u16, oneshot::Sender<()>),
@@ -84,13 +88,13 @@ pub type Routes = HashMap<u64, DirectorId>;
 /// How a driver is set up.
 #[derive(Clone)]
 pub struct DriverConfig {
-    /// Name of its thread.
+    /// The name of the driver's thread.
     pub name: &'static str,
     /// Whether entries must be synced to disk before they count as persisted.
     pub sync_entries: bool,
-    /// Counters.
+    /// The counters that the driver updates.
     pub metrics: Arc<Metrics>,
-    /// Limits.
+    /// The size limits for batches and logs.
     pub limits: Limits,
     /// The random seed. It differs at each start.
     pub seed: u64,
@@ -106,7 +110,7 @@ pub struct Driver<M: Machine> {
     /// Routes to replicas that are not in the member list yet, learned from the senders of their messages.
     pub(super) learned_routes: Routes,
     pub(super) feed: Option<Arc<Feed>>,
-    /// When the feed is drained next.
+    /// The time at which the feed is drained next.
     pub(super) feed_at: Option<Duration>,
     next_tick: Duration,
     pub(super) ticks: u64,
@@ -115,7 +119,7 @@ pub struct Driver<M: Machine> {
     /// Groups from this index on have not yet sent their state to the most recently attached sink.
     pub(super) next_unsynced: usize,
     pub(super) disk: Disk,
-    /// The job that was awaited at the last disk check, and for how many checks it has stayed the same.
+    /// The job that was awaited at the last disk check, and the number of consecutive checks that found the same job.
     pub(super) disk_checks: (Option<u64>, u32),
 }
 
@@ -161,12 +165,13 @@ impl<M: Machine> Driver<M> {
         self.feed_at.map_or(self.next_tick, |at| at.min(self.next_tick))
     }
 
-    /// Processes inputs and timers. Call it after inputs and at [`Driver::next_deadline`]. That time may be in the past, when
-    /// long work is split across several polls. An error is fatal, and the caller must halt the driver's replicas.
+    /// Processes inputs and timers. Call this after inputs and at [`Driver::next_deadline`]. That time may be in the
+    /// past, when long work is split across several polls. An error is fatal, and the caller must halt the driver's
+    /// replicas.
     pub fn poll(&mut self, now: Duration) -> Result<(), String> {
         if now >= self.next_tick {
             let late = now >= self.next_tick + TICK;
-            // After a stall one tick is enough: several at once would look like a dead leader.
+            // After this thread was delayed, run only one tick. Several ticks at once would make the leader seem dead.
             self.next_tick = (self.next_tick + TICK).max(now + TICK / 2);
             self.tick(now)?;
             if late {
@@ -319,7 +324,7 @@ impl<M: Machine> Driver<M> {
         }
         self.catch_up(now);
         if let Some(feed) = &self.feed {
-            // Retry changes that found no leader, or a congested link to it.
+            // Retry changes that stayed in the feed because their group had no leader or the link to it was congested.
             if feed.waiting() > 0 && self.feed_at.is_none() {
                 self.feed_at = Some(now);
             }

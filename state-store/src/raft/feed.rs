@@ -1,4 +1,5 @@
-//! Queues of session changes that wait for a driver.
+//! Queues session changes until the Raft driver proposes them. There is one queue per shard, which is a Raft group that
+//! stores sessions.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +10,7 @@ use parking_lot::Mutex;
 use crate::store::error::Busy;
 use crate::store::types::Limits;
 
-/// Changes that wait to be proposed, per shard. Shared between the proposers and the driver.
+/// The changes that wait to be proposed, for each shard. The proposers and the driver share the feed.
 pub struct Feed {
     shards: Vec<Mutex<VecDeque<SessionChange>>>,
     limit: usize,
@@ -17,7 +18,7 @@ pub struct Feed {
 }
 
 impl Feed {
-    /// Empty queues.
+    /// Creates an empty queue for each shard.
     pub fn new(shards: u16, limits: &Limits) -> Feed {
         let shards = (0..shards).map(|_| Mutex::default()).collect();
         Feed { shards, limit: limits.proposals_per_shard, notified: AtomicBool::new(false) }

@@ -1,4 +1,5 @@
-//! Re-creates a group that has lost its majority, as a new generation.
+//! Re-creates a Raft group that has lost its majority. Each re-creation starts a new *generation* of the group, whose
+//! number and first voter are set by the control group.
 
 use super::driver::{Driver, DriverConfig};
 use super::group::{Group, ReplicaKey, bootstrap, create_empty};
@@ -37,7 +38,7 @@ pub(super) fn recreate<M: Machine>(
     tracing::warn!(group = replica_key.name(), generation, first, "re-creating the group");
     if first == replica_key.replica {
         bootstrap(&db, replica_key, &machine.image())?;
-        // Everything has just been written.
+        // `bootstrap` has just written all records, so none of them is dirty.
         machine.take_dirty();
     } else {
         machine.carry_over();

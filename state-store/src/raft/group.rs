@@ -1,4 +1,8 @@
-//! One replica of one group: the raft-rs node, its log, its state machine and its pending requests.
+//! Implements one replica of a Raft group: the raft-rs node, its log, its state machine and its pending requests.
+//!
+//! A group's *generation* increases whenever the group is re-created. A *checkpoint* writes the state machine's changed
+//! records to disk, so that older log entries can be discarded. A *barrier* is a no-op entry whose index is reported
+//! once it has been applied.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -30,7 +34,7 @@ use crate::store::error::StoreError;
 /// election timeout.
 const LEADER_TIMEOUT_TICKS: usize = 2 * ELECTION_TICKS;
 
-/// Bytes of entries that may wait until the storage thread can take them.
+/// The maximum bytes of entries that may wait in memory until the storage thread can take them.
 const UNSTABLE_BYTES: usize = 32 << 20;
 
 /// Identifies a replica by its group, the group's generation and its replica ID.
@@ -38,9 +42,9 @@ const UNSTABLE_BYTES: usize = 32 << 20;
 pub struct ReplicaKey {
     /// The group.
     pub group: u16,
-    /// Its generation.
+    /// The group's generation.
     pub generation: u32,
-    /// The replica.
+    /// The replica's ID.
     pub replica: u64,
 }
 
@@ -62,7 +66,7 @@ fn mix(seed: u64, salt: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// Which replica the disk holds for this group, if any.
+/// Returns the key of the replica that the database holds for this group, if any.
 pub fn stored_replica(db: &Database, group: u16) -> Result<Option<ReplicaKey>, StoreError> {
     let meta = read_meta(db, group)?;
     Ok(meta.map(|m| ReplicaKey { group, generation: m.generation, replica: m.replica }))
@@ -70,8 +74,8 @@ pub fn stored_replica(db: &Database, group: u16) -> Result<Option<ReplicaKey>, S
 
 /// Creates a group with these records and this replica as its first voter, and syncs it to disk.
 ///
-/// Its log starts after entry 1 of term 1, so that every other replica starts from a snapshot and receives the records
-/// and the configuration together.
+/// The group's log starts after entry 1 of term 1, so that every other replica starts from a snapshot and receives the
+/// records and the configuration together.
 pub fn bootstrap(
     db: &Database,
     replica_key: ReplicaKey,
@@ -80,7 +84,7 @@ pub fn bootstrap(
     bootstrap_in_term(db, replica_key, 1, records)
 }
 
-/// [`bootstrap`] for a group whose terms must keep increasing.
+/// Like [`bootstrap`], but starts in `term`, for a group whose terms must keep increasing.
 pub(super) fn bootstrap_in_term(
     db: &Database,
     replica_key: ReplicaKey,
@@ -91,7 +95,7 @@ pub(super) fn bootstrap_in_term(
     write_start(db, replica_key, (1, term), &conf, records)
 }
 
-/// Makes an empty replica that waits for its leader.
+/// Creates an empty replica that waits for its leader.
 pub fn create_empty(db: &Database, replica_key: ReplicaKey) -> Result<(), StoreError> {
     write_start(db, replica_key, (0, 0), &ConfState::default(), &Vec::new())
 }
@@ -128,7 +132,7 @@ pub(super) struct SnapshotTransfer {
     pub since: Duration,
 }
 
-/// A replica and its state machine. Lives on its driver's thread.
+/// A replica and its state machine. Only the driver's thread accesses them.
 pub struct Group<M> {
     pub(super) replica_key: ReplicaKey,
     pub(super) raw: RawNode<Log>,
@@ -143,11 +147,11 @@ pub struct Group<M> {
     pub(super) inflight: Inflight,
     /// Pending barrier no-ops by index, each with its term and its waiter.
     pub(super) barriers: BTreeMap<u64, (u64, oneshot::Sender<u64>)>,
-    /// When entries were proposed here, by last index.
+    /// The index and proposal time of each entry that this replica proposed, for measuring commit latency.
     pub(super) proposed: VecDeque<(u64, Duration)>,
     pub(super) transfers: BTreeMap<u64, SnapshotTransfer>,
     pub(super) checkpointing: bool,
-    /// The last entries of the latest checkpoints.
+    /// The index of the last entry that each of the latest checkpoints covers.
     pub(super) checkpoints: VecDeque<u64>,
     pub(super) leader: u64,
     pub(super) joint_since: Option<Duration>,
@@ -248,8 +252,8 @@ impl<M: Machine> Group<M> {
         self.raw.raft.state == StateRole::Leader
     }
 
-    /// The leader that this replica is in contact with, or 0. A learner needs its own timeout here: it takes no part in
-    /// elections, so raft-rs never clears its last leader.
+    /// The leader that this replica is in contact with, or 0. A learner needs its own timeout here: learners take no
+    /// part in elections, so raft-rs never clears a learner's last leader.
     pub(super) fn leader(&self) -> u64 {
         let raft = &self.raw.raft;
         let timed_out = !self.is_leader()
@@ -279,7 +283,8 @@ impl<M: Machine> Group<M> {
     /// Advances the replica's clock by one tick.
     pub(super) fn tick(&mut self) {
         if self.is_leader() || self.may_campaign() {
-            // raft-rs draws its election timeout from the thread's generator; this one overrides it.
+            // raft-rs draws its election timeout from the thread's random generator. Override it with a value derived
+            // from the seed.
             let spread = mix(self.seed, self.raw.raft.term) as usize % ELECTION_TICKS;
             self.raw.raft.set_randomized_election_timeout(ELECTION_TICKS + spread);
             self.raw.tick();
@@ -323,7 +328,8 @@ impl<M: Machine> Group<M> {
             MsgTimeoutNow | MsgRequestVoteResponse | MsgRequestPreVoteResponse => {
                 self.is_leader() || self.may_campaign()
             }
-            // Appends would fill a gap left by lost entries before a heartbeat could reveal it.
+            // Reject appends until a heartbeat has verified the log. They would refill lost entries and so hide the
+            // loss.
             MsgAppend if self.log_unverified => false,
             // While the disk lags, entries accumulate in memory.
             MsgAppend if !message.entries.is_empty() => {
@@ -369,7 +375,7 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Proposes an entry. Returns false if this replica is not the leader or is full.
+    /// Proposes an entry. Returns false if this replica is not the leader or has too many uncommitted entries.
     pub(super) fn propose(&mut self, data: Vec<u8>, now: Duration) -> bool {
         if self.halted || !self.is_leader() {
             return false;
@@ -431,8 +437,9 @@ impl<M: Machine> Group<M> {
         change: &ConfChangeV2,
         disk: &mut Disk,
     ) -> Result<(), String> {
-        // After a restart, this replica has only the configuration of its checkpoint. So the commit index must be on
-        // disk before the change takes effect: raft-rs then refuses to campaign until it has applied the change again.
+        // After a restart, this replica has only the configuration of its checkpoint. The commit index must therefore
+        // be on disk before the change takes effect. With that index, a restarted raft-rs node refuses to campaign
+        // until it has applied the change again.
         let mut batch = Batch::default();
         let log = self.raw.mut_store();
         log.set_commit(index);
@@ -491,7 +498,7 @@ impl<M: Machine> Group<M> {
         Ok(())
     }
 
-    /// Whether a replica is active and lacks few entries. Valid only on the leader.
+    /// Whether a replica is active and at most `CAUGHT_UP_ENTRIES` entries behind. Valid only on the leader.
     pub(super) fn replica_caught_up(&self, replica: u64) -> bool {
         let last = self.raw.raft.raft_log.last_index();
         replica == self.replica_key.replica

@@ -1,4 +1,5 @@
-//! Tracks a replica's `Ready`s that are not on disk yet, and the messages that must wait for them.
+//! Tracks a replica's `Ready`s that are not on disk yet, and the messages that must wait for them. A `Ready` is the
+//! batch of entries, state changes and messages that raft-rs hands to its caller.
 
 use std::collections::VecDeque;
 
@@ -7,7 +8,7 @@ use raft::eraftpb::Message;
 struct PendingReady {
     /// The number of the raft-rs `Ready`.
     number: u64,
-    /// Whether it still has to be written.
+    /// Whether the `Ready` still has to be written.
     unwritten: bool,
     messages: Vec<Message>,
 }
@@ -21,8 +22,8 @@ pub struct Inflight {
 }
 
 impl Inflight {
-    /// Adds a `Ready`. `unwritten` means that it must be written, and `last_vote_change` that it changes the term or vote.
-    /// `messages` may be sent only after it is on disk.
+    /// Adds a `Ready`. `unwritten` means that the `Ready` must be written, and `changes_vote` that it changes the term
+    /// or vote. `messages` may be sent only after the `Ready` is on disk.
     pub fn add(
         &mut self,
         number: u64,
@@ -43,7 +44,8 @@ impl Inflight {
         }
     }
 
-    /// Removes the written `Ready`s from the front. Returns the number of the last one, and their messages.
+    /// Removes the written `Ready`s from the front. Returns the number of the last `Ready` removed, and the messages of
+    /// all of them.
     pub fn take_done(&mut self) -> Option<(u64, Vec<Message>)> {
         let (mut last, mut messages) = (None, Vec::new());
         while self.pending.front().is_some_and(|d| !d.unwritten) {

@@ -1,4 +1,8 @@
-//! A driver's work outside raft-rs: proposals, membership changes, checkpoints and snapshots.
+//! Implements the driver's work outside raft-rs: proposals, membership changes, checkpoints and snapshots.
+//!
+//! A driver runs a set of Raft groups. The *feed* queues this director's session changes for each shard, which is a
+//! Raft group that stores sessions. A *checkpoint* writes a state machine's changed records to disk, so that older log
+//! entries can be discarded.
 
 use std::time::Duration;
 
@@ -21,7 +25,7 @@ use crate::storage::Batch;
 
 /// Maximum bytes of batches in one entry.
 const ENTRY_BYTES: usize = 512 << 10;
-/// Batches that may wait for a leader's log, per group.
+/// The maximum number of batches per group that may wait to be appended to the leader's log.
 const MAX_PENDING_BATCHES: usize = 128;
 /// The driver leaves a joint configuration explicitly if raft-rs has not done so within this time.
 const JOINT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -29,9 +33,10 @@ const JOINT_TIMEOUT: Duration = Duration::from_secs(1);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);
 /// A prepared snapshot is discarded after this time, unless it is being sent.
 const SNAPSHOT_RETENTION: Duration = Duration::from_secs(10);
-/// Leadership is transferred when the same write is still outstanding at this many checks, one second apart.
+/// Leadership is transferred when the same write is still outstanding after this many checks. The checks are one second
+/// apart.
 const MAX_STALLED_CHECKS: u32 = 5;
-/// Log is kept for slow followers and snapshots in flight, back to this many checkpoints at most.
+/// Log entries are kept for slow followers and snapshots in flight, but for at most this many checkpoints.
 const CHECKPOINTS_KEPT: usize = 4;
 
 impl<M: Machine> Driver<M> {
@@ -82,7 +87,7 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// Puts waiting batches into entries.
+    /// Packs the pending batches into log entries and proposes them.
     pub(super) fn propose_pending(&mut self, now: Duration) {
         let now_ms = now.as_millis() as u64;
         for group in self.groups.iter_mut().filter(|g| !g.is_halted()) {
@@ -97,7 +102,8 @@ impl<M: Machine> Driver<M> {
                 continue;
             }
             while !group.pending.is_empty() {
-                // The log has its own limit; beyond it, batches wait here, then in the feed.
+                // Stay below the log's limit for uncommitted entries. Further batches wait in `pending`, and then in
+                // the feed.
                 if group.raw.raft.uncommitted_size() > super::UNCOMMITTED_BYTES as usize / 2 {
                     break;
                 }
@@ -117,7 +123,7 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// Commits a no-op and answers with its index.
+    /// Commits a no-op entry and replies with its index.
     pub(super) fn barrier(&mut self, number: u16, reply: oneshot::Sender<u64>, now: Duration) {
         let now_ms = now.as_millis() as u64;
         let Some(group) = self.group(number).filter(|g| g.is_leader()) else { return };
@@ -199,7 +205,7 @@ impl<M: Machine> Driver<M> {
         Ok(())
     }
 
-    /// Begins a checkpoint where the log has grown enough.
+    /// Begins a checkpoint of a group if its log has grown enough since the last checkpoint.
     fn checkpoint(&mut self, at: usize) -> Result<(), String> {
         let group = &mut self.groups[at];
         let due = group.raw.store().bytes_since_checkpoint() > self.config.limits.log_bytes;
@@ -286,7 +292,8 @@ impl<M: Machine> Driver<M> {
     }
 
     /// Transfers leadership if the disk hangs. A leader that cannot write commits only entries that the other replicas
-    /// have, and applies nothing. A short stall should have no visible effect, but a failed disk must not block groups.
+    /// have, and applies nothing. A short disk stall should have no visible effect, but a failed disk must not block
+    /// the groups that this director leads.
     pub(super) fn watch_disk(&mut self) {
         let awaited = self.disk.awaited_job();
         let (before, checks) = self.disk_checks;

@@ -1,4 +1,5 @@
-//! A replica's log and Raft state, stored in RocksDB, with the tail of the log cached in memory.
+//! Stores a replica's log and Raft state in RocksDB, and caches the tail of the log in memory. A *checkpoint* is the
+//! state machine's stored state, which replaces the entries up to its index.
 
 use std::cell::Cell;
 
@@ -16,15 +17,15 @@ use crate::store::error::StoreError;
 /// A snapshot that is ready to be sent.
 #[derive(Clone)]
 pub struct PreparedSnapshot {
-    /// The last entry in it.
+    /// The index of the last entry that the snapshot includes.
     pub index: u64,
-    /// Its term.
+    /// The term of that entry.
     pub term: u64,
     /// The configuration at `index`.
     pub conf: ConfState,
     /// A [`crate::codec::disk::MachineImage`] frame.
     pub image: Bytes,
-    /// When it was made.
+    /// When the snapshot was prepared.
     pub created_at: std::time::Duration,
 }
 
@@ -35,7 +36,7 @@ pub struct Log {
     hard: HardState,
     /// Configuration as of `applied`.
     conf: ConfState,
-    /// The last entry applied to the machine.
+    /// The index of the last entry applied to the state machine.
     applied: u64,
     truncated: (u64, u64),
     last: (u64, u64),
@@ -43,7 +44,7 @@ pub struct Log {
     /// Bytes of entries after the last checkpoint.
     bytes_since_checkpoint: u64,
     pub(super) prepared: Option<PreparedSnapshot>,
-    /// A replica that needs a snapshot while no suitable one is prepared.
+    /// A replica that needs a snapshot, if no suitable snapshot is prepared.
     snapshot_requester: Cell<Option<u64>>,
 }
 
@@ -51,7 +52,7 @@ fn raft_error(e: StoreError) -> RaftError {
     RaftError::Store(StorageError::Other(Box::new(std::io::Error::other(e.to_string()))))
 }
 
-/// The stored state of a replica, if there is one for this generation and replica id.
+/// Reads the stored metadata of a group's replica, if there is any.
 pub fn read_meta(db: &Database, group: u16) -> Result<Option<GroupMeta>, StoreError> {
     match db.get(&storage::key(group, Tag::Meta, &[]))? {
         None => Ok(None),
@@ -103,7 +104,7 @@ impl Log {
                 log.last.0, meta.applied
             )));
         }
-        // The commit index is written lazily; what was applied and checkpointed is committed.
+        // The commit index is written lazily, so it may lag. Every entry that the checkpoint covers is committed.
         log.hard.commit = log.hard.commit.max(meta.applied).min(log.last.0);
         Ok(log)
     }
@@ -116,8 +117,8 @@ impl Log {
         self.tail.push(entry);
     }
 
-    /// Appends entries, replacing conflicting ones. They can be read at once; `number` names the
-    /// write for [`Log::mark_written`].
+    /// Appends entries, replacing any that conflict. The new entries can be read at once. `number` identifies the write
+    /// for [`Log::mark_written`].
     pub fn append(
         &mut self,
         batch: &mut Batch,
@@ -137,7 +138,7 @@ impl Log {
         Ok(())
     }
 
-    /// All writes up to this number are done.
+    /// Records that all writes up to this number have completed.
     pub fn mark_written(&mut self, number: u64) {
         self.tail.mark_written(number);
     }
@@ -168,7 +169,7 @@ impl Log {
         self.hard.commit = self.hard.commit.max(commit);
     }
 
-    /// Puts term, vote and commit into a batch.
+    /// Adds the term, vote and commit index to a write batch.
     pub fn put_hard(&self, batch: &mut Batch) {
         let bytes = self.hard.write_to_bytes().unwrap_or_default();
         batch.put(storage::key(self.group, Tag::HardState, &[]), bytes);
@@ -199,7 +200,7 @@ impl Log {
         batch.put(storage::key(self.group, Tag::Truncated, &[]), bytes);
     }
 
-    /// Forgets entries up to `index` (which a checkpoint must cover).
+    /// Discards the entries up to `index`, which a checkpoint must cover.
     pub fn truncate(&mut self, batch: &mut Batch, index: u64) -> Result<(), StoreError> {
         if index <= self.truncated.0 {
             return Ok(());
@@ -219,12 +220,12 @@ impl Log {
         Ok(())
     }
 
-    /// The machine has applied up to `index`.
+    /// Records that the state machine has applied the entries up to `index`.
     pub fn set_applied(&mut self, index: u64) {
         self.applied = index;
     }
 
-    /// The configuration changed.
+    /// Records a new Raft configuration.
     pub fn set_conf(&mut self, conf: ConfState) {
         self.conf = conf;
     }
@@ -234,7 +235,7 @@ impl Log {
         &self.conf
     }
 
-    /// The last applied entry.
+    /// The index of the last applied entry.
     pub fn applied(&self) -> u64 {
         self.applied
     }

@@ -1,9 +1,12 @@
-//! Groups of replicas on raft-rs, and the threads that drive them.
+//! Implements Raft groups on top of raft-rs, and the threads that run them.
 //!
-//! One driver serves all session groups, and another serves the control group. A driver is a core that is stepped
-//! ([`Driver::handle_input`], [`Driver::poll`]). Its shell ([`start`]) is a plain thread, so that a busy tokio runtime does not
-//! delay it. Each driver also has a storage thread for its writes. A stalled disk therefore delays the work that
-//! depends on those writes, but never a tick or a heartbeat.
+//! A *driver* runs a set of groups. One driver serves all session groups, which store the sessions. Another serves the
+//! control group, which stores membership and configuration.
+//!
+//! A driver has no thread or clock of its own; its caller steps it ([`Driver::handle_input`], [`Driver::poll`]). In the
+//! daemon that caller is a plain thread ([`start`]), so that a busy tokio runtime does not delay the driver. Each
+//! driver also has a storage thread for its writes. A stalled disk therefore delays the work that depends on those
+//! writes, but never a tick or a heartbeat.
 //!
 //! Heartbeats between directors are a separate mechanism ([`crate::peer`]).
 
@@ -39,7 +42,7 @@ pub use status::{GroupState, Progress};
 
 use std::time::Duration;
 
-/// The tick of all groups.
+/// The tick interval of all groups.
 pub const TICK: Duration = Duration::from_millis(50);
 /// Ticks between a leader's heartbeats.
 const HEARTBEAT_TICKS: usize = 2;
@@ -47,7 +50,7 @@ const HEARTBEAT_TICKS: usize = 2;
 const ELECTION_TICKS: usize = 10;
 /// Maximum bytes of entries in one message.
 const MESSAGE_BYTES: u64 = 512 << 10;
-/// Append messages in flight to one follower.
+/// The maximum number of append messages in flight to one follower.
 const INFLIGHT: usize = 16;
 /// Maximum bytes of uncommitted entries that a leader accepts.
 const UNCOMMITTED_BYTES: u64 = 32 << 20;

@@ -1,4 +1,4 @@
-//! Outgoing Raft messages. The messages of all groups to one peer are sent as one batch.
+//! Collects outgoing Raft messages, so that the messages of all groups to one peer are sent as one batch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::codec;
 use crate::codec::wire::{Address, RaftBatch, RaftEnvelope};
 use crate::peer::TrafficClass;
 
-/// Bytes of messages after which a batch is sent without waiting for more.
+/// A batch is sent without waiting for more messages once it exceeds this many bytes.
 const BATCH_BYTES: usize = 1 << 20;
 
 #[derive(Default)]
@@ -29,7 +29,7 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    /// An empty outbox.
+    /// Creates an empty outbox.
     pub fn new(peers: Arc<dyn Peers>) -> Outbox {
         Outbox { peers, pending: BTreeMap::new() }
     }

@@ -1,4 +1,4 @@
-//! ReadIndex rounds. They confirm that a leader still leads, and that a follower has caught up.
+//! Tracks Raft ReadIndex rounds. A round confirms that a leader still leads, or that a follower has caught up.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use tokio::sync::oneshot;
 
 use super::status::GroupState;
 
-/// An unanswered round is given up after this.
+/// An unanswered round is abandoned after this time.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The rounds of one replica.
@@ -21,7 +21,7 @@ pub struct Reads {
 struct Round {
     number: u64,
     since: Duration,
-    /// The index it was confirmed at.
+    /// The log index at which the round was confirmed.
     index: Option<u64>,
     waiters: Vec<oneshot::Sender<()>>,
     is_catch_up: bool,
@@ -44,7 +44,7 @@ impl Reads {
         !self.waiting.is_empty()
     }
 
-    /// Whether a round to see if this replica has caught up is under way.
+    /// Whether a round is in progress that checks if this replica has caught up.
     pub fn is_catching_up(&self) -> bool {
         self.rounds.iter().any(|r| r.is_catch_up)
     }
@@ -60,7 +60,7 @@ impl Reads {
         round_id
     }
 
-    /// A round was confirmed at `index`.
+    /// Records that a round was confirmed at `index`.
     pub fn confirmed(&mut self, round_id: &[u8], index: u64) {
         let number = round_id.get(8..16).and_then(|b| b.try_into().ok()).map(u64::from_be_bytes);
         if let Some(round) = self.rounds.iter_mut().find(|r| Some(r.number) == number) {
@@ -68,7 +68,7 @@ impl Reads {
         }
     }
 
-    /// This replica has applied up to `applied`.
+    /// Completes the rounds whose confirmed index is at most `applied`, this replica's applied index.
     pub fn applied(&mut self, applied: u64, state: &GroupState) {
         let mut at = 0;
         while at < self.rounds.len() {

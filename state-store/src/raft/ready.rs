@@ -1,8 +1,9 @@
 //! Processes the raft-rs `Ready`s of all groups: sends messages, writes one batch and applies entries.
 //!
 //! The driver uses the asynchronous interface of raft-rs and does not wait for its disk. A leader's messages are sent
-//! at once, and a follower's when the state that they refer to is on disk. raft-rs counts a replica's own entry towards
-//! the quorum, and returns committed entries, only after [`raft::RawNode::on_persist_ready`].
+//! at once. A follower's messages are sent when the state that they refer to is on disk. Until
+//! [`raft::RawNode::on_persist_ready`] is called, raft-rs neither counts a replica's own entry towards the quorum nor
+//! returns it as committed.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use crate::storage::Batch;
 struct GroupReady {
     at: usize,
     ready: Ready,
-    /// Whether it has to be written.
+    /// Whether the `Ready` has to be written to disk.
     unwritten: bool,
     /// Whether term or vote changed.
     changes_vote: bool,
@@ -28,7 +29,7 @@ struct GroupReady {
 impl<M: Machine> Driver<M> {
     /// Works until every group is idle or waiting for the disk. A disk error is fatal for the driver.
     pub(super) fn process_ready(&mut self, now: Duration) -> Result<(), String> {
-        // Bounded, so that ticks and inputs get their turn under a flood of entries.
+        // Limit the number of rounds, so that ticks and inputs are still handled under a flood of entries.
         for _ in 0..16 {
             self.handle_reports(now)?;
             let mut busy = Vec::new();
@@ -126,9 +127,9 @@ impl<M: Machine> Driver<M> {
             group_ready.unwritten |= group_ready.changes_vote;
         }
         // A commit index alone is not worth a write, because the replica can learn it again. But every entry is written
-        // together with the current commit index. A leader proposes to leave a joint configuration only after the entry
-        // that entered it is committed. A replica that has the leaving entry must know of that commit after a crash, or
-        // it might campaign among the old voters alone.
+        // together with the current commit index, for the sake of joint configurations. A leader proposes to leave a
+        // joint configuration only after the entry that began it is committed. A replica that has stored the entry for
+        // leaving must still have that commit index after a crash, or it might campaign among the old voters alone.
         if group_ready.unwritten {
             log.put_hard(&mut job.batch);
             let (group, generation, number) =
@@ -161,7 +162,7 @@ impl<M: Machine> Driver<M> {
         let group = &mut self.groups[at];
         let reads = ready.take_read_states();
         let committed = ready.take_committed_entries();
-        // One of the two is empty.
+        // One of these two lists is always empty.
         let (mut immediate, mut deferred) =
             (ready.take_messages(), ready.take_persisted_messages());
         let number = ready.number();

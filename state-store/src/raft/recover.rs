@@ -1,6 +1,7 @@
-//! Recovery of the control group after it has permanently lost its majority. The group is re-created from one replica's
-//! state, and the replicas of the other survivors follow. Session groups are instead re-created as the control group
-//! directs ([`super::generation`]).
+//! Recovers the control group after it has permanently lost its majority. The control group is the Raft group that
+//! stores membership and configuration. It is re-created from one replica's state as a new *generation*, and the
+//! replicas on the other remaining directors join that generation. Session groups are instead re-created as the control
+//! group directs ([`super::generation`]).
 
 use holdfast_schema::cluster::DirectorId;
 use raft::GetEntriesContext;
@@ -16,11 +17,11 @@ use crate::codec::wire::Address;
 /// Where a replica's log ends.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct LogEnd {
-    /// The generation of its group.
+    /// The generation of the replica's group.
     pub generation: u32,
     /// Term of the last entry.
     pub term: u64,
-    /// The last entry.
+    /// The index of the last entry.
     pub index: u64,
 }
 
@@ -39,7 +40,8 @@ impl<M: Machine> Driver<M> {
     }
 
     /// Re-creates a group with this replica as its only voter. One atomic batch replaces the old generation with the
-    /// new one, so a crash leaves one of the two. The inner error means that nothing was changed.
+    /// new generation, so after a crash exactly one of them exists. An error in the inner `Result` means that nothing
+    /// was changed.
     pub(super) fn recover(
         &mut self,
         number: u16,
@@ -67,15 +69,15 @@ impl<M: Machine> Driver<M> {
         );
         bootstrap_in_term(&db, replica_key, term, &records).map_err(|e| e.to_string())?;
         machine.install(records)?;
-        // Everything has just been written.
+        // `bootstrap_in_term` has just written all records, so none of them is dirty.
         machine.take_dirty();
         let group = Group::open_with(&db, replica_key, &self.config, state, machine);
         self.groups.insert(at, group.map_err(|e| e.to_string())?);
         Ok(Ok(()))
     }
 
-    /// Handles a member's message from a newer generation of the control group. This replica joins that generation
-    /// empty and receives a snapshot.
+    /// Handles a member's message from a newer generation of the control group. This replica discards its state, joins
+    /// that generation and receives a snapshot.
     pub(super) fn follow_recovery(
         &mut self,
         from: DirectorId,

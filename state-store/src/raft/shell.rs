@@ -1,4 +1,4 @@
-//! The thread that runs a driver: its input queue, its clock and its shutdown.
+//! Runs a Raft driver on its own thread, and provides the driver's input queue, clock and shutdown.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -23,9 +23,9 @@ use crate::peer::TrafficClass;
 use crate::storage::Database;
 use crate::transport::Transport;
 
-/// Inputs that may wait for a driver.
+/// The maximum number of inputs that may wait for a driver.
 const MAX_INPUTS: usize = 16_384;
-/// Bytes of peers' messages that may wait for a driver.
+/// The maximum bytes of peers' messages that may wait for a driver.
 const INPUT_BYTES: usize = 256 << 20;
 /// Maximum number of inputs that are handled between two polls.
 const INPUTS_PER_ROUND: usize = 256;
@@ -34,7 +34,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The resources that a driver's thread uses.
 pub struct Environment {
-    /// Its database.
+    /// The driver's database.
     pub db: Database,
     /// The network.
     pub transport: Arc<dyn Transport>,
@@ -54,7 +54,8 @@ impl Input {
     }
 }
 
-/// Updates that bypass the driver's queue, because they must not be lost when it is full. Only the latest is kept.
+/// Updates that bypass the driver's queue, because they must not be lost when the queue is full. Only the latest update
+/// of each kind is kept.
 #[derive(Default)]
 struct Updates {
     members: Mutex<Option<Arc<Routes>>>,
@@ -69,7 +70,7 @@ impl Updates {
     }
 }
 
-/// The inputs of a driver.
+/// A handle for sending inputs to a driver.
 #[derive(Clone)]
 pub struct Handle {
     inputs: SyncSender<Input>,
@@ -80,7 +81,8 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Queues an input. Returns false if the driver has stopped, or if its queue is full, which counts as a drop.
+    /// Queues an input. Returns false if the driver has stopped or its queue is full. A full queue is counted as a
+    /// dropped message.
     pub fn send(&self, input: Input) -> bool {
         let size = input.size();
         if size > 0 && self.bytes.fetch_add(size, Ordering::Relaxed) > INPUT_BYTES {
@@ -109,8 +111,8 @@ impl Handle {
         }
     }
 
-    /// Reports a membership change. The update is never lost. `routes` is called under a lock, so of two concurrent
-    /// callers the one that read the membership later wins.
+    /// Reports a membership change. The update is never lost. `routes` is called under a lock, so if two threads call
+    /// this concurrently, the driver gets the membership that was read later.
     pub fn set_members(&self, routes: impl FnOnce() -> Routes) {
         let mut members = self.updates.members.lock();
         *members = Some(Arc::new(routes()));
@@ -118,7 +120,7 @@ impl Handle {
         self.wake();
     }
 
-    /// Reports that a sink has been attached. The update is never lost.
+    /// Reports that a sink, the receiver of applied session changes, has been attached. The update is never lost.
     pub fn notify_attached(&self) {
         self.updates.attached.store(true, Ordering::Release);
         self.wake();
@@ -150,7 +152,7 @@ pub fn inputs(metrics: &Arc<Metrics>) -> (Handle, Receiver<Input>) {
 
 /// A running driver.
 pub struct DriverThread {
-    /// Its inputs.
+    /// The handle for sending inputs to the driver.
     pub handle: Handle,
     /// The published states of the groups, in order.
     pub states: Vec<Arc<GroupState>>,
@@ -158,7 +160,7 @@ pub struct DriverThread {
 }
 
 impl DriverThread {
-    /// Ends the driver and waits for it.
+    /// Stops the driver and waits for its thread to exit.
     pub fn stop(&mut self) {
         if let Some(thread) = self.thread.take() {
             // The stop request must not be lost, so block while the queue is full.

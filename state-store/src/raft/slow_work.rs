@@ -1,6 +1,10 @@
-//! Work that is slow when there are many sessions: building a group's image for a follower, and sending a group's whole
-//! state to a new sink. Each poll does at most one of each, so that all groups can send heartbeats in between.
-//! Otherwise a director that leads all groups would be silent until the last was done, and would lose them all.
+//! Spreads slow work over several polls of a Raft driver. Two tasks are slow when there are many sessions: encoding a
+//! group's state as a snapshot *image* for a follower, and sending a group's whole state to a new *sink*, the receiver
+//! of applied session changes.
+//!
+//! Each poll performs each task for at most one group, so that all groups can send heartbeats in between. Without this
+//! limit, a director that leads all groups would send no heartbeat until the last group was done, and would lose the
+//! leadership of all of them.
 
 use std::time::Duration;
 
@@ -13,7 +17,7 @@ use crate::codec;
 use crate::codec::disk::MachineImage;
 
 impl<M: Machine> Driver<M> {
-    /// Whether something is left for the next poll.
+    /// Whether slow work is left for the next poll.
     pub(super) fn has_slow_work(&self) -> bool {
         self.next_unsynced < self.groups.len()
             || self.groups.iter().any(|g| !g.is_halted() && g.raw.store().needs_snapshot())
@@ -36,11 +40,11 @@ impl<M: Machine> Driver<M> {
         Ok(())
     }
 
-    /// Prepares a snapshot of the applied state for a follower. Returns false if no follower needs one.
+    /// Prepares a snapshot of the applied state for a follower. Returns false if no follower needs a snapshot.
     fn prepare_snapshot(&mut self, at: usize, now: Duration) -> bool {
         let group = &mut self.groups[at];
         let Some(to) = group.raw.store().take_snapshot_requester() else { return false };
-        // The replica that needed it may have been removed since.
+        // The replica that requested the snapshot may have been removed since.
         let known = group.raw.raft.prs().get(to).is_some();
         if group.is_halted() || !group.is_leader() || !known {
             return false;

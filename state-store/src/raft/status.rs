@@ -1,4 +1,7 @@
-//! The group state that a driver publishes to other threads.
+//! Publishes the state of a Raft group's replica from its driver to other threads.
+//!
+//! The *sink* receives the session changes that a group applies; in the daemon it is the session table. A group's
+//! *generation* increases whenever the group is re-created.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
@@ -7,7 +10,7 @@ use raft::eraftpb::ConfState;
 
 use crate::codec::wire::ReplicaConfig;
 
-/// The state of one group's replica. Written by its driver thread only.
+/// The state of one group's replica. Only the driver's thread writes it.
 #[derive(Default, Debug)]
 pub struct GroupState {
     leader: AtomicU64,
@@ -28,15 +31,15 @@ pub struct GroupState {
 /// The part of a replica's state that changes with every entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Progress {
-    /// The leader's replica; 0: none known.
+    /// The leader's replica ID, or 0 if no leader is known.
     pub leader: u64,
-    /// Term.
+    /// The current term.
     pub term: u64,
     /// Committed index.
     pub committed: u64,
     /// Applied index.
     pub applied: u64,
-    /// Sessions in the machine.
+    /// The number of sessions in the state machine.
     pub sessions: u64,
     /// Whether this replica leads.
     pub is_leader: bool,
@@ -61,7 +64,8 @@ impl GroupState {
         self.replica.store(replica, Ordering::Relaxed);
     }
 
-    /// Must be called last, so that a thread that reads this generation then sees no state of an older one.
+    /// Must be called after the other setters, so that a thread that reads this generation then sees no state of an
+    /// older generation.
     pub(super) fn set_generation(&self, generation: u32) {
         self.generation.store(generation, Ordering::Release);
     }
@@ -100,7 +104,7 @@ impl GroupState {
         self.conf.lock().clone()
     }
 
-    /// How the group is configured, as far as this replica knows.
+    /// The group's configuration as last applied by this replica.
     pub fn replica_config(&self) -> ReplicaConfig {
         let (generation, conf) = (self.generation(), self.conf());
         let (voters, outgoing) = (conf.voters, conf.voters_outgoing);
@@ -137,7 +141,8 @@ impl GroupState {
         self.sink_synced.load(Ordering::Acquire)
     }
 
-    /// Whether the sink is complete enough for denials: a session that the sink lacks is not in the group either.
+    /// Whether the sink has all sessions of this group, so that a session missing from the sink can be reported as
+    /// nonexistent.
     pub fn is_sink_complete(&self) -> bool {
         self.caught_up() && self.is_sink_synced() && self.halted().is_none()
     }

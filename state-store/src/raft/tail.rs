@@ -1,13 +1,13 @@
-//! The in-memory tail of a log: all entries that are not on disk yet, and as many earlier ones as fit.
+//! Keeps the tail of a Raft log in memory: all entries that are not on disk yet, and as many earlier entries as fit.
 
 use std::collections::VecDeque;
 
 use raft::eraftpb::Entry;
 
-/// Bytes that are kept in memory; older entries are read from the disk.
+/// The bytes of entries that are kept in memory. Older entries are read from the disk.
 pub const MAX_BYTES: usize = 2 << 20;
 
-/// Bytes that an entry takes.
+/// The approximate number of bytes that an entry occupies in memory.
 pub fn size(entry: &Entry) -> usize {
     entry.data.len() + entry.context.len() + 64
 }
@@ -18,12 +18,13 @@ pub struct Tail {
     bytes: usize,
     /// All entries up to this index are on disk. All later entries are in memory.
     written: u64,
-    /// Appends that are being written: the `Ready` number of each, and its last entry that is still in the log.
+    /// The appends that are being written. Each has its `Ready` number and the index of its last entry that is still in
+    /// the log.
     appends: VecDeque<(u64, u64)>,
 }
 
 impl Tail {
-    /// No entries; the disk holds the log up to `index`.
+    /// Creates an empty tail for a log that is on disk up to `index`.
     pub fn starting_after(index: u64) -> Tail {
         Tail { entries: VecDeque::new(), bytes: 0, written: index, appends: VecDeque::new() }
     }
@@ -41,7 +42,7 @@ impl Tail {
         self.appends.push_back((number, last));
     }
 
-    /// All writes up to this number are done.
+    /// Records that all writes up to this number have completed.
     pub fn mark_written(&mut self, number: u64) {
         while let Some((_, last)) = self.appends.front().filter(|(n, _)| *n <= number) {
             self.written = self.written.max(*last);
@@ -50,13 +51,13 @@ impl Tail {
         self.trim();
     }
 
-    /// Marks the entries up to `index` as read from disk.
+    /// Records that the entries up to `index` were read from disk and so need no write.
     pub fn mark_stored(&mut self, index: u64) {
         self.written = self.written.max(index);
         self.trim();
     }
 
-    /// Entries from `index` on are no longer in the log.
+    /// Removes the entries from `index` on, which are no longer in the log.
     pub fn truncate_from(&mut self, index: u64) {
         while self.entries.back().is_some_and(|e| e.index >= index) {
             if let Some(removed) = self.entries.pop_back() {
@@ -68,7 +69,7 @@ impl Tail {
         self.appends.iter_mut().for_each(|(_, last)| *last = (*last).min(index - 1));
     }
 
-    /// Entries up to `index` are not needed any more.
+    /// Discards the entries up to `index`, which are no longer needed.
     pub fn discard_through(&mut self, index: u64) {
         while self.entries.front().is_some_and(|e| e.index <= index) {
             if let Some(removed) = self.entries.pop_front() {

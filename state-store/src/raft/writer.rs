@@ -1,6 +1,7 @@
-//! The thread that performs a driver's writes, so that a slow disk delays no heartbeat.
+//! Performs a Raft driver's writes on a separate thread, so that a slow disk delays no heartbeat.
 //!
-//! Its reports use a separate channel, which cannot fill up: it holds at most one report per outstanding job.
+//! The thread reports completed writes on a dedicated channel. That channel cannot fill up, because it holds at most
+//! one report per outstanding job.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,7 +16,7 @@ use crate::storage::{Batch, Database};
 
 /// Maximum number of jobs that share one fsync.
 const JOBS_PER_SYNC: usize = 64;
-/// A write that takes longer is worth a warning.
+/// A write that takes longer than this is logged as a warning.
 const SLOW_WRITE: Duration = Duration::from_millis(200);
 
 /// Starts a storage thread; `driver` is woken when there are reports.
@@ -69,7 +70,7 @@ impl Drop for DriverEnd {
     fn drop(&mut self) {
         self.jobs = None;
         if let Some(thread) = self.thread.take() {
-            // A panic of the thread has ended the driver already.
+            // Ignore a panic of the storage thread, because it has already stopped the driver.
             let _ = thread.join();
         }
     }
@@ -98,8 +99,8 @@ impl ThreadEnd {
         }
     }
 
-    /// Writes a run of queued jobs. If any of them must be synced, only the last write is synced, and all are reported
-    /// after it. That fsync covers them all, because RocksDB syncs its whole log.
+    /// Writes a sequence of queued jobs. If any job must be synced, only the last write is synced, and all jobs are
+    /// reported after that write. One fsync covers them all, because RocksDB syncs its whole log.
     fn write_run(&self, run: Vec<Job>, failed: &mut Option<String>) {
         let sync = run.iter().any(|job| job.sync);
         let last = run.len() - 1;

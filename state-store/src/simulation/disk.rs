@@ -1,4 +1,4 @@
-//! An in-memory disk that completes writes on command, and loses data in a crash like a real one.
+//! Simulates a disk in memory. The disk completes writes on command, and loses data in a crash as a real disk does.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::store::error::StoreError;
 
 type Content = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// The disk of one database. Clones share the same disk. It survives crashes of the process and of the machine.
+/// The disk of one database. Clones share the same disk, which outlives crashes of the process and of the machine.
 #[derive(Clone, Default)]
 pub struct SimulatedDisk {
     inner: Arc<Mutex<Inner>>,
@@ -25,7 +25,7 @@ struct Inner {
     synced: Content,
     /// The batches that are written but not synced, in order.
     unsynced: VecDeque<Batch>,
-    /// Why writes fail, if they do.
+    /// The error with which writes fail, if a fault is set.
     fault: Option<String>,
     /// Identifies the current process. Drivers of earlier processes are rejected.
     boot_count: u64,
@@ -99,7 +99,7 @@ impl Inner {
 }
 
 impl SimulatedDisk {
-    /// An empty disk.
+    /// Creates an empty disk.
     pub fn new() -> SimulatedDisk {
         SimulatedDisk::default()
     }
@@ -119,12 +119,12 @@ impl SimulatedDisk {
         Disk::new(Box::new(Queue { disk: self.clone(), boot_count }))
     }
 
-    /// Jobs of the driver that are not written yet.
+    /// The number of the driver's jobs that are not written yet.
     pub fn outstanding(&self) -> usize {
         self.inner.lock().queue.len()
     }
 
-    /// Bytes of the next job, and whether it has to be synced.
+    /// The size of the next job in bytes, and whether the job has to be synced.
     pub fn next_job(&self) -> Option<(usize, bool)> {
         self.inner.lock().queue.front().map(|job| (job.batch.bytes(), job.sync))
     }
@@ -201,14 +201,14 @@ impl Backend for SimulatedDisk {
     }
 }
 
-/// The driver's end.
+/// The driver's handle for submitting jobs to the disk.
 struct Queue {
     disk: SimulatedDisk,
     boot_count: u64,
 }
 
 impl Queue {
-    /// Calls `use_it` with the disk, unless this queue's process has crashed.
+    /// Calls `action` with the disk, unless this queue's process has crashed.
     fn with_disk<T>(&self, action: impl FnOnce(&mut Inner) -> T) -> Result<T, WriterStopped> {
         let mut inner = self.disk.inner.lock();
         if inner.boot_count == self.boot_count {

@@ -1,5 +1,5 @@
-//! Finds the newest layout in the messages between directors, including nested frames. A release must never receive a
-//! layout that is newer than it can read.
+//! Finds the newest layout in the messages between directors, including nested frames. A layout is the version of a
+//! frame's encoding. A director must never receive a layout that is newer than its software release can read.
 
 use holdfast_schema::format::Format;
 use protobuf::Message as _;
@@ -13,7 +13,8 @@ fn layout_of(frame: &[u8]) -> Format {
     codec::layout(frame).map_or(Format::FIRST, Format)
 }
 
-/// The newest layout in a frame for the groups: Raft messages with their entries, or changes forwarded to a leader.
+/// The newest layout in a frame that is addressed to Raft groups. Such a frame holds either Raft messages with their
+/// entries, or changes forwarded to a leader.
 pub fn newest_in_message(frame: &[u8]) -> Format {
     let mut newest = layout_of(frame);
     if let Ok(batch) = codec::decode::<RaftBatch>(frame) {

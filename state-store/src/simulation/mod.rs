@@ -1,4 +1,5 @@
-//! The parts of the store that a deterministic cluster simulation needs: its cores, and an in-memory disk.
+//! Exports the parts of the store that a deterministic cluster simulation needs: the logic that performs no I/O, and an
+//! in-memory disk.
 //!
 //! A simulated director has a [`SimulatedDisk`] for the control group and one for the session groups,
 //! opens [`Group`]s from them, and steps a [`Driver`] for each. Nothing here has a thread, a clock or

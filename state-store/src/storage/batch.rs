@@ -1,4 +1,4 @@
-//! An atomic write batch.
+//! Defines a batch of database writes that is applied atomically.
 
 /// One step of a batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -21,7 +21,7 @@ impl Step {
     }
 }
 
-/// Steps that are written together or not at all, in their order.
+/// A sequence of steps that are written in order, either all or none.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Batch {
     steps: Vec<Step>,
@@ -54,12 +54,12 @@ impl Batch {
         self.steps.is_empty()
     }
 
-    /// Bytes of keys and values.
+    /// The total size of the keys and values in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The steps.
+    /// The batch's steps, in order.
     pub fn steps(&self) -> &[Step] {
         &self.steps
     }

@@ -1,4 +1,5 @@
-//! Records a data directory's format in a file that can be read before any database is opened.
+//! Records a data directory's format in a file that can be read before any database is opened. The format is the
+//! version of the data that directors store and exchange.
 
 use std::io::Write;
 use std::path::Path;

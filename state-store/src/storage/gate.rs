@@ -1,4 +1,4 @@
-//! For tests: a disk that stalls or breaks on command.
+//! Lets tests make a database's writes stall or fail on command.
 
 use parking_lot::{Condvar, Mutex};
 
@@ -16,7 +16,7 @@ pub enum Gate {
     Broken,
 }
 
-/// Shared by all clones of a database.
+/// The gate that all clones of a database share.
 #[derive(Clone, Default)]
 pub struct Gated {
     inner: Arc<(Mutex<Gate>, Condvar)>,
@@ -29,7 +29,7 @@ impl Gated {
         self.inner.1.notify_all();
     }
 
-    /// Waits while stalled.
+    /// Blocks while the gate is stalled, and returns an error if it is broken.
     pub fn pass(&self) -> Result<(), &'static str> {
         let mut gate = self.inner.0.lock();
         while *gate == Gate::Stalled {

@@ -1,4 +1,4 @@
-//! This director's identity, and whether its disk can be trusted after the last shutdown.
+//! Stores this director's identity, and determines whether its disk can be trusted after the last shutdown.
 //!
 //! A process crash loses nothing, because the kernel has all writes. A machine crash may lose writes that were not
 //! synced. Comparing the kernel's boot id with the one recorded at the last start distinguishes the two. A new boot id
@@ -9,7 +9,8 @@ use crate::codec;
 use crate::codec::disk::Identity;
 use crate::store::error::StoreError;
 
-/// Group numbers are two bytes, so this key never collides with one of theirs.
+/// The key of the identity record. A Raft group's keys begin with a two-byte group number, so they never collide with
+/// this key.
 const KEY: &[u8] = b"identity-of-this-director";
 
 /// How the daemon last stopped, and what that means for its data.
@@ -17,7 +18,7 @@ const KEY: &[u8] = b"identity-of-this-director";
 pub enum LastShutdown {
     /// The daemon shut down cleanly.
     Clean,
-    /// The process died, the machine did not: nothing is lost.
+    /// The process died while the machine kept running, so no write was lost.
     Crash,
     /// The machine went down while session groups were not being synced to disk, or a write failed. The stored state of
     /// the session groups cannot be trusted.
@@ -32,8 +33,8 @@ pub fn read(db: &Database) -> Result<Option<Identity>, StoreError> {
     }
 }
 
-/// Writes and syncs the identity, and then its spare copy. The spare copy is therefore never the newer of the two,
-/// unless the database has lost data.
+/// Writes and syncs the identity in the database, and then writes the spare copy in its file. The spare copy is
+/// therefore never newer than the database's record, unless the database has lost data.
 pub fn write(db: &Database, identity: &Identity) -> Result<(), StoreError> {
     let mut batch = Batch::default();
     batch.put(KEY, codec::encode(identity));

@@ -1,5 +1,6 @@
-//! Persistent storage in two RocksDB databases. One holds the control group and this director's identity, and is always
-//! synced to disk. The other holds the session groups.
+//! Stores the replicated state in two RocksDB databases. One holds this director's identity and the control group (the
+//! Raft group for membership and configuration), and is always synced to disk. The other holds the Raft groups that
+//! store sessions.
 
 mod batch;
 pub mod format;
@@ -15,13 +16,13 @@ use std::sync::Arc;
 use crate::store::error::StoreError;
 pub use batch::{Batch, Step};
 
-/// A group's kinds of record. The group's number comes first in every key, then one of these.
+/// The kinds of record that a Raft group stores. Every key begins with the group's number, followed by a tag.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Tag {
     /// Log entries, by index.
     Entry = b'e',
-    /// Term, vote, commit.
+    /// The term, vote and commit index.
     HardState = b'h',
     /// [`crate::codec::disk::GroupMeta`], written together with the checkpoint it describes.
     Meta = b'm',
@@ -31,7 +32,7 @@ pub enum Tag {
     Truncated = b't',
 }
 
-/// A key of a group.
+/// Builds the key of one of a group's records.
 pub fn key(group: u16, tag: Tag, rest: &[u8]) -> Vec<u8> {
     let mut key = Vec::with_capacity(3 + rest.len());
     key.extend_from_slice(&group.to_be_bytes());
@@ -47,7 +48,7 @@ pub fn end(group: u16, tag: Tag) -> Vec<u8> {
     key
 }
 
-/// Records by key, in order, or why they cannot be read.
+/// An iterator over keys and values in key order. An item is an error if a record cannot be read.
 pub type Rows<'a> = Box<dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>), StoreError>> + 'a>;
 
 /// The storage engine behind a database.
@@ -66,7 +67,7 @@ pub trait Backend: Send + Sync {
 #[derive(Clone)]
 pub struct Database {
     backend: Arc<dyn Backend>,
-    /// The folder that holds the spare copy of the identity.
+    /// The directory that holds the spare copy of the director's identity.
     spare: Option<Arc<PathBuf>>,
     /// Lets tests stall or fail writes.
     #[cfg(test)]
@@ -89,7 +90,7 @@ impl Database {
         }
     }
 
-    /// Keeps a spare copy of the identity in this folder.
+    /// Keeps a spare copy of the director's identity in this directory.
     pub fn with_spare(self, folder: &Path) -> Database {
         Database { spare: Some(Arc::new(folder.to_owned())), ..self }
     }

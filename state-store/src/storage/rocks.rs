@@ -1,4 +1,4 @@
-//! RocksDB behind [`super::Backend`].
+//! Implements [`super::Backend`] with RocksDB.
 
 use std::path::{Path, PathBuf};
 
@@ -29,8 +29,8 @@ impl Rocks {
         options.set_max_total_wal_size(256 << 20);
         options.set_keep_log_file_num(2);
         options.set_max_open_files(256);
-        // A truncated write at the end of the log was never acknowledged, so it can be dropped. Earlier corruption must
-        // be an error. By default, RocksDB would silently drop everything after it.
+        // A truncated write at the end of the log was never acknowledged, so it can be dropped. Corruption earlier in
+        // the log must be an error; by default, RocksDB would silently drop everything after the corrupt record.
         options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
         let db = DB::open(&options, path).map_err(|e| {
             if e.kind() == ErrorKind::IOError && e.as_ref().contains("/LOCK: ") {
@@ -47,7 +47,8 @@ impl Rocks {
     }
 }
 
-/// Distinguishes lost records from other failures, such as a full disk or a file that may not be opened.
+/// Converts a RocksDB error. Lost records are distinguished from other failures, such as a full disk or a missing
+/// permission.
 fn error(path: &Path, cause: rocksdb::Error) -> StoreError {
     let is_data_loss = |text: &str| {
         text.contains("Input/output error") || text.contains("No such file or directory")

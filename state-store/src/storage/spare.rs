@@ -1,5 +1,5 @@
-//! A spare copy of the director's identity, in a file beside the databases, so that the identity survives a damaged
-//! control database.
+//! Keeps a spare copy of the director's identity in a file beside the databases, so that the identity survives damage
+//! to the control group's database.
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
-//! Where the cluster's facts come from: a file, or the directors.
+//! Fetches the cluster's facts from a file or from the directors. The *facts* are the addresses, listeners and backend
+//! groups that the directors publish for backends.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -25,7 +26,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::config::{Directors, Source};
 
-/// Maximum size of a response. It exceeds the facts of the largest cluster.
+/// The maximum size of a response. The facts of the largest possible cluster are smaller.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
 /// A director that does not answer within this time is skipped.
@@ -119,8 +120,8 @@ fn tls_config(directors: &Directors) -> anyhow::Result<ClientConfig> {
         })
 }
 
-/// Accepts any server certificate that the cluster's CA has signed, because the CA issues those only to directors.
-/// The name is not checked: the certificates identify directors by ID, not by address.
+/// Accepts any server certificate that the cluster's CA has signed, because the CA issues server certificates only to
+/// directors. The server name is not checked, because the certificates identify directors by ID, not by address.
 #[derive(Debug)]
 struct DirectorVerifier {
     roots: RootCertStore,

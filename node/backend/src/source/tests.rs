@@ -1,4 +1,5 @@
-//! Tests fetching facts over TLS, from genuine directors and from servers that must be rejected.
+//! Tests fetching the cluster's facts over TLS, from genuine directors and from servers that must be rejected. The
+//! *facts* are the addresses, listeners and backend groups that the directors publish for backends.
 
 use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
 use rustls::ServerConfig;
@@ -23,7 +24,7 @@ impl Authority {
         Authority { issuer: Issuer::new(params, key), pem }
     }
 
-    /// PEM of a certificate and its key.
+    /// Issues a certificate, and returns it and its key in PEM format.
     fn sign(&self, purpose: ExtendedKeyUsagePurpose) -> (String, String) {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(vec!["d1.cluster.holdfast".to_owned()]).unwrap();

@@ -1,4 +1,5 @@
-//! Other software on the backend: earlier tc and tcx programs, qdiscs, and callers of `getsockopt`. Needs Linux 6.6.
+//! Tests coexistence with other software on the backend: tc and tcx programs that run before ours, qdiscs, and callers
+//! of `getsockopt`. Needs Linux 6.6.
 
 use std::os::fd::AsRawFd;
 
@@ -13,7 +14,7 @@ use crate::support::{at, ipip};
 /// A filter that accepts every packet and so ends the chain, as Cilium's does.
 const ACCEPT_ALL: &str = "prio 1 protocol all u32 match u32 0 0 classid 1:1";
 
-/// Asserts that both programs see packets: the SYN is unpacked, and the SYN-ACK's MSS is lowered.
+/// Asserts that both programs see packets: the SYN is decapsulated, and the SYN-ACK's MSS is lowered.
 fn assert_tunnel_works(world: &World, client_port: u16) {
     let (from, to) = (at(CLIENT4, client_port), at(VIP4, IPV4_PORT));
     assert_eq!(Connection::open(&mut world.port(), &ipip, from, to, &[]).mss, 1396);
@@ -39,7 +40,7 @@ fn earlier_programs_are_overtaken_or_reported() {
     assert_check(&world, 1, "a tc filter with priority 1 runs first at the ingress of `b0`");
     wait_for("a warning", || world.log().contains("runs first at the egress").then_some(()));
 
-    // As after an upgrade from a release without tcx.
+    // Restart with tcx enabled, as after an upgrade from a software release without tcx.
     world.stop();
     world.write_config("");
     world.start();
@@ -48,7 +49,7 @@ fn earlier_programs_are_overtaken_or_reported() {
     let filters = world.shell("tc filter show dev b0 ingress; tc filter show dev b0 egress");
     assert!(filters.contains("u32") && !filters.contains("bpf"), "{filters}");
 
-    // A second installation stands for a program that attaches in front of ours.
+    // A second installation plays the part of another program that attaches in front of ours.
     world.stop();
     for installation in ["other", "agent"] {
         world.installation = installation;
@@ -91,7 +92,7 @@ fn getsockopt_hook_leaves_other_options_alone() {
     world.run_test("coexistence::short_buffer_receives_required_length");
 }
 
-/// systemd sizes its buffers with such calls.
+/// systemd calls `getsockopt` with a short buffer to learn the required size.
 #[test]
 #[ignore = "run below the hooks by `getsockopt_hook_leaves_other_options_alone`"]
 fn short_buffer_receives_required_length() {

@@ -1,4 +1,5 @@
-//! Startup, updates and uninstallation.
+//! Tests starting, updating and uninstalling `holdfast-backend`. The *facts* are the addresses, listeners and backend
+//! groups that the directors publish for backends.
 
 use std::io::{Read, Write};
 
@@ -37,7 +38,7 @@ fn restart_keeps_clients_and_uninstall_reverts_everything() {
     let installed = machine_state(&world);
     assert!(installed.contains(VIP6) && installed.contains("arp_ignore = 1"), "{installed}");
 
-    // A second instance would undo the first one's work.
+    // A second instance must be refused, because it would undo the work of the first.
     let (code, _, errors) = world.run_command(&["run"]);
     assert!(code == 1 && errors.contains("another holdfast-backend"), "{errors}");
     let (code, _, errors) = world.run_command(&["uninstall"]);

@@ -1,4 +1,5 @@
-//! How a backend applies the listeners in its facts: their VIPs, their `mss` and changes to them.
+//! Tests how a backend applies listeners: their VIPs, their `mss` and changes to them. The listeners are part of the
+//! *facts*, the cluster description that the directors publish for backends.
 
 use serde_json::{Value, json};
 
@@ -94,7 +95,7 @@ fn connections_outlive_change_of_mode_or_group() {
     world.start();
     use_both();
 
-    // Traffic keeps both VIPs for longer than the timeout, and they are released once it stops.
+    // Traffic keeps both VIPs for longer than the timeout. The VIPs are removed once the traffic stops.
     facts(&world, changed, 2000);
     let started = std::time::Instant::now();
     wait_for("five seconds of traffic", || {
@@ -131,7 +132,7 @@ fn syn_ack_obeys_listener_mss() {
     assert_eq!(mss(&plain, CLIENT6, at(VIP6, DUAL_PORT)), 1100);
     assert_eq!(mss(&plain, CLIENT4, at(BACKEND4, IPV4_PORT)), 1460);
 
-    // Without a tunnel, the limit alone attaches the program. A removed limit no longer applies.
+    // Without a tunnel, an `mss` limit is enough to attach the egress program. A removed limit no longer applies.
     write_facts(&world, &[limited(VIP4, DUAL_PORT, "dsr-l2", 1000)]);
     wait_for_status(&world, "held-vips", &json!([VIP4]));
     assert_eq!(mss(&plain, CLIENT4, at(VIP4, DUAL_PORT)), 1000);

@@ -1,4 +1,4 @@
-//! The source address of a UDP server's replies.
+//! Tests the source address of a UDP server's replies.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -14,7 +14,7 @@ fn request(from: SocketAddr, to: SocketAddr) -> Vec<u8> {
     datagram((from.ip(), from.port()), (to.ip(), to.port()), &[b'?'; 2000])
 }
 
-/// The two fragments of a request. With IPv6, the first one also has a destination options header.
+/// Builds the two fragments of a request. With IPv6, the first fragment also has a destination options header.
 fn fragments(from: SocketAddr, to: SocketAddr) -> [Vec<u8>; 2] {
     const SPLIT: usize = 1200;
     let (whole, id) = (request(from, to), from.port());
@@ -45,7 +45,9 @@ fn fragments(from: SocketAddr, to: SocketAddr) -> [Vec<u8>; 2] {
 }
 
 fn reply_source(port: &mut Port, client: SocketAddr) -> SocketAddr {
-    port.receive(TIMEOUT, |reply| reply.tcp.is_none() && reply.to == client).expect("no reply").from
+    port.receive(TIMEOUT, |reply| reply.tcp.is_none() && reply.to == client)
+        .expect("the server did not reply")
+        .from
 }
 
 /// Sends a small request and returns the source of the reply.

@@ -1,4 +1,7 @@
-//! How the BPF programs process packets.
+//! Tests how the BPF programs process packets.
+//!
+//! With full NAT, connections come from one of the directors' local IPs (LIPs), and a TCP option (TOA) carries the
+//! client's address.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -15,7 +18,7 @@ use crate::support::world::{
 };
 use crate::support::{at, ip, ipip, plain};
 
-/// Port 12346, client as above.
+/// A TOA option with port 12346 and the address `CLIENT4`.
 const TOA4: [u8; 8] = [254, 8, 0x30, 0x3a, 198, 51, 100, 7];
 const TOA6: [u8; 20] =
     [254, 20, 0x30, 0x3a, 0x20, 0x01, 0x0d, 0xb8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x77];
@@ -30,7 +33,7 @@ fn server_view(port: &mut Port, from: SocketAddr, to: SocketAddr, options: &[u8]
 #[test]
 fn servers_see_their_clients() {
     let mut world = World::new();
-    // As in a cluster with full NAT only.
+    // Use only full-NAT listeners.
     world.write_facts("full-nat");
     world.start();
     world.serve();
@@ -60,7 +63,7 @@ fn servers_see_their_clients() {
         );
     }
 
-    // The handshake's last segment was lost: data completes it.
+    // Simulate the loss of the handshake's last segment, so that a data segment completes the handshake.
     let (from, to) = (at("10.50.0.1", 2005), at(BACKEND4, IPV4_PORT));
     let options = [&[1, 1][..], &TOA4, &[1, 1]].concat();
     let text =
@@ -207,7 +210,7 @@ fn only_directors_packets_for_vips_are_decapsulated() {
     let changed = |at: usize, to: u8| {
         let mut packet = valid.clone();
         packet[at] = to;
-        // The outer header's checksum, as the sender would have it.
+        // Recompute the outer header's checksum, as a sender would.
         packet[10] = 0;
         packet[11] = 0;
         let sum: u32 = packet[..20].chunks(2).map(|w| u32::from(w[0]) << 8 | u32::from(w[1])).sum();
@@ -278,7 +281,8 @@ fn outer_congestion_mark_is_copied_to_inner_header() {
     }
 }
 
-/// The verifier keeps the programs within a packet's bounds. This test shows that they interpret the right bytes.
+/// The verifier already keeps the programs within a packet's bounds. This test shows that they also interpret the right
+/// bytes.
 #[test]
 fn only_complete_toa_among_random_options_counts() {
     let mut world = World::new();
@@ -286,7 +290,7 @@ fn only_complete_toa_among_random_options_counts() {
     world.serve();
     let (mut port, mut random) = (world.port(), StdRng::seed_from_u64(1));
     for number in 6000..6300 {
-        // Options of a kind that the kernel skips. Bytes inside them that look like a TOA must be ignored.
+        // Build options of a kind that the kernel skips. Bytes inside them that look like a TOA must be ignored.
         let mut options = Vec::new();
         for _ in 0..random.random_range(0..4) {
             let length = random.random_range(2..=10);

@@ -1,7 +1,7 @@
 //! Checks the result of applying a long pseudo-random history against the checksums in `tests/frames/FORMAT`.
 //!
-//! Members of two releases apply the same entries and must reach the same state. The first format's values are
-//! those of release 9c75bef.
+//! Directors that run different software releases apply the same Raft entries and must reach the same state. The
+//! checksums of the first format were produced by release 9c75bef.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -58,8 +58,9 @@ pub(crate) fn compare(format: u16, name: &str, sum: &Checksum) {
         .iter()
         .for_each(|byte| write!(text, "{byte:02x}").expect("writing to a String cannot fail"));
     if format == Format::NEWEST.0 && std::env::var_os("HOLDFAST_WRITE_FRAMES").is_some() {
-        std::fs::create_dir_all(folder.join(format.to_string())).expect("cannot create the folder");
-        std::fs::write(&file, format!("{text}\n")).expect("cannot write the file");
+        std::fs::create_dir_all(folder.join(format.to_string()))
+            .expect("cannot create the fixture directory");
+        std::fs::write(&file, format!("{text}\n")).expect("cannot write the checksum file");
     }
     let stored = std::fs::read_to_string(&file).unwrap_or_default();
     assert_eq!(

@@ -1,4 +1,5 @@
-//! Compares frames of every kind, in every layout, with the fixtures in `tests/frames`.
+//! Compares frames of every kind, in every layout, with the fixtures in `tests/frames`. A frame is an encoded message
+//! or record, and its layout is the format version that introduced its encoding.
 //!
 //! `tests/frames/1` was written by release 9c75bef and never changes. `HOLDFAST_WRITE_FRAMES=1` regenerates the files
 //! of the newest format. Do that only as long as no release writes that format.
@@ -40,7 +41,7 @@ impl Frame {
     }
 }
 
-/// The frames of one kind by name, as a file holds them.
+/// The frames of one kind by name, as stored in one fixture file.
 type Fixtures = BTreeMap<String, Vec<u8>>;
 
 fn file(format: u16, kind: Kind) -> PathBuf {
@@ -55,7 +56,10 @@ fn read(format: u16, kind: Kind) -> Fixtures {
         match line.strip_suffix(':') {
             Some(label) => name = label.to_owned(),
             None => {
-                let byte = |at| u8::from_str_radix(&line[at..at + 2], 16).expect("hex digits");
+                let byte = |at| {
+                    u8::from_str_radix(&line[at..at + 2], 16)
+                        .expect("a fixture line contains only hex digits")
+                };
                 let bytes = (0..line.len()).step_by(2).map(byte);
                 stored.entry(name.clone()).or_default().extend(bytes);
             }
@@ -77,8 +81,8 @@ fn write(format: u16, kind: Kind, frames: &Fixtures) {
         true => drop(std::fs::remove_file(file)),
         false => {
             std::fs::create_dir_all(file.parent().expect("the path has a parent"))
-                .expect("cannot create the folder");
-            std::fs::write(file, text).expect("cannot write the file");
+                .expect("cannot create the fixture directory");
+            std::fs::write(file, text).expect("cannot write the fixture file");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Tests which peers are admitted, and that a refused peer receives the reason.
+//! Tests which peers are admitted, and that a refused peer receives the reason. A peer is authenticated by the public
+//! key that is *pinned* for it in the member list.
 
 use std::sync::atomic::Ordering;
 
@@ -37,13 +38,14 @@ async fn forged_certificate_is_refused() {
     let mut info = honest.info.clone();
     (info.id, info.key_fingerprint) = (id(2), member.fingerprint());
     honest.network.set_members(&[honest.info.clone(), info]);
-    // The right name, in one case even signed by the cluster's CA, as an attacker with the CA's key could do.
+    // Both forged certificates have the right name. The second is even signed by the cluster's CA, as an attacker with
+    // the CA's key could do.
     for forger in [TestCa::of(ca.authority.cluster()).identity(2), ca.identity(2)] {
         let connection = dial(&raw_endpoint(Some(&forger), &ca), &honest, &ca).await;
         let reason = connection.closed().await.to_string();
         assert!(reason.contains("not the one pinned for director 2"), "{reason}");
     }
-    // The right certificate, but a different private key.
+    // This client presents the right certificate, but has a different private key.
     let key = rustls::crypto::ring::sign::any_ecdsa_type(&ca.identity(2).key()).unwrap();
     let presented = rustls::sign::CertifiedKey::new(member.chain(), key);
     let mut client = raw_client_config(None, &ca);
@@ -93,7 +95,7 @@ async fn a_certificate_for_another_cluster_or_director_is_refused() {
     let mut info = node.info.clone();
     (info.id, info.key_fingerprint) = (id(2), member.fingerprint());
     node.network.set_members(&[node.info.clone(), info]);
-    // Signed by the same CA, but for a different cluster ID.
+    // This certificate is signed by the same CA, but for a different cluster ID.
     let ca_pem = (ca.authority.certificate_pem(), ca.authority.key_pem());
     let foreign = Authority::load(ca_pem.0, &ca_pem.1, ClusterId::random()).unwrap();
     let foreign = raw_endpoint(Some(&TestCa { authority: foreign }.identity(2)), &ca);
@@ -101,7 +103,7 @@ async fn a_certificate_for_another_cluster_or_director_is_refused() {
     let reason = connection.closed().await.to_string();
     assert!(reason.contains("cluster"), "{reason}");
     until("the failure counter", || node.failures(HandshakeFailure::WrongName) == 1).await;
-    // A member whose hello names another director.
+    // This member's hello contains another director's ID.
     let impostor = raw_endpoint(Some(&member), &ca);
     let connection = dial(&impostor, &node, &ca).await;
     let hello = wire::Hello { director: id(3), purpose: wire::Purpose::Control };
@@ -143,7 +145,7 @@ async fn protocol_violation_closes_the_connection() {
         recv.read_to_end(100).await.unwrap();
         connection
     };
-    // An oversized message, a stream of an unknown kind, and a heartbeat on the log connection.
+    // Send an oversized message, a stream of an unknown kind, and a heartbeat on the log connection.
     for bytes in [
         [&[kind::MESSAGES], u32::MAX.to_be_bytes().as_slice()].concat(),
         vec![77],
@@ -231,7 +233,8 @@ async fn successor_at_peer_address_reports_removal() {
     let first = PeerInfo { id: id(1), key_fingerprint, ..successor.info.clone() };
     let known = [first, old.info.clone()];
     old.network.set_members(&known);
-    // It ignores the report while it does not know which IDs are allocated, and if the reporter's ID is not new.
+    // The old director ignores the removal report at first, because it has no record of the allocated IDs. It then
+    // still ignores the report while the reporter's ID is not newer than its own view.
     until("refusals", || old.failures(HandshakeFailure::KeyNotPinned) > 1).await;
     old.network.set_next_director_id(id(10));
     let refused = old.failures(HandshakeFailure::KeyNotPinned);

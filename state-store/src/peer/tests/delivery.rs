@@ -1,4 +1,4 @@
-//! Messages, requests and heartbeats between directors that are members.
+//! Tests the delivery of messages, requests and heartbeats between members of a cluster.
 
 use std::sync::atomic::Ordering;
 
@@ -46,7 +46,7 @@ async fn requests_are_answered_and_identify_the_sender() {
     let answer =
         nodes[0].network.request(id(2), TrafficClass::Log, large.clone(), TIMEOUT).await.unwrap();
     assert_eq!(answer.len(), large.len() + "re 1: ".len());
-    // Many at once.
+    // Send many requests concurrently.
     let many = (0..200).map(|_| request(0, 2, TrafficClass::Control, "x"));
     let answers = futures_util::future::join_all(many).await;
     assert!(answers.iter().all(|a| a.as_ref().is_ok_and(|a| a == "re 1: x")));
@@ -73,7 +73,7 @@ async fn failed_requests_report_their_cause() {
     let log = metrics.classes().find(|(name, _)| *name == "log").unwrap().1;
     assert_eq!(log.dropped_unsendable.load(Ordering::Relaxed), 2);
 
-    // A member that is unreachable.
+    // Add a member that is unreachable.
     let mut unreachable = nodes[1].info.clone();
     (unreachable.id, unreachable.address) = (id(3), (Ipv4Addr::LOCALHOST, 9).into());
     unreachable.key_fingerprint = ca.identity(3).fingerprint();
@@ -91,7 +91,7 @@ async fn full_queue_drops_and_counts_oldest_messages() {
     let node = Node::start_with(ca.identity(1), LOOPBACK, Recorder::new(), |config| {
         config.limits.log_queue = QueueLimits { messages: 10, bytes: 1_000 };
     });
-    // Its port is known, but it does not answer yet.
+    // The peer's port is reserved, but the peer does not answer yet.
     let port = std::net::UdpSocket::bind(LOOPBACK).unwrap();
     let address = port.local_addr().unwrap();
     let identity = ca.identity(2);

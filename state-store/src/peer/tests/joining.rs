@@ -31,7 +31,7 @@ async fn joiner_trusts_only_the_cluster_in_its_token() {
     let try_token = async |token: &JoinToken| {
         join(token, "secret".into(), TIMEOUT).await.unwrap_err().to_string()
     };
-    // Another authority; the same authority under another cluster id.
+    // Try a token with another CA, and then a token with the same CA but another cluster ID.
     let mut wrong = good.clone();
     wrong.authority[0] ^= 1;
     let error = try_token(&wrong).await;
@@ -41,7 +41,7 @@ async fn joiner_trusts_only_the_cluster_in_its_token() {
     wrong.cluster = ClusterId::random();
     let error = try_token(&wrong).await;
     assert!(error.contains("certificate"), "{error}");
-    // A server that presents the right CA certificate, although that CA did not sign its own certificate.
+    // This server presents the right CA certificate, but that CA did not sign the server's certificate.
     let forged = TestCa::of(ca.authority.cluster());
     let key = DirectorKey::generate().unwrap();
     let issued = forged.authority.sign(&key.request().unwrap(), id(1), SystemTime::now()).unwrap();
@@ -52,7 +52,7 @@ async fn joiner_trusts_only_the_cluster_in_its_token() {
     wrong.addresses = vec![impostor.info.address];
     let error = try_token(&wrong).await;
     assert!(error.contains("certificate"), "{error}");
-    // The secret was never sent to any of them.
+    // The secret was never sent to either server.
     assert!(node.recorder.joins.lock().is_empty() && impostor.recorder.joins.lock().is_empty());
 }
 

@@ -1,4 +1,4 @@
-//! Tests of starting, stopping and restarting peers.
+//! Tests starting, stopping and restarting the transport of peers.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -41,8 +41,8 @@ async fn quick_restart_is_detected_by_stateless_reset() {
     let key = DirectorKey::generate().unwrap();
     let issued = ca.authority.sign(&key.request().unwrap(), id(2), SystemTime::now()).unwrap();
     let identity = Identity::new(&key, &issued.chain_pem).unwrap();
-    // The "crash": an endpoint whose answers stop and whose port is taken over by another one with
-    // the same identity, without any close in between.
+    // To simulate the crash, this endpoint stops answering without closing its connections. Another endpoint with the
+    // same identity then takes over its port.
     let port = std::net::UdpSocket::bind(LOOPBACK).unwrap();
     let address = port.local_addr().unwrap();
     let server = tls::Tls::new(&identity).unwrap().server;
@@ -66,7 +66,7 @@ async fn quick_restart_is_detected_by_stateless_reset() {
         )
         .unwrap()
     });
-    // Answers hellos, and nothing else.
+    // The endpoint answers hellos and nothing else.
     crashing.spawn(async move {
         while let Some(incoming) = endpoint.accept().await {
             tokio::spawn(async move {
@@ -266,7 +266,7 @@ async fn renewed_certificate_is_used_for_new_connections() {
     let key = DirectorKey::generate().unwrap();
     let sign = |now| ca.authority.sign(&key.request().unwrap(), id(1), now).unwrap();
     let day = Duration::from_secs(24 * 60 * 60);
-    // Issued long ago: expired by now.
+    // The old certificate was issued 100 days ago and has expired.
     let old = Identity::new(&key, &sign(SystemTime::now() - 100 * day).chain_pem).unwrap();
     let new = Identity::new(&key, &sign(SystemTime::now()).chain_pem).unwrap();
     let node = Node::start(old);

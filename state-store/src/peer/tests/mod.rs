@@ -1,4 +1,5 @@
-//! Real sockets on loopback: several networks in one process, ports chosen by the kernel.
+//! Provides the fixtures for the transport's tests. Several transports run in one process, on real loopback sockets
+//! whose ports the kernel chooses.
 
 mod admission;
 mod delivery;
@@ -102,7 +103,8 @@ impl Recorder {
     }
 }
 
-/// A recorder's handler. It echoes each request with a `re` prefix, except `never`, which it leaves unanswered.
+/// The handler that fills a recorder. It echoes each request with the prefix `re`, but never answers the request
+/// `never`.
 struct RecordingHandler(Arc<Recorder>);
 
 impl Inbound for RecordingHandler {
@@ -162,7 +164,7 @@ impl Inbound for RecordingHandler {
     }
 }
 
-/// A network, its recorder, and its entry for the member lists of others.
+/// A test director: its transport, its recorder, and its entry for the member lists of other directors.
 struct Node {
     network: Network,
     recorder: Arc<Recorder>,
@@ -215,13 +217,13 @@ impl Node {
     }
 }
 
-/// Introduces all nodes to each other.
+/// Gives every node a member list that contains all nodes.
 fn introduce(nodes: &[&Node]) {
     let infos: Vec<PeerInfo> = nodes.iter().map(|node| node.info.clone()).collect();
     nodes.iter().for_each(|node| node.network.set_members(&infos));
 }
 
-/// `count` nodes that are connected, numbered from 1.
+/// Starts `count` nodes, numbered from 1, and waits until they are connected.
 async fn connected(count: u32) -> (TestCa, Vec<Node>) {
     let ca = TestCa::new();
     let nodes: Vec<Node> = (1..=count).map(|n| Node::start(ca.identity(n))).collect();

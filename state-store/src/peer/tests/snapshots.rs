@@ -10,7 +10,7 @@ fn pattern(length: usize) -> Vec<u8> {
     (0..length).map(|i| (i % 251) as u8).collect()
 }
 
-/// Chunks of this size.
+/// Splits the bytes into a stream of chunks of this size.
 fn chunked(
     bytes: &[u8],
     size: usize,
@@ -23,7 +23,7 @@ fn chunked(
 async fn snapshots_arrive_whole() {
     let (_ca, nodes) = connected(2).await;
     let bytes = pattern(5 << 20);
-    // Small chunks, and one chunk that has to be split.
+    // Send small chunks first, and then one chunk that is so large that it has to be split.
     for size in [10_000, 5 << 20] {
         let sent = nodes[0].network.send_snapshot(id(2), "shard 7".into(), chunked(&bytes, size));
         sent.await.unwrap();
@@ -85,7 +85,7 @@ async fn refusal_reason_reaches_the_sender() {
     let refuser = Recorder::with(OnSnapshot::Refuse);
     let refuser = Node::start_with(ca.identity(2), LOOPBACK, refuser, |_| {});
     introduce(&[&sender, &refuser]);
-    // Small, so that all is sent before the refusal; and large, so that it is refused halfway.
+    // The small snapshot is sent completely before the refusal. The large snapshot is refused halfway.
     for length in [10, 30 << 20] {
         let chunks = chunked(&pattern(length), 100_000);
         let error = sender.network.send_snapshot(id(2), "h".into(), chunks).await.unwrap_err();
@@ -131,6 +131,6 @@ async fn snapshot_rate_is_limited() {
     let since = Instant::now();
     let chunks = chunked(&pattern(2_000_000), 50_000);
     sender.network.send_snapshot(id(2), "h".into(), chunks).await.unwrap();
-    // 2 MB at 4 MB/s, less the burst of 0.1 s.
+    // Sending 2 MB at 4 MB/s takes 0.5 s, minus 0.1 s for the initial burst.
     assert!(since.elapsed() > Duration::from_millis(380), "{:?}", since.elapsed());
 }

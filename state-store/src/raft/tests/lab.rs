@@ -1,4 +1,5 @@
-//! Replicas on disks that stall and crash, over a network in memory.
+//! Provides the fixture for the Raft tests: replicas whose disks can stall and crash, connected by an in-memory
+//! network.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -33,24 +34,25 @@ use crate::transport::Transport;
 pub const GROUP: u16 = 3;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What was applied, by index. Shared with the test.
+/// The data of each applied entry, by index. The state machine shares it with the test.
 pub type Applied = Arc<Mutex<BTreeMap<u64, Vec<u8>>>>;
 
-/// Remembers every entry.
+/// A state machine that stores every entry.
 #[derive(Default)]
 pub struct MemoryMachine {
     pub applied: Applied,
     pub members: Arc<Mutex<Vec<MemberView>>>,
     pub attached: Arc<AtomicBool>,
-    /// The generation and first replica that `form` returns.
+    /// The generation and first replica that `Machine::target_generation` returns.
     pub target_generation: Arc<Mutex<Option<(u32, u64)>>>,
     pub dirty: Vec<u64>,
     pub replaced: bool,
-    /// A clock (ms) that advances whenever the machine builds an image or sends its state to a sink.
+    /// A clock (ms) that advances whenever the state machine builds a snapshot image or sends its whole state to a
+    /// sink.
     pub slow: Option<Arc<AtomicU64>>,
 }
 
-/// How far (ms) each of those operations advances the `slow` clock.
+/// The time (ms) by which building an image or syncing a sink advances the `slow` clock.
 pub const SLOW_MS: u64 = 300;
 
 impl MemoryMachine {
@@ -378,7 +380,8 @@ impl Lab {
         }
     }
 
-    /// Proposes until all replicas have applied an entry. It retries because a leadership transfer may be in progress.
+    /// Proposes until all replicas have applied an entry. Retries are needed because a leadership transfer may be in
+    /// progress.
     pub fn wait_for_progress(&mut self) {
         let started = Instant::now();
         loop {

@@ -1,4 +1,4 @@
-//! Tests of replicas whose disks stall, fail and recover.
+//! Tests Raft replicas whose disks stall, fail and recover.
 
 pub mod lab;
 mod recover;
@@ -25,7 +25,7 @@ use crate::storage::gate::Gate;
 use crate::storage::{self, Batch, Database, Tag};
 use lab::{GROUP, Lab, MemoryMachine};
 
-/// Rounds of faults.
+/// The number of rounds in the test with random faults.
 const ROUNDS: u32 = 100;
 
 /// Stalls one disk for two seconds while entries are proposed. Checks that the other replicas make progress, that there
@@ -143,7 +143,7 @@ fn replica_missing_acknowledged_entries_halts() {
 fn sole_voter_is_silent_until_vote_is_written() {
     let mut lab = Lab::idle(3);
     lab.start(1);
-    // The replica campaigns on a tick, so the disk stalls before that.
+    // The replica campaigns only at a later tick, so the disk stalls before the election.
     lab.node(1).db.gate.set(Gate::Stalled);
     lab.until("the replica is elected", |lab| lab.is_leader(1));
     let started = Instant::now();
@@ -207,8 +207,8 @@ fn stored_hard(db: &Database) -> HardState {
     hard
 }
 
-/// Truncating the log after a checkpoint also writes the vote of that moment. No other thread can reorder that write
-/// after a newer vote.
+/// Truncating the log after a checkpoint also writes the current vote. That write must not reach the disk after the
+/// write of a newer vote.
 #[test]
 fn checkpoint_never_restores_an_older_vote() {
     let dir = tempfile::tempdir().unwrap();
@@ -263,7 +263,7 @@ fn election_timeouts_derive_from_the_seed() {
         let mut group =
             Group::open(&db, replica_key, &config, |_| Ok(MemoryMachine::default())).unwrap();
         let mut timeout = |term| {
-            // raft-rs draws one of its own.
+            // raft-rs draws a timeout of its own here, which `tick` must override.
             group.raw.raft.become_follower(term, 0);
             group.tick();
             group.raw.raft.randomized_election_timeout()

@@ -1,4 +1,5 @@
-//! Tests of re-creating the control group from one replica, with crashes before, during and after the recovery.
+//! Tests re-creating the control group from one replica, with crashes before, during and after the recovery. Each
+//! re-creation starts a new *generation* of the group.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +33,7 @@ impl Peers for NoPeers {
     fn send_snapshot(&self, _: DirectorId, _: Address, _: Bytes, _: Bytes) {}
 }
 
-/// The disk of one of three voters. Its log ends with a token that it has not applied.
+/// Creates the disk of one of three voters. The log ends with an unapplied entry that issues a join token.
 fn disk() -> SimulatedDisk {
     let disk = SimulatedDisk::new();
     let db = disk.database();

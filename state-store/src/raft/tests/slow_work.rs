@@ -1,5 +1,7 @@
-//! Tests of groups with so many sessions that building an image takes longer than three heartbeats, and with more
-//! changes than the link to their leader can carry.
+//! Tests Raft groups under load. Either a group has so many sessions that building a snapshot image takes longer than
+//! three heartbeats, or it has more changes than the link to its leader can carry.
+//!
+//! The *sink* receives a group's applied session changes, and the *feed* queues the changes that wait to be proposed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,11 +36,11 @@ struct TestPeers {
     clock: Arc<AtomicU64>,
     outgoing: Mutex<Vec<Input>>,
     last_heartbeats: Mutex<BTreeMap<(u16, u64), u64>>,
-    /// The longest silence of a leader (ms).
+    /// The longest gap between two heartbeats of a leader (ms).
     silence: AtomicU64,
     from: u32,
     congested: AtomicBool,
-    /// Batches of changes that went to a leader.
+    /// The number of batches of changes that were forwarded to a leader.
     forwarded: AtomicU64,
 }
 
@@ -137,7 +139,7 @@ impl Pair {
         self.members.lock().push(MemberView { replica, live: true, serving: true });
     }
 
-    /// The second director becomes a learner of all groups, and catches up.
+    /// Adds the second director as a learner of all groups, and waits until it has caught up.
     fn add_learner(&mut self) {
         self.add_member(2);
         self.until("all groups have caught up", |pair| {
@@ -174,7 +176,7 @@ impl Pair {
         }
     }
 
-    /// Asserts that the leader was never silent for as long as an election timeout.
+    /// Asserts that every gap between the leader's heartbeats was shorter than an election timeout.
     fn assert_heartbeats_continued(&self) {
         let silence =
             Duration::from_millis(self.directors[0].peers.silence.load(Ordering::Relaxed));

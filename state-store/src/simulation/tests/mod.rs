@@ -1,4 +1,4 @@
-//! Replicas on simulated disks and a simulated network, stepped directly by the tests.
+//! Tests Raft replicas on simulated disks and a simulated network. The tests step the drivers directly.
 
 mod switch;
 
@@ -83,10 +83,10 @@ struct World {
     form: Arc<Mutex<Option<(u32, u64)>>>,
     next_replica: u64,
     cut: BTreeSet<(DirectorId, DirectorId)>,
-    /// Per mille of messages that are lost.
+    /// The number of messages per thousand that are lost.
     loss: u32,
     sync_entries: bool,
-    /// Everything that was ever applied.
+    /// Every entry that any replica has ever applied, by index.
     acknowledged: BTreeMap<u64, Vec<u8>>,
     proposed: u64,
     trace: DefaultHasher,
@@ -176,7 +176,7 @@ impl World {
         director.driver = Some(Driver::new(config, vec![group], disk, peers, routes, None, now));
     }
 
-    /// Crashes the process, or with `machine` the whole machine, and restarts it a second later.
+    /// Crashes the process, or the whole machine if `machine` is set, and restarts the director a second later.
     fn crash(&mut self, at: usize, machine: bool, new_replica: bool) {
         let left = self.directors[at].disk.unsynced();
         let left = self.random.random_range(0..=left);

@@ -1,4 +1,5 @@
-//! Crashes the machine at every write around the cluster's switch to a newer format.
+//! Crashes the machine at every write around the cluster's switch to a newer format. The format is the version of the
+//! data that directors store and exchange.
 
 use holdfast_schema::cluster::{ControlCommand, PlannedKind, RequestId};
 use holdfast_schema::format::Format;
@@ -49,8 +50,8 @@ impl SoleDirector {
         SoleDirector { disk: disk.clone(), driver, published, now }
     }
 
-    /// Proposes a command and waits for the outcome. Returns false if the budget of `writes` runs out first, which is
-    /// where the machine crashes.
+    /// Proposes a command and waits for the outcome. Returns false if the budget of `writes` runs out first. The test
+    /// crashes the machine at that point.
     fn propose(&mut self, request: u128, command: ControlCommand, writes: &mut usize) -> bool {
         let mut outcome = self.published.wait_for(RequestId(request));
         let proposal = Proposal { request: RequestId(request), command, incarnation: 0 };
@@ -92,7 +93,7 @@ fn crash_during_switch_leaves_old_or_new_format() {
     let (mut stops, mut old, mut new) = (0, 0, 0);
     let mut unlimited = usize::MAX;
     for stop in 0.. {
-        // How many of the unsynced writes happen to survive.
+        // Try every possible number of unsynced writes that survive the crash.
         for surviving in 0.. {
             let mut record = Cluster::new().record;
             record.cluster.format = Format::FIRST;
@@ -136,7 +137,7 @@ fn crash_during_switch_leaves_old_or_new_format() {
             } else {
                 old += 1
             }
-            // The cluster continues from there.
+            // The cluster must accept the remaining commands after the crash.
             for (n, command) in commands().into_iter().enumerate().skip(kept) {
                 assert!(director.propose(n as u128, command, &mut unlimited));
             }

@@ -14,7 +14,7 @@ use nix::sys::time::{TimeVal, TimeValLike};
 
 use super::world::TIMEOUT;
 
-/// One end of a link.
+/// A packet socket on one end of a link.
 pub struct Port(File);
 
 /// A packet received from the backend.
@@ -22,7 +22,7 @@ pub struct Port(File);
 pub struct Reply {
     pub from: SocketAddr,
     pub to: SocketAddr,
-    /// TCP: sequence and acknowledgement number, SYN, RST, options.
+    /// For TCP: the sequence number, the acknowledgement number, the SYN and RST flags, and the options.
     pub tcp: Option<(u32, u32, bool, bool, Vec<u8>)>,
     pub payload: Vec<u8>,
 }
@@ -62,7 +62,7 @@ impl Port {
     /// Opens a packet socket on an interface in a namespace.
     pub fn open(namespace: &str, interface: &str) -> Port {
         let (namespace, interface) = (namespace.to_owned(), interface.to_owned());
-        // Use a separate thread, because the thread stays in that namespace.
+        // Use a separate thread, because `setns` leaves the calling thread in that namespace.
         let opened = std::thread::spawn(move || {
             let file = File::open(format!("/run/netns/{namespace}")).unwrap();
             setns(file, CloneFlags::CLONE_NEWNET).unwrap();
@@ -89,7 +89,7 @@ impl Port {
         self.0.write_all(&[&head, &ether_type.to_be_bytes()[..], packet].concat()).unwrap();
     }
 
-    /// The next packet from the backend that matches `is_meant`, or `None` if none arrives within `timeout`.
+    /// The next packet from the backend that `is_match` accepts, or `None` if no such packet arrives within `timeout`.
     pub fn receive(
         &mut self,
         timeout: std::time::Duration,
@@ -140,7 +140,7 @@ impl Connection {
             next_options: options.to_vec(),
         };
         port.send(&wrap(connection.segment(true, &[2, 4, 0x05, 0xb4], &[])));
-        let reply = connection.receive(port).expect("no SYN-ACK");
+        let reply = connection.receive(port).expect("the backend sent no SYN-ACK");
         let (seq, ack, syn, reset, options) = reply.tcp.unwrap();
         assert!(syn && !reset && ack == 1001, "expected a SYN-ACK for the SYN");
         assert_eq!(options[..2], [2, 4], "the MSS is the first option");
@@ -186,7 +186,7 @@ impl Connection {
         port.send(&wrap(self.segment(false, &options, b"?")));
         self.next_seq += 1;
         loop {
-            let reply = self.receive(port).expect("no answer");
+            let reply = self.receive(port).expect("the server did not answer");
             let (seq, _, _, reset, _) = reply.tcp.unwrap();
             assert!(!reset, "the connection was reset");
             if !reply.payload.is_empty() && seq == self.next_ack {

@@ -1,4 +1,4 @@
-//! An ordinary server without Holdfast support, which reports the client address that it sees.
+//! Implements an ordinary server without Holdfast support, which reports the client address that it sees.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream, UdpSocket};
@@ -7,9 +7,9 @@ use std::os::fd::AsRawFd;
 /// The environment variable that is set when the test binary is started as a server.
 pub const SERVE_VARIABLE: &str = "HF_SERVE";
 pub const READY: &str = "serving";
-/// For IPv4 clients only.
+/// The port of the server for IPv4 clients only.
 pub const IPV4_PORT: u16 = 8001;
-/// For both families.
+/// The port of the server for both IPv4 and IPv6 clients.
 pub const DUAL_PORT: u16 = 8002;
 
 /// Reads an IP-level socket option of up to 20 bytes. Returns it in hex, or the error number.

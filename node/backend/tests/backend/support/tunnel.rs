@@ -21,7 +21,7 @@ pub enum Kind {
 pub const KINDS: [Kind; 6] =
     [Kind::Ipip, Kind::Gre, Kind::GreLong, Kind::Gue1, Kind::Gue0, Kind::Gue0Long];
 
-/// An IP header of the addresses' family. The class has DSCP and ECN.
+/// Builds an IP header for the family of the addresses. `class` holds the DSCP and ECN bits.
 pub fn header(from: IpAddr, to: IpAddr, protocol: IpNumber, class: u8, length: usize) -> Vec<u8> {
     let mut bytes = Vec::new();
     match (from, to) {
@@ -50,7 +50,7 @@ pub fn header(from: IpAddr, to: IpAddr, protocol: IpNumber, class: u8, length: u
     bytes
 }
 
-/// The packet in a tunnel of this kind between two addresses.
+/// Encapsulates the packet in a tunnel of this kind between two addresses.
 pub fn wrap(kind: Kind, from: IpAddr, to: IpAddr, class: u8, packet: &[u8]) -> Vec<u8> {
     let is_ipv4 = packet[0] >> 4 == 4;
     let inner = if is_ipv4 { IpNumber::IPV4 } else { IpNumber::IPV6 };
@@ -78,7 +78,7 @@ pub fn wrap(kind: Kind, from: IpAddr, to: IpAddr, class: u8, packet: &[u8]) -> V
     [header(from, to, protocol, class, rest.len()), rest].concat()
 }
 
-/// A datagram.
+/// Builds an IP packet with a UDP datagram.
 pub fn datagram(from: (IpAddr, u16), to: (IpAddr, u16), payload: &[u8]) -> Vec<u8> {
     let builder = match (from.0, to.0) {
         (IpAddr::V4(a), IpAddr::V4(b)) => PacketBuilder::ipv4(a.octets(), b.octets(), 64),

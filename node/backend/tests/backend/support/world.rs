@@ -1,5 +1,5 @@
-//! Two namespaces: the backend, which runs the real binary, and the rest of the network, where a test sends and
-//! receives raw frames.
+//! Sets up the two network namespaces of a test. The backend's namespace runs the real binary. In the other namespace,
+//! which represents the rest of the network, the test sends and receives raw frames.
 
 use std::fs;
 use std::io::Read;
@@ -30,7 +30,7 @@ pub struct World {
     name: String,
     cgroup: PathBuf,
     folder: tempfile::TempDir,
-    /// The folder of the pins. Another name makes another, independent installation.
+    /// The name of the directory for pinned BPF objects. A different name gives an independent installation.
     pub installation: &'static str,
     agent: Option<Child>,
     servers: Vec<Child>,
@@ -46,7 +46,7 @@ fn run(command: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Polls until `run_command` returns a value.
+/// Calls `poll` until it returns a value.
 pub fn wait_for<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let started = Instant::now();
     loop {
@@ -70,7 +70,8 @@ impl World {
         let name = format!("hf-b{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap();
         let unified = mounts.lines().find(|line| line.split(' ').nth(2) == Some("cgroup2"));
-        let unified = unified.expect("no cgroup v2").split(' ').nth(1).unwrap();
+        let unified =
+            unified.expect("no cgroup v2 hierarchy is mounted").split(' ').nth(1).unwrap();
         let world = World {
             cgroup: Path::new(unified).join(&name),
             name,
@@ -110,7 +111,7 @@ impl World {
         self.folder.path().join("backend.toml")
     }
 
-    /// The usual facts; all VIPs are served in this mode.
+    /// Writes the default facts (the cluster description that the daemon reads), with all VIPs in this forwarding mode.
     pub fn write_facts(&self, mode: &str) {
         let vip = |address: &str, protocol: &str| json!({ "address": address, "protocol": protocol, "port": 80, "mode": mode });
         self.write_facts_json(&json!({
@@ -139,7 +140,8 @@ impl World {
         fs::write(self.config(), text).unwrap();
     }
 
-    /// A command on the backend, in its cgroup. `ip netns exec` would hide the cgroups.
+    /// Builds a command that runs in the backend's namespace and cgroup. It uses `nsenter`, because `ip netns exec`
+    /// would hide the cgroups.
     fn on_backend(&self, program: &Path) -> Command {
         self.in_namespace("be", program)
     }
@@ -155,7 +157,8 @@ impl World {
         command
     }
 
-    /// The real program with these arguments, and with only the capabilities of its systemd unit.
+    /// Builds a command that runs the real binary with these arguments, and with only the capabilities of its systemd
+    /// unit.
     fn agent(&self, arguments: &[&str]) -> Command {
         let mut command = self.on_backend(Path::new("setpriv"));
         command.args(["--bounding-set=-all,+bpf,+net_admin,+perfmon", "--inh-caps=-all", PROGRAM]);
@@ -173,7 +176,7 @@ impl World {
         (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
     }
 
-    /// `status --json`.
+    /// Runs `status --json` and parses the output.
     pub fn status(&self) -> Value {
         let (code, output, errors) = self.run_command(&["status", "--json"]);
         assert_eq!(code, 0, "{errors}");
@@ -234,7 +237,7 @@ impl World {
         self.serve_in("ct");
     }
 
-    /// Runs an ignored test of this program on the backend, below the BPF programs' cgroup.
+    /// Runs an ignored test of this program on the backend, in the cgroup to which the BPF programs are attached.
     pub fn run_test(&self, name: &str) {
         let mut command = self.on_backend(&std::env::current_exe().unwrap());
         let output = command.args(["--exact", name, "--ignored"]).output().unwrap();
@@ -263,16 +266,17 @@ impl World {
         Port::open(&format!("{}-net", self.name), "l0")
     }
 
-    /// A connection from the backend to itself, as a process with pipes.
+    /// Starts a process that connects from the backend to the backend itself, and relays the connection through its
+    /// pipes.
     pub fn pipe(&self, address: &str) -> Child {
         let (host, port) = address.rsplit_once(':').unwrap();
-        // bash opens connections by itself.
+        // bash can open TCP connections without another program.
         let script = format!("exec 3<>/dev/tcp/{host}/{port}; head -n 2 >&3; exec cat <&3");
         let mut command = self.on_backend(Path::new("bash"));
         command.args(["-c", &script]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap()
     }
 
-    /// A shell command in the backend's namespace.
+    /// Runs a shell command in the backend's namespace.
     pub fn shell(&self, command: &str) -> String {
         run(&format!("nsenter --net=/run/netns/{}-be sh -c '{command}'", self.name))
     }

@@ -1,4 +1,4 @@
-//! The cluster's state, and the configuration in it.
+//! Builds the sample cluster state and configuration for the frame fixtures.
 
 use holdfast_schema::bucket::{BucketKey, ShardTable};
 use holdfast_schema::cluster::*;
@@ -49,7 +49,8 @@ impl Samples {
             group: format!("g{n}"),
             replicate_after: nth_wrapping(&replicate, n),
             idle_timeout_ms: 900_000 + n as u32,
-            // These fields are adjacent, so offset their variants to make a swap detectable.
+            // These two fields are adjacent. Give them different variant numbers, so that swapping the fields changes
+            // the bytes.
             unknown_session: nth_wrapping(&unknown, n),
             new_udp: nth_wrapping(&new_udp, n + 1),
             options: nth_wrapping(&options, n),

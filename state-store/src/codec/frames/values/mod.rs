@@ -1,5 +1,5 @@
-//! The values in the stored frames. They cover every enum variant, and neighbouring fields have different values so
-//! that swapping two fields is detected.
+//! Builds the sample values that the frame fixtures encode. The samples cover every enum variant, and neighbouring
+//! fields have different values so that swapping two fields is detected.
 //!
 //! Structs are written out whole and enums go through [`each!`], so a new field or variant does not compile
 //! until it has a value here.
@@ -89,7 +89,7 @@ impl Samples {
         }))
     }
 
-    /// The frames of a kind.
+    /// The sample frames of one kind.
     pub fn frames(&self, kind: Kind) -> Vec<Frame> {
         fn one<T: super::Value>(value: T) -> Vec<Frame> {
             vec![Frame::of("all", value)]
@@ -261,7 +261,7 @@ impl Samples {
         Proposal { request: RequestId(3 << 90 | 4), command, incarnation: 5 }
     }
 
-    /// The entries other than commands. Each command has its own frame.
+    /// The control group's log entries other than commands. Commands are left out because each has its own frame.
     fn entries(&self) -> Vec<(&'static str, ControlEntry)> {
         let command = nth_wrapping(&values(self.commands()), 0);
         let mut entries = each!(self.0, ControlEntry {
