@@ -1,4 +1,4 @@
-//! A director's admin API, as far as the scenario needs it; and its metrics.
+//! A minimal client that reads a director's status from its admin API and fetches its metrics.
 
 use std::io::{Read, Write};
 use std::net::SocketAddr;
@@ -15,7 +15,7 @@ use tokio::net::UnixStream;
 
 const DEADLINE: Duration = Duration::from_secs(3);
 
-/// `GET /v1/status`.
+/// Requests `GET /v1/status` from the admin API at `socket`.
 pub async fn status(socket: &Path) -> Result<Status> {
     let body = match tokio::time::timeout(DEADLINE, get(socket, "/v1/status")).await {
         Ok(body) => body?,
@@ -63,13 +63,13 @@ pub fn fetch(address: SocketAddr, path: &str) -> Result<String> {
     Ok(body.to_owned())
 }
 
-/// Sums a metric's samples in a Prometheus exposition, excluding those that contain `without`. `None` if the metric
-/// is absent.
+/// Sums a metric's samples in a Prometheus exposition, excluding samples whose labels contain `excluded_label`. Returns
+/// `None` if the metric is absent.
 pub fn sum_of(exposition: &str, metric: &str, without: Option<&str>) -> Option<f64> {
     let mut sum = None;
     for line in exposition.lines() {
         let Some(rest) = line.strip_prefix(metric) else { continue };
-        // The name has to end here: a longer one is another metric.
+        // The metric name must end here. A longer name belongs to another metric.
         let (labels, value) = match rest.chars().next() {
             Some('{') => rest.rsplit_once('}').unwrap_or(("", "")),
             Some(' ') => ("", rest),

@@ -1,5 +1,5 @@
-//! The lab's two clocks: the monotonic clock, used for all evaluation, and the wall clock, used by the timestamps of
-//! BIRD and `ip monitor`.
+//! Reads the monotonic clock and the wall clock, and converts between them. All evaluation uses the monotonic clock,
+//! but BIRD and `ip monitor` write wall-clock timestamps.
 
 use nix::time::{ClockId, clock_gettime};
 

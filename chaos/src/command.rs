@@ -1,4 +1,4 @@
-//! Running the tools that the lab is made with: `ip`, `nft`, `ethtool`, `birdc`, `holdfast`.
+//! Runs external tools, such as `ip`, `nft`, `ethtool`, `birdc` and `holdfast`, with a timeout.
 
 use std::ffi::OsStr;
 use std::process::Stdio;
@@ -38,11 +38,11 @@ pub fn in_netns(netns: &str, argv: &[&str]) -> Vec<String> {
 /// How a command ended.
 #[derive(Debug)]
 pub struct CommandOutput {
-    /// Its exit code; -1 if a signal ended it.
+    /// The exit code, or -1 if a signal ended the command.
     pub code: i32,
-    /// Its standard output.
+    /// The command's standard output.
     pub stdout: String,
-    /// Its standard error.
+    /// The command's standard error.
     pub stderr: String,
 }
 
@@ -98,7 +98,7 @@ pub async fn run<S: AsRef<OsStr>>(argv: &[S]) -> Result<String> {
     run_within(argv, None, DEFAULT_TIMEOUT).await
 }
 
-/// Runs the lines of an `ip -batch` in a namespace (or in ours); stops at the first that fails.
+/// Runs `lines` with `ip -batch`, in `netns` or else in the current namespace. Stops at the first line that fails.
 pub async fn ip_batch(netns: Option<&str>, lines: &str) -> Result<String> {
     let mut argv = vec!["ip"];
     if let Some(netns) = netns {

@@ -1,4 +1,7 @@
 //! Checks the lab's requirements on this machine, and suggests a remedy for each one that is missing.
+//!
+//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
+//! namespaces on one host.
 
 use std::time::Duration;
 
@@ -7,11 +10,11 @@ use anyhow::Result;
 use crate::command::{DEFAULT_TIMEOUT, find, run, run_in, run_unchecked};
 use crate::lab::down;
 
-/// Something that is missing: one sentence, with the remedy.
+/// An unmet requirement, described in one sentence together with its remedy.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Finding(pub String);
 
-/// Programs, and the Debian package that brings each.
+/// The required programs, each with its Debian package and its purpose.
 const PROGRAMS: [(&str, &str, &str); 9] = [
     ("ip", "iproute2", "creates namespaces and links"),
     ("ss", "iproute2", "lists listening sockets"),

@@ -1,10 +1,10 @@
-//! Output files. They are written whole and are owned by the user who invoked sudo.
+//! Writes output files and saves logs. Under sudo, the files are owned by the user who invoked sudo.
 
 use std::path::Path;
 
 use anyhow::{Context, Result};
 
-/// Writes a file. Under sudo it is given to the user who called it, not left to root.
+/// Writes a file. Under sudo, the invoking user becomes the file's owner.
 pub fn write_as_sudo_user(file: &Path, text: &str) -> Result<()> {
     std::fs::write(file, text).with_context(|| format!("writing {}", file.display()))?;
     chown_to_sudo_user(file);
@@ -21,17 +21,17 @@ pub fn remove(file: &Path) -> Result<()> {
     }
 }
 
-/// Under sudo, gives a file or folder to the user who called it.
+/// Under sudo, makes the invoking user the owner of a file or directory.
 pub fn chown_to_sudo_user(path: &Path) {
     let id = |name: &str| std::env::var(name).ok()?.parse::<u32>().ok();
     if let (Some(uid), Some(gid)) = (id("SUDO_UID"), id("SUDO_GID")) {
-        // A file system without owners is no reason to fail.
+        // Ignore errors, because some file systems do not support ownership.
         std::os::unix::fs::chown(path, Some(uid), Some(gid)).ok();
     }
 }
 
-/// A folder that version control ignores, for logs of runs that failed: beside the build, if this
-/// program was built by cargo.
+/// The directory for the logs of failed runs. It is inside cargo's target directory, which version control ignores.
+/// Returns `None` if this program does not run from a target directory.
 pub fn saved_logs_dir() -> Option<std::path::PathBuf> {
     let exe = std::env::current_exe().ok()?;
     let build = exe.parent()?.parent()?;

@@ -1,9 +1,9 @@
-//! Runs work so that cleanup can follow an error, a panic or Ctrl-C.
+//! Runs a task and catches errors, panics and termination signals, so that the caller can always clean up.
 
 use anyhow::{Result, anyhow};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// How work ended.
+/// How the task ended.
 #[derive(Debug)]
 pub enum Outcome<T> {
     /// The work completed. A panic is reported as an error.
@@ -31,7 +31,7 @@ pub async fn run_interruptible<T: 'static>(
         () = wait_for_signal(&mut hangup) => 129,
     };
     task.abort();
-    // Waits until everything the work held is dropped.
+    // Wait until the aborted task has dropped all its resources.
     task.await.ok();
     Ok(Outcome::Interrupted(code))
 }

@@ -1,4 +1,7 @@
 //! `holdfast-chaos`: creates a lab, generates traffic, injects faults and evaluates the results.
+//!
+//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
+//! namespaces on one host.
 #![forbid(unsafe_code)]
 
 mod admin;
@@ -24,7 +27,7 @@ use interrupt::{Outcome, run_interruptible};
 use lab::{LabSpec, describe, down, leftovers};
 use tokio::task::LocalSet;
 
-/// The exit code of a run that could not begin: it is neither a failure nor a run without a result.
+/// The exit code of a run that could not start. It differs from the codes for failed and inconclusive runs.
 pub const EXIT_SETUP_FAILED: u8 = 3;
 
 fn main() -> ExitCode {
@@ -134,7 +137,7 @@ async fn check_requirements() -> Result<()> {
 
 fn lab_spec(options: &LabOptions, cluster: bool) -> Result<LabSpec> {
     let own_directory = || -> Result<PathBuf> {
-        let exe = std::env::current_exe().context("the path of this program")?;
+        let exe = std::env::current_exe().context("cannot determine the path of this program")?;
         Ok(exe.parent().context("the path of this program has no directory")?.to_owned())
     };
     Ok(LabSpec {
@@ -181,7 +184,7 @@ async fn lab_up(up: LabUp) -> Result<ExitCode> {
             println!("The consoles are at {consoles}");
         }
         match owner {
-            // From now on the lab does not count as left behind.
+            // Mark the lab as persistent, so that it is not considered stale after this process exits.
             None => running_plan.persistent = true,
             Some(owner) => {
                 ensure!(

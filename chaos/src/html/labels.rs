@@ -1,4 +1,4 @@
-//! Places the labels of a timeline so that they do not overlap. Pure.
+//! Places the labels of the report's timeline chart so that they do not overlap.
 
 use super::scale::Linear;
 use super::spans::Span;
@@ -6,10 +6,10 @@ use super::svg::text_width;
 use super::timeline::{LEFT, MAX_ROWS, RIGHT};
 use crate::scenario::report::Fault;
 
-/// How many rows of names the faults have.
+/// The number of rows available for fault labels.
 const LABEL_ROWS: usize = 3;
 
-/// For each fault the row of its label, and whether there is room for more than its number.
+/// Returns each fault's label row, and whether the full label fits. If it does not, only the fault's number is shown.
 pub fn label_rows(faults: &[Fault], x: &Linear) -> Vec<(usize, bool)> {
     let mut taken = [f64::MIN; LABEL_ROWS];
     let mut rows = Vec::new();

@@ -1,4 +1,8 @@
-//! The section about lost connections. They are grouped by cause, and each group can be expanded into a list.
+//! Renders the report's section about lost connections. The connections are grouped by cause, and each group can be
+//! expanded into a list.
+//!
+//! A step is one injected fault or planned change. A connection is lost by silence if its data is overdue for longer
+//! than a limit.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -15,7 +19,8 @@ const MAX_EXPANDED: usize = 50;
 enum LossClass {
     /// The loss is not permitted.
     NotPermitted,
-    /// Its age group has more losses than permitted, and the excess cannot be attributed to particular connections.
+    /// The connection's age group has more losses than permitted, and the excess cannot be attributed to particular
+    /// connections.
     TooMany,
     /// The loss is within the permitted share.
     WithinShare,
@@ -91,7 +96,7 @@ fn classification(step: &StepReport, lost: &LostConnection) -> LossClass {
         return LossClass::NotPermitted;
     };
     if lost.cause == LossCause::NotOpened {
-        // Older versions counted no failed connect against a run.
+        // In reports from older versions, a failed connect never counted against the run.
         return if age.refused > 0 { LossClass::NotPermitted } else { LossClass::WithinShare };
     }
     let comparable =
@@ -109,7 +114,7 @@ fn split_error(lost: &LostConnection) -> (&str, &str) {
     lost.error.split_at(at)
 }
 
-/// How many were lost, and how: `7 lost; 5 reset, 2 silence; 1 not opened`.
+/// Summarizes a step's losses by cause, for example `7 lost; 5 reset, 2 silence; 1 not opened`.
 fn sum(step: &StepReport) -> String {
     let unopened: u64 = step.ages.iter().map(|a| a.unconnected).sum();
     let parts = [sum_of_opened(step), format!("{} not opened", number(unopened))];
@@ -119,7 +124,7 @@ fn sum(step: &StepReport) -> String {
     parts.collect::<Vec<_>>().join("; ")
 }
 
-/// Like `sum`, but only for connections that were established.
+/// Summarizes the losses of established connections by cause.
 fn sum_of_opened(step: &StepReport) -> String {
     let mut counts: BTreeMap<LossCause, u64> = BTreeMap::new();
     let opened = || step.lost.iter().filter(|l| l.cause != LossCause::NotOpened);

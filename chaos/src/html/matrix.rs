@@ -1,4 +1,7 @@
-//! The sections of a matrix: every fault over all seeds, every lab with its verdict, and each run.
+//! Renders the HTML report of a fault matrix: each fault's totals over all seeds, each lab's verdict, and each run.
+//!
+//! The fault matrix runs every fault, for one or more random seeds, in several labs (test networks built from network
+//! namespaces).
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;

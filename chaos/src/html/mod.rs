@@ -58,9 +58,9 @@ pub fn render_matrix(report: &MatrixReport) -> String {
 
 /// The header of a page.
 struct Head {
-    /// Which run it was.
+    /// The line that identifies the run.
     kicker: String,
-    /// What happened, in one sentence.
+    /// A one-sentence summary of the result.
     headline: String,
     /// The reason of the verdict.
     reason: String,

@@ -1,4 +1,7 @@
-//! Draws the stall quantiles of the connections around one step.
+//! Plots the percentiles of connection stalls before, during and after one step.
+//!
+//! A step is one injected fault or planned change. A stall is the time by which a connection's data arrives later than
+//! expected.
 
 use super::scale::{LogMillis, TailScale};
 use super::svg::{Anchor, Svg};
@@ -12,7 +15,7 @@ const RIGHT: f64 = 338.0;
 const TOP: f64 = 12.0;
 const BOTTOM: f64 = 190.0;
 
-/// The phases: class and name.
+/// The CSS class and the label of each phase.
 pub const PHASES: [(&str, &str); 5] = [
     ("q-calm", "without faults"),
     ("q-before", "before"),
@@ -26,13 +29,13 @@ pub fn phases<'a>(all: &'a StallPhases, step: &'a StepStalls) -> [&'a Distributi
     [&all.baseline, &step.before, &step.during, &step.moved, &step.after].map(|phase| &phase.stalls)
 }
 
-/// The longest stall of all, so that every step is drawn on the same scale.
+/// The longest stall in any phase. It is used to draw every step on the same scale.
 pub fn longest(all: &StallPhases) -> u64 {
     let steps = all.steps.iter().flat_map(|step| phases(all, step));
     steps.map(|d| d.max_ms).max().unwrap_or(0).max(all.baseline.stalls.max_ms)
 }
 
-/// Draws one step on a scale up to `most_ms`; `aim_ms` is what the 99th percentile should stay below.
+/// Draws one step on a scale up to `max_ms`. `target_ms` is the target for the 99th percentile.
 pub fn draw(
     name: &str,
     all: &StallPhases,
@@ -74,7 +77,8 @@ pub fn draw(
     svg.end("quantiles", &label, " data-plot=\"stalls\"")
 }
 
-/// A step curve in which each bucket's width is its share and its height is its value.
+/// Returns the points of a staircase curve. Each histogram bucket is one stair, whose width is the bucket's share of
+/// the connections and whose height is the bucket's stall duration.
 fn curve(distribution: &Distribution, x: &TailScale, y: &LogMillis) -> Vec<(f64, f64)> {
     let mut points = Vec::new();
     let (mut seen, count) = (0, distribution.count.max(1) as f64);

@@ -1,4 +1,6 @@
-//! The section about DNS-like queries.
+//! Renders the report's section about DNS-like queries, which are single UDP requests that are never retried.
+//!
+//! A step is one injected fault or planned change.
 
 use std::fmt::Write as _;
 

@@ -1,4 +1,7 @@
-//! The sections of one run.
+//! Renders the sections of the HTML report for one run.
+//!
+//! A step is one injected fault or planned change. A stall is the time by which a connection's data arrives later than
+//! expected. A young connection is one that is too new for its session to have been replicated.
 
 use std::fmt::Write as _;
 
@@ -38,7 +41,7 @@ pub fn head(report: &Report) -> Head {
     }
 }
 
-/// What happened, in one sentence.
+/// Summarizes the result in one sentence.
 fn headline(report: &Report, totals: &LossTotals) -> String {
     if report.steps.is_empty() {
         return "The run was aborted before any step was evaluated.".to_owned();
@@ -123,7 +126,7 @@ fn timeline_section(report: &Report) -> String {
         let nothing = "<p>The run was aborted before any data was recorded.</p>";
         return section("Timeline", "", nothing);
     }
-    // Within a script element only a `<` could end it.
+    // Escape `<`, the only character that could end the script element early.
     let series = timeline::series(&report.timeline).to_string().replace('<', "\\u003c");
     let content = format!(
         "<div class=\"wide\">{}</div><script type=\"application/json\" class=\"series\">{series}</script>",

@@ -20,7 +20,7 @@ impl Linear {
         self.coordinates.0 + share.clamp(0.0, 1.0) * (self.coordinates.1 - self.coordinates.0)
     }
 
-    /// About `count` round values from end to end.
+    /// Returns about `count` evenly spaced round values that cover the scale.
     pub fn ticks(&self, count: f64) -> Vec<f64> {
         let (low, high) = self.values;
         let step = round_up((high - low) / count.max(1.0));
@@ -29,7 +29,7 @@ impl Linear {
     }
 }
 
-/// The next of 1, 2, 5, 10, 20, 50, ...
+/// Rounds `step` up to the next value in the series 1, 2, 5, 10, 20, 50, ...
 fn round_up(step: f64) -> f64 {
     if step <= 0.0 || step.is_nan() {
         return 1.0;
@@ -43,11 +43,11 @@ fn round_up(step: f64) -> f64 {
 #[derive(Clone, Copy, Debug)]
 pub struct LogMillis(Linear);
 
-/// Shorter stalls are not distinguished.
+/// The lower end of the logarithmic scale. Shorter durations are all drawn at this value.
 pub const FLOOR_MS: u64 = 5;
 
 impl LogMillis {
-    /// Up to a little above `max_ms`, at least a second.
+    /// Creates a scale that ends slightly above `max_ms`, or above one second if that is larger.
     pub fn new(max_ms: u64, coordinates: (f64, f64)) -> LogMillis {
         let top = (max_ms.max(1_000) as f64 * 1.1).log10();
         LogMillis(Linear::new(((FLOOR_MS as f64).log10(), top), coordinates))
@@ -58,7 +58,7 @@ impl LogMillis {
         self.0.at((ms.max(1) as f64).log10())
     }
 
-    /// Powers of ten with their names; the floor is first.
+    /// Returns the tick values and their labels: the lower end of the scale, then the powers of ten.
     pub fn ticks(&self) -> Vec<(u64, String)> {
         let mut ticks = vec![(FLOOR_MS, format!("< {FLOOR_MS} ms"))];
         let mut ms: u64 = 10;
@@ -91,7 +91,7 @@ impl TailScale {
         self.0.at(decades)
     }
 
-    /// Shares with their names (%).
+    /// Returns the tick quantiles and their labels in percent.
     pub fn ticks() -> [(f64, &'static str); 6] {
         [(0.0, "0"), (0.5, "50"), (0.9, "90"), (0.99, "99"), (0.999, "99.9"), (1.0, "100")]
     }

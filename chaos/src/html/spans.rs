@@ -1,4 +1,8 @@
-//! Converts the directors' status history into time spans of their state, the leaders and the tables in use. Pure.
+//! Converts the directors' status history into time spans for the timeline chart. The spans show each director's state,
+//! the Raft leaders and the forwarding tables in use.
+//!
+//! A session group (shard) is one of the Raft groups that store sessions; the control group stores membership and
+//! configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,9 +11,9 @@ use crate::scenario::report::{DirectorHistory, DirectorStatus};
 /// A time span during which a value was constant.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Span<T> {
-    /// From when (ms since the run began).
+    /// The start of the span (ms since the run began).
     pub from: u64,
-    /// Until when.
+    /// The end of the span.
     pub until: u64,
     /// The value.
     pub value: T,
@@ -20,17 +24,17 @@ pub struct Span<T> {
 pub enum DirectorState {
     /// The director had not been started and had never replied.
     NotStarted,
-    /// It did not answer.
+    /// The director did not reply to status requests.
     Unresponsive,
     /// The director replied but announced no routes, because it was joining, draining or not ready.
     Withdrawn,
     /// The director announced less preferred routes.
     Worse,
-    /// It was announced.
+    /// The director announced its routes with normal preference.
     Announced,
 }
 
-/// What a director was doing, in words and as a class.
+/// A director's state together with its label.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LabelledState {
     /// The state.
@@ -72,14 +76,14 @@ pub fn state_spans(history: &DirectorHistory, end: u64) -> Vec<Span<LabelledStat
     })
 }
 
-/// The tables that a director forwarded by.
+/// The version of the forwarding tables that a director used.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Tables {
     /// Configuration revision.
     pub revision: u64,
     /// Health version.
     pub health_version: u64,
-    /// Their hash.
+    /// The hash of the tables.
     pub hash: u64,
     /// Another director had a different hash for the same revision and health version.
     pub differs: bool,
@@ -115,7 +119,7 @@ pub fn leaders(histories: &[DirectorHistory], end: u64) -> Vec<Span<Leader>> {
     })
 }
 
-/// How many session groups each director reported leading, in the order of `lanes`.
+/// How many session groups each director reported leading, in the order of `histories`.
 pub fn led(histories: &[DirectorHistory], end: u64) -> Vec<Span<Vec<u32>>> {
     combined_spans(histories, end, |status| {
         let mut led = vec![0; histories.len()];
@@ -124,7 +128,7 @@ pub fn led(histories: &[DirectorHistory], end: u64) -> Vec<Span<Vec<u32>>> {
     })
 }
 
-/// When terms of session groups rose: elections.
+/// The times of session group elections, which are detected by an increase in the groups' terms.
 pub fn elections(histories: &[DirectorHistory], end: u64) -> Vec<u64> {
     let mut highest = 0;
     let terms = combined_spans(histories, end, |status| {

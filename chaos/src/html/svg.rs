@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use super::scale::LogMillis;
 use super::text::escape;
 
-/// A drawing under way.
+/// An SVG drawing under construction.
 pub struct Svg {
     width: f64,
     height: f64,
@@ -15,11 +15,11 @@ pub struct Svg {
 /// The alignment of a text relative to its position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Anchor {
-    /// It begins there.
+    /// The text starts at the position.
     Start,
-    /// Its middle is there.
+    /// The text is centred on the position.
     Middle,
-    /// It ends there.
+    /// The text ends at the position.
     End,
 }
 
@@ -39,7 +39,7 @@ impl Svg {
         self.height = height;
     }
 
-    /// A rectangle; with a title, which shows when it is pointed at.
+    /// Draws a rectangle. A non-empty `title` is shown as a tooltip.
     pub fn rect(&mut self, class: &str, from: (f64, f64), size: (f64, f64), title: &str) {
         let ((x, y), (w, h)) = (from, size);
         write!(
@@ -52,12 +52,12 @@ impl Svg {
         self.close("rect", title);
     }
 
-    /// A path through these points, from one to the next.
+    /// Draws a line through `points`.
     pub fn line(&mut self, class: &str, points: &[(f64, f64)]) {
         self.path(class, points, "");
     }
 
-    /// The area within these points.
+    /// Draws the polygon that `points` enclose.
     pub fn area(&mut self, class: &str, points: &[(f64, f64)]) {
         self.path(class, points, "Z");
     }
@@ -80,7 +80,7 @@ impl Svg {
         write!(self.body, "{end}\"/>").ok();
     }
 
-    /// A text.
+    /// Draws a text.
     pub fn text(&mut self, class: &str, at: (f64, f64), anchor: Anchor, text: &str) {
         let (x, y) = at;
         let anchor = match anchor {
@@ -102,7 +102,8 @@ impl Svg {
         for (ms, name) in scale.ticks() {
             let position = scale.at(ms);
             self.line("grid", &[(left, position), (right, position)]);
-            // The floor is close to the first power of ten.
+            // Skip a label that would overlap the previous one. The scale's lower end is close to the first power of
+            // ten.
             if last - position > 14.0 {
                 self.text("tick", (left - 6.0, position + 4.0), Anchor::End, &name);
                 last = position;

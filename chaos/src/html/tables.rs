@@ -1,4 +1,7 @@
-//! The tables of the page.
+//! Renders the tables of the HTML report.
+//!
+//! A step is one injected fault or planned change. A cohort is a set of connections with the same traffic pattern. A
+//! stall is the time by which a connection's data arrives later than expected.
 
 use std::fmt::Write as _;
 
@@ -36,7 +39,7 @@ pub fn survivors(report: &Report) -> String {
     )
 }
 
-/// Every fault over all runs.
+/// Renders each fault's totals over all runs.
 pub fn faults(report: &MatrixReport) -> String {
     let mut html = String::from(AGES_HEAD);
     for of in &report.faults {
@@ -93,7 +96,7 @@ const AGES_HEAD: &str = "<div class=\"wide\"><table class=\"whole survivors\"><t
     <th class=\"n\">wrong<br>backend<th class=\"n\">share<br>lost<th class=\"n\">share of<br>moved lost\
     <th class=\"n\">not<br>opened</thead>";
 
-/// The rows of a fault, one for each age that occurred.
+/// Writes a fault's rows, one for each age group that has connections.
 fn age_rows(html: &mut String, of: StepName, ages: &[AgeReport], first: &dyn Fn(usize) -> String) {
     let fault = of.name();
     let nonempty: Vec<&AgeReport> =
@@ -149,7 +152,7 @@ fn age_rows(html: &mut String, of: StepName, ages: &[AgeReport], first: &dyn Fn(
     html.push_str("</tbody>");
 }
 
-/// The cell that a step's rows share.
+/// Renders the header cell that spans all rows of a step.
 fn fault(index: usize, step: &StepReport, rows: usize) -> String {
     let mut html = format!(
         "<th scope=\"rowgroup\" rowspan=\"{rows}\"><b>{} {}</b> {}<br><span class=\"note\">",
@@ -212,7 +215,7 @@ fn bound(n: u64, lost: u64) -> String {
     }
 }
 
-/// Stalls around a step in numbers.
+/// Renders the table of stall percentiles before, during and after a step.
 pub fn stalls(all: &StallPhases, step: &StepStalls) -> String {
     let mut html = String::from(
         "<table class=\"small\"><thead><tr><th>phase<th class=\"n\">count<th class=\"n\">p50\
@@ -233,7 +236,7 @@ pub fn stalls(all: &StallPhases, step: &StepStalls) -> String {
     html + "</tbody></table>"
 }
 
-/// Where the run was made.
+/// Renders the description of the host and the settings of the run.
 pub fn environment(report: &Report) -> String {
     let e = &report.environment;
     let load = |hundredths: u64| format!("{:.2}", hundredths as f64 / 100.0);

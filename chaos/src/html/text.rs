@@ -1,4 +1,4 @@
-//! Text of the page: everything that comes from elsewhere is escaped, numbers are made readable.
+//! Escapes text and formats numbers, durations and dates for the HTML report.
 
 /// Escapes text for HTML, also within attributes in double quotes.
 pub fn escape(text: &str) -> String {
@@ -10,7 +10,7 @@ pub fn escape(text: &str) -> String {
             '>' => safe.push_str("&gt;"),
             '"' => safe.push_str("&quot;"),
             '\'' => safe.push_str("&#39;"),
-            // Neither HTML nor XML has a place for these.
+            // HTML and XML do not allow these control characters.
             c if c.is_control() && c != '\n' && c != '\t' => safe.push('\u{fffd}'),
             c => safe.push(c),
         }

@@ -1,4 +1,8 @@
-//! Draws the timeline: faults shaded across all panels, live connections, silence, and the directors' status.
+//! Draws the timeline chart of the HTML report. Its panels show the number of live connections, their silence (how long
+//! their data was overdue), the directors' status and the CPU load. Each fault is shaded across all panels.
+//!
+//! A session group (shard) is one of the Raft groups that store sessions; the control group stores membership and
+//! configuration.
 
 use super::labels::{fault_name, label_extent, label_rows, rows_of};
 use super::scale::{Linear, LogMillis};
@@ -10,7 +14,7 @@ use crate::scenario::report::Timeline;
 const WIDTH: f64 = 960.0;
 pub(super) const LEFT: f64 = 78.0;
 pub(super) const RIGHT: f64 = 948.0;
-/// Between a panel and the title of the next.
+/// The gap between a panel and the next panel's title.
 const GAP: f64 = 12.0;
 /// The width of small text relative to normal text.
 const SMALL: f64 = 0.9;
@@ -89,7 +93,7 @@ impl Drawing<'_> {
         self.line.directors.len().min(MAX_ROWS)
     }
 
-    /// Where the last panel ends.
+    /// The vertical position at which the last panel ends.
     fn bottom(&self, top: f64) -> f64 {
         let directors = self.directors_shown() as f64;
         let panels = [
@@ -187,7 +191,7 @@ impl Drawing<'_> {
         let mut points = Vec::new();
         for (index, position) in positions.iter().enumerate() {
             let same = |other: Option<&f64>| other == Some(position);
-            // Within a level stretch only its ends matter.
+            // Skip points inside a horizontal segment, because its two ends define it.
             if index > 0 && same(positions.get(index - 1)) && same(positions.get(index + 1)) {
                 continue;
             }
@@ -383,7 +387,7 @@ impl Drawing<'_> {
                                 t.revision, t.hash
                             )
                         }
-                        // A change of health does not change the revision.
+                        // Show only the revision. A change in backend health starts a new span, but keeps the revision.
                         Some(t) => t.revision.to_string(),
                     },
                 );

@@ -1,4 +1,8 @@
-//! What runs on the backends: our own servers, and an nginx for the downloads.
+//! Starts the servers on a lab's backends: this program's test services, and nginx for downloads. Also generates the
+//! cluster configuration for these services.
+//!
+//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
+//! namespaces on one host. The drip service sends one byte every two seconds.
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
@@ -39,10 +43,10 @@ pub fn bulk_file(plan: &Plan) -> PathBuf {
     plan.dir().join("www").join("bulk.bin")
 }
 
-/// The groups of listeners with full NAT; all backends are in them.
+/// The backend groups of the full-NAT listeners. Every backend belongs to all of them.
 pub const GROUPS: [&str; 4] = ["echo", "drip", "bulk", "udp"];
 
-/// The groups that all backends are in.
+/// The names of all backend groups. Every backend belongs to all of them.
 pub fn groups(plan: &Plan) -> Vec<String> {
     let others = modes::services().filter(|_| plan.modes).map(|service| service.name);
     GROUPS.into_iter().map(str::to_owned).chain(others).collect()
@@ -68,14 +72,17 @@ pub async fn start(plan: &Plan) -> Result<()> {
     Ok(())
 }
 
-/// Starts our own servers on one more machine, and waits until they listen.
+/// Starts the test services on an additional backend, and waits until they listen.
 pub async fn serve(plan: &Plan, site: Site) -> Result<()> {
     start_lab_servers(plan, site).await?;
     wait_until_listening(plan, site, ECHO_PORT).await
 }
 
 async fn start_lab_servers(plan: &Plan, site: Site) -> Result<()> {
-    let exe = std::env::current_exe().context("the path of this program")?.display().to_string();
+    let exe = std::env::current_exe()
+        .context("cannot determine the path of this program")?
+        .display()
+        .to_string();
     let (name, netns) = (site.name(), plan.netns(site));
     let mut addresses: Vec<IpAddr> = vec![site.addr().into(), site.addr6().into()];
     // A backend that joins later serves only full NAT.
@@ -144,7 +151,7 @@ pub fn cluster_file(plan: &Plan) -> String {
     let mut text = format!("kind = \"cluster\"\nlip-pool = {pools:?}\nlips-per-director = 2\n");
     let vips = plan.families.vips();
     for (name, vip_index, port, backend_port, protocol) in services {
-        // The lists of both families follow each other.
+        // `vips` lists the IPv4 VIPs first and the IPv6 VIPs after them.
         for (vip, suffix) in vips.iter().skip(vip_index).step_by(VIPS.len()).zip(["", "6"]) {
             let at = SocketAddr::new(*vip, port);
             text += &listener(plan, &format!("{name}{suffix}"), name, at, protocol);

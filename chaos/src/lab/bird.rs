@@ -1,4 +1,7 @@
-//! BIRD on the router and on each director, configured by the templates of deploy/bird.
+//! Configures and starts the routing daemon BIRD on a lab's router and directors, using the templates in deploy/bird.
+//!
+//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
+//! namespaces on one host.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,7 +18,7 @@ const DIRECTOR: &str = include_str!("../../../deploy/bird/director.conf");
 const ROUTER: &str = include_str!("../../../deploy/bird/router.conf");
 const BFD_INTERVAL: &str = "100 ms";
 
-/// The router's BIRD is configured with a protocol for each of the plan's directors.
+/// Starts the router's BIRD with a BGP session for each director in the plan.
 pub async fn start_router(plan: &Plan) -> Result<()> {
     write_router(plan)?;
     start(plan, "r1", &plan.router()).await
@@ -92,11 +95,11 @@ fn write_router(plan: &Plan) -> Result<()> {
 
 async fn start(plan: &Plan, machine: &str, netns: &str) -> Result<()> {
     let path = |name: &str| plan.file(machine, name).display().to_string();
-    // A socket left by a BIRD that was killed would look like one that is ready.
+    // Remove any socket left by a killed BIRD, so that it is not mistaken for the new process's socket.
     std::fs::remove_file(path("bird.ctl")).ok();
     let (conf, socket, pid) = (path("bird.conf"), path("bird.ctl"), path("bird.pid"));
     let argv = ["bird", "-f", "-c", &conf, "-s", &socket, "-P", &pid];
-    // BFD must not starve behind workers that share its cores.
+    // Use a high priority, so that the directors' packet threads on the same cores cannot delay BFD.
     spawn(netns, &argv, Priority::High, &plan.file(machine, "bird.out"), &[]).await?;
     until("BIRD answers", Duration::from_secs(10), async || {
         birdc(plan, machine, &["show", "status"]).await.map(|_| ())

@@ -1,7 +1,10 @@
-//! The topology of `--bridge`: directors, clients and backends share one bridge and one subnet.
+//! Builds the topology of `--bridge`, in which directors, clients and backends share one bridge and one subnet.
 //!
 //! The bridge has a namespace of its own. The router keeps one interface for each machine, all of them on that
 //! bridge, so that the name of an interface still shows which director a route leads to.
+//!
+//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
+//! namespaces on one host.
 
 use anyhow::{Context, Result};
 
@@ -17,20 +20,21 @@ const BRIDGE: &str = "lan";
 pub async fn create(plan: &Plan) -> Result<()> {
     let switch = plan.switch();
     run(&["ip", "netns", "add", &switch]).await?;
-    // The switch itself sends nothing.
+    // Disable IPv6, so that the bridge's namespace sends no packets of its own.
     run_in(&switch, &["sysctl", "-qw", "net.ipv6.conf.default.disable_ipv6=1"]).await?;
     let create =
         format!("link add name {BRIDGE} type bridge mcast_snooping 0\nlink set {BRIDGE} up\n");
     ip_batch(Some(&switch), &create).await.context(
         "creating a bridge: use a kernel with CONFIG_BRIDGE, or load the module `bridge`",
     )?;
-    // Otherwise each of the router's interfaces would answer ARP for the addresses of all others.
+    // Without these settings, each router interface would answer ARP requests for the addresses of all other
+    // interfaces.
     let arp =
         ["sysctl", "-qw", "net.ipv4.conf.all.arp_ignore=1", "net.ipv4.conf.all.arp_announce=2"];
     run_in(&plan.router(), &arp).await.map(|_| ())
 }
 
-/// Connects a machine, whose port exists already, and the router's interface for that machine.
+/// Attaches two links to the bridge: the machine's existing link, and a new link to the router for that machine.
 pub async fn connect(plan: &Plan, site: Site) -> Result<()> {
     let (name, router, mtu) = (site.name(), plan.router(), plan.mtu);
     let commands = format!(

@@ -1,5 +1,8 @@
 //! Adjustable wall clocks. If the lab enables them, each daemon preloads a small library that adds an offset to the
 //! kernel's time. The machine's clock is shared with other programs and is never changed.
+//!
+//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
+//! namespaces on one host.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -53,7 +56,7 @@ pub fn environment(plan: &Plan, site: Site) -> Vec<(&'static str, String)> {
     ]
 }
 
-/// Fails unless a process has the library.
+/// Fails unless the process has loaded the clock library.
 pub fn check_library_loaded(plan: &Plan, pid: u32) -> Result<()> {
     let maps = std::fs::read_to_string(format!("/proc/{pid}/maps"))?;
     let library = library(plan).display().to_string();

@@ -1,4 +1,8 @@
-//! The directors' daemons, and the cluster that they form.
+//! Starts the daemons on a lab's directors and forms a cluster from them. The cluster is settled when all directors are
+//! up, caught up and announcing routes, and no change is in progress.
+//!
+//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
+//! namespaces on one host.
 
 use std::time::Duration;
 
@@ -68,7 +72,7 @@ pub async fn start(plan: &Plan, site: Site, token: Option<&str>) -> Result<u32> 
     let (daemon, config) = (plan.daemon(site).display().to_string(), config.display().to_string());
     run_in(&netns, &[&daemon, "--config", &config, "--install-rules"]).await?;
     let socket = plan.admin_socket(site);
-    // A socket left by a daemon that was killed would look like one that is ready.
+    // Remove any socket left by a killed daemon, so that it is not mistaken for the new daemon's socket.
     std::fs::remove_file(&socket).ok();
     let log = plan.file(&name, "holdfastd.log");
     let clock = clocks::environment(plan, site);

@@ -1,4 +1,7 @@
-//! `lab.json`: describes a running lab for other programs.
+//! Reads and writes `lab.json`, which describes a running lab for other programs.
+//!
+//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
+//! namespaces on one host.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -18,12 +21,12 @@ pub struct Description {
     pub run: String,
     /// VIPs of the lab's own listeners.
     pub vips: Vec<String>,
-    /// VIPs that are free.
+    /// Unused VIPs, for listeners that users add.
     pub spare_vips: Vec<String>,
     /// IPv6 VIPs of the lab's own listeners.
     #[serde(default)]
     pub vips6: Vec<String>,
-    /// IPv6 VIPs that are free.
+    /// Unused IPv6 VIPs, for listeners that users add.
     #[serde(default)]
     pub spare_vips6: Vec<String>,
     /// The clients.
@@ -39,28 +42,28 @@ pub struct Description {
     pub consoles: Option<String>,
 }
 
-/// A machine that only has a namespace.
+/// A client or router, which is described only by its name and namespace.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Machine {
-    /// Its name.
+    /// The machine's name.
     pub name: String,
-    /// Its network namespace.
+    /// The machine's network namespace.
     pub netns: String,
 }
 
 /// A backend.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BackendMachine {
-    /// Its name.
+    /// The machine's name.
     pub name: String,
-    /// Its network namespace.
+    /// The machine's network namespace.
     pub netns: String,
-    /// Its address.
+    /// The machine's address.
     pub addr: String,
-    /// Its IPv6 address.
+    /// The machine's IPv6 address.
     #[serde(default)]
     pub addr6: String,
-    /// Its addresses in the subnet that it shares with the directors, IPv4 first.
+    /// The machine's addresses in the subnet that it shares with the directors, IPv4 first.
     #[serde(default)]
     pub lan: Vec<IpAddr>,
 }
@@ -68,20 +71,20 @@ pub struct BackendMachine {
 /// A director.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DirectorMachine {
-    /// Its name.
+    /// The machine's name.
     pub id: String,
-    /// Its network namespace.
+    /// The machine's network namespace.
     pub netns: String,
-    /// Its address.
+    /// The machine's address.
     pub addr: String,
-    /// Its IPv6 address.
+    /// The machine's IPv6 address.
     #[serde(default)]
     pub addr6: String,
     /// Path of its admin socket.
     pub admin_socket: String,
-    /// Where its metrics are.
+    /// The URL of the director's metrics.
     pub metrics: String,
-    /// Its processes.
+    /// The machine's processes.
     pub pids: Pids,
 }
 
@@ -96,14 +99,14 @@ pub struct Pids {
     pub bird: Option<u32>,
 }
 
-/// The processes of a director as they are now.
+/// Looks up the current PIDs of a director's processes.
 pub async fn pids(plan: &Plan, site: Site) -> Result<Pids> {
     let processes = processes(&plan.netns(site)).await?;
     let find = |name: &str| processes.iter().find(|p| p.name == name).map(|p| p.pid);
     Ok(Pids { daemon: find("holdfastd"), guard: find("holdfast-guard"), bird: find("bird") })
 }
 
-/// Where a director's metrics are.
+/// The URL of a director's metrics.
 pub fn metrics_url(site: Site) -> String {
     format!("http://{}:{METRICS_PORT}/metrics", site.addr())
 }

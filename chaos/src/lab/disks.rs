@@ -1,5 +1,7 @@
-//! Disks that can be filled and stalled. Each is a small file system in an image file, mounted as a director's data
-//! directory.
+//! Provides disks that a test can fill or freeze. Each disk is a small file system in an image file, mounted as a
+//! director's data directory.
+//!
+//! A director is one of the load balancer's machines.
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -11,7 +13,7 @@ use crate::command::run;
 
 /// The size of a disk, which is several times what a lab director needs.
 const SIZE: u64 = 256 << 20;
-/// The file that fills it.
+/// The name of the file that fills a disk.
 const FILLER: &str = "filler";
 
 fn data_dir(plan: &Plan, site: Site) -> PathBuf {
@@ -29,7 +31,7 @@ pub async fn attach(plan: &Plan, site: Site) -> Result<()> {
     // for a long time.
     run(&["mkfs.ext4", "-q", "-F", "-m", "0", "-O", "^extent,^64bit", &image]).await?;
     run(&["mount", "-o", "loop", &image, &dir]).await.context("mounting a disk")?;
-    // A data directory that is not empty is considered in use.
+    // Remove `lost+found`, because the daemon considers a non-empty data directory to be in use.
     std::fs::remove_dir(Path::new(&dir).join("lost+found")).ok();
     Ok(())
 }
@@ -59,7 +61,8 @@ pub fn free_space(plan: &Plan, site: Site) -> Result<()> {
     std::fs::remove_file(data_dir(plan, site).join(FILLER)).context("emptying a disk")
 }
 
-/// Changes a byte in the middle of the control log of a director that does not run.
+/// Corrupts a byte in the middle of the control log, which stores membership and configuration. The director's daemon
+/// must not be running.
 pub fn damage_log(plan: &Plan, site: Site) -> Result<()> {
     let files = std::fs::read_dir(data_dir(plan, site).join("control"))?;
     let logs = files.flatten().map(|file| file.path());
@@ -102,7 +105,7 @@ fn mounted(run_id: &str) -> Vec<String> {
     mount_points_under(&mounts, &run_dir(run_id))
 }
 
-/// The mount points in a folder.
+/// The mount points in a directory.
 fn mount_points_under(mounts: &str, folder: &Path) -> Vec<String> {
     let points = mounts.lines().filter_map(|line| line.split(' ').nth(1));
     points.filter(|point| Path::new(point).starts_with(folder)).map(str::to_owned).collect()

@@ -1,5 +1,7 @@
-//! The return path of mode `dnat`: a backend replies to the client's own address, and the router diverts these replies
-//! to the directors (docs/dnat.md).
+//! Sets up the return path of the forwarding mode `dnat`. In this mode a backend replies to the client's own address,
+//! so the router must divert the replies to the directors (docs/dnat.md).
+//!
+//! A local IP (LIP) is an address that directors use as the source of packets to backends.
 
 use std::path::PathBuf;
 
@@ -19,7 +21,8 @@ const DIRECTORS: &str = "10.71.0.0/16";
 /// The prefix of all backends.
 const BACKENDS: &str = "10.73.0.0/16";
 
-/// The part of the router's BIRD configuration that fills the table; there is none before the cluster has LIPs.
+/// The file with the part of the router's BIRD configuration that fills the reply table. The file does not exist until
+/// the cluster has assigned LIPs.
 pub fn config_file(plan: &Plan) -> PathBuf {
     plan.file("r1", "answers.conf")
 }

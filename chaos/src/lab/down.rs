@@ -1,4 +1,7 @@
 //! Removes a lab completely. Removal works in any state and is idempotent.
+//!
+//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
+//! namespaces on one host.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -13,7 +16,7 @@ use crate::command::run;
 
 const NETNS_DIR: &str = "/run/netns";
 
-/// Whether `ip netns` has made its folder a mount point already. It does so with the first namespace.
+/// Whether `/run/netns` is a mount point. `ip netns` mounts it when it creates the first namespace.
 pub fn netns_is_mounted() -> bool {
     let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     mounts.lines().any(|line| line.split(' ').nth(1) == Some(NETNS_DIR))
@@ -42,7 +45,7 @@ pub fn namespaces() -> Vec<String> {
     entries.filter_map(|e| e.ok()?.file_name().into_string().ok()).collect()
 }
 
-/// Removes a run: its processes, namespaces (and with them links, rules and routes), and its folder.
+/// Removes a run: its processes, namespaces (and with them links, rules and routes), and its directory.
 pub async fn remove(run_id: &str) -> Result<()> {
     let plan = Plan::load(run_id).ok();
     let run_namespaces = || -> Vec<String> {
@@ -99,7 +102,7 @@ pub fn remove_directory(folder: &Path) -> Result<()> {
     }
 }
 
-/// The runs that have a folder or a namespace.
+/// The runs that have a directory or a namespace.
 pub fn all_runs() -> BTreeSet<String> {
     let mut runs: BTreeSet<String> =
         namespaces().iter().filter_map(|n| run_of_netns(n)).map(str::to_owned).collect();
@@ -114,7 +117,7 @@ pub fn all_runs() -> BTreeSet<String> {
     runs
 }
 
-/// Abandoned runs: their process was killed or their plan is missing.
+/// The runs that were abandoned, because their owning process has exited or their plan file is missing.
 pub fn stale_runs() -> Vec<String> {
     all_runs().into_iter().filter(|run| is_stale(Plan::load(run).ok().as_ref())).collect()
 }

@@ -1,5 +1,9 @@
-//! A file descriptor store for the daemons, like systemd's (`FDSTORE=1`). It preserves a director's memory across
-//! daemon restarts while this program runs. Only memory is stored, because the next process cannot reopen a device.
+//! Implements a file descriptor store for a lab's daemons, like systemd's (`FDSTORE=1`). While this program runs, the
+//! store preserves a daemon's shared memory across restarts. It keeps only regular files and memory files, because the
+//! next daemon reopens the descriptors through `/proc`, which does not work for a device.
+//!
+//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
+//! namespaces on one host.
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, IoSliceMut};
@@ -51,7 +55,7 @@ pub fn listen(socket: &Path) -> Result<()> {
     }
     std::fs::remove_file(socket).ok();
     let from = UnixDatagram::bind(socket)
-        .with_context(|| format!("the service manager's socket {}", socket.display()))?;
+        .with_context(|| format!("cannot bind the notification socket {}", socket.display()))?;
     from.set_read_timeout(Some(POLL_INTERVAL))?;
     let socket = socket.to_owned();
     std::thread::Builder::new().name("keeper".into()).spawn(move || {
@@ -70,7 +74,7 @@ pub fn clear(socket: &Path) {
     with_store(socket, BTreeMap::clear);
 }
 
-/// One message, with a descriptor if it has one.
+/// Receives one message, together with its descriptor if it carries one.
 fn receive(from: &UnixDatagram) -> Option<(String, Option<StoredFd>)> {
     let mut text = [0; MAX_MESSAGE_LEN];
     let mut space = nix::cmsg_space!(RawFd);

@@ -1,7 +1,11 @@
-//! A subnet that the directors share with the backends, for listeners that change nothing but MAC addresses.
+//! Creates a subnet that a lab's directors share with its backends. Listeners that forward by rewriting only MAC
+//! addresses need such a subnet.
 //!
-//! Without a bridge each machine has only its link to the router. The router then passes frames between directors and
-//! backends on as a switch would, ARP and neighbour discovery included.
+//! In a lab without a bridge, each machine has only a link to the router. The router then acts as a switch for frames
+//! between directors and backends, including ARP and neighbour discovery.
+//!
+//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
+//! namespaces on one host.
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -71,7 +75,7 @@ fn switching_rules(plan: &Plan, director: Site) -> String {
         for address in addresses(backend) {
             let request = match address {
                 IpAddr::V4(ip) => format!("arp daddr ip {ip}"),
-                // Its solicited-node multicast address.
+                // Neighbour solicitations go to the address's solicited-node multicast group.
                 IpAddr::V6(ip) => format!("ip6 daddr ff02::1:ff00:{:x}", ip.segments()[7]),
             };
             rules += &rule(director, request, backend);

@@ -1,5 +1,5 @@
-//! Finds leftover namespaces and directories. Tests and `doctor` name them after their PID, so they are orphaned once
-//! that process is gone.
+//! Finds namespaces and directories that tests or the `doctor` command left behind. Their names contain the PID of the
+//! process that created them, so they can be removed once that process has exited.
 
 use std::fmt;
 use std::path::Path;
@@ -20,7 +20,7 @@ const FOLDER_PREFIX: &str = "hf-test-";
 pub enum Leftover {
     /// A network namespace.
     Namespace(String),
-    /// A folder in [`RUN_BASE`].
+    /// A directory in [`RUN_BASE`].
     Folder(String),
 }
 
@@ -47,7 +47,7 @@ impl Leftover {
     }
 }
 
-/// Everything that carries the id of a process that is gone.
+/// Finds all namespaces and directories whose names contain the PID of a process that has exited.
 pub fn find() -> Vec<Leftover> {
     let gone = |pid: Option<u32>| pid.is_some_and(|pid| !alive(pid));
     let spaces = namespaces().into_iter().filter(|n| gone(pid_of_netns(n)));

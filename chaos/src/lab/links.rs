@@ -1,4 +1,7 @@
-//! Namespaces and the links between them.
+//! Creates a lab's network namespaces and links, and injects network faults into the links.
+//!
+//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
+//! namespaces on one host. A local IP (LIP) is an address that directors use as the source of packets to backends.
 
 use anyhow::{Context, Result, ensure};
 
@@ -19,7 +22,7 @@ const COMMON_SYSCTLS: [&str; 5] = [
     "net.ipv4.conf.default.rp_filter=0",
 ];
 
-/// The router: forwards, and spreads flows over equal paths by addresses, protocol and ports.
+/// Router settings. They enable forwarding, and spread flows over equal-cost paths by addresses, protocol and ports.
 ///
 /// Hash policy 1 is unsuitable: on veth links it uses the sending socket's random hash, which changes at each
 /// timeout, instead of the 4-tuple. Policy 3 hashes the packet's headers.
@@ -33,7 +36,7 @@ const ROUTER_SYSCTLS: [&str; 6] = [
     "net.ipv4.conf.default.send_redirects=0",
 ];
 
-/// Linux has no setting that turns IPv6 redirects off.
+/// An nftables rule that drops IPv6 redirects, because Linux has no setting that turns them off.
 const NO_REDIRECTS: &str = "table ip6 redirects {\nchain output {\n\
     type filter hook output priority 0\nicmpv6 type nd-redirect drop\n}\n}";
 
@@ -84,7 +87,7 @@ pub async fn attach(plan: &Plan, site: Site) -> Result<()> {
     let (length, length6) = lengths;
     configure_offloads(plan, site)
         .await
-        .with_context(|| format!("offloads of the link to {name}"))?;
+        .with_context(|| format!("cannot configure the offloads of the link to {name}"))?;
     ip_batch(
         Some(&router),
         &format!(
@@ -162,8 +165,7 @@ pub fn ensure_peers_routed(plan: &Plan) -> Result<()> {
 /// The table that [`block`] makes in the router.
 const BLOCKED: &str = "blocked";
 
-/// Drops, on their way through the router, packets that match any of these rules (nft expressions);
-/// counts what it drops.
+/// Makes the router drop and count forwarded packets that match any of `rules`, which are nft expressions.
 pub async fn block(plan: &Plan, rules: &[String]) -> Result<()> {
     ensure_peers_routed(plan)?;
     let rules: String = rules
@@ -188,7 +190,7 @@ pub async fn unblock(plan: &Plan) -> Result<()> {
     run_in(&plan.router(), &["nft", "delete", "table", "inet", BLOCKED]).await.map(|_| ())
 }
 
-/// How many packets each counter of a table has seen, as `nft` shows it.
+/// Parses the packet count of each counter from the output of `nft list table`.
 pub fn counters(table: &str) -> Vec<u64> {
     let lines = table.lines().filter_map(|line| line.split_once("counter packets "));
     lines.filter_map(|(_, rest)| rest.split(' ').next()?.parse().ok()).collect()

@@ -1,5 +1,7 @@
-//! The lab: clients, a router, directors and backends in network namespaces, the real programs in
-//! each, and a cluster formed of them.
+//! Creates a lab: a test network of clients, a router, directors (load balancer machines) and backends in network
+//! namespaces on one host. The directors run the real Holdfast binaries and form a cluster.
+//!
+//! The fast lane is the forwarding of established sessions in the XDP program.
 
 pub mod backends;
 pub mod bird;
@@ -32,11 +34,11 @@ pub use plan::Plan;
 /// The requested configuration of a lab.
 #[derive(Clone, Debug)]
 pub struct LabSpec {
-    /// How many directors.
+    /// The number of directors.
     pub directors: u8,
-    /// How many backends.
+    /// The number of backends.
     pub backends: u8,
-    /// How many clients.
+    /// The number of clients.
     pub clients: u8,
     /// `guard-timeout` (ms).
     pub guard_timeout_ms: u32,
@@ -44,7 +46,7 @@ pub struct LabSpec {
     pub no_fast_lane: bool,
     /// The address families that the lab serves.
     pub families: Families,
-    /// Whether it has listeners of every forwarding mode.
+    /// Whether the lab has listeners for every forwarding mode.
     pub modes: bool,
     /// Whether all machines share one bridge and subnet.
     pub bridge: bool,
@@ -56,7 +58,7 @@ pub struct LabSpec {
     pub bin_dir: PathBuf,
     /// The directory of an older release's binaries, if the directors should start with that release.
     pub older_bin_dir: Option<PathBuf>,
-    /// Whether a cluster is formed on it.
+    /// Whether to form a cluster from the directors.
     pub cluster: bool,
     /// Whether the wall clock of each daemon can be set.
     pub clocks: bool,

@@ -1,5 +1,8 @@
-//! Listeners for every forwarding mode other than plain full NAT. Each mode has its own VIP with TCP and UDP echo
-//! services. These listeners are always IPv4, regardless of the lab's address families.
+//! Defines a lab's listeners for every forwarding mode other than plain full NAT. Each mode has its own VIP with TCP
+//! and UDP echo services. These listeners are always IPv4, regardless of the lab's address families.
+//!
+//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
+//! namespaces on one host.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -21,13 +24,13 @@ pub const PROGRAM: &str = "holdfast-backend";
 /// A forwarding mode with its options.
 #[derive(Debug)]
 pub struct ModeVariant {
-    /// Its name in listeners and reports.
+    /// The variant's name in listeners and reports.
     pub name: &'static str,
-    /// Its mode.
+    /// The variant's mode.
     pub mode: ForwardingMode,
-    /// The listener's configuration keys that select it.
+    /// The listener configuration keys that select this variant.
     pub keys: &'static str,
-    /// Its VIP.
+    /// The variant's VIP.
     pub vip: Ipv4Addr,
     /// Whether it passes the client's address to the backend, which is supported only for TCP.
     pub passes_client_address: bool,
@@ -122,8 +125,8 @@ pub fn addresses(site: Site) -> Vec<IpAddr> {
     std::iter::once(lan).chain(direct.map(|variant| variant.vip.into())).collect()
 }
 
-/// Starts `holdfast-backend` on a backend, and waits until it holds the VIPs. Its BPF file system is in the lab's
-/// folder, and is unmounted with whatever else is mounted there.
+/// Starts `holdfast-backend` on a backend, and waits until it has configured the VIPs. The program's BPF file system is
+/// mounted in the lab's directory, so it is unmounted when the lab is removed.
 pub async fn prepare(plan: &Plan, site: Site) -> Result<()> {
     let machine = site.name();
     let path = |file: &str| plan.file(&machine, file);
@@ -157,7 +160,8 @@ pub async fn prepare(plan: &Plan, site: Site) -> Result<()> {
     Ok(())
 }
 
-/// The cluster facts for the backends. All of them are known before the cluster is formed.
+/// The cluster facts, which list the VIPs and the directors' addresses for `holdfast-backend`. All values are known
+/// before the cluster is formed.
 fn cluster(plan: &Plan) -> Value {
     let vip = |Service { variant, protocol, port, .. }| json!({ "address": variant.vip, "protocol": protocol, "port": port, "mode": variant.mode });
     json!({
@@ -168,7 +172,8 @@ fn cluster(plan: &Plan) -> Value {
     })
 }
 
-/// The agent's configuration. It needs no cgroup, as the servers listen on the VIPs and do not query client addresses.
+/// The configuration of `holdfast-backend`. No cgroup is needed, because the servers listen on the VIPs and do not
+/// query client addresses.
 fn agent_file(facts: &dyn std::fmt::Display, pins: &dyn std::fmt::Display) -> String {
     format!(
         "facts = \"{facts}\"\npins = \"{pins}/agent\"\ninterfaces = [\"{DATA_INTERFACE}\"]\n\
@@ -203,7 +208,7 @@ mod tests {
             };
             let everywhere = [addresses(site), vec![site.addr().into()]].concat();
             assert!(everywhere.contains(&at), "{}", service.name);
-            // Health checks go there.
+            // Health checks use the backend's configured address.
             assert!(everywhere.contains(&service.backend(site).ip()), "{}", service.name);
         }
     }

@@ -1,4 +1,8 @@
-//! The names and addresses of a lab. All of them are computed from a few numbers, without lookups.
+//! Defines a lab's configuration (its plan), and derives the names, addresses and paths of its machines from the plan.
+//!
+//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
+//! namespaces on one host. A local IP (LIP) is an address that directors use as the source of packets to backends. The
+//! fast lane is the forwarding of established sessions in the XDP program.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -13,7 +17,7 @@ use super::modes::MODE_VARIANTS;
 
 /// The parent of each lab's directory, `hf-RUN`.
 pub const RUN_BASE: &str = "/tmp";
-/// The plan of a lab, in its folder.
+/// The name of the file in a lab's directory that stores the plan.
 pub const PLAN_FILE: &str = "holdfast-lab.json";
 /// VIPs of the lab's own listeners.
 pub const VIPS: [Ipv4Addr; 2] = [Ipv4Addr::new(203, 0, 113, 10), Ipv4Addr::new(203, 0, 113, 11)];
@@ -24,20 +28,20 @@ pub const SPARE_VIPS: [Ipv4Addr; 4] = [
     Ipv4Addr::new(203, 0, 113, 102),
     Ipv4Addr::new(203, 0, 113, 103),
 ];
-/// Where LIPs are taken from.
+/// The address pool from which directors get their LIPs.
 pub const LIP_POOL: &str = "198.51.100.0/26";
 /// Port of the directors' QUIC endpoint.
 pub const PEER_PORT: u16 = 7400;
 /// Port of the directors' metrics.
 pub const METRICS_PORT: u16 = 9600;
 
-/// Port on which the directors serve cluster facts to backends.
+/// The port on which directors serve the cluster's addresses and VIPs to backends.
 pub const BACKENDS_PORT: u16 = 7443;
 /// The AS of the directors.
 pub const DIRECTOR_AS: u32 = 65100;
 /// The router's AS.
 pub const ROUTER_AS: u32 = 65000;
-/// The data interface of a director, and the only one of clients and backends.
+/// The name of the interface that carries traffic on every director, client and backend.
 pub const DATA_INTERFACE: &str = "data0";
 
 /// The kinds of machine behind the router.
@@ -65,7 +69,7 @@ impl Kind {
 pub struct Site {
     /// The kind of machine.
     pub kind: Kind,
-    /// Its number.
+    /// The machine's number within its kind.
     pub number: u8,
 }
 
@@ -85,7 +89,7 @@ pub fn backend(number: u8) -> Site {
 }
 
 impl Site {
-    /// `d1`, `c1`, `b1`: its name, and that of the router's interface towards it.
+    /// The machine's name, such as `d1`, `c1` or `b1`. The router's interface towards the machine has the same name.
     pub fn name(self) -> String {
         let letter = match self.kind {
             Kind::Director => 'd',
@@ -112,27 +116,27 @@ impl Site {
         Ipv6Addr::new(0xfd00, second, number, 0, 0, 0, 0, host)
     }
 
-    /// The MAC address of its data interface.
+    /// The MAC address of the machine's data interface.
     pub fn mac(self) -> String {
         format!("02:00:0a:{:02x}:{:02x}:02", self.second_octet(), self.number)
     }
 
-    /// Its address (in a /24 of its own, unless the lab has a bridge).
+    /// The machine's IPv4 address. Each machine has its own /24, unless the lab has a bridge.
     pub fn addr(self) -> Ipv4Addr {
         self.subnet(2)
     }
 
-    /// The router's address in that /24.
+    /// The router's address in the machine's /24.
     pub fn gateway(self) -> Ipv4Addr {
         self.subnet(1)
     }
 
-    /// Its IPv6 address (in a /64 of its own).
+    /// The machine's IPv6 address, in its own /64.
     pub fn addr6(self) -> Ipv6Addr {
         self.subnet6(2)
     }
 
-    /// The router's address in that /64.
+    /// The router's address in the machine's /64.
     pub fn gateway6(self) -> Ipv6Addr {
         self.subnet6(1)
     }
@@ -145,9 +149,9 @@ pub struct Plan {
     pub run: String,
     /// The numbers of the existing directors.
     pub directors: Vec<u8>,
-    /// How many backends.
+    /// The number of backends.
     pub backends: u8,
-    /// How many clients.
+    /// The number of clients.
     pub clients: u8,
     /// `guard-timeout` of the directors (ms).
     pub guard_timeout_ms: u32,
@@ -157,7 +161,7 @@ pub struct Plan {
     /// The address families that the lab serves.
     #[serde(default)]
     pub families: Families,
-    /// It has listeners of every forwarding mode.
+    /// Whether the lab has listeners for every forwarding mode.
     #[serde(default)]
     pub modes: bool,
     /// All machines share one bridge and subnet.
@@ -184,10 +188,10 @@ pub struct Plan {
     pub own_disk: Option<u8>,
     /// The PID and start time (clock ticks since boot) of the process that created the lab.
     pub owner: (u32, u64),
-    /// Whether the lab is fully set up and is meant to outlive that process.
+    /// Whether the lab is fully set up and is meant to outlive the process that created it.
     #[serde(rename = "standing")]
     pub persistent: bool,
-    /// Whether /run/netns was not a mount point before the lab was created. If so, it is unmounted afterwards.
+    /// Whether creating the lab turned /run/netns into a mount point. If so, removing the lab unmounts it.
     pub made_netns_mount: bool,
 }
 
@@ -196,7 +200,7 @@ fn default_mtu() -> u16 {
 }
 
 impl Plan {
-    /// Checks the numbers.
+    /// Checks that the numbers of directors, backends and clients are within their limits.
     pub fn check(&self) -> Result<()> {
         ensure!(
             (1..=16).contains(&self.directors.len()),
@@ -207,12 +211,12 @@ impl Plan {
         Ok(())
     }
 
-    /// The folder of this run: logs, sockets, data directories.
+    /// The run's directory, which holds its logs, sockets and data directories.
     pub fn dir(&self) -> PathBuf {
         run_dir(&self.run)
     }
 
-    /// A file in the folder of a machine.
+    /// A file in the directory of a machine.
     pub fn file(&self, machine: &str, name: &str) -> PathBuf {
         self.dir().join(machine).join(name)
     }
@@ -222,7 +226,8 @@ impl Plan {
         format!("hf-{}-r1", self.run)
     }
 
-    /// The namespace with the other end of each machine's link: the bridge's, or else the router's.
+    /// The namespace that holds the far end of each machine's link. This is the bridge's namespace if the lab has a
+    /// bridge, and the router's otherwise.
     pub fn switch(&self) -> String {
         if self.bridge { format!("hf-{}-s1", self.run) } else { self.router() }
     }
@@ -232,7 +237,7 @@ impl Plan {
         format!("hf-{}-{}", self.run, site.name())
     }
 
-    /// One of our binaries.
+    /// The path of the Holdfast binary `name`.
     pub fn binary(&self, name: &str) -> PathBuf {
         self.bin_dir.join(name)
     }
@@ -248,7 +253,7 @@ impl Plan {
         self.file(&site.name(), "admin.sock")
     }
 
-    /// The socket through which a director's daemon stores the descriptors that must outlive it.
+    /// The socket to which a director's daemon sends the file descriptors that must survive a daemon restart.
     pub fn notify_socket(&self, site: Site) -> PathBuf {
         self.file(&site.name(), "notify.sock")
     }
@@ -274,7 +279,7 @@ impl Plan {
         (1..=self.backends).map(backend)
     }
 
-    /// Writes the plan into the folder of the run.
+    /// Writes the plan into the directory of the run.
     pub fn save(&self) -> Result<()> {
         let text = serde_json::to_string_pretty(self)?;
         std::fs::write(self.dir().join(PLAN_FILE), text)?;
@@ -288,7 +293,7 @@ impl Plan {
     }
 }
 
-/// The folder of a run.
+/// The directory of a run.
 pub fn run_dir(run: &str) -> PathBuf {
     Path::new(RUN_BASE).join(format!("hf-{run}"))
 }
@@ -302,7 +307,7 @@ pub fn new_run_id() -> String {
         .collect()
 }
 
-/// The run id in the name of a namespace, if it is one of a lab.
+/// Extracts the run ID from a namespace name. Returns `None` if the namespace does not belong to a lab.
 pub fn run_of_netns(name: &str) -> Option<&str> {
     let (run, machine) = name.strip_prefix("hf-")?.split_once('-')?;
     let machine_ok = machine.starts_with(['r', 's', 'd', 'c', 'b'])

@@ -1,5 +1,8 @@
-//! Runs Prometheus in the router's namespace with the shipped rules and consoles, and forwards a port to it from the
-//! host.
+//! Runs Prometheus for a lab, with the rules and consoles from deploy/prometheus. Prometheus runs in the router's
+//! namespace, and a port on the host is forwarded to it.
+//!
+//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
+//! namespaces on one host.
 
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -15,11 +18,11 @@ use crate::admin::fetch;
 use crate::command::{command, find};
 use crate::scenario::wait::until;
 
-/// Its subdirectory in the run's directory.
+/// Prometheus's subdirectory in the run's directory.
 const MACHINE: &str = "prometheus";
-/// Where it listens in the router's namespace.
+/// The address on which Prometheus listens in the router's namespace.
 const LISTEN_ADDRESS: &str = "127.0.0.1:9090";
-/// The file that stores its address for the lab's description.
+/// The file that stores the URL of the consoles, for use in `lab.json`.
 const ADDRESS: &str = "address";
 
 macro_rules! shipped {
@@ -28,7 +31,7 @@ macro_rules! shipped {
     };
 }
 
-/// The shipped files, by relative path.
+/// The relative path and content of each file that is copied from deploy/prometheus.
 const SHIPPED: [(&str, &str); 5] = shipped![
     "holdfast-rules.yml",
     "console_libraries/holdfast.lib",
@@ -40,11 +43,13 @@ const SHIPPED: [(&str, &str); 5] = shipped![
 /// The file that lists the scrape targets. Prometheus watches it for changes.
 const DIRECTORS: &str = "directors.json";
 
-/// The shipped configuration with the lab's directors as targets. It scrapes every second, as a lab lasts minutes.
+/// Returns the configuration from deploy/prometheus with the lab's directors as scrape targets. The scrape interval is
+/// shortened to one second, because a lab runs for only a few minutes.
 fn configuration() -> Result<String> {
     let shipped = include_str!("../../../deploy/prometheus/prometheus.yml");
-    let (head, _) =
-        shipped.split_once("static_configs:\n").context("prometheus.yml names no directors")?;
+    let (head, _) = shipped
+        .split_once("static_configs:\n")
+        .context("prometheus.yml has no static_configs section")?;
     let head = head.replace("scrape_interval: 5s", "scrape_interval: 1s");
     Ok(format!("{head}file_sd_configs:\n      - files: [{DIRECTORS}]\n"))
 }
@@ -94,7 +99,7 @@ pub async fn start(plan: &Plan) -> Result<String> {
         ready.await?.map(|_| ())
     })
     .await
-    .with_context(|| format!("its log is {}", log.display()))?;
+    .with_context(|| format!("Prometheus did not start; its log is {}", log.display()))?;
     let consoles = format!("http://{address}/consoles/holdfast.html");
     std::fs::write(path(ADDRESS), &consoles)?;
     Ok(consoles)
@@ -109,7 +114,10 @@ pub fn consoles(plan: &Plan) -> Option<String> {
 async fn start_forwarder(plan: &Plan) -> Result<SocketAddr> {
     let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?;
-    let own = std::env::current_exe().context("the path of this program")?.display().to_string();
+    let own = std::env::current_exe()
+        .context("cannot determine the path of this program")?
+        .display()
+        .to_string();
     let router = plan.router();
     let mut words = LAUNCH_PREFIX.to_vec();
     words.extend(["ip", "netns", "exec", &router, &own, "way-to", LISTEN_ADDRESS]);

@@ -27,10 +27,10 @@ pub struct Impairment {
     #[arg(long, default_value_t = 10)]
     pub loss_percent: u32,
     /// The minimum delay (ms)
-    #[arg(long, default_value_t = 2)]
+    #[arg(long = "least-ms", default_value_t = 2)]
     pub least_ms: u64,
     /// The maximum delay (ms)
-    #[arg(long, default_value_t = 8)]
+    #[arg(long = "most-ms", default_value_t = 8)]
     pub most_ms: u64,
     /// The seed for the random losses and delays
     #[arg(long, default_value_t = 1)]

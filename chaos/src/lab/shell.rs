@@ -1,4 +1,7 @@
-//! `lab shell`: runs a shell or a command in the network namespace of a lab machine.
+//! Implements `lab shell`, which runs a shell or a command in the network namespace of a lab machine.
+//!
+//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
+//! namespaces on one host.
 
 use std::convert::Infallible;
 use std::ffi::OsString;

@@ -1,4 +1,7 @@
 //! Starts long-running processes and inspects existing ones.
+//!
+//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
+//! namespaces on one host.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -73,9 +76,9 @@ async fn is_realtime_allowed() -> bool {
 /// A process in a namespace.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Process {
-    /// Its pid.
+    /// The process's pid.
     pub pid: u32,
-    /// Its name, as the kernel knows it (15 bytes).
+    /// The process name as the kernel reports it, truncated to 15 bytes.
     pub name: String,
 }
 
@@ -90,7 +93,7 @@ pub async fn processes(netns: &str) -> Result<Vec<Process>> {
     Ok(named.collect())
 }
 
-/// Sends a signal; a process that is gone already is no error.
+/// Sends a signal. It is not an error if the process has already exited.
 pub fn signal(pid: u32, signal: Signal) -> Result<()> {
     match kill(Pid::from_raw(pid as i32), signal) {
         Ok(()) | Err(nix::errno::Errno::ESRCH) => Ok(()),

@@ -1,4 +1,6 @@
-//! When the router's BIRD lost a director by BFD, from its log.
+//! Finds the time at which the router's BFD session with a director went down, by reading BIRD's log.
+//!
+//! A director is one of the load balancer's machines.
 
 use std::net::Ipv4Addr;
 

@@ -1,4 +1,4 @@
-//! The router's routes over time, from `ip -ts -o monitor route`.
+//! Records how the router's routes change over time, by reading the output of `ip -ts -o monitor route`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Stdio;
@@ -13,7 +13,7 @@ use super::paths::word_after;
 use crate::clock::{monotonic_of, parse_utc};
 use crate::command::{command, in_netns, run};
 
-/// The interfaces a destination is sent to.
+/// The egress interfaces of a route.
 pub type Interfaces = BTreeSet<String>;
 
 /// A change of a destination's egress interfaces.
@@ -27,7 +27,7 @@ pub struct Change {
     pub devices: Interfaces,
 }
 
-/// All routes that BIRD gave to the router's kernel, and their changes since.
+/// The routes that BIRD had installed in the router's kernel when monitoring began, and all later changes.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct History {
     /// The initial routes.
@@ -41,7 +41,7 @@ pub struct History {
 const REPLACED_WITHIN_MS: u64 = 20;
 
 impl History {
-    /// The changes, without the gap while a route is replaced.
+    /// The changes, excluding deletions that are only the first half of a replacement.
     fn effective_changes(&self) -> impl Iterator<Item = &Change> {
         let replaced = |gone: &Change, later: &[Change]| {
             let successor = later.iter().find(|c| c.destination == gone.destination);
@@ -52,7 +52,7 @@ impl History {
         each.filter(move |(n, c)| !replaced(c, &self.changes[n + 1..])).map(|(_, change)| change)
     }
 
-    /// The routes as they were at a time.
+    /// The routes at time `at_ms`.
     pub fn at(&self, at_ms: u64) -> BTreeMap<String, Interfaces> {
         let mut routes = self.first.clone();
         for change in self.effective_changes().filter(|c| c.at_ms <= at_ms) {
@@ -61,13 +61,13 @@ impl History {
         routes
     }
 
-    /// The routes as they are.
+    /// The current routes.
     pub fn now(&self) -> BTreeMap<String, Interfaces> {
         self.at(u64::MAX)
     }
 
-    /// When the last of the destinations that used `device` at `since_ms` stopped using it. `None` if one still uses
-    /// it, or if none did.
+    /// The time at which the last route through `device` moved away, among the routes that used it at `since_ms`.
+    /// Returns `None` if one of these routes still uses the device, or if no route used it.
     pub fn removal_time(&self, device: &str, since_ms: u64) -> Option<u64> {
         let before = self.at(since_ms.saturating_sub(1));
         let routed = before.iter().filter(|(_, devices)| devices.contains(device));
@@ -83,7 +83,8 @@ impl History {
             .max()
     }
 
-    /// How often the routes to `destinations` changed since `since_ms`. A change of all of them together counts once.
+    /// How often the routes to `destinations` changed since `since_ms`. The result is the highest count of any single
+    /// destination.
     pub fn changes_since(&self, destinations: &[String], since_ms: u64) -> u64 {
         let mut routes = self.at(since_ms.saturating_sub(1));
         let mut counts: BTreeMap<&String, u64> = BTreeMap::new();
@@ -103,13 +104,13 @@ impl History {
         self.changes.iter().any(|c| (from_ms..until_ms).contains(&c.at_ms))
     }
 
-    /// Whether one of these destinations is sent to a device now.
+    /// Whether any of `destinations` is currently routed through `device`.
     pub fn serves(&self, device: &str, destinations: &[String]) -> bool {
         let now = self.now();
         destinations.iter().any(|d| now.get(d).is_some_and(|devices| devices.contains(device)))
     }
 
-    /// The first and the last change since then that added or removed `device` anywhere.
+    /// The times of the first and last change since `since_ms` that added `device` to a route or removed it from one.
     pub fn span(&self, device: &str, since_ms: u64) -> Option<(u64, u64)> {
         let mut routes = self.at(since_ms.saturating_sub(1));
         let mut times =
@@ -125,7 +126,7 @@ impl History {
 
 /// Reads a line of `ip -o route show`: destination and interfaces.
 fn parse_route(line: &str) -> Option<(String, Interfaces)> {
-    // Only tables other than the main one are named in the output, and no VIP is routed by them.
+    // Skip routes outside the main table, which carry no VIP. Only those routes have a table name in the output.
     if word_after(line, "proto") != Some("bird") || word_after(line, "table").is_some() {
         return None;
     }
@@ -157,7 +158,7 @@ fn parse_event(line: &str) -> Option<(i64, String, Interfaces)> {
 pub struct Watcher {
     history: Arc<Mutex<History>>,
     change_rx: watch::Receiver<()>,
-    /// How many changes it has already processed.
+    /// The number of changes that this watcher has already processed.
     processed: usize,
 }
 
@@ -183,11 +184,11 @@ impl Watcher {
     }
 }
 
-/// Watches a router's routes while it exists.
+/// Records a router's route changes until it is dropped.
 pub struct Monitor {
     history: Arc<Mutex<History>>,
     change_rx: watch::Receiver<()>,
-    // Held so that the process ends with the monitor.
+    // Dropping this handle kills the `ip monitor` process.
     _child: Child,
 }
 
@@ -202,7 +203,7 @@ impl Monitor {
             .kill_on_drop(true)
             .spawn()
             .context("cannot start `ip monitor`")?;
-        let out = child.stdout.take().context("its output is piped")?;
+        let out = child.stdout.take().context("the output of `ip monitor` is not piped")?;
         let history = Arc::new(Mutex::new(History::default()));
         let to = history.clone();
         let (change_tx, change_rx) = watch::channel(());
@@ -235,7 +236,7 @@ impl Monitor {
         Watcher { history: self.history.clone(), change_rx: self.change_rx.clone(), processed }
     }
 
-    /// What has been seen so far.
+    /// Returns a copy of the history recorded so far.
     pub fn history(&self) -> History {
         self.history.lock().expect("the lock is not poisoned").clone()
     }

@@ -1,5 +1,6 @@
-//! Determines the router's path for each connection by querying its kernel (RTM_GETROUTE with the client's interface,
-//! addresses, protocol and ports). IPv6 paths are determined by [`probes`].
+//! Determines each connection's path, which is the director that the router sends it to. IPv4 paths are queried from
+//! the router's kernel (RTM_GETROUTE with the client's interface, addresses, protocol and ports). IPv6 paths are
+//! determined by [`probes`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -70,7 +71,7 @@ fn parse(stdout: &str, stderr: &str, query_count: usize) -> Result<Vec<Option<St
     Ok(out)
 }
 
-/// The word that follows another.
+/// Returns the word that follows `word` in `line`.
 pub fn word_after<'a>(line: &'a str, word: &str) -> Option<&'a str> {
     let mut words = line.split_whitespace();
     words.find(|w| *w == word)?;

@@ -1,8 +1,10 @@
-//! Determines the router's path for IPv6 connections with probe packets.
+//! Determines which director the router sends each IPv6 connection to, by sending probe packets.
 //!
 //! For IPv6, the kernel computes a different hash for a route query than for the connection's packets. The client
 //! therefore sends a probe with the connection's addresses, protocol and ports. The router records the probe's egress
 //! interface and drops it.
+//!
+//! A director is one of the load balancer's machines.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, SocketAddrV6};
@@ -40,7 +42,8 @@ type Key = (String, u16, u16, IpAddr);
 pub async fn query(router: &str, interface: &str, flows: &[Flow]) -> Result<Paths> {
     let _lock = QUERY_LOCK.lock().await;
     let Some(client) = flows.first().map(|f| f.local.ip()) else { return Ok(Paths::new()) };
-    // The last probe has a route regardless of the directors. Once it is recorded, all earlier probes have passed.
+    // The last probe is addressed to a backend, so it has a route even if no director is up. Once the router has
+    // recorded it, all earlier probes have passed.
     let last = Flow {
         id: u64::MAX,
         transport: Transport::Tcp,
@@ -54,7 +57,10 @@ pub async fn query(router: &str, interface: &str, flows: &[Flow]) -> Result<Path
         .collect();
     run_in(router, &["nft", "flush", "set", "ip6", "probes", "seen"]).await?;
     let netns_prefix = router.strip_suffix("r1").context("the router of a lab is r1")?;
-    let exe = std::env::current_exe().context("the path of this program")?.display().to_string();
+    let exe = std::env::current_exe()
+        .context("cannot determine the path of this program")?
+        .display()
+        .to_string();
     run_within(
         &in_netns(&format!("{netns_prefix}{interface}"), &[&exe, "probe"]),
         Some(&lines),
@@ -83,8 +89,9 @@ fn key(flow: &Flow) -> Key {
 
 /// Reads `nft -j list set`: the interface for each probe.
 fn parse(output: &str) -> Result<BTreeMap<Key, String>> {
-    let output: Value = serde_json::from_str(output).context("the list of probes")?;
-    let sets = output["nftables"].as_array().context("a list of objects")?.iter();
+    let output: Value = serde_json::from_str(output).context("cannot parse the list of probes")?;
+    let sets =
+        output["nftables"].as_array().context("the output of nft has no list of objects")?.iter();
     let elements = sets.filter_map(|object| object["set"]["elem"].as_array()).flatten();
     let read = |element: &Value| {
         let [protocol, from, to, client, interface] = element["concat"].as_array()?.as_slice()
@@ -103,7 +110,7 @@ fn parse(output: &str) -> Result<BTreeMap<Key, String>> {
 pub fn send(lines: impl Iterator<Item = std::io::Result<String>>) -> Result<()> {
     let raw =
         socket(AddressFamily::Inet6, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::Raw)
-            .context("a raw socket")?;
+            .context("cannot open a raw socket")?;
     for line in lines {
         let line = line?;
         let words: Vec<&str> = line.split(' ').collect();

@@ -1,5 +1,7 @@
 //! Detects connections that are routed to another director during a step, even briefly. The router's kernel is
 //! queried for their paths again whenever the routes to their destinations change.
+//!
+//! A step is one injected fault or planned change.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,10 +19,10 @@ use crate::workload::messages::Flow;
 /// Connections, grouped by their ingress interface on the router.
 pub type FlowsByInterface = BTreeMap<String, Vec<Flow>>;
 
-/// Another director that a connection was sent to.
+/// The first move of a connection to another director.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Reroute {
-    /// When it was seen first.
+    /// When the move was first observed.
     pub at_ms: u64,
     /// The director.
     pub director: String,
@@ -29,7 +31,7 @@ pub struct Reroute {
 /// The connections that were routed to a director other than their first, by record ID.
 pub type Moves = BTreeMap<u64, Reroute>;
 
-/// What was seen so far.
+/// The paths and moves observed so far.
 #[derive(Default)]
 struct TraceState {
     incoming: FlowsByInterface,

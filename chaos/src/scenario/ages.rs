@@ -1,4 +1,8 @@
-//! Groups connections by their age at the fault, and describes the lost connections. Pure.
+//! Groups connections by their age at the time of a fault, and describes the lost connections.
+//!
+//! A step is one injected fault or planned change. The age groups are long (old enough to be replicated), young,
+//! newborn (under 50 ms) and later (opened after the fault began). A connection is lost by silence if its data is
+//! overdue for longer than a limit.
 
 use super::facts::StepFacts;
 use super::faults::{ConnectFailureRule, Loss, LossRule, rule};
@@ -9,8 +13,8 @@ use crate::workload::record::{Record, SilenceLimits};
 /// Connections younger than this are newborn (ms).
 pub const NEWBORN_MS: u64 = 50;
 
-/// A connection's age at the start of the step. `None` if it had already ended or was opened after the step, whose
-/// responsibility ends at `until`.
+/// A connection's age at the start of the step. Returns `None` if the connection had already ended, or was opened at or
+/// after `until`, when the next step begins.
 pub fn age(
     record: &Record,
     facts: &StepFacts,
@@ -32,7 +36,7 @@ pub fn age(
     })
 }
 
-/// Counts a step's connections by age and lists the lost ones. The step's responsibility ends at `until`.
+/// Counts a step's connections by age and lists the lost ones. Events count for this step until `until`.
 pub fn count_by_age(
     records: &[Record],
     facts: &StepFacts,
@@ -104,7 +108,7 @@ pub fn count_by_age(
     (ages.into(), losses)
 }
 
-/// Whether the fault made it unavoidable that a connection could not be opened (in time).
+/// Whether the fault permits a connection attempt that failed or took too long.
 fn may_fail_to_open(record: &Record, facts: &StepFacts, params: &RunParams) -> bool {
     // The fault cannot explain ECONNREFUSED: a dead director sends no reset, and a router without a route causes a
     // different error.
@@ -300,7 +304,7 @@ mod tests {
         assert_eq!(evaluate(&facts(StepName::KillDaemon), &usual), (0, 1, 1, 1), "others served");
         let blocked = StepFacts { failed: Default::default(), ..facts(StepName::BlockedLinks) };
         assert_eq!(evaluate(&blocked, &usual), (0, 1, 1, 1), "it had no session yet");
-        // Repaired at 20,000: the next of its SYNs may have been 11 s later.
+        // The repair ends at 20,000 ms, and the connection's next SYN may follow up to 11 s later.
         assert_eq!(
             evaluate(&facts(StepName::KillAll), &usual),
             (0, 1, 0, 1),
@@ -333,7 +337,7 @@ mod tests {
     #[test]
     fn reset_after_fatal_silence_counts_as_silence() {
         let mut records = [record(1, 9_000), record(2, 9_000)];
-        // Silent from 9,500 on: lost when 10 s were over.
+        // The connections are silent from 9,500 ms, so they count as lost 10 s later.
         records[0].failed(19_499, "exchanging: reset", Some(libc::ECONNRESET));
         records[1].failed(19_500, "exchanging: reset", Some(libc::ECONNRESET));
         let facts = facts(StepName::KillDaemon);

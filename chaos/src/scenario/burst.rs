@@ -1,4 +1,8 @@
-//! Chooses the ports for a burst of young connections, so that enough of them reach the targeted directors.
+//! Chooses the source ports for a burst of young connections, so that the router sends enough of them to the directors
+//! that a fault targets. Connections to other directors are called bystanders.
+//!
+//! A young connection is one that is too new for its session to have been replicated. A director is one of the load
+//! balancer's machines.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +11,8 @@ use super::verdict::MIN_YOUNG_MOVED;
 
 /// The burst starts this long before the fault (ms), so all its connections are younger than `replicate-after`.
 pub const BEFORE_MS: u64 = 2_900;
-/// The duration of the burst (ms). It extends past the fault, so that some connections are newborn at the fault.
+/// The duration of the burst (ms). The burst continues past the fault, so that some connections are only milliseconds
+/// old when the fault occurs.
 pub const DURATION_MS: u64 = 3_400;
 
 /// The maximum number of sockets bound at a time.
@@ -22,14 +27,14 @@ pub struct BurstSize {
     pub bystanders: usize,
 }
 
-/// Young connections around a fault.
+/// The settings for the young connections of a run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct YoungLoad {
-    /// The burst of each fault.
+    /// The size of the burst before a crash.
     pub burst: BurstSize,
-    /// The burst of planned changes and of faults that stop no director.
+    /// The size of the burst before a planned change, or before a fault that stops no director.
     pub planned: BurstSize,
-    /// How many have to change director in a crash for the run to be conclusive.
+    /// The number of young connections that must change director in a crash for the run to be conclusive.
     pub needed: u64,
     /// The background rate of young connections per second.
     pub per_second: u32,
@@ -59,7 +64,7 @@ impl YoungLoad {
 }
 
 impl BurstSize {
-    /// How many ports have to be tried, so that enough of them lead to those directors.
+    /// The number of ports to try, so that enough of them are routed to the `targets` out of `serving` directors.
     pub fn candidates(&self, targets: usize, serving: usize) -> u32 {
         let hit = if targets == 0 { self.hit } else { (self.hit * serving).div_ceil(targets) };
         // The candidates already include bystanders, unless all directors are hit. Add a margin of one tenth.
@@ -72,8 +77,8 @@ fn hits(ports: &[Port], targets: &BTreeSet<String>) -> usize {
     ports.iter().filter(|p| targets.contains(&p.director)).count()
 }
 
-/// How many ports to try next if too few of `ports` reach the targets. The ports of earlier bursts are unavailable
-/// for a minute, and most of them led to the same director if it was also the target then.
+/// The number of ports to try next, if too few of `ports` reach the targets. This can happen when an earlier burst had
+/// the same target: its ports are unavailable for a minute, and most of them led to that director.
 pub fn retry_count(ports: &[Port], targets: &BTreeSet<String>, size: BurstSize) -> Option<u32> {
     let (tried, hit) = (ports.len(), hits(ports, targets));
     let wanted = tried * size.hit * 11 / 10 / hit.max(1) + 16;

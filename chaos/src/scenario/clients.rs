@@ -1,4 +1,7 @@
-//! Controls the client processes of a run. There is one process in each client namespace.
+//! Controls the client processes that generate a run's traffic. Each client's network namespace has one process.
+//!
+//! A cohort is a set of connections with the same traffic pattern. A young connection is one that is too new for its
+//! session to have been replicated.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -21,11 +24,11 @@ use crate::workload::messages::{Command, ConnectionCounts, Flow, Reply, Request,
 use crate::workload::queries::QueryLog;
 use crate::workload::record::{Cohort, Record, Transport};
 
-/// Each client's record IDs start at a multiple of this.
+/// The size of each client's range of connection record IDs.
 const BASE: u64 = 10_000_000;
 const DEADLINE: Duration = Duration::from_secs(30);
 
-/// Which of a lab's VIPs connections go to.
+/// The settings that determine which VIPs the clients connect to.
 #[derive(Clone, Copy, Debug)]
 struct VipSelection {
     families: Families,
@@ -62,9 +65,9 @@ fn targets(selection: VipSelection, cohort: Cohort) -> Vec<SocketAddr> {
 pub struct Port {
     /// The index of the client process that holds the port.
     pub client: usize,
-    /// The address it is bound to.
+    /// The local address that the reserved socket is bound to.
     pub local: SocketAddr,
-    /// The director that the router would send its connection to.
+    /// The director to which the router would send a connection from this port.
     pub director: String,
 }
 
@@ -83,14 +86,16 @@ struct ClientProcess {
     stdin: ChildStdin,
     lines: Lines<BufReader<ChildStdout>>,
     number: u64,
-    // Held so that the process ends with this one.
+    // Dropping this handle kills the client process.
     _child: Child,
 }
 
 impl ClientProcess {
     fn start(machine: &Machine, index: u64, log: &Path) -> Result<ClientProcess> {
-        let exe =
-            std::env::current_exe().context("the path of this program")?.display().to_string();
+        let exe = std::env::current_exe()
+            .context("cannot determine the path of this program")?
+            .display()
+            .to_string();
         let base = (index * BASE).to_string();
         let stderr_log =
             std::fs::File::create(log).with_context(|| format!("creating {}", log.display()))?;
@@ -180,7 +185,7 @@ impl Clients {
         Ok(())
     }
 
-    /// From now on sends this many DNS-like queries a second, all clients together.
+    /// Sets how many DNS-like queries all clients together send per second.
     pub async fn queries(&mut self, per_second: u32, targets: &[SocketAddr]) -> Result<()> {
         let per_second = per_second.div_ceil(self.all.len() as u32);
         for client in &mut self.all {
@@ -226,7 +231,7 @@ impl Clients {
         Ok(all)
     }
 
-    /// Opens short connections from ports that were reserved, evenly over a time.
+    /// Opens short connections from the reserved ports in `chosen`, spread evenly over `spread_ms`.
     pub async fn burst(&mut self, chosen: &[Port], over_ms: u64) -> Result<()> {
         for (index, process) in self.all.iter_mut().enumerate() {
             let own_ports = chosen.iter().filter(|p| p.client == index);
@@ -335,7 +340,7 @@ mod tests {
                     assert!(to(target.ip()) * 8 >= all.len(), "{target}");
                 }
             }
-            // Young connections are evaluated by the thousand, so they use a single mode.
+            // Young connections use only full NAT, because measuring their loss rate needs a thousand of the same mode.
             assert_eq!(targets(true, Cohort::Young), targets(false, Cohort::Young));
         }
     }

@@ -1,13 +1,17 @@
-//! A daemon that crashes twice in a row, each time within a minute of its start, restarts with empty session tables,
-//! because the tables may have caused the crashes (docs/internals/replication.md). The matrix does not test that case, so it
-//! delays the second crash until the daemon has run for long enough.
+//! Computes how long to wait between two crashes of the same daemon. A daemon that crashes twice in a row, each time
+//! within a minute of its start, restarts with empty session tables, because the tables may have caused the crashes
+//! (docs/internals/replication.md). The fault matrix does not test that case, so it delays the second crash until the
+//! daemon has run for long enough.
+//!
+//! The fault matrix runs every fault, for one or more random seeds, in several labs (test networks built from network
+//! namespaces).
 
 use super::facts::StepFacts;
 
 /// The uptime after which a crash is not attributed to the session tables, plus a margin (ms).
 const MIN_UPTIME_MS: u64 = 62_000;
 
-/// How long (ms) the next crash of these directors has to wait, if their first daemons had all started at `began_ms`.
+/// How long the next crash of `directors` must be delayed (ms). `began_ms` is when their daemons were first started.
 pub fn wait_ms(facts: &[StepFacts], directors: &[String], began_ms: u64, now_ms: u64) -> u64 {
     let wait = |director: &String| {
         let (mut started_ms, mut crashed_early) = (began_ms, false);

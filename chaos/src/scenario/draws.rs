@@ -1,20 +1,22 @@
-//! Chooses the targets of a step pseudo-randomly from the seed. Pure.
+//! Chooses the directors that a step targets, pseudo-randomly from the run's seed. Each such choice is called a draw.
 //!
 //! A draw depends only on the seed, the step, and how often that step ran before. It never depends on other steps'
 //! draws, so a fault injected alone hits the same directors as in the full matrix. Each director gets an independent
 //! sort key, so adding or removing a candidate does not change the order of the others.
+//!
+//! A step is one injected fault or planned change.
 
 use super::steps::StepName;
 use crate::lab::plan::Site;
 
-/// The draw of a step.
+/// The inputs that determine a step's targets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Draw {
     /// The seed of the run.
     pub seed: u64,
     /// The step.
     pub step: StepName,
-    /// How many steps of the same name were before it.
+    /// The number of earlier steps with the same name.
     pub nth: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Collects the report's description of the machine.
+//! Collects the description of the host and the run's settings for the report.
 
 use nix::sys::utsname::uname;
 

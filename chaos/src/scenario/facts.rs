@@ -1,4 +1,8 @@
-//! The measurements of a step, and their consequences for a connection. Pure.
+//! Holds the measurements of a step (its facts), and derives from them how the step affected each connection. A
+//! connection's path is the director that the router sends it to.
+//!
+//! A step is one injected fault or planned change. The guard is the process that withdraws a director's routes when its
+//! daemon crashes or hangs; each withdrawal is called a release.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +20,7 @@ pub struct StepFacts {
     pub name: StepName,
     /// The directors that the step targeted.
     pub directors: Vec<String>,
-    /// When it began: just before the fault or the command.
+    /// When the step began, just before the fault was injected or the command was run.
     pub begin_ms: u64,
     /// When it had taken effect.
     pub done_ms: u64,
@@ -42,9 +46,9 @@ pub struct StepFacts {
     pub after: Paths,
     /// The connections that were routed to a different director at any time during the step.
     pub moves: Moves,
-    /// How often the router changed its routes from its beginning until its repair.
+    /// How often the router changed its routes between the start of the step and its repair.
     pub routes_changed: u64,
-    /// How long connections may be silent beyond their gap in this step (ms).
+    /// How long a connection's data may be overdue in this step before the connection counts as lost (ms).
     pub patience_ms: u64,
     /// Guard releases that the injected fault does not explain.
     pub guard_releases: u64,
@@ -100,8 +104,9 @@ impl StepFacts {
         other.map(|to| &to.director).or(after)
     }
 
-    /// Whether a connection counts for this step. A connection opened between the evaluation and the next step counts
-    /// only if it was harmed, because a healthy one is no evidence about the fault.
+    /// Whether a connection counts for this step. A connection opened between this step's evaluation and the next step
+    /// counts only if it was harmed (lost, corrupted or moved to another backend), because a healthy connection is no
+    /// evidence about the fault.
     pub fn applies_to(&self, record: &Record, harmed: bool) -> bool {
         record.opened_ms <= self.evaluated_ms || harmed
     }
@@ -115,9 +120,9 @@ impl StepFacts {
         }
     }
 
-    /// Whether a director that the fault hit had, or may have had, this connection. For a connection opened around
+    /// Whether the connection was, or may have been, on a director that the fault hit. For a connection opened around
     /// the time of the fault, the director is known only if the path of its port was queried in advance. A connection
-    /// established well after the router stopped using the director cannot have been on it.
+    /// established well after the router stopped using the director cannot have been on that director.
     pub fn may_be_affected(&self, record: &Record) -> bool {
         let hit = |director: &String| match self.name {
             // The director is still running, but its peers cannot query it.

@@ -1,4 +1,8 @@
-//! Describes each fault and the losses that it permits: none, a fixed share, or unavoidable losses with a reason.
+//! Describes each fault and the connection losses that it permits in each age group: none, a fixed share, or a share of
+//! the connections whose loss may be unavoidable.
+//!
+//! The age groups are long (old enough to be replicated), young, newborn (under 50 ms) and later (opened after the
+//! fault began).
 
 use super::report::{Age, AgeReport};
 use super::steps::StepName;
@@ -22,14 +26,16 @@ pub struct PermittedLoss {
     pub reason: &'static str,
     /// Whether it applies to all connections, rather than only to those that may have been on an affected director.
     pub all: bool,
-    /// Whether it also covers resets. Otherwise, no director may deny a session while its owner is unreachable.
+    /// Whether losses by a reset are permitted too. If not, directors must not reset a connection while the director
+    /// that holds its session is unreachable.
     pub reset: bool,
     /// One in this many of the applicable connections may be lost. A build that loses more has a bug that only
     /// resembles the permitted loss.
     pub one_in: u64,
 }
 
-/// A share is meaningless for a few connections, so half of them may be lost, up to this number.
+/// A percentage is meaningless for a small group of connections. Half of such a group may be lost, but no more than
+/// this number.
 const FEW: u64 = 3;
 
 /// What is known of a connection that was lost.
@@ -39,7 +45,7 @@ pub struct Loss {
     pub moved: Option<bool>,
     /// Whether it was, or may have been, on an affected director.
     pub maybe_hit: bool,
-    /// Whether it was reset, and had not been silent for too long before.
+    /// Whether the connection was lost by a reset, before its data had been overdue for too long.
     pub reset: bool,
 }
 
@@ -127,7 +133,8 @@ pub fn rule(step: StepName, age: Age) -> LossRule {
             _,
         ) => LossRule::NoLoss,
         (_, Age::Long) => LossRule::NoLoss,
-        // Session memory survives each daemon. The new daemons correctly deny the few sessions that it lacks.
+        // Each daemon's session memory is passed to its successor. The new daemons correctly reset the few connections
+        // that are missing from that memory.
         (StepName::KillAll, _) => LossRule::Unavoidable(PermittedLoss {
             reason: "all daemons were killed, and their successors recover only the sessions left in memory",
             all: false,
@@ -141,8 +148,8 @@ pub fn rule(step: StepName, age: Age) -> LossRule {
             reset: false,
             one_in: 3,
         }),
-        // Path changes are known only for the clients' packets. Replies arrive through the LIPs, whose routes also
-        // move.
+        // The rule applies to all connections, because moves are observed only for the clients' packets. Replies arrive
+        // at the directors' local IPs (LIPs), whose routes also move.
         (StepName::BlockedLinks, _) => LossRule::Unavoidable(PermittedLoss {
             reason: "isolated directors lower their route preference one after another, which moves connections to \
                   directors that cannot query the sessions' owners",
@@ -215,7 +222,8 @@ impl LossRule {
         }
     }
 
-    /// Why the rule permits losses. A rule that permits none today may have permitted some in an older report.
+    /// The reason why the rule permits losses. `NoLoss` has a reason too, because a report from an older version may
+    /// contain losses that were permitted then.
     pub fn reason(self) -> String {
         match self {
             LossRule::NoLoss => {

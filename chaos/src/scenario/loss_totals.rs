@@ -1,5 +1,5 @@
-//! Totals the losses of a run, including permitted ones. Even a PASS must show how many connections were lost, in
-//! which fault, and why that is permitted. Pure.
+//! Totals the lost connections of a run, including permitted losses. Even the report of a passing run must show how
+//! many connections were lost, in which fault, and why the loss is permitted.
 
 use super::faults::{LossRule, connect_failure_rule, excess, rule};
 use super::report::AgeReport;
@@ -24,7 +24,7 @@ pub struct LossTotals {
     pub refused: u64,
 }
 
-/// Losses that one reason allows, by fault.
+/// The losses that are permitted for one reason, counted by fault.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct PermittedLosses {
     reason: String,

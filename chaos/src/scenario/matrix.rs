@@ -1,4 +1,7 @@
-//! The fault matrix: runs every fault in a suitable lab for each seed, and combines the results.
+//! Runs the fault matrix: injects every fault in a suitable lab for each random seed, and combines the results.
+//!
+//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
+//! namespaces on one host.
 
 use std::cell::RefCell;
 use std::fmt::Write as _;
@@ -416,7 +419,8 @@ mod tests {
         assert!(error.to_string().contains("--faults: at step 1"), "{error}");
     }
 
-    /// This makes the fault hit the same director as in the full matrix ([`super::super::draws`]).
+    /// With the same number of directors, the fault hits the same director as in the full matrix
+    /// ([`super::super::draws`]).
     #[test]
     fn single_fault_gets_director_count_of_full_matrix() {
         for testbed in &TESTBEDS {

@@ -1,4 +1,7 @@
-//! The scenario: creates a lab, starts traffic, runs the steps in sequence and computes a verdict.
+//! Runs a scenario: creates a lab, starts traffic, runs the steps in sequence and computes a verdict.
+//!
+//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
+//! namespaces on one host. A step is one injected fault or planned change.
 
 pub mod ages;
 pub mod burst;
@@ -136,8 +139,8 @@ fn output_report(report: &Report, file: Option<&Path>, page: Option<&Path>) -> R
     Ok(())
 }
 
-/// The age from which a connection must survive a crash. With replication disabled, the usual value applies, because
-/// the control run is meant to show that such connections are lost.
+/// The age from which a connection must survive a crash. With replication disabled (`never`), the default of 3 s
+/// applies, because such a run is meant to show that connections of that age are then lost.
 fn replicate_after_ms(text: &str) -> Result<u64> {
     if text == "never" {
         return Ok(3_000);
@@ -166,7 +169,8 @@ async fn run_scenario(
         progress.println(&format!("the consoles are at {consoles}"));
     }
     let mut run = Run::begin(plan, settings, progress, began_ms).await?;
-    // The labs of the matrix carry every kind of traffic. Older releases drop new UDP flows in planned changes.
+    // Send DNS-like queries only in labs with all forwarding modes, as in the fault matrix. Skip them with an older
+    // release, which drops new UDP flows during planned changes.
     if run.plan.modes && run.plan.older_bin_dir.is_none() {
         run.begin_queries().await?;
     }

@@ -1,4 +1,4 @@
-//! Progress output: a single updating line on a terminal, plain lines otherwise.
+//! Displays a run's progress, as a single updating line on a terminal and as plain lines otherwise.
 
 use std::cell::Cell;
 use std::io::IsTerminal;

@@ -1,4 +1,8 @@
-//! Counts unanswered DNS-like queries by step, and decides whether a step lost too many. Pure.
+//! Counts the unanswered DNS-like queries of each step, and decides whether there are too many. Each query is a single
+//! UDP request that is never retried. A step's outage is the time during which the router still sends traffic to a
+//! failed director.
+//!
+//! A step is one injected fault or planned change.
 
 use std::ops::Range;
 
@@ -7,12 +11,12 @@ use super::report::{QueryReport, Report, StepReport, Verdict};
 use super::steps::StepName;
 use crate::workload::queries::QueryLog;
 
-/// Queries a second, all clients together.
+/// The number of queries that all clients together send per second.
 pub const PER_SECOND: u32 = 500;
-/// Unanswered queries that a step may cost outside an outage: 50 ms of traffic.
+/// The number of queries that may go unanswered in a step outside its outage. This equals 50 ms of traffic.
 pub const LIMIT: u64 = PER_SECOND as u64 / 20;
-/// A query sent this long before a fault may still be in flight when it strikes, and the router's report of a route
-/// change may be this early (ms).
+/// The margin added to both ends of an outage (ms). A query sent this long before a fault may still be in flight, and
+/// the router may report a route change this long before it takes effect.
 pub const MARGIN_MS: u64 = 100;
 
 /// The send times (ms) of the queries that a step's outage explains: the router still sent them to a failed director.
@@ -26,8 +30,8 @@ fn outage(facts: &StepFacts) -> Range<u64> {
     facts.begin_ms.saturating_sub(MARGIN_MS)..end + MARGIN_MS
 }
 
-/// In a partition, an answer that the router delivers to another director is lost for as long as that director cannot
-/// look the session up. Those steps have no limit.
+/// The limit on unanswered queries in a step. Network partitions have no limit, because a reply that the router
+/// delivers to another director is lost for as long as that director cannot look up the session.
 fn limit(step: StepName) -> Option<u64> {
     (!matches!(step, StepName::CutOff | StepName::BlockedLinks)).then_some(LIMIT)
 }
@@ -72,7 +76,8 @@ pub fn evaluate(report: &mut Report, log: &QueryLog, facts: &[StepFacts]) {
     worsen(report, Verdict::Fail, &failures);
 }
 
-/// The reason of a report lists the causes of its verdict only.
+/// Lowers the report's verdict to `verdict` if there are `reasons`. The report's reason lists only the causes of its
+/// final verdict.
 fn worsen(report: &mut Report, verdict: Verdict, reasons: &[String]) {
     if reasons.is_empty() || report.verdict.worse(verdict) != verdict {
         return;
@@ -122,7 +127,8 @@ mod tests {
 
     const BEGIN: u64 = 10_000;
 
-    /// Judges one step that is otherwise a pass. `lost` lists a send time and a number of unanswered queries.
+    /// Evaluates one step that would otherwise pass. Each entry of `lost` is a send time and a number of unanswered
+    /// queries.
     fn evaluate_step(facts: StepFacts, lost: &[(u64, u64)]) -> Report {
         let step = StepReport { name: facts.name, ..StepReport::test_crash() };
         let mut report = Report { verdict: Verdict::Pass, steps: vec![step], ..Report::default() };
@@ -149,7 +155,7 @@ mod tests {
 
     #[test]
     fn crash_may_lose_only_the_queries_of_its_outage() {
-        // The router leaves the director 100 ms after the fault.
+        // The router stops using the director 100 ms after the fault.
         let (first, last) = (BEGIN - MARGIN_MS, BEGIN + 99 + MARGIN_MS);
         let crash = |at| verdict(StepName::KillDaemon, &[(at, LIMIT + 1)]);
         assert_eq!([first, last].map(crash), [Verdict::Pass; 2]);

@@ -1,11 +1,15 @@
-//! Counts guard releases over a whole run. Every release between two readings is counted exactly once, regardless of
-//! what happened in between.
+//! Counts how often each director's guard withdrew the routes during a run. The counts come from periodic readings of
+//! the directors' metrics. Every withdrawal between two readings is counted exactly once.
+//!
+//! The guard is the process that withdraws a director's routes when its daemon crashes or hangs; each withdrawal is
+//! called a release.
 
 use std::collections::BTreeMap;
 
 use crate::lab::plan::Site;
 
-/// Each guard's release count so far, excluding commanded releases. `None` if the count could not be read.
+/// Each guard's release count so far, excluding releases that the daemon requested. A count is `None` if it could not
+/// be read.
 pub type Reading = BTreeMap<Site, Option<u64>>;
 
 /// The most recent release count of each guard.
@@ -14,7 +18,7 @@ pub struct Releases {
     last: BTreeMap<Site, u64>,
 }
 
-/// What happened between two readings.
+/// The change in the release counts between two readings.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ReleaseDelta {
     /// The number of releases of each guard.
@@ -24,7 +28,7 @@ pub struct ReleaseDelta {
 }
 
 impl Releases {
-    /// Whether this director was read before.
+    /// Whether an earlier reading included this director.
     pub fn has_reading(&self, site: Site) -> bool {
         self.last.contains_key(&site)
     }
@@ -82,7 +86,7 @@ mod tests {
     fn restarted_daemon_counts_from_zero() {
         let mut releases = Releases::default();
         releases.update(&reading([Some(1), Some(0)]), &[]);
-        // One release before the restart and one after it: the readings are equal.
+        // The guard released the routes once before the restart and once after it, so both readings show 1.
         let delta = releases.update(&reading([Some(1), Some(0)]), &[director(1)]);
         assert_eq!((counts(&delta), delta.anomalies.len()), (vec![1, 0], 0));
     }

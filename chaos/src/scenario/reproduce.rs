@@ -1,8 +1,10 @@
-//! The command that repeats a run: it can be pasted in a checkout of the commit that was built. Pure.
+//! Builds the `make` command that repeats a run. The command can be pasted into a checkout of the commit that was
+//! built.
 
 use std::fmt::Write as _;
 
-/// Options that `make` sets itself or has a variable for, and output paths. Each option takes a value.
+/// Options that are left out of `ARGS`: those that `make` sets itself or has a variable for, and output paths. Each of
+/// them takes a value.
 const NOT_REPEATED: [&str; 8] =
     ["--bin-dir", "--commit", "--report", "--html", "--keep-logs", "--seed", "--seeds", "--faults"];
 
@@ -59,7 +61,7 @@ pub fn describe_checkout(commit: &str) -> String {
     }
 }
 
-/// Joins `shell_join` into a shell command line, with quoting.
+/// Joins arguments into a shell command line, quoting them where necessary.
 fn shell_join(shell_join: &[String]) -> String {
     shell_join.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" ")
 }

@@ -1,5 +1,8 @@
-//! Computes the report's time series from the connection records: how many connections were alive, how long they
-//! were overdue, and how long they stalled in each phase. Pure.
+//! Computes the report's time series from the connection records: how many connections were alive, how long their data
+//! was overdue, and how long they stalled in each phase.
+//!
+//! A step is one injected fault or planned change. A stall is the time by which a connection's data arrives later than
+//! expected.
 
 use std::collections::BTreeMap;
 
@@ -15,8 +18,7 @@ const EVERY_MS: u64 = 250;
 /// The maximum number of intervals.
 const MAX_INTERVALS: u64 = 1_200;
 
-/// The phase without faults, before the first step (ms of the monotonic clock, like all times of records and
-/// facts).
+/// The phase without faults before the first step. Times are milliseconds of the monotonic clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Baseline {
     /// When the first connection was opened.
@@ -40,7 +42,7 @@ pub fn timeline(
     for record in records {
         let Some(connected) = record.connected_ms else { continue };
         let over = end_ms(record, &limits, params.taken_ms);
-        // Changes at the ends of intervals; added up below.
+        // Record +1 and -1 in the intervals where the connection starts and ends. The running sum is computed below.
         let changes = alive.entry(record.cohort).or_insert_with(|| vec![0; grid.count]);
         if let Some(at) = grid.index(connected) {
             changes[at] += 1;
@@ -127,7 +129,7 @@ fn overdue_push(overdue: &mut [Vec<u32>], noted: Option<(usize, u32)>) {
     }
 }
 
-/// The intervals of a time line.
+/// The intervals of a timeline.
 struct Grid {
     from_ms: u64,
     every_ms: u64,

@@ -1,4 +1,8 @@
-//! The steps of the scenario, their properties, and the validation of a sequence of steps.
+//! Defines the steps of a scenario (faults and planned changes) and their properties, and validates a sequence of
+//! steps.
+//!
+//! A session group (shard) is one of the Raft groups that store sessions; the control group stores membership and
+//! configuration.
 
 use anyhow::{Result, bail, ensure};
 use clap::ValueEnum;
@@ -112,7 +116,7 @@ impl StepName {
         StepName::LoseMachine,
     ];
 
-    /// Its name in the report.
+    /// The step's name in the report.
     pub fn name(self) -> &'static str {
         match self {
             StepName::AddNode => "add-node",
@@ -238,7 +242,8 @@ impl StepName {
         }
     }
 
-    /// The target for the 99th percentile of stalls (ms), if any. It is reported but does not affect the verdict.
+    /// The target for the 99th percentile of stalls (delays of a connection's data, in ms), if any. The target is
+    /// reported but does not affect the verdict.
     pub fn stall_bound_ms(self) -> Option<u64> {
         match self {
             StepName::KillDaemon => Some(800),

@@ -1,4 +1,8 @@
-//! Summarizes several runs: total survivors, and each step's worst stall next to its bound.
+//! Summarizes the reports of several runs. For each step, the summary shows how many connections survived in total, and
+//! the worst stall next to its target.
+//!
+//! A step is one injected fault or planned change. A stall is the time by which a connection's data arrives later than
+//! expected.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -10,7 +14,7 @@ use super::report::{Report, StepReport, Verdict};
 use super::steps::StepName;
 use super::table::{aligned, queries, verdict_label};
 
-/// The summary of reports in files.
+/// Reads the report files and returns their summary as text.
 pub fn summarize_files(files: &[PathBuf]) -> Result<String> {
     let read = |file: &PathBuf| -> Result<Report> {
         let name = file.display();
@@ -20,7 +24,7 @@ pub fn summarize_files(files: &[PathBuf]) -> Result<String> {
     Ok(render(&files.iter().map(read).collect::<Result<Vec<Report>>>()?))
 }
 
-/// The summary as text.
+/// Renders the summary of `reports` as text.
 pub fn render(reports: &[Report]) -> String {
     let mut steps: BTreeMap<StepName, Vec<&StepReport>> = BTreeMap::new();
     for step in reports.iter().flat_map(|r| &r.steps) {

@@ -1,4 +1,7 @@
 //! Renders the report as text.
+//!
+//! A step is one injected fault or planned change. A stall is the time by which a connection's data arrives later than
+//! expected. A connection is eligible if it is required to survive the step.
 
 use std::fmt::Write as _;
 
@@ -125,7 +128,7 @@ fn cohort_rows(step: &StepReport) -> Vec<Vec<String>> {
     step.cohorts.iter().enumerate().map(row).collect()
 }
 
-/// The head of a table of ages.
+/// The column headings of the table of connections by age.
 pub const AGE_HEAD: [&str; 10] = [
     "step",
     "age",
@@ -166,7 +169,8 @@ pub fn age_rows(step: &str, runs: &str, ages: &[AgeReport]) -> Vec<Vec<String>> 
         .collect()
 }
 
-/// How many were lost in each step by forwarding mode; nothing where all connections had full NAT.
+/// Renders the lost connections of each step by forwarding mode. Steps in which all connections used full NAT are
+/// omitted.
 pub fn by_mode<'a>(steps: impl Iterator<Item = (&'a str, &'a [ModeReport])>) -> String {
     let steps: Vec<_> = steps.filter(|(_, modes)| !modes.is_empty()).collect();
     let Some((_, first)) = steps.first() else { return String::new() };
@@ -213,7 +217,8 @@ pub fn unconnected(ages: &[AgeReport]) -> Option<String> {
     (count > 0).then(|| format!("{count} connections could not be opened{not_permitted}"))
 }
 
-/// Columns as wide as their widest cell; the first is aligned left, numbers right.
+/// Formats rows as a table whose columns are as wide as their widest cell. The first two columns are aligned left and
+/// the others right.
 pub fn aligned(rows: &[Vec<String>]) -> String {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| {

@@ -1,4 +1,4 @@
-//! Waiting for a condition with a deadline.
+//! Polls a condition until it holds or a deadline passes.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Downloads from nginx: each byte is compared as it comes, and the whole by its hash.
+//! Downloads a file from nginx. Each byte is verified as it arrives, and the whole file is verified by its hash.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -13,7 +13,8 @@ use super::recorder::{RecordHandle, Recorder};
 use crate::clock::now_ms;
 use crate::lab::backends::BULK_PATH;
 
-/// nginx paces by whole seconds of its clock: it sends in bursts about a second apart.
+/// The expected gap between reads (ms). nginx limits the rate per whole second, so it sends bursts about a second
+/// apart.
 pub const GAP_MS: u64 = 1_000;
 
 /// Downloads the file once.

@@ -1,5 +1,7 @@
-//! Bursts of short connections from ports that are chosen in advance. The router's path for a connection depends on
-//! its ports, so the path can be queried before the connection exists.
+//! Opens bursts of short connections from ports that are chosen in advance. The router chooses a director by a
+//! connection's ports, so its choice can be queried before the connection exists.
+//!
+//! A young connection is one that is too new for its session to have been replicated.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,12 +17,12 @@ use super::echo::{ExchangePattern, connected, run_exchanges};
 use super::record::{Cohort, Transport};
 use super::recorder::Recorder;
 
-/// Sockets that are bound and not connected yet, and where each will go.
+/// Sockets that are bound but not connected yet, each with its destination.
 #[derive(Default)]
 pub struct Reserved(BTreeMap<SocketAddr, (TcpSocket, SocketAddr)>);
 
 impl Reserved {
-    /// Binds sockets to the addresses that lead to the targets, each to a port of its own.
+    /// Binds `count` sockets, each to its own port on the local address that reaches its target.
     pub fn bind(count: u32, targets: &[SocketAddr]) -> Result<Reserved> {
         let mut sources = Vec::new();
         for target in targets {
@@ -37,7 +39,7 @@ impl Reserved {
         bound.map(Reserved).with_context(|| format!("binding {count} sockets"))
     }
 
-    /// Their addresses, and where they will go.
+    /// The local address and the destination of each socket.
     pub fn address_pairs(&self) -> Vec<(SocketAddr, SocketAddr)> {
         self.0.iter().map(|(local, (_, target))| (*local, *target)).collect()
     }

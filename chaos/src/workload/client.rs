@@ -1,5 +1,7 @@
 //! The client process. It reads commands from standard input, one JSON object per line, and replies to each on
 //! standard output. It exits when standard input is closed.
+//!
+//! A cohort is a set of connections with the same traffic pattern.
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -26,7 +28,7 @@ pub struct Client {
     queries: Option<JoinHandle<()>>,
     query_log: Rc<RefCell<QueryLog>>,
     reserved: Reserved,
-    /// The file of downloads, read once.
+    /// The expected content of downloads, which is read once.
     file: RefCell<Option<Rc<Vec<u8>>>>,
 }
 

@@ -1,4 +1,4 @@
-//! Clients of the drip service: the backend's name, then a byte every two seconds.
+//! Implements the client of the drip service. The server sends the backend's name and then one byte every two seconds.
 
 use std::net::SocketAddr;
 
@@ -13,7 +13,7 @@ use crate::clock::now_ms;
 /// Time between two bytes (ms).
 pub const EVERY_MS: u64 = 2_000;
 
-/// Opens a connection and listens to it.
+/// Opens a connection and verifies the bytes that arrive on it.
 pub async fn run(recorder: Recorder, target: SocketAddr) {
     let handle = recorder.open(Cohort::Drip, Transport::Tcp, target);
     let Some(mut stream) = connect(&handle, target).await else { return };

@@ -1,4 +1,5 @@
-//! Clients of the echo service over TCP: steady, idle and young ones.
+//! Implements the TCP client of the echo service. Depending on its traffic pattern (cohort), a connection exchanges
+//! data continuously, stays mostly idle, or closes after a few exchanges.
 
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
@@ -99,7 +100,7 @@ async fn exchange(
     stream.write_all(&request.encode()).await?;
     let mut bytes = vec![0; HEADER];
     stream.read_exact(&mut bytes).await?;
-    let head: [u8; HEADER] = bytes[..].try_into().expect("a header");
+    let head: [u8; HEADER] = bytes[..].try_into().expect("the buffer has the length of a header");
     match Frame::payload_len(&head) {
         Ok(length) => {
             bytes.resize(HEADER + length, 0);

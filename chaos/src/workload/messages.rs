@@ -1,4 +1,7 @@
-//! The protocol between the scenario and its client processes: one JSON object per line.
+//! Defines the protocol between the scenario and its client processes. Each message is one line of JSON.
+//!
+//! A young connection is one that is too new for its session to have been replicated. A cohort is a set of connections
+//! with the same traffic pattern.
 
 use std::net::SocketAddr;
 
@@ -7,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::queries::QueryLog;
 use super::record::{Cohort, Record, Transport};
 
-/// A command to a client, with a number that its answer repeats.
+/// A command to a client, with a sequence number that the response repeats.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Request {
     /// The number.
@@ -25,34 +28,35 @@ pub enum Command {
     Open {
         /// Their kind.
         cohort: Cohort,
-        /// How many.
+        /// The number of connections.
         count: u32,
         /// The destinations, used round-robin.
         targets: Vec<SocketAddr>,
-        /// Over how long (ms).
+        /// The period over which the connections are opened (ms).
+        #[serde(rename = "over_ms")]
         over_ms: u64,
         /// For downloads, the file with the expected content.
         file: Option<String>,
     },
-    /// From now on open this many young connections a second; 0 stops.
+    /// Set the number of young connections to open per second. Zero stops them.
     Young {
-        /// How many a second.
+        /// The rate per second.
         per_second: u32,
         /// The destinations, used round-robin.
         targets: Vec<SocketAddr>,
     },
-    /// From now on send this many DNS-like queries a second; 0 stops.
+    /// Set the number of DNS-like queries to send per second. Zero stops them.
     Queries {
-        /// How many a second.
+        /// The rate per second.
         per_second: u32,
         /// The addresses that they go to in turn.
         targets: Vec<SocketAddr>,
     },
-    /// Return the log of those queries.
+    /// Return the log of DNS-like queries.
     QueryLog,
     /// Bind sockets for a burst and return their addresses. Sockets of an earlier reservation are closed.
     Reserve {
-        /// How many.
+        /// The number of connections.
         count: u32,
         /// The destinations, used round-robin.
         targets: Vec<SocketAddr>,
@@ -62,15 +66,17 @@ pub enum Command {
     Burst {
         /// The addresses of the sockets.
         locals: Vec<SocketAddr>,
-        /// Over how long (ms).
+        /// The period over which the connections are opened (ms).
+        #[serde(rename = "over_ms")]
         over_ms: u64,
     },
     /// Trigger an exchange on the idle connections that have had none since `since_ms`, spread over a period.
     #[serde(rename = "speak")]
     WakeIdle {
-        /// Since when.
+        /// Connections that have exchanged data since this time are skipped.
         since_ms: u64,
-        /// Over how long (ms).
+        /// The period over which the exchanges are spread (ms).
+        #[serde(rename = "over_ms")]
         over_ms: u64,
     },
     /// Return the current connection counts.
@@ -80,12 +86,13 @@ pub enum Command {
         since_ms: u64,
         /// Only connections established before this time can be pending.
         connected_before_ms: u64,
-        /// The silence beyond the expected gap after which a connection counts as lost.
+        /// How long a connection's data may be overdue before the connection counts as lost.
+        #[serde(rename = "patience_ms")]
         patience_ms: u64,
     },
-    /// List the connections that are open, or have ended since then.
+    /// List the connections that are open or have ended since `since_ms`.
     Flows {
-        /// Since when.
+        /// Connections that ended before this time are omitted.
         since_ms: u64,
     },
     /// Return all connection records.
@@ -106,7 +113,7 @@ pub struct Response {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "said")]
 pub enum Reply {
-    /// It is done, or under way.
+    /// The command has been completed or started.
     Done,
     /// The current connection counts.
     #[serde(rename = "look")]
@@ -136,11 +143,11 @@ pub enum Reply {
 /// A snapshot of a client's connection counts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConnectionCounts {
-    /// Connections that are open and connected, young ones left out.
+    /// The number of established connections, excluding young ones.
     pub open: u64,
-    /// Connections of the kinds asked for that have yet to exchange something; by kind.
+    /// The number of connections in each cohort that have not exchanged data since the requested time.
     pub pending: Vec<(Cohort, u64)>,
-    /// Connections that were lost so far, young ones left out.
+    /// The number of connections lost so far, excluding young ones.
     pub lost: u64,
     /// Open connections that are expected to end by themselves.
     #[serde(rename = "passing")]

@@ -1,4 +1,5 @@
-//! The scenario's traffic: the clients, the backend services, and the record of each connection.
+//! Generates the scenario's traffic. This module contains the clients, the backend services, and the record of each
+//! connection.
 
 pub mod bulk;
 pub mod burst;

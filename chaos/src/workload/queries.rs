@@ -1,4 +1,4 @@
-//! DNS-like traffic: every query is a new UDP flow, and is sent only once.
+//! Sends DNS-like queries. Every query is a new UDP flow and is sent only once.
 
 use std::cell::RefCell;
 use std::io;
@@ -27,7 +27,7 @@ const PAYLOAD: usize = 16;
 pub struct QueryLog {
     /// The queries that were answered in time.
     pub answered_ms: Vec<u64>,
-    /// The others.
+    /// The queries that were not answered in time.
     pub unanswered_ms: Vec<u64>,
 }
 

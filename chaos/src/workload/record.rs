@@ -1,12 +1,17 @@
-//! The record of a connection: when progress was due, when it occurred, and how the connection ended.
+//! Records the history of a connection: when progress (the arrival of data) was due, when it occurred, and how the
+//! connection ended.
 //!
-//! Pure: the caller passes all times, in milliseconds of `CLOCK_MONOTONIC`.
+//! This module reads no clock. The caller passes all times, in milliseconds of `CLOCK_MONOTONIC`.
+//!
+//! A stall is the time by which a connection's data arrives later than expected. A connection is lost by silence if its
+//! data is overdue for longer than a limit. A young connection is one that is too new for its session to have been
+//! replicated.
 
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-/// The kinds of connection.
+/// The traffic pattern of a connection.
 #[derive(
     Clone,
     Copy,
@@ -37,7 +42,7 @@ pub enum Cohort {
 }
 
 impl Cohort {
-    /// Its name in the report.
+    /// The connection's name in the report.
     pub fn name(self) -> &'static str {
         match self {
             Cohort::Echo => "echo",
@@ -87,11 +92,11 @@ pub struct Ended {
     pub errno: Option<i32>,
 }
 
-/// No progress for this long beyond the expected gap: the connection is lost.
+/// A connection counts as lost when its progress is overdue for this long (ms).
 pub const LOST_AFTER_MS: u64 = 10_000;
 
-/// How long silence may last until a connection counts as lost: [`LOST_AFTER_MS`], but longer where
-/// a fault takes the service away for a known while.
+/// How long progress may be overdue before a connection counts as lost. The limit is [`LOST_AFTER_MS`], except during
+/// faults that are known to interrupt the service for longer.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SilenceLimits(Vec<LimitSpan>);
 
@@ -133,9 +138,9 @@ const MIN_STALL_MS: u64 = 5;
 /// One connection (or UDP flow) from its opening on.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Record {
-    /// Its number, unique among all clients.
+    /// The connection's number, unique among all clients.
     pub id: u64,
-    /// Its kind.
+    /// The connection's kind.
     pub cohort: Cohort,
     /// TCP or UDP.
     pub transport: Transport,
@@ -210,7 +215,7 @@ impl Record {
         self.due_ms = next_due;
     }
 
-    /// Moves the next due time forward to `now`, because the client is sending earlier than planned.
+    /// Makes the next progress due no later than `now`, because the client is sending earlier than planned.
     pub fn expect_reply(&mut self, now: u64) {
         self.due_ms = self.due_ms.min(now);
     }
@@ -277,7 +282,8 @@ impl Record {
         error.into_iter().chain(silence).min()
     }
 
-    /// The connect time of a young connection. Other cohorts are opened outside faults, and the run waits for them.
+    /// The connect time of a young connection. Other cohorts have no limit on it, because they are opened between
+    /// faults and the run waits for them.
     fn connect_delay(&self) -> Option<Stall> {
         let arrived_ms = self.connected_ms.filter(|_| self.cohort == Cohort::Young)?;
         Some(Stall { due_ms: self.opened_ms, arrived_ms })
@@ -305,8 +311,8 @@ impl Record {
         self.stalls.iter().copied().chain(ongoing)
     }
 
-    /// The longest excess over the expected gap of which any part lies between `from` and `until`;
-    /// `now` is when the record was taken, for progress that is overdue.
+    /// The duration of the longest stall that overlaps the period from `from` to `until`. An ongoing stall is measured
+    /// up to `now`.
     pub fn worst_stall_ms(&self, from: u64, until: u64, now: u64) -> u64 {
         self.stalls_until(now)
             .filter(|s| s.arrived_ms >= from && s.due_ms <= until)

@@ -1,4 +1,4 @@
-//! The records of all connections of one client process.
+//! Keeps the records of all connections of one client process.
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -32,7 +32,7 @@ pub struct RecordHandle {
 }
 
 impl Recorder {
-    /// An empty book; the numbers of its records begin at `base`.
+    /// Creates an empty recorder whose record IDs start at `base`.
     pub fn new(base: u64) -> Recorder {
         Recorder { entries: Rc::default(), base }
     }
@@ -100,7 +100,7 @@ impl Recorder {
         counts
     }
 
-    /// The idle connections that have exchanged nothing since then.
+    /// Returns the wake-up handles of the idle connections that have exchanged nothing since `since_ms`.
     pub fn idle_since(&self, since_ms: u64) -> Vec<Rc<Notify>> {
         let entries = self.entries.borrow();
         let silent = entries.iter().filter(|e| {

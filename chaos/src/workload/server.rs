@@ -1,4 +1,6 @@
-//! What runs on a backend: the echo and drip services over TCP, and the UDP service.
+//! Implements the test services that run on a backend: echo and drip over TCP, and the UDP service.
+//!
+//! The drip service sends one byte every two seconds.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -16,7 +18,7 @@ use super::wire::{Frame, HEADER, Kind, MAX_NAME, MAX_PAYLOAD};
 
 /// How long datagrams are pushed to a client that does not renew its subscription.
 const SUBSCRIBED: Duration = Duration::from_secs(30);
-/// Most clients that datagrams are sent to.
+/// The maximum number of clients to which datagrams are pushed.
 const MAX_SUBSCRIBERS: usize = 10_000;
 
 /// The sockets of a backend.
@@ -87,7 +89,8 @@ async fn echo(mut stream: TcpStream, name: Rc<str>) -> std::io::Result<()> {
             Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(()),
             other => other?,
         };
-        let head: [u8; HEADER] = bytes[..].try_into().expect("a header");
+        let head: [u8; HEADER] =
+            bytes[..].try_into().expect("the buffer has the length of a header");
         let length = Frame::payload_len(&head).map_err(std::io::Error::other)?;
         bytes.resize(HEADER + length, 0);
         stream.read_exact(&mut bytes[HEADER..]).await?;

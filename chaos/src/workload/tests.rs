@@ -1,4 +1,4 @@
-//! Clients against servers on loopback.
+//! Tests the traffic clients against real servers on the loopback interface.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;

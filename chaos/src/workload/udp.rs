@@ -1,4 +1,5 @@
-//! UDP flows. In half of them the client sends requests, and in the other half the backend pushes datagrams.
+//! Implements the client side of the UDP flows. In half of the flows the client sends requests, and in the other half
+//! the backend pushes datagrams.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -52,7 +53,7 @@ pub async fn run(recorder: Recorder, target: SocketAddr, initiator: Initiator) {
 struct Flow<'a> {
     handle: &'a RecordHandle,
     socket: UdpSocket,
-    /// The source that the backend saw first.
+    /// The client's source address as the backend first saw it.
     source: Option<SocketAddr>,
     seq: u64,
 }

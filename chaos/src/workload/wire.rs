@@ -1,18 +1,19 @@
-//! The frame of the echo services, TCP and UDP alike: 64 bytes of header, then the payload.
+//! Encodes and decodes the frames of the TCP and UDP echo services. A frame has a 64-byte header, followed by the
+//! payload.
 //!
 //! ```text
 //! "HFW1" | kind 1 | name length 1 | 0 2 | sequence 8 | name 16 | source IPv6 16, port 2, 0 2 | length 4 | check 8
 //! ```
-//! Numbers are big-endian, IPv4 addresses are mapped ones. `check` is FNV-1a (64 bits) over the rest of the header and the payload:
-//! TCP's and UDP's own checksums are rewritten on the way, this one is not.
+//! Numbers are big-endian, and IPv4 addresses are stored as IPv4-mapped IPv6 addresses. `check` is the 64-bit FNV-1a
+//! hash of the rest of the header and the payload. Unlike the TCP and UDP checksums, it is not rewritten in transit.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-/// Bytes of a frame before its payload.
+/// The length of a frame's header in bytes.
 pub const HEADER: usize = 64;
-/// Most bytes of payload.
+/// The maximum length of a payload in bytes.
 pub const MAX_PAYLOAD: usize = 4096;
-/// Most bytes of a backend's name.
+/// The maximum length of a backend's name in bytes.
 pub const MAX_NAME: usize = 16;
 
 const MAGIC: &[u8; 4] = b"HFW1";
@@ -39,7 +40,7 @@ pub enum Kind {
 pub struct Frame {
     /// The frame's type.
     pub kind: Kind,
-    /// Its number.
+    /// The frame's number.
     pub seq: u64,
     /// The backend's name; empty from clients.
     pub name: String,
@@ -121,7 +122,7 @@ impl Frame {
             return Err(WireError::Malformed);
         }
         let number = |at: usize| {
-            let bytes: [u8; 8] = header[at..at + 8].try_into().expect("eight bytes");
+            let bytes: [u8; 8] = header[at..at + 8].try_into().expect("the slice has eight bytes");
             u64::from_be_bytes(bytes)
         };
         if number(56) != fnv([&header[..56], payload]) {
@@ -137,7 +138,7 @@ impl Frame {
         let length = usize::from(header[5]);
         let name = header[16..32].get(..length).ok_or(WireError::Malformed)?;
         let name = std::str::from_utf8(name).map_err(|_| WireError::Malformed)?.to_owned();
-        let ip: [u8; 16] = header[32..48].try_into().expect("sixteen bytes");
+        let ip: [u8; 16] = header[32..48].try_into().expect("the slice has sixteen bytes");
         let port = u16::from_be_bytes([header[48], header[49]]);
         let source = SocketAddr::new(Ipv6Addr::from(ip).to_canonical(), port);
         Ok(Frame { kind, seq: number(8), name, source, payload: payload.to_vec() })

@@ -1,5 +1,8 @@
-//! Checks on this kernel that the lab without a cluster comes up, works, and leaves nothing behind. Needs root, which
-//! `tests/run.sh` provides.
+//! Tests that the `lab` command creates a working lab without a cluster and removes it completely. The tests need root,
+//! which `tests/run.sh` provides.
+//!
+//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
+//! namespaces on one host.
 
 use std::io::Write;
 use std::path::Path;
@@ -46,7 +49,7 @@ fn run_id(lab: &Path) -> String {
     json["run"].as_str().unwrap().to_owned()
 }
 
-/// What a run has left: namespaces, processes that belong to it, its folder.
+/// Lists the namespaces, processes, mounts and directory that remain of a run.
 fn leftovers(run: &str) -> Vec<String> {
     let prefix = format!("hf-{run}");
     let mut left: Vec<String> = text("ip", &["netns", "list"])
@@ -62,7 +65,7 @@ fn leftovers(run: &str) -> Vec<String> {
         }
     }
     if Path::new("/tmp").join(&prefix).exists() {
-        left.push("its folder".into());
+        left.push("the run's directory".into());
     }
     let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap();
     left.extend(mounts.lines().filter(|l| l.contains(&prefix)).map(|l| format!("mount {l}")));
@@ -102,7 +105,8 @@ fn lab_without_cluster_works_and_cleans_up() {
     let again = up(&lab).output().unwrap();
     assert!(!again.status.success(), "a lab is not overwritten");
 
-    // The template's filter, the TUN's routes and ECMP: two directors announce a VIP, one of them worse.
+    // Test BIRD's filter and ECMP: two directors announce a VIP through their TUN devices, and then one director lowers
+    // its preference.
     for (name, metric) in [("d1", "100"), ("d2", "100")] {
         let ns = netns(name);
         text("ip", &["-n", &ns, "tuntap", "add", "hf0", "mode", "tun"]);

@@ -1,5 +1,7 @@
-//! Changes the router's hash fields while backends leave. One backend is drained and later undrained. Another,
-//! added just before, is drained and removed.
+//! Implements the `reshuffle` fault, which changes the router's hash fields while backends are taken out of service.
+//! One backend is drained and later undrained. Another backend, added just before the fault, is drained and removed.
+//!
+//! A young connection is one that is too new for its session to have been replicated.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -15,9 +17,9 @@ use crate::lab::{backends, cluster, down, links};
 use crate::scenario::run::Run;
 use crate::scenario::wait::{until, until_every};
 
-/// The new backend's group. It serves the young connections, which end soon.
+/// The group to which the new backend is added. This group serves the young connections, which end soon.
 const GROUP: &str = backends::GROUPS[0];
-/// How long it may take until every director sends connections to the newcomer.
+/// The deadline for every director to start using the new backend.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The deadline for the new backend to become unused. Young connections live for about ten seconds.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(45);
@@ -93,7 +95,7 @@ pub async fn reshuffle(run: &mut Run) -> Result<Effect> {
     Ok(effect)
 }
 
-/// How many connections a backend has that are not closed.
+/// Counts the backend's sessions that are neither closed nor reset.
 async fn count(run: &Run, name: &str) -> Result<u64> {
     let of = format!("{GROUP}/{name}");
     let output = run_cli(run, &["session", "count", "--backend", &of]).await?;

@@ -1,4 +1,7 @@
-//! Faults that stop a director from forwarding: a killed or frozen daemon, or a lost machine.
+//! Injects faults that stop a director from forwarding: a killed or frozen daemon, or a lost machine.
+//!
+//! A session group (shard) is one of the Raft groups that store sessions; the control group stores membership and
+//! configuration.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -42,7 +45,12 @@ pub async fn wait_for_withdrawal(run: &Run, targets: &[Site], effect: &mut Effec
             "the router drops the routes",
             EFFECT_TIMEOUT,
             Duration::from_millis(10),
-            async || run.monitor.history().removal_time(&name, effect.begin_ms).context("not yet"),
+            async || {
+                run.monitor
+                    .history()
+                    .removal_time(&name, effect.begin_ms)
+                    .context("the routes are still present")
+            },
         );
         match left.await {
             Ok(at) => effect.done_ms = effect.done_ms.max(at),
@@ -57,7 +65,7 @@ pub async fn wait_for_withdrawal(run: &Run, targets: &[Site], effect: &mut Effec
     }
 }
 
-/// `kill -9`.
+/// Kills the targets' daemons with SIGKILL and waits until the router has dropped their routes.
 pub async fn kill(run: &mut Run, targets: &[Site]) -> Result<Effect> {
     let pids = run.victims.daemons.clone();
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
@@ -98,7 +106,7 @@ pub async fn verify_log_recovery(run: &Run, target: Site, effect: &mut Effect) -
     Ok(())
 }
 
-/// SIGSTOP for a while.
+/// Stops the target's daemon with SIGSTOP for `for_ms`.
 pub async fn freeze(run: &mut Run, target: Site, for_ms: u64) -> Result<Effect> {
     let pid = *run.victims.daemons.first().context("no daemon was looked up")?;
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };

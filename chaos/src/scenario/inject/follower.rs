@@ -1,5 +1,8 @@
 //! Freezes a follower of the control group for a long time, and records its role before, during and after the
 //! freeze.
+//!
+//! A session group (shard) is one of the Raft groups that store sessions; the control group stores membership and
+//! configuration.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,22 +19,23 @@ use crate::scenario::wait::until;
 
 /// How long the follower is frozen (ms).
 const DURATION_MS: u64 = 30_000;
-/// Within this time the others declare it down.
+/// The deadline for the other directors to declare the frozen director down.
 const DOWN_TIMEOUT: Duration = Duration::from_secs(12);
-/// Within this time its groups get new leaders. Both deadlines expire before it resumes.
+/// The deadline for the frozen director's groups to elect new leaders. This deadline and the previous one both expire
+/// before the director resumes.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// The control group among the groups of a status.
+/// The name of the control group in a status reply.
 const CONTROL: &str = "control";
 
 /// A director's Raft roles, as reported by one cluster member.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RaftRoles {
-    /// The session groups that it leads.
+    /// The session groups that the director leads.
     led: Vec<String>,
     /// The term of every group.
     terms: BTreeMap<String, u64>,
-    /// In how many groups it votes.
+    /// The number of groups in which the director is a voter.
     votes: u32,
 }
 
@@ -52,7 +56,7 @@ impl RaftRoles {
 pub struct FrozenFollower {
     site: Site,
     before: RaftRoles,
-    /// Its roles just before it resumes.
+    /// The director's roles just before it resumes.
     last: Option<RaftRoles>,
 }
 

@@ -1,4 +1,6 @@
-//! Faults of a director's own machine: its disk, its clock.
+//! Injects faults into a director's disk and wall clock.
+//!
+//! A director is one of the load balancer's machines.
 
 use std::time::Duration;
 
@@ -47,7 +49,7 @@ pub async fn disk_full(run: &mut Run, target: Site) -> Result<Effect> {
         crash::wait_for_withdrawal(run, &[target], &mut effect).await;
         return Ok(effect);
     }
-    // Free the space now, because the daemon could otherwise exit unnoticed.
+    // Free the space now. If the disk stayed full, the daemon could still exit after this check, unnoticed.
     disks::free_space(&run.plan, target)?;
     run.ongoing_fault = None;
     run.progress.println("the disk has free space again");

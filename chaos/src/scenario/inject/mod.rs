@@ -1,4 +1,6 @@
 //! Injects each step into the cluster and verifies its effect at the router.
+//!
+//! A step is one injected fault or planned change.
 
 mod backend;
 mod crash;
@@ -30,7 +32,7 @@ const EFFECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The result of an injection.
 #[derive(Clone, Debug, Default)]
 pub struct Effect {
-    /// When it was injected.
+    /// When the step was injected.
     pub begin_ms: u64,
     /// When it had taken effect.
     pub done_ms: u64,
@@ -222,7 +224,7 @@ pub async fn repair(
     follower::report_roles(run, effect).await
 }
 
-/// Starts daemons at the same moment and waits until each answers.
+/// Starts the daemons concurrently and waits until each one responds.
 async fn start_all(plan: &Plan, sites: &[Site]) -> Result<()> {
     let mut starting = tokio::task::JoinSet::new();
     for site in sites.iter().copied() {
@@ -235,7 +237,7 @@ async fn start_all(plan: &Plan, sites: &[Site]) -> Result<()> {
     Ok(())
 }
 
-/// `d1`, `d1 and d2`.
+/// Joins machine names for a message, for example `d1 and d2`.
 pub fn names(sites: &[Site]) -> String {
     let names: Vec<String> = sites.iter().map(|s| s.name()).collect();
     names.join(" and ")
@@ -298,7 +300,7 @@ fn moved_after(history: &History, targets: &[Site], begin_ms: u64) -> Option<u64
     spans.map(|(_, last)| last.saturating_sub(begin_ms)).max()
 }
 
-/// Waits until the router (no longer) sends VIPs to these directors.
+/// Waits until the router sends VIP traffic to `targets` if `serves` is set, or has stopped doing so otherwise.
 async fn wait_for_router(
     run: &Run,
     targets: &[Site],

@@ -1,4 +1,6 @@
-//! Faults of the network between the directors.
+//! Injects faults into the network between the directors.
+//!
+//! A director is one of the load balancer's machines.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -18,9 +20,9 @@ use crate::scenario::wait::until;
 
 /// The duration of a network fault (ms). It exceeds the time needed to declare a director down or cut off.
 const DURATION_MS: u64 = 12_000;
-/// Directors exchange at least one packet, which can be dropped, within this time.
+/// The time within which directors exchange at least one packet, so that a fault's effect must be visible.
 const HEARTBEAT: Duration = Duration::from_secs(5);
-/// A director that is cut off announces less preferred routes after 4 s.
+/// The deadline for an isolated director to lower the preference of its routes, which it does after 4 s.
 const DEPREFERENCE_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Drops peer traffic from the first target to the second.
@@ -71,8 +73,8 @@ pub async fn blocked_links(run: &mut Run) -> Result<Effect> {
     Ok(effect)
 }
 
-/// Delays, reorders and occasionally drops the traffic between directors. Most connections change director
-/// meanwhile, so there is a lot of such traffic.
+/// Delays, reorders and occasionally drops the traffic between directors. The router's hash fields change too, so most
+/// connections move to another director, which causes a lot of traffic between directors.
 pub async fn bad_links(run: &mut Run) -> Result<Effect> {
     links::ensure_peers_routed(&run.plan)?;
     let directors: Vec<(String, Ipv4Addr, Ipv4Addr)> =

@@ -1,4 +1,5 @@
-//! Changes that an operator asks for.
+//! Performs the changes that an operator would request: adding, draining, undraining, restarting and stopping
+//! directors. Draining moves a director's traffic to the other directors.
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use crate::lab::{bird, lan, links, spawn};
 use crate::scenario::run::Run;
 use crate::scenario::wait::until;
 
-/// How long joining may take until the router shows it, for each newcomer.
+/// The time allowed for each new director to join and appear in the router's routes.
 pub const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long `node drain` may take.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -101,7 +102,8 @@ pub async fn rolling_restart(run: &mut Run, targets: &[Site]) -> Result<Effect> 
     Ok(effect)
 }
 
-/// Drains a director, ends its daemon, starts it again after the `change`, and undrains it.
+/// Drains a director, stops its daemon, applies `change` to the plan, starts the daemon again, and undrains the
+/// director.
 pub async fn restart(
     run: &mut Run,
     site: Site,

@@ -1,4 +1,4 @@
-//! A rolling upgrade from an older release to this one, and back.
+//! Performs a rolling upgrade from an older software release to this one, and the corresponding downgrade.
 
 use anyhow::{Context, Result};
 use holdfast_schema::admin::ConfigDocument;
@@ -10,7 +10,8 @@ use crate::lab::cluster;
 use crate::lab::plan::Site;
 use crate::scenario::run::Run;
 
-/// Upgrades to this release. The first upgraded director pins the cluster's format, so that a downgrade is possible.
+/// Upgrades the directors to this release. After the first upgrade, the cluster's data format is held at its current
+/// version, so that a downgrade remains possible.
 pub async fn upgrade(run: &mut Run, targets: &[Site]) -> Result<Effect> {
     let mut effect = begin(targets);
     let before = configuration(run).await?;
@@ -56,7 +57,8 @@ async fn finish(
     Ok(effect)
 }
 
-/// The configuration with its revision, as a director has it. (An older release does not write the newer keys.)
+/// Reads the cluster configuration and its revision from a director. The output is parsed before it is compared,
+/// because an older release omits the newer keys.
 async fn configuration(run: &Run) -> Result<ConfigDocument> {
     let output =
         cluster::holdfast(&run.plan, other_director(run, &[]), &["config", "show"]).await?;

@@ -1,8 +1,8 @@
-//! Where and how a run was made.
+//! Defines the part of the report that describes the host and the settings of a run.
 
 use serde::{Deserialize, Serialize};
 
-/// Where and how a run was made.
+/// The host and the settings of a run.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Environment {
     /// The commit that was built, or `unknown` if none was specified.
@@ -25,9 +25,9 @@ pub struct Environment {
     pub load_after: u64,
     /// How many directors there were when it began.
     pub directors: u64,
-    /// How many backends.
+    /// The number of backends.
     pub backends: u64,
-    /// How many clients.
+    /// The number of clients.
     pub clients: u64,
     /// `replicate-after` of the listeners.
     pub replicate_after: String,

@@ -1,4 +1,6 @@
-//! Details of individual lost connections.
+//! Defines the report's details of individual lost connections.
+//!
+//! A connection is lost by silence if its data is overdue for longer than a limit.
 
 use std::net::SocketAddr;
 
@@ -11,11 +13,11 @@ use super::Age;
 pub struct LostConnection {
     /// The ID of its record.
     pub id: u64,
-    /// Its kind.
+    /// The connection's traffic pattern, such as `echo`.
     pub kind: String,
-    /// Its age when the fault came.
+    /// The connection's age when the fault came.
     pub age: Age,
-    /// Its age at the fault, in ms since connect() returned. Negative if it was opened after the fault.
+    /// The connection's age at the fault, in ms since connect() returned. Negative if it was opened after the fault.
     pub age_ms: i64,
     /// The client's address and port.
     pub client: Option<SocketAddr>,
@@ -30,7 +32,7 @@ pub struct LostConnection {
     pub error: String,
     /// The OS error number.
     pub errno: Option<i32>,
-    /// When (ms after the fault).
+    /// When the connection was lost (ms after the fault).
     pub at_ms: i64,
     /// When the last byte came (ms after the fault).
     pub last_byte_ms: Option<i64>,
@@ -38,7 +40,8 @@ pub struct LostConnection {
     pub exchanges: u64,
     /// The director that the router sent it to before the fault.
     pub director_before: Option<String>,
-    /// Its director once the fault had taken effect or, if that was unchanged, the next director it moved to.
+    /// The connection's director after the fault took effect. If the director was still the same then, this is the next
+    /// director that the connection moved to.
     pub director_after: Option<String>,
     /// Whether the loss is permitted.
     #[serde(rename = "excused")]

@@ -1,4 +1,10 @@
-//! The machine-readable report of a run.
+//! Defines the machine-readable report of a run.
+//!
+//! A step is one injected fault or planned change. A connection is eligible if it is required to survive the step. A
+//! cohort is a set of connections with the same traffic pattern. A stall is the time by which a connection's data
+//! arrives later than expected. A young connection is one that is too new for its session to have been replicated. The
+//! guard is the process that withdraws a director's routes when its daemon crashes or hangs; each withdrawal is called
+//! a release.
 
 mod environment;
 mod lost;
@@ -24,7 +30,8 @@ use super::steps::StepName;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
-    /// Nothing was lost, moved or damaged, and every step took effect.
+    /// No connection was lost beyond the permitted losses, moved to another backend or corrupted, and every step took
+    /// effect.
     Pass,
     /// A connection was lost, moved to another backend or corrupted.
     Fail,
@@ -122,7 +129,7 @@ pub struct FaultReport {
     pub runs: u64,
     /// How many times it took effect, as measured at the router.
     pub happened: u64,
-    /// By age, added up.
+    /// The counts by connection age, summed over all seeds.
     pub ages: Vec<AgeReport>,
     /// The number of connections that had to survive the fault, summed over all cohorts.
     pub eligible: u64,
@@ -138,18 +145,18 @@ pub struct FaultReport {
 pub struct StepReport {
     /// The step.
     pub name: StepName,
-    /// The director it concerned.
+    /// The directors that the step targeted.
     pub director: String,
     /// Whether it took effect, as measured at the router.
     pub happened: bool,
     /// Reasons why the step did not take effect, and other notes.
     pub notes: Vec<String>,
-    /// From its beginning until it had taken effect (s).
+    /// The time from the start of the step until it took effect (s).
     pub took_s: Seconds,
-    /// From then until everything was restored and settled (s).
+    /// The time from the step taking effect until the cluster was repaired and settled (s).
     pub repair_s: Seconds,
-    /// From the fault until the router had dropped the director's routes (ms). For planned steps and `clock-jump`,
-    /// from the first to the last route change.
+    /// The time from the fault until the router had dropped the director's routes (ms). For planned steps and
+    /// `clock-jump`, this is the time from the first to the last route change.
     pub routes_moved_ms: Option<u64>,
     /// The number of route changes during the step. `None` in reports from older versions.
     #[serde(default)]
@@ -245,7 +252,7 @@ impl Age {
     /// All of them, the oldest first.
     pub const ALL: [Age; 4] = [Age::Long, Age::Young, Age::Newborn, Age::Later];
 
-    /// Its name in the report.
+    /// The age group's name in the report.
     pub fn name(self) -> &'static str {
         match self {
             Age::Long => "long",
@@ -361,7 +368,7 @@ fn rule_of_three(n: u64, lost: u64) -> Option<f64> {
     (n > 0 && lost == 0).then(|| (3.0 / n as f64).min(1.0))
 }
 
-/// Seconds with one decimal in JSON.
+/// A duration that is serialized as seconds with one decimal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Seconds {
     /// In milliseconds.
@@ -398,7 +405,7 @@ pub struct YoungCounts {
 pub struct CohortReport {
     /// The kind.
     pub name: String,
-    /// How many.
+    /// The number of connections.
     pub eligible: u64,
     /// How many were not lost.
     pub survived: u64,

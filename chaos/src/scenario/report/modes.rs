@@ -1,4 +1,4 @@
-//! Connection counts by forwarding mode.
+//! Counts eligible connections (those required to survive a fault) by forwarding mode.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,6 @@
-//! The DNS-like queries of a step.
+//! Defines the report's counts of DNS-like queries, which are single UDP requests that are never retried.
+//!
+//! A step is one injected fault or planned change.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +18,7 @@ pub struct QueryReport {
 }
 
 impl QueryReport {
-    /// The unanswered queries that no outage explains.
+    /// The unanswered queries that were not sent while the router used a failed director.
     pub fn unexplained(self) -> u64 {
         self.unanswered.saturating_sub(self.in_outage)
     }

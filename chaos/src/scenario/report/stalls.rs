@@ -1,4 +1,7 @@
-//! How long connections stalled in phases of the run.
+//! Defines the report's distributions of connection stalls in each phase of a run.
+//!
+//! A stall is the time by which a connection's data arrives later than expected. A step is one injected fault or
+//! planned change.
 
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
@@ -17,18 +20,18 @@ pub struct StallPhases {
 /// Stalls around one step.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct StepStalls {
-    /// From the evaluation of the previous step (or the end of the baseline) until this step began.
+    /// The phase from the evaluation of the previous step (or the end of the baseline) until this step began.
     pub before: Phase,
-    /// From the start of the step until its evaluation, when every connection had exchanged data or was lost.
+    /// The phase from the start of the step until its evaluation, when every connection had exchanged data or was lost.
     pub during: Phase,
     /// Like `during`, but only for connections that changed director.
     pub moved: Phase,
-    /// From the evaluation until the next step was prepared or the run was wound down.
+    /// The phase from the evaluation until the next step began or the run ended.
     pub after: Phase,
 }
 
-/// Stalls in a time span. Every connection that was open at its start counts once, with the longest overlap of
-/// one of its stalls with the span. Lost connections are excluded.
+/// The stalls in a time span. Each connection that was open at the start of the span contributes one value: its longest
+/// stall, counting only the part inside the span. Lost connections are excluded.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Phase {
     /// Start of the phase (ms since the start of the run).

@@ -1,13 +1,16 @@
-//! The timeline of a run. All times are milliseconds since the run began.
+//! Defines the report's timeline of a run. All times are milliseconds since the run began.
+//!
+//! A stall is the time by which a connection's data arrives later than expected. A session group (shard) is one of the
+//! Raft groups that store sessions; the control group stores membership and configuration.
 
 use serde::{Deserialize, Serialize};
 
-/// The time line of a run.
+/// The timeline of a run.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Timeline {
     /// When the first interval of `alive` and `stalls` begins.
     pub from_ms: u64,
-    /// How long an interval is; long runs have longer ones.
+    /// The length of an interval. Long runs use longer intervals.
     pub every_ms: u64,
     /// Connections alive at the end of each interval, by kind.
     pub alive: Vec<AliveSeries>,
@@ -26,7 +29,7 @@ pub struct Timeline {
 pub struct AliveSeries {
     /// The kind.
     pub cohort: String,
-    /// One number an interval.
+    /// The number of live connections in each interval.
     pub count: Vec<u32>,
 }
 
@@ -58,7 +61,7 @@ pub struct Fault {
 /// The history of the status that a director reported during the run.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DirectorHistory {
-    /// Its name.
+    /// The director's name.
     pub name: String,
     /// Each change, in order.
     pub changes: Vec<StatusChange>,
@@ -79,11 +82,11 @@ pub struct StatusChange {
 /// A director's report of its own state and of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DirectorStatus {
-    /// Its administrative state: `joining`, `active`, `draining`, `drained`.
+    /// The director's administrative state: `joining`, `active`, `draining`, `drained`.
     pub state: Option<String>,
     /// Whether it is ready to attract traffic.
     pub ready: bool,
-    /// What BIRD shows of its VIPs: `announced`, `worse`, `withdrawn`.
+    /// The state of the director's VIP routes in BIRD: `announced`, `worse` (lower preference) or `withdrawn`.
     pub announcement: Option<String>,
     /// The leader of the control group.
     pub leader: Option<String>,
@@ -93,13 +96,13 @@ pub struct DirectorStatus {
     pub shards_led: u32,
     /// The sum of the session groups' terms: it grows with every election.
     pub shard_terms: u64,
-    /// Configuration revision of the tables that it forwards by.
+    /// The configuration revision of the director's forwarding tables.
     pub revision: Option<u64>,
     /// Health version of these tables.
     pub health_version: Option<u64>,
     /// Hash of these tables.
     pub table_hash: Option<u64>,
-    /// Planned changes under way: `drain d1`.
+    /// The planned changes in progress, such as `drain d1`.
     pub planned: Vec<String>,
 }
 
@@ -110,6 +113,6 @@ pub struct CpuUsage {
     pub from_ms: u64,
     /// How long an interval is.
     pub every_ms: u64,
-    /// Share of all processors' time that was not idle (%), one number an interval.
+    /// The utilization of all processors in each interval (%).
     pub percent: Vec<u8>,
 }

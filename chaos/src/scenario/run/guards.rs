@@ -1,4 +1,7 @@
 //! Reads the guard release counts from the directors' metrics around each step.
+//!
+//! The guard is the process that withdraws a director's routes when its daemon crashes or hangs; each withdrawal is
+//! called a release. A step is one injected fault or planned change.
 
 use std::net::SocketAddr;
 
@@ -37,7 +40,7 @@ impl Run {
     /// the most recent step.
     pub(super) async fn count_unexpected_releases(&mut self, moment: &str) {
         let mut reading = self.read_releases(moment).await;
-        // A newcomer has a machine, but no daemon yet.
+        // Skip a new director whose daemon has not been started yet.
         reading.retain(|site, now| now.is_some() || self.releases.has_reading(*site));
         let ReleaseDelta { count, anomalies } = self.releases.update(&reading, &[]);
         let unexpected = count.values().sum::<u64>();

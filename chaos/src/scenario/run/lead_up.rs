@@ -1,5 +1,9 @@
-//! The lead-up to a step: opens young connections and queries the router for their paths. The paths of connections
-//! opened later are queried too.
+//! Prepares the traffic for a step: opens a burst of young connections and queries the router for their paths. A
+//! connection's path is the director that the router sends it to. The paths of connections opened later are queried
+//! too.
+//!
+//! A step is one injected fault or planned change. A young connection is one that is too new for its session to have
+//! been replicated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

@@ -1,4 +1,10 @@
-//! One run of the scenario on an existing lab: traffic, steps and measurements.
+//! Executes one run of the scenario on an existing lab: starts the traffic, injects the steps and takes measurements.
+//!
+//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
+//! namespaces on one host. A step is one injected fault or planned change. A cohort is a set of connections with the
+//! same traffic pattern. A young connection is one that is too new for its session to have been replicated. The guard
+//! is the process that withdraws a director's routes when its daemon crashes or hangs; each withdrawal is called a
+//! release.
 
 mod guards;
 mod lead_up;
@@ -38,14 +44,15 @@ use crate::workload::record::{Cohort, LOST_AFTER_MS, Record};
 const COHORTS: [(Cohort, u32); 4] =
     [(Cohort::Echo, 160), (Cohort::Drip, 60), (Cohort::Idle, 60), (Cohort::Udp, 60)];
 const DOWNLOADS: u32 = 20;
-/// How long the phase without faults is (ms): as long as `kill-daemon` takes until all has settled.
+/// The duration of the baseline phase without faults (ms). It equals the time that a `kill-daemon` step takes until the
+/// cluster has settled.
 const BASELINE_MS: u64 = 15_000;
-/// Traffic comes up over this time (ms).
+/// The time over which the initial connections are opened (ms).
 const RAMP_MS: u64 = 2_000;
 /// The deadline for all traffic to be established.
 const TRAFFIC_TIMEOUT_MS: u64 = 30_000;
-/// The silence allowed when all daemons are killed (ms). Connections wait for the new daemons and then for their own
-/// next retransmission, which can double the delay.
+/// How long a connection's data may be overdue when all daemons are killed (ms). Connections wait for the new daemons
+/// and then for their own next retransmission, which can double the delay.
 const KILL_ALL_SILENCE_LIMIT_MS: u64 = 40_000;
 /// Idle connections exchange data within this time after a fault (ms), so that they are taken over while their
 /// director is still down.
@@ -60,7 +67,7 @@ pub struct Settings {
     pub inject: bool,
     /// Whether to start Prometheus.
     pub prometheus: bool,
-    /// Age from which a crash must not cost a connection (ms).
+    /// The age from which a connection must survive a crash (ms).
     pub replicate_after_ms: u64,
     /// How many young connections to open on failing directors, and how many must move for the run
     /// to be conclusive.
@@ -90,9 +97,9 @@ pub struct Run {
     began_ms: u64,
     facts: Vec<StepFacts>,
     releases: Releases,
-    /// Releases before the first step.
+    /// The number of guard releases before the first step.
     releases_before: u64,
-    /// How long connections may be silent now.
+    /// How long a connection's data may currently be overdue before the connection counts as lost.
     patience_ms: u64,
     sampler: Sampler,
     baseline: Baseline,
@@ -162,7 +169,7 @@ impl Run {
         self.plan.directors().filter(|d| !self.drained.contains(d))
     }
 
-    /// These directors in the order in which the step hits them, as the seed decides.
+    /// Sorts `candidates` into the order in which the step targets them. The seed determines the order.
     pub fn draw(&self, step: StepName, candidates: Vec<Site>) -> Vec<Site> {
         let before = self.facts.iter().filter(|f| f.name == step).count();
         Draw { seed: self.settings.seed, step, nth: before as u64 }.order(candidates)
@@ -215,14 +222,15 @@ impl Run {
         Ok(())
     }
 
-    /// Begins downloads; they are old enough when the burst of young connections ends.
+    /// Starts the downloads, and waits so that they are old enough to have to survive a crash when the fault is
+    /// injected.
     async fn begin_downloads(&mut self) -> Result<()> {
         let file = backends::bulk_file(&self.plan);
         self.clients.open(Cohort::Bulk, DOWNLOADS, 500, Some(&file)).await?;
         self.watch_for((self.eligible_age_ms() + 700).saturating_sub(BEFORE_MS)).await
     }
 
-    /// The age from which a crash must not cost a connection.
+    /// The age from which a connection must survive a crash.
     fn eligible_age_ms(&self) -> u64 {
         self.settings.replicate_after_ms + MARGIN_MS
     }
@@ -382,8 +390,8 @@ impl Run {
         ));
     }
 
-    /// Waits until every connection that was open at `there_ms` has exchanged data since `since_ms` or is lost.
-    /// If `idle` is set, idle connections are made to exchange data too.
+    /// Waits until every connection that was open at `open_at_ms` has exchanged data since `since_ms` or is lost. If
+    /// `idle` is set, idle connections are made to exchange data too.
     async fn wait_for_exchanges(
         &mut self,
         open_at_ms: u64,
@@ -480,7 +488,7 @@ impl Run {
     }
 }
 
-/// How long connections may be silent in a step.
+/// How long a connection's data may be overdue in a step before the connection counts as lost.
 fn patience_ms(step: StepName) -> u64 {
     match step {
         StepName::KillAll => KILL_ALL_SILENCE_LIMIT_MS,

@@ -1,4 +1,4 @@
-//! Starts the DNS-like traffic of a run.
+//! Starts a run's DNS-like queries, which are single UDP requests that are never retried.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -1,6 +1,12 @@
-//! Computes the report and its verdict from the connection records and the facts of each step.
+//! Computes the report and its verdict from the connection records and the measurements (facts) of each step.
 //!
-//! Pure. The verdict depends on loss, moved backends, damage and takeovers, never on time.
+//! The verdict depends on lost connections, changes of backend, corrupt data and takeovers (connections that another
+//! director had to continue). It does not depend on delays below the silence limit.
+//!
+//! A step is one injected fault or planned change. A connection is eligible if it is required to survive the step. A
+//! young connection is one that is too new for its session to have been replicated. A connection is lost by silence if
+//! its data is overdue for longer than a limit. The guard is the process that withdraws a director's routes when its
+//! daemon crashes or hangs; each withdrawal is called a release.
 
 #[cfg(test)]
 mod tests;
@@ -16,11 +22,11 @@ use super::report::{
 };
 use crate::workload::record::{Cohort, Record, SilenceLimits, Transport};
 
-/// Fewer takeovers prove nothing in a step that has to move connections.
+/// The minimum number of takeovers for a step that must move connections. With fewer, the step is inconclusive.
 pub const MIN_TAKEOVERS: u64 = 40;
 /// The number of young connections that must change director to measure a loss rate of one in a thousand.
 pub const MIN_YOUNG_MOVED: u64 = 1_000;
-/// Added to `replicate-after` until a connection counts as old enough.
+/// The margin added to `replicate-after` to give the age from which a connection must survive a crash.
 pub const MARGIN_MS: u64 = 1_000;
 /// An exchange due this long before a step may still be pending during it (ms), because an unanswered SYN is
 /// retransmitted after one second and again after three.
@@ -33,7 +39,7 @@ const MAX_DESCRIBED_LOSSES: usize = 8;
 pub struct RunParams {
     /// The seed.
     pub seed: u64,
-    /// Age from which a crash must not cost a connection (ms), without the margin.
+    /// The age from which a connection must survive a crash (ms), excluding the margin.
     pub replicate_after_ms: u64,
     /// When the run began.
     pub began_ms: u64,
@@ -41,7 +47,7 @@ pub struct RunParams {
     pub taken_ms: u64,
     /// Guard releases before the first step.
     pub releases_before: u64,
-    /// How many young connections have to change director in a crash for it to prove something.
+    /// The number of young connections that must change director in a crash for the step to be conclusive.
     pub young_needed: u64,
 }
 
@@ -55,8 +61,8 @@ pub fn silence_limits(facts: &[StepFacts]) -> SilenceLimits {
     limits
 }
 
-/// Whether this connection must survive the step, whose responsibility ends at `until`. A connection that was lost
-/// earlier is not evaluated again, and one that could not be opened in time is evaluated separately.
+/// Whether this connection must survive the step, which lasts until `until`. A connection that was lost earlier is not
+/// evaluated again. A connection that could not be opened in time is evaluated separately.
 pub fn eligible(
     record: &Record,
     facts: &StepFacts,
@@ -350,8 +356,8 @@ fn verdict(before: &EarlyProblems, steps: &[StepReport], params: &RunParams) -> 
         let sum = |field: fn(&CohortReport) -> u64| step.cohorts.iter().map(field).sum::<u64>();
         let eligible = sum(|c| c.eligible);
         let lost = sum(|c| c.eligible - c.survived);
-        // Sum by age, which counts each connection once. The cohorts omit young connections in a crash, and
-        // duplicate `young` in a planned change.
+        // Use the counts by age, which include each connection exactly once. The counts by traffic pattern omit young
+        // connections in a crash, and overlap with `young` in a planned change.
         let moved: u64 = step.ages.iter().map(|a| a.wrong_backend).sum();
         let corrupt: u64 = step.ages.iter().map(|a| a.corrupt).sum();
         if lost > 0 {

@@ -1,9 +1,12 @@
-//! A small report in which everything happens: two steps, a loss, a director that hangs, another leader,
-//! tables that differ.
+//! Provides JSON reports for the browser tests. The main report exercises every part of the page: it has two steps,
+//! lost connections, a director that hangs, a change of leader, and forwarding tables that differ between directors.
+//!
+//! A step is one injected fault or planned change. A stall is the time by which a connection's data arrives later than
+//! expected.
 
 use serde_json::{Value, json};
 
-/// Intervals of the time line.
+/// The number of intervals in the timeline.
 const COUNT: u64 = 120;
 
 fn stalls(p50: u64, p99: u64, max: u64) -> Value {
@@ -71,10 +74,12 @@ fn kill_daemon() -> Value {
     )
 }
 
-/// Rows of a table: fault, cohort, and the cells after its name.
+/// The expected rows of a table. Each row has a fault, a group of connections, and the cells that follow the group's
+/// name.
 pub type Rows = &'static [(&'static str, &'static str, &'static [&'static str])];
 
-/// By age: eligible, moved, survived, lost, lost of moved, reset, wrong backend, bound, bound of moved, not opened.
+/// The expected rows of the table by age. The columns are: eligible, moved, survived, lost, lost of moved, reset, wrong
+/// backend, bound, bound of moved, not opened.
 pub const AGES: Rows = &[
     ("add-node", "long", &["1,000", "300", "1,000", "0", "0", "0", "0", "< 0.3 %", "< 1 %", "0"]),
     (
@@ -89,7 +94,7 @@ pub const AGES: Rows = &[
     ),
 ];
 
-/// By kind: eligible, survived, lost, wrong backend, damaged, bound.
+/// The expected rows of the table by kind. The columns are: eligible, survived, lost, wrong backend, corrupt, bound.
 pub const KINDS: Rows = &[
     ("add-node", "echo", &["1,000", "1,000", "0", "0", "0", "< 0.3 %"]),
     ("kill-daemon", "drip", &["100", "100", "0", "0", "0", "< 3 %"]),
@@ -173,7 +178,7 @@ pub fn many_lost() -> Value {
     report
 }
 
-/// The rows of the stalls of the first step.
+/// The expected rows of the first step's stall table.
 pub fn phases() -> [[&'static str; 5]; 5] {
     [
         ["without faults", "100", "0 ms", "12 ms", "12 ms"],

@@ -1,5 +1,8 @@
 //! Opens the report page in a real browser and checks that it shows its plots, that its numbers match the report, and
 //! that the console stays empty.
+//!
+//! A step is one injected fault or planned change. A stall is the time by which a connection's data arrives later than
+//! expected.
 
 mod fixture;
 
@@ -13,10 +16,10 @@ use serde_json::Value;
 const CHAOS: &str = env!("CARGO_BIN_EXE_holdfast-chaos");
 /// The deadline is generous because a browser is slow on a busy machine.
 const DEADLINE: Duration = Duration::from_secs(600);
-/// One browser at a time.
+/// Ensures that only one browser runs at a time.
 static BROWSER: Mutex<()> = Mutex::new(());
 
-/// What a browser saw of a page.
+/// The result of inspecting a page in a browser.
 struct Inspection {
     /// What [`INSPECT_SCRIPT`] found.
     found: Value,
@@ -115,7 +118,7 @@ fn open(page: &str, dir: &Path, width: u32) -> Inspection {
     }
 }
 
-/// The page of a report, made by the program.
+/// Renders `report` with `holdfast-chaos html` and returns the page.
 fn page_of(report: &Value, dir: &Path) -> String {
     let json = dir.join("report.json");
     std::fs::write(&json, report.to_string()).unwrap();
@@ -137,16 +140,16 @@ fn texts(row: &Value) -> Vec<String> {
 
 /// The CSS classes expected in a timeline and in a step's stall plot.
 type ExpectedClasses = [&'static str; 2];
-/// A run in which everything happens.
+/// The classes of a run that exercises every part of the page.
 const EVERYTHING: ExpectedClasses = [
     "kind stall-max stall-p99 fault fault-now fault-name announced silent withdrawn differs plan election \
      busy axis",
     "q-calm q-before q-during q-moved q-after aim grid",
 ];
-/// A run in which some steps have no stall target.
+/// The classes of a run in which some steps have no stall target.
 const WITHOUT_TARGETS: ExpectedClasses =
     [EVERYTHING[0], "q-calm q-before q-during q-moved q-after grid"];
-/// A real run, in which all directors' tables agree and some steps move no connections.
+/// The classes of a real run, in which all directors' tables agree and some steps move no connections.
 const REAL_RUN: ExpectedClasses = [
     "kind stall-max stall-p99 fault fault-now fault-name announced withdrawn plan busy axis",
     "q-calm q-before q-during q-after grid",
@@ -366,7 +369,7 @@ fn aborted_run_has_a_page() {
     assert!(inspection.found["text"].as_str().unwrap().contains("the run was aborted: no lab"));
 }
 
-/// The checks above can fail.
+/// Verifies that the checks in this file detect a script error and a shape outside its plot.
 #[test]
 fn checks_detect_broken_page() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,6 @@
-//! No loss is permitted before the first step or between steps.
+//! Tests that no loss is permitted before the first step or between steps.
+//!
+//! A step is one injected fault or planned change.
 
 use clap::ValueEnum;
 
@@ -8,7 +10,7 @@ use crate::scenario::steps::StepName;
 use crate::scenario::verdict::{RunParams, evaluate};
 use crate::workload::record::{Cohort, Record, Transport};
 
-/// The kinds of harm, each as a function from the opening time to a connection record.
+/// The ways in which a connection can be harmed. Each function builds such a connection from its opening time.
 const HARM: [fn(u64) -> Record; 7] = [
     |at| active_connection(60, Cohort::Young, at, at + 200),
     |at| {
@@ -49,7 +51,7 @@ fn failing(mut record: Record, at: u64, errno: Option<i32>) -> Record {
 #[test]
 fn no_harm_is_permitted_outside_steps() {
     for name in StepName::value_variants() {
-        // Judged at 22,000 and 52,000.
+        // The steps are evaluated at 22,000 ms and 52,000 ms.
         let steps = [facts(*name, 10_000), facts(StepName::KillDaemon, 40_000)];
         for (number, harm) in HARM.iter().enumerate() {
             for (opened, of) in

@@ -1,4 +1,6 @@
-//! Connections that could not be opened, and slow openings.
+//! Tests how the verdict treats connection attempts that fail or are slow.
+//!
+//! A step is one injected fault or planned change.
 
 use clap::ValueEnum;
 

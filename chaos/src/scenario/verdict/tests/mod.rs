@@ -1,4 +1,8 @@
-//! Tests of the verdict, using synthetic records and facts.
+//! Tests the verdict with synthetic connection records and step measurements (facts).
+//!
+//! A step is one injected fault or planned change. A connection is eligible if it is required to survive the step. The
+//! age groups are long (old enough to be replicated), young, newborn (under 50 ms) and later (opened after the fault
+//! began).
 
 mod between;
 mod connects;
@@ -106,7 +110,7 @@ fn one_error_is_a_failure_with_its_reason() {
 #[test]
 fn silence_counts_against_step_where_it_began() {
     let mut records = fifty_connections(1_000);
-    // One had its last answer just before the first step began, one long after.
+    // One connection gets its last reply just before the first step, and the other long after that step began.
     records[9] = active_connection(9, Cohort::Echo, 1_000, 9_500);
     records[8] = active_connection(8, Cohort::Echo, 1_000, 36_000);
     let steps = [facts(StepName::KillDaemon, 10_000), facts(StepName::HangDaemon, 40_000)];
@@ -149,7 +153,7 @@ fn a_connection_that_moves_or_is_damaged_counts_once() {
         young.answered_by("b2", 10_300);
         young.corrupt(10_400);
         young.finished(11_250);
-        // Too young to survive a crash for certain, although not in the young cohort.
+        // This connection has the `echo` traffic pattern, but is too young to be guaranteed to survive a crash.
         let mut echo = active_connection(61, Cohort::Echo, 9_000, PARAMS.taken_ms);
         echo.answered_by("b2", 10_300);
         records.extend([young, echo]);

@@ -1,4 +1,7 @@
-//! A rule that permits losses covers exactly its stated share of the connections at risk.
+//! Tests that each rule permits the loss of exactly its stated share of the connections at risk.
+//!
+//! The age groups are long (old enough to be replicated), young, newborn (under 50 ms) and later (opened after the
+//! fault began).
 
 use super::{PARAMS, RESET, active_connection, facts, fifty_connections, paths, young_burst};
 use crate::scenario::facts::StepFacts;
@@ -56,7 +59,7 @@ fn half_of_small_cohort_may_be_lost() {
     assert_limit(StepName::HangDaemon, LATER, 100, 3);
 }
 
-/// A daemon's session memory survives the daemon.
+/// Few losses are permitted, because each daemon's session memory is passed to its successor.
 #[test]
 fn kill_all_permits_one_percent_young_losses() {
     let evaluate_with = |lost| {
