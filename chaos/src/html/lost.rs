@@ -28,7 +28,7 @@ enum LossClass {
     Unavoidable,
 }
 
-/// What all connections of a group have in common.
+/// The properties that all connections of a group share.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct LossGroup<'a> {
     classification: LossClass,

@@ -19,7 +19,7 @@ pub struct Span<T> {
     pub value: T,
 }
 
-/// What a director was doing.
+/// A director's state as shown in the timeline.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DirectorState {
     /// The director had not been started and had never replied.

@@ -63,7 +63,7 @@ pub async fn birdc(plan: &Plan, machine: &str, words: &[&str]) -> Result<String>
     run(&argv).await
 }
 
-/// Where a machine's BIRD writes its log (timestamps in UTC).
+/// The log file of a machine's BIRD. The timestamps in the log are in UTC.
 pub fn log_file(plan: &Plan, machine: &str) -> PathBuf {
     plan.file(machine, "bird.log")
 }

@@ -54,7 +54,7 @@ pub struct LabSpec {
     pub mtu: u16,
     /// `replicate-after` of the lab's listeners.
     pub replicate_after: String,
-    /// Where the binaries are.
+    /// The directory of the Holdfast binaries.
     pub bin_dir: PathBuf,
     /// The directory of an older release's binaries, if the directors should start with that release.
     pub older_bin_dir: Option<PathBuf>,

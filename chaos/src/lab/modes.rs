@@ -32,7 +32,7 @@ pub struct ModeVariant {
     pub keys: &'static str,
     /// The variant's VIP.
     pub vip: Ipv4Addr,
-    /// Whether it passes the client's address to the backend, which is supported only for TCP.
+    /// Whether the variant passes the client's address to the backend, which is supported only for TCP.
     pub passes_client_address: bool,
 }
 

@@ -172,7 +172,7 @@ pub struct Plan {
     pub mtu: u16,
     /// `replicate-after` of the lab's listeners.
     pub replicate_after: String,
-    /// Where `holdfastd`, `holdfast-guard` and `holdfast` are.
+    /// The directory that contains `holdfastd`, `holdfast-guard` and `holdfast`.
     pub bin_dir: PathBuf,
     /// The directory of the binaries of an older release, which the directors start with.
     #[serde(default)]

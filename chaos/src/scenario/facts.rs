@@ -22,11 +22,11 @@ pub struct StepFacts {
     pub directors: Vec<String>,
     /// When the step began, just before the fault was injected or the command was run.
     pub begin_ms: u64,
-    /// When it had taken effect.
+    /// When the step had taken effect.
     pub done_ms: u64,
     /// When everything was restored and settled.
     pub repaired_ms: u64,
-    /// When it was evaluated: every eligible connection had exchanged data or was lost.
+    /// When the step was evaluated. By then, every connection that had to survive had exchanged data or was lost.
     pub evaluated_ms: u64,
     /// Reasons why the step did not take effect. Empty if it did.
     pub problems: Vec<String>,

@@ -24,7 +24,8 @@ pub enum LossRule {
 pub struct PermittedLoss {
     /// The reason.
     pub reason: &'static str,
-    /// Whether it applies to all connections, rather than only to those that may have been on an affected director.
+    /// Whether the loss is permitted for all connections, rather than only for those that may have been on an affected
+    /// director.
     pub all: bool,
     /// Whether losses by a reset are permitted too. If not, directors must not reset a connection while the director
     /// that holds its session is unreachable.
@@ -38,12 +39,12 @@ pub struct PermittedLoss {
 /// this number.
 const FEW: u64 = 3;
 
-/// What is known of a connection that was lost.
+/// The properties of a lost connection that the rules evaluate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Loss {
-    /// Whether it changed director. `None` if its path had not been queried yet.
+    /// Whether the connection changed director. `None` if its director had not been queried yet.
     pub moved: Option<bool>,
-    /// Whether it was, or may have been, on an affected director.
+    /// Whether the connection was, or may have been, on an affected director.
     pub maybe_hit: bool,
     /// Whether the connection was lost by a reset, before its data had been overdue for too long.
     pub reset: bool,

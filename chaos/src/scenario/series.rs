@@ -25,7 +25,7 @@ pub struct Baseline {
     pub opened_ms: u64,
     /// When the fault would have been injected if this phase were a step.
     pub from_ms: u64,
-    /// When it ended.
+    /// When the phase ended.
     pub until_ms: u64,
 }
 

@@ -26,7 +26,7 @@ pub struct Request {
 pub enum Command {
     /// Open connections, spread over a time.
     Open {
-        /// Their kind.
+        /// The traffic pattern of the connections.
         cohort: Cohort,
         /// The number of connections.
         count: u32,

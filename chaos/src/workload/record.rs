@@ -42,7 +42,7 @@ pub enum Cohort {
 }
 
 impl Cohort {
-    /// The connection's name in the report.
+    /// The cohort's name in the report.
     pub fn name(self) -> &'static str {
         match self {
             Cohort::Echo => "echo",
@@ -73,9 +73,9 @@ pub enum Transport {
 /// Progress that came later than it should.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Stall {
-    /// When it was due.
+    /// When the progress was due.
     pub due_ms: u64,
-    /// When it came.
+    /// When the progress occurred.
     #[serde(rename = "came_ms")]
     pub arrived_ms: u64,
 }
@@ -83,7 +83,7 @@ pub struct Stall {
 /// How a connection ended.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Ended {
-    /// When.
+    /// When the connection ended.
     pub at_ms: u64,
     /// The error, or `None` if the connection ended normally.
     pub error: Option<String>,
@@ -166,7 +166,7 @@ pub struct Record {
     pub moved_ms: Vec<u64>,
     /// When something came back damaged.
     pub corrupt_ms: Vec<u64>,
-    /// How it ended, if it has.
+    /// How the connection ended, or `None` if it is still open.
     pub ended: Option<Ended>,
 }
 
@@ -249,7 +249,7 @@ impl Record {
         self.ended.get_or_insert(ended);
     }
 
-    /// When it ended, if it has.
+    /// When the connection ended, or `None` if it is still open.
     pub fn ended_ms(&self) -> Option<u64> {
         self.ended.as_ref().map(|e| e.at_ms)
     }

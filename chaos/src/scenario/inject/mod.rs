@@ -34,7 +34,7 @@ const EFFECT_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct Effect {
     /// When the step was injected.
     pub begin_ms: u64,
-    /// When it had taken effect.
+    /// When the step had taken effect.
     pub done_ms: u64,
     /// Reasons why the step did not take effect. Empty if it did.
     pub problems: Vec<String>,

@@ -9,7 +9,7 @@ pub struct Environment {
     pub commit: String,
     /// The command that repeats the run, in a checkout of that commit.
     pub command: String,
-    /// When it began (Unix time, ms).
+    /// When the run began (Unix time, ms).
     pub began_unix_ms: i64,
     /// Name, release and architecture of the kernel.
     pub kernel: String,

@@ -25,7 +25,7 @@ pub struct LostConnection {
     pub vip: SocketAddr,
     /// The backend that answered first.
     pub backend: Option<String>,
-    /// How it was lost.
+    /// The cause of the loss.
     #[serde(rename = "how")]
     pub cause: LossCause,
     /// The error message.
@@ -36,7 +36,7 @@ pub struct LostConnection {
     pub at_ms: i64,
     /// When the last byte came (ms after the fault).
     pub last_byte_ms: Option<i64>,
-    /// How many exchanges there were.
+    /// The number of exchanges that the connection completed.
     pub exchanges: u64,
     /// The director that the router sent it to before the fault.
     pub director_before: Option<String>,
@@ -64,7 +64,7 @@ pub enum LossCause {
     Silence,
     /// The received data was corrupt.
     Damage,
-    /// It could not be opened, or not in time.
+    /// The connection attempt failed or took too long.
     NotOpened,
     /// Anything else.
     Other,

@@ -74,7 +74,7 @@ pub struct Report {
     /// The name of the matrix lab. Empty for the demo.
     #[serde(default)]
     pub lab: String,
-    /// Where and how it was run.
+    /// The host and the settings of the run.
     #[serde(default)]
     pub environment: Environment,
     /// The steps, in order.
@@ -147,7 +147,7 @@ pub struct StepReport {
     pub name: StepName,
     /// The directors that the step targeted.
     pub director: String,
-    /// Whether it took effect, as measured at the router.
+    /// Whether the step took effect, as measured at the router.
     pub happened: bool,
     /// Reasons why the step did not take effect, and other notes.
     pub notes: Vec<String>,
@@ -249,7 +249,7 @@ pub enum Age {
 }
 
 impl Age {
-    /// All of them, the oldest first.
+    /// All age groups, the oldest first.
     pub const ALL: [Age; 4] = [Age::Long, Age::Young, Age::Newborn, Age::Later];
 
     /// The age group's name in the report.
@@ -407,11 +407,11 @@ pub struct CohortReport {
     pub name: String,
     /// The number of connections.
     pub eligible: u64,
-    /// How many were not lost.
+    /// The number of connections that were not lost.
     pub survived: u64,
     /// How many were answered by another backend.
     pub moved_backend: u64,
-    /// How many got damaged data.
+    /// The number of connections that received corrupt data.
     pub corrupt: u64,
     /// The distribution of each connection's worst delay beyond its expected gap.
     pub stall_ms: Stalls,

@@ -14,7 +14,7 @@ pub struct ModeReport {
     pub eligible: u64,
     /// How many of them another director had to take over.
     pub taken_over: u64,
-    /// How many were lost.
+    /// The number of eligible connections that were lost.
     pub lost: u64,
 }
 

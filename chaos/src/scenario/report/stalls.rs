@@ -36,7 +36,7 @@ pub struct StepStalls {
 pub struct Phase {
     /// Start of the phase (ms since the start of the run).
     pub from_ms: u64,
-    /// When it ended.
+    /// The end of the phase.
     pub until_ms: u64,
     /// The stalls (ms).
     pub stalls: Distribution,
@@ -45,7 +45,7 @@ pub struct Phase {
 /// A distribution of milliseconds in logarithmic buckets (an HDR histogram of two significant digits).
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Distribution {
-    /// How many values there are.
+    /// The number of values.
     pub count: u64,
     /// The largest of them.
     pub max_ms: u64,

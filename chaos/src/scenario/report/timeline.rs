@@ -20,7 +20,7 @@ pub struct Timeline {
     pub faults: Vec<Fault>,
     /// The status history of each director.
     pub directors: Vec<DirectorHistory>,
-    /// How busy the machine was.
+    /// The host's CPU utilization.
     pub busy: CpuUsage,
 }
 
@@ -50,9 +50,9 @@ pub struct Fault {
     pub kind: String,
     /// The target of the step.
     pub target: String,
-    /// When it began.
+    /// When the step began.
     pub begin_ms: u64,
-    /// When it had taken effect.
+    /// When the step had taken effect.
     pub done_ms: u64,
     /// When everything was restored and settled.
     pub end_ms: u64,
@@ -84,7 +84,7 @@ pub struct StatusChange {
 pub struct DirectorStatus {
     /// The director's administrative state: `joining`, `active`, `draining`, `drained`.
     pub state: Option<String>,
-    /// Whether it is ready to attract traffic.
+    /// Whether the director is ready to attract traffic.
     pub ready: bool,
     /// The state of the director's VIP routes in BIRD: `announced`, `worse` (lower preference) or `withdrawn`.
     pub announcement: Option<String>,
@@ -106,7 +106,7 @@ pub struct DirectorStatus {
     pub planned: Vec<String>,
 }
 
-/// How busy the machine was.
+/// The host's CPU utilization over time.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CpuUsage {
     /// When the first interval begins.

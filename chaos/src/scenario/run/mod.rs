@@ -112,7 +112,7 @@ pub struct RunResults {
     pub records: Vec<Record>,
     /// The DNS-like queries, if the run sent any.
     pub queries: Option<QueryLog>,
-    /// What was measured of the steps.
+    /// The measurements of each step.
     pub facts: Vec<StepFacts>,
     /// The parameters of the run.
     pub params: RunParams,
@@ -120,7 +120,7 @@ pub struct RunResults {
     pub baseline: Baseline,
     /// The status history of each director.
     pub histories: Vec<DirectorHistory>,
-    /// How busy the machine was.
+    /// The host's CPU utilization.
     pub busy: CpuUsage,
 }
 

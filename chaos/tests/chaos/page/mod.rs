@@ -21,7 +21,7 @@ static BROWSER: Mutex<()> = Mutex::new(());
 
 /// The result of inspecting a page in a browser.
 struct Inspection {
-    /// What [`INSPECT_SCRIPT`] found.
+    /// The result of [`INSPECT_SCRIPT`].
     found: Value,
     /// The browser's console output.
     console: Vec<String>,
