@@ -1,5 +1,6 @@
-//! Measures the packet core's time per packet of an established session. The load is TCP with full NAT, in both
-//! directions equally, with the sessions in random order (the worst case for caches).
+//! Measures the packet core's time per packet of an established session. The packet core is the part of a director that
+//! looks up sessions and rewrites frames, without I/O. The load is TCP with full NAT, split equally between both
+//! directions, with the sessions in random order (the worst case for caches).
 //!
 //! `core_bench [--sessions N] [--packets N]` prints the median and quartiles over all rounds, in ns per packet. Without
 //! `--sessions` it measures 1k, 100k and 1M sessions. `--callgrind N` is for counting instructions: it processes
@@ -36,7 +37,7 @@ const FRAME: usize = 60;
 /// Packets per round.
 const ROUND: usize = 64 * BATCH;
 
-/// Maximum number of packets in a callgrind run. This many are always generated.
+/// Maximum number of packets in a callgrind run. Every run generates this many packets, however many it processes.
 const CALLGRIND_MAX: usize = 200_000;
 
 struct Options {
@@ -71,7 +72,8 @@ fn options() -> Result<Options, String> {
     Ok(options)
 }
 
-/// The keys of session number `n`: different clients, LIPs, backends and local ports.
+/// The client-side and backend-side keys of session number `n`. Sessions differ in client, local IP (LIP), backend and
+/// local port.
 fn keys(n: u32) -> (FlowKey, FlowKey) {
     let [_, a, b, c] = n.to_be_bytes();
     let key = FlowKey {
@@ -137,7 +139,8 @@ fn lab(sessions: u32) -> Lab {
     Lab::with_table(table, tables_of(&cluster()), CoreConfig::for_workers(sessions, 1))
 }
 
-/// Every flow once, in random order, repeated until there are at least `min_count`.
+/// Builds one frame for each direction of each session, in random order, and repeats them until there are at least
+/// `min_count` frames.
 fn frames(sessions: u32, min_count: usize) -> Vec<[u8; FRAME]> {
     let mut flows: Vec<(u32, bool)> = (0..sessions).flat_map(|n| [(n, false), (n, true)]).collect();
     flows.shuffle(&mut StdRng::seed_from_u64(1));
@@ -172,7 +175,8 @@ fn measure(sessions: u32, packets: usize) {
     let mut umem = vec![0u8; CHUNK * 4096];
     let mut batches = umem.chunks_mut(CHUNK * BATCH).collect::<Vec<_>>();
     let (mut rounds, mut spent, mut in_round, mut done) = (Vec::new(), 0, 0, 0);
-    // Three unmeasured passes fill the flow cache and enter all sessions into the fast lane.
+    // Three unmeasured passes fill the flow cache and enter all sessions into the fast lane, the table from which the
+    // XDP program forwards.
     let warm_up = frames.len() * 3;
     let mut index = 0;
     for batch in frames.chunks_exact(BATCH).cycle() {
@@ -208,8 +212,8 @@ fn measure(sessions: u32, packets: usize) {
 
 fn count(sessions: u32, packets: usize) {
     let mut lab = lab(sessions);
-    // A callgrind run has few packets, so only this many flows get any. The table has the requested size, but lookups
-    // touch only these flows.
+    // A callgrind run has few packets, so only this many flows get a packet. The table has the requested size, but
+    // lookups touch only these flows.
     let flows = sessions.min(CALLGRIND_MAX as u32 / 2);
     let all = frames(flows, CALLGRIND_MAX);
     // Process the same packets twice, from densely packed memory: once to fill the flow cache and once to be counted.

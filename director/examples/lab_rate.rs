@@ -1,16 +1,16 @@
 //! Compares the CPU cost of forwarding by Holdfast's director, by the kernel's NAT, and by two minimal forwarders. They
-//! take turns on one veth pair.
+//! are measured one after another on the same veth pair.
 //!
 //! ```text
 //! lab_rate [--flows N[,N...]] [--rounds N] [--seconds N]      (as root)
 //! ```
 //!
-//! A packet socket sends 64-byte UDP packets from N clients, and an XDP program counts and drops the packets that
-//! return. The bare XDP program swaps MAC addresses, and the bare forwarder does the same on a worker's rings. Holdfast
-//! and the kernel translate both addresses and ports.
+//! A packet socket sends 64-byte UDP packets from N clients. An XDP program, the sink, counts and drops the packets
+//! that return. The bare XDP program only swaps MAC addresses, and the bare forwarder does the same on a worker's
+//! AF_XDP rings. Holdfast and the kernel translate both addresses and ports.
 //!
-//! One CPU runs the sender and the sink. The other runs the forwarder and all kernel work for it, and its time is the
-//! figure to compare. The packet rate is that of the whole chain, and is limited by the sender.
+//! One CPU runs the sender and the sink. The other CPU runs the forwarder and all kernel work for it, and that CPU's
+//! time is the figure to compare. The packet rate is that of the whole chain, and is limited by the sender.
 
 mod support;
 
@@ -34,12 +34,13 @@ use support::traffic::{self, Flow, Traffic};
 
 const VIP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 10);
 const PORT: u16 = 53;
-/// The forwarder's CPU. The sender and the sink use the other one.
+/// The forwarder's CPU. The sender and the sink run on `SENDER_CPU`.
 const FORWARDER_CPU: usize = 1;
 const SENDER_CPU: usize = 0;
 /// Packets sent between two reads of the clock.
 const RUN: u64 = 100_000;
-/// Enough pairs of LIP and backend for a million flows that are all new at once.
+/// The number of local IPs (LIPs), and of backends. Together they provide enough ports for a million flows that are all
+/// new at once.
 const ADDRESS_PAIRS: u8 = 16;
 
 struct Arguments {
@@ -99,9 +100,9 @@ enum Setup {
     /// A worker that only reflects frames, through its rings.
     Bare,
     Holdfast,
-    /// Without the fast lane.
+    /// Holdfast without the fast lane (forwarding in the XDP program), so that a worker forwards every packet.
     Worker,
-    /// In a mode other than full NAT.
+    /// Holdfast in a mode other than full NAT.
     Mode(ForwardingMode),
 }
 

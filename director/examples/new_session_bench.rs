@@ -1,8 +1,11 @@
-//! Measures what registering new sessions with their witnesses costs the packet core. Rounds alternate between two
-//! setups: one with a thread that takes sessions from the ring and reads their records as the daemon's thread does, and
-//! one without registration. The results are medians over all rounds.
+//! Measures how much time the packet core spends on registering new sessions with their witnesses. A witness is a
+//! director that keeps a copy of a new session until the session is replicated.
 //!
-//! Only the worker's CPU time is measured. On a machine with few CPUs the other thread would otherwise distort it.
+//! Rounds alternate between two setups. In the first, a thread takes new sessions from a ring and reads their records,
+//! as the daemon's registration thread does. The second has no registration. The results are medians over all rounds.
+//!
+//! Only the worker's CPU time is measured, because on a machine with few CPUs the registration thread would distort
+//! wall-clock time.
 //!
 //! `new_session_bench [ROUNDS]`
 
@@ -22,7 +25,7 @@ use support::{Lab, ME, START, VIP, WEB, cluster, tables_of};
 /// Sessions per round.
 const SESSIONS: u32 = 64 * BATCH as u32;
 
-/// Bytes of a chunk of packet memory.
+/// The size in bytes of a chunk of packet memory.
 const CHUNK: usize = 256;
 
 /// Processor time of this thread (ns).

@@ -1,6 +1,8 @@
 //! Benchmarks the session table: `cargo run --release --example table_bench -- [SESSIONS]`.
 //!
-//! On one thread without contention, it measures opens, lookups in L1 and L2, creates from the store, and sweep passes.
+//! The benchmark runs on one thread without contention. It measures opening sessions, lookups in a worker's private
+//! flow cache (L1) and in the shared session table (L2), applying the store's confirmations of new sessions, and
+//! sweeps. A sweep is the periodic pass over the table that finds sessions to replicate or expire.
 
 use std::collections::BTreeMap;
 use std::hint::black_box;
@@ -122,7 +124,7 @@ fn main() {
             ack: 0,
             replaces: None,
         };
-        table.open(new, 0).expect("room for every session");
+        table.open(new, 0).expect("the table has room for every session");
     }
     print_per_item("open", sessions, started.elapsed());
 

@@ -2,7 +2,7 @@
 //!
 //! The three stores are real: they use raft-rs, RocksDB in temporary directories, and the wire encodings. Only the
 //! network is in memory. One director proposes changes in batches of a given size, and a change counts when all three
-//! have applied it. `--seconds N` sets the time for each row (default 3).
+//! replicas have applied it. `--seconds N` sets the duration of each measurement (default 3).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,7 +20,7 @@ use holdfast_state_store::memory::MemoryNetwork;
 use holdfast_state_store::metrics::LATENCY_BOUNDS_US;
 use holdfast_state_store::{PeerCalls, Store, StoreConfig};
 
-/// Counts what was applied.
+/// Counts the session changes that a store has applied. A sink is the interface through which the store delivers them.
 #[derive(Default)]
 struct CountingSink(AtomicU64);
 
@@ -52,7 +52,7 @@ const DIRECTORS: usize = 3;
 const SHARDS: u16 = 16;
 /// Maximum number of changes in flight.
 const MAX_IN_FLIGHT: u64 = 50_000;
-/// Distinct sessions; creates beyond them are refreshes of known ones.
+/// Number of distinct sessions. Further creates repeat sessions that already exist.
 const SESSIONS: u32 = 200_000;
 
 fn key(n: u32) -> FlowKey {
@@ -111,7 +111,8 @@ struct Row {
     p99_us: u64,
 }
 
-/// The upper bound of the bucket that holds this share of the observations.
+/// The upper bound of the histogram bucket that contains the quantile `share` of the observations between `before` and
+/// `after`.
 fn quantile(before: &[u64], after: &[u64], share: f64) -> u64 {
     let counts: Vec<u64> = after.iter().zip(before).map(|(a, b)| a - b).collect();
     let rank = (counts.iter().sum::<u64>() as f64 * share) as u64;
@@ -129,8 +130,9 @@ fn applied(counts: &[Arc<CountingSink>]) -> u64 {
     counts.iter().map(|c| c.0.load(Ordering::Relaxed)).min().unwrap_or(0)
 }
 
-/// Waits until all but `max_pending` of `expected` changes have been applied everywhere. Changes can be lost when the leader
-/// changes (a director would propose them again). After two seconds without progress, returns the number lost.
+/// Waits until all but `max_pending` of `expected` changes have been applied everywhere. Changes can be lost when a new
+/// leader is elected (a director would propose them again). After two seconds without progress, returns the number of
+/// lost changes.
 async fn wait_until_applied(counts: &[Arc<CountingSink>], expected: u64, max_pending: u64) -> u64 {
     let (mut seen, mut since) = (applied(counts), Instant::now());
     while expected.saturating_sub(seen) > max_pending {
@@ -167,7 +169,8 @@ async fn measure(
         let k = key(n);
         cluster.shards.shard(cluster.bucket_key.bucket(k.protocol, &k.src, k.src_port))
     };
-    // Keys by shard, so that a proposal has `batch_size` changes of one shard.
+    // Group the keys by shard (the Raft group that stores them), so that each proposal has `batch_size` changes for one
+    // shard.
     let mut by_shard: Vec<Vec<u32>> = vec![Vec::new(); usize::from(SHARDS)];
     (0..SESSIONS).for_each(|n| by_shard[usize::from(shard(n).0)].push(n));
 

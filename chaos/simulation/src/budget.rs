@@ -1,8 +1,9 @@
-//! Limits on the number of permitted losses.
+//! Limits the number of permitted losses over many seeds. A permitted loss is a lost connection that an injected fault
+//! explains and that therefore does not fail the run.
 //!
-//! A rule that permits too much hides real bugs, and only the number of losses reveals that. Each cause and kind of
-//! loss therefore has a budget: twice the measured rate. An exceeded budget means that there is a new bug, or that
-//! `BUDGETS` must be measured again.
+//! A rule that permits too many losses hides real bugs, and only their number reveals such a rule. Each combination of
+//! cause and kind of loss therefore has a budget: twice the measured rate. An exceeded budget means that there is a new
+//! bug, or that `BUDGETS` must be measured again.
 
 use std::collections::BTreeMap;
 
@@ -23,8 +24,8 @@ const fn budget(cause: Cause, loss: Loss, losses: u64, max_per_seed: u64) -> Bud
     Budget { cause, loss, losses, max_per_seed }
 }
 
-/// Measured over three thousand seeds. The last three occur in hardly one seed in a thousand, so their `max_per_seed` is a
-/// guess.
+/// The rates that were measured over three thousand seeds. The last three entries occur in hardly one seed in a
+/// thousand, so their `max_per_seed` is a guess.
 const BUDGETS: &[Budget] = &[
     budget(Cause::Orphaned, Loss::TimedOut, 790, 12),
     budget(Cause::Orphaned, Loss::Reset, 160, 5),

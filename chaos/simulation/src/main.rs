@@ -1,4 +1,5 @@
-//! `holdfast-simulate`: replays one seed, or runs many seeds.
+//! Implements `holdfast-simulate`, which replays one seed of the simulation or runs many seeds. A coverage point is a
+//! counter that shows that a run reached a rare code path.
 #![forbid(unsafe_code)]
 
 use std::io::{ErrorKind, IsTerminal, Write};

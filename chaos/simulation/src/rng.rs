@@ -1,5 +1,5 @@
-//! Random numbers that are the same for the same seed, on every machine and with every release of
-//! every library.
+//! Generates random numbers that are the same for the same seed, on every machine and with every version of every
+//! library.
 
 /// Mixes all bits of a number (the finaliser of SplitMix64, Steele et al. 2014).
 #[inline]
@@ -19,7 +19,7 @@ pub struct Rng {
 }
 
 impl Rng {
-    /// The stream called `name` of the run with this seed.
+    /// Creates the stream called `name` for the run with this seed.
     #[must_use]
     pub fn new(seed: u64, name: &str) -> Rng {
         let name_hash = name.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
@@ -34,7 +34,7 @@ impl Rng {
         mix(self.state)
     }
 
-    /// A number below `bound`; 0 if that is 0.
+    /// Draws a number below `bound`. Returns 0 if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         ((u128::from(self.draw()) * u128::from(bound)) >> 64) as u64
     }
@@ -44,7 +44,7 @@ impl Rng {
         low.saturating_add(self.below(high.saturating_sub(low).saturating_add(1)))
     }
 
-    /// Returns true with probability `times / of`.
+    /// Returns true with probability `times / out_of`.
     pub fn chance(&mut self, times: u64, out_of: u64) -> bool {
         self.below(out_of) < times
     }

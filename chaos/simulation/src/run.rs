@@ -1,4 +1,8 @@
-//! Runs one seed and reports the result.
+//! Runs one seed of the simulation and reports the result.
+//!
+//! A plan holds the cluster, traffic and faults of one simulation run. A coverage point is a counter that shows that a
+//! run reached a rare code path. A permitted loss is a lost connection that an injected fault explains and that
+//! therefore does not fail the run.
 
 use std::any::Any;
 use std::fmt::Write;
@@ -18,7 +22,7 @@ use crate::world::rules::Violation;
 pub struct Outcome {
     /// The seed.
     pub seed: u64,
-    /// Whether it was drawn without the harsher faults.
+    /// Whether the plan was drawn without the harsher faults.
     pub mild: bool,
     /// The first rule that was broken.
     pub violation: Option<Violation>,
@@ -64,7 +68,8 @@ pub fn plan(plan: Plan) -> Outcome {
     run(plan, World::run)
 }
 
-/// Runs a plan until its last client has left. This checks every rule but conservation, in less time.
+/// Runs a plan until its last client has left. This is faster than a full run, and checks every rule except
+/// conservation (no session state remains in the end).
 pub fn until_clients_leave(plan: Plan) -> Outcome {
     run(plan, World::run_while_clients_remain)
 }
@@ -125,7 +130,7 @@ fn panic_message(panic: &(dyn Any + Send)) -> String {
 }
 
 impl Outcome {
-    /// The seed, as `holdfast-simulate run` takes it.
+    /// Formats the arguments that select this seed in `holdfast-simulate run`.
     pub fn seed_arguments(&self) -> String {
         format!("{}{}", self.seed, if self.mild { " --mild" } else { "" })
     }

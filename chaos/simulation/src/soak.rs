@@ -1,4 +1,7 @@
-//! Runs many seeds on several threads and reports progress.
+//! Runs many seeds on several threads (a soak run) and reports progress.
+//!
+//! A coverage point is a counter that shows that a run reached a rare code path. A permitted loss is a lost connection
+//! that an injected fault explains and that therefore does not fail the run.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -27,9 +30,9 @@ pub struct Soak {
     pub jobs: usize,
     /// The mechanism that is disabled, if any.
     pub without: Option<Without>,
-    /// Without the harsher faults.
+    /// Whether to omit the harsher faults.
     pub mild: bool,
-    /// Whether it ends at the first failure.
+    /// Whether to stop at the first failure.
     pub stop: bool,
     /// Coverage points for which the report lists the seeds that reach them.
     pub reaching: Vec<CoveragePoint>,

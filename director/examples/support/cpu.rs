@@ -1,9 +1,9 @@
-//! CPU affinity and CPU time of threads.
+//! Binds threads to CPUs and measures their CPU time.
 
 use std::fs;
 
-/// Binds a thread to one CPU. Thread 0 means the calling thread and the threads that it starts later; on a machine with
-/// one CPU, that thread is left unbound.
+/// Binds a thread to one CPU. Thread 0 means the calling thread and the threads that it starts later. On a machine with
+/// one CPU, thread 0 is left unbound.
 pub fn bind(thread: i32, cpu: usize) {
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     if cpus < 2 && thread == 0 {
@@ -11,9 +11,9 @@ pub fn bind(thread: i32, cpu: usize) {
     }
     // SAFETY: cpu_set_t is plain old data.
     let mut set: libc::cpu_set_t = unsafe { std::mem::zeroed() };
-    // SAFETY: a valid set, and a CPU number below its size.
+    // SAFETY: `set` is valid, and the CPU number is below its size.
     unsafe { libc::CPU_SET(cpu, &mut set) };
-    // SAFETY: a valid set of the size that is passed.
+    // SAFETY: `set` is valid and has the size that is passed.
     let result = unsafe { libc::sched_setaffinity(thread, size_of_val(&set), &raw const set) };
     if result != 0 {
         eprintln!("thread {thread} is not bound to CPU {cpu}: {}", std::io::Error::last_os_error());

@@ -1,4 +1,4 @@
-//! Code shared by the benchmarks that run on a veth pair.
+//! Provides the code that the benchmarks on a veth pair share.
 
 #[path = "../../tests/common/cluster.rs"]
 pub mod cluster;

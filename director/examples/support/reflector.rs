@@ -1,4 +1,4 @@
-//! A minimal forwarder, which swaps the MAC addresses and sends the frame back.
+//! Implements a minimal forwarder, which swaps a frame's MAC addresses and sends the frame back.
 
 use holdfast_director::core::{DropReason, Frame, Verdict};
 use holdfast_director::worker::{PacketCore, SendPacket};

@@ -1,4 +1,5 @@
-//! Sends packets of many flows into a veth pair through an ordinary packet socket, and counts those that return.
+//! Sends packets of many flows into a veth pair through an ordinary packet socket. An XDP program, the sink, counts the
+//! packets that return.
 
 use std::net::Ipv4Addr;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
@@ -15,11 +16,11 @@ use super::link::{DIRECTOR_MAC, Link, PEER_MAC};
 
 static PROGRAMS: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/sink.bpf.o"));
 
-/// A frame of 64 bytes on the wire (60 without the frame check sequence).
+/// The length of a frame without its frame check sequence. The frame has 64 bytes on the wire.
 const FRAME: usize = 60;
 const PAYLOAD: usize = FRAME - 14 - 20 - 8;
 
-/// Frames handed to the kernel at once.
+/// Number of frames that are handed to the kernel at once.
 const BATCH: usize = 64;
 
 /// Maximum number of packets in flight. The queue of a veth link holds 256.
@@ -40,13 +41,13 @@ pub struct Traffic {
     _sink: Ebpf,
 }
 
-/// Attaches one of the programs. It stays attached until the result is dropped.
+/// Attaches one of the benchmarks' XDP programs. The program stays attached until the result is dropped.
 fn attach(name: &str, interface: &str) -> Result<Ebpf> {
-    let mut ebpf = EbpfLoader::new().load(PROGRAMS).context("loading the benchmarks' programs")?;
+    let mut ebpf = EbpfLoader::new().load(PROGRAMS).context("cannot load the benchmarks' programs")?;
     let program: &mut Xdp = ebpf.program_mut(name).context("program not found")?.try_into()?;
-    program.load().with_context(|| format!("loading `{name}`"))?;
+    program.load().with_context(|| format!("cannot load `{name}`"))?;
     let result = program.attach(interface, XdpMode::Driver);
-    result.with_context(|| format!("attaching `{name}` to {interface}"))?;
+    result.with_context(|| format!("cannot attach `{name}` to {interface}"))?;
     Ok(ebpf)
 }
 
@@ -56,17 +57,17 @@ pub fn reflect(link: &Link) -> Result<Ebpf> {
 }
 
 impl Traffic {
-    /// Attaches the sink. Run it in the peer's namespace.
+    /// Attaches the sink and opens the packet socket. Call this function in the peer's network namespace.
     fn start() -> Result<Traffic> {
         let mut ebpf = attach("sink", "p0")?;
         let arrived = ebpf.take_map("arrived").context("map `arrived` not found")?.try_into()?;
-        let socket = socket().context("opening a packet socket on p0")?;
+        let socket = socket().context("cannot open a packet socket on p0")?;
         Ok(Traffic { socket, frames: Vec::new(), next: 0, arrived, _sink: ebpf })
     }
 
     /// Sets the flows whose packets are sent, in rotation.
     pub fn set_flows(&mut self, flows: &[Flow]) -> Result<()> {
-        ensure!(!flows.is_empty(), "no flows");
+        ensure!(!flows.is_empty(), "the list of flows is empty");
         self.frames.clear();
         for ((source, source_port), (destination, destination_port)) in flows {
             let packet = PacketBuilder::ethernet2(PEER_MAC, DIRECTOR_MAC)
@@ -113,7 +114,7 @@ impl Traffic {
         for (buffer, frame) in buffers.iter_mut().zip(&mut self.frames[self.next..]) {
             buffer.iov_base = frame.as_mut_ptr().cast();
         }
-        // SAFETY: plain old data.
+        // SAFETY: `mmsghdr` is plain old data, for which all zeroes are valid.
         let mut messages: [libc::mmsghdr; BATCH] = unsafe { std::mem::zeroed() };
         for (message, buffer) in messages.iter_mut().zip(&mut buffers) {
             message.msg_hdr.msg_iov = buffer;
@@ -126,7 +127,7 @@ impl Traffic {
         if sent < 0 {
             let error = std::io::Error::last_os_error();
             // The link's queue is full, because another task was running on the other CPU.
-            ensure!(error.raw_os_error() == Some(libc::ENOBUFS), "sending: {error}");
+            ensure!(error.raw_os_error() == Some(libc::ENOBUFS), "cannot send packets: {error}");
             return Ok(0);
         }
         self.next = (self.next + sent as usize) % self.frames.len();
@@ -145,7 +146,7 @@ fn socket() -> std::io::Result<OwnedFd> {
         ..0 => Err(std::io::Error::last_os_error()),
         value => Ok(value),
     };
-    // SAFETY: takes integers; the descriptor is owned from here on.
+    // SAFETY: `socket` takes only integers, and the returned descriptor has no other owner.
     let socket = unsafe {
         OwnedFd::from_raw_fd(check(libc::socket(
             libc::AF_PACKET,
@@ -154,7 +155,7 @@ fn socket() -> std::io::Result<OwnedFd> {
         ))?)
     };
     let one: libc::c_int = 1;
-    // SAFETY: a valid option of its own size.
+    // SAFETY: the option value is valid and has the size that is passed.
     check(unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),
@@ -164,12 +165,12 @@ fn socket() -> std::io::Result<OwnedFd> {
             size_of_val(&one) as u32,
         )
     })?;
-    // SAFETY: plain old data.
+    // SAFETY: `sockaddr_ll` is plain old data, for which all zeroes are valid.
     let mut to: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
     to.sll_family = libc::AF_PACKET as u16;
-    // SAFETY: a valid C string.
+    // SAFETY: the argument is a valid C string.
     to.sll_ifindex = unsafe { libc::if_nametoindex(c"p0".as_ptr()) }.cast_signed();
-    // SAFETY: a valid address of its own size.
+    // SAFETY: the address is valid and has the size that is passed.
     check(unsafe {
         libc::bind(socket.as_raw_fd(), (&raw const to).cast(), size_of_val(&to) as u32)
     })?;

@@ -1,4 +1,5 @@
-//! The other balancers, all on one machine: the kernel's NAT, haproxy and nginx. Only one of them is busy at a time.
+//! Starts the load balancers that Holdfast is compared with: the kernel's NAT, haproxy and nginx. They all run on one
+//! machine, and only one of them carries traffic at a time.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -18,7 +19,7 @@ pub const PORTS: Ports = Ports { nat: [8001, 5001], haproxy: [8002, 5002], nginx
 /// The path of nginx's stream module on Debian.
 const STREAM_MODULE: &str = "/usr/lib/nginx/modules/ngx_stream_module.so";
 
-/// Starts the balancers in a namespace, in front of the backend's `targets` ports.
+/// Starts the balancers in a network namespace. They forward to the ports `targets` of the backend.
 pub fn start(
     lab: &Lab,
     netns: &str,
@@ -50,7 +51,7 @@ pub fn start(
          }}"
     );
     run(lab.command_in(netns, "nft").arg(rules), timeout)?.ok()?;
-    // Otherwise NAT runs out of ports, because each stays in TIME_WAIT for two minutes.
+    // Shorten conntrack's TIME_WAIT. With the default of two minutes, NAT would run out of ports.
     let mut sysctl = lab.command_in(netns, "sysctl");
     run(sysctl.args(["-qw", "net.netfilter.nf_conntrack_tcp_timeout_time_wait=1"]), timeout)?
         .ok()?;

@@ -1,5 +1,6 @@
-//! Compares Holdfast with other balancers. In one lab, the same traffic runs in turn without a balancer, through a bare
-//! router, through Holdfast, through the kernel's NAT, and through two proxies.
+//! Compares Holdfast with other load balancers in one lab, a test network built from network namespaces. The same
+//! traffic runs in turn without a balancer, through a bare router, through Holdfast, through the kernel's NAT, and
+//! through two proxies.
 //!
 //! ```text
 //! peers [--rounds N] [--seconds N] [--only SETUP,SETUP...]      (as root)
@@ -10,7 +11,7 @@
 //! - *request*: the median time of a small request on a persistent connection (`wrk`).
 //!
 //! Client, balancer and backend compete for the machine's processors, so only the ratios within one run are meaningful.
-//! Offloads are off, as the lab sets them, except during the `nat, offloads` measurement.
+//! The lab disables the links' offloads, and they stay disabled except during the `nat, offloads` measurement.
 //!
 //! After an interrupted run, `holdfast-chaos lab down --stale` removes the lab.
 
@@ -100,7 +101,7 @@ fn main() -> Result<()> {
             let at = (round + turn) % options.setups.len();
             let setup = options.setups[at];
             let got = bench.with_setup(setup, || measure(&bench, setup, options.seconds));
-            results[at] = Some(got.with_context(|| format!("through {}", setup.name()))?);
+            results[at] = Some(got.with_context(|| format!("the measurement through {} failed", setup.name()))?);
         }
         measured.push(results.into_iter().flatten().collect());
         eprintln!("round {} of {}", round + 1, options.rounds);

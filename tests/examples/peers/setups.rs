@@ -1,4 +1,5 @@
-//! The lab: a client and a backend, Holdfast's director between them, and a machine for the other balancers.
+//! Builds the benchmark's lab, a test network of network namespaces. The lab has a client, a backend, Holdfast's
+//! director between them, a machine for the other balancers, and a machine that only routes.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -20,7 +21,7 @@ const STREAM: u16 = 5201;
 pub enum Setup {
     /// Without a balancer.
     Direct,
-    /// Through a machine that only routes, which takes as many hops as through a balancer.
+    /// Through a machine that only routes. This path has as many hops as a path through a balancer.
     Router,
     Holdfast,
     /// DNAT and masquerade by the kernel.
@@ -28,7 +29,7 @@ pub enum Setup {
     /// Like `Nat`, with the links' offloads enabled.
     NatOffloads,
     Haproxy,
-    /// nginx's `stream`.
+    /// Through nginx's `stream` module.
     Nginx,
 }
 
@@ -75,7 +76,7 @@ impl Setup {
     }
 }
 
-/// The lab and what runs in it.
+/// The lab and the programs that run in it.
 pub struct Bench {
     client: String,
     router: String,
@@ -109,8 +110,8 @@ impl Bench {
         let endless = "keepalive_requests 1000000000;";
         let mut programs =
             vec![web::nginx(&lab, &server, &www, &format!("{backend}:{PAGE}"), endless)?];
-        // Limit TIME_WAIT. The balancers share an address, so one balancer's recent ports would affect the next one.
-        // The client would also run out of ports.
+        // Limit the number of sockets in TIME_WAIT. Without the limit, the client would run out of ports. The ports
+        // that one balancer used recently would also affect the next balancer, because the balancers share an address.
         for end in [&server, &links[0].0] {
             let mut sysctl = lab.command_in(end, "sysctl");
             run(sysctl.args(["-qw", "net.ipv4.tcp_max_tw_buckets=1"]), TIMEOUT)?.ok()?;
@@ -163,7 +164,7 @@ impl Bench {
         ((self.balancer, ports[0]).into(), (self.balancer, ports[1]).into())
     }
 
-    /// A program on the client's machine.
+    /// Builds a command that runs `program` on the client's machine.
     pub fn client(&self, program: &str) -> Command {
         self.lab.command_in(&self.client, program)
     }

@@ -1,5 +1,5 @@
-//! Baselines without Holdfast: the same hop through a bare forwarder, and a datagram's round trip between the machines
-//! of two directors.
+//! Measures two baselines without Holdfast: a packet's time through a bare AF_XDP forwarder, and a datagram's round
+//! trip between the machines of two directors. The machines are network namespaces in the test network, the lab.
 
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
@@ -17,7 +17,8 @@ use crate::tap::Tap;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The bare forwarder's address. It is in the router's blackhole route, which discards the reflected packets.
+/// The bare forwarder's address. The router's blackhole route covers this address, so the router discards the reflected
+/// packets.
 const REFLECTED: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 90, 255, 1), 7);
 
 /// Runs `work` on a thread inside a network namespace.
@@ -25,7 +26,7 @@ pub fn in_namespace<T: Send>(netns: &str, work: impl FnOnce() -> Result<T> + Sen
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
             let file = File::open(format!("/run/netns/{netns}"))?;
-            setns(file, CloneFlags::CLONE_NEWNET).with_context(|| format!("entering {netns}"))?;
+            setns(file, CloneFlags::CLONE_NEWNET).with_context(|| format!("cannot enter {netns}"))?;
             work()
         });
         thread.join().expect("the namespace thread panicked")
@@ -84,7 +85,7 @@ pub fn round_trips(one: &str, other: &str, packets: usize) -> Result<Vec<u64>> {
     std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut datagram = [0; 128];
-            // Ends a second after the last datagram.
+            // The loop ends when the read times out, a second after the last datagram.
             while let Ok((length, from)) = server.recv_from(&mut datagram) {
                 server.send_to(&datagram[..length], from).ok();
             }

@@ -9,7 +9,7 @@ use anyhow::Result;
 use crate::segment::Segment;
 use crate::tap::Tap;
 
-/// Source and destination.
+/// A packet's source and destination addresses.
 pub type Ends = (SocketAddrV4, SocketAddrV4);
 
 /// The pause between two packets, long enough for the worker to go back to sleep.

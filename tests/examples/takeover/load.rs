@@ -1,4 +1,4 @@
-//! Measures the processor load from outside the lab.
+//! Measures how much processor time is used by processes outside the lab (the benchmark's network namespaces).
 
 use std::fs;
 use std::time::Instant;
@@ -6,7 +6,7 @@ use std::time::Instant;
 /// A round is unreliable if other work uses more than this share of the processor time.
 pub const MAX_OTHER_LOAD: f64 = 0.10;
 
-/// Processor time so far, in clock ticks.
+/// A sample of the processor time used so far, in clock ticks.
 pub struct Load {
     at: Instant,
     all: u64,

@@ -1,14 +1,18 @@
-//! Takeover: how long the first packet of a moved session takes through the director that it moved to.
+//! Measures the latency of a takeover: after a session has moved to another director, how long its first packet takes
+//! through that director.
 //!
 //! ```text
 //! takeover [--rounds N] [--packets N]      (as root)
 //! ```
 //!
-//! The lab has four otherwise idle directors with the real daemons. Sessions are opened through one director, and the
-//! next packet of each is sent to another, as a router does after its paths have changed. The kernel timestamps that
-//! packet in both directions on the router's end of the director's link.
+//! The lab, a test network of network namespaces, has four otherwise idle directors with the real daemons. Sessions are
+//! opened through one director, and each session's next packet is sent to another director, as a router does after its
+//! paths have changed. The kernel timestamps that packet in both directions on the router's end of the director's link.
 //!
-//! - *known*: the session was replicated long ago, so every director has it in its shared table (L2).
+//! A young session is a session that has not been replicated yet, and a witness is a director that keeps a copy of it
+//! in memory until then.
+//!
+//! - *known*: the session was replicated long ago, so every director has it in its shared session table (L2).
 //! - *queried*: the session is a few hundred milliseconds old and the director is not one of its witnesses, so it must
 //!   query them.
 //!
@@ -38,13 +42,13 @@ use load::{Load, MAX_OTHER_LOAD};
 use sessions::{Opener, Session};
 use tap::Tap;
 
-/// One director that opens a session, its two witnesses, and one that does not have the session.
+/// Number of directors: one that opens a session, the session's two witnesses, and one that does not have the session.
 const DIRECTORS: usize = 4;
 /// Young sessions per batch: few enough that the last one is still young when it is measured.
 const YOUNG: usize = 64;
 /// The minimum age of a young session.
 const YOUNG_AGE: Duration = Duration::from_millis(120);
-/// The minimum age of a long session: `replicate-after` (3 s), plus time to be applied.
+/// The minimum age of a replicated session: `replicate-after` (3 s), plus the time for all directors to apply it.
 const LONG_AGE: Duration = Duration::from_secs(6);
 /// The latency targets.
 const KNOWN_P50_US: f64 = 50.0;
@@ -138,8 +142,8 @@ impl Bench {
         Ok(sum)
     }
 
-    /// Sends each session's next packet to another director that is not a witness of its bucket, and then resets the
-    /// session. Returns the times (ns).
+    /// Sends each session's next packet to another director that is not one of the session's witnesses, and then resets
+    /// the session. Returns the times (ns).
     fn measure_moved(&self, from: usize, sessions: &[Session]) -> Result<Vec<u64>> {
         let id = |n: usize| DirectorId(n as u32 + 1);
         let witnesses = WitnessTable::from_directors((0..DIRECTORS).map(id));
@@ -229,7 +233,7 @@ fn median(mut values: Vec<f64>) -> f64 {
     values[values.len() / 2]
 }
 
-/// One of the cases of a round.
+/// Selects the times of one case from a round.
 type Case = fn(&Round) -> &Times;
 const BARE: Case = |round| &round.bare;
 const KNOWN: Case = |round| &round.known;

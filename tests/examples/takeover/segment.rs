@@ -1,4 +1,4 @@
-//! TCP segments without payload, written and read by etherparse.
+//! Builds and parses TCP segments without payload, using etherparse.
 
 use std::net::SocketAddrV4;
 

@@ -24,12 +24,13 @@ pub struct Session {
     vip: SocketAddrV4,
     seq: u32,
     ack: u32,
-    /// Its local address and its backend.
+    /// The session's local address on the director, and its backend's address.
     backend_side: Ends,
 }
 
 impl Session {
-    /// The local port, which determines the bucket.
+    /// The director's source port towards the backend. The port determines the session's bucket, the hash value that
+    /// selects the directors that keep a copy of the session.
     pub fn local_port(&self) -> u16 {
         self.backend_side.0.port()
     }
@@ -38,7 +39,7 @@ impl Session {
         Segment { from: self.client, to: self.vip, kind, seq: self.seq, ack: self.ack }
     }
 
-    /// Its next packet, for the director behind `tap`.
+    /// Builds the session's next packet, for the director behind `tap`.
     pub fn probe(&self, tap: &Tap) -> Probe {
         let frame = self.segment(Kind::Ack).frame(tap);
         Probe { frame, entry: (self.client, self.vip), exit: self.backend_side }
@@ -109,7 +110,8 @@ impl Opener {
                 let Some(handshake) = handshakes.get_mut(&isn) else { continue };
                 match segment.kind {
                     Kind::Syn => handshake.backend_side = Some((segment.from, segment.to)),
-                    // The SYN-ACK on its way to the client. The same segment passed earlier, from the backend.
+                    // Use the SYN-ACK on its way to the client, and ignore the same segment's earlier trip from the
+                    // backend.
                     _ if segment.to == handshake.client => {
                         handshake.backend_isn = Some(segment.seq)
                     }

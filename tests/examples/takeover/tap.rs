@@ -47,8 +47,8 @@ impl Tap {
         let raw = |protocol: Option<SockProtocol>| -> Result<OwnedFd> {
             let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
             let fd = socket(AddressFamily::Packet, SockType::Raw, flags, protocol)
-                .context("opening a raw socket (requires root)")?;
-            bind(fd.as_raw_fd(), &address).with_context(|| format!("binding to {interface}"))?;
+                .context("cannot open a raw socket (requires root)")?;
+            bind(fd.as_raw_fd(), &address).with_context(|| format!("cannot bind to {interface}"))?;
             Ok(fd)
         };
         let capture = raw(Some(SockProtocol::EthAll))?;
@@ -60,7 +60,7 @@ impl Tap {
 
     /// Sends a frame to the far end.
     pub fn send(&self, frame: &[u8]) -> Result<()> {
-        send(self.sender.as_raw_fd(), frame, MsgFlags::empty()).context("sending a frame")?;
+        send(self.sender.as_raw_fd(), frame, MsgFlags::empty()).context("cannot send a frame")?;
         Ok(())
     }
 
@@ -76,7 +76,7 @@ impl Tap {
             let message = match recvmsg::<LinkAddr>(fd, &mut buffers, Some(&mut control), flags) {
                 Ok(message) => message,
                 Err(Errno::EAGAIN) => return Ok(all),
-                Err(error) => return Err(error).context("capturing frames"),
+                Err(error) => return Err(error).context("cannot capture frames"),
             };
             let at = message.cmsgs()?.find_map(|c| match c {
                 ControlMessageOwned::ScmTimestampns(at) => Some(at),
@@ -94,5 +94,5 @@ impl Tap {
     }
 }
 
-/// `PACKET_OUTGOING` of packet(7).
+/// The value of `PACKET_OUTGOING` in packet(7).
 const OUTGOING: u8 = 4;

@@ -1,4 +1,8 @@
-//! Route announcement: the real state machine and its view, fed with the inputs that the daemon would provide.
+//! Decides which routes a simulated director announces. It runs the daemon's own state machine and input builder on the
+//! inputs that the daemon would provide.
+//!
+//! Before a planned change (a join, drain or undrain) moves traffic, all directors flush: they replicate all their
+//! sessions at once.
 
 use std::sync::Arc;
 
@@ -12,11 +16,11 @@ use holdfast_schema::cluster::{ClusterState, DirectorId};
 
 /// The inputs that the daemon provides to the state machine.
 pub struct Inputs<'a> {
-    /// Now (ms on this director's clock).
+    /// The current time (ms) on this director's clock.
     pub now_ms: u64,
     /// This director.
     pub me: DirectorId,
-    /// The cluster as applied here.
+    /// The cluster state that this director has applied.
     pub cluster: &'a Arc<ClusterState>,
     /// Whether this director is in contact with a leader of every group.
     pub quorum: bool,
@@ -26,11 +30,11 @@ pub struct Inputs<'a> {
     pub local_reasons: Vec<String>,
     /// The planned change for which all directors have flushed.
     pub flushed: Option<u64>,
-    /// Groups this director votes in.
+    /// Number of Raft groups in which this director votes.
     pub votes: u32,
     /// The counters of the packet path.
     pub counters: &'a Counters,
-    /// Sessions that only this director knows.
+    /// Number of sessions that only this director has.
     pub unreplicated: u64,
     /// Returns the latest summary of another director, if it is fresh.
     pub summaries: &'a dyn Fn(DirectorId) -> Option<Arc<Summary>>,

@@ -5,7 +5,7 @@
 /// The most jobs that share a sync, as in the store's `raft/writer.rs`.
 const MAX_JOBS: u32 = 64;
 
-/// The batch that was started or scheduled last.
+/// The state of the batch that was started or scheduled last.
 #[derive(Default)]
 pub struct WriteBatches {
     begins_us: u64,
@@ -57,7 +57,7 @@ mod tests {
     fn slow_disk_catches_up_soon_after_recovery() {
         let mut batches = WriteBatches::default();
         batches.resume(0);
-        // More jobs than the disk could write one by one.
+        // Submit more jobs than the disk could write one by one.
         for at_us in (0..10_000_000).step_by(20_000) {
             let done_us = batches.done_at(at_us, 100_000);
             assert!(done_us <= at_us + 200_001, "{at_us}: {done_us}");

@@ -1,6 +1,6 @@
-//! The clocks of a machine: a monotonic one that drifts, and a wall clock that jumps.
+//! Simulates the two clocks of a machine: a monotonic clock that drifts, and a wall clock that can jump.
 
-/// Both clocks.
+/// A machine's monotonic clock and wall clock.
 #[derive(Clone, Debug)]
 pub struct Clock {
     /// Monotonic time (us) at the start of the simulation.
@@ -15,7 +15,7 @@ pub struct Clock {
 const EPOCH_MS: u64 = 1_700_000_000_000;
 
 impl Clock {
-    /// A machine that has been up for `start_us`.
+    /// Creates the clocks of a machine that has been up for `start_us` when the simulation starts.
     pub fn new(start_us: u64, drift_ppm: i64) -> Clock {
         Clock { start_us, drift_ppm, unix_ms_at_zero: EPOCH_MS - start_us / 1_000 }
     }
@@ -26,7 +26,7 @@ impl Clock {
         (self.start_us + world_us).saturating_add_signed(drift)
     }
 
-    /// Unix time (ms) at which the monotonic clock was 0, by the wall clock.
+    /// The wall-clock time (Unix ms) at which the monotonic clock was 0.
     pub fn unix_ms_at_zero(&self) -> u64 {
         self.unix_ms_at_zero
     }

@@ -1,4 +1,5 @@
-//! Ethernet framing, and the hashes that spread flows over a router's paths and a director's receive queues.
+//! Builds and parses Ethernet frames, and computes the hash that spreads flows over a router's paths and a director's
+//! receive queues.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
 
@@ -58,8 +59,8 @@ fn decapsulate(packet: &[u8]) -> Option<&[u8]> {
     outer.payload.get(header_len..)
 }
 
-/// The IP packet in a frame that leaves a director, and the backend that receives it: through a tunnel, by MAC
-/// address, or through a router.
+/// Returns the IP packet in a frame that leaves a director, and the number of the destination backend, if any. The
+/// frame may reach that backend through a tunnel, by MAC address, or through a router.
 pub fn parse_outgoing(frame: &[u8]) -> (Option<Vec<u8>>, Option<u32>) {
     let Some((mac, packet)) = frame.get(..6).zip(frame.get(HEADER..)) else { return (None, None) };
     let routed = tuple(packet).and_then(|(_, dst, _)| cluster::backend_at(*dst.ip()));
@@ -91,7 +92,7 @@ pub fn sockets(packet: &[u8]) -> Option<(SocketAddr, SocketAddr, u8)> {
     Some((SocketAddr::new(src, port(offset)), SocketAddr::new(dst, port(offset + 2)), protocol))
 }
 
-/// Like `sockets`, but with each host identified by its canonical IPv4 address.
+/// Like `sockets`, but identifies each host by its canonical address, which is its IPv4 address even in an IPv6 packet.
 pub fn tuple(packet: &[u8]) -> Option<(SocketAddrV4, SocketAddrV4, u8)> {
     let (src, dst, protocol) = sockets(packet)?;
     Some((canonical_socket(src), canonical_socket(dst), protocol))
@@ -109,7 +110,7 @@ pub fn is_syn(packet: &[u8]) -> bool {
     flags(packet).is_some_and(|flags| flags & 0x17 == 2)
 }
 
-/// A hash of a packet's flow. An ICMP error is spread by its addresses alone, as routers do.
+/// Hashes a packet's flow. As in a router, the hash of an ICMP error covers no ports.
 pub fn flow_hash(packet: &[u8], seed: u64) -> u64 {
     let Some((src, dst, protocol)) = sockets(packet) else { return 0 };
     mix(mix(seed ^ forwarding::encode_socket(src))

@@ -1,4 +1,8 @@
-//! Messages between directors.
+//! Defines the messages that simulated directors exchange.
+//!
+//! A young session is a session that has not been replicated yet, and a witness is a director that keeps a copy of it
+//! in memory until then. A shard, or session group, is one of the Raft groups that store sessions. A format is a
+//! version of the data that directors store and exchange.
 
 use std::sync::Arc;
 
@@ -33,7 +37,8 @@ pub enum Message {
         id: u64,
         /// The flow key of either direction.
         key: FlowKey,
-        /// Selects among duplicate sessions. Older releases ignore it.
+        /// A tag derived from the client's acknowledgement number. It selects among the duplicate sessions that a
+        /// retransmitted SYN can open on several directors. Older software releases ignore it.
         tag: Option<AckTag>,
     },
     /// The answer to a query.
@@ -49,7 +54,8 @@ pub enum Message {
     Registration(Registration),
     /// A message of the store.
     Store(StoreMessage),
-    /// Asks whether the recipient has replicated all its sessions for this planned change.
+    /// Asks whether the recipient has replicated all its sessions for the planned change (a join, drain or undrain)
+    /// with this ID.
     Flush(u64),
     /// The reply to `Flush`.
     Flushed(u64, bool),
@@ -101,7 +107,7 @@ impl Message {
             Message::Store(StoreMessage::Command(proposal)) => {
                 proposal.command.min_encoding_format()
             }
-            // Requests and answers that have not changed since the first format, or JSON.
+            // The other messages are JSON, or are requests and answers that have not changed since the first format.
             _ => Format::FIRST,
         }
     }

@@ -1,4 +1,5 @@
-//! A simulated director: a machine, and a process that is built from the real cores.
+//! Simulates a director: a machine, and on it a daemon process that is built from the product's own cores (the parts
+//! that make decisions but perform no I/O).
 
 pub mod announcer;
 pub mod batches;
@@ -27,9 +28,9 @@ use store::{Disks, DriverKind};
 pub struct Director {
     /// The director's ID, starting at 1.
     pub id: u32,
-    /// Its clocks.
+    /// The machine's clocks.
     pub clock: Clock,
-    /// Its disks.
+    /// The machine's disks.
     pub disks: Disks,
     /// The longest time (us) that a disk job takes.
     pub disk_us: u64,
@@ -51,25 +52,26 @@ pub struct Director {
     pub contact_since: u64,
     /// Start and end (us) of this process's earlier periods of contact.
     pub contact_periods: Vec<(u64, u64)>,
-    /// Whether the guard has withdrawn the routes of the frozen process.
+    /// Whether the guard has withdrawn the routes of the frozen process. The guard is the process that withdraws a
+    /// director's routes when its daemon crashes or hangs.
     pub routes_withdrawn: bool,
-    /// The machine is dead.
+    /// Whether the machine is dead.
     pub dead: bool,
-    /// The newest format that its release can read.
+    /// The newest data format that the director's software release can read.
     pub max_format: Format,
     /// The boot count, used to recognise events that belong to an earlier process.
     pub boot_count: u32,
-    /// When (us) its earlier processes ended, by their incarnations.
+    /// When (us) each earlier process ended, keyed by its incarnation (the number that identifies its start).
     pub ended_us: BTreeMap<u64, u64>,
     /// Sessions that the previous process knew to be replicated. While no process runs, they are on the disk.
     pub stored: Vec<(FlowKey, Incarnation)>,
     /// The shared memory of the dead process, if it was preserved.
     pub memory: Option<OwnedFd>,
-    /// When its process started (us).
+    /// When (us) the director's process started.
     pub started_us: u64,
     /// When (us) the process learned that the control group has recorded its start.
     pub recorded_us: Option<u64>,
-    /// The time (us) of the next turn.
+    /// The time (us) of the next turn, in which the process runs its periodic work.
     pub turn_us: u64,
 }
 

@@ -1,4 +1,7 @@
-//! The packet path of a director: receive queues, and the real packet core behind each.
+//! Simulates a director's packet path: the receive queues, and the product's own packet core behind each queue.
+//!
+//! A director parks a packet, that is, holds it back, while it queries other directors for the packet's session. The
+//! fast lane is the XDP program's forwarding of established sessions without a worker.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,7 +30,8 @@ pub const MAX_SESSIONS: u32 = 1_024;
 
 /// The outcome of processing a packet.
 pub struct PacketOutcome {
-    /// The received IP packet. For a packet that was parked, this is its content when dropped, and otherwise `None`.
+    /// The received IP packet. For a previously parked packet, this is the packet's content if it was dropped, and
+    /// `None` otherwise.
     pub original: Option<Vec<u8>>,
     /// Whether the packet had been parked.
     pub was_parked: bool,
@@ -37,14 +41,15 @@ pub struct PacketOutcome {
     pub packet: Option<Vec<u8>>,
     /// The destination backend, if any.
     pub backend: Option<u32>,
-    /// The reason for a drop. If both this and `packet` are `None`, the packet is parked.
+    /// The reason for a drop. If `dropped` and `packet` are both `None`, the packet is parked.
     pub dropped: Option<DropReason>,
 }
 
 struct Worker {
     core: Core,
     queue: VecDeque<Vec<u8>>,
-    /// The ticket of the last frame that has one.
+    /// The latest ticket that the XDP program issued for a queued frame. The worker reports it to the fast lane after
+    /// processing the queue.
     ticket: Option<u32>,
 }
 
@@ -60,7 +65,7 @@ pub struct PacketPath {
     refuses_when_full: bool,
 }
 
-/// The limits of a small director.
+/// Returns a core configuration with the limits of a small director.
 fn config(workers: u16, unix_ms_at_zero: u64) -> CoreConfig {
     CoreConfig {
         flow_cache_sessions: MAX_SESSIONS,
@@ -265,7 +270,7 @@ impl PacketPath {
         }
     }
 
-    /// The sessions that were opened since the last call.
+    /// Calls `take` for each session that was opened since the last call.
     pub fn drain_opened(&mut self, mut take: impl FnMut(Slot)) {
         for worker in &mut self.workers {
             worker.core.take_young(|slot| {

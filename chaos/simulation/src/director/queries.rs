@@ -1,4 +1,5 @@
-//! Session queries from the packet path to the other directors.
+//! Tracks the queries that a simulated director sends to other directors when a worker receives a packet of an unknown
+//! session.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,8 @@
-//! Wraps the session table and counts the store's notifications that exercise rare paths.
+//! Wraps the session table in a `SessionSink`, the interface through which the store delivers replicated changes, and
+//! counts the notifications that exercise rare code paths.
+//!
+//! A shard, or session group, is one of the Raft groups that store sessions. An incarnation distinguishes successive
+//! sessions with the same flow key.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,11 +21,12 @@ use parking_lot::Mutex;
 pub struct StoreEvents {
     /// Sessions that the store expired while they were still open here. Closing sessions do not count.
     pub expired: AtomicU64,
-    /// Expiries of an old incarnation of a key that arrived when the table held a newer one.
+    /// Expiries of an old incarnation that arrived when the table already held a newer incarnation of the same key.
     pub late: AtomicU64,
     /// Installed snapshots. Loading a shard from the disk at startup does not count.
     pub snapshots: AtomicU64,
-    /// Installed snapshots that lacked a live session of their shard that this director knew to be replicated.
+    /// Installed snapshots that lacked a live session of their shard, although this director had recorded that session
+    /// as replicated.
     pub missing_live: AtomicU64,
 }
 
@@ -38,7 +43,7 @@ pub struct CountingSink {
 }
 
 impl CountingSink {
-    /// The table of a cluster with this key and these shards.
+    /// Wraps the session table of a cluster that has this bucket key and these shards.
     pub fn new(
         table: &Arc<SessionTable>,
         (key, shards): (&BucketKey, &ShardTable),

@@ -1,5 +1,10 @@
-//! Young sessions: registering them with witnesses, acting as a witness, and querying witnesses. The real cores are
-//! connected as the store's shell and the node's `hf-young` thread connect them.
+//! Registers a simulated director's young sessions with their witnesses, and acts as a witness for other directors. A
+//! young session is a session that has not been replicated yet, and a witness is a director that keeps a copy of it in
+//! memory until then. A bucket is a hash value of the client's address, port and protocol; it selects a session's
+//! witnesses.
+//!
+//! The product's own cores are connected here in the same way as by the store's I/O layer and the daemon's `hf-young`
+//! thread.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,12 +35,12 @@ pub struct YoungSessions {
     table: Arc<SessionTable>,
     state: Roles,
     walk: Option<YoungScan>,
-    /// Number of sessions opened here whose duplicate had already expired.
+    /// Number of sessions opened here whose duplicate (another session from the same SYN) had already expired.
     pub expired_duplicates: u64,
 }
 
 impl YoungSessions {
-    /// Creates the state for one incarnation of a director.
+    /// Creates the state for one incarnation (one start) of a director.
     pub fn new(
         me: DirectorId,
         incarnation: u64,
@@ -85,7 +90,8 @@ impl YoungSessions {
         }
     }
 
-    /// Continues any full resync and sends pending registrations.
+    /// Continues any full resync, which registers all young sessions with a witness again, and sends pending
+    /// registrations.
     pub fn turn(&mut self, now_ms: u64, out: &mut Vec<(DirectorId, Message)>) {
         while let Some(slot) = self.table.next_reregistration() {
             self.register_opened(now_ms, slot);
@@ -118,7 +124,8 @@ impl YoungSessions {
         self.state.registrar().lock().stats().queued > 0 || self.walk.is_some()
     }
 
-    /// Established sessions of directors that are gone, to be handed to their shards.
+    /// Returns the orphans: established young sessions whose director has failed. The caller proposes them to the
+    /// store.
     pub fn orphans(&mut self, now_ms: u64) -> Vec<SessionRecord> {
         self.state.orphans(now_ms, Some(&*self.table))
     }
@@ -205,7 +212,8 @@ impl YoungSessions {
         self.state.witness_store().lock().records(now_ms)
     }
 
-    /// Whether live young sessions may recently have been refused for lack of room, so that this witness denies none.
+    /// Whether this witness may recently have refused live young sessions for lack of room. It then cannot answer
+    /// authoritatively that a session does not exist.
     pub fn is_unsure(&self, now_ms: u64) -> bool {
         self.state.witness_store().lock().stats(now_ms).incomplete_buckets > 0
     }

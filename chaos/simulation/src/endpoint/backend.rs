@@ -1,4 +1,7 @@
-//! A backend host: accepts connections, serves them, and validates every packet that it receives.
+//! Simulates a backend host, which accepts connections, serves them, and validates every packet that it receives.
+//!
+//! A dialogue is the sequence of requests and responses on one connection. The client describes the dialogue in its
+//! first bytes, the preamble.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -23,9 +26,9 @@ pub struct BackendConfig {
     pub identity: u32,
     /// The host's address.
     pub address: IpAddr,
-    /// TCP ports it listens on.
+    /// The TCP ports that the host listens on.
     pub tcp_ports: Vec<u16>,
-    /// UDP ports it listens on.
+    /// The UDP ports that the host listens on.
     pub udp_ports: Vec<u16>,
     /// TCP timeouts and sizes.
     pub tcp: TcpConfig,
@@ -113,7 +116,7 @@ pub struct Backend {
 }
 
 impl Backend {
-    /// A host; its initial sequence numbers are drawn from `seed`.
+    /// Creates a host whose initial sequence numbers are drawn from `seed`.
     #[must_use]
     pub fn new(config: BackendConfig, seed: u64) -> Backend {
         let rng = Rng::new(seed ^ u64::from(config.identity), "backend");
@@ -255,8 +258,9 @@ impl Backend {
         self.keeps_state = keeps_state;
     }
 
-    /// Checks that the segment that completes the handshake and the first data segment carry the client's address.
-    /// Later segments that overtake them need not carry it, nor need retransmissions of data that has arrived.
+    /// Checks that the client's address is present in the segment that completes the handshake and in the first data
+    /// segment. The address may be absent from later segments that overtake these two, and from retransmissions of data
+    /// that has already arrived.
     fn check_address(&mut self, now_us: u64, segment: &Segment<'_>) {
         let sockets = (segment.dst, segment.src);
         let Some(connection) = self.connections.get_mut(&sockets) else { return };
@@ -338,8 +342,8 @@ impl Backend {
         if self.down { None } else { next() }
     }
 
-    /// Handles a connection's TCP signals and continues to serve it. `living` is the value of `Connection::has_outstanding_work` before
-    /// the current event.
+    /// Handles a connection's TCP signals and continues to serve the connection. `had_outstanding_work` is the result
+    /// of `Connection::has_outstanding_work` before the current event.
     fn process(&mut self, now_us: u64, sockets: Sockets, living: bool, out: &mut Vec<Vec<u8>>) {
         let Some(connection) = self.connections.get_mut(&sockets) else { return };
         let (log, summary) = (&mut self.log, &mut self.summary);
@@ -503,7 +507,8 @@ impl Backend {
         self.summary
     }
 
-    /// The open connections. Excludes TIME_WAIT, and UDP flows because a backend never sees their end.
+    /// The open connections. Excludes connections in TIME_WAIT. Also excludes UDP flows, because a backend never sees
+    /// their end.
     #[must_use]
     pub fn open(&self) -> Vec<OpenConnection> {
         let open = self.connections.iter().filter(|(_, connection)| !connection.ended);

@@ -1,4 +1,5 @@
-//! A client host: opens the connections of its plan and validates the responses.
+//! Simulates a client host, which opens the connections that its plan lists and validates the responses. A dialogue is
+//! the sequence of requests and responses on one connection.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -25,7 +26,7 @@ struct Connection {
     request_at_us: Option<u64>,
     /// When the client sends its FIN, if a timer decides that.
     close_at_us: Option<u64>,
-    /// When it counts as stalled.
+    /// When the connection counts as stalled.
     deadline_us: u64,
     ended: bool,
     silent: bool,
@@ -375,7 +376,7 @@ impl Client {
         self.forget_closed(sockets);
     }
 
-    /// Counts how a connection ended, once, and lets its successor begin.
+    /// Counts how a connection ended, at most once, and schedules the next connection that is planned on the same port.
     fn end(&mut self, now_us: u64, sockets: Sockets, end: End) {
         let Some(connection) = self.connections.get_mut(&sockets) else { return };
         if std::mem::replace(&mut connection.ended, true) {

@@ -1,4 +1,4 @@
-//! UDP datagrams as bytes (RFC 768).
+//! Encodes and parses UDP datagrams (RFC 768).
 
 use std::net::SocketAddr;
 
@@ -44,7 +44,7 @@ impl<'a> Datagram<'a> {
         bytes.extend_from_slice(&[0, 0]);
         bytes.extend_from_slice(self.payload);
         let (src, dst) = (self.src.ip(), self.dst.ip());
-        // Zero would mean that there is no checksum.
+        // Send 0xffff instead of zero, because zero means that there is no checksum.
         let check = match !packet::transport_sum(&src, &dst, packet::UDP, &bytes) {
             0 => 0xffff,
             check => check,

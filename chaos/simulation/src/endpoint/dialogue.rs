@@ -1,5 +1,6 @@
-//! The application protocol of a connection. The client's first bytes, the preamble, describe the dialogue to the
-//! backend. All later data is derived from the preamble, so both ends can verify what they receive.
+//! Defines the application protocol between simulated clients and backends. A dialogue is the sequence of requests and
+//! responses on one connection. The client's first bytes, the preamble, describe the dialogue to the backend. All later
+//! data is derived from the preamble, so both ends can verify what they receive.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
@@ -10,7 +11,7 @@ use crate::rng::mix;
 /// Bytes of the preamble, which is at the beginning of the first request.
 pub const PREAMBLE_LEN: usize = 48;
 
-/// Bytes of the head of every response.
+/// The length in bytes of every response's header.
 pub const HEAD_LEN: usize = 16;
 
 const MAGIC: [u8; 4] = *b"hfS1";
@@ -24,7 +25,7 @@ pub enum Volume {
     Up,
     /// Small requests, large responses.
     Down,
-    /// Small messages, and each request but the first stands for another [`STRIDE`] bytes.
+    /// Small messages, but the client skips [`STRIDE`] bytes of sequence space before each request except the first.
     HugeUp,
     /// Like `HugeUp`, but for responses.
     HugeDown,
@@ -32,7 +33,7 @@ pub enum Volume {
     HugeBoth,
 }
 
-/// The bytes that a message of a huge transfer omits before its data.
+/// The number of bytes of sequence space that a huge transfer skips before each message.
 ///
 /// Sending 4 GiB would take minutes, so only the last segment of each window of about 1 MiB is sent. Directors see
 /// sequence numbers advance as if all other segments had taken another path. A larger step would look forged to them.
@@ -103,7 +104,7 @@ pub struct Dialogue {
     pub id: ConnectionId,
     /// The client's own socket.
     pub client: SocketAddr,
-    /// Number of requests, at least one. Each has a response.
+    /// Number of requests, at least one. Each request has a response.
     pub requests: u16,
     /// The size of requests and responses.
     pub volume: Volume,
@@ -117,7 +118,7 @@ impl Dialogue {
         (low + drawn % (high - low + 1)) as usize
     }
 
-    /// Bytes of a request.
+    /// The length in bytes of the request with this number.
     #[must_use]
     pub fn request_len(&self, number: u32) -> usize {
         match self.volume {
@@ -126,7 +127,7 @@ impl Dialogue {
         }
     }
 
-    /// Bytes of a response.
+    /// The length in bytes of the response with this number.
     #[must_use]
     pub fn response_len(&self, number: u32) -> usize {
         match self.volume {
@@ -144,7 +145,7 @@ impl Dialogue {
         }
     }
 
-    /// A request, which begins at `offset` of the client's stream.
+    /// Builds the request that begins at `offset` in the client's stream.
     #[must_use]
     pub fn request(&self, number: u32, offset: u64) -> Vec<u8> {
         let len = self.request_len(number);
@@ -157,7 +158,7 @@ impl Dialogue {
         bytes
     }
 
-    /// A response of the backend `identity`, which begins at `offset` of its stream.
+    /// Builds the response of the backend `identity` that begins at `offset` in the backend's stream.
     #[must_use]
     pub fn response(&self, number: u32, offset: u64, identity: u32) -> Vec<u8> {
         let len = self.response_len(number);

@@ -1,4 +1,4 @@
-//! The events that endpoints record.
+//! Defines the events that simulated clients and backends record about their connections.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -25,7 +25,7 @@ pub struct Event {
     pub connection: Option<ConnectionId>,
     /// The endpoint's own socket.
     pub local: SocketAddr,
-    /// The other end as this endpoint sees it; for a backend, a local address of a director.
+    /// The other end's socket as this endpoint sees it. For a backend, this is a local address of a director.
     pub remote: SocketAddr,
     /// The kind of event.
     pub kind: EventKind,
@@ -44,20 +44,20 @@ impl fmt::Display for Event {
 /// The header fields of a segment that matched no connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Stray {
-    /// Its control bits.
+    /// The segment's control bits.
     pub flags: Flags,
-    /// Its sequence number.
+    /// The segment's sequence number.
     pub seq: u32,
-    /// Its acknowledgement.
+    /// The segment's acknowledgement number.
     pub ack: u32,
-    /// Its bytes of data.
+    /// The length of the segment's data in bytes.
     pub data: u32,
 }
 
 /// Kinds of events. Those for which [`EventKind::is_fault`] is true are errors unless a rule permits the loss.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum EventKind {
-    /// The client sent its first SYN; the backend got one.
+    /// The client sent its first SYN, or the backend received a SYN.
     Opened,
     /// The handshake is done.
     Connected,
@@ -66,7 +66,7 @@ pub enum EventKind {
     Delivered {
         /// The index of the message in its connection.
         number: u32,
-        /// Its length in bytes.
+        /// The length of the message in bytes.
         bytes: u64,
     },
     /// All data was exchanged, and both ends closed.
@@ -82,38 +82,40 @@ pub enum EventKind {
         /// The connection had outstanding work, so neither end intended the reset.
         living: bool,
     },
-    /// No answer to a segment or datagram, however often it was sent.
+    /// A segment or datagram got no answer despite all retransmissions.
     TimedOut {
         /// The timeout is unexpected: the other end did not stop responding on purpose.
         living: bool,
     },
-    /// A backend's connection timed out or was reset while half-open or before its preamble arrived.
+    /// A backend's connection timed out or was reset while half-open or before the client's first bytes (the preamble)
+    /// arrived.
     HalfOpenEnded,
     /// All sent data was acknowledged, but the expected data did not arrive.
     Stalled,
     /// A byte of the stream has the wrong value.
     Corrupt {
-        /// Its offset in the stream.
+        /// The byte's offset in the stream.
         offset: u64,
         /// The offset at which the bytes belong, if they are this connection's but duplicated or out of order.
         belongs_to: Option<u64>,
     },
     /// The header of a response belongs to another connection or request.
     CrossTalk {
-        /// The connection that it names.
+        /// The connection that the header identifies.
         of: ConnectionId,
     },
     /// The connection's responses come from another backend than before.
     BackendChanged {
-        /// Identity of the earlier one.
+        /// The identity of the earlier backend.
         from: u32,
-        /// Identity of the later one.
+        /// The identity of the later backend.
         to: u32,
     },
-    /// A segment in the middle of a connection that this host never had since it started (answered
-    /// with a reset, by RFC 9293), or a datagram of a flow that another backend serves.
+    /// The host received a segment from the middle of a connection that it has not had since it started, or a datagram
+    /// of a flow that another backend serves. It answers such a segment with a reset (RFC 9293).
     Misrouted(Stray),
-    /// A segment of a connection that ended here before, or may have before the reboot.
+    /// The host received a segment of a connection that has already ended here, or that may have ended before the host
+    /// rebooted.
     Late(Stray),
     /// A SYN arrived for an existing connection. It belongs to another connection or is forged.
     SynOnLiving {
@@ -143,16 +145,16 @@ pub enum EventKind {
     NotMine,
     /// An ICMP message.
     Icmp {
-        /// Its type.
+        /// The ICMP type.
         icmp_type: u8,
-        /// Its code.
+        /// The ICMP code.
         code: u8,
     },
 }
 
 impl EventKind {
-    /// Whether no endpoint's behaviour explains this event. An injected fault may still permit it, such as a dead host
-    /// or a network that damages packets.
+    /// Whether this event is a fault, meaning that no endpoint's planned behaviour explains it. An injected fault, such
+    /// as a dead host or a network that damages packets, may still permit the event.
     #[must_use]
     pub fn is_fault(&self) -> bool {
         match self {
@@ -195,7 +197,7 @@ pub struct OpenConnection {
     pub local: SocketAddr,
     /// The other end as this host sees it.
     pub remote: SocketAddr,
-    /// Its TCP state; for UDP flows "UDP".
+    /// The connection's TCP state, or "UDP" for a UDP flow.
     pub state: &'static str,
 }
 
@@ -206,15 +208,15 @@ pub struct Summary {
     pub opened: u64,
     /// Connections that completed the handshake.
     pub connected: u64,
-    /// Closed cleanly.
+    /// Connections that closed cleanly.
     pub closed: u64,
-    /// Ended as planned, by a reset or by silence.
+    /// Connections that ended as planned, with a reset or because the client stopped responding.
     pub intended: u64,
-    /// Ended by a reset from the other end or by a refusal.
+    /// Connections that the other end reset or refused.
     pub reset: u64,
-    /// Ended because no answer came.
+    /// Connections that ended because no answer arrived.
     pub timed_out: u64,
-    /// Lost in a reboot.
+    /// Connections that were lost in a reboot.
     pub forgotten: u64,
     /// Requests (backend) or responses (client) that arrived whole.
     pub delivered: u64,

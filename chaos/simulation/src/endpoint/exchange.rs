@@ -1,4 +1,5 @@
-//! The client's side of a dialogue: sends requests and verifies responses.
+//! Implements the client's side of a dialogue: sends the requests and verifies the responses. A dialogue is the
+//! sequence of requests and responses on one connection.
 
 use super::dialogue::{Dialogue, HEAD_LEN, Head};
 use super::event::EventKind;
@@ -8,10 +9,10 @@ use super::payload::{self, Direction};
 #[derive(Clone, Debug)]
 pub(super) struct Exchange {
     pub(super) dialogue: Dialogue,
-    /// Requests written.
+    /// Number of requests written.
     sent: u32,
     sent_bytes: u64,
-    /// Responses that arrived whole.
+    /// Number of complete responses received.
     answered: u32,
     /// The stream offset at which the current response begins. `offset` is that of the next expected byte.
     begin: u64,
@@ -57,7 +58,7 @@ impl Exchange {
         self.complete() || last && self.offset - self.begin >= half
     }
 
-    /// Responses that arrived whole.
+    /// Number of complete responses received.
     pub(super) fn answered(&self) -> u32 {
         self.answered
     }
@@ -219,7 +220,7 @@ mod tests {
         assert_eq!(got, [EventKind::Corrupt { offset: last as u64, belongs_to: None }]);
         assert_eq!(kinds(&mut exchange, &second), []);
 
-        // A third response to two requests.
+        // A third response arrives although only two requests were sent.
         let (mut exchange, first, second) = sent();
         let third = dialogue(1).response(2, (first.len() + second.len()) as u64, 7);
         kinds(&mut exchange, &[first, second].concat());

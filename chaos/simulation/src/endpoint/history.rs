@@ -1,4 +1,5 @@
-//! Remembers a host's ended connections, to distinguish late segments from misrouted ones.
+//! Records a host's ended connections, so that the host can distinguish their late segments from segments that were
+//! sent to the wrong host.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

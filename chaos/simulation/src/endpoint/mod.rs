@@ -1,5 +1,5 @@
-//! Client and backend hosts: deterministic endpoints that exchange IP packets as bytes. They use no clock and no
-//! threads, and draw every choice from a seed.
+//! Simulates client and backend hosts: deterministic endpoints that exchange IP packets as bytes. They use no clock and
+//! no threads, and draw every choice from a seed.
 //!
 //! [`Client`] and [`Backend`] take packets and the current time. They return packets, their next wake-up time, and
 //! [`Event`]s. They verify the checksums of every received packet, and every byte of every stream (`payload`).

@@ -1,14 +1,14 @@
-//! Encoding and validation of IP packets, and the Internet checksum (RFC 1071).
+//! Encodes and validates IP packets, and computes the Internet checksum (RFC 1071).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// The number of TCP in an IP header.
+/// TCP's protocol number.
 pub const TCP: u8 = 6;
-/// The number of UDP in an IP header.
+/// UDP's protocol number.
 pub const UDP: u8 = 17;
-/// The number of ICMP in an IPv4 header.
+/// ICMP's protocol number.
 pub const ICMP: u8 = 1;
-/// The number of ICMPv6 in an IPv6 header.
+/// ICMPv6's protocol number.
 pub const ICMP6: u8 = 58;
 
 const TTL: u8 = 64;
@@ -18,7 +18,7 @@ const TTL: u8 = 64;
 pub enum Damage {
     /// Neither IPv4 nor IPv6.
     Version,
-    /// The length differs from the one in its headers.
+    /// The packet's length differs from the length in its headers.
     Length,
     /// The IPv4 header's checksum is wrong.
     IpChecksum,
@@ -70,7 +70,7 @@ impl<'a> Packet<'a> {
         if fold(sum(options)) != 0xffff {
             return Err(Damage::IpChecksum);
         }
-        // More fragments, or an offset.
+        // Check the "more fragments" flag and the fragment offset.
         if u16::from_be_bytes([header[6], header[7]]) & 0x3fff != 0 {
             return Err(Damage::Fragment);
         }
@@ -95,7 +95,7 @@ impl<'a> Packet<'a> {
         Ok(Packet { src: address(8), dst: address(24), protocol: header[6], payload })
     }
 
-    /// The packet's bytes. Addresses of two families give an empty packet.
+    /// Encodes the packet. The result is empty if the two addresses have different families.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(40 + self.payload.len());
@@ -128,7 +128,8 @@ impl<'a> Packet<'a> {
     }
 }
 
-/// The sum over a TCP segment or datagram with its pseudo header; 0xffff if its checksum is right.
+/// Computes the ones' complement sum of a TCP segment or UDP datagram and its pseudo header. The sum is 0xffff if the
+/// checksum is correct.
 #[must_use]
 pub fn transport_sum(src: &IpAddr, dst: &IpAddr, protocol: u8, bytes: &[u8]) -> u16 {
     let addresses = |address: &IpAddr| match address {

@@ -1,4 +1,5 @@
-//! Payload bytes are derived from connection, direction and offset, so a receiver can verify each one.
+//! Generates and verifies payload bytes. Each byte is derived from its connection, direction and offset, so a receiver
+//! can verify it.
 
 use crate::rng::mix;
 

@@ -1,4 +1,4 @@
-//! The connections of a client host, drawn from a seed.
+//! Draws a client host's plan from a seed. The plan lists the connections that the host opens during a run.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -23,22 +23,23 @@ pub struct Target {
     pub address: SocketAddr,
     /// The listener's protocol.
     pub transport: Transport,
-    /// The listener's idle timeout. Idle connections pause for a few retransmission intervals less than this.
+    /// The listener's idle timeout. An idle connection's pause is shorter than this timeout by a few retransmission
+    /// intervals.
     pub idle_timeout_us: u64,
 }
 
-/// What kind of connection it is.
+/// The traffic pattern of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     /// A few requests without pause.
     Short,
     /// Many requests with pauses.
     Long,
-    /// Two or three requests, idle between them for almost the whole idle timeout.
+    /// Two or three requests, separated by pauses of almost the whole idle timeout.
     Idle,
     /// Sends one or a few SYNs and nothing more.
     HalfOpen,
-    /// Much data.
+    /// A few large requests or responses.
     Bulk,
     /// A UDP flow: numbered requests, sent again until they are answered.
     Udp,
@@ -53,17 +54,19 @@ pub struct ConnectionPlan {
     pub dialogue: Dialogue,
     /// The destination.
     pub target: SocketAddr,
-    /// The start time, or with a predecessor the delay after the predecessor has ended.
+    /// The start time. If the connection has a predecessor (`after`), this is instead the delay after the predecessor's
+    /// end.
     pub start_us: u64,
     /// The predecessor: the connection that uses the same port before this one.
     pub after: Option<ConnectionId>,
     /// The shortest and longest pause before each request.
     pub pause_us: (u64, u64),
-    /// The initial sequence number. With a predecessor, an offset from the predecessor's last sequence number.
+    /// The initial sequence number. If the connection has a predecessor, this is instead an offset from the
+    /// predecessor's last sequence number.
     pub isn: u32,
     /// Number of copies of the first SYN.
     pub syn_copies: u8,
-    /// Whether its segments carry a forged client address option, which must not reach the backend.
+    /// Whether the connection's segments carry a forged client address option, which must not reach the backend.
     pub forges_address: bool,
 }
 
@@ -91,7 +94,7 @@ pub struct PlanParams {
 pub struct ClientPlan {
     /// The host's address.
     pub address: IpAddr,
-    /// Its connections.
+    /// The host's connections.
     pub connections: Vec<ConnectionPlan>,
     /// TCP timeouts and sizes.
     pub tcp: TcpConfig,
@@ -106,8 +109,8 @@ const FIRST_PORT: u64 = 20_000;
 const HUGE_BYTES: u64 = (4 << 30) + (64 << 20);
 
 impl ClientPlan {
-    /// Adds a connection that starts just below the wrap of its sequence numbers and advances past 4 GiB. It uses a
-    /// port that no drawn connection has.
+    /// Adds a connection whose sequence numbers start just below 2^32 and advance by more than 4 GiB. The connection
+    /// uses a port that no randomly drawn connection has.
     pub fn add_huge(
         &mut self,
         id: ConnectionId,
@@ -131,7 +134,7 @@ impl ClientPlan {
             start_us,
             after: None,
             pause_us: (0, 0),
-            // The wrap falls into the PROXY header, or into the first request.
+            // The sequence numbers wrap within the PROXY header or the first request.
             isn: 0_u32.wrapping_sub(rng.between(1, 60) as u32),
             syn_copies: 1,
             forges_address: false,
@@ -169,8 +172,8 @@ impl ClientPlan {
                 plan.after = Some(plan.dialogue.id);
                 plan.start_us = rng.below(300_000);
                 plan.dialogue.id = ConnectionId(params.first_id + number);
-                // Usually ahead of the last sequence number by a few seconds of the ISN clock (RFC 6528; Linux ticks
-                // every 64 ns). Sometimes behind it, or anywhere.
+                // The initial sequence number (ISN) is usually ahead of the last sequence number by a few seconds of
+                // the ISN clock (RFC 6528; Linux ticks every 64 ns). Sometimes it is behind that number, or arbitrary.
                 plan.isn = match rng.below(4) {
                     0 => 0_u32.wrapping_sub(rng.between(1 << 25, 1 << 30) as u32),
                     1 => rng.between(1 << 25, (1 << 32) - (1 << 25)) as u32,
@@ -249,7 +252,7 @@ fn draw_connection(
     }
 }
 
-/// An initial sequence number, often so near to 2^32 that it wraps during the connection.
+/// Draws an initial sequence number, often so near to 2^32 that the sequence numbers wrap during the connection.
 pub(super) fn draw_isn(rng: &mut Rng) -> u32 {
     match rng.below(4) {
         0 => rng.draw() as u32,

@@ -12,7 +12,7 @@ pub(super) struct Reassembly {
 }
 
 impl Reassembly {
-    /// The state after the SYN was received.
+    /// Creates the state of a stream whose SYN has just been received.
     pub(super) fn new() -> Reassembly {
         Reassembly { next: 1, ..Reassembly::default() }
     }
@@ -67,7 +67,7 @@ impl Reassembly {
         }
     }
 
-    /// The data that are in order and were not read yet.
+    /// Removes and returns the in-order data that has not been read yet.
     pub(super) fn read(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.ready)
     }

@@ -1,4 +1,4 @@
-//! TCP segments as bytes (RFC 9293 section 3.1).
+//! Encodes and parses TCP segments (RFC 9293 section 3.1).
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -50,13 +50,13 @@ pub struct Segment<'a> {
     pub window: u16,
     /// Maximum segment size, in a SYN.
     pub mss: Option<u16>,
-    /// The client's address in an option (kind 254).
+    /// The client's address from the TCP Option Address (TOA) option, which has kind 254.
     pub toa: Option<SocketAddr>,
     /// Data.
     pub payload: &'a [u8],
 }
 
-/// Option kind of the client's address.
+/// The kind of the TCP option that carries the client's address.
 pub const TOA_KIND: u8 = 254;
 
 impl<'a> Segment<'a> {

@@ -1,4 +1,6 @@
-//! The backend's side of a dialogue: verifies requests and sends responses.
+//! Implements the backend's side of a dialogue: verifies the requests and sends the responses. A dialogue is the
+//! sequence of requests and responses on one connection. The client describes the dialogue in its first bytes, the
+//! preamble.
 
 use std::collections::VecDeque;
 
@@ -12,7 +14,7 @@ pub(super) struct Service {
     identity: u32,
     dialogue: Option<Dialogue>,
     preamble: Vec<u8>,
-    /// Number of complete requests. The next one starts at `begin` and has been received up to `offset`.
+    /// Number of complete requests. The next request starts at `begin` and has been received up to `offset`.
     received: u32,
     begin: u64,
     offset: u64,

@@ -1,9 +1,9 @@
-//! The retransmission timer (RFC 6298, without the measurement of round trips).
+//! Implements the retransmission timer (RFC 6298, without the measurement of round trips).
 
 /// The action to take after checking the timer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Expiry {
-    /// Nothing yet.
+    /// The timer has not expired.
     NotDue,
     /// Send again.
     Retransmit,
@@ -28,7 +28,7 @@ impl Retransmission {
         Retransmission { first_us, max_us, give_up_us, interval_us, since_us, deadline_us: None }
     }
 
-    /// When it runs out.
+    /// The time at which the timer expires, if it is running.
     pub(super) fn deadline_us(&self) -> Option<u64> {
         self.deadline_us
     }

@@ -1,4 +1,4 @@
-//! UDP flows: numbered requests that are sent again until they are answered.
+//! Simulates UDP flows. A client sends numbered requests and repeats each request until it is answered.
 
 use super::datagram::Datagram;
 use super::dialogue::{Dialogue, HEAD_LEN, Head, PREAMBLE_LEN};
@@ -8,13 +8,14 @@ use super::plan::ConnectionPlan;
 use super::tcp::TcpConfig;
 use super::timers::{Expiry, Retransmission};
 
-/// Offsets of the datagrams of a flow are this far apart.
+/// The distance between the payload offsets of consecutive datagrams in a flow.
 const STRIDE: u64 = 4_096;
 
 /// Longest interval between two tries.
 const RETRY_MAX_US: u64 = 5_000_000;
 
-/// A request as the backend reads it: preamble, number, which backend answered before (0: none), body.
+/// A request as the backend parses it. On the wire it consists of the preamble (which describes the flow), the
+/// request's number, the identity of the backend that answered before (0 if none), and the body.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Request {
     pub(super) dialogue: Dialogue,
@@ -60,7 +61,7 @@ impl Request {
 #[derive(Clone, Debug)]
 pub(super) struct Flow {
     pub(super) plan: ConnectionPlan,
-    /// The request that is sent next, or awaits its answer.
+    /// The number of the request that is sent next or is waiting for its response.
     number: u32,
     /// When the request is first sent. `None` once it has been sent.
     send_at_us: Option<u64>,
@@ -70,7 +71,7 @@ pub(super) struct Flow {
     pub(super) finished: bool,
 }
 
-/// What has become of a flow.
+/// Whether a flow is still active, or how it ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum FlowStatus {
     Active,
@@ -106,7 +107,7 @@ impl Flow {
         self.send_at_us = self.send_at_us.map(|at_us| at_us.min(now_us));
     }
 
-    /// Sends what is due.
+    /// Sends the request or retransmission that is due, if any.
     pub(super) fn tick(
         &mut self,
         now_us: u64,

@@ -1,4 +1,4 @@
-//! Attacks on the simulated cluster: SYN floods, and forged segments for clients' connections.
+//! Plans attacks on the simulated cluster: SYN floods, and forged segments for clients' connections.
 
 use super::faults::{Fault, PlannedFault};
 use super::{MS, Plan, S};
@@ -12,7 +12,8 @@ pub fn draw(plan: &Plan) -> Vec<PlannedFault> {
     let mut faults = Vec::new();
     let rng = &mut Rng::new(plan.seed, "floods");
     if rng.chance(1, ONE_IN) {
-        // A few thousand SYNs. All directors together can hold about a quarter of them as half-open sessions.
+        // A flood has a few thousand SYNs. All directors together can hold about a quarter of them as half-open
+        // sessions.
         let (interval_us, duration_us) = (rng.between(400, 1_200), rng.between(2 * S, 4 * S));
         faults.push(planned(plan, rng, Fault::Flood(interval_us), duration_us));
     }

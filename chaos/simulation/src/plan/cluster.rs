@@ -1,4 +1,6 @@
 //! Builds the cluster's configuration from the commands that operators and directors would submit.
+//!
+//! A local IP (LIP) is an address that directors use as the source of packets to backends. Each LIP has one owner.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -38,7 +40,7 @@ pub fn backend_at(addr: Ipv4Addr) -> Option<u32> {
     }
 }
 
-/// The configuration, in which the `draining` backends get no new sessions.
+/// Builds the configuration. The backends in `draining` get no new sessions.
 pub fn spec(plan: &Plan, draining: &[u32]) -> ClusterSpec {
     let listener = |name: &str, at: SocketAddr, protocol, idle_timeout_ms| ListenerSpec {
         name: name.to_owned(),
@@ -153,7 +155,7 @@ pub fn lip_owners(record: &ControlRecord) -> BTreeMap<Ipv4Addr, u32> {
     lips.filter_map(|(lip, assignment)| Some((canonical_ip(*lip), assignment.owner?.0))).collect()
 }
 
-/// A LIP of each director.
+/// Returns one LIP of each director. The router uses them as next hops for replies that are addressed to clients.
 pub fn reply_next_hops(plan: &Plan, record: &ControlRecord) -> Vec<IpAddr> {
     let first: BTreeMap<u32, Ipv4Addr> =
         lip_owners(record).into_iter().rev().map(|(lip, owner)| (owner, lip)).collect();

@@ -1,4 +1,4 @@
-//! The faults of a plan, with their start times and durations.
+//! Defines the faults that the simulation injects, and draws their start times and durations.
 
 use super::Plan;
 use crate::rng::Rng;
@@ -26,7 +26,7 @@ pub enum Fault {
     Drain(u32),
     /// A new director joins.
     Join(u32),
-    /// The wall clock of a director jumps by so many ms.
+    /// A director's wall clock jumps by this many milliseconds.
     WallClock(u32, i64),
     /// A backend gets no new sessions.
     DrainBackend(u32),
@@ -38,8 +38,8 @@ pub enum Fault {
     FailedWrite(u32),
     /// No message passes between these two directors. All others still reach both.
     CutLink(u32, u32),
-    /// The network between directors is degraded, for all of them or for one. Connections lose no messages, but a
-    /// message may be delayed, which also delays those behind it.
+    /// The network between directors is degraded, either for all directors or for one. Connections lose no messages,
+    /// but a message may be delayed, which also delays the messages behind it.
     DegradedPeerNetwork {
         /// The affected director, or `None` for all.
         of: Option<u32>,
@@ -54,7 +54,7 @@ pub enum Fault {
     StallStream(u32, u32, Stream),
     /// A director's disk stalls until the fault ends, and then writes its backlog in batches.
     StallDisk(u32),
-    /// The previous release's daemon stops, and the current release starts when the fault ends.
+    /// The daemon of the previous software release stops. The current release starts when the fault ends.
     Upgrade(u32),
     /// An attacker sends a SYN at this interval (us), each from a different address, and nothing else.
     Flood(u64),
@@ -66,7 +66,7 @@ pub enum Fault {
 /// The streams of messages between two directors. (Each heartbeat and each request has a stream of its own.)
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Stream {
-    /// Registrations, and Raft messages without log entries.
+    /// Carries registrations of new sessions, and Raft messages without log entries.
     Control,
     /// Raft log entries, and changes that are forwarded to leaders.
     Log,
@@ -81,9 +81,9 @@ impl std::fmt::Display for Fault {
 /// A fault and its time.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct PlannedFault {
-    /// When it begins (us).
+    /// When (us) the fault begins.
     pub at_us: u64,
-    /// When it ends (us), if it has a duration.
+    /// When (us) the fault ends, if it has a duration.
     pub until_us: u64,
     /// The fault.
     pub fault: Fault,
@@ -147,7 +147,7 @@ pub fn draw_disks(plan: &Plan, rng: &mut Rng) -> Vec<PlannedFault> {
     let director = rng.between(1, u64::from(plan.directors)) as u32;
     let at_us = rng.between(5 * S, plan.heal_us - S);
     let until_us = (at_us + rng.between(S / 2, 15 * S)).min(plan.heal_us);
-    // A failed write loses a director's sessions, as a crash does, so a plan has only one of the two.
+    // A failed write loses a director's sessions, as a crash does, so a plan never has both a failed write and a crash.
     let crashes = plan.faults.iter().any(|planned| matches!(planned.fault, Fault::Crash(_)));
     let fault = match rng.chance(1, 2) && plan.directors > 2 && !crashes {
         true => Fault::FailedWrite(director),

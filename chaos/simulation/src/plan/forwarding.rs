@@ -1,4 +1,4 @@
-//! The forwarding mode of the listeners, and the addresses of all hosts.
+//! Chooses the forwarding mode of the listeners and assigns the addresses of all hosts.
 //!
 //! A host's *canonical address* is its IPv4 address, and its IPv6 address ends in the same 32 bits. The simulation
 //! identifies hosts and connections by canonical address in both families.
@@ -57,7 +57,7 @@ pub struct Forwarding {
     pub tunnel: Tunnel,
     /// The family of clients and of the VIP.
     pub clients: Family,
-    /// The family of backends and LIPs.
+    /// The address family of backends and local IPs (LIPs), from which directors send to backends.
     pub backends: Family,
 }
 
@@ -76,7 +76,7 @@ impl Forwarding {
 
     /// The UDP listener.
     pub fn udp(&self) -> SocketAddr {
-        // Direct modes do not rewrite ports, so the listener must use the backends' common port.
+        // Direct server return does not rewrite ports, so the listener must use the backends' common port.
         let port = if self.mode.is_direct() { 80 } else { 53 };
         SocketAddr::new(self.clients.address(VIP), port)
     }
@@ -92,7 +92,7 @@ impl Forwarding {
         SocketAddr::new(self.backends.address(Ipv4Addr::new(10, 1, 0, n as u8 + 1)), port)
     }
 
-    /// The address on which a backend serves. In direct modes this is the VIP.
+    /// The address on which a backend serves. With direct server return this is the VIP.
     pub fn service_address(&self, n: u32) -> SocketAddr {
         if self.mode.is_direct() { self.tcp() } else { self.backend(n) }
     }
@@ -144,7 +144,7 @@ impl Plan {
     #[must_use]
     pub fn with_forwarding(mut self, forwarding: Forwarding) -> Plan {
         if forwarding.mode != ForwardingMode::FullNat {
-            // Backends see their clients anyway.
+            // Without full NAT, backends already see the client's address as the packet's source.
             self.client_address = ClientAddress::None;
         }
         Plan { forwarding, ..self }

@@ -1,5 +1,6 @@
-//! Additional network and disk faults: partitions into groups, cut links between pairs, a degraded peer network, and
-//! stalled disks. Each kind has its own random stream, so a seed that draws none of them is the same as its mild plan.
+//! Draws the harsher network and disk faults: partitions into groups, cut links between pairs, a degraded peer network,
+//! and stalled disks. A seed's mild plan is its plan without these faults. Each kind of fault has its own random
+//! stream, so a seed that draws none of them behaves exactly like its mild plan.
 
 use super::faults::{Fault, PlannedFault, Stream};
 use super::{MS, Plan, S};
@@ -50,7 +51,7 @@ fn pair(plan: &Plan, rng: &mut Rng) -> (u32, u32) {
 
 /// Partitions a group from the other directors, or cuts the link between a pair that all others still reach.
 fn cut(plan: &Plan, rng: &mut Rng) -> (Fault, u64) {
-    // Either so short that connections only stall, or long enough for the other directors to react.
+    // The fault is either so short that connections only stall, or long enough for the other directors to react.
     let duration_us = match rng.chance(1, 4) {
         true => rng.between(50 * MS, 2 * S),
         false => rng.between(2 * S, 20 * S),
@@ -60,7 +61,7 @@ fn cut(plan: &Plan, rng: &mut Rng) -> (Fault, u64) {
         return (Fault::CutLink(a, b), duration_us);
     }
     let mut all: Vec<u32> = (1..=plan.directors).collect();
-    // The group has between one director and half of them. The rest form the other side.
+    // The group contains at least one director and at most half of all directors. The rest form the other side.
     let size = rng.between(1, u64::from(plan.directors / 2));
     let group = (0..size).map(|_| all.swap_remove(rng.below(all.len() as u64) as usize));
     let mut group: Vec<u32> = group.collect();

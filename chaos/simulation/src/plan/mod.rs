@@ -1,4 +1,7 @@
-//! The plan that a seed determines: the cluster, its network, its clients, and the schedule of faults.
+//! Draws the plan of a run from a seed: the cluster, its network, its clients, and the schedule of faults.
+//!
+//! The fast lane is the XDP program's forwarding of established sessions without a worker. A format is a version of the
+//! data that directors store and exchange.
 
 mod attackers;
 pub mod cluster;
@@ -18,24 +21,24 @@ pub use forwarding::Forwarding;
 const MS: u64 = 1_000;
 const S: u64 = 1_000_000;
 
-/// A mechanism to disable in a negative control, which shows that a check can fail.
+/// A mechanism to disable in a negative control: a run without that mechanism, which shows that a check can fail.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Without {
     /// Nothing is ever proposed to the store.
     Replication,
-    /// Sessions are not registered with witnesses.
+    /// Sessions are not registered with witnesses, the directors that keep a copy until a session is replicated.
     Witnesses,
-    /// Duplicate sessions from a split SYN are not detected.
+    /// Duplicate sessions, which a retransmitted SYN opens on a second director, are not detected.
     DuplicateDetection,
     /// Every "no such session" answer is treated as authoritative.
     Authority,
     /// A director cannot cancel the store's expiry of a session, even if it has seen traffic.
     ExpiryCancellation,
-    /// The store's changes to a key apply to any incarnation of it.
+    /// The store's changes apply to any session with the same key, even an earlier or later one (another incarnation).
     Incarnations,
     /// A replica that has lost its data rejoins with its old ID.
     ReplicaIds,
-    /// Planned changes do not wait until everything is replicated.
+    /// Planned changes (joins, drains and undrains) do not wait until all sessions are replicated.
     Flush,
     /// The cluster raises its format even if members cannot read the new one.
     FormatCheck,
@@ -67,7 +70,7 @@ impl Without {
         Without::AckInQuery,
     ];
 
-    /// Its name on the command line.
+    /// The mechanism's name on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Without::Replication => "replication",
@@ -109,9 +112,10 @@ pub struct Plan {
     pub without: Option<Without>,
     /// A client socket to trace in detail, including which directors have its session. Affects only the trace.
     pub watch: Option<u64>,
-    /// Whether it was drawn without the harsher faults ([`Plan::mild`]).
+    /// Whether the plan was drawn without the harsher faults ([`Plan::mild`]).
     pub mild: bool,
-    /// The cluster's initial format. With an older format, the directors run the release that introduced it.
+    /// The cluster's initial format. If this is an older format, the directors run the software release that introduced
+    /// it.
     pub format: Format,
     /// Number of directors, including those that join later.
     pub directors: u32,
@@ -123,13 +127,13 @@ pub struct Plan {
     pub fast_lane: bool,
     /// Whether the memory of a process that died is kept for the next one.
     pub keeps_memory: bool,
-    /// Number of session groups.
+    /// Number of session groups, the Raft groups that store sessions.
     pub shards: u16,
-    /// Number of LIPs per director.
+    /// Number of local IPs (LIPs) per director.
     pub lips: u16,
     /// Number of backends.
     pub backends: u32,
-    /// When a session is replicated (ms).
+    /// The age (ms) at which a session is replicated.
     pub replicate_after_ms: u32,
     /// Idle timeout of TCP sessions (ms).
     pub idle_timeout_ms: u32,
@@ -137,13 +141,13 @@ pub struct Plan {
     pub udp_idle_timeout_ms: u32,
     /// Whether unknown UDP flows cause a query.
     pub udp_queries: bool,
-    /// Whether packets of unknown sessions are reset (else dropped).
+    /// Whether packets of unknown sessions are answered with a reset instead of being dropped.
     pub resets_unknown: bool,
     /// How the client's address is passed to backends.
     pub client_address: ClientAddress,
     /// How listeners forward, and over which families.
     pub forwarding: Forwarding,
-    /// Whether the router moves only the flows that have to move.
+    /// Whether the router uses resilient hashing, which moves only the flows that have to move.
     pub resilient: bool,
     /// Delay, loss and duplication of packets.
     pub conditions: PacketConditions,
@@ -159,7 +163,8 @@ pub struct Plan {
     pub huge_transfers: bool,
     /// The earliest start (us) of a client connection.
     pub clients_from_us: u64,
-    /// When the safety phase ends: faults heal, no new connection begins.
+    /// When (us) all faults heal and clients stop opening connections. This ends the run's first phase, the safety
+    /// phase.
     pub heal_us: u64,
     /// The faults to inject.
     pub faults: Vec<PlannedFault>,

@@ -1,18 +1,18 @@
-//! Explicit fault schedules, for tests.
+//! Builds explicit fault schedules for tests.
 //!
-//! What a drawn seed does changes with the code. A schedule states its faults, and leaves only traffic and timing to the
-//! seed. Times are milliseconds.
+//! The effect of a randomly drawn plan changes with the code. A schedule lists its faults explicitly, and leaves only
+//! traffic and timing to the seed. All times are in milliseconds.
 
 use std::ops::Range;
 
 use super::{Fault, MS, Plan, PlannedFault};
 
 impl Plan {
-    /// A short run without faults, in which `connections` connections begin within `ms`. The router is not resilient, so
-    /// most flows move at every change.
+    /// Plans a short run without faults, in which `connections` connections begin within `ms`. The router does not use
+    /// resilient hashing, so most flows move whenever its routes change.
     ///
-    /// The cluster's start is a planned change: until about 12 s every session is replicated at once, and no query is
-    /// denied.
+    /// The cluster's start counts as a planned change, like a join or drain. Until about 12 s, every session is
+    /// therefore replicated at once, and no query gets an authoritative "no such session".
     pub fn scheduled(seed: u64, directors: u32, connections: u32, ms: Range<u64>) -> Plan {
         Plan {
             directors,
@@ -25,9 +25,10 @@ impl Plan {
         }
     }
 
-    /// Five directors, of which only three are witnesses of a session. Many first SYNs or SYN-ACKs are lost. During the
-    /// retransmissions the router rehashes every millisecond, so SYN, retransmitted SYN and ACK reach different
-    /// directors. Then it stops, and each client stays where it is.
+    /// Plans a run in which a client's SYN, retransmitted SYN and ACK reach different directors. Many first SYNs or
+    /// SYN-ACKs are lost, and during the retransmissions the router rehashes every millisecond. Then the rehashing
+    /// stops, and each client stays at its current director. Of the five directors, only three are witnesses of a
+    /// session, that is, keep a copy of it until it is replicated.
     pub fn split_syns(seed: u64) -> Plan {
         let plan = Plan::scheduled(seed, 5, 150, 14_000..14_100)
             .during(14_000..14_100, Fault::Loss(200_000))
@@ -46,14 +47,14 @@ impl Plan {
         self.with_upgrades((1..).zip(at_ms).map(upgrade).collect())
     }
 
-    /// Adds a fault that lasts for this time.
+    /// Adds a fault that lasts for the period `ms`.
     #[must_use]
     pub fn during(mut self, ms: Range<u64>, fault: Fault) -> Plan {
         self.faults.push(PlannedFault { at_us: ms.start * MS, until_us: ms.end * MS, fault });
         self
     }
 
-    /// Adds a fault of `lasts_ms` every `period_ms` within this time.
+    /// Adds a fault that lasts for `duration_ms` and repeats every `period_ms` during the period `ms`.
     #[must_use]
     pub fn repeating(
         self,
@@ -65,7 +66,7 @@ impl Plan {
             .fold(self, |plan, at| plan.during(at..at + duration_ms, fault.clone()))
     }
 
-    /// Makes the router rehash all flows every `period_ms` within this time.
+    /// Makes the router rehash all flows every `period_ms` during the period `ms`.
     #[must_use]
     pub fn rehashing(self, ms: Range<u64>, period_ms: usize) -> Plan {
         self.repeating(ms, (period_ms, 0), &Fault::Rehash)

@@ -1,4 +1,4 @@
-//! Rolling upgrades of a cluster that starts with the previous release.
+//! Plans rolling upgrades of a cluster that starts with the previous software release.
 
 use super::faults::{Fault, PlannedFault};
 use super::{Plan, S};
@@ -13,7 +13,8 @@ pub fn draw(plan: &Plan) -> Vec<PlannedFault> {
     if rng.chance(1, ONE_IN) { rolling(plan, rng) } else { Vec::new() }
 }
 
-/// Upgrades every founding director, in random order. Directors that join later run the current release.
+/// Upgrades every director that was present at the start, in random order. Directors that join later run the current
+/// release.
 pub fn rolling(plan: &Plan, rng: &mut Rng) -> Vec<PlannedFault> {
     let mut left: Vec<u32> = (1..=plan.founding).collect();
     let (from_us, until_us) = (5 * S, plan.heal_us - 3 * S);

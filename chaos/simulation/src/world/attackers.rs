@@ -1,9 +1,9 @@
-//! Simulated attackers. One floods the listener with SYNs. The other forges segments of connections whose addresses
-//! and ports it has.
+//! Simulates two attackers. The first floods the listener with SYNs. The second has the addresses and ports of clients'
+//! connections and forges segments for them.
 //!
-//! Replies to a flood reach no host. The other rules check that clients are still served and that no connection is
-//! lost. Only one loss is permitted: a flood can evict a half-open session before its client confirms it
-//! ([`Cause::Flooded`](super::losses::Cause::Flooded)).
+//! Replies to a flood reach no host. The simulation's usual rules check that clients are still served and that no
+//! connection is lost. Only one loss is permitted: a flood can evict a half-open session before its client completes
+//! the handshake ([`Cause::Flooded`](super::losses::Cause::Flooded)).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -17,17 +17,18 @@ use crate::endpoint::{ConnectionId, EventKind};
 use crate::plan::{Fault, forwarding};
 use crate::rng::Rng;
 
-/// Sequence numbers this close to a connection's initial one could be valid by chance. They would be correct guesses,
-/// so they are not forged.
+/// Sequence numbers this close to a connection's initial sequence number could be valid by chance. The attacker avoids
+/// them, because such a segment would be a correct guess.
 const NEAR: u32 = 1 << 20;
 
-/// A connection that has been established for this long (us) has settled its sequence numbers despite any early loss.
+/// After a connection has been established for this long (us), its sequence numbers are stable even if early packets
+/// were lost.
 const QUIET_US: u64 = 1_000_000;
 
 /// The state of all attackers.
 pub(super) struct Attackers {
     rng: Rng,
-    /// Number of active floods. `flooded` is whether there has ever been one.
+    /// Number of active floods. `flooded` is whether any flood has started during the run.
     floods: u32,
     flooded: bool,
     /// The sequence and acknowledgement numbers of all forged segments.
@@ -123,7 +124,8 @@ impl World {
         Some(Segment { seq, ack, window: 65_535, payload, ..segment }.encode(&[]))
     }
 
-    /// Whether a flood has left a witness without room for live sessions.
+    /// Whether a flood has left a witness without room for live sessions. A witness is a director that keeps copies of
+    /// other directors' sessions until they are replicated.
     pub(super) fn witnesses_are_flooded(&self) -> bool {
         let now_us = self.queue.now_us();
         let unsure = |d: &Director| {

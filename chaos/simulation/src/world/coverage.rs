@@ -1,16 +1,22 @@
-//! Coverage points: counters that show that rare code paths were reached.
+//! Defines and counts coverage points. A coverage point is a counter that shows that a run reached a rare code path.
+//!
+//! A young session is a session that has not been replicated yet, and a witness is a director that keeps a copy of it
+//! in memory until then. A session's owner is the director that forwards its client's side. A shard, or session group,
+//! is one of the Raft groups that store sessions. A planned change is a director's join, drain or undrain. A director
+//! parks a packet, that is, holds it back, while it queries other directors for the packet's session. A query is
+//! *denied* if the answer is that the session does not exist.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::director::process::Process;
 
-/// A coverage point. The seeds of a soak run must together reach these.
+/// A rare code path. The seeds of a soak run (a run of many seeds) must together reach each required path.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum CoveragePoint {
     /// A director did not have a packet's session, and another director returned it.
     MissFound,
-    /// A query was denied with authority.
+    /// A query got an authoritative "no such session" answer.
     MissDenied,
     /// A query ended without an authoritative answer.
     AuthorityWithheld,
@@ -18,13 +24,13 @@ pub enum CoveragePoint {
     DuplicateSession,
     /// A director cancelled the store's expiry of a session that was still active there.
     ExpiryCancelled,
-    /// The deletion of an old incarnation of a key arrived when the table held a newer one.
+    /// The deletion of an old session arrived when the table already held a newer session with the same key.
     LateDelete,
     /// A session was adopted from another director.
     Adopted,
-    /// A newer session took the key of an older one.
+    /// A newer session replaced an older session with the same key.
     Superseded,
-    /// The witnesses of a bucket changed while it had young sessions.
+    /// The witnesses of a bucket (a hash range of clients) changed while the bucket had young sessions.
     WitnessChange,
     /// An installed snapshot lacked a live session.
     SnapshotLacksLiveSession,
@@ -38,9 +44,9 @@ pub enum CoveragePoint {
     Drained,
     /// A director rejoined with a new replica ID.
     NewReplica,
-    /// A client's key was used again while an older session of it lingered.
+    /// A client reused a flow key while an older session with that key still existed.
     KeyReused,
-    /// A packet matched a possibly stale record, and the director queried others to revalidate it.
+    /// A packet matched a possibly stale record, and the director queried other directors to revalidate the record.
     Revalidated,
     /// A packet of a session was forwarded by a director that did not create it.
     Takeover,
@@ -52,11 +58,12 @@ pub enum CoveragePoint {
     RecordOutlived,
     /// A witness died with the only copy of a session whose owner had died before.
     LastWitnessDied,
-    /// A backend lost a connection that its client had already given up and replaced with a new one.
+    /// A backend lost a connection that its client had already abandoned and replaced with a new connection.
     LateBackendLoss,
-    /// In a stable cluster, an unknown session was not denied because a member that may have had it was down.
+    /// In a stable cluster, a query for an unknown session was not denied, because a member that may have had the
+    /// session was down.
     DownNotDenied,
-    /// A director started while a planned change of its own was under way.
+    /// A director started while its own planned change was in progress.
     StartInPlannedChange,
     /// A daemon exited because its disk was full.
     DiskFull,
@@ -70,9 +77,10 @@ pub enum CoveragePoint {
     ExpiredUnserved,
     /// A director transferred the leadership of a group because its disk did not respond.
     LeadershipTransferred,
-    /// The link between two directors was cut for long, but neither was declared down because others reached both.
+    /// The link between two directors was cut for a long time, but neither was declared down because other directors
+    /// reached both.
     CutPairStayedUp,
-    /// A heartbeat, a request or an answer between directors overtook an earlier one.
+    /// A heartbeat, a request or an answer between directors overtook an earlier message.
     MessageReordered,
     /// Messages between directors were delayed by a stalled stream and then arrived.
     StreamDelayed,
@@ -89,38 +97,42 @@ pub enum CoveragePoint {
     RecordFromPreviousStart,
     /// A client's segment was dropped instead of being forwarded by the record of an earlier use of its port.
     StaleRecordRejected,
-    /// A client's segment matched a duplicate session, not the one whose SYN-ACK the client had accepted.
+    /// A client's segment matched a duplicate session instead of the session whose SYN-ACK the client had accepted.
     WrongDuplicate,
     /// A connection was well past its handshake when it reached a director whose record was still half-open.
     HalfOpenRecordBehind,
-    /// A SYN was forwarded to a backend by the record of an earlier use of its port.
+    /// A SYN was forwarded to a backend according to the record of an earlier use of its port.
     SynViaStaleRecord,
     /// The SYN-ACK of a reused port matched an open record of the previous connection.
     SynAckOnOpenRecord,
     /// The SYN-ACK of a reused port matched a closed record of the previous connection.
     SynAckOnClosedRecord,
-    /// An owner died before it reported a session's latest activity, and the next packet arrived after the idle
-    /// timeout as the other directors counted it.
+    /// An owner died before it reported a session's latest activity. When the next packet arrived, the idle timeout had
+    /// passed according to the other directors' records.
     UnreportedActivityLost,
-    /// A director without a quorum kept a half-open session beyond its timeout, while others had it as established.
+    /// A director without a quorum kept a half-open session beyond its timeout, while other directors had recorded the
+    /// session as established.
     HalfOpenKept,
-    /// A witness had an expired duplicate of a session that it opened itself.
+    /// A director opened a session while it held, as a witness, an expired duplicate of that session.
     ExpiredDuplicate,
     /// A restarted director opened a session before the cluster had recorded its start.
     OpenedBeforeStartRecorded,
-    /// One end of an expired connection answered a probe as idle, and the connection continued.
+    /// One end of an expired connection answered a probe in a way that showed it was idle, but the connection
+    /// continued.
     ResumedAfterIdleProbe,
     /// A client's packet was dropped because all queried directors denied its session, and the connection continued.
     ResumedAfterDenial,
-    /// A director began to attract clients while it lacked another director's record, but that connection had ended.
+    /// A director began to attract clients while it lacked another director's record, but that record's connection had
+    /// ended.
     LackedOnlyEndedSessions,
     /// A backend's parked packet was answered with a reset.
     BackendResetInPlace,
-    /// A young session was lost with its director because a stalled stream kept it from its witnesses.
+    /// A young session was lost with its director because a stalled stream kept its registration from reaching the
+    /// witnesses.
     WitnessesStalled,
-    /// All directors were upgraded, and then the cluster switched to the newest format.
+    /// All directors were upgraded, and then the cluster switched to the newest data format.
     NewFormat,
-    /// The fast lane forwarded a packet.
+    /// The fast lane (the XDP program, without a worker) forwarded a packet.
     FastLane,
     /// A process took over sessions that only its predecessor had.
     InheritedSessions,

@@ -1,5 +1,5 @@
-//! Full, failing and stalled disks. A process whose store has failed exits. Its restart is retried until the disk
-//! accepts the first write.
+//! Injects full, failing and stalled disks. A process whose store has failed exits. Its restart is retried until the
+//! disk accepts the first write.
 
 use super::coverage::CoveragePoint;
 use super::orphans::Death;
@@ -24,7 +24,7 @@ impl World {
         director.disks.sessions.fail(reason);
     }
 
-    /// Sets whether a director's writes to its session groups fail.
+    /// Sets whether a director's writes to its session groups (the Raft groups that store sessions) fail.
     pub(super) fn fail_writes(&mut self, id: u32, fail: bool) {
         let director = self.director(id);
         if !director.disk_full {
@@ -98,7 +98,8 @@ impl World {
         }
     }
 
-    /// Restarts a daemon that exited by itself. It cannot record its start on a full or stalled disk, so it retries.
+    /// Restarts a daemon that exited by itself. The daemon cannot record its start on a full or stalled disk, so in
+    /// that case the start is retried later.
     pub(super) fn retry_start(&mut self, id: u32, boot_count: u32) {
         let director = self.director(id);
         if director.boot_count != boot_count || director.process.is_some() || director.dead {
@@ -117,7 +118,7 @@ mod tests {
     use super::*;
     use crate::plan::Plan;
 
-    /// Three directors without faults, and the ID of one that leads a session group.
+    /// Runs three directors without faults. Returns the world and the ID of a director that leads a session group.
     fn world() -> (World, u32) {
         let seed = (1..)
             .find(|seed| Plan::fault_free(*seed).founding == 3)

@@ -1,4 +1,6 @@
-//! Starts and ends the injected faults.
+//! Starts and ends the injected faults, and simulates how each director's guard reacts to them. The guard is the
+//! process that withdraws a director's routes when its daemon crashes or hangs. A coverage point is a counter that
+//! shows that a run reached a rare code path.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +30,7 @@ const BFD_US: u64 = 300_000;
 const DECLARED_DOWN_US: u64 = 3_000_000;
 
 impl World {
-    /// A fault begins.
+    /// Starts the fault with index `n` in the plan.
     pub(super) fn begin_fault(&mut self, n: usize) {
         let planned = self.plan.faults[n].clone();
         self.record_event(None, TraceEvent::FaultBegins(planned.fault.clone()));
@@ -95,7 +97,7 @@ impl World {
         }
     }
 
-    /// A fault ends.
+    /// Ends the fault with index `n` in the plan.
     pub(super) fn end_fault(&mut self, n: usize) {
         let planned = self.plan.faults[n].clone();
         self.note_change(&planned.fault);
@@ -136,8 +138,8 @@ impl World {
         }
     }
 
-    /// Called before a cut link is restored. Reaches a coverage point if the cut lasted long enough to declare a
-    /// director down, but both stayed up because other directors received their heartbeats.
+    /// Records a coverage point if a cut link lasted long enough for a director to be declared down, but both ends
+    /// stayed up because other directors received their heartbeats. Call it before the link is restored.
     fn note_cut_pair(&mut self, planned: &PlannedFault) {
         let Fault::CutLink(a, b) = planned.fault else { return };
         let long = planned.until_us > planned.at_us + DECLARED_DOWN_US;

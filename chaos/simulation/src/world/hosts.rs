@@ -1,4 +1,4 @@
-//! Drives the client and backend hosts and checks their events.
+//! Drives the simulated client and backend hosts, and checks their events against the simulation's rules.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -21,7 +21,7 @@ use crate::endpoint::{
 use crate::plan::{Plan, cluster, forwarding};
 use crate::rng::Rng;
 
-/// Client hosts.
+/// Number of client hosts.
 const CLIENTS: u32 = 3;
 
 /// A client or a backend, and its next wake-up time.
@@ -125,7 +125,7 @@ impl Hosts {
         open.map(|c| (c.local, format!("{} to {} is {}", c.local, c.remote, c.state))).collect()
     }
 
-    /// Directions of connections that advanced past 4 GiB and then closed cleanly.
+    /// Number of connection directions that advanced past 4 GiB and then closed cleanly.
     pub(super) fn past_4_gib(&self) -> u64 {
         self.clients.iter().map(|client| client.host.summary().past_4_gib).sum()
     }
@@ -240,7 +240,8 @@ impl World {
     fn check_host_event(&mut self, location: Location, event: endpoint::Event) {
         let flow = match client_socket(location, &event) {
             Some(client) => Some(forwarding::encode_socket(client)),
-            // A LIP socket identifies only its last user, so prefer the connection ID that the backend has read.
+            // A director reuses the sockets of its local IPs (LIPs), so such a socket identifies only the latest
+            // client. Prefer the connection ID that the backend has read.
             None => event.connection.and_then(|id| self.losses.flow_of(id)).or_else(|| {
                 let (remote, local) = (
                     forwarding::encode_socket(event.remote),
@@ -258,8 +259,9 @@ impl World {
         if self.attackers.caused(&event.kind) {
             return;
         }
-        // This is harmless. Either two directors saw the SYN and two backends answer, and the client keeps the first.
-        // Or a backend missed the end of an earlier connection and sends a challenge ACK.
+        // A SYN on an existing connection is harmless and has two possible causes. If two directors saw the client's
+        // SYN, two backends answer and the client keeps the first answer. If a backend missed the end of an earlier
+        // connection, it sends a challenge ACK.
         if matches!(event.kind, EventKind::SynOnLiving { .. }) {
             return;
         }
@@ -274,13 +276,14 @@ impl World {
                 self.coverage.reach(CoveragePoint::KeyReused, u64::from(lingers));
             }
         }
-        // A late segment of this socket's earlier connection reached the successor's endpoint. TCP tolerates that, and
-        // any harm shows up as another event.
+        // A late segment of this socket's earlier connection reached an endpoint of the next connection. TCP tolerates
+        // that, and any harm shows up as another event.
         let reused = flow.is_some_and(|flow| self.sockets_reused.contains(&flow));
         if reused && matches!(event.kind, EventKind::Misrouted(_)) {
             return;
         }
-        // A director probes a backend for its sequence number, but the backend has none because the SYN was lost.
+        // A director probed a backend for its sequence number, but the backend has no such connection because the SYN
+        // was lost.
         if let (EventKind::Misrouted(stray), Some(flow)) = (&event.kind, flow)
             && (stray.flags, stray.data) == (Flags::ACK, 0)
             && let Location::Backend(backend) = location
@@ -288,7 +291,8 @@ impl World {
         {
             return;
         }
-        // A flow that no director had was scheduled again, to the backend that new flows now get.
+        // No director had this flow's session, so the flow was scheduled again and went to the backend that new flows
+        // now get.
         let moves = match event.kind {
             EventKind::BackendChanged { .. } => true,
             EventKind::Misrouted(stray) => stray.flags.0 == 0,

@@ -1,4 +1,5 @@
-//! Finds out which directors have a client's session.
+//! Finds out which directors have a client's session, either in their session table or as a witness. A witness is a
+//! director that keeps a copy of another director's session until the session is replicated.
 
 use holdfast_schema::session::SessionRecord;
 

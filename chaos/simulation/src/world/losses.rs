@@ -1,9 +1,13 @@
-//! Permitted losses: their causes, the affected connections, and their counts.
+//! Tracks permitted losses: their causes, the affected connections, and their counts. A permitted loss is a lost
+//! connection that an injected fault explains and that therefore does not fail the run.
 //!
-//! A loss is permitted for a connection whose session is or was held by only one director that could not pass it on,
-//! and only while that remains true. Only the loss of the connection can be permitted: never a wrong backend, corrupt
-//! data, or a reset while some director has the session. (A session that has expired everywhere stays lost even if a
-//! director later learns it from an old log.)
+//! A connection may be lost if only one director has or had its session and could not pass the session on. The
+//! permission lasts only while that remains true. It covers only the loss of the connection: never a wrong backend,
+//! corrupt data, or a reset while some director has the session. (A session that has expired everywhere stays lost even
+//! if a director later learns it from an old log.)
+//!
+//! A witness is a director that keeps a copy of another director's session until the session is replicated. A client is
+//! *unserved* while the router has no director for its packets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,8 +25,8 @@ use crate::plan::forwarding;
 /// After this time (us) without contact, the other directors may have declared a director down.
 const DECLARED_DOWN_US: u64 = 900_000;
 
-/// The time (us) that a session may take to reach a witness. `CATCH_UP_US` is the time that a witness may take to
-/// catch up, through a full resync, after it was unreachable.
+/// The time (us) that a session may take to reach a witness. `CATCH_UP_US` is the time that a previously unreachable
+/// witness may take to catch up through a full resync.
 const REGISTRATION_US: u64 = 500_000;
 const CATCH_UP_US: u64 = 3_000_000;
 
@@ -39,18 +43,19 @@ pub enum Cause {
     Orphaned,
     /// The only director that has the session is partitioned or frozen, and could not pass it on.
     Stranded,
-    /// No director announced the address, either recently or for so long that the session expired.
+    /// No director announced the address. Either that was recent, or it lasted so long that the session expired.
     Unserved,
-    /// A flood evicted the half-open session of a TCP connection before its client confirmed it.
+    /// A flood evicted the half-open session of a TCP connection before its client completed the handshake.
     Flooded,
-    /// Until the session expired, its packets reached only directors that could not query any director that had it.
+    /// Until the session expired, its packets reached only directors that lacked it and were cut off from all directors
+    /// that had it.
     Unreachable,
 }
 
 /// How an endpoint loses its connection.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Loss {
-    /// It was reset.
+    /// The connection was reset.
     Reset,
     /// The other end did not respond.
     TimedOut,
@@ -89,7 +94,7 @@ impl LossCounts {
         self.0.iter().map(|(key, times)| (*key, *times))
     }
 
-    /// Creates a count of `total` losses of one cause and kind.
+    /// Creates counts that hold `times` losses of one cause and kind.
     #[cfg(test)]
     pub(crate) fn for_test(cause: Cause, loss: Loss, times: u64) -> LossCounts {
         LossCounts([((cause, loss), times)].into())
@@ -108,7 +113,8 @@ pub(super) struct LossTracker {
     unreachable: UnreachableSessions,
     /// When (us) a segment was last dropped as unknown during a flood.
     unanswered: BTreeMap<FlowId, (u64, Cause)>,
-    /// Connections with a permitted loss at one end, and its cause. The other end may then lose them too.
+    /// Connections with a permitted loss at one end, and the cause of that loss. The other end may then lose the
+    /// connection too.
     lost: BTreeMap<FlowId, Cause>,
     /// The client socket of each connection. `current` is the latest connection of each socket.
     flows: BTreeMap<ConnectionId, FlowId>,
@@ -116,7 +122,7 @@ pub(super) struct LossTracker {
     /// Connections whose client has reported a permitted loss. The backend may lose them at any later time, even after
     /// the client has reused the socket.
     lost_at_client: BTreeSet<ConnectionId>,
-    /// Since when (us) each director has been able to reach each other one without interruption.
+    /// Since when (us) each pair of directors has been connected without interruption.
     reachable_since_us: BTreeMap<(u32, u32), u64>,
     /// When (us) each director was last searched for sessions that only it has.
     scanned_us: BTreeMap<u32, u64>,
@@ -145,7 +151,7 @@ impl LossTracker {
         self.outages.unserved(flow);
     }
 
-    /// A packet of a connection is lost on its way to the router or to a director.
+    /// Records that a packet of a connection was lost on its way to the router or to a director.
     pub(super) fn lost_elsewhere(&mut self, flow: FlowId) {
         self.outages.lost_elsewhere(flow);
     }
@@ -172,12 +178,12 @@ impl LossTracker {
         self.unreachable.forwarded(flow);
     }
 
-    /// A segment of this flow was dropped as unknown while a flood had filled the witnesses.
+    /// Records that a segment of this flow was dropped as unknown while a flood had filled the witnesses.
     pub(super) fn flooded(&mut self, flow: FlowId, now_us: u64) {
         self.unanswered.insert(flow, (now_us, Cause::Flooded));
     }
 
-    /// A new connection begins.
+    /// Resets the state of a client socket on which a new connection begins.
     pub(super) fn begin(&mut self, flow: FlowId, connection: Option<ConnectionId>) {
         if let Some(id) = connection {
             self.flows.insert(id, flow);
@@ -196,8 +202,8 @@ impl LossTracker {
         self.flows.get(&connection).copied()
     }
 
-    /// Whether a backend may lose an earlier connection of this client socket, which it may if the client has lost it.
-    /// `None` if `connection` is the socket's current connection or is unknown.
+    /// Whether a backend may lose an earlier connection of this client socket. That is permitted if the client has
+    /// already lost the connection. Returns `None` if `connection` is the socket's current connection or is unknown.
     fn is_earlier_loss_permitted(
         &self,
         flow: FlowId,
@@ -236,7 +242,8 @@ impl LossTracker {
         let cause = cause.or(unserved.map(|_| Cause::Unserved));
         let cause = cause.or(unanswered.map(|(_, cause)| *cause));
         let cause = cause.filter(|_| loss != Loss::Reset || !known);
-        // The backend has been notified of the end, so a director that relearns the session cannot revive it.
+        // An unreachable session that expired stays lost. Its backend has been notified of the end, so a director that
+        // learns the session again cannot revive the connection.
         let unreachable = self.unreachable.expired(flow).then_some(Cause::Unreachable);
         let Some(cause) = cause.or(unreachable) else { return false };
         self.counts.count(cause, loss);
@@ -312,9 +319,10 @@ impl World {
         })
     }
 
-    /// Permits the loss of sessions that only this director has, because it could reach none of their witnesses and has
-    /// been frozen or cut off from the majority for so long that the others continue without it. Such sessions work
-    /// while the router sends their packets here, and are unknown wherever it moves them.
+    /// Permits the loss of stranded sessions. A session is stranded if only this director has it, the director could
+    /// reach none of its witnesses, and the director has been frozen or cut off from the majority for so long that the
+    /// others continue without it. Such a session works while the router sends its packets here, but is unknown on
+    /// every other director.
     pub(super) fn permit_stranded(&mut self, id: u32) {
         let now_us = self.queue.now_us();
         let director = &self.directors[id as usize - 1];
@@ -341,8 +349,8 @@ impl World {
         }
     }
 
-    /// Revokes the permission to lose a session once a director that has it has been reachable by the others for long
-    /// enough that the client has found it.
+    /// Revokes the permission to lose a session once a director that has the session is reachable again. The other
+    /// directors must have been able to reach that director for long enough to catch up and for the client to retry.
     pub(super) fn revoke_permitted_losses(&mut self) {
         if self.losses.causes.is_empty() {
             return;

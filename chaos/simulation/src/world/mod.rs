@@ -1,4 +1,8 @@
-//! The simulated world: directors, hosts, network, and the event loop.
+//! Simulates the world of a run (directors, hosts and network) and runs its event loop.
+//!
+//! A coverage point is a counter that shows that a run reached a rare code path. A permitted loss is a lost connection
+//! that an injected fault explains and that therefore does not fail the run. The guard is the process that withdraws a
+//! director's routes when its daemon crashes or hangs. A turn is one run of a director's periodic work.
 
 mod attackers;
 pub mod coverage;
@@ -112,13 +116,14 @@ pub struct World {
     working: BTreeSet<u32>,
     /// Directors whose packets are lost.
     data_links_down: BTreeMap<usize, u32>,
-    /// Client sockets by the addresses of the leg to the backend.
+    /// The client socket of each connection to a backend, keyed by that connection's two socket addresses.
     replies: BTreeMap<(u64, u64), FlowId>,
-    /// The first owners of LIPs.
+    /// The initial owner of each local IP (LIP).
     owners: BTreeMap<Ipv4Addr, u32>,
     /// One LIP of each director. The router uses them as next hops for replies that are addressed to clients.
     reply_next_hops: Vec<IpAddr>,
-    /// When each director began to flush for the planned change it waits for (us).
+    /// When (us) each director began to wait for a flush, in which all directors replicate their sessions before a
+    /// planned change moves traffic.
     flushing_us: BTreeMap<u32, u64>,
     /// Table hashes by revision and health version.
     hashes: BTreeMap<(u64, u64), u64>,
@@ -133,14 +138,14 @@ pub struct World {
     paths: Paths,
     /// The attackers.
     attackers: Attackers,
-    /// Client sockets that had a connection, and those that had several.
+    /// The client sockets that have had a connection. `sockets_reused` holds those that have had several.
     sockets_used: BTreeSet<FlowId>,
     sockets_reused: BTreeSet<FlowId>,
     /// When (us) a link between directors was last cut or restored, or a process frozen or resumed.
     changed_us: u64,
     /// Each director's last seen record of the watched session.
     watched: BTreeMap<u32, String>,
-    /// Since when there has been a quorum (us).
+    /// Since when (us) there has been a quorum, if there is one.
     quorum_since_us: Option<u64>,
 }
 
@@ -230,7 +235,7 @@ impl World {
         self.trace.note(self.queue.now_us(), flow, trace_event);
     }
 
-    /// The time (us).
+    /// The current simulated time (us).
     pub fn now_us(&self) -> u64 {
         self.queue.now_us()
     }
@@ -393,7 +398,7 @@ impl World {
         }
     }
 
-    /// A message arrives at a director.
+    /// Delivers a message to a director.
     fn deliver(&mut self, from: u32, to: u32, message: Message) {
         let now_us = self.queue.now_us();
         if let Some(name) = message.trace_name() {
@@ -423,7 +428,7 @@ impl World {
         self.advance_turn(to);
     }
 
-    /// A disk has written the next job of a process.
+    /// Completes the next disk job of a process.
     fn complete_write(&mut self, id: u32, boot_count: u32, kind: DriverKind) {
         let now_us = self.queue.now_us();
         let director = self.director(id);
@@ -505,7 +510,7 @@ impl World {
         }
     }
 
-    /// The router learns what a process announces.
+    /// Lets the router learn the routes that a process announces.
     fn learn_routes(
         &mut self,
         id: u32,
@@ -518,7 +523,7 @@ impl World {
             return;
         }
         let Some(process) = &director.process else { return };
-        // A later update has superseded this one.
+        // Skip this update if a later update has superseded it.
         if process.announcer.desired_routes() != desired_routes {
             return;
         }
@@ -530,7 +535,7 @@ impl World {
         self.record_event(None, TraceEvent::Announces(id, metric));
     }
 
-    /// The router notices that a process has died, or that its guard has withdrawn the routes.
+    /// Removes a director's routes from the router, because its process has died or its guard has withdrawn them.
     fn withdraw_routes(&mut self, id: u32, boot_count: u32) {
         let director = self.director(id);
         if director.boot_count != boot_count {

@@ -1,8 +1,10 @@
 //! Checks the destination of every packet as it leaves a director, whether or not an endpoint would notice an error.
 //!
 //! An *opening* is a client's connection attempt, identified by its socket and initial sequence number. For each
-//! opening, the oracle records which backends received the SYN and whose SYN-ACK the client accepted. It also records
-//! the backend of every UDP flow, and the packets that are parked at directors ([`ParkedPackets`]).
+//! opening, the oracle (the simulation's record of where packets must go) stores which backends received the SYN and
+//! whose SYN-ACK the client accepted. It also stores the backend of every UDP flow, and the packets that are parked at
+//! directors ([`ParkedPackets`]). A director parks a packet, that is, holds it back, while it queries other directors
+//! for the packet's session.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,18 +24,19 @@ use crate::endpoint::packet::{Packet, TCP, UDP};
 use crate::endpoint::segment::Flags;
 use crate::plan::{Plan, forwarding};
 
-/// An opening's sequence numbers lie within this distance after its initial one.
+/// An opening's sequence numbers lie within this distance after its initial sequence number.
 const SEQUENCE_RANGE: u32 = 1 << 20;
 
 /// One connection attempt of a client.
 #[derive(Debug)]
 struct Opening {
     isn: u32,
-    /// Backends that got its SYN.
+    /// The backends that received the opening's SYN.
     tried: BTreeSet<u32>,
-    /// The backend whose SYN-ACK the client accepted. Several, if their sequence numbers are the same.
+    /// The backend whose SYN-ACK the client accepted. The set holds several backends if their SYN-ACKs had the same
+    /// sequence number.
     accepted: BTreeSet<u32>,
-    /// The sequence number of that SYN-ACK. `locals` holds the director sockets that it was sent to.
+    /// The sequence number of the accepted SYN-ACK. `backend_sides` holds the director sockets that it was sent to.
     answer: Option<u32>,
     locals: BTreeSet<u64>,
 }
@@ -86,21 +89,23 @@ impl Oracle {
         Oracle { parked: ParkedPackets::new(plan), ..Oracle::default() }
     }
 
-    /// The opening that a client's sequence number belongs to: the one with the nearest preceding initial number.
+    /// Finds the opening that a client's sequence number belongs to: the opening with the nearest preceding initial
+    /// sequence number.
     fn opening(&self, flow: FlowId, seq: u32) -> Option<(usize, &Opening)> {
         let openings = self.openings.get(&flow)?.iter().enumerate();
         let near = openings.filter(|(_, opening)| seq.wrapping_sub(opening.isn) < SEQUENCE_RANGE);
         near.min_by_key(|(_, opening)| seq.wrapping_sub(opening.isn))
     }
 
-    /// Whether a record is of this client's connection, and not of an earlier use of its port.
+    /// Whether a record belongs to this client's latest connection, and not to an earlier use of its port.
     pub(super) fn is_latest_connection(&self, flow: FlowId, record: &SessionRecord) -> bool {
         let latest = self.openings.get(&flow).and_then(|openings| openings.last());
         record.key.protocol == Protocol::Udp
             || latest.is_none_or(|latest| latest.isn == record.incarnation.isn)
     }
 
-    /// Whether a record may be the session that this client accepted, as opposed to a duplicate session.
+    /// Whether a record may be the session that this client accepted, as opposed to a duplicate session that the same
+    /// SYN opened on another director.
     pub(super) fn may_be_accepted(&self, flow: FlowId, record: &SessionRecord) -> bool {
         let latest = self.openings.get(&flow).and_then(|openings| openings.last());
         let backend_side = forwarding::backend_side_id(record);
@@ -141,7 +146,8 @@ impl Oracle {
         at(first).zip(at(second)).is_some_and(|(first, second)| first < second)
     }
 
-    /// Classifies how a client's segment relates to a director's record, if it does.
+    /// Classifies how a client's segment relates to a director's record. Returns `None` if no relation can be
+    /// established.
     pub(super) fn classify(
         &self,
         flow: FlowId,
@@ -185,7 +191,7 @@ impl Oracle {
         if answers || opening.accepted.is_empty() || opening.accepted.contains(&backend) {
             return None;
         }
-        // A late segment of an earlier opening may reach its successor's backend. TCP tolerates that.
+        // A late segment of an earlier opening may reach the backend of the latest opening. TCP tolerates that.
         if at < latest && self.openings[&flow][latest].tried.contains(&backend) {
             return None;
         }
@@ -236,7 +242,7 @@ pub(super) fn is_unknown_session(reason: DropReason) -> bool {
 }
 
 impl World {
-    /// A backend sends a packet.
+    /// Records a packet that a backend sends, if it is a SYN-ACK.
     pub(super) fn note_backend_packet(&mut self, backend: u32, packet: &[u8]) {
         let Fingerprint::Segment(seq, ack, flags, _) = fingerprint(packet) else { return };
         if Flags(flags).has(Flags::SYN)
@@ -362,7 +368,8 @@ mod tests {
     const SYN: Flags = Flags::SYN;
     const ACK: Flags = Flags::ACK;
 
-    /// A client that has accepted the SYN-ACK of backend 1. Its SYN also reached backend 2.
+    /// Creates an oracle with one client that has accepted the SYN-ACK of backend 1. The client's SYN also reached
+    /// backend 2.
     fn connected(isn: u32) -> Oracle {
         let mut oracle = Oracle::default();
         for backend in [1, 2] {

@@ -1,8 +1,10 @@
-//! Sessions that are lost because the only director that had them died.
+//! Checks the sessions that are lost because the only director that had them died.
 //!
-//! Such a loss may break the rules that acknowledged, long and young sessions survive their director. It is therefore
-//! checked at the time of death, against the state of the other directors, and not when the client notices. The client
-//! is permitted to lose its connection in these cases:
+//! Three rules require a session to survive its director: if the store has acknowledged the session, if the session is
+//! old enough to be replicated (a *long* session), or if it has had time to reach its witnesses. Witnesses are the
+//! directors that keep a copy of a session while it is *young*, that is, not yet replicated. These rules are checked at
+//! the time of death, against the state of the other directors, and not when the client notices the loss. The client is
+//! permitted to lose its connection in these cases:
 //!
 //! - The session was too young to be replicated.
 //! - Its director was cut off from the quorum until it died.
@@ -22,8 +24,8 @@ use crate::director::Director;
 use crate::director::process::Process;
 use crate::plan::forwarding;
 
-/// The time (ms) that a session may take to reach the store once it is old enough. It covers a pass of the sweep, the
-/// retry of a lost create, and an election.
+/// The time (ms) that a session may take to reach the store once it is old enough. It covers one sweep (a periodic pass
+/// over the session table), the retry of a lost proposal, and an election.
 pub(super) const PROMOTION_MS: u32 = 4_000;
 
 /// The time (ms) that a session may take to reach its witnesses. `STABLE_US` is how long (us) the witnesses must have
@@ -34,7 +36,7 @@ pub(super) const STABLE_US: u64 = 3_000_000;
 /// How a process ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Death {
-    /// Only the process ends. Its disks keep their contents.
+    /// Only the process ends. The director's disks keep their contents.
     Process,
     /// The machine dies too, and everything in memory is lost.
     Machine,
@@ -42,8 +44,8 @@ pub(super) enum Death {
     Sessions,
 }
 
-/// Whether the client may consider this record's connection established. That needs only a SYN-ACK, which in direct
-/// modes bypasses all directors.
+/// Whether the client may consider this record's connection established. The client needs only a SYN-ACK for that, and
+/// with direct server return the SYN-ACK bypasses all directors.
 pub(super) fn may_be_connected(record: &SessionRecord) -> bool {
     record.flags.has(SessionFlags::BACKEND_ANSWERED) || record.mode.is_direct()
 }
@@ -85,7 +87,8 @@ impl World {
             if !used.contains(&record.key.source())
                 || !self.oracle.is_latest_connection(flow, &record)
             {
-                // The connection has ended and the others have removed it, but this director missed that.
+                // The connection has ended and the other directors have removed its session, but this director missed
+                // the end.
                 self.coverage.reach(CoveragePoint::RecordOutlived, 1);
                 continue;
             }
@@ -126,8 +129,8 @@ impl World {
         }
     }
 
-    /// Whether another director has a later use of a session's key. The client has then ended the session, and this
-    /// director missed that.
+    /// Whether another director has a later session with the same key. If so, the client has ended this session, and
+    /// director `id` missed the end.
     pub(super) fn is_superseded(&self, id: u32, record: &SessionRecord) -> bool {
         let later = |known| match known {
             SessionLookup::Session(other) => {
@@ -166,7 +169,8 @@ impl World {
     }
 
     /// For how long (ms) a director has been cut off from the quorum, and for how long it was in contact before that.
-    /// Without a leader, forwarding continues but replication waits, so sessions from that time are not in the store.
+    /// Without a leader, forwarding continues but replication waits, so sessions that were opened since the cut are not
+    /// in the store.
     fn cut_for_ms(&self, id: u32) -> (u32, u32) {
         let director = &self.directors[id as usize - 1];
         let now_us = self.queue.now_us();
@@ -211,7 +215,7 @@ mod tests {
     use super::*;
     use crate::plan::Plan;
 
-    /// Three directors without faults, and the clients whose sessions are replicated.
+    /// Runs three directors without faults. Returns the world and the clients whose sessions are replicated.
     fn stored() -> (World, Vec<u64>) {
         let seed = (1..)
             .find(|seed| Plan::fault_free(*seed).founding == 3)

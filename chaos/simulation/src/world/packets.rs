@@ -1,4 +1,4 @@
-//! Moves packets between clients, router, directors and backends.
+//! Moves packets between the simulated clients, router, directors and backends.
 
 use std::net::SocketAddrV4;
 
@@ -15,7 +15,7 @@ use crate::director::packets::PacketOutcome;
 use crate::director::process::Effects;
 use crate::plan::{cluster, forwarding};
 
-/// How long a worker may be busy with other things before it looks at its queue (us).
+/// The longest time (us) before a worker polls its receive queue.
 const POLL_US: u64 = 60;
 
 /// A packet's source socket as an integer. For a packet to a VIP, this is the client's socket.
@@ -67,14 +67,15 @@ impl World {
         self.queue.after(first, event(packet));
     }
 
-    /// A host sends packets.
+    /// Sends a host's packets to the router.
     pub(super) fn send_from_host(&mut self, packets: Vec<Vec<u8>>) {
         for packet in packets {
             self.transmit(Location::Router, packet, Event::AtRouter);
         }
     }
 
-    /// A packet at the router: for a VIP or a LIP, or from a backend to its client.
+    /// Routes a packet that has arrived at the router. The packet is addressed to a VIP or to a director's local IP
+    /// (LIP), or travels from a backend to its client.
     pub(super) fn at_router(&mut self, packet: Vec<u8>) {
         let Some((src, dst, _)) = frame::sockets(&packet) else { return };
         let from_backend = cluster::backend_at(forwarding::canonical_ip(src.ip())).is_some();
@@ -94,8 +95,8 @@ impl World {
             if let Some(headers) = PacketHeaders::parse(&packet) {
                 self.record_event(flow, TraceEvent::Lost(Location::Router, headers));
             }
-            // No director serves the address. Only a client's packet makes the client unserved: a backend's packet to
-            // an unannounced address does not.
+            // No director announces the address. Record this only for a client's packet, because a backend's dropped
+            // packet does not mean that the client went without service.
             if let Some(flow) = flow.filter(|_| !from_backend) {
                 self.losses.unserved(flow, self.queue.now_us());
             }
@@ -104,7 +105,7 @@ impl World {
         self.transmit(Location::Director(id), packet, move |packet| Event::AtDirector(id, packet));
     }
 
-    /// A packet at a director's interface.
+    /// Handles a packet that has arrived at a director's interface.
     pub(super) fn at_director(&mut self, id: u32, packet: Vec<u8>) {
         let flow = self.flow_of(&packet);
         let Some(headers) = PacketHeaders::parse(&packet) else { return };
@@ -112,7 +113,7 @@ impl World {
         let director = self.director(id);
         let local_us = director.clock.local_us(now_us);
         let mut effects = Effects::default();
-        // The XDP program goes on without its daemon for a while.
+        // The XDP program keeps forwarding for a while even if its daemon is not running.
         let taken = match &mut director.process {
             Some(process) if !director.dead => {
                 process.receive(local_us, frame::wrap(id, &packet), &mut effects)
@@ -206,7 +207,8 @@ impl World {
         {
             let key = (frame::encode_socket(&src), frame::encode_socket(&dst));
             self.replies.insert(key, flow);
-            // A packet to a backend may also be a reply or a probe, which does not count.
+            // Count only the client's own packets as forwarded. A packet to a backend may also be the director's reply
+            // or probe.
             if before.is_some_and(|before| source(before) == Some(flow)) {
                 self.losses.forwarded(flow);
             }

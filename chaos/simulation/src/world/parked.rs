@@ -1,4 +1,6 @@
-//! Tracks parked packets. Each packet that a director releases must be one of them, and is released only once.
+//! Tracks parked packets. A director parks a packet, that is, holds it back, while it queries other directors for the
+//! packet's session. Each packet that a director later takes out of its waiting room must be one that it parked, and
+//! must come out only once.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,7 +16,8 @@ use crate::plan::{Plan, cluster};
 /// The most packets tracked per director. This exceeds the capacity of all its waiting rooms.
 const MAX_PARKED: usize = 256;
 
-/// The packets parked at each director, each with whether the director may already have answered it.
+/// The packets parked at each director. A flag beside each packet shows whether the director may already have answered
+/// it.
 #[derive(Default)]
 pub(super) struct ParkedPackets {
     at: BTreeMap<u32, VecDeque<(Vec<u8>, bool)>>,
@@ -22,7 +25,7 @@ pub(super) struct ParkedPackets {
     header: Option<u32>,
 }
 
-/// Whether `now` is the rewritten form of `before`.
+/// Whether `rewritten` is what a director made of the packet `before`.
 fn is_rewrite_of(before: &[u8], now: &[u8], header: Option<u32>) -> bool {
     let (before, now) = (fingerprint(before), fingerprint(now));
     let (
@@ -43,7 +46,8 @@ fn is_rewrite_of(before: &[u8], now: &[u8], header: Option<u32>) -> bool {
         && ack.wrapping_sub(*new_ack) <= header
 }
 
-/// Whether `answer` resets the backend that sent `packet`, with the sequence number it expects (RFC 9293 section 3.5.2).
+/// Whether `answer` is a reset for the backend that sent `packet`, with the sequence number that the backend expects
+/// (RFC 9293 section 3.5.2).
 fn resets_backend(answer: &[u8], packet: &[u8]) -> bool {
     let (Some((lip, to, _)), Some((from, dst, _))) = (frame::tuple(answer), frame::tuple(packet))
     else {
@@ -76,7 +80,7 @@ impl ParkedPackets {
         }
     }
 
-    /// Removes and returns the parked packet that was rewritten to `now`.
+    /// Removes and returns the parked packet from which the director produced `rewritten`.
     pub(super) fn release(&mut self, id: u32, now: &[u8]) -> Option<Vec<u8>> {
         let header = self.header;
         let waiting = self.at.get_mut(&id)?;
@@ -87,9 +91,9 @@ impl ParkedPackets {
         waiting.remove(at).map(|(before, _)| before)
     }
 
-    /// Records that a director sent a packet of its own on this client's connection: a reset, or a probe to the
-    /// backend. It may replace the oldest parked packet, which is marked as answered. Returns whether it is a reset in
-    /// response to a backend's packet.
+    /// Records that a director generated a packet on this client's connection: a reset, or a probe to the backend. The
+    /// director may have sent it in place of the oldest parked packet, so that packet is marked as answered. Returns
+    /// whether the generated packet is a reset in response to a backend's packet.
     pub(super) fn answered_in_place(&mut self, id: u32, flow: FlowId, answer: &[u8]) -> bool {
         let Some(waiting) = self.at.get_mut(&id) else { return false };
         let first = |predicate: &dyn Fn(&[u8]) -> bool| {

@@ -1,4 +1,7 @@
-//! Records coverage points for rare paths of packets through directors. It checks no rules.
+//! Records coverage points for the rare paths that packets take through directors. A coverage point is a counter that
+//! shows that a run reached a rare code path. This module checks no rules.
+//!
+//! A director parks a packet, that is, holds it back, while it queries other directors for the packet's session.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,27 +22,29 @@ use crate::director::{Director, frame};
 use crate::endpoint::segment::Flags;
 use crate::plan::forwarding;
 
-/// A record that was active this recently (ms) was once exempt from revalidation.
+/// An earlier version did not revalidate a record that had been active this recently (ms). Such records therefore have
+/// their own coverage points.
 const RECENT_MS: u32 = 200;
 
-/// Earlier packets and deaths that a later event may turn into a coverage point.
+/// Remembers earlier packets and director deaths that reach a coverage point only together with a later event.
 #[derive(Default)]
 pub(super) struct Paths {
     /// Sessions whose owner died before reporting their latest activity: the initial sequence number, and the time
     /// (us) at which they expire according to the other directors.
     unreported_activity: BTreeMap<FlowId, (u32, u64)>,
-    /// Connections of which one end has answered a probe as idle.
+    /// Connections of which one end has answered a director's probe in a way that shows it is idle.
     idle_at_probe: BTreeSet<FlowId>,
-    /// Connections with a client packet that was dropped because all queried directors denied the session.
+    /// Connections with a client packet that was dropped because all queried directors answered that the session does
+    /// not exist.
     denied: BTreeSet<FlowId>,
     /// The director that forwarded each client's last packet.
     forwarders: BTreeMap<FlowId, u32>,
-    /// Half-open sessions that a director has kept beyond their limit.
+    /// Half-open sessions that a director has kept beyond their idle timeout.
     kept: BTreeSet<(u32, Incarnation)>,
 }
 
 impl Paths {
-    /// A new connection begins.
+    /// Resets the state of a client socket on which a new connection begins.
     pub(super) fn begin(&mut self, flow: FlowId) {
         self.unreported_activity.remove(&flow);
         self.idle_at_probe.remove(&flow);
@@ -64,7 +69,7 @@ impl World {
         self.directors[id as usize - 1].process.as_deref()
     }
 
-    /// A packet arrives at a director.
+    /// Records the coverage points for a packet that arrives at a director.
     pub(super) fn note_arrival(&mut self, id: u32, flow: FlowId, packet: &[u8]) {
         let now_us = self.queue.now_us();
         if let Some((isn, until_us)) = self.paths.unreported_activity.remove(&flow)
@@ -91,7 +96,7 @@ impl World {
         }
     }
 
-    /// A director has forwarded a packet.
+    /// Records the coverage points for a packet that a director has forwarded.
     pub(super) fn note_forwarded(
         &mut self,
         id: u32,
@@ -123,7 +128,7 @@ impl World {
         self.coverage.reach(CoveragePoint::OpenedBeforeStartRecorded, u64::from(unrecorded));
     }
 
-    /// A director has forwarded a packet to a connection's backend or to its client.
+    /// Records which director forwarded a packet to a connection's backend or to its client.
     pub(super) fn note_forwarder(&mut self, id: u32, flow: FlowId, to_backend: bool) {
         let before = match to_backend {
             true => self.paths.forwarders.insert(flow, id),
@@ -141,7 +146,7 @@ impl World {
         }
     }
 
-    /// A director has parked or dropped a packet.
+    /// Records the coverage points for a packet that a director has parked or dropped.
     pub(super) fn note_unsent(
         &mut self,
         id: u32,
@@ -197,7 +202,7 @@ impl World {
         }
     }
 
-    /// A director has died, and the activity that it had not yet reported is lost.
+    /// Records the sessions whose latest activity a director had not yet reported when it died.
     pub(super) fn note_unreported_activity(&mut self, id: u32, known: &[(SessionRecord, bool)]) {
         let now_us = self.queue.now_us();
         let mut own: BTreeMap<FlowKey, (&SessionRecord, Option<u32>)> = BTreeMap::new();
@@ -229,7 +234,8 @@ impl World {
         }
     }
 
-    /// A director has been frozen or cut off from the quorum for a while.
+    /// Records the half-open sessions that a frozen or partitioned director has kept beyond their timeout while other
+    /// directors have them as established.
     pub(super) fn note_half_open(&mut self, id: u32) {
         let now_us = self.queue.now_us();
         let local_ms = |d: &Director| d.clock.local_us(now_us) / 1_000;

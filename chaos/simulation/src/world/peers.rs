@@ -1,10 +1,11 @@
-//! The network between directors: connections that keep order, stall while a link is cut, and break
-//! when that takes too long.
+//! Simulates the network between directors. Its connections keep messages in order, stall while a link is cut, and
+//! break if the link stays cut for too long.
 //!
-//! On a degraded network it behaves as QUIC allows. Most messages between two directors travel on shared streams
-//! ([`Stream`]). While the connection lives, these are never lost, duplicated or reordered, but a lost packet delays
-//! its message and all later ones. Each heartbeat, and each request with its answer, has its own stream. These can be
-//! reordered, and a heartbeat is not sent if the connection has no room for it. No message arrives twice.
+//! A degraded network behaves as QUIC allows. Most messages between two directors travel on shared streams
+//! ([`Stream`]). While the connection lives, these messages are never lost, duplicated or reordered, but a lost packet
+//! delays its message and all later messages. Each heartbeat, and each request with its answer, has its own stream.
+//! Such messages can be reordered, and a heartbeat is not sent if the connection has no room for it. No message arrives
+//! twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +30,7 @@ pub type InFlight = (u64, u32, u32, Message);
 /// A link in one direction.
 #[derive(Default)]
 struct Link {
-    /// When the last message arrives: the next one does not overtake it.
+    /// When (us) the last message arrives. The next message does not arrive earlier.
     last_us: u64,
     /// Since when the link has been stalled, and its queued messages.
     stalled: Option<(u64, Vec<Message>)>,
@@ -51,20 +52,20 @@ pub struct Degradation {
 /// Counters of rare events on the links.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct LinkEvents {
-    /// Messages that have overtaken an earlier one.
+    /// Number of messages that have overtaken an earlier message.
     pub reordered: u64,
     /// Messages that were delayed by a stalled stream and then arrived.
     pub delayed: u64,
 }
 
-/// All links.
+/// All links between directors.
 pub struct Peers {
     rng: Rng,
     delay_us: (u64, u64),
     /// Partitions by fault number: the directed pairs between which nothing passes.
     cuts: BTreeMap<u64, BTreeSet<(u32, u32)>>,
     links: BTreeMap<(u32, u32, u8), Link>,
-    /// The random stream for degradations. `degradations` holds the active ones by fault number.
+    /// The random stream for degradations. `degradations` holds the active degradations by fault number.
     bad: Rng,
     degradations: BTreeMap<u64, Degradation>,
     /// Stalled streams by fault number. `waiting` holds their queued messages.
@@ -79,7 +80,7 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// Links of the run with this seed, with this shortest and longest delay.
+    /// Creates the links for the run with this seed. `delay_us` holds the shortest and the longest delay.
     pub fn new(seed: u64, delay_us: (u64, u64)) -> Peers {
         Peers {
             rng: Rng::new(seed, "peers"),
@@ -165,7 +166,8 @@ impl Peers {
             self.events.delayed += freed.len() as u64;
             return freed;
         }
-        // The link has since been cut. Queue these messages ahead of those sent later.
+        // The link was cut while the stream was stalled. Queue the stream's messages on the link, ahead of messages
+        // that were sent later.
         let Some(connection) = waiting.first().map(Message::connection) else { return Vec::new() };
         let link = self.links.entry((from, to, connection)).or_default();
         let (_, later) = link.stalled.get_or_insert((now_us, Vec::new()));
@@ -258,7 +260,7 @@ impl Peers {
         Some((link.last_us, from, to, message))
     }
 
-    /// A process has ended: its connections are gone.
+    /// Closes the connections of a director whose process has ended.
     pub fn disconnect(&mut self, director: u32) {
         self.links.retain(|(from, to, _), _| *from != director && *to != director);
         self.waiting.retain(|(from, to, _), _| *from != director && *to != director);
@@ -366,7 +368,7 @@ mod tests {
             assert!(peers.restore(5, restored_us).is_empty(), "the stream is still stalled");
             assert_eq!(peers.resume(4, restored_us).len(), left);
         }
-        // A stream that resumes while the link is cut.
+        // A stream that resumes while the link is cut keeps its messages until the link is restored.
         let mut peers = peers();
         peers.stall(4, 0, (1, 2, Stream::Control));
         assert!(peers.send(0, 1, 2, batch()).is_none());

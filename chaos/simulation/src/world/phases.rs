@@ -1,4 +1,6 @@
-//! The phases of a run: faults, healing, leaving.
+//! Runs the three phases of a simulation. In the *safety* phase, faults are injected while clients are served. In the
+//! *liveness* phase, all faults have healed, and the cluster must recover and every connection must end. In the
+//! *conservation* phase, all clients have left, and all session state must disappear.
 
 use holdfast_schema::format::Format;
 use holdfast_schema::session::{HALF_OPEN_LINGER_MS, TIME_WAIT_LINGER_MS};
@@ -18,8 +20,9 @@ const CHECK_US: u64 = 500_000;
 /// The time (us) that all directors may take to return to service.
 const CONVERGE_US: u64 = 30 * S;
 
-/// The time (us) that the store and the sweep may take beyond the longest linger. It covers unconfirmed sessions, the
-/// second round after a cancelled expiry, and the walk over the table.
+/// The extra time (us) that removing all sessions may take after the longest session timeout. It covers sessions that
+/// the store has not confirmed, a second expiry after a cancelled one, and the sweep (the periodic pass over the
+/// session table).
 const SETTLE_US: u64 = 30 * S;
 
 impl World {
@@ -115,7 +118,8 @@ impl World {
         }
     }
 
-    /// All directors now run the current release, so the cluster must switch to the newest format soon.
+    /// Waits until the cluster has switched to the newest data format, and returns whether it did. All directors now
+    /// run the current software release, so the switch must happen soon.
     fn await_newest_format(&mut self) -> bool {
         let format = |d: &Director| d.process.as_ref().map(|p| p.cluster().format);
         let newest = |d: &Director| format(d) == Some(Format::NEWEST);
@@ -163,7 +167,8 @@ impl World {
         remaining_state
     }
 
-    /// Packets that were parked and never came out, at directors that have no parked packets left.
+    /// Returns the packets that a director parked (held back during a query) and then neither sent nor dropped. Only
+    /// directors that report no parked packets are examined.
     fn lost_packets(&self) -> impl Iterator<Item = (u32, &[u8])> {
         let is_idle = |d: &&Director| d.process.as_ref().is_some_and(|p| p.parked() == 0);
         let directors = self.directors.iter().filter(is_idle);
@@ -177,7 +182,8 @@ impl World {
         coverage.reach(CoveragePoint::StreamDelayed, peers.events.delayed);
         for director in directors {
             director.process.iter().for_each(|process| coverage.collect(process));
-            // The first generation is 1.
+            // A shard (a Raft group that stores sessions) starts in generation 1, so a higher generation means that it
+            // was re-created.
             let recreated = director.disks.identity.borrow().generations.iter().any(|g| *g > 1);
             coverage.reach(CoveragePoint::ShardRecreated, u64::from(recreated));
         }

@@ -1,4 +1,4 @@
-//! The event queue, ordered by time and then by insertion.
+//! Queues the simulation's events, ordered by time and then by insertion.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -60,7 +60,8 @@ impl<E> Queue<E> {
         self.heap.push(Reverse(Entry { at_us, sequence: self.sequence, event }));
     }
 
-    /// Removes the next event and advances the time to it. If there is none before `until_us`, advances to `until_us`.
+    /// Removes the next event and advances the time to that event. If no event is due before `until_us`, advances the
+    /// time to `until_us`.
     pub fn next(&mut self, until_us: u64) -> Option<E> {
         match self.heap.peek() {
             Some(Reverse(entry)) if entry.at_us < until_us => {}

@@ -1,4 +1,8 @@
-//! Checks from outside that a director has its clients' sessions before it begins to attract their traffic.
+//! Checks that a joining director has the existing sessions before it begins to attract their traffic. The check
+//! inspects the session tables directly instead of relying on the director's own status.
+//!
+//! Before a planned change (a join, drain or undrain) moves traffic, all directors flush: they replicate all their
+//! sessions at once.
 
 use holdfast_node::announce::desired::METRIC_BEST;
 use holdfast_node::announce::machine::Stage;
@@ -57,7 +61,7 @@ impl World {
         }
     }
 
-    /// Finds an open session, older than `older_ms`, that another serving director has and this one lacks. Also
+    /// Finds an open session, older than `older_ms`, that another serving director has and director `id` lacks. Also
     /// returns the number of such sessions whose connections have ended.
     fn find_missing_session(&self, id: u32, older_ms: u64) -> (Option<(Option<u64>, String)>, u64) {
         let now_us = self.queue.now_us();
@@ -70,7 +74,8 @@ impl World {
         let (mut lacking, mut ended) = (None, 0);
         for other in self.directors.iter().filter(|d| d.id != id && d.is_running()) {
             let Some(process) = other.process.as_deref() else { continue };
-            // Skip a director that is cut off. It cannot be queried, so its flush is not awaited.
+            // Skip a director that is cut off. The joining director cannot query it, and so does not wait for its
+            // flush.
             let down = members.get(&DirectorId(other.id)).is_none_or(|m| m.down);
             if !process.is_serving() || other.cut_since.is_some() || down {
                 continue;

@@ -1,4 +1,5 @@
-//! The router: ECMP, hashed by flow, over the directors that announce an address with the best metric.
+//! Simulates the router. It hashes each flow (ECMP) to one of the directors that announce the destination address with
+//! the best metric.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,9 +8,9 @@ use crate::rng::mix;
 
 /// The router and the routes that it has learned from the directors over BGP.
 pub struct Router {
-    /// What each director announces: metric by address.
+    /// The routes that each director announces, as a map from address to metric.
     announced: BTreeMap<u32, BTreeMap<IpAddr, u32>>,
-    /// Moves only the flows that have to move.
+    /// Whether the router uses resilient hashing, which moves only the flows that have to move.
     resilient: bool,
     hash_seed: u64,
 }
@@ -49,8 +50,8 @@ impl Router {
         self.announced.iter().filter(move |(_, routes)| is_best(routes)).map(|(id, _)| *id)
     }
 
-    /// The director for a reply that is addressed to a client. Each address in `next_hops` is a next hop while some
-    /// director announces it.
+    /// Chooses the director for a reply that is addressed to a client. An address in `next_hops` is usable only while
+    /// some director announces it.
     pub fn path_via(&self, next_hops: &[IpAddr], flow: u64) -> Option<u32> {
         let open = || next_hops.iter().filter(|hop| self.best(**hop).next().is_some());
         let index = (flow >> 32).checked_rem(open().count() as u64)?;
@@ -63,7 +64,8 @@ impl Router {
             return self.best(to).max_by_key(|id| mix(flow ^ u64::from(*id) << 32));
         }
         let count = self.best(to).count() as u64;
-        // Use the high half, so that the modulus and not a weak hash determines how many flows move.
+        // Use the hash's high 32 bits. The number of flows that move then depends on the modulus, and not on weak low
+        // bits.
         let index = (flow >> 32).checked_rem(count)?;
         self.best(to).nth(index as usize)
     }

@@ -1,4 +1,4 @@
-//! The invariants that the simulation checks, and their violations.
+//! Defines the invariants that the simulation checks, and records their violations.
 
 use std::fmt;
 
@@ -13,7 +13,7 @@ pub enum Rule {
     OneBackend,
     /// Rule 2: directors with the same revision and health version have the same tables.
     SameTables,
-    /// Rule 3: an acknowledged session survives the failure of a minority.
+    /// Rule 3: a session that the store has acknowledged survives the failure of a minority of directors.
     Acknowledged,
     /// Rule 5: forwarding does not depend on a leader.
     WithoutLeader,
@@ -23,22 +23,23 @@ pub enum Rule {
     Ready,
     /// Rule 11: a live connection is never reset.
     NoReset,
-    /// Tier 2, guaranteed: a session older than `replicate-after` is in the store.
+    /// Tier 2 of session protection, which is guaranteed: a session older than `replicate-after` is in the store.
     LongSessionSurvives,
-    /// Tier 1, best effort: young sessions are registered with witnesses.
+    /// Tier 1 of session protection, which is best effort: a young (not yet replicated) session is registered with its
+    /// witnesses, the directors that keep a copy of it.
     YoungSessionSurvives,
-    /// After all clients have left, nothing remains.
+    /// After all clients have left, no session state remains.
     Conservation,
-    /// When faults have healed, everything converges.
+    /// When all faults have healed, every director returns to service and every connection ends.
     Liveness,
-    /// A director receives no message that its release cannot read.
+    /// A director receives no message that its software release cannot read.
     Readable,
     /// Rule 4: a director never panics. A panic would break all other rules too.
     NoPanic,
 }
 
-/// Parts of a replica's panic message when committed entries are missing or were replaced: the leader refers to an
-/// entry that the replica acknowledged and no longer has.
+/// Fragments of the messages with which a replica panics when committed entries are missing or were replaced. In both
+/// cases the leader refers to an entry that the replica acknowledged and no longer has.
 const LOST_ENTRIES: [&str; 2] = ["has acknowledged entry", "conflict with committed entry"];
 
 impl Rule {

@@ -1,12 +1,15 @@
-//! Witnesses that receive no registrations because a stream between directors is stalled.
+//! Decides whether a stalled stream between directors kept a young session from reaching its witnesses. A young session
+//! is a session that has not been replicated yet, and a witness is a director that keeps a copy of it in memory until
+//! then.
 //!
 //! Two streams can have this effect. First, registrations travel on the control stream from the director to the
 //! witness. Second, a restarted director sends no heartbeats until it has received the log entry that records its
 //! start, which travels on the leader's log stream. If that stream is stalled, the director is declared down and
 //! receives no more registrations. A stall of any other stream permits no loss.
 //!
-//! The loss of a young session is permitted if all its witnesses are affected, the stream stalled before the
-//! registration was due, and the stream is still stalled or resumed more recently than a registration may take.
+//! The loss of a young session is permitted if all its witnesses are affected. The stream must have stalled before the
+//! registration was due. It must also still be stalled, or have resumed too recently for the registration to have
+//! arrived.
 
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::session::SessionRecord;
@@ -21,7 +24,8 @@ use crate::plan::Stream;
 const REGISTRATION_US: u64 = REGISTRATION_MS * 1_000;
 
 impl World {
-    /// Whether no witness could receive a session of this director, whose process has just ended.
+    /// Whether stalled streams kept a session from all its witnesses. The session belongs to director `id`, whose
+    /// process has just ended.
     pub(super) fn witnesses_are_stalled(
         &self,
         id: u32,
@@ -49,8 +53,9 @@ impl World {
         }
     }
 
-    /// Whether a witness received no registrations because the entry that records its start is stalled or has only
-    /// just arrived. It receives them regardless until `process`, which has just ended, sees it declared down.
+    /// Whether a witness received no registrations because the log entry that records its start is stalled or has only
+    /// just arrived. Such a witness still receives registrations until their sender, the `process` that has just ended,
+    /// sees that the witness is declared down.
     fn is_start_unrecorded(&self, witness: u32, process: &Process, deadline_us: u64) -> bool {
         let Some(leader) = process.store.control_leader() else { return false };
         let stream = (leader.0, witness, Stream::Log);
@@ -66,7 +71,8 @@ impl World {
         waited && self.was_stalled(stream, deadline_us)
     }
 
-    /// Whether a stream stalled before the registration deadline `told_us`, and is still stalled or has just resumed.
+    /// Whether a stream stalled before the registration deadline `deadline_us`, and is still stalled or has just
+    /// resumed.
     fn was_stalled(&self, stream: (u32, u32, Stream), deadline_us: u64) -> bool {
         let now_us = self.queue.now_us();
         self.peers.stall_period(stream).is_some_and(|(from_us, until_us)| {
@@ -86,8 +92,8 @@ mod tests {
 
     const S: u64 = 1_000_000;
 
-    /// Kills the first of two directors after these faults, in several worlds. Returns the number of young sessions
-    /// that could not be registered, and asserts that no other session is lost.
+    /// Injects these faults and then kills the first of two directors, once for each of four seeds. Returns the number
+    /// of young sessions that could not be registered, and asserts that no other session is lost.
     fn unregistered(faults: &[(u64, u64, Fault)], death_us: u64) -> u64 {
         let two =
             (1..).map(Plan::fault_free).filter(|plan| plan.directors == 2 && plan.founding == 2);

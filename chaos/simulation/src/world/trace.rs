@@ -1,4 +1,5 @@
-//! The trace: a hash of all events, and the last events of every flow for the report.
+//! Records the trace of a run: a hash of all events, which shows whether two runs were identical, and the last events
+//! of every flow for the failure report.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write;
@@ -7,7 +8,7 @@ use std::hash::{Hash, Hasher};
 /// Number of events that are kept per flow.
 const MAX_FLOW_EVENTS: usize = 60;
 
-/// Number of events that are kept that belong to no flow.
+/// Number of global events (those that belong to no flow) that are kept.
 const MAX_GLOBAL_EVENTS: usize = 200;
 
 /// A client socket, encoded as an integer.

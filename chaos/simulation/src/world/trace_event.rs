@@ -1,4 +1,4 @@
-//! The events that are recorded in the trace.
+//! Defines the events that are recorded in a run's trace.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -38,7 +38,7 @@ pub struct PacketHeaders {
     src: SocketAddr,
     dst: SocketAddr,
     protocol: u8,
-    /// TCP: sequence, acknowledgement, flags.
+    /// The sequence number, acknowledgement number and flags of a TCP segment.
     tcp: Option<(u32, u32, u8)>,
     len: u16,
 }
@@ -85,7 +85,7 @@ pub enum TraceEvent {
     Lost(Location, PacketHeaders),
     /// A director dropped a packet.
     Dropped(u32, DropReason, Option<PacketHeaders>),
-    /// A director parked a packet while it queries other directors.
+    /// A director parked (held back) a packet while it queries other directors.
     Parked(u32, PacketHeaders),
     /// A director transmitted a packet.
     Released(u32, PacketHeaders),
@@ -99,15 +99,15 @@ pub enum TraceEvent {
     Started(u32, u64),
     /// The router learned a director's metric for the VIP, or that the director does not announce it.
     Announces(u32, Option<u32>),
-    /// A director's stage of announcement.
+    /// A director entered a new stage of route announcement.
     Stage(u32, &'static str),
     /// A director found that it had been stalled.
     Stalled(u32),
-    /// A message between directors.
+    /// A message between directors arrived.
     Message(u32, u32, &'static str),
     /// A director's record of the watched session changed.
     RecordChanged(u32, String),
-    /// The world's phase.
+    /// The run entered a new phase.
     Phase(&'static str),
     /// A director's daemon exited by itself.
     Exited(u32, String),

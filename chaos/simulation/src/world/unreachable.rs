@@ -1,11 +1,11 @@
-//! Sessions that expire legitimately because their packets cannot reach a director that has them.
+//! Detects sessions that expire legitimately because their packets cannot reach a director that has the session.
 //!
 //! While no director announces an address, the router drops the packets for it. If it drops all of a connection's
 //! packets for a whole idle timeout, the session expires correctly even though the client was active. The loss is then
 //! permitted, unless some director still has the session.
 //!
-//! The same applies if the router sends the packets to a director that lacks the session and whose links to all
-//! directors that have it are cut.
+//! The same applies if the router sends the packets to a director that lacks the session and is cut off from all
+//! directors that have it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,23 +19,23 @@ use super::trace::FlowId;
 use crate::director::frame;
 use crate::endpoint::packet::{TCP, UDP};
 
-/// What happened to a connection's packets since a director last received one.
+/// What happened to a connection's packets since a director last received one of them.
 #[derive(Clone, Copy)]
 struct Silence {
     since_us: u64,
-    /// The router had no director for a packet.
+    /// Whether the router had no director for a packet.
     unserved: bool,
-    /// A packet that the router might have delivered was lost elsewhere.
+    /// Whether a packet that the router might have delivered was lost elsewhere.
     lost_elsewhere: bool,
 }
 
-/// The silence of each connection.
+/// For each connection, the gap since a director last received one of its packets.
 #[derive(Default)]
 pub(super) struct Outages(BTreeMap<FlowId, Silence>);
 
 impl Outages {
     /// Records that a director received a packet of a connection with the idle timeout `idle_us`. Returns whether the
-    /// router dropped all packets since the previous one, for the whole timeout.
+    /// router dropped all packets since the previously received packet, for at least the whole timeout.
     pub(super) fn received(&mut self, flow: FlowId, now_us: u64, idle_us: u64) -> bool {
         let now = Silence { since_us: now_us, unserved: false, lost_elsewhere: false };
         let before = self.0.insert(flow, now);
@@ -49,29 +49,29 @@ impl Outages {
         self.0.entry(flow).and_modify(|silence| silence.unserved = true);
     }
 
-    /// A packet is lost on its way to the router or to a director.
+    /// Records that a packet was lost on its way to the router or to a director.
     pub(super) fn lost_elsewhere(&mut self, flow: FlowId) {
         self.0.entry(flow).and_modify(|silence| silence.lost_elsewhere = true);
     }
 
-    /// A new connection begins.
+    /// Resets the state of a client socket on which a new connection begins.
     pub(super) fn begin(&mut self, flow: FlowId) {
         self.0.remove(&flow);
     }
 }
 
-/// Which directors have the session of a packet that reached a director without it.
+/// Describes which directors have a session, after one of its packets reached a director that lacks it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Holders {
-    /// At least one that could be queried.
+    /// At least one director that could be queried has the session.
     Reachable,
-    /// Only directors to which the link is cut.
+    /// Only directors behind a cut link have the session.
     CutOff,
-    /// No director.
+    /// No director has the session.
     Absent,
 }
 
-/// Connections whose packets reach directors that cannot query any director that has their session.
+/// Tracks connections whose packets reach only directors that are cut off from every director that has the session.
 #[derive(Default)]
 pub(super) struct UnreachableSessions {
     since_us: BTreeMap<FlowId, u64>,
@@ -94,18 +94,19 @@ impl UnreachableSessions {
         }
     }
 
-    /// Records that a packet was forwarded to the backend. A session that has already expired stays ended there.
+    /// Records that a packet was forwarded to the backend. If the session has already expired, the connection still
+    /// counts as ended at the backend.
     pub(super) fn forwarded(&mut self, flow: FlowId) {
         self.since_us.remove(&flow);
     }
 
-    /// A new connection begins.
+    /// Resets the state of a client socket on which a new connection begins.
     pub(super) fn begin(&mut self, flow: FlowId) {
         self.since_us.remove(&flow);
         self.expired.remove(&flow);
     }
 
-    /// Whether a session has expired in this way.
+    /// Whether a session expired while it was unreachable.
     pub(super) fn expired(&self, flow: FlowId) -> bool {
         self.expired.contains(&flow)
     }

@@ -1,8 +1,9 @@
-//! Sessions that are lost when their last witness dies after their owner.
+//! Checks the sessions that are lost when their last witness dies after their owner. The owner is the director that
+//! forwards a session's client side. A witness is a director that keeps a copy of the session until it is replicated.
 //!
-//! A witness stores sessions only in memory. With a quorum, it hands the sessions of dead directors to their shards.
-//! Without one it cannot, and they are lost if it dies. That loss is permitted, unless the witness had time to prevent
-//! it.
+//! A witness stores sessions only in memory. While it has contact with a quorum, it hands the sessions of dead
+//! directors over to the replicated store. Without a quorum it cannot do so, and the sessions are lost if it dies. That
+//! loss is permitted, unless the witness had enough time with a quorum to hand them over.
 
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::session::{SessionLookup, SessionRecord, SessionSink};
@@ -19,16 +20,16 @@ pub(super) fn same_opening(a: &SessionRecord, b: &SessionRecord) -> bool {
     a.key == b.key && a.incarnation.isn == b.incarnation.isn
 }
 
-/// For how long (ms) after the owner ended a witness could have handed a session over. `contact_periods` lists the witness's
-/// periods of contact with the quorum.
+/// The time (ms) that a witness had to hand a session over after the owner ended at `ended_us`. `contact_periods` lists
+/// the witness's periods of contact with the quorum.
 fn handover_ms(ended_us: u64, contact: &[(u64, u64)]) -> u64 {
     let overlap_us = |(from, until): &(u64, u64)| until.saturating_sub(ended_us.max(*from));
     contact.iter().map(overlap_us).sum::<u64>() / 1_000
 }
 
 impl World {
-    /// Checks the sessions that a dead director stored as a witness but did not have in its table. Each comes with the
-    /// director and incarnation that registered it.
+    /// Checks the sessions that a dead director stored as a witness but did not have in its table. Each session comes
+    /// with the director that registered it and that director's incarnation (the number of its start).
     pub(super) fn check_witness_death(
         &mut self,
         id: u32,

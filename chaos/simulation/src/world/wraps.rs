@@ -28,8 +28,9 @@ impl Wraps {
         Wraps { seed, keys: BTreeMap::new() }
     }
 
-    /// Whether a connection of this client socket may wrap. Until one is chosen, each opening has an even chance, so
-    /// it need not be the first on its port. Repeated calls give the same answer.
+    /// Whether a connection of this client socket may wrap. Until a connection is chosen, each new connection attempt
+    /// has an even chance, so the chosen connection need not be the first on its port. Repeated calls give the same
+    /// answer.
     fn may_wrap(&mut self, flow: FlowId, key: ConnectionKey) -> bool {
         if let Some(wraps) = self.keys.get(&flow) {
             return *wraps == key;

@@ -1,5 +1,7 @@
 //! Tests the simulation itself: runs are deterministic, runs without faults lose nothing, and deliberate defects are
 //! detected and attributed to the right rule.
+//!
+//! A coverage point is a counter that shows that a run reached a rare code path.
 
 use holdfast_simulation::plan::{Fault, Plan, PlannedFault, Stream, Without};
 use holdfast_simulation::run;
@@ -52,7 +54,7 @@ fn director_rejoins_after_full_or_failed_disk() {
         (Fault::FullDisk(1), CoveragePoint::DiskFull, CoveragePoint::WriteFailed),
         (Fault::FailedWrite(1), CoveragePoint::WriteFailed, CoveragePoint::DiskFull),
     ] {
-        // Use at least three directors, because one survivor of two has no majority.
+        // Use at least three directors, because the remaining director of a pair would have no majority.
         let fair = (1..).map(Plan::fault_free).filter(|plan| plan.directors > 2);
         for plan in fair.take(3) {
             let faults = vec![PlannedFault { at_us, until_us, fault: fault.clone() }];
@@ -67,8 +69,9 @@ fn director_rejoins_after_full_or_failed_disk() {
     }
 }
 
-/// Witnesses keep the dead director's sessions for a while. But the flush that it needs to rejoin never completes, and
-/// any session that is lost anyway is detected.
+/// Without replication, the witnesses (directors that hold copies of unreplicated sessions) keep the dead director's
+/// sessions for a while. But the director can rejoin only after all sessions have been replicated, which never happens.
+/// If a session is lost before that, the simulation detects the loss.
 #[test]
 fn without_replication_dead_director_cannot_rejoin() {
     let broken: Vec<_> =
@@ -123,7 +126,7 @@ fn degraded_peer_network_loses_no_connection() {
     }
 }
 
-/// A leader waits five seconds for its disk.
+/// A leader waits five seconds for its disk before it transfers leadership, so the stall must last longer.
 #[test]
 fn long_disk_stall_loses_no_connection() {
     assert_no_loss(12 * S, Some(CoveragePoint::LeadershipTransferred), |_| {

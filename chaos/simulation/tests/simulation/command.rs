@@ -2,7 +2,9 @@
 
 use std::process::{Command, Stdio};
 
-/// `holdfast-simulate run 1 | head -0`
+/// Runs the equivalent of `holdfast-simulate run 1
+///
+/// head -0`.
 #[test]
 fn closed_stdout_causes_no_error() {
     let (reader, writer) = std::io::pipe().unwrap();

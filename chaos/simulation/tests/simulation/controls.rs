@@ -1,13 +1,20 @@
-//! Negative controls: each test runs one fault schedule over consecutive seeds, with a protection on and off.
+//! Runs the negative controls. Each test runs one fault schedule over consecutive seeds, first with a protection
+//! enabled and then with it disabled.
 //!
-//! With the protection no seed may break any rule. Without it a stated share of the seeds must break a rule that the
-//! protection exists for. This shows that the simulation detects the faults that it is meant to find.
+//! With the protection, no seed may break any rule. Without it, a stated share of the seeds must break a rule that the
+//! protection is meant to uphold. This shows that the simulation detects the faults that it is meant to find.
+//!
+//! A young session is a session that has not been replicated yet, and a witness is a director that keeps a copy of it
+//! in memory until then. Duplicate sessions arise from a split SYN: a SYN and its retransmission reach different
+//! directors, and each opens a session. Before a planned change (a join, drain or undrain) moves traffic, all directors
+//! flush: they replicate all their sessions at once. The fast lane is the XDP program's forwarding of established
+//! sessions without a worker.
 
 use holdfast_simulation::plan::{Fault, Plan, Without};
 use holdfast_simulation::run::{self, Outcome};
 use holdfast_simulation::world::rules::Rule;
 
-/// Each control runs the seeds from 1 to this one.
+/// Each control runs the seeds from 1 to this number.
 const SEEDS: u64 = 20;
 
 /// The runs of seeds 1 to `seeds` that broke a rule.
@@ -23,7 +30,8 @@ fn assert_none_fails(seeds: u64, plan: impl Fn(u64) -> Plan) {
     assert!(failed.is_empty(), "seeds {seeds:?} fail; the first:\n{}", failed[0].report());
 }
 
-/// No seed fails with `protection`. At least `percent` of them fail without it, and each of those breaks one of `rules`.
+/// Asserts that no seed fails with `protection`, that at least `percent` of the seeds fail without it, and that each
+/// failure breaks one of `rules`.
 #[track_caller]
 fn control(protection: Without, percent: u64, rules: &[Rule], plan: impl Fn(u64) -> Plan) {
     assert_none_fails(SEEDS, &plan);
@@ -45,7 +53,8 @@ fn without_flush_a_returning_director_lacks_sessions() {
     });
 }
 
-/// Director 2 forwards packets that it cannot report to the shard leaders, so the store expires live sessions.
+/// Director 2 forwards packets but cannot report that activity to the store's leaders, so the store expires live
+/// sessions.
 #[test]
 fn without_veto_live_connections_are_reset() {
     control(Without::ExpiryCancellation, 50, &[Rule::NoReset], |seed| {
@@ -59,7 +68,8 @@ fn without_duplicate_detection_a_split_syn_reaches_the_wrong_backend() {
     control(Without::DuplicateDetection, 75, &[Rule::OneBackend, Rule::NoReset], Plan::split_syns);
 }
 
-/// The client completes the newer of two sessions, and its ACK reaches a director that has neither.
+/// The client completes the handshake of the newer of two duplicate sessions, and its ACK reaches a director that has
+/// neither session.
 #[test]
 fn without_ack_in_query_a_handshake_across_three_directors_times_out() {
     control(Without::AckInQuery, 15, &[Rule::WithoutLeader], Plan::split_syns);
@@ -75,7 +85,8 @@ fn lossy_network_with_frequent_rehashing_loses_no_connection() {
     });
 }
 
-/// Updates for a client's next connection from the same port are applied to the previous connection.
+/// Without incarnations, which distinguish successive sessions with the same key, updates for a client's next
+/// connection from the same port are applied to the previous connection.
 #[test]
 fn without_incarnations_a_reused_port_is_mistaken_for_its_last_use() {
     control(Without::Incarnations, 25, &[Rule::NoReset, Rule::WithoutLeader], |seed| {
@@ -100,7 +111,8 @@ fn without_witnesses_young_sessions_die_with_their_director() {
     });
 }
 
-/// Director 3 is upgraded last. Its restart ensures that an upgraded director leads meanwhile.
+/// Director 3 is upgraded last. It is also restarted earlier, which ensures that an upgraded director is the leader
+/// while director 3 still runs the old software release.
 #[test]
 fn without_format_check_older_members_receive_unreadable_frames() {
     control(Without::FormatCheck, 75, &[Rule::Readable], |seed| {
@@ -110,8 +122,8 @@ fn without_format_check_older_members_receive_unreadable_frames() {
     });
 }
 
-/// The fast lane's check of sequence numbers would hide most of this fault, so that check is off in both halves. With
-/// only that check off, no seed may fail.
+/// The fast lane's check of sequence numbers would hide most of this fault, so that check is disabled both with and
+/// without the protection. With only that check disabled, no seed may fail.
 #[test]
 fn session_that_stays_in_the_fast_lane_takes_its_successors_packets() {
     let plan = |seed| Plan::scheduled(seed, 3, 150, 2_000..8_000);
@@ -130,7 +142,7 @@ fn without_eviction_a_syn_flood_keeps_clients_out() {
     });
 }
 
-/// The only director that knows a session is partitioned, and the router moves the client.
+/// The only director that has a session is partitioned, and the router moves the client to another director.
 #[test]
 fn without_authority_an_uninformed_denial_resets_clients() {
     control(Without::Authority, 50, &[Rule::NoReset], |seed| {

@@ -1,4 +1,4 @@
-//! Runs of the simulation with chosen seeds or faults.
+//! Tests that run the simulation with chosen seeds or faults.
 
 mod basics;
 mod command;

@@ -1,10 +1,18 @@
-//! Situations in which Holdfast, or one of the simulation's own checks, once failed.
+//! Reproduces situations in which Holdfast, or one of the simulation's own checks, once failed. Each test's comment
+//! describes the original failure.
 //!
-//! Every case runs with the fast lane on and off. No run may break a rule, and the runs together must reach the code
-//! path that the case is about (a [`CoveragePoint`], or a permitted loss), so a case that stops testing anything fails.
+//! Every case runs with the fast lane (forwarding in the XDP program) on and off. No run may break a rule. The runs
+//! together must also reach the code path that the case is about: a [`CoveragePoint`], or a connection loss that the
+//! faults permit. A case that no longer tests anything therefore fails.
 //!
 //! Write new cases as explicit fault schedules, which run over consecutive seeds. The last few cases replay drawn
 //! seeds; replace such a seed with a schedule when it no longer reaches its path.
+//!
+//! A young session is a session that has not been replicated yet, and a witness is a director that keeps a copy of it
+//! in memory until then. Duplicate sessions arise from a split SYN: a SYN and its retransmission reach different
+//! directors, and each opens a session. A shard, or session group, is one of the Raft groups that store sessions.
+//! Before a planned change (a join, drain or undrain) moves traffic, all directors flush: they replicate all their
+//! sessions at once.
 
 use holdfast_schema::config::ClientAddress;
 use holdfast_simulation::plan::Fault::{self, Crash, Drain, Kill, Loss, Partition};
@@ -69,7 +77,8 @@ fn replay(draw: fn(u64) -> Plan, seeds: &[u64]) -> Passed {
     Passed::run_all(seeds.iter().map(plan), run::plan)
 }
 
-/// The record of a closed connection took the packets of the port's next connection, whose director had died.
+/// The record of a closed connection captured the packets of the next connection from the same port, after that
+/// connection's director had died.
 #[test]
 fn reused_port_survives_the_death_of_its_director() {
     schedule(|seed| {
@@ -82,8 +91,9 @@ fn reused_port_survives_the_death_of_its_director() {
     .reach(&[CoveragePoint::DeathAfterReuse]);
 }
 
-/// Directors that had missed the end of a connection forwarded the SYN, SYN-ACK or data of the port's next connection
-/// by the old record, whether open, half-closed or closed. The new connection was reset or had no record of its own.
+/// Directors had missed the end of a connection. They used its stale record, whether open, half-closed or closed, to
+/// forward the SYN, SYN-ACK or data of the next connection from the same port. The new connection was reset or got no
+/// record of its own.
 #[test]
 fn stale_record_does_not_take_the_next_connection_of_its_port() {
     let plan = |directors| {
@@ -115,8 +125,9 @@ fn ack_reaches_only_the_backend_that_the_client_chose() {
         .reach(&[CoveragePoint::WrongDuplicate, CoveragePoint::HalfOpenRecordBehind]);
 }
 
-/// Directors of an older release ignore the ACK number in a query. A client whose session only they know can still time
-/// out, so the router keeps moving clients here; none may be reset or reach a wrong backend.
+/// Directors of an older software release ignore the ACK number in a query. A client whose session exists only on such
+/// directors can still time out, so the router keeps moving clients in this test. No client may be reset or reach a
+/// wrong backend.
 #[test]
 fn split_syns_are_resolved_in_a_cluster_of_mixed_releases() {
     schedule(|seed| {
@@ -127,7 +138,8 @@ fn split_syns_are_resolved_in_a_cluster_of_mixed_releases() {
     .reach(&[CoveragePoint::WrongDuplicate, CoveragePoint::NewFormat]);
 }
 
-/// A session yielded to a duplicate that had expired, or was about to, and the client found neither.
+/// A session was discarded in favour of a duplicate that had expired or was about to expire, so the client was left
+/// with no session.
 #[test]
 fn session_does_not_yield_to_an_expiring_duplicate() {
     schedule(|seed| {
@@ -139,7 +151,7 @@ fn session_does_not_yield_to_an_expiring_duplicate() {
     .reach(&[CoveragePoint::ExpiredDuplicate]);
 }
 
-/// A partitioned director expired a half-open session that was established elsewhere, and later lacked it.
+/// A partitioned director expired a half-open session that was established elsewhere, and later lacked that session.
 #[test]
 fn partitioned_director_keeps_stored_half_open_sessions() {
     schedule(|seed| {
@@ -151,7 +163,8 @@ fn partitioned_director_keeps_stored_half_open_sessions() {
     .reach(&[CoveragePoint::HalfOpenKept]);
 }
 
-/// The router moved a connection while its registration was on the way to the witnesses, and their denial reset it.
+/// The router moved a connection while its registration was on the way to the witnesses. They answered that the session
+/// did not exist, and the connection was reset.
 #[test]
 fn denial_during_registration_resets_no_client() {
     schedule(|seed| {
@@ -164,7 +177,8 @@ fn denial_during_registration_resets_no_client() {
     .reach(&[CoveragePoint::ResumedAfterDenial]);
 }
 
-/// A director that was declared down was only partitioned, and the others denied its sessions with authority.
+/// A director that was declared down was only partitioned, but the other directors answered authoritatively that its
+/// sessions did not exist.
 #[test]
 fn sessions_of_partitioned_director_are_not_denied() {
     schedule(|seed| {
@@ -175,8 +189,8 @@ fn sessions_of_partitioned_director_are_not_denied() {
     .reach(&[CoveragePoint::DownNotDenied]);
 }
 
-/// A session had expired on one side of a partition. The backend answered its probe first and was reset, although the
-/// client was still sending.
+/// A session had expired on one side of a partition, and a director probed both endpoints. The backend answered first
+/// and was reset, although the client was still sending.
 #[test]
 fn expired_connection_ends_only_when_both_ends_are_idle() {
     schedule(|seed| {
@@ -188,7 +202,7 @@ fn expired_connection_ends_only_when_both_ends_are_idle() {
     .reach(&[CoveragePoint::ResumedAfterIdleProbe, CoveragePoint::BackendResetInPlace]);
 }
 
-/// An owner died before it had reported a session's last packet, and the store expired the session too early.
+/// A director died before it had reported a session's last packet, and the store expired the session too early.
 #[test]
 fn packets_seen_just_before_a_death_keep_the_session_alive() {
     schedule(|seed| {
@@ -202,7 +216,8 @@ fn packets_seen_just_before_a_death_keep_the_session_alive() {
     .reach(&[CoveragePoint::UnreportedActivityLost]);
 }
 
-/// A director restarted during its previous planned change, and mistook that change's flush for its own.
+/// A director restarted during its previous planned change, and mistook that change's flush for the flush of its new
+/// change.
 #[test]
 fn quickly_restarted_director_waits_for_its_own_flush() {
     schedule(|seed| {
@@ -270,7 +285,8 @@ fn record_that_outlives_its_connection_is_not_a_loss() {
     .reach(&[CoveragePoint::RecordOutlived]);
 }
 
-/// The owner died and the quorum was lost. Then the witness died, before it could hand the session over.
+/// The director that owned a session died, and the quorum was lost. Then the witness died before it could hand the
+/// session over to the store.
 #[test]
 fn session_may_die_with_its_last_witness() {
     schedule(|seed| {
@@ -296,7 +312,8 @@ fn sessions_on_a_failed_disk_alone_may_be_lost() {
     .permit_loss(Cause::Orphaned);
 }
 
-/// A partitioned director died with sessions that it could not replicate. The simulation blamed the store.
+/// A partitioned director died with sessions that it could not replicate. The simulation wrongly reported this as a
+/// failure of the store.
 #[test]
 fn sessions_opened_in_a_partition_may_die_with_their_director() {
     schedule(|seed| {
@@ -345,7 +362,8 @@ fn session_may_expire_while_no_director_serves() {
     .reach(&[CoveragePoint::ExpiredUnserved]);
 }
 
-/// A backend reset a connection that its client had given up. The simulation blamed the port's next connection.
+/// A backend reset a connection that its client had abandoned. The simulation wrongly attributed the reset to the next
+/// connection from the same port.
 #[test]
 fn permitted_loss_may_reach_the_backend_late() {
     replay(Plan::mild, &[3220, 6241, 6780]).reach(&[CoveragePoint::LateBackendLoss]);
@@ -357,8 +375,9 @@ fn restarted_director_recovers_its_reported_sequence_numbers() {
     replay(Plan::mild, &[5644, 9059]).reach(&[CoveragePoint::RecordFromPreviousStart]);
 }
 
-/// All clients reached a director that could not query the drained one, which expired their sessions. The simulation
-/// did not permit that loss, and required a returning director to know sessions whose clients were gone.
+/// All clients reached a director that could not query the drained director, so the drained director expired their
+/// sessions. The simulation did not permit that loss. It also required a returning director to have sessions whose
+/// clients were gone.
 #[test]
 fn session_may_expire_behind_a_partition() {
     replay(Plan::without_attacks, &[2538])

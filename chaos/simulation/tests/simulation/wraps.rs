@@ -1,7 +1,9 @@
-//! Connections that start just below the wrap of their sequence numbers and advance past 4 GiB, in every mode.
+//! Tests, in every forwarding mode, connections whose sequence numbers start just below 2^32 and advance by more than 4
+//! GiB.
 //!
-//! Each run has an upload, a download and a transfer in both directions (`endpoint::dialogue::STRIDE`). The router
-//! rehashes every second and one director dies, so directors take over with sequence numbers that are gigabytes old.
+//! Each run has an upload, a download and a transfer in both directions. The transfers skip most of their bytes (see
+//! `endpoint::dialogue::STRIDE`). The router rehashes every second and one director dies, so directors take over
+//! sessions whose recorded sequence numbers are gigabytes behind.
 
 use holdfast_schema::config::{ClientAddress, Tunnel};
 use holdfast_schema::session::ForwardingMode;

@@ -1,4 +1,5 @@
-//! Cluster membership of a process: heartbeats, failure detection on the leader, and route announcement.
+//! Handles the cluster membership of a simulated process: sends heartbeats, detects failures on the control group's
+//! leader, and announces routes. The control group is the Raft group that stores membership and configuration.
 
 use std::sync::Arc;
 
@@ -22,7 +23,9 @@ const FORMAT_US: u64 = 1_000_000;
 const ANNOUNCE_US: u64 = 20_000;
 
 impl Process {
-    /// Applies the current membership. Returns whether the witnesses of a young session stored here have changed.
+    /// Applies the current membership. Returns whether the witnesses of a young session stored here have changed. A
+    /// young session is a session that has not been replicated yet, and a witness is a director that keeps a copy of it
+    /// in memory until then.
     pub(super) fn apply_membership(&mut self, now_ms: u64) -> bool {
         let members = self.cluster.members.values().map(|m| CommittedMember {
             director: m.id,
@@ -83,7 +86,8 @@ impl Process {
         }
     }
 
-    /// Raises the cluster's format once all members have been able to read the newer one for a while.
+    /// Raises the cluster's format (the version of stored and exchanged data) once all members have been able to read
+    /// the newer format for a while.
     fn raise_format(&mut self, now_us: u64) {
         let Process { format_upgrade, cluster, summaries, without, me, max_format, .. } = self;
         let now_ms = now_us / 1_000;
@@ -160,7 +164,8 @@ impl Process {
         }
     }
 
-    /// Records that the guard has withdrawn the routes. The director returns to service like a joining one.
+    /// Records that the guard, the daemon's watchdog process, has withdrawn the routes. The director then returns to
+    /// service through the same steps as a joining director.
     pub fn on_routes_withdrawn(&mut self, now_us: u64) {
         self.announcer.on_withdrawn(now_us / 1_000, "the guard released the routes");
     }

@@ -1,4 +1,11 @@
-//! A running daemon: the real cores, and the glue that replaces their I/O shells.
+//! Simulates a running daemon. It connects the product's own cores, which make decisions but perform no I/O, with code
+//! that replaces their I/O.
+//!
+//! A turn is one run of the process's periodic work. A miss is a packet whose session is unknown or possibly stale on
+//! this director. A director parks a packet, that is, holds it back, while it queries other directors for the packet's
+//! session. A young session is a session that has not been replicated yet, and a witness is a director that keeps a
+//! copy of it in memory until then. The fast lane is the XDP program's forwarding of established sessions without a
+//! worker. A format is a version of the data that directors store and exchange.
 
 mod member;
 mod queries;
@@ -42,17 +49,18 @@ pub const TURN_US: u64 = 10_000;
 /// Interval (us) between turns while work with a deadline of milliseconds is pending.
 pub const BUSY_US: u64 = 1_000;
 
-/// A longer gap (us) between two turns is a stall: the other directors have taken over in the meantime.
+/// A gap (us) between two turns that is longer than this counts as a stall, during which the other directors have taken
+/// over.
 const STALL_US: u64 = 300_000;
 
-/// For how long (ms) after a change every UDP miss causes a query.
+/// For how long (ms) after a cluster change every UDP miss causes a query.
 const UDP_ASK_MS: u64 = 10_000;
 
 /// How long (ms) all members must have been able to read a newer format. A tenth of the daemon's value, because a
 /// run is short.
 const FORMAT_DELAY_MS: u64 = 6_000;
 
-/// The outputs of a process, which the world acts on.
+/// The outputs of a process, which the simulated world acts on.
 #[derive(Default)]
 pub struct Effects {
     /// The outcomes of packets.
@@ -67,11 +75,12 @@ pub struct Effects {
     pub tables: Option<(u64, u64, u64)>,
     /// The outcomes of misses.
     pub misses: Vec<Miss>,
-    /// The process detected that it had been stalled.
+    /// Whether the process detected that it had been stalled.
     pub stalled: bool,
-    /// A planned change has ended.
+    /// Whether a planned change (a join, drain or undrain) has ended.
     pub planned_ended: bool,
-    /// The witnesses of a bucket changed while a previous witness stored young sessions.
+    /// Whether the witnesses of a bucket changed while a previous witness stored young sessions of that bucket. A
+    /// bucket is a hash value of the client's address, port and protocol; it selects a session's witnesses.
     pub witnesses_changed: bool,
     /// New write jobs for the disks.
     pub writes: Vec<DriverKind>,
@@ -82,7 +91,7 @@ pub struct Effects {
 pub enum Miss {
     /// Another director returned the session.
     Found,
-    /// Denied with authority.
+    /// The other directors answered authoritatively that the session does not exist.
     Denied,
     /// There was no authoritative answer.
     Unknown,
@@ -96,7 +105,7 @@ pub struct StartParams {
     pub me: DirectorId,
     /// The number of times that the director has started.
     pub incarnation: u64,
-    /// The previous run did not shut down cleanly.
+    /// Whether the previous process ended without a clean shutdown.
     pub unclean: bool,
     /// Number of workers.
     pub workers: u16,
@@ -110,7 +119,7 @@ pub struct StartParams {
     pub disks: Disks,
     /// The shared memory of the previous process.
     pub memory: Option<OwnedFd>,
-    /// The newest format that its release can read.
+    /// The newest format that the process's software release can read.
     pub max_format: Format,
     /// The mechanism that is disabled, if any.
     pub without: Option<Without>,
@@ -127,7 +136,7 @@ struct Due {
     announce_us: u64,
 }
 
-/// The process.
+/// A simulated daemon process.
 pub struct Process {
     me: DirectorId,
     /// Identifies this start of the director.
@@ -169,7 +178,7 @@ pub struct Process {
     stage: &'static str,
 }
 
-/// Every host is reached through the router, except backends on the directors' subnet.
+/// Builds a director's next hops. Every host is reached through the router, except backends on the directors' subnet.
 fn next_hops(me: DirectorId, cluster: &ClusterState) -> Arc<NextHops> {
     let hop_via = |dst_mac| Some(NextHop { src_mac: mac(me.0), dst_mac, mtu: 9_000 });
     let all =
@@ -487,7 +496,7 @@ impl Process {
         self.packets.parked()
     }
 
-    /// The session state that remains in this process, as counts with names.
+    /// Returns a count and a description for each kind of session state that remains in this process.
     pub fn remaining_state(&self, now_ms: u64) -> Vec<(u64, &'static str)> {
         let stats = self.table.stats();
         let (changes, confirming) = self.store.waiting();
@@ -506,7 +515,7 @@ impl Process {
         ];
         remaining_state.retain(|(count, _)| *count > 0);
         if remaining_state.is_empty() {
-            // These take longer to count, and are never zero while sessions exist.
+            // These resources take longer to count and are never all zero while sessions exist, so count them last.
             remaining_state.extend(self.table.held_resources().named());
             remaining_state.retain(|(count, _)| *count > 0);
         }

@@ -14,12 +14,12 @@ use crate::director::message::Message;
 use crate::plan::Without;
 
 impl Process {
-    /// Whether this process is of a release that does not know [`AckTag`].
+    /// Whether this process runs an older software release, which does not support [`AckTag`].
     fn is_older_release(&self) -> bool {
         self.max_format < Format::NEWEST
     }
 
-    /// A worker's query as this process sends it.
+    /// Returns a worker's query in the form in which this process sends it.
     pub(super) fn outgoing_query(&self, query: MissQuery) -> MissQuery {
         let omits = self.is_older_release() || self.without == Some(Without::AckInQuery);
         MissQuery { ack: query.ack.filter(|_| !omits), ..query }
@@ -78,7 +78,8 @@ impl Process {
     ) {
         if let Some(tag) = tag {
             let known = match self.is_older_release() {
-                // An older release reads the tag as a shard that it does not have, and therefore denies nothing.
+                // An older release interprets the tag as the number of a shard (session group) that it does not have,
+                // and therefore never answers "no such session".
                 true => match self.young.lookup(now_us / 1_000, &self.cluster, &key) {
                     Answer::NotFound { .. } => Answer::Unknown,
                     known => known,
@@ -121,7 +122,7 @@ impl Process {
         self.store
             .drain_confirmed(|from, id, key, is_leader| confirmed.push((from, id, key, is_leader)));
         for (from, id, key, is_leader) in confirmed {
-            // What was committed before the confirmation has been applied now.
+            // All entries that were committed before the confirmation have now been applied.
             let answer = match self.young.lookup(now_us / 1_000, &self.cluster, &key) {
                 Answer::NotFound { as_witness, .. } => {
                     Answer::NotFound { as_leader: is_leader, as_witness }

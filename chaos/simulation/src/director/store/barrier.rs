@@ -1,4 +1,5 @@
-//! Barriers: the index of a no-op in every shard, ordered after all earlier proposals.
+//! Tracks barriers. A barrier commits a no-op entry in every shard and collects the log indexes of those entries, which
+//! are ordered after all earlier proposals. A shard, or session group, is one of the Raft groups that store sessions.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +20,7 @@ struct RemoteRequest {
     index: oneshot::Receiver<u64>,
 }
 
-/// The barriers of one process. At most one of its own is in progress.
+/// The barriers that one process takes part in. The process has at most one barrier of its own in progress.
 #[derive(Default)]
 pub(super) struct Barriers {
     round: u64,
@@ -76,7 +77,7 @@ impl Barriers {
         Some(Input::Barrier(shard, reply))
     }
 
-    /// Records the index of a no-op that another director committed for this one.
+    /// Records the index of a no-op that another director committed for this director's barrier.
     pub(super) fn record_index(&mut self, round: u64, shard: u16, index: u64) {
         if round == self.round {
             self.indexes.insert(shard, index);

@@ -1,4 +1,5 @@
-//! Delivers commands to the leader of the control group.
+//! Delivers commands to the leader of the control group and retries them. The control group is the Raft group that
+//! stores membership and configuration.
 
 use holdfast_schema::cluster::{
     ClusterState, ControlCommand, ControlOutcome, DirectorId, RequestId,
@@ -70,7 +71,7 @@ impl Commands {
         self.pending.push(pending);
     }
 
-    /// Submits the command that records a start. It is retried until it is answered.
+    /// Submits the command that records the start of this process. The command is retried until it is answered.
     pub(super) fn submit_start(
         &mut self,
         now_us: u64,

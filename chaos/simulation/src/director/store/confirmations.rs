@@ -1,4 +1,5 @@
-//! Queries that a leader answers only after a quorum has confirmed its leadership.
+//! Holds session queries until a quorum has confirmed that this director still leads the session's shard. A shard, or
+//! session group, is one of the Raft groups that store sessions.
 
 use holdfast_schema::bucket::ShardId;
 use holdfast_schema::cluster::DirectorId;

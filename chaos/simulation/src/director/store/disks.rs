@@ -1,4 +1,7 @@
-//! The state that survives a process: its disks, and the identity stored on them.
+//! Holds the state that survives a simulated process: the director's disks, and the identity stored on them.
+//!
+//! The control group is the Raft group for membership and configuration. The session groups, or shards, are the Raft
+//! groups that store sessions.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -18,15 +21,16 @@ use super::DriverKind;
 pub struct Identity {
     /// The number of times that the director has started.
     pub incarnation: u64,
-    /// Its replica ID in the session groups, or 0 while it waits for a new one.
+    /// The director's replica ID in the session groups, or 0 while it waits for a new ID.
     pub replica: u64,
-    /// The generation of each shard.
+    /// The generation of each shard, which increases when the shard is re-created.
     pub generations: Vec<u32>,
     /// The last saved cluster state.
     pub cluster: Option<Arc<ClusterState>>,
     /// Whether the last run shut down cleanly.
     pub clean: bool,
-    /// Whether it has lost its session data but kept its replica ID. This happens only in a negative control.
+    /// Whether the director has lost its session data but kept its replica ID. This happens only in a negative control,
+    /// a test that disables a protection on purpose.
     pub lost_data: bool,
 }
 
@@ -44,7 +48,7 @@ pub struct Disks {
 }
 
 impl Disks {
-    /// The disks of a member that has not started yet. The first director founds the groups.
+    /// Creates the disks of a member that has not started yet. The first director founds the groups.
     pub fn new(me: DirectorId, record: &ControlRecord) -> Disks {
         let (control, sessions) = (SimulatedDisk::new(), SimulatedDisk::new());
         let is_founder = me.0 == 1;
@@ -94,8 +98,8 @@ impl Disks {
         self.sessions.crash_process();
     }
 
-    /// Simulates a crash of the machine. Of the unsynced batches, `surviving` survive. The session data can no longer be
-    /// trusted and is discarded.
+    /// Simulates a crash of the machine. The control disk keeps `surviving` of its unsynced batches. The session data
+    /// can no longer be trusted and is discarded.
     pub fn lose_machine(&self, surviving: usize, new_replica_id: bool) {
         self.control.crash_machine(surviving);
         self.lose_sessions(new_replica_id);

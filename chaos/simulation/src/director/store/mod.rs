@@ -1,5 +1,8 @@
-//! A director's part of the store: the real drivers of the control group and of the session groups
-//! on simulated disks, and a replacement for the store's I/O shell.
+//! Runs a director's part of the replicated store: the product's own Raft drivers on simulated disks, with code that
+//! replaces the store's I/O.
+//!
+//! One driver runs the control group, which stores membership and configuration. The other runs the session groups, or
+//! shards, which store sessions.
 
 mod barrier;
 mod commands;
@@ -75,7 +78,7 @@ pub struct SimStore {
     view: Option<Arc<View>>,
     cluster: Arc<ClusterState>,
     commands: Commands,
-    /// The request that records this start, until it is recorded.
+    /// The command that records this start in the control group, until it has been submitted.
     start: Option<ControlCommand>,
     start_recorded: bool,
     barriers: Barriers,
@@ -259,7 +262,7 @@ impl SimStore {
         self.poll(DriverKind::Sessions, now_us);
     }
 
-    /// Jobs that the disks have not written yet.
+    /// Number of jobs that this driver's disk has not written yet.
     pub fn outstanding(&self, kind: DriverKind) -> usize {
         self.disks.of(kind).outstanding()
     }
@@ -380,7 +383,7 @@ impl SimStore {
         self.handle_input(kind, Input::SnapshotSent(address, ok), now_us);
     }
 
-    /// Begins to commit a no-op through every shard.
+    /// Starts a barrier: commits a no-op in every shard, whose log index then follows all earlier proposals.
     pub fn begin_barrier(&mut self) {
         self.barriers.begin(self.states.len() - 1);
     }

@@ -1,5 +1,6 @@
-//! Disk stalls. A driver that blocks on a stalled disk does no other work until the stall ends, and its inputs are
-//! queued. (On the simulated disk the wait itself returns at once, and the awaited data counts as written.)
+//! Simulates the effect of a stalled disk on a Raft driver. A driver that blocks on a stalled disk does no other work
+//! until the stall ends, and its inputs are queued. (On the simulated disk the wait itself returns at once, and the
+//! awaited data counts as written.)
 
 use holdfast_state_store::simulation::{Driver, Input};
 
@@ -12,7 +13,7 @@ pub(super) struct Stalls {
     waits: [u64; 2],
     /// The queued inputs of each blocked driver.
     queued: [Option<Vec<Input>>; 2],
-    /// The groups that this director led at the last check.
+    /// For each Raft group, whether this director was its leader at the last check.
     led: Vec<bool>,
     /// Number of groups whose leadership was transferred because the disk did not respond.
     leadership_transfers: u64,

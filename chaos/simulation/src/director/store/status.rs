@@ -1,4 +1,7 @@
-//! Read-only accessors for the state of a director's store.
+//! Provides read-only access to the state of a simulated director's store.
+//!
+//! The control group is the Raft group that stores membership and configuration. A shard, or session group, is one of
+//! the Raft groups that store sessions.
 
 use std::sync::Arc;
 
@@ -9,7 +12,7 @@ use holdfast_state_store::simulation::GroupState;
 use super::{DriverKind, SimStore};
 
 impl SimStore {
-    /// The cluster as applied here.
+    /// The cluster state that this director has applied.
     pub fn cluster(&self) -> &Arc<ClusterState> {
         &self.cluster
     }
@@ -29,7 +32,7 @@ impl SimStore {
         if self.sessions.is_none() {
             return ShardSet::NONE;
         }
-        // The control group is the first.
+        // Skip the first state, which belongs to the control group.
         let led = (0u16..).zip(&self.states[1..]).filter(|(_, state)| state.has_leader());
         led.map(|(shard, _)| ShardId(shard)).collect()
     }
@@ -64,7 +67,7 @@ impl SimStore {
         }
     }
 
-    /// In how many groups this director votes.
+    /// Number of groups in which this director votes.
     pub fn votes(&self) -> u32 {
         let votes = |state: &&Arc<GroupState>| {
             let conf = state.conf();
@@ -82,7 +85,7 @@ impl SimStore {
         self.states.iter().skip(1).enumerate().filter_map(led).collect()
     }
 
-    /// How far each shard has been applied here.
+    /// The applied log index of each shard on this director.
     pub fn applied(&self) -> Vec<u64> {
         self.states.iter().skip(1).map(|state| state.progress().applied).collect()
     }
@@ -92,7 +95,7 @@ impl SimStore {
         self.states.iter().skip(1).map(|state| state.progress().sessions).sum()
     }
 
-    /// The numbers of changes that wait to be proposed and of queries that wait for a quorum's confirmation.
+    /// Returns two counts: the changes that wait to be proposed, and the queries that wait for a quorum's confirmation.
     pub fn waiting(&self) -> (u64, u64) {
         (self.feed.waiting() as u64, self.confirmations.len() as u64)
     }

@@ -1,4 +1,7 @@
-//! Messages between the stores of different directors.
+//! Defines the messages that the stores of simulated directors exchange.
+//!
+//! The control group is the Raft group that stores membership and configuration. A shard, or session group, is one of
+//! the Raft groups that store sessions.
 
 use bytes::Bytes;
 use holdfast_schema::cluster::DirectorId;
@@ -10,7 +13,7 @@ use parking_lot::Mutex;
 /// A message of the store.
 #[derive(Clone, Debug)]
 pub enum StoreMessage {
-    /// Raft messages, or changes for a leader.
+    /// Raft messages, or session changes that are forwarded to a leader.
     Message(TrafficClass, Bytes),
     /// A snapshot: replica address, header and image.
     Snapshot(Address, Bytes, Bytes),
@@ -18,7 +21,7 @@ pub enum StoreMessage {
     SnapshotAck(Address),
     /// A command for the control group's leader.
     Command(Box<Proposal>),
-    /// Commit no-ops through these shards.
+    /// Asks the recipient to commit a no-op in each of these shards. The first field is the round of the request.
     Barrier(u64, Vec<u16>),
     /// The index of one committed no-op: round, shard and index.
     BarrierAt(u64, u16, u64),

@@ -1,4 +1,9 @@
-//! The control leader's search for shards that have permanently lost the majority of their voters.
+//! Searches for shards that have permanently lost the majority of their voters, and re-creates them. The control
+//! group's leader runs this search, called a survey, by querying the other directors for their replicas'
+//! configurations.
+//!
+//! A shard, or session group, is one of the Raft groups that store sessions. The control group is the Raft group that
+//! stores membership and configuration.
 
 use std::time::Duration;
 
@@ -23,7 +28,7 @@ pub(super) struct SurveyState {
 }
 
 impl SimStore {
-    /// The configurations of the local replicas. Empty while there are none.
+    /// The configurations of the local shard replicas. Empty until those replicas have started.
     pub(super) fn replica_configs(&self) -> Vec<ReplicaConfig> {
         self.states.iter().skip(1).map(|state| state.replica_config()).collect()
     }

@@ -1,8 +1,9 @@
-//! A small TCP without I/O (RFC 9293): one connection, segments in, segments out.
+//! Implements a small TCP (RFC 9293) without I/O. Each connection takes incoming segments and returns outgoing
+//! segments.
 //!
-//! Positions in a stream are counted from its SYN, which is 0, in 64 bits; they become sequence
-//! numbers, which wrap, only in segments. There is no congestion control: a constant window bounds
-//! the data in flight. No SACK, no timestamps, no delayed acknowledgements.
+//! Positions in a stream are 64-bit numbers that count from the SYN, which has position 0. They are converted to
+//! sequence numbers, which wrap, only in segments. There is no congestion control: a constant window bounds the data in
+//! flight. SACK, timestamps and delayed acknowledgements are not implemented.
 
 mod receive;
 
@@ -18,11 +19,11 @@ use super::timers::{Expiry, Retransmission};
 pub struct TcpConfig {
     /// The path MTU in bytes.
     pub mtu: u16,
-    /// Receive window, constant.
+    /// The constant receive window.
     pub window: u16,
-    /// First retransmission of data.
+    /// The delay before the first retransmission of data.
     pub retransmit_us: u64,
-    /// First retransmission of a SYN or SYN-ACK.
+    /// The delay before the first retransmission of a SYN or SYN-ACK.
     pub retransmit_syn_us: u64,
     /// Longest interval between retransmissions.
     pub retransmit_max_us: u64,
@@ -32,8 +33,8 @@ pub struct TcpConfig {
     pub give_up_us: u64,
     /// How long TIME_WAIT lasts.
     pub time_wait_us: u64,
-    /// The minimum interval, per connection, between challenge ACKs and between ACKs of empty out-of-window segments
-    /// (`tcp_invalid_ratelimit` in Linux).
+    /// The minimum interval between a connection's rate-limited ACKs (`tcp_invalid_ratelimit` in Linux). The limit
+    /// covers challenge ACKs and ACKs of empty out-of-window segments.
     pub challenge_us: u64,
 }
 
@@ -54,7 +55,7 @@ impl Default for TcpConfig {
     }
 }
 
-/// Connection states (RFC 9293 section 3.3.2). There is no LISTEN: hosts listen.
+/// Connection states (RFC 9293 section 3.3.2). There is no LISTEN state, because the host handles listening.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[allow(missing_docs)] // the standard's names
 pub enum State {
@@ -71,7 +72,7 @@ pub enum State {
 }
 
 impl State {
-    /// The standard's name.
+    /// The state's name in RFC 9293.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -89,7 +90,7 @@ impl State {
     }
 }
 
-/// What happened to a connection.
+/// An event that a connection reports to its host.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Signal {
     /// The handshake is done.
@@ -108,7 +109,8 @@ pub enum Signal {
     ResetIgnored,
     /// A SYN of another connection arrived, with this sequence number.
     SynOnLiving(u32),
-    /// A segment (sequence and acknowledgement number) acknowledged a SYN-ACK that was never sent, and got a reset.
+    /// A segment with these sequence and acknowledgement numbers acknowledged a SYN-ACK that was never sent. It was
+    /// answered with a reset.
     WrongAck(u32, u32),
 }
 
@@ -131,7 +133,7 @@ pub struct Tcp {
     unsent: i64,
     /// Data from `unacked` on.
     buffer: VecDeque<u8>,
-    /// Where the FIN is, once this end has closed.
+    /// The position of the FIN, once this end has closed.
     fin: Option<i64>,
     /// Bytes omitted before each of this end's messages, and before each of the peer's.
     strides: (i64, i64),
@@ -216,8 +218,8 @@ impl Tcp {
         self.forged = Some(address);
     }
 
-    /// Makes both ends omit bytes before their messages ([`STRIDE`](super::dialogue::STRIDE)). The peer needs the same
-    /// values, exchanged. Each message has to fit into one segment.
+    /// Makes both ends skip bytes of sequence space before their messages ([`STRIDE`](super::dialogue::STRIDE)). The
+    /// peer must be given the same two values in reverse order. Each message has to fit into one segment.
     pub fn set_strides(&mut self, own: u32, peers: u32) {
         self.strides = (own.into(), peers.into());
     }
@@ -241,7 +243,7 @@ impl Tcp {
         self.state
     }
 
-    /// This end's socket and the other's.
+    /// The local and the remote socket address.
     #[must_use]
     pub fn sockets(&self) -> (SocketAddr, SocketAddr) {
         (self.local, self.remote)
@@ -290,7 +292,7 @@ impl Tcp {
     /// Writes data. Nothing is sent before [`Tcp::flush`].
     pub fn write(&mut self, data: &[u8]) {
         debug_assert!(self.fin.is_none(), "write after close");
-        // The first message is sent in full, because it announces the strides.
+        // Skip nothing before the first message, because that message announces the strides to the peer.
         if self.unacked > 1 && self.buffer.is_empty() {
             self.unacked += self.strides.0;
             self.unsent += self.strides.0;

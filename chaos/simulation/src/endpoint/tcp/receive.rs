@@ -1,4 +1,4 @@
-//! Processing of incoming segments (RFC 9293 section 3.10.7, RFC 5961).
+//! Processes the segments that arrive on a simulated TCP connection (RFC 9293 section 3.10.7, RFC 5961).
 
 use super::{Signal, State, Tcp};
 use crate::endpoint::reassembly::Reassembly;
@@ -65,7 +65,8 @@ impl Tcp {
     fn receive_synchronised(&mut self, now_us: u64, segment: &Segment<'_>, out: &mut Vec<Vec<u8>>) {
         let flags = segment.flags;
         let at = self.peer_position(segment.seq);
-        // Only the exact number is accepted, so a director that shifts it by a byte stalls the connection.
+        // In a huge transfer, the peer skips a fixed number of bytes (its stride) before each message. Only that exact
+        // gap is accepted, so a director that shifts the sequence number by one byte stalls the connection.
         if !segment.payload.is_empty() && at == self.received.next() + self.strides.1 {
             self.received.skip(self.strides.1);
         }
@@ -102,7 +103,8 @@ impl Tcp {
             return;
         }
         if flags.has(Flags::SYN) {
-            // Do not report a duplicate of the peer's own SYN, or a new connection after one that is ending.
+            // Do not report a duplicate of the peer's own SYN, or a new connection's SYN while this connection is
+            // ending.
             if at != 0 && !matches!(self.state, State::TimeWait | State::LastAck) {
                 self.signals.push_back(Signal::SynOnLiving(segment.seq));
             }
@@ -213,7 +215,7 @@ impl Tcp {
         self.signals.push_back(reason);
     }
 
-    /// Sends an acknowledgement with the exact numbers, unless one was sent a moment ago.
+    /// Sends a challenge ACK with the current sequence and acknowledgement numbers, unless the rate limit prevents it.
     fn challenge(&mut self, now_us: u64, out: &mut Vec<Vec<u8>>) {
         let allowed = self
             .last_challenge_us
@@ -229,7 +231,7 @@ impl Tcp {
         nearest(self.unsent, self.seq(self.unsent), seq)
     }
 
-    /// The position in the peer's stream, nearest to what is expected.
+    /// Converts a sequence number to the position in the peer's stream that is nearest to the next expected byte.
     fn peer_position(&self, seq: u32) -> i64 {
         let next = self.received.next();
         nearest(next, self.peer_seq(next), seq)

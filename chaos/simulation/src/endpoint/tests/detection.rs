@@ -1,4 +1,4 @@
-//! Endpoints detect faults. Each test injects one.
+//! Tests that simulated clients and backends detect faults. Each test injects one fault.
 
 use super::*;
 use crate::endpoint::datagram::Datagram;
@@ -71,7 +71,7 @@ fn misrouted_segment_is_detected() {
 fn connection_moved_to_other_backend_is_reset() {
     let mut network = simple(vec![connection(5, 6, Ending::ClientCloses)]);
     network.add_backend(backend_config(2, OTHER), 2);
-    // Act as a load balancer: the other backend's replies appear to come from the first.
+    // Act as a load balancer: make the second backend's replies appear to come from the first backend.
     let mut to_other = change(|count| count >= 4, redirect);
     network.on_path = Box::new(move |now_us, bytes| {
         let mut packets = to_other(now_us, bytes);
@@ -189,7 +189,7 @@ fn forged_in_window_reset_is_ignored() {
 
 #[test]
 fn port_is_reused_during_time_wait() {
-    // With an initial sequence number ahead of the previous connection's, and with one behind.
+    // Try one initial sequence number ahead of the previous connection's numbers, and one behind them.
     for (ahead, isn) in [(true, 100_000), (false, 0_u32.wrapping_sub(2_000_000))] {
         let first = connection(5, 2, Ending::BackendCloses);
         let mut second = connection(6, 2, Ending::BackendCloses);

@@ -1,4 +1,4 @@
-//! Arbitrary input causes no panic and corrupts no connection.
+//! Tests that arbitrary input causes no panic in a simulated host and corrupts no connection.
 
 use proptest::prelude::*;
 

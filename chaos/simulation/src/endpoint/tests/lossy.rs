@@ -1,4 +1,4 @@
-//! On a lossy network, all data arrives, every connection ends, and no false fault is reported.
+//! Tests that on a lossy network all data arrives, every connection ends, and no false fault is reported.
 
 use super::*;
 use crate::endpoint::{PlanParams, Target, Transport};
@@ -8,8 +8,8 @@ fn target(address: &str, port: u16, transport: Transport) -> Target {
     Target { address, transport, idle_timeout_us: 5_000_000 }
 }
 
-/// Returns the network and the client ports whose connections end with a reset or silence. If the reset is lost or
-/// overtakes the last request, the backend waits forever (in a cluster, until the idle timeout).
+/// Returns the network, and the ports of the connections whose client ends them with a reset or stops responding. If
+/// the reset is lost or overtakes the last request, the backend waits forever (in a cluster, until the idle timeout).
 fn world(seed: u64) -> (Network, Vec<u16>) {
     let v6 = seed % 2 == 1;
     let (client, first, second) = match v6 {

@@ -1,4 +1,4 @@
-//! Hosts on a bad network.
+//! Provides the unreliable in-memory network on which the tests run simulated clients and backends.
 
 mod detection;
 mod encoding;
@@ -103,7 +103,7 @@ impl Network {
         }
     }
 
-    /// Runs until nothing is left to do, or the time is over.
+    /// Runs until no events remain or `until_us` is reached.
     fn run(&mut self, until_us: u64) {
         loop {
             let hosts = self.hosts.values().filter_map(|host| match host {
@@ -200,7 +200,7 @@ fn client_plan(connections: Vec<ConnectionPlan>) -> ClientPlan {
     }
 }
 
-/// One client with these connections, one backend, a good network.
+/// Creates a lossless network with one backend and one client that opens these connections.
 fn simple(connections: Vec<ConnectionPlan>) -> Network {
     let mut network = Network::new(1);
     network.add_client(client_plan(connections), 1);

@@ -1,4 +1,5 @@
-//! Endpoints work through a stateless load balancer that rewrites addresses.
+//! Tests that simulated clients and backends work through a stateless load balancer that rewrites addresses. The
+//! balancer sends to backends from its local IP (LIP).
 
 use std::net::SocketAddr;
 

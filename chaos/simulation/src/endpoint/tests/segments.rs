@@ -1,4 +1,4 @@
-//! Two directly connected TCP endpoints, checked segment by segment against RFC 9293 and RFC 5961.
+//! Checks two directly connected TCP endpoints, segment by segment, against RFC 9293 and RFC 5961.
 
 use std::net::SocketAddr;
 
@@ -60,7 +60,8 @@ fn pair() -> (Tcp, Tcp) {
     (a, b)
 }
 
-/// A segment for `to` with these flags, and with these offsets from the expected sequence and acknowledgement numbers.
+/// Builds a segment for `to` that has these flags. Its sequence and acknowledgement numbers differ from the expected
+/// values by the given offsets.
 fn forged(to: &Tcp, flags: Flags, seq_off: i32, ack_off: i32) -> Vec<u8> {
     let (local, remote) = to.sockets();
     let mut segment = Segment::bare(remote, local, flags);
