@@ -43,7 +43,8 @@ pub struct Traffic {
 
 /// Attaches one of the benchmarks' XDP programs. The program stays attached until the result is dropped.
 fn attach(name: &str, interface: &str) -> Result<Ebpf> {
-    let mut ebpf = EbpfLoader::new().load(PROGRAMS).context("cannot load the benchmarks' programs")?;
+    let mut ebpf =
+        EbpfLoader::new().load(PROGRAMS).context("cannot load the benchmarks' programs")?;
     let program: &mut Xdp = ebpf.program_mut(name).context("program not found")?.try_into()?;
     program.load().with_context(|| format!("cannot load `{name}`"))?;
     let result = program.attach(interface, XdpMode::Driver);

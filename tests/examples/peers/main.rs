@@ -101,7 +101,9 @@ fn main() -> Result<()> {
             let at = (round + turn) % options.setups.len();
             let setup = options.setups[at];
             let got = bench.with_setup(setup, || measure(&bench, setup, options.seconds));
-            results[at] = Some(got.with_context(|| format!("the measurement through {} failed", setup.name()))?);
+            results[at] = Some(
+                got.with_context(|| format!("the measurement through {} failed", setup.name()))?,
+            );
         }
         measured.push(results.into_iter().flatten().collect());
         eprintln!("round {} of {}", round + 1, options.rounds);

@@ -26,7 +26,8 @@ pub fn in_namespace<T: Send>(netns: &str, work: impl FnOnce() -> Result<T> + Sen
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
             let file = File::open(format!("/run/netns/{netns}"))?;
-            setns(file, CloneFlags::CLONE_NEWNET).with_context(|| format!("cannot enter {netns}"))?;
+            setns(file, CloneFlags::CLONE_NEWNET)
+                .with_context(|| format!("cannot enter {netns}"))?;
             work()
         });
         thread.join().expect("the namespace thread panicked")

@@ -48,7 +48,8 @@ impl Tap {
             let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
             let fd = socket(AddressFamily::Packet, SockType::Raw, flags, protocol)
                 .context("cannot open a raw socket (requires root)")?;
-            bind(fd.as_raw_fd(), &address).with_context(|| format!("cannot bind to {interface}"))?;
+            bind(fd.as_raw_fd(), &address)
+                .with_context(|| format!("cannot bind to {interface}"))?;
             Ok(fd)
         };
         let capture = raw(Some(SockProtocol::EthAll))?;

@@ -1,10 +1,10 @@
 //! Checks the sessions that are lost because the only director that had them died.
 //!
-//! Three rules require a session to survive its director: if the store has acknowledged the session, if the session is
-//! old enough to be replicated (a *long* session), or if it has had time to reach its witnesses. Witnesses are the
-//! directors that keep a copy of a session while it is *young*, that is, not yet replicated. These rules are checked at
-//! the time of death, against the state of the other directors, and not when the client notices the loss. The client is
-//! permitted to lose its connection in these cases:
+//! A session must survive its director if the store has acknowledged it, if it is old enough to be replicated (a *long*
+//! session), or if it has had time to reach its witnesses. Witnesses are the directors that keep a copy of a session
+//! while it is *young*, that is, not yet replicated. These three rules are checked at the time of death, against the
+//! state of the other directors, and not when the client notices the loss. The client is permitted to lose its
+//! connection in these cases:
 //!
 //! - The session was too young to be replicated.
 //! - Its director was cut off from the quorum until it died.
