@@ -1,5 +1,5 @@
-//! Certificate expiry. Directors renew their certificates automatically and well in advance, so a certificate
-//! that is close to expiry indicates a fault.
+//! Reports when certificates expire. Directors renew their certificates automatically and well in advance, so a
+//! certificate that is close to expiry indicates a fault.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

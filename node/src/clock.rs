@@ -1,4 +1,5 @@
-//! The monotonic clock. Shells read it and hand the value to the cores.
+//! Reads the system's clocks. Modules that do I/O call these functions and pass the time to the decision logic, which
+//! never reads a clock itself.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

@@ -1,4 +1,8 @@
-//! The control loop's heartbeat: a dedicated thread that updates the heartbeat and detects stalls.
+//! Runs the heartbeat thread, also called the control loop. The thread writes the daemon's heartbeat for the guard and
+//! detects stalls.
+//!
+//! The guard is the process that withdraws a director's routes when its daemon crashes or hangs. A stall is a period in
+//! which the daemon did not run, for example because it was suspended.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,10 +17,12 @@ use crate::shm::SharedPage;
 /// Interval between heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(5);
 
-/// After a gap this long (ms), the other directors have carried on without this one.
+/// A gap between heartbeats that is longer than this (ms) is a stall. By then the other directors have taken over this
+/// director's traffic.
 const STALL_MS: u64 = 300;
 
-/// Real-time priority of the heartbeat thread, below the guard's. The thread does too little work to starve others.
+/// Real-time priority of the heartbeat thread, below the guard's. The thread does too little work to starve other
+/// threads.
 const PRIORITY: i32 = 2;
 
 /// If the async runtime makes no progress for this long, watchdog notifications to the service manager stop.
@@ -29,8 +35,8 @@ pub struct Heartbeat {
 }
 
 impl Heartbeat {
-    /// Stops the heartbeat, blocking for the rest of one beat. The guard must already have been commanded to release
-    /// the routes, because it treats a missing heartbeat as a fault.
+    /// Stops the heartbeat, blocking for at most one heartbeat interval. The caller must first command the guard to
+    /// withdraw the routes, because the guard treats a missing heartbeat as a fault.
     pub fn stop(self) {
         self.stop_requested.store(true, Ordering::Release);
         // If the thread panicked, the panic has already been reported.
@@ -38,8 +44,9 @@ impl Heartbeat {
     }
 }
 
-/// Starts the heartbeat thread. It runs until it is explicitly ended, because the guard has to hold the routes
-/// while a stopping daemon withdraws them. After a stall, `stalled` is called with its duration (ms).
+/// Starts the heartbeat thread. The thread runs until it is explicitly stopped, because the guard must keep its TUN
+/// device open while a stopping daemon withdraws the routes. After a stall, `on_stall` is called with the stall's
+/// duration (ms).
 pub fn start(
     page: Option<&'static SharedPage>,
     runtime_heartbeat: Arc<AtomicU64>,

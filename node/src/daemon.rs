@@ -1,4 +1,7 @@
 //! Assembles the daemon's components, runs them and shuts them down in order.
+//!
+//! The guard is the process that withdraws a director's routes when its daemon crashes or hangs. The *announcer* is the
+//! task that decides which routes to announce.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -39,8 +42,8 @@ const LINGER: Duration = Duration::from_millis(300);
 /// How long the final replication may continue without progress.
 const REPLICATION_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Total time limit of the final replication. It runs twice, and both runs must leave time for the rest of the
-/// shutdown within the unit's `TimeoutStopSec`.
+/// The time limit of one run of the final replication. A shutdown has two runs, and together they must leave time for
+/// the other shutdown steps within the systemd unit's `TimeoutStopSec`.
 const MAX_REPLICATION_TIME: Duration = Duration::from_secs(5);
 
 /// How long the withdrawal may take to reach BIRD.
@@ -54,8 +57,8 @@ pub async fn run(spec: NodeSpec, token: Option<String>, fd_store: FdStorage) -> 
     let node = prepare(spec, fd_store).await?;
     let (fail, mut failures) = mpsc::channel::<anyhow::Error>(4);
     let mut running = Running::default();
-    // From here on every exit goes through the orderly shutdown, even during startup or a join. Otherwise the
-    // next start would be unclean.
+    // From here on every exit goes through the orderly shutdown, even during startup or a join. Without that shutdown,
+    // the next start would be treated as a start after a crash.
     let result = tokio::select! {
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
@@ -66,8 +69,8 @@ pub async fn run(spec: NodeSpec, token: Option<String>, fd_store: FdStorage) -> 
     result
 }
 
-/// Ignores SIGHUP. Operators and log rotation send it because many daemons reload their files on it. This daemon
-/// has nothing to reload, and the default action would terminate the process like a crash.
+/// Ignores SIGHUP. Operators and log rotation send this signal because many daemons respond by reloading their files.
+/// This daemon has nothing to reload, and the default action would terminate the process like a crash.
 fn ignore_sighup() -> anyhow::Result<()> {
     let mut hangups = signal(SignalKind::hangup())?;
     tokio::spawn(async move {
@@ -98,7 +101,7 @@ async fn serve(
     if let Some(token) = token {
         match node.store.phase() {
             Phase::Waiting => {
-                node.store.join(&token).await.context("joining with the token")?;
+                node.store.join(&token).await.context("cannot join with the token")?;
                 tracing::info!("joined the cluster");
             }
             Phase::Member => {
@@ -132,7 +135,7 @@ async fn prepare(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Arc<Node
         Some(announce) => {
             let guard =
                 Guard::new(&default_program(), &announce.device, u64::from(spec.guard_timeout_ms))
-                    .context("memory shared with the guard")?;
+                    .context("cannot create the memory shared with the guard")?;
             if let Some(device) = fd_store.take(StoredFd::Routes) {
                 guard.inherit(device);
             }
@@ -251,8 +254,9 @@ fn essential(
     Essential::new(name, move || node.withdrawing.load(Ordering::Relaxed), fail.clone())
 }
 
-/// Fails the daemon when a worker or a replica terminates. Neither is restarted on its own, and the other directors
-/// would wait for it as long as this daemon appears alive, so a clean restart of the whole daemon is better.
+/// Stops the daemon with an error when a worker or a Raft replica terminates. Neither can be restarted individually,
+/// and the other directors would wait for the failed component as long as this daemon appears alive. A clean restart of
+/// the whole daemon is therefore better.
 async fn watch(node: Arc<Node>, fail: mpsc::Sender<anyhow::Error>) {
     loop {
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -305,7 +309,7 @@ async fn start_forwarder(
         sessions.set_cluster(&cluster.bucket_key, &cluster.shards);
         let hops = node.network.borrow().hops.clone();
         let first = tables::build(&cluster, me, &node.health.view(true), &hops, None);
-        // The cluster state may still show an earlier incarnation.
+        // The cluster state may still contain the incarnation (start counter) of this director's previous run.
         first.ports().set_incarnation(incarnation);
         sessions.configure(first.configured());
         node.fd_store.hand_over_sessions(&sessions, incarnation > 1);
@@ -324,7 +328,7 @@ async fn start_forwarder(
             heartbeats,
             previous_link,
         )
-        // The sessions did not cause this failure, because nothing has used them yet.
+        // Nothing has used the sessions yet, so they did not cause this failure, and the next process may inherit them.
         .inspect_err(|_| sessions.mark_clean_shutdown())
         .with_context(|| {
             let interfaces: Vec<&str> = spec.interfaces().collect();
@@ -368,9 +372,9 @@ async fn start_forwarder(
     Ok(())
 }
 
-/// Replicates the sessions that only this director has, for the other directors or, in a single-director cluster,
-/// for the next daemon. A missing quorum is worth waiting for while other directors are up: during a rolling
-/// restart, shards may still be electing leaders.
+/// Replicates the sessions that only this director has, so that the other directors can continue them. In a
+/// single-director cluster, the next daemon continues them. While other directors are up, this waits even if a quorum
+/// is missing, because the session Raft groups may still be electing leaders during a rolling restart.
 async fn replicate_all(node: &Node, time_limit: Duration) {
     node.leaving.store(true, Ordering::Release);
     let Some(forwarder) = node.forwarder.get() else { return };
@@ -412,7 +416,7 @@ async fn replicate_all(node: &Node, time_limit: Duration) {
     }
 }
 
-/// Withdraws the routes, forwards in-flight packets, records a clean shutdown and releases the guard.
+/// Withdraws the routes, forwards in-flight packets, records a clean shutdown and stops the guard.
 ///
 /// All sessions are replicated before the traffic moves to the other directors, and again afterwards, because
 /// new connections keep arriving here until the router has processed the withdrawal.
@@ -436,7 +440,8 @@ async fn stop(node: &Arc<Node>, running: Running, clean: bool) {
             tokio::time::sleep(LINGER).await;
         }
         replicate_all(node, time_limit).await;
-        // After a failure, the cause may be in the session memory that the next process inherits.
+        // After a failure, do not mark the shutdown as clean: the cause may be in the session memory that the next
+        // process inherits.
         if clean {
             forwarder.sessions().mark_clean_shutdown();
         }
@@ -448,7 +453,7 @@ async fn stop(node: &Arc<Node>, running: Running, clean: bool) {
         let _ = tokio::task::spawn_blocking(move || heartbeat.stop()).await;
     }
     if running.admin {
-        // A stale socket file would only confuse.
+        // Remove the socket file, because a stale file would mislead clients and operators.
         let _ = std::fs::remove_file(&node.spec.admin_socket);
     }
     tracing::info!("stopped");

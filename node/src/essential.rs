@@ -1,11 +1,12 @@
-//! Essential work: if it terminates unexpectedly, the daemon exits.
+//! Marks threads and tasks as essential. If an essential thread or task terminates unexpectedly, the daemon exits.
 
 use std::future::Future;
 
 use tokio::sync::mpsc;
 
-/// Held by a thread or task while it runs. Dropping it, including by a panic, fails the daemon unless the daemon
-/// is already stopping. A director that silently stops replicating is worse than no director.
+/// A marker that a thread or task holds while it runs. Dropping the marker, also during a panic, stops the daemon with
+/// an error unless the daemon is already stopping. A director that silently stops replicating is worse than no
+/// director.
 pub struct Essential {
     name: &'static str,
     stopping: Box<dyn Fn() -> bool + Send>,
@@ -13,8 +14,8 @@ pub struct Essential {
 }
 
 impl Essential {
-    /// Creates the marker for the work named `name`. Its termination is reported to `fail` unless `stopping` returns
-    /// true.
+    /// Creates the marker for the work named `name`. The work's termination is reported to `fail` unless `stopping`
+    /// returns true.
     pub fn new(
         name: &'static str,
         stopping: impl Fn() -> bool + Send + 'static,

@@ -1,5 +1,6 @@
-//! Serves cluster information to backends: `GET /v1/backend-facts` over HTTPS. The endpoint is read-only and
-//! requires a client certificate issued by the cluster's CA.
+//! Serves `GET /v1/backend-facts` over HTTPS. The *facts* are the parts of the cluster's configuration that the agent
+//! on a backend needs, such as the VIPs and the directors' addresses. The endpoint is read-only and requires a client
+//! certificate issued by the cluster's CA.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -30,7 +31,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent handshakes. Further connections wait.
 const MAX_HANDSHAKES: usize = 64;
 
-/// How long the endpoint's certificate is used.
+/// How long the endpoint's certificate is used before a new certificate is issued.
 const CERTIFICATE_RENEWAL: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// Extracts the information that backends need from the cluster state.

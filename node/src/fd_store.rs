@@ -1,9 +1,8 @@
-//! File descriptors that the service manager keeps for the next process.
+//! Stores file descriptors with the service manager, so that the next daemon process inherits them.
 //!
-//! systemd stores the descriptors that a service hands over (`FileDescriptorStoreMax=`) across crashes and restarts,
-//! and passes them to the next process. It closes them when the service is stopped. This lets unreplicated sessions
-//! outlive the daemon. If the director is [alone](crate::announce::sole_director), its routes and XDP program outlive the
-//! daemon too.
+//! systemd keeps the descriptors that a service hands over (`FileDescriptorStoreMax=`) across crashes and restarts, and
+//! closes them when the service is stopped. This lets unreplicated sessions outlive the daemon. If the director is the
+//! [only member](crate::announce::sole_director) of its cluster, its routes and XDP program outlive the daemon too.
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, OwnedFd};
@@ -15,7 +14,7 @@ use sd_notify::NotifyState::{Custom, FdName, FdStore, FdStoreRemove};
 use crate::clock::mono_ms;
 use crate::os;
 
-/// A descriptor that can be kept.
+/// The kinds of descriptor that the service manager can store.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum StoredFd {
     /// The memory of the session table.
@@ -47,8 +46,8 @@ pub struct FdStorage {
 }
 
 impl FdStorage {
-    /// Receives the descriptors from the service manager. Call this once, before opening anything else: a new
-    /// descriptor could otherwise get the number of one that was announced but is not open.
+    /// Receives the descriptors from the service manager. Call this once, before opening anything else. If the service
+    /// manager lists a descriptor that is not actually open, a file opened earlier could have taken its number.
     pub fn receive() -> FdStorage {
         let has_manager = std::env::var_os("NOTIFY_SOCKET").is_some();
         let inherited = match sd_notify::listen_fds_with_names() {
@@ -71,8 +70,8 @@ impl FdStorage {
         self.has_manager
     }
 
-    /// Takes a descriptor left by the previous process and removes it from the service manager's store. If it makes
-    /// this process crash, the next process must not inherit it.
+    /// Takes a descriptor left by the previous process and removes it from the service manager's store. The removal
+    /// ensures that the next process does not inherit a descriptor that made this process crash.
     pub fn take(&self, item: StoredFd) -> Option<OwnedFd> {
         self.remove(item);
         self.inherited.lock().remove(&item)

@@ -1,5 +1,8 @@
-//! The cluster's format version: the newest format that this director can read, an operator's hold on the current
-//! format, and the switch to a newer format by the control leader.
+//! Manages the cluster's *format*, the version of the data that directors store and exchange.
+//!
+//! When all members can read a newer format, the leader of the control group (the Raft group that stores membership and
+//! configuration) switches the cluster to that format. An operator can prevent the switch by setting a *hold* on any
+//! director.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,7 +21,7 @@ use crate::node::Node;
 /// Interval between the leader's checks.
 const TICK: Duration = Duration::from_secs(1);
 
-/// An operator's request to keep the cluster at its current format. It is stored in the data directory.
+/// An operator's request to keep the cluster at its current format. The request is stored in the data directory.
 pub struct FormatHold {
     file: PathBuf,
     held: AtomicBool,
@@ -54,7 +57,7 @@ impl FormatHold {
     }
 }
 
-/// The newest format that a member can read, or `None` if there is no recent summary from it.
+/// The newest format that a member can read, or `None` if the member has not reported its status recently.
 fn newest_readable(node: &Node, director: DirectorId) -> Option<Format> {
     match node.me() == Some(director) {
         true => Some(Format::NEWEST),
@@ -99,7 +102,8 @@ pub async fn run(node: Arc<Node>) {
     loop {
         tokio::time::sleep(TICK).await;
         let Some(cluster) = node.cluster() else { continue };
-        // Followers track this too, so that a new leader knows how long each member has supported its format.
+        // Followers track the formats too, so that a new leader has a record of how long each member has supported its
+        // format.
         readiness.observe(&cluster, mono_ms(), |director| newest_readable(&node, director));
         if node.control_term().is_none() || !holders(&node, &cluster).is_empty() {
             continue;

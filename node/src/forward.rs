@@ -1,4 +1,9 @@
-//! The daemon's interface to the packet forwarder, and the session table that the forwarder shares with the store.
+//! Wraps the packet forwarder for the rest of the daemon, and creates the session table that the forwarder shares with
+//! the store.
+//!
+//! The forwarder consists of the XDP program and the worker threads. The fast lane is the XDP program's forwarding of
+//! established sessions without a worker thread. A witness is another director that keeps a copy of a young (not yet
+//! replicated) session in memory.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -19,13 +24,14 @@ use holdfast_schema::config::NodeSpec;
 
 use crate::announce::view::TrafficTotals;
 
-/// Workers run before ordinary processes.
+/// The nice value of the workers, which lets them run before ordinary processes.
 const WORKER_NICE: i32 = -10;
 
-/// Gives the calling thread the workers' priority. Otherwise, on a busy machine, workers would open sessions long
-/// before they are registered with their witnesses, and those sessions would be lost if the director died.
+/// Gives the calling thread the workers' priority. With a lower priority on a busy machine, sessions would be
+/// registered with their witnesses long after the workers opened them, and would be lost if the director died in
+/// between.
 pub fn use_worker_priority() {
-    // Without the capability, the workers do not get the higher priority either.
+    // Ignore a failure: without `CAP_SYS_NICE`, the workers do not get the higher priority either.
     let _ = crate::os::nice_thread(WORKER_NICE);
 }
 
@@ -87,23 +93,23 @@ impl Forwarder {
         self.director.sessions()
     }
 
-    /// Blocks until a worker queues a query, for at most `most`. Must always be called from the same thread.
+    /// Blocks until a worker queues a query, for at most `timeout`. Must always be called from the same thread.
     pub fn wait_for_queries(&self, timeout: Duration) {
         self.director.wait_for_queries(timeout);
     }
 
-    /// Takes up to `most` of the workers' queries. Returns whether more may be queued.
+    /// Takes up to `limit` of the workers' queries. Returns whether more may be queued.
     pub fn take_queries(&self, limit: usize, take: impl FnMut(WorkerId, MissQuery)) -> bool {
         self.director.take_queries(limit, take)
     }
 
-    /// Takes up to `most` sessions that have to be registered with their witnesses. Returns whether more may be
+    /// Takes up to `limit` sessions that have to be registered with their witnesses. Returns whether more may be
     /// queued.
     pub fn take_young(&self, limit: usize, take: impl FnMut(Slot)) -> bool {
         self.director.take_young(limit, take)
     }
 
-    /// Reads one counter of the packet cores.
+    /// Reads one of the workers' packet counters.
     pub fn count(&self, count: Count) -> u64 {
         self.director.count(count)
     }
@@ -118,7 +124,8 @@ impl Forwarder {
         self.director.probe(probe);
     }
 
-    /// Requests a check of a direct-return backend along the clients' path; see [`SessionTable::reach`].
+    /// Requests a health check of a direct-server-return backend along the path that clients' packets take; see
+    /// [`SessionTable::reach`].
     pub fn check_reach(&self, check: ReachCheck) {
         self.director.check_reach(check);
     }
@@ -128,12 +135,13 @@ impl Forwarder {
         self.director.discard_rings();
     }
 
-    /// Sets whether other directors are queried about unknown UDP flows before the flows are scheduled.
+    /// Sets whether other directors are queried about an unknown UDP flow before a backend is chosen for it.
     pub fn set_udp_ask(&self, ask: bool) {
         self.director.set_query_udp(ask);
     }
 
-    /// Sets whether new sessions are confined to this incarnation's half of the local ports.
+    /// Sets whether new sessions use only one half of the local ports. After a crash, sessions of the previous daemon
+    /// process may still use the other half.
     pub fn set_confined_ports(&self, confined: bool) {
         self.director.set_confined_ports(confined);
     }
@@ -158,8 +166,8 @@ impl Forwarder {
         self.link().filter(|_| self.director.mode() == &AttachedMode::Native)
     }
 
-    /// Sets how long the XDP program keeps forwarding without this process. `None` means until the routers have
-    /// detected the failure.
+    /// Sets how long the XDP program keeps forwarding after this process has exited. With `None`, it forwards only for
+    /// as long as the routers need to detect the failure.
     pub fn set_grace_period(&self, grace_period: Option<Duration>) {
         self.director.set_fast_lane_lease(grace_period);
     }
@@ -172,7 +180,7 @@ impl Forwarder {
         }
     }
 
-    /// How much traffic the fast lane forwards, and the reason if it is closed.
+    /// Returns how much traffic the fast lane forwards and, if it is not in use, the reason.
     pub fn fast_lane(&self) -> FastLaneStatus {
         let (counters, closed) = self.director.fast_lane();
         let packets = counters.to_backend_packets + counters.to_client_packets;

@@ -1,5 +1,5 @@
-//! `holdfastd --install-rules`: installs the routing state that must exist before the daemon starts and remain
-//! after it exits.
+//! Implements `holdfastd --install-rules`, which installs the routing state that must exist before the daemon starts
+//! and remain after it exits.
 
 use anyhow::Context;
 use holdfast_schema::config::NodeSpec;
@@ -8,8 +8,8 @@ use crate::netlink::Netlink;
 use crate::netlink::rules::{Rules, blackhole_prefixes};
 use crate::saved_cluster;
 
-/// Installs the routing rule, and blackhole routes for the VIPs and LIPs of the last known configuration.
-/// Idempotent.
+/// Installs the routing rule, and blackhole routes for the VIPs and local IPs (LIPs) of the last known configuration.
+/// This function is idempotent.
 pub async fn rules(spec: &NodeSpec) -> anyhow::Result<()> {
     let Some(announce) = &spec.announce else {
         println!("the node file has no [announce]: no rules are needed");
@@ -24,7 +24,10 @@ pub async fn rules(spec: &NodeSpec) -> anyhow::Result<()> {
         None => Default::default(),
     };
     if known.is_some() {
-        rules.sync_blackholes(&netlink, &blackholes).await.context("blackholes")?;
+        rules
+            .sync_blackholes(&netlink, &blackholes)
+            .await
+            .context("cannot update the blackhole routes")?;
     }
     println!(
         "rule: iif {} lookup {}; {} blackholes",

@@ -1,8 +1,9 @@
-//! The daemon `holdfastd` and its guard.
+//! Implements the director daemon `holdfastd` and its guard, the process that withdraws the director's routes when the
+//! daemon crashes or hangs.
 //!
-//! [`daemon`] assembles the components around [`node::Node`]. Cores make decisions and shells do I/O. The cores
-//! here are [`guard::watch`], [`announce::machine`] with [`announce::steps`] and
-//! [`announce::desired`], [`health::aggregate`] with [`health::tracker`], and [`netlink::hops`].
+//! [`daemon`] assembles the components around [`node::Node`]. Decision logic is kept apart from I/O, in modules called
+//! *cores*. The cores include [`guard::watch`], [`announce::machine`], [`announce::steps`], [`announce::desired`],
+//! [`health::aggregate`], [`health::tracker`] and [`netlink::hops`].
 #![deny(unsafe_code)]
 
 pub mod admin;

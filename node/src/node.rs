@@ -1,4 +1,9 @@
-//! State shared by the daemon's components.
+//! Defines the state that the daemon's components share.
+//!
+//! A planned change is a director's join, drain or undrain. To flush is to replicate all of a director's unreplicated
+//! sessions immediately. The guard is the process that withdraws a director's routes when its daemon crashes or hangs.
+//! A stall is a period in which the daemon did not run, for example because it was suspended. The *announcer* is the
+//! task that decides which routes to announce.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -24,7 +29,8 @@ use crate::outages::watch::Reports;
 use crate::peers::{Request, Response, Summaries};
 use crate::sessions::flushes::Flushes;
 
-/// For this long (ms) after a change of membership or announcements, no denial of a session is authoritative.
+/// After a change of membership or announcements, a *denial* (another director's answer that a session does not exist)
+/// is not trusted for this long (ms).
 pub const NO_DENIAL_MS: u64 = 10_000;
 
 /// The status that the announcer last published.
@@ -32,7 +38,7 @@ pub const NO_DENIAL_MS: u64 = 10_000;
 pub struct AnnouncerStatus {
     /// Whether this director is ready.
     pub ready: bool,
-    /// The reasons why it is not ready.
+    /// The reasons why this director is not ready.
     pub not_ready: Vec<String>,
     /// Current problems on this machine. They do not cause a withdrawal once the director is serving.
     pub local_problems: Vec<String>,
@@ -75,7 +81,7 @@ pub struct NodeCounters {
 pub struct Node {
     /// The node file.
     pub spec: NodeSpec,
-    /// This director's share of the store.
+    /// This director's handle to the replicated store.
     pub store: Store,
     /// Descriptors inherited from the previous process.
     pub fd_store: FdStorage,
@@ -91,9 +97,9 @@ pub struct Node {
     pub bird: Option<BirdWatch>,
     /// Health of backends.
     pub health: Health,
-    /// An operator's hold on the cluster's format.
+    /// An operator's request to keep the cluster at its current data format.
     pub format_hold: FormatHold,
-    /// The latest summaries from the other directors.
+    /// The latest status messages from the other directors.
     pub summaries: Summaries,
     /// The status that the announcer last published.
     pub announced: Mutex<Arc<AnnouncerStatus>>,
@@ -113,9 +119,10 @@ pub struct Node {
     pub leaving: AtomicBool,
     /// Set when the daemon is shutting down. Its routes are then withdrawn.
     pub withdrawing: AtomicBool,
-    /// Set when no more traffic arrives and the final replication is over. The threads that served it then exit.
+    /// Set when no more traffic arrives and the final replication is over. The threads that replicate sessions then
+    /// exit.
     pub stopping: AtomicBool,
-    /// The last configuration from disk, while the store has none yet.
+    /// The cluster state that the previous run saved. It is used while the store has no state yet.
     pub saved_cluster: Option<Arc<ClusterState>>,
 }
 
@@ -148,7 +155,8 @@ impl Node {
         if planned { 0 } else { mono_ms().saturating_sub(since) }
     }
 
-    /// Whether a unanimous denial is authoritative. It is not within ten seconds of a change.
+    /// Whether a session can be assumed not to exist when all queried directors deny it. This is false for ten seconds
+    /// after a change.
     pub fn denial_is_authoritative(&self) -> bool {
         self.stable_for_ms() >= NO_DENIAL_MS
     }

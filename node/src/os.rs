@@ -1,4 +1,4 @@
-//! Small pieces of glue to the operating system that `nix` does not wrap.
+//! Wraps the system calls that the `nix` crate does not provide.
 #![allow(unsafe_code)]
 
 use std::io;
@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, FromRawFd, OwnedFd};
 
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 
-/// A pidfd of a process (pidfd_open(2)). It is readable once the process has ended.
+/// Opens a pidfd for a process (pidfd_open(2)). The descriptor becomes readable when the process ends.
 pub fn pidfd_open(pid: u32) -> io::Result<OwnedFd> {
     // SAFETY: the system call takes two integers and touches no memory of ours.
     let fd = unsafe { libc::syscall(libc::SYS_pidfd_open, pid as libc::pid_t, 0) };
@@ -17,7 +17,7 @@ pub fn pidfd_open(pid: u32) -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(fd as i32) })
 }
 
-/// Takes possession of a descriptor that the parent process left open for us.
+/// Takes ownership of a descriptor that was inherited from the parent process.
 ///
 /// Fails when the number is not an open descriptor.
 pub fn adopt_fd(number: i32) -> io::Result<OwnedFd> {
@@ -36,7 +36,8 @@ pub fn close_all_but<const N: usize>(mut keep: [i32; N]) {
     keep.sort_unstable();
     let close = |from: i32, to: i32| {
         if from <= to {
-            // SAFETY: nothing in this process owns these descriptors yet: see the function's condition.
+            // SAFETY: nothing in this process owns these descriptors yet, because this function is called only at
+            // startup.
             unsafe { libc::close_range(from as u32, to as u32, 0) };
         }
     };

@@ -1,4 +1,6 @@
-//! On the control leader, ends planned changes that the initiating director can no longer end.
+//! Ends planned changes that the initiating director can no longer end. A planned change is a director's join, drain or
+//! undrain, as recorded in the cluster state. Only the control leader ends such changes. The control leader is the
+//! leader of the Raft group that stores membership and configuration.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,15 +14,16 @@ use crate::node::Node;
 /// Interval between the leader's checks.
 const TICK: Duration = Duration::from_secs(1);
 
-/// Maximum duration (ms) of a planned change. The initiating director normally ends it, and `DOWN_MS` covers a
-/// director that is down, so this limit is for one that is up but stuck. It must not cut short a flush of millions
-/// of sessions.
+/// Maximum duration (ms) of a planned change. The initiating director normally ends its change, and `DOWN_MS` covers a
+/// director that is down, so this limit applies to a director that is up but stuck. The limit must leave enough time to
+/// replicate millions of sessions.
 const MAX_DURATION_MS: u64 = 600_000;
 
-/// How long (ms) after its director went down a planned change is ended. The delay lets moved traffic settle.
+/// The delay (ms) between a director going down and the end of its planned change. The delay lets the traffic finish
+/// moving to other directors.
 const DOWN_MS: u64 = 10_000;
 
-/// When each planned change was first seen, and since when its director has been down.
+/// Records when each planned change was first seen, and since when its director has been down.
 #[derive(Default)]
 pub struct Watch {
     seen_ms: BTreeMap<u64, u64>,
@@ -56,7 +59,7 @@ pub async fn run(node: Arc<Node>) {
     loop {
         tokio::time::sleep(TICK).await;
         let Some(cluster) = node.cluster() else { continue };
-        // Followers watch too, so that a new leader knows the ages.
+        // Followers track the changes too, so that a new leader already has their ages.
         let overdue = watch.overdue(&cluster, mono_ms());
         if node.control_term().is_none() {
             continue;

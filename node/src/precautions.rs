@@ -1,5 +1,9 @@
-//! Temporary precautions: unknown UDP flows are queried after a cluster change, and local ports are confined to
-//! one half after an unclean start.
+//! Turns two temporary precautions on and off.
+//!
+//! After a change in the cluster, the other directors are queried about an unknown UDP flow before a session is created
+//! for it. After an unclean shutdown, new sessions are *confined* to one half of the local ports (the source ports of
+//! full NAT), because sessions of the previous daemon process may still use the other half. A director's incarnation is
+//! a number that increases with each start of its daemon.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +18,7 @@ use crate::node::Node;
 /// Polling interval.
 const TICK: Duration = Duration::from_millis(100);
 
-/// How long (ms) local ports stay confined after an unclean start. After that time, no unreplicated session can
+/// How long (ms) local ports stay confined after an unclean shutdown. After that time, no unreplicated session can
 /// still be open or lingering on a port of the other half.
 pub fn confinement_ms(cluster: &ClusterState) -> u64 {
     let after = cluster.listeners.values().map(|l| match l.spec.replicate_after {
@@ -24,9 +28,9 @@ pub fn confinement_ms(cluster: &ClusterState) -> u64 {
     after.max().unwrap_or(0) + u64::from(TIME_WAIT_LINGER_MS)
 }
 
-/// Whether a director that started as `incarnation`, `up_ms` ago, is confined to its half of the ports.
-/// Until this start is committed, the cluster state describes an earlier incarnation and does not show whether
-/// that incarnation shut down cleanly.
+/// Whether a director is confined to its half of the ports, `up_ms` after it started as `incarnation`. The director is
+/// also confined until its start is committed, because the cluster state does not show before then whether the previous
+/// incarnation shut down cleanly.
 pub fn is_confined(cluster: &ClusterState, me: DirectorId, incarnation: u64, up_ms: u64) -> bool {
     let member = cluster.members.get(&me);
     let unclean = member.is_none_or(|m| m.unclean || m.incarnation < incarnation);

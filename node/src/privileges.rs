@@ -1,4 +1,4 @@
-//! Checks the daemon's capabilities before they are needed.
+//! Checks at startup that the daemon has the Linux capabilities that it needs.
 
 use caps::{CapSet, Capability};
 

@@ -1,4 +1,7 @@
-//! On the control leader, returns the LIPs of removed directors to the pool once no session uses them.
+//! Returns the local IPs (LIPs) of removed directors to the pool once no session uses them. A LIP is a source address
+//! for packets to backends. Until it is returned, it is *quarantined* and cannot be assigned to another director.
+//!
+//! Only the leader of the control group (the Raft group that stores membership and configuration) returns LIPs.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -15,15 +18,16 @@ use crate::sessions::gather;
 /// Interval between the leader's checks.
 const TICK: Duration = Duration::from_secs(5);
 
-/// How long (ms) a LIP must have had no sessions. This is longer than a closed session's port stays reserved.
+/// How long (ms) a LIP must have had no sessions before it is returned. This is longer than a closed session's port
+/// stays reserved.
 const MIN_IDLE_MS: u64 = 90_000;
 
-/// Since when each LIP has been seen without sessions.
+/// The time since which each LIP has had no sessions.
 #[derive(Default)]
 struct IdleLips(BTreeMap<IpAddr, u64>);
 
 impl IdleLips {
-    /// Records a LIP's session count. Returns whether the LIP may be released.
+    /// Records a LIP's session count. Returns whether the LIP may be returned to the pool.
     fn record(&mut self, lip: IpAddr, sessions: u64, now_ms: u64) -> bool {
         if sessions > 0 {
             self.0.remove(&lip);
@@ -33,7 +37,7 @@ impl IdleLips {
     }
 }
 
-/// Periodically releases idle quarantined LIPs while this director leads the control group.
+/// Periodically returns idle quarantined LIPs to the pool while this director leads the control group.
 pub async fn run(node: Arc<Node>) {
     let mut idle = IdleLips::default();
     loop {

@@ -1,4 +1,4 @@
-//! The local conditions that must hold before this director attracts traffic.
+//! Checks the local conditions that must hold before this director attracts traffic.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use crate::node::Node;
 /// How often rules and blackhole routes are checked when the configuration has not changed.
 const RULES_REFRESH: Duration = Duration::from_secs(1);
 
-/// The rules of this node, if it announces anything.
+/// The routing rules that this director needs, or `None` if it announces no routes.
 pub fn rules(node: &Node) -> Option<Rules> {
     let announce = node.spec.announce.as_ref()?;
     Some(Rules::of(&node.spec, announce))

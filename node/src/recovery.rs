@@ -1,4 +1,5 @@
-//! Recovery of the control group, based on the state that each member reports.
+//! Recovers the control group after it has lost its majority, based on the state that each member reports. The control
+//! group is the Raft group that stores membership and configuration.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -54,7 +55,8 @@ async fn query_all(node: &Node, recovers: Option<DirectorId>) -> Responses {
 }
 
 impl Responses {
-    /// Returns the reported states. Fails if a member responded without one, because no live member may be left out.
+    /// Returns the reported states. Fails if a member responded without reporting its state, because no live member may
+    /// be left out.
     fn complete(
         self,
         cluster: &ClusterState,
@@ -117,8 +119,8 @@ pub async fn recover(node: &Arc<Node>, lost: &[String], reason: &str) -> Result<
     let cluster = node.cluster().ok_or(StoreError::NotMember)?;
     let others = query_all(node, None).await.complete(&cluster)?;
     node.store.check_recovery(lost, &others, None).await?;
-    // Claim the recovery locally before claiming it on the others. If two directors start at the same time, at
-    // least one of them then sees the other's claim.
+    // Claim the recovery on this director before claiming it on the other directors. If two directors start a recovery
+    // at the same time, at least one of them then sees the other's claim.
     node.store.recovery_report(node.me()).await?;
     let others = query_all(node, node.me()).await.complete(&cluster)?;
     node.store.recover(lost, reason, &others).await

@@ -1,5 +1,5 @@
-//! A copy of the last cluster state, saved next to the store. It is used by `--install-rules` and during a cold
-//! start, while the store has no state yet. It holds no secrets (the CA's key is never written here).
+//! Saves a copy of the latest cluster state in the data directory. The copy is used by `--install-rules`, and during a
+//! cold start while the store has no state yet. The copy holds no secrets: the CA's key is never written to it.
 
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -11,14 +11,14 @@ use holdfast_schema::cluster::ClusterState;
 
 use crate::node::Node;
 
-/// Changes come in bursts; the file is written at most this often.
+/// The minimum interval between writes of the file, because changes come in bursts.
 const PAUSE: Duration = Duration::from_millis(500);
 
 fn file(data_dir: &Path) -> PathBuf {
     data_dir.join("last-cluster.json")
 }
 
-/// Reads the saved state. Returns `None` if there is none or this version cannot read it.
+/// Reads the saved state. Returns `None` if the file is missing or this version cannot parse it.
 pub fn read(data_dir: &Path) -> Option<ClusterState> {
     let path = file(data_dir);
     let text = std::fs::read(&path).ok()?;

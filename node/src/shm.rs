@@ -1,8 +1,9 @@
-//! The memory that the daemon and its guard share: heartbeats, one command word and the guard's status.
+//! Defines the memory page that the daemon and its guard share. The page holds heartbeats, one command word and the
+//! guard's status. The guard is the process that withdraws a director's routes when its daemon crashes or hangs. The
+//! guard does so by closing the TUN device that carries the routes, which is called a *release*.
 //!
-//! It is a memfd, mapped for the rest of the process's life, so references into it are `'static`
-//! and may be given to worker threads. All words are atomics: either side may die between any two
-//! stores.
+//! The page is a memfd that stays mapped until the process exits, so references into it are `'static` and may be given
+//! to worker threads. All words are atomics, and either process may die between any two stores.
 #![allow(unsafe_code)]
 
 use std::io;
@@ -13,12 +14,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::mman::{MapFlags, ProtFlags, mmap};
 
-/// How many heartbeat slots there are: slot 0 is the control loop, the others are workers (64 at most,
-/// see the limits of the node file).
+/// The number of heartbeat slots. Slot 0 belongs to the control loop, and the other slots to the workers, of which a
+/// node file allows at most 64.
 pub const SLOTS: usize = 1 + 64;
 
-/// Changes when the layout or the meaning of a word changes: a daemon and a guard of different builds
-/// must not misread each other.
+/// Identifies the page's layout. Change this value when the layout or the meaning of a word changes, so that a daemon
+/// and a guard of different builds do not misread each other.
 const MAGIC: u64 = 0x686f_6c64_6661_0004;
 
 /// A heartbeat in a cache line of its own, so that workers do not slow each other down.
@@ -27,7 +28,7 @@ struct Slot {
     heartbeat_ns: AtomicU64,
 }
 
-/// The shared page. Every field is an atomic; zero is the initial value of all.
+/// The shared page. Every field is an atomic whose initial value is zero.
 #[repr(C)]
 pub struct SharedPage {
     magic: AtomicU64,
@@ -35,15 +36,15 @@ pub struct SharedPage {
     pub command: AtomicU64,
     /// A [`GuardState`].
     pub state: AtomicU64,
-    /// A [`crate::guard::ReleaseReason`], once released.
+    /// The [`crate::guard::ReleaseReason`], once the guard has released the routes.
     pub reason: AtomicU64,
-    /// The slot that was silent (released), or the errno (failed).
+    /// After a release, the slot whose heartbeat stopped. If the guard could not open the TUN device, the errno.
     pub detail: AtomicU64,
-    /// When it was released (monotonic ns).
+    /// When the guard released the routes (monotonic ns).
     pub released_ns: AtomicU64,
     /// Index of the TUN device.
     pub ifindex: AtomicU64,
-    /// Nonzero if no other director could take over. A missing heartbeat then does not release the routes.
+    /// Nonzero if no other director could take over. The guard then keeps the routes even if a heartbeat stops.
     pub alone: AtomicU64,
     /// The guard's own heartbeat (monotonic ns).
     pub guard_heartbeat_ns: AtomicU64,
@@ -58,7 +59,7 @@ pub enum Command {
     Hold = 0,
     /// Release the routes and exit.
     Release = 1,
-    /// Release the routes and exit, because the daemon detected that it had stalled.
+    /// Release the routes and exit, because the daemon detected that it had not run for too long.
     Stalled = 2,
 }
 
@@ -78,9 +79,9 @@ impl Command {
 pub enum GuardState {
     /// The guard does not hold the TUN device yet.
     Starting = 0,
-    /// It holds the TUN device.
+    /// The guard holds the TUN device.
     Holding = 1,
-    /// It has released the TUN device.
+    /// The guard has released the TUN device.
     Released = 2,
 }
 
@@ -95,7 +96,7 @@ impl GuardState {
 }
 
 impl SharedPage {
-    /// Makes a new page; the descriptor is for the guard.
+    /// Creates a new page. The returned descriptor is meant to be passed to the guard.
     pub fn create() -> io::Result<(&'static SharedPage, OwnedFd)> {
         let fd = memfd_create(c"holdfast-guard", MFdFlags::MFD_CLOEXEC)?;
         nix::unistd::ftruncate(&fd, size_of::<SharedPage>() as i64)?;
@@ -141,7 +142,7 @@ impl SharedPage {
         Ok(unsafe { start.cast::<SharedPage>().as_ref() })
     }
 
-    /// The heartbeat of slot `index`; the last slot stands in for indexes beyond the end.
+    /// Returns the heartbeat in slot `index`. An index beyond the end selects the last slot.
     pub fn heartbeat(&self, index: usize) -> &AtomicU64 {
         &self.slots[index.min(SLOTS - 1)].heartbeat_ns
     }

@@ -1,4 +1,5 @@
-//! Broadcasts this director's status summary to the other directors twice a second.
+//! Broadcasts this director's *summary*, a short status message, to the other directors twice a second and whenever it
+//! changes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

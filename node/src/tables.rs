@@ -1,4 +1,5 @@
-//! Keeps the forwarding tables in line with the configuration, backend health and next hops.
+//! Rebuilds the forwarding tables whenever the configuration, the backends' health or the next hops change. A health
+//! version is a numbered, cluster-wide record of which backends are healthy.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,13 +19,15 @@ const SETTLE: Duration = Duration::from_millis(2);
 const REFRESH: Duration = Duration::from_millis(500);
 
 /// Polling interval after a start, until the first health version arrives. The director announces its VIPs as soon as
-/// its own checks have results, so these must be in the tables by then.
+/// its own checks have results, so those results must be in the tables by then.
 const STARTING_REFRESH: Duration = Duration::from_millis(10);
 
-/// How long that interval is used at most. Without a leader no version arrives.
+/// The maximum time (ms) for which `STARTING_REFRESH` is used. A limit is needed because no health version arrives
+/// without a leader.
 const STARTING_MS: u64 = 30_000;
 
-/// How long (in refreshes) the cluster must be without a leader before local health results fill the gaps.
+/// After this many refreshes without a leader, this director's own check results are used for backends that the health
+/// version does not cover.
 const LEADERLESS_REFRESHES: u32 = 6;
 
 /// The inputs from which tables were built.
@@ -34,7 +37,8 @@ struct Inputs {
     health: (u64, std::collections::BTreeMap<holdfast_schema::cluster::BackendId, bool>),
 }
 
-/// Builds the tables that the forwarder starts with. They request no neighbours; [`run`] replaces them at once.
+/// Builds the tables that the forwarder starts with. These tables cannot request neighbour resolution, so [`run`]
+/// replaces them immediately.
 pub fn build(
     cluster: &ClusterState,
     me: DirectorId,

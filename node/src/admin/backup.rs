@@ -1,5 +1,5 @@
-//! Backs up the cluster to a sealed file and restores it from one. Keys and passphrases exist only in memory here
-//! and in the command's request.
+//! Handles the admin API requests that back up the cluster to an encrypted file and restore it from such a file. Keys
+//! and passphrases are never stored: they exist only in this process's memory and in the request.
 
 use axum::Json;
 use axum::extract::State;

@@ -1,4 +1,7 @@
-//! Creating a cluster; adding, draining and removing directors.
+//! Handles the admin API requests that create and maintain a cluster, and that add, drain and remove directors.
+//!
+//! The control group is the Raft group that stores membership and configuration. The format is the version of the data
+//! that directors store and exchange. An operator can set a *hold*, which keeps the cluster at its current format.
 
 use std::time::{Duration, SystemTime};
 
@@ -79,7 +82,7 @@ pub async fn hold_format(
     Ok(Json(ChangeResponse { revision: cluster.revision, message }))
 }
 
-/// The message for a released hold. It names the other directors that still hold the format.
+/// Builds the message for a hold that was lifted. The message names the other directors that still have a hold.
 fn hold_released_message(director: &str, format: Format, others: &[String]) -> String {
     let message = format!("director {director} no longer holds the cluster at format {format}");
     match others {
@@ -116,7 +119,7 @@ pub async fn certify_backend(
     Ok(Json(BackendCertificate { certificate, key, ca: authority }))
 }
 
-/// The message for a CA rotation. It names the directors whose unused join tokens became invalid.
+/// Builds the message for a CA rotation. The message names the directors whose unused join tokens became invalid.
 fn ca_rotated_message(invalidated: &[String]) -> String {
     let new = "the cluster has a new CA, and every director renews its certificate automatically; make a new \
                backup and destroy the old backups, because they would restore the old CA";

@@ -1,4 +1,6 @@
-//! Reading and changing the configuration.
+//! Handles the admin API requests that read, validate and change the cluster's configuration.
+//!
+//! Some options require a minimum format. The format is the version of the data that directors store and exchange.
 
 use std::sync::Arc;
 
@@ -73,7 +75,8 @@ fn command(change: ConfigChange) -> ControlCommand {
     ControlCommand::Configure { expected: expected_revision, spec: Box::new(spec), force }
 }
 
-/// Validates a change before it is proposed. Returns the state it was validated against and the completed change.
+/// Validates a change before it is proposed. Returns the cluster state that was used for the validation, and the change
+/// with its omitted keys filled in.
 async fn validate_change(
     api: &Api,
     submitted: SubmittedChange,
@@ -132,15 +135,15 @@ fn dry_run(cluster: &ClusterState, command: ControlCommand) -> Result<u64, ApiEr
 
 /// Why the open sessions of a listener would break if it were changed in place, or `None` if they would continue.
 ///
-/// A session keeps its mode and its backend, and `holdfast-backend` keeps a VIP for its remaining sessions. So only
-/// what directors read from the current listener matters here.
+/// A session keeps its mode and its backend, and `holdfast-backend` keeps a VIP for its remaining sessions. A change
+/// can therefore break a session only through the settings that directors read from the current listener.
 fn breaks_sessions(old: &ListenerSpec, new: &ListenerSpec) -> Option<&'static str> {
     match old.mode {
-        // Replies are recognised by the backends of the listeners that are in this mode now.
+        // Directors recognise a `dnat` reply by its source, which must be a backend of a current `dnat` listener.
         ForwardingMode::Dnat if new.mode != old.mode || new.group != old.group => {
             Some("directors would no longer translate the replies of its dnat sessions")
         }
-        // A file cannot name a tunnel for another mode, so the kind falls back to the default.
+        // A configuration file cannot set a tunnel type for any other mode, so the type reverts to the default.
         ForwardingMode::DsrTunnel
             if new.mode != old.mode && new.options.tunnel != old.options.tunnel =>
         {
@@ -172,7 +175,7 @@ fn removed(cluster: &ClusterState, spec: &ClusterSpec) -> ResourceSet {
         let new = spec.groups.iter().find(|s| s.name == *name);
         for (name, backend) in &group.backends {
             let kept = new.and_then(|n| n.backends.iter().find(|s| s.name == *name));
-            // Another address is another backend, whatever its name.
+            // A backend whose address changes counts as a different backend, even if it keeps its name.
             if kept.is_none_or(|s| s.address != backend.spec.address) {
                 removed_items.backends.insert(backend.id);
             }
@@ -197,7 +200,7 @@ async fn ensure_removed_items_unused(
     })
 }
 
-/// Explains each listener that counts as removed although it stays.
+/// Returns an explanation for each listener that counts as removed although it is still in the configuration.
 fn explanations(cluster: &ClusterState, spec: &ClusterSpec) -> Vec<String> {
     let explain = |new: &ListenerSpec| {
         let reason = breaks_sessions(&cluster.listeners.get(&new.name)?.spec, new)?;

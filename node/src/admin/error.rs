@@ -1,4 +1,4 @@
-//! Errors of the admin API.
+//! Defines the admin API's error type and converts the store's errors to it.
 
 use axum::Json;
 use axum::http::StatusCode;
@@ -13,7 +13,7 @@ use holdfast_state_store::backup::BackupError;
 pub struct ApiError(pub ErrorBody);
 
 impl ApiError {
-    /// Creates an error. `message` gives the place and the cause, and `hint` gives a remedy.
+    /// Creates an error. `message` states what failed and why, and `hint` gives a remedy.
     pub fn new(code: ErrorCode, message: impl Into<String>, hint: impl Into<String>) -> ApiError {
         ApiError(ErrorBody { code, message: message.into(), hint: hint.into() })
     }

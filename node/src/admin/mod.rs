@@ -1,4 +1,5 @@
-//! The admin API on a Unix socket. Any process that can open the socket has full administrative access.
+//! Implements the admin API, which is served on a Unix socket. Any process that can open the socket has full
+//! administrative access.
 
 mod backup;
 mod cluster;

@@ -1,7 +1,7 @@
 //! Completes a configuration written by a client that does not support every key.
 //!
-//! An older release reads the configuration, changes something and writes back only the keys that it supports. Such
-//! omissions are unintentional, so a listener keeps its current values for the omitted keys.
+//! A client of an older software release reads the configuration, changes something and writes back only the keys that
+//! it supports. Such omissions are unintentional, so a listener keeps its current values for the omitted keys.
 
 use std::collections::BTreeSet;
 
@@ -20,11 +20,11 @@ use super::error::ApiError;
 /// A configuration change as the client sent it.
 pub struct SubmittedChange {
     change: ConfigChange,
-    /// The keys of each listener, in the order of the configuration.
+    /// The keys that the client sent for each listener, in the order of the listeners in the configuration.
     present_keys: Vec<BTreeSet<String>>,
 }
 
-/// The same JSON, read for its keys only.
+/// The request body, parsed a second time to find out which keys are present.
 #[derive(Deserialize)]
 struct Keys {
     spec: ListenerKeys,
@@ -91,7 +91,7 @@ mod tests {
     use holdfast_schema::config::{ClientAddress, ListenerSpec};
     use serde_json::json;
 
-    /// The listener keys that `9c75bef` (0.1.0) supports.
+    /// The listener keys that release 0.1.0 (commit `9c75bef`) supports.
     const FIRST_RELEASE_KEYS: [&str; 10] = [
         "name",
         "vip",
@@ -133,7 +133,7 @@ mod tests {
         Ok(change.spec.listeners[0].clone())
     }
 
-    /// The listener as `9c75bef` writes it back.
+    /// Returns the cluster's listener as a client of release 0.1.0 would write it back.
     fn first_release_listener(cluster: &ClusterState) -> Value {
         let mut listener = serde_json::to_value(&cluster.spec.listeners[0]).unwrap();
         listener

@@ -1,5 +1,5 @@
-//! Checks whether the control group can commit changes. If `holdfast status` would show that the majority is
-//! missing, other commands report that immediately instead of timing out.
+//! Checks whether the control group, the Raft group that stores membership and configuration, can commit changes. Admin
+//! commands use this check to report a missing majority immediately instead of timing out.
 
 use std::time::Duration;
 
@@ -38,12 +38,13 @@ fn refusal(reason: &str) -> ApiError {
 }
 
 fn check_majority(node: &Node) -> Result<(), String> {
-    // Peers do not talk to a removed director. Its store reports that error itself.
+    // A removed director sees all peers as down, because they no longer communicate with it. Skip the check, so that
+    // the store reports the removal instead.
     let Some(cluster) = node.cluster().filter(|_| node.store.eviction_reason().is_none()) else {
         return Ok(());
     };
     let groups = node.store.groups();
-    // While the voters change, two majorities are needed, and only the leader knows both voter sets.
+    // While the voters change, two majorities are needed. Only the leader has both voter sets, so skip the check.
     let Some(control) = groups.first().filter(|control| !control.joint) else { return Ok(()) };
     let peers = node.store.peers();
     let up = |id: &DirectorId| peers.iter().find(|p| p.id == *id).is_none_or(|p| p.up);

@@ -1,4 +1,5 @@
-//! Recovering a cluster that has lost the majority of its directors.
+//! Handles the admin API requests that recover a cluster which has lost the majority of its directors. Recovery
+//! re-creates the control group, the Raft group that stores membership and configuration.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +13,7 @@ use super::error::ApiError;
 use super::server::Api;
 use crate::recovery;
 
-/// How long the command waits for the new generation's leader.
+/// How long the command waits for the re-created control group to elect a leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// `GET /v1/cluster/recover`

@@ -1,4 +1,4 @@
-//! The HTTP server of the admin API.
+//! Serves the admin API over HTTP on a Unix socket, and limits the size, number and duration of requests.
 
 use std::io;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
@@ -23,7 +23,7 @@ use crate::node::Node;
 /// Maximum number of concurrent requests. Further requests are refused with 503.
 pub const MAX_CONCURRENT_REQUESTS: usize = 32;
 
-/// The largest body: a configuration of ten thousand backends fits easily.
+/// Maximum size of a request body. A configuration with ten thousand backends fits easily.
 const MAX_BODY_BYTES: usize = 8 << 20;
 
 /// How long a request may take.
@@ -32,7 +32,7 @@ pub const DEADLINE: Duration = Duration::from_secs(60);
 /// The state passed to handlers.
 #[derive(Clone)]
 pub struct Api {
-    /// The node.
+    /// The state that the daemon's components share.
     pub node: Arc<Node>,
     permits: Arc<Semaphore>,
 }
@@ -101,8 +101,8 @@ async fn enforce_limits(State(api): State<Api>, request: Request, next: Next) ->
     }
 }
 
-/// Binds the socket, with read and write access for owner and group only. A stale socket left by a dead daemon
-/// is replaced; a socket that accepts connections is not.
+/// Binds the socket, with read and write access for owner and group only. A stale socket left by a dead daemon is
+/// replaced. Fails if the existing socket still accepts connections.
 pub fn bind(path: &Path) -> io::Result<UnixListener> {
     if let Some(parent) = path.parent() {
         std::fs::create_dir_all(parent)?;

@@ -1,4 +1,4 @@
-//! Lists and counts of sessions.
+//! Handles the admin API requests that list and count the sessions of the whole cluster.
 
 use axum::Json;
 use axum::extract::rejection::QueryRejection;
@@ -35,7 +35,8 @@ fn validate_query(
     Ok(query)
 }
 
-/// Fails if the backend does not exist. Otherwise a mistyped name would look like a backend without sessions.
+/// Fails if the backend does not exist. Without this check, a mistyped name would look like a backend that has no
+/// sessions.
 fn require_backend(cluster: &ClusterState, requested: &str) -> Result<(), ApiError> {
     let all: Vec<(&str, String)> = backends(cluster).map(|(g, name, _)| (g, name)).collect();
     if all.iter().any(|(_, name)| name == requested) {

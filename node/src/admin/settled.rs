@@ -1,4 +1,7 @@
-//! Determines whether the cluster has settled. No I/O.
+//! Determines whether the cluster has settled. This module does no I/O.
+//!
+//! A cluster is *settled* when all directors are up, caught up and announcing their routes, all Raft voters are in
+//! place, and no planned change (a join, drain or undrain) is in progress.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,8 +12,8 @@ use holdfast_state_store::control::odd_voter_count;
 
 use crate::peers::{Summary, announcement_problem};
 
-/// The reasons why the cluster has not settled, with causes before their consequences; empty if it has settled.
-/// `said` returns a director's summary.
+/// Returns the reasons why the cluster has not settled, with causes before their consequences. The list is empty if the
+/// cluster has settled. `summary_of` returns the status that a director last broadcast.
 pub fn unsettled_reasons(
     nodes: &[NodeStatus],
     summary_of: impl Fn(&NodeStatus) -> Option<Arc<Summary>>,
@@ -51,7 +54,7 @@ fn describe_planned_changes(nodes: &[NodeStatus], planned: &[PlannedStatus]) -> 
     by_director.into_iter().map(describe).collect()
 }
 
-/// One sentence on why a director that is up has not settled, or `None` if it has.
+/// Returns the reason why a running director has not settled, or `None` if it has settled.
 fn director_problem(node: &NodeStatus, summary: Option<&Summary>) -> Option<String> {
     let name = &node.name;
     match node.state {
@@ -122,7 +125,8 @@ fn group_problems(nodes: &[NodeStatus], group: &RaftGroupStatus) -> Vec<String> 
     found
 }
 
-/// Checks that a majority of these voters (name, up) is up. The error gives the counts and names those that are down.
+/// Checks that a majority of the voters is up. Each item is a voter's name and whether it is up. The error gives the
+/// counts and names the voters that are down.
 pub fn require_majority<'n>(voters: impl Iterator<Item = (&'n str, bool)>) -> Result<(), String> {
     let (up, down): (Vec<_>, Vec<_>) = voters.partition(|(_, up)| *up);
     let all = up.len() + down.len();

@@ -1,4 +1,7 @@
 //! Builds the status of this director and its view of the cluster.
+//!
+//! A summary is the status message that each director broadcasts to the others. A health version is a numbered,
+//! cluster-wide record of which backends are healthy.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -103,8 +106,8 @@ fn half_open_warning(half_open: u32, capacity: u32, evicted: u64) -> Option<Stri
     })
 }
 
-/// Warnings in addition to the reasons why the director is not ready: faults that do not cause a withdrawal,
-/// and the notes of its drain.
+/// Returns the warnings that are not already among the reasons why the director is not ready: faults that do not cause
+/// a withdrawal, and the notes of a drain in progress.
 fn additional_warnings(announced: &AnnouncerStatus) -> Vec<String> {
     let local =
         announced.local_problems.iter().filter(|l| !announced.not_ready.contains(l)).cloned();
@@ -112,8 +115,8 @@ fn additional_warnings(announced: &AnnouncerStatus) -> Vec<String> {
     local.chain(drain.map(|note| format!("drain: {note}"))).collect()
 }
 
-/// The cluster status as reported by a removed director. Its peers no longer communicate with it, which does
-/// not mean that they are down.
+/// Adjusts the cluster status for a director that was removed. Its peers no longer communicate with it, so the status
+/// shows their last recorded state instead of reporting them as down.
 fn last_known_status(
     status: ClusterStatus,
     cluster: &ClusterState,
@@ -243,8 +246,8 @@ fn summaries(node: &Node, cluster: &ClusterState) -> BTreeMap<DirectorId, Arc<Su
     summaries
 }
 
-/// Without a leader the cluster's health version is frozen. Then a backend takes connections only if the forwarding
-/// tables still use it and this director's own check passes.
+/// Builds the status of every backend. Without a leader, no new health version is produced. A backend is then reported
+/// as healthy only if the forwarding tables still use it and this director's own check has not failed.
 fn backends(node: &Node, cluster: &ClusterState, leaderless: bool) -> Vec<BackendStatus> {
     let (_, cluster_health) = node.health.view(leaderless);
     let local = node.health.runner.local();

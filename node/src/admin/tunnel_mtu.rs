@@ -6,7 +6,7 @@ use holdfast_director::core::tunnel_bytes;
 use holdfast_schema::config::ClusterSpec;
 use holdfast_schema::session::ForwardingMode;
 
-/// The packet size that every host must accept, so no sender has to go below it (RFC 791, RFC 8200).
+/// The packet size that every host must accept (RFC 791, RFC 8200). Senders need not reduce their packets below it.
 fn min_packet_size(vip: IpAddr) -> u32 {
     if vip.is_ipv6() { 1_280 } else { 576 }
 }

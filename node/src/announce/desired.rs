@@ -1,4 +1,7 @@
-//! The desired routes and their metrics.
+//! Computes which routes a director should announce, and with which metrics.
+//!
+//! A director announces every VIP and every local IP (LIP). A LIP is a source address for packets to backends. Each LIP
+//! is owned by one director.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -7,11 +10,12 @@ use holdfast_schema::cluster::{ClusterState, DirectorId};
 
 use crate::netlink::routes::DesiredRoutes;
 
-/// Metric of VIPs and own LIPs in normal service.
+/// Metric of the VIPs and of this director's own LIPs in normal service.
 pub const METRIC_BEST: u32 = 100;
 /// Metric of other directors' LIPs. The owner's route is preferred while the owner is up.
 pub const METRIC_OTHERS: u32 = 200;
-/// Metric of VIPs on a director that is cut off. The route is used only if no director announces a better one.
+/// Metric of the VIPs on a director that has lost contact with the cluster. Routers use the route only if no director
+/// announces a better route.
 pub const METRIC_WORSE: u32 = 300;
 /// Metric of a draining director.
 pub const METRIC_DRAINING: u32 = 900;
@@ -22,7 +26,7 @@ pub enum Level {
     /// Not announced.
     #[default]
     Nothing,
-    /// As the last resort, with GRACEFUL_SHUTDOWN.
+    /// Announced as the last resort, with the BGP community GRACEFUL_SHUTDOWN.
     Draining,
     /// Used only if no director announces a better route.
     Worse,
@@ -44,14 +48,14 @@ impl Level {
 /// The desired announcement levels.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DesiredLevels {
-    /// VIPs.
+    /// The level of the VIPs.
     pub vips: Level,
-    /// LIPs, both this director's and those of other directors.
+    /// The level of the LIPs, both this director's and those of other directors.
     pub lips: Level,
 }
 
 impl DesiredLevels {
-    /// Whether anything is to be announced.
+    /// Whether these levels announce any route.
     pub fn any(&self) -> bool {
         self.vips != Level::Nothing || self.lips != Level::Nothing
     }

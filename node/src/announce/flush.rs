@@ -1,5 +1,11 @@
-//! Waits until all directors have replicated their unreplicated sessions and have applied the result. No I/O: the
-//! daemon queries the other directors in tasks ([`super::flush_job`]), and the simulation uses its own messages.
+//! Coordinates the cluster-wide flush that precedes a planned change (a director's join, drain or undrain).
+//!
+//! In a flush, every director first replicates its unreplicated sessions. This director then commits a no-op, the
+//! *barrier*, in every shard (a Raft group that stores sessions). The flush is complete when all directors have applied
+//! the shards' logs up to the barrier.
+//!
+//! This module does no I/O. The daemon sends the queries from tasks ([`super::flush_job`]), and the simulation sends
+//! them as simulated messages.
 
 use std::collections::BTreeSet;
 
@@ -18,9 +24,9 @@ pub const APPLY_TIMEOUT_MS: u64 = 3_000;
 /// A query to another director.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FlushQuery {
-    /// Asks whether the director has replicated all its sessions for this planned change.
+    /// Queries whether the director has replicated all its sessions for the planned change with this ID.
     Flushed(u64),
-    /// Asks for the director's applied index in each shard.
+    /// Queries the director's applied log index in each shard.
     Applied,
 }
 
@@ -46,7 +52,7 @@ pub struct FlushInputs<'a> {
     pub barrier: Option<Vec<u64>>,
 }
 
-/// The flush in progress, if any. Only one runs at a time.
+/// The state of the flush in progress, if any. Only one flush runs at a time.
 #[derive(Debug)]
 pub struct Flush {
     target: Option<u64>,
@@ -65,7 +71,7 @@ fn reached(applied: &[u64], at_least: &[u64]) -> bool {
 }
 
 impl Flush {
-    /// The planned change for which everything is replicated and applied everywhere.
+    /// The ID of the planned change whose flush is complete on all directors, if any.
     pub fn done(&self) -> Option<u64> {
         self.done
     }

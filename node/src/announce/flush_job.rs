@@ -1,4 +1,8 @@
-//! Sends the queries of a [`Flush`] to the other directors. Tasks collect the answers for the next turn.
+//! Sends the queries of a [`Flush`] to the other directors. Each query runs in a task, which stores the answer for the
+//! announcer's next step.
+//!
+//! A flush makes all directors replicate their sessions before a planned change (a director's join, drain or undrain)
+//! moves traffic.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,11 +18,12 @@ use crate::peers::{Request, Response};
 enum Answer {
     Flushed(DirectorId, u64, bool),
     Applied(DirectorId, Vec<u64>),
-    /// The attempt number and the shards' log positions. An earlier attempt's barrier does not cover later flushes.
+    /// The attempt number, and the log position of the no-op that this attempt committed in each session Raft group.
+    /// The positions from an earlier attempt are ignored, because they may precede sessions that were flushed later.
     Barrier(u64, Vec<u64>),
 }
 
-/// The flush of the daemon's announcer.
+/// Runs the announcer's flush over the daemon's peer connections.
 #[derive(Default)]
 pub struct FlushJob {
     flush: Flush,
@@ -28,7 +33,7 @@ pub struct FlushJob {
 }
 
 impl FlushJob {
-    /// The planned change for which everything is replicated and applied everywhere.
+    /// The ID of the planned change whose flush is complete on all directors, if any.
     pub fn done(&self) -> Option<u64> {
         self.flush.done()
     }

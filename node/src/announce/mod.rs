@@ -1,9 +1,14 @@
 //! Decides when this director attracts traffic, and at which preference.
 //!
-//! [`machine`] is the pure state machine for joining, serving, draining ([`steps`]) and being cut off. [`view`] builds
-//! its inputs, and [`desired`] translates its outputs into routes; both are pure too. [`shell`] does the I/O: it manages
-//! the guard, the routes and the commands to the cluster. [`flush`] waits for the other directors, [`flush_job`] queries
-//! them, and [`others`] checks whether they serve. [`sole_director`] handles what a sole member leaves to its next daemon.
+//! [`machine`] is the state machine for joining, serving, draining ([`steps`]) and losing contact with the cluster.
+//! [`view`] builds the machine's inputs, and [`desired`] translates its outputs into routes. These modules do no I/O.
+//!
+//! [`shell`] does the I/O. It sets the routes, proposes commands to the cluster, and manages the guard, the process
+//! that withdraws the routes when the daemon crashes or hangs.
+//!
+//! [`flush`] waits until all directors have replicated their sessions, and [`flush_job`] sends its queries. [`others`]
+//! checks whether other directors serve traffic. [`sole_director`] keeps the routes across a restart of the daemon if
+//! the cluster has only one member.
 
 pub mod desired;
 pub mod flush;

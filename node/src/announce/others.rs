@@ -1,7 +1,7 @@
 //! Checks whether the other directors could take over the traffic of a draining director.
 //!
-//! The control log only records the state that operators have set. Whether a director actually announces is known
-//! only from its summaries.
+//! The replicated cluster state records only the state that operators have set for a director. Whether the director
+//! actually announces routes is known only from its summary, the status message that it broadcasts.
 
 use std::sync::Arc;
 
@@ -13,18 +13,18 @@ use crate::peers::Summary;
 /// The local view of another director.
 #[derive(Clone, Debug)]
 pub struct OtherDirector {
-    /// Its name.
+    /// The director's name.
     pub name: String,
-    /// Its state in the membership.
+    /// The director's membership state.
     pub state: MemberState,
-    /// Whether it is reachable and not declared down.
+    /// Whether the director is reachable and not declared down.
     pub up: bool,
-    /// Its latest summary, unless that is stale.
+    /// The director's latest summary, or `None` if there is no recent summary.
     pub summary: Option<Arc<Summary>>,
 }
 
 impl OtherDirector {
-    /// Why it cannot serve, or `None` if it can.
+    /// Why the director cannot serve, or `None` if it can.
     fn unavailable_reason(&self) -> Option<String> {
         let name = &self.name;
         if !self.up {

@@ -1,4 +1,8 @@
 //! Applies the outputs of the [`machine`](super::machine): starts the guard, sets routes and proposes commands.
+//!
+//! The guard is the process that withdraws a director's routes when its daemon crashes or hangs. The guard does so by
+//! closing the TUN device that carries the routes, which is called a *release*. A local IP (LIP) is a source address
+//! that directors use for packets to backends.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -29,7 +33,7 @@ use crate::readiness;
 const BUSY_INTERVAL: Duration = Duration::from_millis(20);
 const IDLE_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How often routes are compared with the kernel's when the desired routes have not changed.
+/// The interval at which the kernel's routes are compared with the desired routes, even if those have not changed.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a command may take.
@@ -38,10 +42,10 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// A guard whose heartbeat is older than this counts as frozen.
 const GUARD_FROZEN_AFTER: Duration = Duration::from_secs(2);
 
-/// A guard that could not be started is tried again after this time (ms).
+/// The delay (ms) before another attempt to start the guard after a failure.
 const GUARD_RETRY_MS: u64 = 1_000;
 
-/// The announcer of one director.
+/// Runs the announcement state machine of one director and carries out its decisions.
 pub struct Announcer {
     node: Arc<Node>,
     machine: Machine,
@@ -93,7 +97,7 @@ fn exported_levels(
 impl Announcer {
     /// Creates the announcer for this node.
     pub fn new(node: Arc<Node>) -> Announcer {
-        // Use a separate socket, so that a route change does not wait behind another task's dump.
+        // Use a separate netlink socket, so that a route change does not wait for another task's dump.
         let own = || Netlink::open().unwrap_or_else(|_| node.netlink.clone());
         let announcements = node.spec.announce.as_ref().map(|a| Announcements::new(own(), a.table));
         Announcer {
@@ -111,7 +115,7 @@ impl Announcer {
         }
     }
 
-    /// Runs until the daemon stops, then withdraws.
+    /// Runs until the daemon stops, then withdraws the routes.
     pub async fn run(mut self) {
         while !self.node.withdrawing.load(Ordering::Relaxed) {
             let busy = self.step().await;
@@ -122,7 +126,7 @@ impl Announcer {
         }
     }
 
-    /// Runs one turn. Returns whether a transition is in progress.
+    /// Runs one iteration. Returns whether a transition is in progress.
     async fn step(&mut self) -> bool {
         let now_ms = mono_ms();
         self.detect_route_loss(now_ms);
@@ -134,8 +138,8 @@ impl Announcer {
         self.sole_director.update(&self.node, cluster.as_deref());
         let inputs = self.inputs(now_ms, cluster.as_deref(), &withheld);
         let out = self.machine.step(&inputs);
-        // The machine does not request a guard while it waits for a guard error to clear, or when the routes
-        // outlive their guard, so both cases are handled here.
+        // The state machine does not request a guard in two cases where a guard is still needed: after a failed attempt
+        // to start the guard, and when a sole director's routes have outlived their guard.
         if out.guard || self.guard_error.is_some() || self.sole_director.routes_kept() {
             self.ensure_guard(now_ms).await;
         }
@@ -160,7 +164,8 @@ impl Announcer {
         out.awaiting_bird || !matches!(self.machine.stage(), Stage::Serving | Stage::Drained)
     }
 
-    /// Notifies the machine if the guard released the routes or the control loop detected a stall.
+    /// Notifies the state machine if the guard released the routes, or if the heartbeat thread detected a stall (a
+    /// period in which the daemon did not run).
     fn detect_route_loss(&mut self, now_ms: u64) {
         if let Some(guard) = &self.node.guard
             && guard.kill_if_frozen(GUARD_FROZEN_AFTER)
@@ -194,7 +199,8 @@ impl Announcer {
         withheld: &BTreeSet<IpAddr>,
     ) -> Inputs {
         let node = &self.node;
-        // If another host started later with the same identity, that host is the member and this one is not.
+        // If another machine started later with the same identity, that machine has replaced this director as the
+        // member.
         let is_current_member = |id: &DirectorId| {
             let member = cluster.and_then(|c| c.members.get(id));
             member.is_some_and(|m| m.incarnation <= node.store.incarnation())
@@ -248,7 +254,8 @@ impl Announcer {
                 tracing::info!(ifindex, "the guard holds the TUN device");
                 self.guard_error = None;
             }
-            // The guard released after this turn polled it. The next turn handles the release before restarting it.
+            // The guard released the routes after this iteration polled it. The next iteration handles the release and
+            // then starts a new guard.
             Ok(Err(GuardError::ReleasePending)) => {}
             Ok(Err(error)) => {
                 tracing::error!(%error, "cannot start the guard; no routes are announced");
@@ -288,7 +295,7 @@ impl Announcer {
             }
             Err(error) => {
                 self.applied = None;
-                // The device may just have disappeared with its guard. The next turn detects that.
+                // The device may just have disappeared together with its guard. The next iteration detects that case.
                 if guard.is_holding() {
                     tracing::error!(%error, "cannot change the routes");
                 }

@@ -1,8 +1,9 @@
-//! A director that is its cluster's only member.
+//! Keeps the routes and the XDP program across a restart of the daemon if this director is the cluster's only member.
 //!
-//! No other director can take over, so withdrawing the routes when the daemon exits gains nothing. The service manager
-//! keeps the routes and the XDP program ([`kept`](crate::fd_store)), and the program forwards established sessions until
-//! the next daemon runs. Both are removed when the service is stopped.
+//! Normally the guard, a separate process that holds the routes' TUN device, withdraws the routes when the daemon
+//! exits. With a single member that gains nothing, because no other director can take over. The service manager
+//! therefore keeps the routes and the XDP program (see [`fd_store`](crate::fd_store)), and the program forwards
+//! established sessions until the next daemon runs. The routes and the program are removed when the service is stopped.
 
 use std::time::Duration;
 
@@ -36,7 +37,8 @@ impl SoleDirector {
         }
     }
 
-    /// Checks whether this director is the only member, and updates the guard and the kept descriptors accordingly.
+    /// Checks whether this director is the only member, and updates the guard and the descriptors that the service
+    /// manager stores accordingly.
     pub fn update(&mut self, node: &Node, cluster: Option<&ClusterState>) {
         if let Some(guard) = &node.guard
             && self.inherited_until.is_some_and(|until| Instant::now() > until)

@@ -1,40 +1,45 @@
-//! The steps of a drain. No I/O.
+//! Implements the steps of a drain, which moves a director's traffic to the other directors. This module does no I/O.
+//!
+//! The drain is recorded in the cluster as a *planned change*. All directors then *flush*, that is, replicate their
+//! unreplicated sessions. The draining director lowers the preference of the VIPs, then that of the local IPs (LIPs,
+//! the source addresses of packets to backends), and finally withdraws all routes.
 
 use super::desired::{DesiredLevels, Level};
 use super::machine::{ClusterRequest, Inputs, Outputs};
 use holdfast_schema::cluster::PlannedKind;
 
-/// How long a drain waits for its votes to move to other directors before it continues as a voter.
+/// How long a drain waits for other directors to replace this director as a Raft voter. After that time the drain
+/// continues, and the director remains a voter.
 const VOTES_MS: u64 = 5_000;
 
-/// How long the routers have to move the clients before the VIPs are simply withdrawn.
+/// How long the routers have to react to the lowered preference. If client traffic continues, the VIPs are withdrawn.
 const SIGNAL_MS: u64 = 2_000;
 
-/// No new session and nothing unreplicated for this long ends the VIP step.
+/// The `VipsWorse` step can end once no new session has been opened for this long and all sessions are replicated.
 const NO_NEW_MS: u64 = 1_000;
 
-/// How long no packet must arrive for traffic to count as stopped.
+/// Traffic counts as stopped when no packet has arrived for this long.
 const QUIET_MS: u64 = 300;
 
-/// Time limit for each of the VIP step, the LIP step and the `Quiet` step.
+/// The time limit for each of the steps `VipsWorse`, `LipsWorse` and `Quiet`.
 const STEP_MS: u64 = 8_000;
 
 /// The current step of a drain. The names are part of the admin API.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DrainStep {
-    /// Another drain is under way and goes first, or the cluster has not begun this one.
+    /// The drain waits for an earlier drain to finish, or for the cluster to commit its planned change.
     Waiting,
     /// Every director replicates its unreplicated sessions.
     Flushing,
-    /// The groups choose other voters.
+    /// The Raft groups replace this director with other voters.
     MovingVotes,
     /// VIPs are announced as the last resort.
     VipsWorse,
     /// LIPs are announced as the last resort too.
     LipsWorse,
-    /// Everything is withdrawn; the last packets pass.
+    /// All routes are withdrawn, and the last packets are being forwarded.
     Quiet,
-    /// Done.
+    /// The drain is complete.
     Drained,
 }
 
@@ -115,7 +120,7 @@ impl Drain {
         }
     }
 
-    /// One step; `planned` is this drain's planned change, once committed.
+    /// Advances the drain. `planned` is the ID of the drain's planned change, once the cluster has committed it.
     pub fn step(
         &mut self,
         inputs: &Inputs,
@@ -236,8 +241,8 @@ impl Drain {
         true
     }
 
-    /// Whether all directors have flushed for the planned change. If the change timed out while the drain was
-    /// blocked, a new one is requested, because unreplicated sessions may have appeared since.
+    /// Whether all directors have flushed for the planned change. If the change timed out while the drain was blocked,
+    /// this requests a new planned change, because unreplicated sessions may have appeared in the meantime.
     fn all_flushed(&mut self, inputs: &Inputs, planned: Option<u64>, out: &mut Outputs) -> bool {
         match planned {
             None => out.requests.push(ClusterRequest::Begin(PlannedKind::Drain)),
@@ -252,8 +257,8 @@ impl Drain {
         planned.is_some() && self.flushed == planned
     }
 
-    /// Whether all sessions count as replicated. While new sessions keep arriving, some are always being
-    /// replicated; that is accepted if every group has a leader, because their replication will then complete.
+    /// Whether all sessions count as replicated. While new sessions keep arriving, a few are always unreplicated. These
+    /// sessions are tolerated if every Raft group has a leader, because their replication will then complete.
     fn replicated(&mut self, inputs: &Inputs) -> bool {
         let in_progress = inputs.quorum && inputs.quiet_new_ms < NO_NEW_MS;
         let replicated = inputs.unreplicated == 0 || in_progress;

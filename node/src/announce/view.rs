@@ -1,5 +1,8 @@
 //! Builds the inputs of the [`machine`](super::machine) and translates its outputs into cluster commands. There is
 //! no I/O here, so the daemon and the simulation share this code.
+//!
+//! A planned change is a director's join, drain or undrain. To flush is to replicate all of a director's unreplicated
+//! sessions immediately. The guard is the process that withdraws a director's routes when its daemon crashes or hangs.
 
 use holdfast_director::core::{Count, Counters};
 use holdfast_schema::cluster::{
@@ -11,14 +14,14 @@ use super::desired::DesiredLevels;
 use super::machine::{ClusterRequest, Inputs};
 use super::others::{self, OtherDirector};
 
-/// What the packet path has forwarded so far.
+/// The totals that the packet path has forwarded so far.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct TrafficTotals {
-    /// Packets of clients.
+    /// The number of packets from clients.
     pub clients: u64,
-    /// Packets of both directions.
+    /// The number of packets in both directions.
     pub all: u64,
-    /// Sessions opened.
+    /// The number of sessions opened.
     pub new: u64,
 }
 
@@ -34,7 +37,7 @@ impl TrafficTotals {
     }
 }
 
-/// When packets last passed, by sampling counters.
+/// The times at which each of the traffic totals was last seen to change.
 #[derive(Debug, Default)]
 struct TrafficTimes {
     last: TrafficTotals,
@@ -66,19 +69,19 @@ pub struct Observations<'a> {
     pub me: Option<DirectorId>,
     /// The cluster state as applied locally.
     pub cluster: Option<&'a ClusterState>,
-    /// Whether this director is in contact with a leader of every group.
+    /// Whether this director is in contact with the leader of every Raft group.
     pub quorum: bool,
     /// Whether the replicas have caught up, with the reason if they have not.
     pub caught_up: Result<(), String>,
     /// Local problems that prevent announcing, apart from the guard.
     pub local_problems: Vec<String>,
-    /// Whether the guard holds the device (or none is needed).
+    /// Whether the guard holds the TUN device that carries the routes. Also true if no guard is needed.
     pub guard: bool,
-    /// The planned change for which all directors have flushed and applied.
+    /// The ID of the planned change whose flush is complete on all directors, if any.
     pub flushed: Option<u64>,
     /// The levels that BIRD announces; `None` if unknown.
     pub exported: Option<DesiredLevels>,
-    /// The number of groups in which this director votes.
+    /// The number of Raft groups in which this director votes.
     pub votes: u32,
     /// The traffic forwarded so far; `None` if the forwarder has not started.
     pub traffic_totals: Option<TrafficTotals>,
@@ -86,7 +89,7 @@ pub struct Observations<'a> {
     pub unreplicated: u64,
     /// Whether this director announces anything at all.
     pub announces: bool,
-    /// All directors but this one.
+    /// Returns the state of all other directors.
     pub others: &'a dyn Fn() -> Vec<OtherDirector>,
 }
 
@@ -109,7 +112,7 @@ impl InputBuilder {
             planned.iter().filter(|p| Some(p.director) == me).cloned().collect();
         let own_drain =
             own_changes.iter().filter(|p| p.kind == PlannedKind::Drain).map(|p| p.id).max();
-        // A finished drain that is only waiting out its ten seconds of settling time does not block other drains.
+        // A finished drain keeps its planned change for ten more seconds, but does not block other drains meanwhile.
         let draining = |id: DirectorId| {
             cluster.is_some_and(|c| {
                 c.members.get(&id).is_some_and(|m| m.state == MemberState::Draining && !m.down)
@@ -151,14 +154,14 @@ impl InputBuilder {
     }
 }
 
-/// Whether enough others serve to make up the voters without this director.
+/// Whether enough other directors are active to fill all voter positions without this director.
 fn votes_movable(cluster: &ClusterState, me: Option<DirectorId>) -> bool {
     let live = cluster.members.values().filter(|m| !m.down);
     let required_voters = target_voter_count(live.clone().count(), cluster.members.len());
     live.filter(|m| Some(m.id) != me && m.state == MemberState::Active).count() >= required_voters
 }
 
-/// Converts an `ClusterRequest` into the control command to propose.
+/// Converts a `ClusterRequest` into the control command to propose.
 pub fn command(me: DirectorId, request: ClusterRequest) -> ControlCommand {
     let proceed = |from, to| ControlCommand::Proceed { director: me, from, to };
     match request {

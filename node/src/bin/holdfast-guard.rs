@@ -1,5 +1,5 @@
-//! `holdfast-guard`: holds the announced routes and releases them when holdfastd stops working.
-//! Started by holdfastd, never by hand.
+//! The program `holdfast-guard` holds the TUN device that carries a director's routes. When holdfastd crashes or hangs,
+//! the program closes the device, which withdraws the routes. holdfastd starts this program; operators do not.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,5 @@
-//! `holdfastd`: the Holdfast director.
+//! The entry point of the director daemon, `holdfastd`. It parses the command line, sets up logging and the process's
+//! limits, and runs the daemon.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -42,7 +43,8 @@ struct Arguments {
     print_metrics_reference: bool,
 }
 
-/// The exit code when the data directory is lost. A restart would not help, so the systemd unit attempts none.
+/// The exit code when the data directory is lost. A restart would not help, so the systemd unit does not restart the
+/// daemon after this code.
 const EXIT_DATA_LOST: u8 = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]

@@ -1,4 +1,4 @@
-//! A client for BIRD's control socket, and a task that polls it.
+//! Implements a client for BIRD's control socket, and a task that polls BIRD for the routes that it announces.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -29,7 +29,7 @@ pub enum BirdError {
         "BIRD's control socket {path}: {cause} (is bird running, and may this user open the socket?)"
     )]
     Socket {
-        /// The socket.
+        /// The path of the socket.
         path: PathBuf,
         /// The cause.
         cause: String,
@@ -37,12 +37,12 @@ pub enum BirdError {
     /// The reply does not follow BIRD's protocol.
     #[error("BIRD's control socket {path} does not speak BIRD's protocol: {cause}")]
     Malformed {
-        /// The socket.
+        /// The path of the socket.
         path: PathBuf,
         /// The cause.
         cause: Malformed,
     },
-    /// BIRD refused.
+    /// BIRD refused the request.
     #[error("BIRD refused `{request}`: {answer}")]
     Refused {
         /// The request.
@@ -82,7 +82,8 @@ impl Client {
         Ok(reply)
     }
 
-    /// Like [`Client::request`], but a refusal gives an empty reply: the protocol may just have been removed.
+    /// Like [`Client::request`], but returns an empty reply if BIRD refuses the request, because the BIRD protocol
+    /// named in the request may just have been removed.
     async fn request_optional(&mut self, request: &str) -> Result<Reply, BirdError> {
         match self.request(request).await {
             Err(BirdError::Refused { .. }) => Ok(Reply::default()),

@@ -1,4 +1,4 @@
-//! The routes that BIRD actually announces, read from its control socket.
+//! Reads from BIRD's control socket which routes BIRD actually announces.
 //!
 //! [`reply`] parses the protocol, [`view`] interprets the replies, and [`client`] sends the requests.
 

@@ -1,4 +1,4 @@
-//! BIRD's control protocol: lines with four-digit codes.
+//! Parses the replies of BIRD's control protocol, which consist of lines with four-digit codes.
 //!
 //! `dddd-text` is followed by more lines, and `dddd text` is the last line of a reply. ` text` continues with the
 //! code of the previous line, and `+text` is an asynchronous message. The first digit of a code means: 0 success,
@@ -10,9 +10,9 @@ pub const MAX_REPLY_BYTES: usize = 16 << 20;
 /// A complete reply.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Reply {
-    /// The code of its last line.
+    /// The code of the reply's last line.
     pub code: u16,
-    /// Its lines with their codes, without the codes' digits.
+    /// The code and the text of each line.
     pub lines: Vec<(u16, String)>,
 }
 

@@ -25,11 +25,11 @@ pub struct Exported {
 /// A BGP session that is not established.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DownSession {
-    /// The name of its protocol.
+    /// The session's protocol name in BIRD's configuration.
     pub name: String,
     /// The router's address.
     pub neighbor: Option<IpAddr>,
-    /// Its BGP state and last error, as BIRD prints them.
+    /// The session's last error or, if there is none, its BGP state, as BIRD prints it.
     pub info: String,
 }
 
@@ -48,7 +48,7 @@ impl DownSession {
     }
 }
 
-/// The longest error text that is kept.
+/// The maximum number of characters that are kept of an error text.
 const MAX_INFO_CHARS: usize = 200;
 
 /// A BFD session.
@@ -61,7 +61,7 @@ pub struct BfdSession {
 }
 
 impl BfdSession {
-    /// Whether it is up.
+    /// Whether the session is up.
     pub fn is_up(&self) -> bool {
         self.state == "Up"
     }
@@ -110,7 +110,8 @@ impl Exported {
         addresses.into_iter().find(|a| !self.routes.contains_key(a)).copied()
     }
 
-    /// Adds one session's exports: the routes in `reply` (those that pass its filters now) that are also in `sent`.
+    /// Adds the routes that one BGP session exports. A route counts if it is both in `reply`, which lists the routes
+    /// that pass the session's filters now, and in `sent`.
     pub fn add(&mut self, reply: &Reply, sent: &BTreeSet<IpAddr>) {
         let mut current: Option<IpAddr> = None;
         let (mut med, mut metric) = (None, None);
@@ -128,7 +129,7 @@ impl Exported {
                 close(current, med, metric);
                 (med, metric) = (None, None);
                 current = host(prefix);
-            // The second name is that of BIRD 3.
+            // The names `bgp_med` and `krt_metric` are those of BIRD 3.
             } else if ["BGP.med:", "bgp_med:"].contains(&first) {
                 med = med.or(rest.trim().parse().ok());
             } else if ["Kernel.metric:", "krt_metric:"].contains(&first) {

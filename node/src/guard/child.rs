@@ -1,4 +1,8 @@
-//! The daemon's side of the guard: starts it, commands it to release the routes and detects a release.
+//! Manages the guard process from within the daemon: starts the guard, sends it commands and detects when it has
+//! withdrawn the routes.
+//!
+//! The guard is the process that withdraws a director's routes when its daemon crashes or hangs. The guard does so by
+//! closing the TUN device that carries the routes, which is called a *release*.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,10 +22,10 @@ use crate::clock::mono_ns;
 use crate::os;
 use crate::shm::{Command, GuardState, SharedPage};
 
-/// How long a guard may take to hold its device.
+/// How long a new guard may take to open its TUN device.
 const START_DEADLINE: Duration = Duration::from_secs(3);
 
-/// Why there is no guard.
+/// Why a guard could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum GuardError {
     /// The program could not be started.
@@ -29,7 +33,7 @@ pub enum GuardError {
         "cannot start the guard `{path}`: {source}; install it next to holdfastd, or set HOLDFAST_GUARD to its path"
     )]
     Spawn {
-        /// Where it was looked for.
+        /// The path at which the program was expected.
         path: PathBuf,
         /// The cause.
         source: io::Error,
@@ -60,8 +64,8 @@ pub struct Guard {
     timeout_ms: u64,
     pid: AtomicU32,
     link: OnceLock<OwnedFd>,
-    /// The daemon's own descriptor of the device. It is `None` while other directors could take over, because a
-    /// dying process closes its descriptors late.
+    /// The daemon's own descriptor of the TUN device. This is `None` while other directors could take over, because a
+    /// dying daemon closes its descriptors late and would delay the withdrawal of the routes.
     device: Mutex<Option<Tun>>,
     state: Mutex<State>,
 }
@@ -92,7 +96,7 @@ pub fn default_program() -> PathBuf {
 }
 
 impl Guard {
-    /// Makes the shared page. No process is started yet.
+    /// Creates the memory page that is shared with the guard. No process is started yet.
     pub fn new(program: &Path, device: &str, timeout_ms: u64) -> io::Result<Guard> {
         let (page, page_fd) = SharedPage::create()?;
         Ok(Guard {
@@ -108,9 +112,9 @@ impl Guard {
         })
     }
 
-    /// Guards that are started from now on hold the XDP program's attachment, too.
+    /// Sets the link descriptor that keeps the XDP program attached. Guards that are started later hold a copy of it.
     pub fn set_xdp_link(&self, link: OwnedFd) {
-        // There is one forwarder, which starts once.
+        // The link is never set twice, because the daemon starts its forwarder only once.
         let _ = self.link.set(link);
     }
 
@@ -135,8 +139,8 @@ impl Guard {
         *self.device.lock() = None;
     }
 
-    /// Sets whether no other director could take over. If so, the guard releases the device only on command or when
-    /// this daemon exits, and the device may be kept beyond that.
+    /// Sets whether this director is the only member of its cluster. If so, the guard releases the device only on
+    /// command or when this daemon exits, and the service manager may keep the device open for the next daemon.
     pub fn set_alone(&self, alone: bool) {
         self.page.alone.store(alone.into(), Ordering::Relaxed);
         if !alone {
@@ -178,7 +182,8 @@ impl Guard {
             };
         }
         if let Some(mut old) = state.exiting.take() {
-            // The old guard has released the device. Kill it, because two guards must not share one page.
+            // The old guard has already released the device. Kill the old guard, because two guards must not share one
+            // page.
             let _ = old.kill();
             old.wait()?;
         }
@@ -215,7 +220,8 @@ impl Guard {
             if Instant::now() > deadline {
                 let _ = child.kill();
                 child.wait()?;
-                // The guard may have taken the device at the last moment, and the page would show it as held forever.
+                // The guard may have opened the device just before it was killed. Without a reset, the page would show
+                // the device as held forever.
                 self.page.reset_guard();
                 return Err(GuardError::StartTimeout);
             }
@@ -241,8 +247,8 @@ impl Guard {
         self.page.guard_state() == GuardState::Holding
     }
 
-    /// Kills a guard whose heartbeat is older than `longer_than`, because a frozen guard would hold the routes of a
-    /// dead daemon. Returns whether it did; [`Guard::poll`] then reports the release.
+    /// Kills the guard if its heartbeat is older than `max_age`, because a frozen guard would keep the routes of a dead
+    /// daemon announced. Returns whether the guard was killed; [`Guard::poll`] then reports the release.
     pub fn kill_if_frozen(&self, max_age: Duration) -> bool {
         let heartbeat_ns = self.page.guard_heartbeat_ns.load(Ordering::Relaxed);
         let silent = Duration::from_nanos(mono_ns().saturating_sub(heartbeat_ns));
@@ -254,7 +260,7 @@ impl Guard {
         state.child.as_mut().is_some_and(|child| child.kill().is_ok())
     }
 
-    /// The guard's process id, if one runs.
+    /// The guard's process ID, if a guard is running.
     pub fn pid(&self) -> Option<u32> {
         Some(self.pid.load(Ordering::Relaxed)).filter(|pid| *pid != 0)
     }
@@ -265,8 +271,9 @@ impl Guard {
         if state.exiting.as_mut().is_some_and(has_exited) {
             state.exiting = None;
         }
-        // The order of these checks matters, because a guard records its release before it exits. It may be slow
-        // to exit, but its routes are already gone.
+        // Check for the exit before reading the state: a guard records its release before it exits, so the reverse
+        // order could miss the reason. A recorded release is reported even before the exit, because the routes are
+        // already gone.
         let exited = has_exited(state.child.as_mut()?);
         let released = self.page.guard_state() == GuardState::Released;
         if !exited && !released {

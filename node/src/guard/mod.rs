@@ -1,12 +1,13 @@
-//! The guard: a small process that holds the routes and releases them when the daemon stops working.
+//! Implements the guard, a small process that withdraws the director's routes when the daemon crashes or hangs.
 //!
-//! The routes to VIPs and LIPs are attached to a TUN device that disappears when the process holding it dies. The
-//! daemon does not hold the device itself: a dying process frees its memory before it closes its descriptors, which
-//! takes seconds, and a frozen process never closes them. The guard locks its memory and allocates nothing after
-//! startup. It watches a pidfd of the daemon and the heartbeats of the daemon's threads in shared memory.
+//! The announced routes are attached to a TUN device, which disappears with its routes when the guard closes it or
+//! dies. Closing the device is called a *release*. The daemon does not hold the device itself: a dying process frees
+//! its memory before it closes its descriptors, which takes seconds, and a frozen process never closes them. The guard
+//! locks its memory and allocates nothing after startup. It watches a pidfd of the daemon and the heartbeats of the
+//! daemon's threads in shared memory.
 //!
-//! [`watch`] makes the decision, [`run`] is the guard process, [`tun`] creates the device, and [`child`] is the
-//! daemon's side.
+//! [`watch`] decides when to release the routes, [`run`] is the guard process, [`tun`] creates the device, and
+//! [`child`] manages the guard from within the daemon.
 
 pub mod child;
 pub mod run;
@@ -17,7 +18,7 @@ pub mod watch;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[repr(u64)]
 pub enum ReleaseReason {
-    /// The daemon requested it because it is stopping.
+    /// The daemon requested the release because it is stopping.
     Command = 1,
     /// The daemon is dead.
     DaemonDied = 2,
@@ -27,7 +28,7 @@ pub enum ReleaseReason {
     WorkerSilent = 4,
     /// The guard itself failed or was killed.
     GuardFailed = 5,
-    /// The daemon requested it because it detected that it had stalled.
+    /// The daemon requested the release after a stall, a period in which it did not run.
     Stalled = 6,
 }
 

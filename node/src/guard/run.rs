@@ -1,4 +1,8 @@
-//! The guard process: startup, monitoring and release.
+//! Implements the guard process, which holds the TUN device that carries the director's routes and monitors the daemon.
+//!
+//! When the daemon crashes, hangs or requests it, the guard *releases* the routes: it closes the device, and the kernel
+//! deletes the routes. The two processes communicate through a shared memory page, which has one heartbeat slot for
+//! each monitored thread.
 
 use std::io::Write;
 use std::os::fd::AsFd;
@@ -98,7 +102,7 @@ macro_rules! log_line {
     }};
 }
 
-/// Runs the guard until it releases the routes. An error means that it never held them.
+/// Runs the guard until it releases the routes. An error means that the guard never held the TUN device.
 pub fn run(args: &Arguments) -> Result<ReleaseReason, String> {
     // The page's descriptor stands in for an absent link or device, so it may be listed more than once.
     let [link, device] = [args.link_fd, args.device_fd].map(|fd| fd.unwrap_or(args.page_fd));
@@ -110,8 +114,8 @@ pub fn run(args: &Arguments) -> Result<ReleaseReason, String> {
     let device =
         args.device_fd.map(os::adopt_fd).transpose().map_err(|e| explain("--device-fd", &e))?;
     let page = SharedPage::open(&page_fd).map_err(|e| explain("shared page", &e))?;
-    // The guard exits only when the daemon exits or commands it to. Signals to the process group (Ctrl-C) are
-    // meant for the daemon.
+    // The guard exits only when the daemon exits or commands a release. Block the signals that are sent to the whole
+    // process group (such as Ctrl-C), because they are meant for the daemon.
     let mut ignored = SigSet::empty();
     for signal in [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP, Signal::SIGPIPE] {
         ignored.add(signal);
@@ -155,7 +159,8 @@ pub fn run(args: &Arguments) -> Result<ReleaseReason, String> {
         }
         _ => log_line!("holdfast-guard: released {}: {}", args.device, reason.label()),
     }
-    // The routers need a moment to react. Until then the XDP program keeps forwarding its established sessions.
+    // The routers need a moment to react. Keep the link open until then, so that the XDP program continues to forward
+    // established sessions.
     let alone = page.alone.load(Ordering::Relaxed) != 0;
     if link.is_some() && reason == ReleaseReason::DaemonDied && !alone {
         std::thread::sleep(LINGER);

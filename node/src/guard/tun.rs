@@ -1,5 +1,5 @@
-//! The TUN device that carries the announced routes. It is deliberately not persistent, so it exists exactly as
-//! long as its descriptor is open.
+//! Creates the TUN device that carries the announced routes. The device is deliberately not persistent, so it exists
+//! exactly as long as its descriptor is open.
 #![allow(unsafe_code)]
 
 use std::fs::{File, OpenOptions};
@@ -9,7 +9,7 @@ use std::os::unix::fs::OpenOptionsExt;
 
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 
-/// A TUN device that is up. When the last process closes it, the kernel removes the device and all its routes.
+/// A TUN device that is up. When its last descriptor is closed, the kernel removes the device and all its routes.
 pub struct Tun {
     file: File,
     ifindex: u32,

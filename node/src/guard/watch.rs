@@ -1,9 +1,10 @@
-//! Decides from heartbeats and elapsed time when to release the routes. No I/O.
+//! Detects that one of the daemon's threads has stopped writing its heartbeat. The guard process then withdraws the
+//! director's routes. Each monitored thread has its own heartbeat *slot*. This module does no I/O.
 
 use crate::shm::SLOTS;
 
-/// The most time that one check may count, in polling intervals. If the whole machine was paused, the guard was
-/// not watching the daemon during the pause and must not count that time against it.
+/// The maximum time that one check adds to a heartbeat's age, in polling intervals. If the whole machine was paused,
+/// the daemon had no chance to write heartbeats, so the pause must not count towards the timeout.
 const MAX_POLLS_PER_CHECK: u64 = 4;
 
 #[derive(Clone, Copy, Default)]
@@ -12,7 +13,7 @@ struct SlotState {
     unchanged_ns: u64,
 }
 
-/// Watches heartbeats. A slot whose value is 0 has not started beating and is ignored.
+/// Watches heartbeats. A slot whose value is 0 has never been written and is ignored.
 pub struct Watch {
     timeout_ns: u64,
     max_per_check_ns: u64,
@@ -63,7 +64,7 @@ mod tests {
     fn stopped_heartbeat_is_detected_in_time() {
         let mut watch = Watch::new(50 * MS, 5 * MS);
         let mut at = 0;
-        // Slot 2 beats until 100 ms and then stops. Slot 1 keeps beating. The other slots never start.
+        // Slot 2 is updated for the first 100 ms only. Slot 1 is always updated. The other slots are never written.
         let detected_at = loop {
             at += 5;
             let silent = watch.check(5 * MS, |slot| match slot {
@@ -92,7 +93,7 @@ mod tests {
     }
 
     proptest! {
-        /// As long as every slot changes within the timeout, the guard never releases, whatever the timing.
+        /// No timeout is reported as long as every slot changes within the timeout, however irregular the checks are.
         #[test]
         fn beating_slots_are_never_released(steps in proptest::collection::vec((1u64..40, 0u8..3), 1..300)) {
             let mut watch = Watch::new(50 * MS, 5 * MS);

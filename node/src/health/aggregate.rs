@@ -1,4 +1,6 @@
-//! The control leader's aggregation of the directors' health reports into health versions. No I/O.
+//! Aggregates the directors' health reports into health versions by majority vote. A health version is a numbered,
+//! cluster-wide record of which backends are healthy. The leader of the control group (the Raft group that stores
+//! membership and configuration) produces the versions. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +19,7 @@ const FIRST_HOLD_MS: u64 = 500;
 /// Maximum time (ms) for which a flapping backend is held unhealthy.
 const MAX_HOLD_MS: u64 = 30_000;
 
-/// Flaps longer ago than this are forgotten.
+/// A backend's flap count is reset if its last flap was longer ago than this (ms).
 const FLAP_MEMORY_MS: u64 = 60_000;
 
 /// The cluster-wide health of all backends. Versions are ordered by the leader's term, then by its counter.
@@ -119,8 +121,8 @@ impl Aggregator {
                 _ => {}
             }
         }
-        // Without a fresh report, the previous state stays. A tie also keeps the previous state. If there is none,
-        // a tie counts as healthy: a director that reaches the backend is reason enough to try it.
+        // Without a fresh report, the previous state stays. A tie also keeps the previous state. If there is no
+        // previous state, a tie counts as healthy, because at least one director can reach the backend.
         let votes = match up.cmp(&down) {
             _ if up + down == 0 => old?,
             std::cmp::Ordering::Greater => true,

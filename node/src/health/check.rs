@@ -1,4 +1,7 @@
-//! One check of one backend.
+//! Runs one TCP or HTTP health check against one backend.
+//!
+//! A check has two *forms*: with and without a PROXY protocol header. If the backend may expect the header and one form
+//! fails, the other form is tried.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,10 +14,10 @@ use tokio::net::TcpStream;
 use super::proxy::{LOCAL_HEADER, ProxyHeader};
 use super::response::{self, Status};
 
-/// The most bytes read while waiting for the final status.
+/// The maximum number of bytes that are read while waiting for the final HTTP status.
 const MAX_HEAD_BYTES: usize = 16 * 1024;
 
-/// The most bytes of a page that are read only to end its connection cleanly.
+/// The maximum number of bytes of a response body that are read and discarded in order to close the connection cleanly.
 const MAX_PAGE_BYTES: usize = 256 * 1024;
 
 /// Why a check did not succeed.
@@ -24,7 +27,8 @@ pub enum Failure {
     Backend(String),
     /// A local error prevented the check, so the backend's state is unknown.
     Local(String),
-    /// The backend failed an earlier check along the clients' path, and that check cannot be repeated now.
+    /// The backend failed an earlier reachability check, which follows the path of the clients' packets, and that check
+    /// cannot be repeated now.
     Unverifiable,
 }
 
@@ -60,7 +64,7 @@ pub async fn check(
     if !first.connected || !header.retries(first.timed_out) {
         return first.outcome;
     }
-    // A check may hold one descriptor at a time.
+    // Close the first connection before opening the second, because a check may use only one descriptor at a time.
     let CheckOutcome { result, connection } = first.outcome;
     drop(connection);
     let second = attempt(method, backend, !send, timeout).await.outcome;
@@ -103,13 +107,13 @@ async fn attempt(
     let result = timed_result.unwrap_or_else(|_| {
         Err(Failure::Backend(format!("no answer within {} ms", timeout.as_millis())))
     });
-    // After a timeout there is nothing to wait for.
+    // A connection that timed out is dropped at once instead of being closed cleanly.
     let connection = connection.filter(|_| !timed_out);
     Attempt { outcome: CheckOutcome { result, connection }, connected, timed_out }
 }
 
-/// Reads the backend's remaining data, so that it sees an orderly close. Closing a connection with unread data
-/// would reset it.
+/// Reads the backend's remaining data, so that the backend sees an orderly close. Closing a connection with unread data
+/// would reset the connection.
 pub async fn close(mut connection: TcpStream, timeout: Duration) {
     let rest = async {
         let mut left = MAX_PAGE_BYTES;
@@ -121,7 +125,7 @@ pub async fn close(mut connection: TcpStream, timeout: Duration) {
             }
         }
     };
-    // A server that keeps the connection open has sent all its data by then.
+    // A timeout is harmless: a server that keeps the connection open has sent all its data by then.
     let _ = tokio::time::timeout(timeout, rest).await;
 }
 
@@ -297,8 +301,9 @@ mod tests {
     const OK: Option<&str> = Some("HTTP/1.1 200 OK\r\n\r\n");
     const BAD_REQUEST: Option<&str> = Some("HTTP/1.1 400 Bad Request\r\n\r\n");
 
-    /// A server with one response for requests with the header and one for those without; `None` sends nothing. It
-    /// reports for each connection whether it had the header.
+    /// Starts a server that sends `with` in response to requests with the PROXY header, and `without` in response to
+    /// other requests. For `None` it sends nothing. The server reports for each connection whether the header was
+    /// present.
     async fn selective_server(
         with: Option<&'static str>,
         without: Option<&'static str>,

@@ -1,4 +1,5 @@
-//! Limits on the rate and concurrency of health checks. No I/O.
+//! Computes the limits on the rate and concurrency of health checks. A *group* is a set of backends that share a health
+//! check. This module does no I/O.
 
 use holdfast_schema::config::limits;
 
@@ -9,8 +10,8 @@ pub const MAX_CHECKS_PER_SECOND: usize = limits::BACKENDS / 2;
 /// for its whole timeout.
 pub const MAX_UNHEALTHY_CHECKS: usize = 512;
 
-/// The per-group limit on checks per second that keeps the total within [`MAX_CHECKS_PER_SECOND`]. Groups that need less
-/// than the limit are not affected. `required_rate` holds each group's configured rate.
+/// The per-group limit on checks per second that keeps the total within [`MAX_CHECKS_PER_SECOND`]. Groups that need
+/// less than the limit are not affected. `rates` holds each group's configured rate.
 pub fn group_rate_limit(mut rates: Vec<f64>) -> f64 {
     rates.sort_by(f64::total_cmp);
     let mut left = MAX_CHECKS_PER_SECOND as f64;
@@ -24,17 +25,17 @@ pub fn group_rate_limit(mut rates: Vec<f64>) -> f64 {
     f64::INFINITY
 }
 
-/// The checks per second that `backends` backends need at this interval.
+/// The number of checks per second that are needed to check this many backends at this interval.
 pub fn required_rate(backends: usize, interval_ms: u32) -> f64 {
     backends as f64 * 1_000.0 / f64::from(interval_ms.max(1))
 }
 
-/// The interval (ms) at which `backends` backends cause a total of `rate_limit` checks per second.
+/// The shortest check interval (ms) at which this many backends stay within `rate_limit` checks per second.
 pub fn shortest_interval_ms(backends: usize, rate_limit: f64) -> u32 {
     (backends as f64 * 1_000.0 / rate_limit).ceil() as u32
 }
 
-/// The period (ms) over which the first checks of `new` new backends are spread.
+/// The period (ms) over which the first checks are spread when this many backends are added.
 pub fn first_checks_ms(new: usize) -> u64 {
     (new * 1_000 / MAX_CHECKS_PER_SECOND).max(20) as u64
 }
@@ -43,7 +44,7 @@ pub fn first_checks_ms(new: usize) -> u64 {
 mod tests {
     use super::*;
 
-    /// The intervals at which groups (backends, interval in ms) are checked.
+    /// Returns the effective check interval of each group, given its number of backends and configured interval (ms).
     fn intervals(groups: &[(usize, u32)]) -> Vec<u32> {
         let rate_limit =
             group_rate_limit(groups.iter().map(|(n, ms)| required_rate(*n, *ms)).collect());

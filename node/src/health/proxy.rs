@@ -4,11 +4,12 @@ use holdfast_schema::cluster::ClusterState;
 use holdfast_schema::config::{ClientAddress, HealthCheck};
 use holdfast_schema::flow::Protocol;
 
-/// A version 2 header with the command LOCAL and no addresses: the connection is the director's own.
+/// A version 2 header with the command LOCAL and no addresses. LOCAL means that the director opened the connection on
+/// its own behalf.
 pub const LOCAL_HEADER: &[u8; 16] = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
 
-/// Whether every TCP connection to the backends of a group starts with a PROXY header. If a listener without
-/// `proxy-v2` shares the group, its servers accept connections without the header, so checks need none.
+/// Whether every TCP connection to the backends of a group starts with a PROXY header. If a listener without `proxy-v2`
+/// shares the group, the backends must accept connections without the header, so checks omit it.
 pub fn group_expects_header(cluster: &ClusterState, group: &str) -> bool {
     let specs = cluster.listeners.values().map(|listener| &listener.spec);
     let mut tcp = specs.filter(|s| s.group == group && s.protocol == Protocol::Tcp).peekable();
@@ -27,8 +28,9 @@ pub fn checks_service_port(check: &HealthCheck, service_port: u16) -> bool {
 
 /// Whether the checks of one backend send the header.
 ///
-/// A server may expect the header from the LIPs only, and reject it from a director's own address. So a failed HTTP
-/// check is repeated in the other form, and the form that succeeded is used first from then on.
+/// A server may expect the header only from the local IPs (LIPs), which are the source addresses of forwarded
+/// connections, and reject it from a director's own address. A failed HTTP check is therefore repeated in the other
+/// *form*, that is, with the header added or removed. The form that succeeded is used first from then on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ProxyHeader {
     expected: bool,
@@ -47,8 +49,8 @@ impl ProxyHeader {
         self.send
     }
 
-    /// Whether a failed attempt is repeated in the other form. A timeout of a form that has worked is not, because
-    /// that would delay the detection of a hung server.
+    /// Whether a failed attempt is repeated in the other form. There is no retry if a form that has worked before times
+    /// out, because the retry would delay the detection of a hung server.
     pub fn retries(self, timed_out: bool) -> bool {
         self.expected && !(timed_out && self.confirmed)
     }
@@ -58,7 +60,7 @@ impl ProxyHeader {
         (self.send, self.confirmed) = (sent, true);
     }
 
-    /// Forgets the confirmation: an unhealthy backend may return with another configuration.
+    /// Marks the current form as unconfirmed, because an unhealthy backend may come back with another configuration.
     pub fn unconfirm(&mut self) {
         self.confirmed = false;
     }

@@ -1,8 +1,8 @@
-//! An additional check for direct-return backends, sent along the same path as the clients' packets. It verifies that
-//! the backend decapsulates tunnelled packets and accepts packets for the VIP.
+//! Runs an additional health check for backends that use direct server return. The check takes the same path as the
+//! clients' packets, and verifies that the backend decapsulates tunnelled packets and accepts packets for the VIP.
 //!
-//! The reply is addressed to a LIP of this director. While announcements are changing, another director may receive
-//! it, so a result counts only if nothing has changed for a while.
+//! The reply is addressed to one of this director's local IPs (LIPs), which all directors announce. While announcements
+//! are changing, another director may receive the reply, so a result counts only if nothing has changed for a while.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -23,9 +23,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The VIP and port of a listener whose packets reach the backend unmodified.
 pub type Service = (IpAddr, u16);
 
-/// The direct-return TCP listeners of a group. UDP listeners are skipped, because there is no request that every
-/// UDP server answers. The result is empty if the group also has listeners in other modes: they only need a working
-/// server, and a failed check would affect them too, because health is tracked per backend and not per listener.
+/// Returns the VIP and port of each direct-server-return TCP listener of a group. UDP listeners are skipped, because
+/// there is no request that every UDP server answers.
+///
+/// The result is empty if the group also has listeners in other modes. Health is tracked per backend and not per
+/// listener, so a failed check would also take the backend away from those listeners, although it works for them.
 pub fn services(cluster: &ClusterState, group: &str) -> Vec<Service> {
     let specs = cluster.listeners.values().map(|listener| &listener.spec);
     let specs: Vec<_> = specs.filter(|spec| spec.group == group).collect();
@@ -39,7 +41,7 @@ pub fn services(cluster: &ClusterState, group: &str) -> Vec<Service> {
 /// The conclusion from a backend's replies at its VIPs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Reachability {
-    /// The backend accepts connections. If it fails at some of the VIPs, this holds the reason.
+    /// The backend accepts connections at one or more VIPs. If it fails at other VIPs, the value is the reason.
     Reachable(Option<String>),
     /// The backend accepts no connections.
     Unreachable(Failure),
@@ -62,7 +64,7 @@ pub fn classify(answers: Vec<Result<(), Failure>>) -> Option<Reachability> {
     })
 }
 
-/// A check in progress. Dropping it frees its slot.
+/// A check in progress. Dropping this value frees the check's slot in the session table.
 struct PendingCheck<'t> {
     table: &'t SessionTable,
     check: ReachCheck,
@@ -98,7 +100,7 @@ pub async fn check(
         while started.elapsed() < until {
             match pending.table.reach().result(&check) {
                 Some(ReachResult::Accepted) => return Some(Ok(())),
-                // A local problem, not the backend's.
+                // The probe could not be sent, which is a local problem and no evidence about the backend.
                 Some(ReachResult::Unsent) => return None,
                 Some(ReachResult::Refused) => {
                     let reason = format!("the backend refuses connections to {vip} port {port}");

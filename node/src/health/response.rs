@@ -39,7 +39,8 @@ pub fn status(bytes: &[u8], expected: Option<u16>) -> Status {
     }
 }
 
-/// Whether a final response follows this status. After 101 none does: the connection switches to another protocol.
+/// Whether a final response follows this status. Status 101 is not interim, because the connection then switches to
+/// another protocol.
 fn is_interim(code: u16) -> bool {
     (100..200).contains(&code) && code != 101
 }

@@ -1,4 +1,8 @@
-//! Checks all configured backends. Each has its own schedule, so unresponsive backends do not delay the others.
+//! Schedules the health checks of all configured backends. Each backend has its own schedule, so unresponsive backends
+//! do not delay the others.
+//!
+//! A backend that uses direct server return also gets a reachability check, which follows the path of the clients'
+//! packets.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -23,7 +27,7 @@ use super::tracker::HealthTracker;
 use crate::clock::mono_ms;
 use crate::node::Node;
 
-/// The shortest time (ms) between two warnings that this machine could not check.
+/// The minimum interval (ms) between two warnings that a local error prevented a check.
 const WARNING_INTERVAL_MS: u64 = 10_000;
 
 /// This director's own health result for one backend.
@@ -57,7 +61,7 @@ struct BackendState {
     unreachable: bool,
 }
 
-/// What the checks of one group share.
+/// The limits that the checks of one backend group share.
 struct GroupPace {
     /// Limits the concurrent checks of the group's unhealthy backends.
     unhealthy: Semaphore,
@@ -65,7 +69,7 @@ struct GroupPace {
     shortest_interval_ms: AtomicU32,
 }
 
-/// The checks of this director.
+/// Runs this director's health checks and stores their results.
 pub struct Runner {
     backends: Mutex<BTreeMap<BackendId, BackendState>>,
     groups: Mutex<BTreeMap<String, Arc<GroupPace>>>,
@@ -73,7 +77,8 @@ pub struct Runner {
     permits: Semaphore,
     /// The counter behind [`Runner::generation`].
     generation: AtomicU64,
-    /// A generation and its number of unchecked backends. Cached because readiness reads it twenty times a second.
+    /// The number of unchecked backends, preceded by the value of `generation` at which it was counted. The number is
+    /// cached because the readiness check reads it twenty times a second.
     unchecked: Mutex<(u64, usize)>,
     warned_ms: AtomicU64,
     /// The node whose forwarder sends the checks along the clients' path.
@@ -177,7 +182,8 @@ impl Runner {
             if health.check == HealthCheck::None && healthy == Some(true) {
                 return;
             }
-            // A backend that passed its last check skips the queue, so unresponsive ones do not delay its recovery.
+            // A backend that passed its last check needs no permit from its group, so unresponsive backends do not
+            // delay its recovery.
             let _group_permit = match healthy {
                 Some(false) if failed => pace.unhealthy.acquire().await.ok(),
                 _ => None,
@@ -203,7 +209,7 @@ impl Runner {
         }
     }
 
-    /// Checks a backend that passed its ordinary check along the clients' path, at every VIP.
+    /// Runs the reachability check at each of a backend's VIPs. Call this only after the ordinary check has passed.
     async fn reach(
         &self,
         id: BackendId,
@@ -216,7 +222,7 @@ impl Runner {
             answers = futures_util::future::join_all(checks).await.into_iter().flatten().collect();
         }
         let all_checked = answers.len() == target.services.len();
-        // A failure counts only if every VIP was checked, because the backend may answer at an unchecked one.
+        // A failure counts only if every VIP was checked, because the backend may answer at a VIP that was not checked.
         let reachability = reach::classify(answers).filter(|reachability| {
             all_checked || matches!(reachability, Reachability::Reachable(_))
         });

@@ -1,4 +1,8 @@
-//! Exchanges health reports and versions with the other directors.
+//! Exchanges health reports and health versions with the other directors.
+//!
+//! A report contains one director's check results. The leader of the control group (the Raft group that stores
+//! membership and configuration) aggregates the reports into a health version, a numbered record of which backends are
+//! healthy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,7 +21,7 @@ use crate::node::Node;
 use crate::os;
 use crate::peers::Message;
 
-/// How often reports and versions are repeated although nothing changed: messages can be lost.
+/// The interval at which unchanged reports and versions are sent again, because messages can be lost.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often the leader checks whether a new version is due.
@@ -29,7 +33,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(20);
 /// A VIP is withdrawn once this director's own checks have found no healthy backend for it for this long (ms).
 const UNSERVED_MS: u64 = 3_000;
 
-/// Health of backends on this director.
+/// This director's view of the backends' health.
 pub struct Health {
     /// This director's own checks.
     pub runner: Arc<Runner>,
@@ -39,7 +43,8 @@ pub struct Health {
     served: Mutex<Option<ServedVips>>,
 }
 
-/// The VIPs with a healthy backend, and the inputs of that result. Cached because it is read thirty times a second.
+/// The VIPs that have a healthy backend, and the inputs from which they were computed. The result is cached because it
+/// is read thirty times a second.
 struct ServedVips {
     cluster: Arc<ClusterState>,
     generation: u64,
@@ -64,7 +69,7 @@ impl Health {
         self.aggregator.lock().report(from, report, mono_ms());
     }
 
-    /// Applies a version from the leader, unless it is no newer than the current one.
+    /// Applies a version from the leader if it is newer than the current version.
     pub fn apply(&self, version: HealthVersion) {
         self.version.send_if_modified(|current| {
             let newer = version.version > current.version;
@@ -100,7 +105,7 @@ impl Health {
         (version.version, healthy)
     }
 
-    /// The VIPs that this director's own checks find a healthy backend for.
+    /// The VIPs that have a healthy backend according to this director's own checks.
     pub fn healthy_vips(&self, cluster: &Arc<ClusterState>) -> Arc<BTreeSet<IpAddr>> {
         let generation = self.runner.generation();
         let mut served = self.served.lock();
@@ -123,8 +128,8 @@ impl Health {
         vips
     }
 
-    /// The VIPs that this director should not announce: it has reached none of their backends for a
-    /// while, and another ready director does.
+    /// The VIPs that this director should not announce, because it has reached none of their backends for a while and
+    /// another ready director can reach at least one.
     pub fn withheld(&self, node: &Node, cluster: &Arc<ClusterState>) -> BTreeSet<IpAddr> {
         let now_ms = mono_ms();
         let served = self.healthy_vips(cluster);

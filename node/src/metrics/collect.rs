@@ -21,7 +21,7 @@ use crate::health::aggregate::HealthVersion;
 use crate::node::Node;
 use crate::sessions::misses;
 
-/// A scrape of this node.
+/// Collects the current values of all metrics of this director.
 pub fn scrape(node: &Node) -> Scrape {
     let mut out = Scrape::new(names::all());
     out.flag("holdfast_build_info", &[env!("CARGO_PKG_VERSION")], true);
@@ -118,7 +118,8 @@ fn limits(node: &Node, out: &mut Scrape) {
     }
 }
 
-/// The metric and label of a counter that has its own metric. All others go to `holdfast_core_events_total`.
+/// Returns the metric name and label for a counter that has its own metric. All other counters are exported under
+/// `holdfast_core_events_total`.
 fn dedicated_metric(count: Count) -> Option<(&'static str, &'static str)> {
     Some(match count {
         Count::ReceivedPackets => ("holdfast_packets_total", "received"),

@@ -1,4 +1,5 @@
-//! Connections to the metrics port. They are unauthenticated, so their number and duration are limited.
+//! Accepts connections to the metrics port. The connections are unauthenticated, so their number and duration are
+//! limited.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,10 +12,11 @@ use hyper_util::service::TowerToHyperService;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-/// Beyond this many connections the oldest is closed, so that idle connections cannot block a scrape.
+/// The maximum number of open connections. At the limit, a new connection replaces the oldest, so that idle connections
+/// cannot block a scrape.
 const MAX_CONNECTIONS: usize = 128;
 
-/// Answers one request on each connection, which may last for `timeout`.
+/// Serves one request on each connection, and closes a connection that is still open after `timeout`.
 pub(super) async fn serve(mut listener: TcpListener, router: Router, timeout: Duration) {
     let mut open = VecDeque::<JoinHandle<_>>::new();
     loop {

@@ -1,8 +1,7 @@
-//! The Prometheus endpoint `/metrics`.
+//! Implements the Prometheus endpoint `/metrics`.
 //!
-//! [`names`] defines every metric once, [`scrape`] collects values against those definitions,
-//! [`collect`] reads them from the running parts, [`server`] serves them, and [`mod@reference`] writes
-//! docs/metrics.md from the definitions.
+//! [`names`] defines every metric, [`collect`] reads the values from the daemon's components, [`scrape`] encodes them,
+//! and [`server`] serves them. [`mod@reference`] generates docs/metrics.md from the definitions.
 
 pub mod collect;
 mod connections;

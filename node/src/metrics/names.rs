@@ -1,4 +1,10 @@
 //! Defines the name, type, labels and help text of every metric.
+//!
+//! The help texts use these terms. A local IP (LIP) is a source address that directors use for packets to backends. The
+//! guard is the process that withdraws a director's routes when its daemon crashes or hangs. A witness is another
+//! director that keeps a copy of a young (not yet replicated) session in memory. A shard is one of the Raft groups that
+//! store sessions. The fast lane is the XDP program's forwarding of established sessions without a worker thread. A
+//! bucket is one of 64 hash values of the client's address, port and protocol.
 
 use holdfast_state_store::metrics::Metrics;
 use holdfast_state_store::peer::GeneralMetrics;
@@ -17,13 +23,13 @@ pub enum Kind {
 /// A metric.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Definition {
-    /// Its name.
+    /// The metric's name.
     pub name: String,
-    /// Its kind.
+    /// The metric's Prometheus type.
     pub kind: Kind,
-    /// Its labels.
+    /// The names of the metric's labels.
     pub labels: &'static [&'static str],
-    /// Its help text.
+    /// The metric's help text.
     pub help: String,
 }
 
@@ -526,7 +532,7 @@ const FIXED: &[(&str, Kind, &[&str], &str)] = &[
     ),
 ];
 
-/// All metrics, in the order of the reference.
+/// Returns all metrics, in the order in which docs/metrics.md lists them.
 pub fn all() -> Vec<Definition> {
     let fixed = FIXED.iter().map(|(name, kind, labels, help)| Definition {
         name: (*name).to_owned(),

@@ -1,4 +1,4 @@
-//! Per-listener and per-backend metrics, labelled with their names.
+//! Collects the per-listener and per-backend metrics, which are labelled with the listener's or backend's name.
 
 use std::collections::HashMap;
 use std::hash::Hash;

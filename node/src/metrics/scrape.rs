@@ -1,4 +1,4 @@
-//! One scrape: collects values for the defined metrics and encodes them in the text format.
+//! Collects the metric values of one scrape and encodes them in Prometheus's text format.
 
 use std::collections::BTreeMap;
 

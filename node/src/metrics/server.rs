@@ -47,7 +47,7 @@ async fn metrics(State(exporter): State<Arc<Exporter>>) -> Response {
         return (StatusCode::SERVICE_UNAVAILABLE, "too many scrapes\n").into_response();
     };
     let work = exporter.clone();
-    // Counting ports scans tables, so it must not run on an async task.
+    // Counting the free local ports scans large tables, so the scrape must not run on an async task.
     let text = tokio::task::spawn_blocking(move || {
         // Hold the permit here, because the scan continues even if the client disconnects.
         let _permit = permit;

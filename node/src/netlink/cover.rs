@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use holdfast_schema::prefix::Prefix;
 
-/// Aggregates addresses (RFC 4632, section 5): two halves of a prefix become that prefix.
+/// Aggregates addresses into prefixes (RFC 4632, section 5) by repeatedly merging the two halves of a prefix.
 pub fn cover(addresses: &BTreeSet<IpAddr>) -> BTreeSet<Prefix> {
     let mut found: Vec<Prefix> = Vec::new();
     // The addresses are sorted, so the other half of a prefix is always the most recently found prefix.

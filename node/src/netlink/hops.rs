@@ -1,4 +1,6 @@
 //! Computes next hops from routes, neighbours and the data interfaces. No I/O.
+//!
+//! A *data interface* is a network interface on which the director forwards traffic.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,22 +12,22 @@ use holdfast_schema::prefix::Prefix;
 /// A data interface.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Link {
-    /// Its index.
+    /// The interface's index.
     pub index: u32,
-    /// Its MAC address.
+    /// The interface's MAC address.
     pub mac: [u8; 6],
-    /// Its MTU in bytes.
+    /// The interface's MTU in bytes.
     pub mtu: u32,
-    /// Whether it is up.
+    /// Whether the interface is up.
     pub up: bool,
 }
 
 /// A neighbour on a data interface.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Neighbour {
-    /// Its MAC address, unless that is unresolved or resolution has failed.
+    /// The neighbour's MAC address, or `None` if it is unresolved or resolution has failed.
     pub mac: Option<[u8; 6]>,
-    /// Whether the kernel has confirmed it lately.
+    /// Whether the kernel has recently confirmed that the neighbour is reachable.
     pub confirmed: bool,
     /// Whether the entry is static, so that the kernel does not resolve it.
     pub is_static: bool,
@@ -45,13 +47,13 @@ pub struct Via {
 pub struct RouteEntry {
     /// The destination prefix.
     pub prefix: Prefix,
-    /// Whether it forwards packets, as opposed to dropping them or delivering them locally.
+    /// Whether the route forwards packets, as opposed to dropping them or delivering them locally.
     pub unicast: bool,
-    /// Its metric: lower wins.
+    /// The route's metric. The lowest metric wins.
     pub metric: u32,
-    /// Its MTU, if it has one of its own.
+    /// The route's own MTU, if it has one.
     pub mtu: Option<u32>,
-    /// Its next hops.
+    /// The route's next hops.
     pub via: Vec<Via>,
 }
 
@@ -81,11 +83,11 @@ impl Hops {
 /// The state of a gateway.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Gateway {
-    /// Whether its MAC address is currently resolved.
+    /// Whether the gateway's MAC address is currently resolved.
     pub resolved: bool,
-    /// Whether the kernel has confirmed it recently.
+    /// Whether the kernel has recently confirmed that the gateway is reachable.
     pub confirmed: bool,
-    /// Whether it belongs to a route that has no resolved gateway.
+    /// Whether the gateway belongs to a route that has no resolved gateway.
     pub blocks_route: bool,
 }
 
@@ -127,7 +129,8 @@ impl Routes {
             .filter_map(move |length| self.best.get(&Prefix::containing(prefix.address(), *length)))
     }
 
-    /// The data interfaces on which the longest matching route makes a remote address on-link, with that route's MTU.
+    /// Returns the data interfaces on which a remote address is on-link according to its longest matching route. Each
+    /// interface comes with that route's MTU.
     fn on_link<'a>(
         &'a self,
         links: &'a [Link],
@@ -140,13 +143,14 @@ impl Routes {
         })
     }
 
-    /// Where to resolve an address; none if it is not a neighbour on a data interface.
+    /// Returns the interface and address with which to resolve `ip`, or `None` if `ip` is not on-link on a data
+    /// interface.
     pub fn locate(&self, links: &[Link], ip: IpAddr) -> Option<NeighbourKey> {
         self.on_link(links, ip).next().map(|(link, _)| (link.index, ip))
     }
 }
 
-/// The data interfaces that a route leaves by, each with its gateway.
+/// The outgoing data interfaces of a route, each with its gateway.
 fn exits<'a>(
     links: &'a [Link],
     route: &'a RouteEntry,
@@ -166,7 +170,8 @@ fn hop(link: &Link, mac: [u8; 6], mtu: Option<u32>) -> Hop {
 /// [`Resolver`](super::resolver::Resolver) keeps current; an entry without a MAC address is an unresponsive backend.
 ///
 /// `last_macs` holds the last MAC address of each gateway, which stays in use if the kernel fails to resolve the
-/// gateway. While the router is down its BGP session is down too, and when it returns no packet has to wait.
+/// gateway. This is harmless, because a router that is down has no BGP session and sends no traffic. When the router
+/// returns, no packet has to wait for the resolution.
 pub fn compute(
     links: &[Link],
     routes: &Routes,

@@ -1,9 +1,8 @@
-//! The kernel's routes, rules, neighbours and links, through rtnetlink.
+//! Reads and changes the kernel's routes, rules, neighbours and links through rtnetlink.
 //!
-//! [`hops`] (pure) turns the kernel's state into next hops, and [`watch`] keeps them up to date.
-//! [`resolver`] (pure) decides which neighbours to resolve, and when.
-//! [`routes`] installs the VIP and LIP routes on the guard's device. [`rules`] checks the routing rule and maintains
-//! the blackhole routes, which [`cover`] (pure) aggregates.
+//! [`hops`] turns the kernel's state into next hops, and [`watch`] keeps them up to date. [`resolver`] decides which
+//! neighbours to resolve, and when. [`routes`] installs the routes that the director announces. [`rules`] checks the
+//! routing rule and maintains the blackhole routes, which [`cover`] aggregates.
 
 pub mod cover;
 pub mod hops;
@@ -38,7 +37,7 @@ pub enum NetlinkError {
     /// The netlink socket could not be opened.
     #[error("cannot open a netlink socket: {0}")]
     Socket(#[from] io::Error),
-    /// The kernel refused.
+    /// The kernel refused the request.
     #[error("{what}: {source}{}", hint(.source))]
     Request {
         /// A description of the request.
@@ -80,11 +79,11 @@ pub struct Netlink {
 /// A route as returned by [`Netlink::routes`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KernelRoute {
-    /// Its destination and next hops.
+    /// The route's destination and next hops.
     pub entry: RouteEntry,
-    /// Its table.
+    /// The routing table that contains the route.
     pub table: u32,
-    /// Whether it is a blackhole.
+    /// Whether this is a blackhole route.
     pub blackhole: bool,
     /// The original netlink message, which is needed to delete the route.
     message: RouteMessage,
@@ -143,7 +142,7 @@ impl Netlink {
         Ok(link)
     }
 
-    /// All routes of both families, of one table or of all.
+    /// Lists the IPv4 and IPv6 routes in `table`, or in all tables if `table` is `None`.
     pub async fn routes(&self, table: Option<u32>) -> Result<Vec<KernelRoute>, NetlinkError> {
         let _dump_lock = self.dumping.lock().await;
         let mut routes = Vec::new();
@@ -203,7 +202,7 @@ impl Netlink {
         Ok(found)
     }
 
-    /// Asks the kernel to resolve a neighbour, as if there were a packet for it.
+    /// Makes the kernel resolve a neighbour, as if it had a packet to send to that neighbour.
     pub async fn resolve(&self, ifindex: u32, neighbour: IpAddr) -> Result<(), NetlinkError> {
         let query = self.handle.neighbours().add(ifindex, neighbour);
         let query = query.state(NeighbourState::None).flags(NeighbourFlags::Use).replace();
@@ -227,8 +226,9 @@ impl Netlink {
         removal.execute().await.map_err(request_error(format!("remove neighbour {neighbour}")))
     }
 
-    /// Prefixes directly connected to this machine, loopback and link-local ones left out. Each of its addresses
-    /// is listed as a host prefix too, by which the cluster recognizes a backend on a director.
+    /// Lists the prefixes that are directly connected to this machine, except loopback and link-local prefixes. Each of
+    /// the machine's addresses is also listed as a host prefix, so that the cluster can recognise a backend that runs
+    /// on a director.
     pub async fn connected(&self, except: &[u32]) -> Result<Vec<Prefix>, NetlinkError> {
         let _dump_lock = self.dumping.lock().await;
         let mut found = Vec::new();
@@ -279,7 +279,7 @@ fn describe(route: &RouteMessage) -> String {
         .unwrap_or_else(|| "of an unknown family".to_owned())
 }
 
-/// A host route in a table, on a device with a metric.
+/// Builds a host route in `table` through the device `ifindex`.
 fn host_route(address: IpAddr, table: u32, (ifindex, metric): (u32, u32)) -> RouteMessage {
     let build = RouteMessageBuilder::<IpAddr>::new().table_id(table);
     with_destination(Prefix::host(address), build.output_interface(ifindex).priority(metric))

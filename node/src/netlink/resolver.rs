@@ -1,4 +1,4 @@
-//! Decides which on-link backends and clients the kernel resolves, and when: pure.
+//! Decides which on-link backends and clients the kernel should resolve, and when. This module does no I/O.
 //!
 //! XDP traffic bypasses the kernel, so the kernel neither resolves its destinations nor notices a stale MAC address.
 //! Backends are always tracked. Clients are tracked on request and within [`Limits`], because their addresses can be
@@ -8,29 +8,32 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::hops::{Neighbour, NeighbourKey};
 
-/// How often each neighbour is probed. All are probed together, so that one dump reads all results.
+/// The interval between probes of each neighbour. All neighbours are probed together, so that one netlink dump reads
+/// all results.
 const PROBE_MS: u64 = 5_000;
 
 /// How long a neighbour has to answer. By default the kernel sends three requests, one second apart.
 const ANSWER_TIMEOUT_MS: u64 = 4_000;
 
-/// Minimum interval between removals of clients. Each removal makes all sessions re-enter the fast lane.
+/// Minimum interval between removals of clients. A removal is expensive, because every session must then be added again
+/// to the fast lane (the XDP program's forwarding of established sessions).
 const CLEANUP_MS: u64 = 60_000;
 
-/// Resolutions and probes that may be started at once. One more is allowed each millisecond.
+/// The number of resolutions and probes that may be started in a burst. The allowance is refilled by one each
+/// millisecond.
 const BURST: u64 = 256;
 
 /// How many clients are tracked in each address family.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
-    /// All clients, pending ones included.
+    /// The maximum number of clients, including those that have not answered yet.
     pub clients: usize,
-    /// Clients that have not answered yet.
+    /// The maximum number of clients that have not answered yet.
     pub pending: usize,
 }
 
 impl Limits {
-    /// Limits that leave three quarters of a kernel neighbour table of this size to others.
+    /// Returns limits under which clients use at most a quarter of a kernel neighbour table of this size.
     pub fn for_table_size(entries: usize) -> Limits {
         let clients = (entries / 4).clamp(4, 1_024);
         Limits { clients, pending: (clients / 4).min(64) }
@@ -51,10 +54,10 @@ pub enum Action {
 #[derive(Clone, Copy, Debug)]
 struct Entry {
     backend: bool,
-    /// The last known MAC address. It outlives the kernel's entry, which may be evicted at any time.
+    /// The last known MAC address. The address is kept here because the kernel may evict its own entry at any time.
     mac: Option<[u8; 6]>,
     added_ms: u64,
-    /// Since when the kernel has had no MAC address.
+    /// The time since which the kernel has had no MAC address for this neighbour.
     missing_ms: Option<u64>,
     /// When the next action is due.
     due_ms: u64,
@@ -79,7 +82,7 @@ impl Entry {
 struct Usage {
     clients: usize,
     pending: usize,
-    /// Whether a request found no room since the last cleanup.
+    /// Whether a request was refused for lack of room since the last cleanup.
     overflowed: bool,
 }
 
@@ -102,7 +105,7 @@ fn family((_, ip): &NeighbourKey) -> usize {
 }
 
 impl Resolver {
-    /// Tracks nothing yet.
+    /// Creates a resolver that tracks no neighbours yet.
     pub fn new(limits: Limits) -> Resolver {
         Resolver {
             limits,
@@ -115,8 +118,8 @@ impl Resolver {
         }
     }
 
-    /// Sets the on-link backends. A former backend stays as a client if there is room, which spares the fast lane a
-    /// new generation of next hops.
+    /// Sets the on-link backends. A former backend stays tracked as a client if there is room, because removing its
+    /// next hop would invalidate the next hops that the XDP program uses.
     pub fn set_backends(&mut self, backends: &BTreeSet<NeighbourKey>, now_ms: u64) {
         self.entries.retain(|key, entry| {
             if !entry.backend || backends.contains(key) {
@@ -140,7 +143,7 @@ impl Resolver {
         self.recount();
     }
 
-    /// Starts to track a client if there is room. Otherwise its next packet repeats the request.
+    /// Starts to track a client if there is room. If there is no room, the client's next packet repeats the request.
     pub fn request(&mut self, key: NeighbourKey, now_ms: u64) {
         let usage = &mut self.usage[family(&key)];
         if self.entries.contains_key(&key) || usage.pending >= self.limits.pending {
@@ -226,8 +229,8 @@ impl Resolver {
         actions
     }
 
-    /// Removes clients that stopped answering, and the oldest eighth of a family that ran out of room. A removed
-    /// client that is still in use is requested again by its next packet.
+    /// Removes the clients that stopped answering. If an address family ran out of room, also removes the oldest eighth
+    /// of its clients. A removed client that is still active is tracked again after its next packet.
     fn clean_up(&mut self, now_ms: u64) {
         self.entries.retain(|_, entry| entry.backend || !entry.is_unreachable(now_ms));
         for (index, usage) in self.usage.iter_mut().enumerate() {

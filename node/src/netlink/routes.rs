@@ -1,4 +1,5 @@
-//! VIP and LIP routes on the guard's device, in the table that BIRD learns.
+//! Installs the routes that the director announces, for the VIPs and the local IPs (LIPs). The routes point to a TUN
+//! device and are in a kernel table that BIRD imports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -66,7 +67,7 @@ impl Announcements {
             .await?
             .into_iter()
             .filter(|r| r.entry.via.iter().any(|v| v.ifindex == ifindex))
-            // The kernel adds ff00::/8 and fe80::/64 of its own; host routes are ours.
+            // Keep only host routes, which are Holdfast's. The kernel itself adds ff00::/8 and fe80::/64 to the device.
             .filter(|r| {
                 r.entry.prefix == holdfast_schema::prefix::Prefix::host(r.entry.prefix.address())
             })

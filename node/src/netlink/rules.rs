@@ -1,9 +1,9 @@
-//! The routing rule and the blackhole routes that stop the kernel from handling VIP and LIP packets which the
-//! daemon did not take.
+//! Manages the routing rule and the blackhole routes that make the kernel drop the packets for VIPs and local IPs
+//! (LIPs) which the daemon did not take.
 //!
-//! They outlive the daemon, because they are needed when it is not running. The system installs the rule (deploy/, or
-//! `holdfastd --install-rules`), and the daemon does not become ready without it. The blackhole routes depend on the
-//! configuration, so the daemon maintains them itself.
+//! The rule and the routes outlive the daemon, because they are needed when it is not running. The system installs the
+//! rule (see deploy/, or `holdfastd --install-rules`), and the daemon does not become ready without the rule. The
+//! blackhole routes depend on the configuration, so the daemon maintains them itself.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -18,7 +18,7 @@ use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMe
 use super::cover::{cover, is_covered};
 use super::{KernelRoute, Netlink, NetlinkError, blackhole, errno, request_error};
 
-/// Priority of the main table's rule. Our rule must come before it, because the main table has a route for every
+/// Priority of the main table's rule. Holdfast's rule must come earlier, because the main table has a route for every
 /// destination.
 const MAIN_TABLE_RULE: u32 = 32_766;
 
@@ -28,7 +28,7 @@ const HOLDFAST_PROTOCOL: RouteProtocol = RouteProtocol::Other(72);
 /// The location of the rule and the blackhole routes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Rules {
-    /// The data interfaces: each has a rule.
+    /// The interfaces on which the director forwards traffic. Each interface needs its own rule.
     pub interfaces: Vec<String>,
     /// The table with the blackholes.
     pub table: u32,
@@ -177,8 +177,8 @@ impl Rules {
         Ok(())
     }
 
-    /// Adds missing blackhole routes, then removes unneeded ones that are either ours or host routes. Other, wider
-    /// blackhole routes are left alone, because an operator added them on purpose.
+    /// Adds missing blackhole routes, then removes the unneeded ones that Holdfast installed or that are host routes.
+    /// Any other blackhole route is left alone, because an operator added it on purpose.
     pub async fn sync_blackholes(
         &self,
         netlink: &Netlink,

@@ -24,10 +24,11 @@ const POLL: Duration = Duration::from_millis(20);
 /// The kernel's default size of a neighbour table. Only the initial network namespace shows the actual size.
 const DEFAULT_TABLE_SIZE: usize = 1_024;
 
-/// Changes come in bursts: one dump for all that happen within this time.
+/// The time for which changes are collected before the kernel's state is read, because changes come in bursts.
 const SETTLE: Duration = Duration::from_millis(5);
 
-/// Everything is read again this often even if nothing was reported: notifications can be lost.
+/// The interval at which the kernel's whole state is read even without a notification, because notifications can be
+/// lost.
 const REFRESH: Duration = Duration::from_secs(2);
 
 /// The pause after the kernel's state could not be read.
@@ -176,7 +177,7 @@ fn neighbour_table_size() -> usize {
     ["ipv4", "ipv6"].into_iter().filter_map(size).min().unwrap_or(DEFAULT_TABLE_SIZE)
 }
 
-/// What has to be read again. Each variant includes the ones before it.
+/// The part of the kernel's state that has to be read again. Each variant includes the variants before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Change {
     Nothing,
@@ -197,10 +198,10 @@ impl Change {
 struct Watcher {
     netlink: Netlink,
     interfaces: Vec<String>,
-    /// One for each interface; empty until they have been read.
+    /// The state of each interface in `interfaces`. Empty until the interfaces have been read.
     links: Vec<Link>,
     routes: Routes,
-    /// When everything is read again.
+    /// The time of the next full read of the kernel's state.
     refresh: Instant,
     last_macs: BTreeMap<NeighbourKey, [u8; 6]>,
     resolver: Resolver,

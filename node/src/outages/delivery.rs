@@ -1,9 +1,12 @@
-//! Decides which probes to send through the routers, and what their loss means. Pure.
+//! Decides which ICMP probes to send through the routers, and what their loss means. The probes verify that the routers
+//! deliver packets for the VIPs and the local IPs (LIPs, the source addresses of packets to backends). Probes are sent
+//! once a second, in *rounds*. This module does no I/O.
 //!
 //! A lost probe alone proves nothing, because the network may filter ICMP. So every conclusion needs a *control*: a
 //! similar probe that was answered in the same round. Real traffic for an address also overrules its lost probes.
 //!
-//! A rate limit drops the end of a round. So a control counts only if it was sent after the lost probe.
+//! A router's rate limit drops the last probes of a round. A control therefore counts only if it was sent after the
+//! lost probe.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,19 +17,21 @@ use super::list;
 use super::packet::Echo;
 use super::report::Finding;
 
-/// Addresses that get their regular probe in one round: 1,000 VIPs take five rounds.
+/// The maximum number of addresses that get their regular probe in one round. Probing 1,000 VIPs takes five rounds.
 const SWEEP: usize = 200;
 
-/// Addresses with a lost probe that are probed again in every round.
+/// The maximum number of addresses that are probed again in a round because their last probe was lost.
 const RETRIES: usize = 50;
 
-/// Consecutive losses that make an outage. A new route reaches the routers sooner.
+/// The number of consecutive lost probes that count as an outage. A new route reaches the routers in less time.
 const LOSSES: u32 = 6;
 
-/// After this many losses, observed traffic is newer than the first loss.
+/// Real traffic overrules lost probes only after this many losses. Traffic that is observed earlier may predate the
+/// first loss.
 const LOSSES_BEFORE_TRAFFIC: u32 = 4;
 
-/// Further losses before a filter is reported. When an outage ends, traffic arrives before the next probe.
+/// The number of probes that must be lost after real traffic has arrived before an ICMP filter is reported. At the end
+/// of an outage, traffic arrives before the next probe does, and that must not cause a warning.
 const LOSSES_AFTER_TRAFFIC: u32 = 2;
 
 /// The MTU that clients and backends usually have.
@@ -67,7 +72,7 @@ pub enum Test {
 pub struct Probe {
     /// What it tests.
     pub test: Test,
-    /// The router that it is sent to.
+    /// The router that the probe is sent to.
     pub router: Router,
 }
 
@@ -83,13 +88,14 @@ impl Probe {
         }
     }
 
-    /// Whether a received message with this probe's token answers it. A probe to the own address returns unchanged.
+    /// Whether a received message with this probe's token counts as the answer. A probe to the director's own address
+    /// comes back unchanged rather than as an echo reply.
     pub fn accepts(&self, is_reply: bool) -> bool {
         is_reply || self.echo().dst == self.router.source
     }
 }
 
-/// What there is to probe.
+/// The routers and addresses to probe.
 #[derive(Clone, Debug, Default)]
 pub struct Targets {
     /// The routers.
@@ -116,11 +122,11 @@ pub struct Traffic {
 #[derive(Clone, Copy, Debug, Default)]
 struct Address {
     losses: u32,
-    /// Selects the router for the next probe; it changes after a loss.
+    /// The index of the router for the next probe. The index advances after a loss.
     router: usize,
     /// The last round with an answer.
     answered: usize,
-    /// Traffic arrived while probes were lost.
+    /// Set if real traffic arrived while probes were lost, which indicates an ICMP filter.
     filtered: Option<Filtered>,
 }
 
@@ -132,7 +138,8 @@ struct Filtered {
     traffic: usize,
 }
 
-/// A number of rounds as an age. The steps are coarse, so that the directors' warnings merge.
+/// Describes a number of rounds as an age. The steps are coarse, so that different directors produce the same warning
+/// text, which is then shown only once.
 fn age(rounds: usize) -> &'static str {
     match rounds {
         0..10 => "less than 10 s ago",
@@ -147,7 +154,7 @@ fn age(rounds: usize) -> &'static str {
 #[derive(Debug, Default)]
 pub struct Delivery {
     round: usize,
-    /// The sweep continues after this address.
+    /// The last address that got its regular probe. The next round continues after this address.
     swept: Option<IpAddr>,
     addresses: BTreeMap<IpAddr, Address>,
     /// For each family, the consecutive rounds in which probes and their controls were lost.
@@ -158,12 +165,12 @@ pub struct Delivery {
     length_losses: BTreeMap<Router, u32>,
 }
 
-/// Index 0 is IPv4, index 1 is IPv6.
+/// Returns the index of an address's family: 0 for IPv4, 1 for IPv6.
 pub fn family(address: IpAddr) -> usize {
     usize::from(address.is_ipv6())
 }
 
-/// The `turn`th address of a family, cyclically.
+/// Selects the address at position `turn` among the addresses of one family, wrapping around at the end.
 fn pick(addresses: &[IpAddr], family_index: usize, turn: usize) -> Option<IpAddr> {
     let all = || addresses.iter().copied().filter(|address| family(*address) == family_index);
     all().nth(turn.checked_rem(all().count())?)
@@ -190,7 +197,8 @@ impl Delivery {
         let sweep: Vec<_> = after.into_iter().chain(before).take(SWEEP).collect();
         self.swept = sweep.last().map(|(address, _)| **address);
         let due: BTreeMap<_, _> = retries.into_iter().take(RETRIES).chain(sweep).collect();
-        // Suspects go first and answered addresses last, so a rate limit affects other addresses in each round.
+        // Addresses with lost probes go first and recently answered addresses last, so that a rate limit affects
+        // different addresses in each round.
         let mut due = Vec::from_iter(due);
         due.sort_by_key(|(_, state)| (state.filtered.is_some(), state.losses == 0, state.answered));
 
@@ -219,14 +227,14 @@ impl Delivery {
         probes
     }
 
-    /// Takes the result of a round: each probe in the planned order, and whether it was answered.
+    /// Records the results of a round. `results` has each probe in the planned order, and whether it was answered.
     pub fn record(&mut self, targets: &Targets, results: &[(Probe, bool)], traffic: &Traffic) {
         for family_index in 0..2 {
             let results =
                 results.iter().filter(|(probe, _)| family(probe.router.gateway) == family_index);
             self.record_addresses(family_index, targets, &results.collect::<Vec<_>>(), traffic);
         }
-        // Both tests are pairs of the probe itself and a control.
+        // The `Source` and `Length` tests each send a pair of probes: the actual probe, then its control.
         let losses = |before: &BTreeMap<Router, u32>, is_of_pair: fn(&Test) -> bool| {
             let pairs: Vec<_> = results.iter().filter(|(p, _)| is_of_pair(&p.test)).collect();
             let lost = pairs.chunks_exact(2).filter(|pair| !pair[0].1 && pair[1].1);
@@ -269,7 +277,8 @@ impl Delivery {
         } else {
             0
         };
-        // Replies are not counted by LIP. They overrule the probes only if no LIP that could have received them answers.
+        // Backend replies are not counted per LIP. They overrule lost probes only if the probes to all LIPs of the
+        // family are being lost, because the replies could otherwise have gone to a LIP that works.
         let mut lips = targets.lips.iter().filter(|lip| family(**lip) == family_index);
         let replies = traffic.replies[family_index]
             && lips.all(|lip| self.addresses.get(lip).is_some_and(|state| state.losses > 0));
@@ -336,7 +345,7 @@ impl Delivery {
         findings
     }
 
-    /// What cannot be verified because ICMP is filtered.
+    /// Returns warnings about addresses whose delivery cannot be verified because ICMP is filtered.
     pub fn warnings(&self) -> Vec<String> {
         let unverified_rounds =
             ["IPv4", "IPv6"].into_iter().zip(self.unverified_rounds).filter(|(_, n)| *n >= LOSSES);

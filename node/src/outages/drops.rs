@@ -1,4 +1,5 @@
-//! Finds the leading drop reason, and decides whether it is an outage.
+//! Finds the most frequent reason for dropped packets, and decides whether the drops amount to an outage. The counters
+//! are sampled once a second, and each sample is one *round*.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,17 +9,19 @@ use holdfast_schema::admin::{LeadingDrop, OutageKind};
 
 use super::report::Finding;
 
-/// The rounds that are considered.
+/// The number of recent rounds that are evaluated, called the window.
 const WINDOW: usize = 10;
 
-/// An outage drops packets in this many rounds of the window. A takeover does so in one or two.
+/// Drops count as an outage only if they occur in at least this many rounds of the window. When a director takes over
+/// another director's traffic, it drops packets in only one or two rounds.
 const ROUNDS: usize = 4;
 
-/// The drops in the window that a reason in [`HARMFUL`] needs.
+/// The minimum number of drops in the window for a reason in [`HARMFUL`] to count as an outage.
 const NOISE: u64 = 100;
 
-/// The drops in a round that make a flood. Any sender can cause the reasons that are in neither [`FAULTS`] nor
-/// [`HARMFUL`], without harm to clients, and scanners do so on every idle director.
+/// The minimum number of drops in a round that count as a flood. This threshold applies to the reasons that are in
+/// neither [`FAULTS`] nor [`HARMFUL`]. Any sender can cause such drops without harming clients, and scanners do so on
+/// every idle director.
 const FLOOD: u64 = 1_000;
 
 /// Reasons that point to a fault of the director or its network even when they are rare, with their remedies.
@@ -39,7 +42,7 @@ const FAULTS: [(&str, &str); 8] = [
     ("xdp_vlan", "deliver VIP and LIP traffic untagged"),
 ];
 
-/// Reasons that cost clients' packets but also occur briefly in normal operation, with their remedies.
+/// Reasons that mean the loss of clients' packets but also occur briefly in normal operation, with their remedies.
 const HARMFUL: [(&[&str], &str); 5] = [
     (
         &["no_backend"],
@@ -70,10 +73,11 @@ const HARMFUL: [(&[&str], &str); 5] = [
     ),
 ];
 
-/// The counters of one moment.
+/// A snapshot of the packet counters.
 #[derive(Clone, Debug, Default)]
 pub struct Sample {
-    /// Packets for VIPs and LIPs, without answered echo requests.
+    /// The number of packets received for VIPs and local IPs (LIPs), excluding echo requests that the director
+    /// answered.
     pub packets: u64,
     /// Dropped packets by reason.
     pub dropped: BTreeMap<&'static str, u64>,
@@ -83,16 +87,16 @@ impl Sample {
     /// Reads the forwarder's counters.
     pub fn from_counters(counted: &CounterSnapshot) -> Sample {
         let core = &counted.packets;
-        // These two count replies that the director requested and consumed.
+        // These two reasons are not real drops: they count replies that the director requested and consumed.
         let consumed = [DropReason::ReachAnswer, DropReason::EndAtRest];
         let reasons = DropReason::ALL.iter().filter(|reason| !consumed.contains(reason));
         let mut dropped: BTreeMap<_, _> = reasons.map(|r| (r.label(), core.dropped(*r))).collect();
         let mut packets = core.count(Count::ReceivedPackets);
         for (reason, count) in crate::metrics::collect::dropped_outside_the_core(counted) {
             match reason {
-                // Counts failed attempts; the packets are in `xsk_rx_dropped`.
+                // This reason counts failed attempts, not packets. The packets are counted in `xsk_rx_dropped`.
                 "xsk_fill_ring_empty" => continue,
-                // The fast lane has counted these packets as received.
+                // The XDP program has already counted these packets as received.
                 "xdp_unsent" => {}
                 _ => packets += count,
             }
@@ -112,7 +116,7 @@ impl Sample {
 pub struct Drops(VecDeque<Sample>);
 
 impl Drops {
-    /// Takes the sample of a round.
+    /// Records the sample of one round.
     pub fn record(&mut self, sample: Sample) {
         self.0.push_back(sample);
         if self.0.len() > WINDOW + 1 {
@@ -133,7 +137,7 @@ impl Drops {
         })
     }
 
-    /// The outage, if the leading reason persistently accounts for most packets.
+    /// Returns an outage if most packets are persistently dropped for the most frequent reason.
     pub fn finding(&self) -> Option<Finding> {
         let LeadingDrop { reason, packets, of_packets, .. } = self.leading()?;
         let fault = FAULTS.iter().find(|(fault, _)| *fault == reason);
@@ -167,7 +171,8 @@ impl Drops {
 mod tests {
     use super::*;
 
-    /// The state after rounds with these numbers of packets and of drops among them.
+    /// Returns the state after a series of rounds. Each item is a round's number of packets and how many of them were
+    /// dropped.
     fn after(reason: &'static str, rounds: &[(u64, u64)]) -> Drops {
         let (mut drops, mut sample) = (Drops::default(), Sample::default());
         drops.record(sample.clone());

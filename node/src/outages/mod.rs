@@ -4,8 +4,8 @@
 //! [merges](report::merge) the reports into the outages of the cluster. All delays count rounds, not time, so a director
 //! that was stalled draws no conclusion from the pause.
 //!
-//! The cores are [`delivery`], [`drops`], [`redirects`], [`sessions`], [`unanswered`] and [`report`]. [`packet`] encodes
-//! probes, `socket` sends them, and [`watch`] is the thread that runs the rounds.
+//! [`delivery`], [`drops`], [`redirects`], [`sessions`], [`unanswered`] and [`report`] make the decisions and do no
+//! I/O. [`packet`] encodes probes, `socket` sends them, and [`watch`] is the thread that runs the rounds.
 
 pub mod delivery;
 pub mod drops;

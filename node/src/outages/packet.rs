@@ -1,4 +1,5 @@
-//! Encodes probes as Ethernet frames and recognizes what returns. Pure.
+//! Encodes the ICMP probes that test delivery through the routers as Ethernet frames, and parses the frames that come
+//! back. Each probe carries a *token*, a number that identifies it in the reply. This module does no I/O.
 
 use std::net::IpAddr;
 
@@ -11,7 +12,7 @@ use holdfast_schema::flow::Addr;
 pub const ICMP_V6: u8 = 58;
 /// The type of a redirect in ICMP and in ICMPv6.
 pub const REDIRECT: [u8; 2] = [5, 137];
-/// Where a frame has its protocol number: IPv4, IPv6.
+/// The offset of the IP protocol number in a frame, for IPv4 and for IPv6.
 pub const PROTOCOL_OFFSETS: [usize; 2] = [ethernet::HEADER_LEN + 9, ethernet::HEADER_LEN + 6];
 const FRAGMENT_V6: u8 = 44;
 const FRAGMENT_HEADER_LEN: usize = 8;
@@ -26,18 +27,18 @@ pub const ICMP_OFFSETS: [usize; 3] = [
 /// An ICMP echo message whose data is [`DELIVERY_PROBE_MAGIC`] and a token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Echo {
-    /// Its source address.
+    /// The source address.
     pub src: IpAddr,
-    /// Its destination, of the same family.
+    /// The destination address, which has the same family as the source.
     pub dst: IpAddr,
-    /// Whether it is an echo reply, which no host answers.
+    /// Whether the message is an echo reply. Hosts do not respond to echo replies.
     pub is_reply: bool,
-    /// Pads the IP packet to this length and sends it in fragments. None: one small packet.
+    /// If set, the IP packet is padded to this length and sent in fragments. With `None`, one small packet is sent.
     pub padded_to: Option<u16>,
 }
 
 impl Echo {
-    /// The frames that carry it from `src_mac` to `dst_mac` over a link with this MTU.
+    /// Builds the frames that carry this message from `src_mac` to `dst_mac` over a link with this MTU.
     pub fn frames(&self, token: u64, src_mac: [u8; 6], dst_mac: [u8; 6], mtu: u16) -> Vec<Vec<u8>> {
         let (src, dst, v4) = (Addr::from(self.src), Addr::from(self.dst), self.dst.is_ipv4());
         let (message, header_len) = (self.message(token), header_len_of(&dst));
@@ -52,7 +53,7 @@ impl Echo {
         if self.padded_to.is_none() {
             return vec![frame(protocol, &message)];
         }
-        // At least two fragments, also if the packet fits the link.
+        // Always send at least two fragments, even if the packet fits the link.
         let room = usize::from(mtu).saturating_sub(header_len + FRAGMENT_HEADER_LEN);
         let size = (room.min(message.len() - 1) & !7).max(8);
         let fragment = |(index, data): (usize, &[u8])| {
@@ -112,9 +113,9 @@ fn is_ipv6(frame: &[u8]) -> bool {
 /// A received ICMP or ICMPv6 redirect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Redirect {
-    /// The MAC address that it was sent to.
+    /// The MAC address that the redirect was sent to.
     pub to_mac: [u8; 6],
-    /// The address for which it names another next hop.
+    /// The destination for which the redirect gives a different next hop.
     pub destination: IpAddr,
 }
 
@@ -137,7 +138,8 @@ pub fn redirect(frame: &[u8]) -> Option<Redirect> {
 
 /// The token in a received frame, and whether the message is an echo reply.
 pub fn token(frame: &[u8]) -> Option<(u64, bool)> {
-    // An IPv4 error quotes the probe at the offset of an IPv6 fragment, and is not an answer.
+    // Check only the offsets of the frame's own family. An ICMPv4 error quotes the probe at the offset that is used for
+    // IPv6 fragments, and must not be mistaken for an answer.
     let offsets = if is_ipv6(frame) { &ICMP_OFFSETS[1..] } else { &ICMP_OFFSETS[..1] };
     offsets.iter().find_map(|&offset| {
         let (header, data) = frame.get(offset..)?.split_at_checked(icmp::HEADER_LEN)?;

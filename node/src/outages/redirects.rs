@@ -1,15 +1,16 @@
-//! Remembers ICMP redirects for VIPs and LIPs. Pure.
+//! Records ICMP redirects for VIPs and local IPs (LIPs), and warns about them. A round is one run of the outage checks,
+//! which happens once a second. This module does no I/O.
 //!
-//! A router that redirects a director's probes also redirects clients and backends in that subnet. They then send to one
-//! director for minutes, whatever the routes are.
+//! A router that redirects a director's probes also redirects clients and backends in that subnet. Those hosts then
+//! send to one director for minutes, regardless of the routes.
 
 use std::collections::BTreeMap;
 
 use super::delivery::Targets;
 use super::packet::Redirect;
 
-/// The rounds for which a redirect is reported. Linux sends a host nine redirects and no more while that host ignores
-/// them, as probes do. So their absence does not prove a repair.
+/// The number of rounds for which a redirect is reported. Linux stops after nine redirects to a host that ignores them,
+/// and the director's probes do ignore them. The absence of further redirects therefore does not prove a repair.
 const REPORT_ROUNDS: u32 = 3_600;
 
 /// For each data interface, the rounds since its last redirect.
@@ -17,7 +18,7 @@ const REPORT_ROUNDS: u32 = 3_600;
 pub struct Redirects(BTreeMap<String, u32>);
 
 impl Redirects {
-    /// Takes the redirects that were received in a round.
+    /// Records the redirects that were received in one round.
     pub fn record(&mut self, targets: &Targets, received: &[Redirect]) {
         self.0.retain(|_, rounds| {
             *rounds += 1;

@@ -1,4 +1,5 @@
-//! What each director reports about itself, and the outages of the cluster that follow from all reports. Pure.
+//! Defines the outage report that each director broadcasts about itself, and merges all reports into the cluster's
+//! outages. A director produces one report in each *round*, once a second. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,17 +13,18 @@ use serde::{Deserialize, Serialize};
 use super::list;
 use super::unanswered::{self, Pair, Suspect};
 
-/// The rounds before a new MTU is compared, so that an operator can change all directors.
+/// The number of rounds before a changed MTU is compared with the other directors' MTUs. The delay gives an operator
+/// time to change all directors.
 const MTU_ROUNDS: u32 = 5;
 
 /// An outage that one director has found by itself.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Finding {
-    /// An [`OutageKind`]'s label. It is text because a later release may have more kinds.
+    /// An [`OutageKind`]'s label. This is a string because a later software release may have more kinds.
     pub kind: String,
     /// The cause, without the director's name.
     pub message: String,
-    /// What to do.
+    /// What the operator should do.
     pub remedy: String,
 }
 
@@ -33,23 +35,24 @@ impl Finding {
     }
 }
 
-/// One director's result of a round. Older releases neither send nor read it.
+/// One director's results for one round. Older software releases neither send nor read this report.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Report {
-    /// Its own findings.
+    /// The outages that the director has found by itself.
     pub findings: Vec<Finding>,
-    /// What it cannot verify.
+    /// Warnings about conditions that the director cannot verify.
     pub warnings: Vec<String>,
-    /// The smallest MTU of its data interfaces. None: it is not in service.
+    /// The smallest MTU of the director's data interfaces, or `None` if the director is not in service.
     pub mtu: Option<u32>,
     /// The MTU has just changed and is not compared yet.
     pub mtu_is_new: bool,
-    /// VIPs for which it has forwarded a client's packet in this round.
+    /// The VIPs for which the director has forwarded a client's packet in this round.
     pub receiving: BTreeSet<IpAddr>,
-    /// Pairs whose new connections get no answer on it.
+    /// The listener-backend pairs whose new connections get no answer on this director.
     pub suspects: Vec<Suspect>,
-    /// Other directors' suspects for which it has forwarded an answer, and how many rounds ago.
+    /// The pairs that other directors suspect but for which this director has forwarded a backend's answer, each with
+    /// the number of rounds since that answer.
     pub answered: BTreeSet<(Pair, u32)>,
 }
 
@@ -61,7 +64,7 @@ pub struct MtuAge {
 }
 
 impl MtuAge {
-    /// Takes the MTU of a round and returns whether it is new.
+    /// Records the MTU in this round, and returns whether it changed too recently to be compared.
     pub fn record(&mut self, mtu: Option<u32>) -> bool {
         let rounds = if mtu == self.mtu { self.rounds.saturating_add(1) } else { 0 };
         *self = MtuAge { mtu, rounds };
@@ -69,18 +72,18 @@ impl MtuAge {
     }
 }
 
-/// The view of the whole cluster.
+/// The result of merging the reports of all directors.
 #[derive(Clone, Debug, Default)]
 pub struct Merged {
     /// The outages, causes before their consequences.
     pub outages: Vec<Outage>,
-    /// What cannot be verified.
+    /// Warnings about conditions that the directors cannot verify.
     pub warnings: Vec<String>,
     /// Listeners whose connections get no answer.
     pub unanswered: BTreeSet<ListenerId>,
 }
 
-/// Merges the reports of the named directors. What several directors report alike appears once.
+/// Merges the reports of the named directors. Identical findings of several directors appear only once.
 pub fn merge(cluster: &ClusterState, reports: &[(&str, &Report)]) -> Merged {
     let mut findings: BTreeMap<&Finding, Vec<&str>> = BTreeMap::new();
     let mut warnings: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
@@ -133,12 +136,13 @@ fn outage<'n>(finding: Finding, names: impl IntoIterator<Item = &'n str>) -> Out
     }
 }
 
-/// Findings contain text from BIRD and from other directors. It must not control a terminal.
+/// Replaces control characters with spaces. Findings contain text from BIRD and from other directors, which must not be
+/// able to send escape sequences to a terminal.
 fn printable(text: &str) -> String {
     text.replace(char::is_control, " ")
 }
 
-/// One finding for a listener, however many of its backends are silent: they usually have one cause.
+/// Builds a single finding for all unresponsive backends of a listener, because they usually have the same cause.
 fn unanswered_finding(
     cluster: &ClusterState,
     listener: &Listener,
@@ -159,7 +163,7 @@ fn unanswered_finding(
     };
     let (health, running) = match group.spec.health.check {
         HealthCheck::None => (", and the group has no health check", "the backends run, that "),
-        // Slow checks may be failing already without having reached `fall`.
+        // A slow health check may already be failing without having reached `fall` consecutive failures.
         _ if silent.len() == 1 => {
             (", which is still counted as healthy", "the backends run, that ")
         }

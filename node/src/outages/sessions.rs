@@ -1,4 +1,5 @@
-//! Finds BGP and BFD sessions that stay down. Pure.
+//! Finds BGP and BFD sessions that stay down. A round is one run of the outage checks, which happens once a second.
+//! This module does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +8,8 @@ use holdfast_schema::admin::OutageKind;
 use super::report::Finding;
 use crate::bird::{BirdError, Exported};
 
-/// A session may be down for fewer rounds than this: it needs a few seconds after BIRD's start.
+/// A session is reported once it has been down for this many rounds. Sessions need a few seconds to come up after BIRD
+/// starts.
 const ROUNDS: u32 = 6;
 
 /// The sessions that are down, by name.
@@ -18,12 +20,13 @@ pub struct Sessions(BTreeMap<String, Down>);
 struct Down {
     rounds: u32,
     finding: Finding,
-    /// Whether the finding quotes an error of the BGP protocol. The socket errors of later attempts do not replace it.
+    /// Whether the finding quotes a BGP protocol error. Such a finding is kept even if later attempts fail with less
+    /// informative socket errors.
     specific: bool,
 }
 
 impl Sessions {
-    /// Takes BIRD's state in this round.
+    /// Records BIRD's state in this round.
     pub fn record(&mut self, bird: &Result<Exported, BirdError>) {
         let mut before = std::mem::take(&mut self.0);
         for (name, finding, specific) in down(bird) {
@@ -37,7 +40,7 @@ impl Sessions {
         }
     }
 
-    /// The sessions that have been down for long enough.
+    /// Returns a finding for each session that has been down for long enough to be reported.
     pub fn findings(&self) -> Vec<Finding> {
         self.0.values().filter(|down| down.rounds >= ROUNDS).map(|d| d.finding.clone()).collect()
     }
@@ -68,7 +71,7 @@ fn down(bird: &Result<Exported, BirdError>) -> Vec<(String, Finding, bool)> {
         );
         (format!("bgp {name}"), finding, info.contains("Received:") || info.contains("BGP Error:"))
     });
-    // BFD goes down with the BGP session to the same router.
+    // Skip a BFD session if the BGP session to the same router is down, because BFD then goes down as a consequence.
     let bfd = bird.bfd.iter().filter(|session| {
         !session.is_up() && bird.down.iter().all(|bgp| bgp.neighbor != Some(session.neighbor))
     });

@@ -1,7 +1,8 @@
-//! Sends probes to the routers and receives what returns.
+//! Sends ICMP probes to the routers and receives the frames that come back.
 //!
-//! Probes use packet sockets. The kernel's routes would not do: a router in the directors' subnet redirects them to
-//! another director, and later probes would bypass the router.
+//! Probes are sent through packet sockets, which bypass the kernel's routes. With ordinary sockets, a router in the
+//! directors' subnet would redirect the probes to another director, and later probes would no longer pass through the
+//! router.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
@@ -20,25 +21,27 @@ use super::delivery::{Probe, Router};
 use super::packet::{self, ICMP_OFFSETS, ICMP_V6, PROTOCOL_OFFSETS, REDIRECT, Redirect};
 use crate::netlink::watch::Network;
 
-/// Probes that are sent together. Their replies fit the receive buffer.
+/// The number of probes that are sent without a pause. The replies to one burst fit into the receive buffer.
 const BURST: usize = 25;
 
 /// The pause after a burst.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Routers of one family that probes go through.
+/// The maximum number of routers that are probed in each address family.
 const MAX_ROUTERS: usize = 4;
 
-/// Bytes of a frame that are received: enough for the token, and for a redirect's destination.
+/// The number of bytes that are received of each frame. This covers a probe's identifying token and a redirect's
+/// destination.
 const SNAP_LEN: usize = 128;
 
-/// One packet socket for each family.
+/// Sends and receives probes, with one packet socket for each address family.
 pub struct Prober {
     sockets: [Socket; 2],
     links: BTreeMap<String, LinkAddr>,
 }
 
-/// Accepts only redirects and frames that have the probes' mark, so that other traffic cannot fill the receive buffer.
+/// Builds a socket filter that accepts only redirects and frames with the probes' magic number, so that other traffic
+/// cannot fill the receive buffer.
 fn filter(ether_type: u16) -> Vec<SockFilter> {
     const LOAD_BYTE: u16 = (libc::BPF_LD | libc::BPF_B | libc::BPF_ABS) as u16;
     const LOAD: u16 = (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS) as u16;
@@ -58,7 +61,8 @@ fn filter(ether_type: u16) -> Vec<SockFilter> {
         ]
     };
     let family_index = usize::from(ether_type == ethernet::TYPE_IPV6);
-    // This comes first, because a load beyond the end of a frame rejects the frame.
+    // Test for redirects first. The other tests load from larger offsets, and a load beyond the end of a frame rejects
+    // the frame.
     let redirects = [
         SockFilter::new(LOAD_BYTE, 0, 0, PROTOCOL_OFFSETS[family_index] as u32),
         SockFilter::new(EQUALS, 0, 3, [ipv4::PROTOCOL_ICMP, ICMP_V6][family_index].into()),
@@ -75,7 +79,7 @@ fn ip_of(address: &SockaddrStorage) -> Option<IpAddr> {
     v4.or_else(|| address.as_sockaddr_in6().map(|address| address.ip().into()))
 }
 
-/// The number of leading bits in which two addresses agree. None: they are of different families.
+/// The number of leading bits in which two addresses agree, or `None` if they are of different families.
 fn common_bits(a: IpAddr, b: IpAddr) -> Option<u32> {
     match (a, b) {
         (IpAddr::V4(a), IpAddr::V4(b)) => Some((a.to_bits() ^ b.to_bits()).leading_zeros()),
@@ -97,7 +101,8 @@ impl Prober {
         Ok(Prober { sockets, links: BTreeMap::new() })
     }
 
-    /// The resolved gateways on the data interfaces, those of the shortest routes first.
+    /// Lists the resolved gateways on the data interfaces, ordered by the prefix length of their routes, shortest
+    /// first.
     pub fn routers(&mut self, network: &Network) -> io::Result<Vec<Router>> {
         let mut addresses = Vec::new();
         self.links.clear();
@@ -142,8 +147,8 @@ impl Prober {
         Ok(routers)
     }
 
-    /// Sends the probes, waits until `deadline`, and returns the indexes of those that were answered, and the
-    /// redirects that were received.
+    /// Sends the probes and waits until `deadline`. Returns the indexes of the answered probes, and the redirects that
+    /// were received.
     pub fn exchange(
         &self,
         probes: &[Probe],
@@ -177,7 +182,8 @@ impl Prober {
         (answered, redirects)
     }
 
-    /// A probe that cannot be sent counts as lost, and so do its controls.
+    /// Sends one probe. A probe that cannot be sent counts as lost. This causes no false outage, because the control
+    /// probes that it is compared with are then lost too.
     fn send(&self, probe: &Probe, token: u64) {
         let Router { interface, own_mac, mac, mtu, .. } = &probe.router;
         let Some(link) = self.links.get(interface) else { return };

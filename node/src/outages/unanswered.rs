@@ -1,33 +1,34 @@
-//! Finds backends that pass their health checks but do not answer clients. Pure.
+//! Finds backends that pass their health checks but do not answer clients. A round is one run of the outage checks,
+//! which happens once a second. This module does no I/O.
 //!
-//! Health checks come from a director's own address, and answers to clients take another route. A TCP backend answers
-//! every SYN, also those of a flood, so new connections without a single packet in return are suspect. UDP is not
-//! evaluated, because many UDP services never answer.
+//! Health checks come from a director's own address, whereas answers to clients take another route. A TCP backend
+//! answers every SYN, even during a flood. A listener-backend pair whose new connections get no packet in return
+//! therefore becomes a [`Suspect`]. UDP is not evaluated, because many UDP services never answer.
 //!
-//! With `dnat` an answer may pass any director. So a director publishes its [`Suspect`]s, and the others report when
-//! they last forwarded an answer for each. A recent answer refutes the suspect.
+//! With `dnat`, an answer may pass through any director. Each director therefore publishes its suspects, and the other
+//! directors report when they last forwarded an answer for each suspect. A recent answer refutes the suspect.
 
 use std::collections::{BTreeMap, HashMap};
 
 use holdfast_schema::cluster::{BackendId, ListenerId};
 use serde::{Deserialize, Serialize};
 
-/// A backend as one listener uses it.
+/// A listener and one of its backends.
 pub type Pair = (ListenerId, BackendId);
 
-/// The most suspects of one director.
+/// The maximum number of suspects that one director tracks.
 const MAX_SUSPECTS: usize = 256;
 
-/// Rounds that a refutation may need.
+/// The number of rounds that other directors get to refute a suspect.
 const REFUTATION_ROUNDS: u32 = 3;
 
-/// Unanswered attempts through a listener, on all directors together, that make an outage.
+/// The minimum number of unanswered attempts through a listener, summed over all directors, that count as an outage.
 const MIN_ATTEMPTS: u64 = 3;
 
 /// A suspect is forgotten after this many rounds without an attempt.
 const EXPIRY_ROUNDS: u32 = 20;
 
-/// What this director has counted for a pair since its start.
+/// This director's totals for one pair since the daemon started.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Counts {
     /// Sessions opened.
@@ -41,8 +42,8 @@ pub struct Counts {
 /// How a pair is evaluated.
 #[derive(Clone, Copy, Debug)]
 pub struct Rule {
-    /// Whether answers may pass other directors. Then only new connections are attempts; otherwise retransmissions are
-    /// attempts too.
+    /// Whether answers may pass through other directors. If so, only new connections count as attempts. If not,
+    /// retransmissions count too.
     pub shared: bool,
     /// Rounds to wait, so that the health check can find a dead backend first.
     pub grace_rounds: u32,
@@ -61,7 +62,7 @@ pub struct Suspect {
     pub overdue: bool,
 }
 
-/// The state of one director.
+/// Tracks the suspects of one director.
 #[derive(Debug, Default)]
 pub struct Tracker {
     round: u32,
@@ -73,8 +74,9 @@ pub struct Tracker {
 }
 
 impl Tracker {
-    /// Takes the counts of a round and returns what was added since the round before. `rule` gives none for pairs that
-    /// are not evaluated now. `remote_answer_ages` has the rounds since the last answer on another director.
+    /// Records the totals of one round and returns their increase since the previous round. `rule` returns `None` for
+    /// pairs that are not evaluated now. `remote_answer_ages` has the number of rounds since another director last
+    /// forwarded an answer.
     pub fn record(
         &mut self,
         counts: HashMap<Pair, Counts>,
@@ -106,7 +108,7 @@ impl Tracker {
                 }
                 None => continue,
             };
-            // The rounds of two directors are not aligned.
+            // Allow one extra round, because the rounds of different directors are not aligned.
             if rule.shared
                 && remote_answer_ages.get(pair).is_some_and(|age| *age <= suspect.rounds + 1)
             {
@@ -136,7 +138,7 @@ impl Tracker {
     }
 }
 
-/// Of the suspects of one listener on all directors, those that make an outage.
+/// Takes all directors' suspects for one listener, and returns the suspects that amount to an outage.
 pub fn confirmed<T>(mut suspects: Vec<(T, &Suspect)>) -> Vec<(T, &Suspect)> {
     suspects.retain(|(_, suspect)| suspect.rounds >= REFUTATION_ROUNDS);
     let attempts = suspects.iter().fold(0u64, |sum, (_, s)| sum.saturating_add(s.attempts));
@@ -154,7 +156,8 @@ mod tests {
     const FULL_NAT: Option<Rule> = Some(Rule { shared: false, grace_rounds: 5 });
     const DNAT: Option<Rule> = Some(Rule { shared: true, grace_rounds: 5 });
 
-    /// One round with these new sessions, client packets and answers. Returns whether there is an outage.
+    /// Runs one round. `new` has the numbers of new sessions, client packets and answers. Returns whether there is an
+    /// outage.
     fn round(tracker: &mut Tracker, rule: Option<Rule>, new: [u64; 3], age: Option<u32>) -> bool {
         let Counts { opened, requests, answers } =
             tracker.counts.get(&PAIR).copied().unwrap_or_default();
@@ -190,7 +193,8 @@ mod tests {
 
     #[test]
     fn floods_and_exempt_pairs_are_not_reported() {
-        // A flood with few answers; one-way UDP or an unhealthy backend; packets of old connections.
+        // The cases are a flood with few answers, an exempt pair (one-way UDP or an unhealthy backend), and packets
+        // that belong to old connections.
         for (rule, new) in [(FULL_NAT, [9_999, 9_999, 1]), (None, [9, 9, 0]), (DNAT, [0, 99, 0])] {
             let mut tracker = Tracker::default();
             assert!((0..30).all(|_| !round(&mut tracker, rule, new, None)));

@@ -1,4 +1,6 @@
-//! The thread that runs the rounds, and the reports that it shares with the rest of the daemon.
+//! Runs the outage checks on a dedicated thread, and shares the resulting reports with the rest of the daemon. A round
+//! is one run of the outage checks, which happens once a second. A local IP (LIP) is a source address that directors
+//! use for packets to backends.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -30,7 +32,7 @@ use crate::peers::{Message, SUMMARY_LIFETIME_MS};
 /// The length of a round.
 const ROUND: Duration = Duration::from_secs(1);
 
-/// The latest reports of all directors, this one included.
+/// The latest reports of all directors, including this director.
 #[derive(Default)]
 pub struct Reports {
     received: Mutex<BTreeMap<DirectorId, (Arc<Report>, u64)>>,
@@ -58,13 +60,13 @@ impl Reports {
         report::merge(cluster, &named.collect::<Vec<_>>())
     }
 
-    /// This director's leading drop reason.
+    /// The most frequent reason for dropped packets on this director.
     pub fn leading_drop(&self) -> Option<LeadingDrop> {
         self.leading_drop.lock().clone()
     }
 }
 
-/// Runs rounds until the daemon withdraws.
+/// Runs rounds until the daemon withdraws its routes to shut down.
 pub fn run(node: &Node) {
     let mut watch = Watch::default();
     match Prober::open() {
@@ -88,7 +90,7 @@ pub fn run(node: &Node) {
 struct Watch {
     prober: Option<Prober>,
     delivery: Delivery,
-    /// What the last probes were planned for, and their results. None: no probes are sent now.
+    /// The targets of the last probes, or `None` while no probes are sent.
     targets: Option<Targets>,
     results: Vec<(Probe, bool)>,
     redirects: Redirects,
@@ -108,9 +110,9 @@ struct RoundContext<'a> {
     me: DirectorId,
     /// The other directors' reports.
     others: BTreeMap<DirectorId, Arc<Report>>,
-    /// It is active and ready.
+    /// Whether this director is active and ready.
     serving: bool,
-    /// A running director sends no reports: it has an older release, or has just started.
+    /// Whether some running director sends no reports, because it runs an older software release or has just started.
     mixed_releases: bool,
 }
 
@@ -151,8 +153,8 @@ impl Watch {
         let peers = context.node.store.peers();
         let alone = !peers.is_empty() && peers.iter().all(|peer| !peer.up);
         match &*bird {
-            // It is cut off from the network. The others report it as down, and its sessions get their usual time to
-            // come up when it is back.
+            // This director is cut off from the network, and the other directors report it as down. Reset the counts,
+            // so that its BGP sessions get the usual time to come up when the network returns.
             Ok(bird) if alone && bird.established.is_empty() => {
                 self.sessions = Sessions::default();
                 report.warnings.extend(bird.down.iter().map(|session| {
@@ -261,7 +263,7 @@ impl Watch {
         let announced = node.spec.announce.is_none()
             || announces(node.announced.lock().announcement.as_deref())
             || context.others.keys().any(peer_announces);
-        // Without announcements the cause is known already.
+        // If no director announces routes, probes are pointless: the cause of their loss is already known.
         if !context.serving || !announced {
             return None;
         }
@@ -273,7 +275,7 @@ impl Watch {
         let backends = cluster.groups.values().flat_map(|group| group.backends.values());
         let backends = backends.filter(|backend| health.healthy.get(&backend.id) == Some(&true));
         let mut targets = Targets { routers: routers.ok()?, ..Targets::default() };
-        // A probe may reach any director, and older releases do not answer all of them.
+        // A probe may reach any director, and older software releases do not answer every kind of probe.
         if !context.mixed_releases {
             targets.vips = cluster.vips();
             targets.lips = cluster.lips_of(*me).collect();
@@ -293,7 +295,8 @@ impl Watch {
         self.results = probes.into_iter().enumerate().map(result).collect();
     }
 
-    /// Logs when a kind of outage begins and ends. Its message may change in every round.
+    /// Logs when each kind of outage begins and ends. Outages are compared by kind, because their messages may change
+    /// in every round.
     fn log(&mut self, outages: Vec<Outage>) {
         let has = |outages: &[Outage], kind: &str| outages.iter().any(|outage| outage.kind == kind);
         for outage in outages.iter().filter(|outage| !has(&self.logged, &outage.kind)) {
@@ -313,7 +316,8 @@ fn counts(counted: &PairTotals) -> Option<(Pair, Counts)> {
     Some(((counted.listener?, counted.backend?), counts))
 }
 
-/// The rounds that a health check needs to find a dead backend, within what an operator can wait for.
+/// The number of rounds that a health check needs to detect a dead backend, limited so that the outage is still
+/// reported promptly.
 fn grace_rounds(health: &HealthSpec) -> u32 {
     let ms = u32::from(health.fall) * health.interval_ms + health.timeout_ms;
     (ms.div_ceil(1_000) + 1).clamp(5, 9)

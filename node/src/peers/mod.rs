@@ -1,5 +1,8 @@
-//! Messages between the directors' nodes, sent over the store's connections. They are JSON, because they are
-//! infrequent and a new field must not break an old peer.
+//! Defines and handles the messages that the directors' daemons exchange over the store's connections. The messages are
+//! JSON, because they are infrequent and a new field must not break an old peer.
+//!
+//! A planned change is a director's join, drain or undrain. The control group is the Raft group that stores membership
+//! and configuration. A health version is a numbered, cluster-wide record of which backends are healthy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -30,48 +33,49 @@ pub const SUMMARY_LIFETIME_MS: u64 = 3_000;
 pub enum Message {
     /// The results of the sender's health checks.
     HealthReport(HealthReport),
-    /// The control leader's decision on backend health.
+    /// The backends' health as decided by the control group's leader.
     HealthVersion(HealthVersion),
     /// The sender's status.
     Summary(Box<Summary>),
-    /// The outages that the sender has found. Older releases ignore it.
+    /// The outages that the sender has found. Older software releases ignore this message.
     Outages(Box<Report>),
 }
 
 /// A director's self-reported status.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Summary {
-    /// Its incarnation.
+    /// The director's incarnation, a number that increases with each start of its daemon.
     pub incarnation: u64,
-    /// Whether it is ready.
+    /// Whether the director is ready.
     pub ready: bool,
-    /// The reasons why it is not ready.
+    /// The reasons why the director is not ready.
     #[serde(default)]
     pub not_ready: Vec<String>,
-    /// The state of its VIPs in BIRD: `announced`, `worse` or `withdrawn`; `None` if unknown or not configured.
+    /// The state of the director's VIPs in BIRD: `announced`, `worse` (lowered preference) or `withdrawn`. `None` if
+    /// the state is unknown or announcements are not configured.
     pub announcement: Option<String>,
-    /// Whether it is configured to announce at all.
+    /// Whether the director is configured to announce routes at all.
     pub announces: bool,
-    /// Sessions it owns.
+    /// The number of sessions that the director owns.
     pub owned: u64,
-    /// VIPs that its own checks find a healthy backend for.
+    /// The VIPs that have a healthy backend according to the director's own checks.
     #[serde(default)]
     pub healthy_vips: BTreeSet<IpAddr>,
-    /// Its configuration revision.
+    /// The configuration revision of the director's forwarding tables.
     pub revision: u64,
-    /// Its health version.
+    /// The health version of the director's forwarding tables.
     pub health_version: u64,
-    /// Its table hash.
+    /// The hash of the director's forwarding tables.
     pub table_hash: u64,
-    /// Whether its replicas have caught up.
+    /// Whether the director's Raft replicas have caught up.
     pub caught_up: bool,
-    /// The newest format that it can read. The first release does not send this field.
+    /// The newest data format that the director can read. The first software release does not send this field.
     #[serde(default)]
     pub reads: Format,
-    /// Whether an operator has set a hold on the cluster's format on this director.
+    /// Whether an operator has configured this director to keep the cluster at its current data format.
     #[serde(default)]
     pub holds_format: bool,
-    /// When its certificate expires (Unix time, s).
+    /// When the director's certificate expires (Unix time, s).
     #[serde(default)]
     pub certificate_ends_s: Option<i64>,
 }
@@ -107,7 +111,7 @@ pub fn announcement_problem(announcement: Option<&str>) -> &'static str {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Request {
-    /// Asks whether the director has replicated all its sessions for a planned change.
+    /// Queries whether the director has replicated all its sessions for a planned change.
     Flush {
         /// The ID of the planned change.
         planned: u64,
@@ -118,9 +122,9 @@ pub enum Request {
     Count(SessionQuery),
     /// Counts the open sessions that use any of these resources.
     Live(ResourceSet),
-    /// Asks for the progress of the director's drain.
+    /// Queries the progress of the director's drain.
     Drain,
-    /// Asks for the director's state in the control group, which may have lost its majority.
+    /// Queries the director's state in the control group, which may have lost its majority.
     Standing {
         /// Set if the sender intends to re-create the group. No other director may do so for a while.
         recovers: Option<DirectorId>,
@@ -136,7 +140,7 @@ pub struct ResourceSet {
     /// Backends.
     #[serde(default)]
     pub backends: BTreeSet<BackendId>,
-    /// LIPs.
+    /// Local IPs (LIPs), the source addresses of packets to backends.
     #[serde(default)]
     pub lips: BTreeSet<IpAddr>,
 }
@@ -147,7 +151,7 @@ impl ResourceSet {
         self.listeners.is_empty() && self.backends.is_empty() && self.lips.is_empty()
     }
 
-    /// Whether a session uses any of them.
+    /// Whether a session uses any of these resources.
     pub fn is_used_by(&self, record: &SessionRecord) -> bool {
         self.listeners.contains(&record.listener)
             || self.backends.contains(&record.backend)
@@ -159,7 +163,7 @@ impl ResourceSet {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Response {
-    /// The progress of the flush for a planned change.
+    /// The director's progress in replicating its sessions for a planned change.
     Flush {
         /// Whether all sessions that existed here when the planned change began are replicated.
         flushed: bool,
@@ -227,8 +231,8 @@ impl Summaries {
     }
 }
 
-/// Receives messages and requests from other directors. It is created before the node, because opening the store
-/// requires it.
+/// Receives messages and requests from other directors. The inbox is created before the `Node`, because the store
+/// cannot be opened without an inbox.
 #[derive(Default)]
 pub struct Inbox {
     node: OnceLock<Arc<Node>>,

@@ -1,7 +1,7 @@
-//! Tests that the peer messages of different releases are compatible.
+//! Tests that the peer messages of different software releases are compatible.
 //!
-//! `tests/messages/9c75bef.txt` holds that release's messages, one per line. That release's own code generated the
-//! file from the values below.
+//! `tests/messages/9c75bef.txt` holds the messages of commit `9c75bef` (release 0.1.0), one per line. That commit's
+//! code generated the file from the values below.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -128,8 +128,8 @@ fn add_unknown_fields(value: &mut Value, within: &str) {
     match value {
         Value::Object(fields) => {
             fields.iter_mut().for_each(|(key, value)| add_unknown_fields(value, key));
-            // The keys of these objects are names or IDs rather than fields, or they are query filters, where an
-            // unknown key must not be ignored.
+            // Some objects cannot be extended. In maps, the keys are names or IDs rather than fields. In query filters,
+            // an unknown key must not be ignored.
             let fixed = ["", "healthy", "by_owner", "1", "sessions", "count"];
             if !fixed.contains(&within) {
                 fields.insert("from-a-later-release".to_owned(), Value::Bool(true));

@@ -1,4 +1,8 @@
-//! Tracks the progress of this director's flushes. No I/O.
+//! Tracks the progress of this director's flushes. This module does no I/O.
+//!
+//! When a planned change (a director's join, drain or undrain) begins, every director *flushes*: it immediately
+//! replicates all sessions that exist at that time. The work is done by the *sweep*, which visits the whole session
+//! table in repeated passes.
 
 use std::collections::BTreeMap;
 
@@ -7,11 +11,11 @@ use holdfast_schema::cluster::PlannedChange;
 /// The flush state of one planned change.
 #[derive(Clone, Copy, Debug)]
 struct FlushState {
-    /// When it was first seen.
+    /// When this director first saw the planned change.
     since_ms: u64,
-    /// The number of sweep passes completed since then.
+    /// The number of sweep passes completed since `since_ms`.
     passes: u64,
-    /// Whether all sessions that existed then are replicated.
+    /// Whether all sessions that existed at `since_ms` are replicated.
     done: bool,
 }
 

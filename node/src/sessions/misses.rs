@@ -1,4 +1,6 @@
-//! Handles the packet path's queries about packets whose session is not known locally.
+//! Handles *misses*, which are packets whose session is unknown or possibly stale on this director. The worker holds
+//! such a packet while this module queries the other directors. A *denial* is their answer that the session does not
+//! exist.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -17,8 +19,8 @@ use crate::node::Node;
 /// Maximum number of concurrent queries.
 pub const MAX_CONCURRENT_QUERIES: usize = 1_024;
 
-/// How long the other directors may take to answer. A packet waits for 20 ms and a later answer is useless, so this
-/// deadline is slightly shorter.
+/// How long the other directors may take to answer. A worker holds a packet for only 20 ms and a later answer is
+/// useless, so this deadline is slightly shorter.
 const DEADLINE: Duration = Duration::from_millis(18);
 
 /// Sends queries to the other directors and passes their answers to the workers.
@@ -26,8 +28,8 @@ pub struct MissHandler {
     node: Arc<Node>,
     runtime: Handle,
     permits: Arc<Semaphore>,
-    /// The queries in progress, for dropping duplicates. The packet core repeats a query after 5 ms, but the store
-    /// already retries it at the same interval.
+    /// The queries in progress, which are tracked in order to drop duplicates. A worker repeats its query after 5 ms,
+    /// but the store already retries the query at the same interval.
     in_progress: Arc<Mutex<HashSet<(WorkerId, u64)>>>,
 }
 
@@ -89,8 +91,8 @@ pub fn answer(
     match verdict {
         MissVerdict::Found(record) => MissAnswer::Found { id, record: *record },
         MissVerdict::Denied if denial_is_authoritative => MissAnswer::Denied { id },
-        // For a datagram, a denial means that it is scheduled locally. That is harmless, whereas waiting for an
-        // authoritative answer would block new flows for seconds.
+        // For UDP, a denial only makes this director create a new session for the flow. That is harmless, whereas
+        // waiting for an authoritative answer would block new flows for seconds.
         MissVerdict::Denied | MissVerdict::NotFound if query.kind == MissKind::Udp => {
             MissAnswer::Denied { id }
         }

@@ -1,7 +1,9 @@
 //! Connects the packet path's sessions to the store.
 //!
-//! [`sweep`] proposes session changes to the store, in steps of [`pass`]. [`young`] registers new sessions with their
-//! witnesses and hands the packet path's queries to [`misses`]. [`query`] and [`gather`] answer operators' queries.
+//! [`sweep`] scans the session table and proposes changes to the store; [`pass`] implements one step of that scan.
+//! [`young`] registers new sessions with their witnesses, the directors that keep a copy until the session is
+//! replicated. It also hands the workers' queries about unknown sessions to [`misses`]. [`query`] and [`gather`] answer
+//! operators' queries.
 
 pub mod flushes;
 pub mod gather;

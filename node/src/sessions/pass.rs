@@ -1,5 +1,9 @@
-//! One step of the sweep over the session table: proposes changes to the store, queues those that the store has no
-//! room for, and updates the progress of flushes. No I/O, so the daemon and the simulation run the same steps.
+//! Implements one step of the *sweep*, which visits the whole session table in repeated passes. A step proposes changes
+//! to the store, queues the changes that the store has no room for, and updates the progress of flushes. This module
+//! does no I/O, so the daemon and the simulation run the same steps.
+//!
+//! A shard is one of the Raft groups that store sessions. A flush immediately replicates all sessions for a planned
+//! change (a director's join, drain or undrain).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +17,8 @@ use parking_lot::Mutex;
 
 use super::flushes::Flushes;
 
-/// Records visited per step during a planned change, so that new sessions do not wait for the rest of a slow pass.
+/// The minimum number of records visited per step during a planned change, so that new sessions do not wait for the
+/// rest of a slow pass.
 const FLUSH_BUDGET: usize = 65_536;
 
 /// Minimum number of records visited per step, however many changes are pending.
@@ -119,8 +124,9 @@ impl Pass {
     }
 }
 
-/// The directors whose sessions may be adopted immediately, recomputed when the cluster state changes. While this
-/// director drains it is in the list itself, and then it adopts nothing.
+/// Caches the list of directors that are not serving, whose sessions other directors may take over immediately. The
+/// list is recomputed when the cluster state changes. While this director drains, it is in the list itself and takes
+/// over no sessions.
 #[derive(Default)]
 pub struct Departed {
     computed_for: Option<Arc<ClusterState>>,
@@ -128,7 +134,7 @@ pub struct Departed {
 }
 
 impl Departed {
-    /// All director IDs ever allocated whose directors are not serving.
+    /// Returns the IDs of all present and former directors that are not serving.
     pub fn get(&mut self, cluster: &Arc<ClusterState>) -> &[DirectorId] {
         if !self.computed_for.as_ref().is_some_and(|c| Arc::ptr_eq(c, cluster)) {
             let serves = |id: &DirectorId| {
@@ -145,8 +151,8 @@ impl Departed {
     }
 }
 
-/// Pending changes that the store had no room for. One step can find more changes than a shard's queue holds. Their
-/// records already count as proposed, so the remainder must be proposed before the sweep collects more for that shard.
+/// The changes that the store had no room for. One step can find more changes than a shard's queue holds. The sweep has
+/// already marked their sessions as proposed, so these changes must be proposed before it collects more for that shard.
 #[derive(Default)]
 pub struct PendingChanges(BTreeMap<ShardId, ShardQueue>);
 
@@ -154,7 +160,7 @@ pub struct PendingChanges(BTreeMap<ShardId, ShardQueue>);
 #[derive(Default)]
 struct ShardQueue {
     changes: Vec<SessionChange>,
-    /// Since when the store has accepted none of them.
+    /// The time since which the store has accepted none of these changes.
     since_ms: Option<u64>,
 }
 

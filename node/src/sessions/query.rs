@@ -18,7 +18,7 @@ pub struct Filter {
     backends: Option<BTreeSet<BackendId>>,
 }
 
-/// All backends, each as its group, `GROUP/NAME` and ID.
+/// Lists all backends, each with its group's name, its full name (`GROUP/NAME`) and its ID.
 pub fn backends(cluster: &ClusterState) -> impl Iterator<Item = (&str, String, BackendId)> {
     cluster.groups.iter().flat_map(|(group, g)| {
         let named =
@@ -28,8 +28,8 @@ pub fn backends(cluster: &ClusterState) -> impl Iterator<Item = (&str, String, B
 }
 
 impl Filter {
-    /// Resolves the query's names. An unknown name matches no session and is not an error: the requesting director
-    /// has already checked it, and the backend may have been removed since.
+    /// Resolves the query's backend name. An unknown name matches no session and is not an error: the requesting
+    /// director has already validated the name, and the backend may have been removed since.
     pub fn new(query: &SessionQuery, cluster: Option<&ClusterState>) -> Filter {
         let backends = query.backend.as_ref().map(|requested| {
             let all = cluster.into_iter().flat_map(backends);
@@ -62,8 +62,8 @@ pub fn held(node: &Node, query: &SessionQuery) -> HeldSessions {
     lowest.into()
 }
 
-/// The sessions with the lowest keys. All directors select the same way, so every holder of one of the cluster's
-/// first sessions includes it in its response, however low the limit is.
+/// Keeps the sessions with the lowest flow keys, up to a limit. All directors use this selection. A session that
+/// appears in the merged list is therefore reported by every director that holds it, however low the limit is.
 struct LowestKeys {
     limit: usize,
     kept: BTreeMap<FlowKey, (SessionRecord, bool, Option<u32>)>,

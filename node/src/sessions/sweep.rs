@@ -1,4 +1,4 @@
-//! The thread that sweeps the session table and proposes changes to the store.
+//! Runs the sweep thread, which repeatedly scans the session table and proposes changes to the store.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,7 +14,8 @@ use crate::node::Node;
 /// Time between two steps.
 pub const STEP: Duration = Duration::from_millis(10);
 
-/// Runs until the daemon stops. It needs its own thread, so that the sweep and network tasks do not delay each other.
+/// Runs until the daemon stops. Call this on a dedicated thread, so that the sweep and network tasks do not delay each
+/// other.
 pub fn run(node: &Arc<Node>) {
     let Some(forwarder) = node.forwarder.get() else { return };
     let table = forwarder.sessions().clone();

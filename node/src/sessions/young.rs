@@ -1,6 +1,9 @@
-//! The thread that empties the workers' queues. It handles queries about unknown sessions and registers new sessions
-//! with their witnesses. A query wakes the thread, because a packet is waiting for the answer; new sessions are
-//! polled for.
+//! Runs the thread that empties the workers' queues. The thread handles queries about unknown sessions and registers
+//! new sessions with their witnesses. A query wakes the thread, because a packet is waiting for the answer. New
+//! sessions are found by polling.
+//!
+//! A witness is another director that keeps a copy of a young (not yet replicated) session in memory. If a witness may
+//! have missed registrations, a *full resync* scans the session table and sends all young sessions again.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,7 +19,8 @@ use crate::clock::mono_ms;
 use crate::forward::Forwarder;
 use crate::node::Node;
 
-/// Polling intervals in the absence of queries: `BUSY_INTERVAL` after a poll that found work, rising to `IDLE_INTERVAL` without work.
+/// The polling interval after a poll that found work. While there is no work, the interval doubles up to
+/// `IDLE_INTERVAL`.
 const BUSY_INTERVAL: Duration = Duration::from_micros(500);
 const IDLE_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -24,7 +28,7 @@ const IDLE_INTERVAL: Duration = Duration::from_millis(2);
 const MAX_QUERIES: usize = 256;
 const MAX_NEW_SESSIONS: usize = 512;
 
-/// The number of slots visited per poll during a full resync.
+/// The number of session table slots visited per poll during a full resync.
 const RESYNC_SLOTS: usize = 2_048;
 
 /// Runs until the daemon stops.
@@ -79,7 +83,8 @@ impl Registration {
         if any {
             registrar.on_opened(&self.records);
         }
-        // Check for dropped registrations before sending anything: a witness that missed one must not deny sessions.
+        // Check for dropped registrations before sending anything. A witness that missed a registration must not answer
+        // that a session does not exist.
         let lost = forwarder.count(Count::RegistrationsDropped);
         if lost != self.lost {
             self.lost = lost;

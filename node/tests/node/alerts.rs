@@ -33,7 +33,7 @@ fn promtool_accepts_config_and_rules() {
     promtool(&["test", "rules"], "deploy/prometheus/holdfast-rules-test.yml");
 }
 
-/// Every series that the daemon exports: its name, and its labels.
+/// Returns the name and the label names of every series that the daemon exports.
 fn exported() -> BTreeMap<String, BTreeSet<String>> {
     let mut exported = BTreeMap::new();
     for metric in names::all() {
@@ -71,7 +71,7 @@ fn series(text: &str) -> Vec<(&str, &str)> {
 #[test]
 fn alerts_use_only_exported_metrics() {
     let exported = exported();
-    // The reference names the values of labels.
+    // docs/metrics.md lists the possible values of each label.
     let reference = text("docs/metrics.md");
     for path in ["holdfast-rules.yml", "holdfast-rules-test.yml"] {
         let text = text(&format!("deploy/prometheus/{path}"));
@@ -81,14 +81,15 @@ fn alerts_use_only_exported_metrics() {
             let labels = exported.get(name);
             let labels = labels.unwrap_or_else(|| panic!("{path}: {name} is not exported"));
             for matcher in matchers.split(',').map(str::trim).filter(|m| !m.is_empty()) {
-                let (label, value) = matcher.split_once('=').expect("label=value");
+                let (label, value) =
+                    matcher.split_once('=').expect("a matcher has the form label=value");
                 let label = label.trim_end_matches('!');
                 if ["job", "instance"].contains(&label) {
                     continue;
                 }
                 assert!(labels.contains(label), "{path}: {name} has no label {label}");
                 let value = value.trim_matches(['~', '"']);
-                // Names that an operator gives are not in the reference.
+                // The values of these labels depend on the installation, so docs/metrics.md does not list them.
                 let given = ["cluster_id", "listener", "group", "backend", "peer"];
                 assert!(
                     given.contains(&label) || reference.contains(value),
@@ -99,10 +100,10 @@ fn alerts_use_only_exported_metrics() {
     }
 }
 
-/// The alerts of the rules, each with its lines.
+/// Splits a rules file into alerts. Returns each alert's name and the lines that follow the name.
 fn alerts(rules: &str) -> Vec<(&str, &str)> {
     let blocks = rules.split("- alert: ").skip(1);
-    blocks.map(|block| block.split_once('\n').expect("more than a name")).collect()
+    blocks.map(|block| block.split_once('\n').expect("an alert has lines after its name")).collect()
 }
 
 #[test]
@@ -136,12 +137,12 @@ fn every_alert_has_severity_documentation_and_test() {
         );
     }
     let explained = manual.matches("\n### ").count();
-    assert_eq!(explained, alerts.len(), "docs/alerts.md explains an alert that is gone");
+    assert_eq!(explained, alerts.len(), "docs/alerts.md explains an alert that no longer exists");
 }
 
 #[test]
 fn alerts_keep_their_names() {
-    // Operators route and silence by them.
+    // Operators route and silence alerts by name, so a renamed alert would break their configuration.
     let rules = text("deploy/prometheus/holdfast-rules.yml");
     let defined: BTreeSet<&str> = alerts(&rules).into_iter().map(|(name, _)| name).collect();
     for name in [
@@ -157,6 +158,6 @@ fn alerts_keep_their_names() {
         "HoldfastSessionsNearLimit",
         "HoldfastNoLocalPorts",
     ] {
-        assert!(defined.contains(name), "{name} is gone");
+        assert!(defined.contains(name), "alert {name} no longer exists");
     }
 }

@@ -1,5 +1,5 @@
-//! holdfastd as a process: a cluster of one in a network namespace, driven through its admin
-//! socket. Needs root.
+//! Tests holdfastd as a real process. Each test runs a single director in a network namespace and controls it through
+//! the admin socket. The tests need root.
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::privileges::root;
 
 fn ip(args: &str) {
-    let out = Command::new("ip").args(args.split_whitespace()).output().expect("ip exists");
+    let out = Command::new("ip").args(args.split_whitespace()).output().expect("`ip` is installed");
     assert!(out.status.success(), "ip {args}: {}", String::from_utf8_lossy(&out.stderr));
 }
 
@@ -46,7 +46,7 @@ impl Machine {
         format!("{}r", self.name)
     }
 
-    /// A listening socket in a namespace. The kernel completes handshakes without a call to `accept`.
+    /// Opens a listening socket in a namespace. The kernel completes handshakes without a call to `accept`.
     fn listen(&self, namespace: &str, address: &str) -> TcpListener {
         let ns = std::fs::File::open(format!("/run/netns/{namespace}")).unwrap();
         let address = address.to_owned();
@@ -124,7 +124,7 @@ impl Daemon<'_> {
     }
 
     fn request(&self, method: &str, path: &str, body: &Value) -> (u16, Value) {
-        self.try_request(method, path, &body.to_string()).expect("an answer")
+        self.try_request(method, path, &body.to_string()).expect("the admin API responds")
     }
 
     fn try_get(&self, path: &str) -> Option<Value> {
@@ -258,7 +258,7 @@ fn bad_requests(daemon: &Daemon<'_>) {
     overlap["lip_pool"] = json!(["203.0.113.0/28"]);
     let mut connected = spec("10.78.0.1:80");
     connected["lip_pool"] = json!(["10.78.0.128/29"]);
-    // A mode that cannot translate ports, with a backend on a different port.
+    // This configuration is invalid: `dsr-l2` cannot translate ports, but the backend uses a different port.
     let mut mode = spec("10.78.0.1:8080");
     mode["listeners"][0]["mode"] = json!("dsr-l2");
     let change = |spec: &Value| json!({"expected_revision": before["revision"], "spec": spec});
@@ -285,8 +285,8 @@ fn bad_requests(daemon: &Daemon<'_>) {
     assert_eq!(daemon.try_get("/v1/config").unwrap(), before, "nothing changed");
 }
 
-/// A daemon that fails after opening its data must still shut down cleanly. Otherwise every restart would be
-/// treated as a restart after a crash.
+/// A daemon that fails after opening its data directory must still shut down cleanly. If it did not, every restart
+/// would be treated as a restart after a crash.
 #[test]
 fn failed_startup_shuts_down_cleanly() {
     if !root() {

@@ -1,13 +1,13 @@
-//! Checks that the shipped consoles, dashboards and rules refer only to existing metrics. A lab test,
-//! tests/tests/e2e/dashboards.rs, checks that their queries return data.
+//! Checks that the Prometheus consoles, Grafana dashboards and rules in deploy/ refer only to existing metrics. An
+//! end-to-end test, tests/tests/e2e/dashboards.rs, checks that their queries return data.
 
 use std::path::Path;
 
 use holdfast_node::metrics::names::{self, Kind};
 
-/// All files below a folder.
+/// Lists all files in a directory and its subdirectories.
 fn files(folder: &Path) -> Vec<std::path::PathBuf> {
-    let entries = std::fs::read_dir(folder).expect("the folder exists");
+    let entries = std::fs::read_dir(folder).expect("the directory exists");
     let paths = entries.map(|entry| entry.expect("the entry is readable").path());
     paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }

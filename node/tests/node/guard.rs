@@ -1,4 +1,8 @@
-//! The guard as a process, in a network namespace of its own. Needs root and `/dev/net/tun`.
+//! Tests the guard as a real process, in a separate network namespace for each test. The tests need root and
+//! `/dev/net/tun`.
+//!
+//! The guard is the process that withdraws a director's routes when its daemon crashes or hangs. The guard does so by
+//! closing the TUN device that carries the routes, which is called a *release*.
 
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::path::Path;
@@ -56,7 +60,8 @@ fn run(command: &mut Command) {
     assert!(status.success(), "{command:?}: {status}");
 }
 
-/// A stand-in for the daemon that starts a guard and writes heartbeats. It is another instance of this test binary.
+/// A stand-in for the daemon that starts a guard and writes heartbeats. The stand-in is another instance of this test
+/// binary, running `helper_daemon`.
 struct Daemon {
     child: Child,
     output: Lines<BufReader<ChildStdout>>,
@@ -85,7 +90,7 @@ impl Daemon {
         Daemon { child, output, guard_pid }
     }
 
-    /// The reason of the release that the helper notices next.
+    /// Waits until the stand-in daemon detects a release, and returns the reason.
     fn next_release_reason(&mut self) -> String {
         value(&mut self.output, "released=")
     }
@@ -115,7 +120,7 @@ impl Drop for Daemon {
     }
 }
 
-/// Not a test: the process that the tests start.
+/// The main function of the stand-in daemon. This is not a test; the other tests start it as a child process.
 #[test]
 #[ignore = "started by the other tests"]
 fn helper_daemon() {
@@ -247,7 +252,8 @@ fn sole_director_keeps_its_routes() {
     ns.gone_within(RELEASE_TIMEOUT);
 }
 
-/// A stall is not an orderly stop, although the daemon requests the release in both cases.
+/// The daemon requests a release both when it stops and after a stall (a period in which it did not run). The two cases
+/// must be reported with different reasons.
 #[test]
 fn stall_release_has_its_own_reason() {
     if !root() {

@@ -65,7 +65,9 @@ fn documented_limits_match_the_code() {
 
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/limits.md");
     let text = std::fs::read_to_string(path).expect("docs/limits.md can be read");
-    let (_, table) = text.split_once("| what | limit |\n|---|---|\n").expect("a table of limits");
+    let (_, table) = text
+        .split_once("| what | limit |\n|---|---|\n")
+        .expect("docs/limits.md has a table of limits");
     let documented: Vec<(&str, Vec<u64>)> = table
         .lines()
         .map_while(|line| line.strip_prefix("| ")?.strip_suffix(" |")?.split_once(" | "))

@@ -1,4 +1,5 @@
-//! Tests of the daemon and its guard in network namespaces, and of the files that describe their metrics and limits.
+//! Tests the daemon and its guard process in network namespaces, and checks the files that describe the daemon's
+//! metrics and limits.
 
 mod alerts;
 mod daemon;

@@ -12,6 +12,6 @@ fn docs_metrics_is_up_to_date() {
     let actual = std::fs::read_to_string(path).unwrap_or_default();
     assert!(
         actual == expected,
-        "docs/metrics.md has drifted: holdfastd --print-metrics-reference > docs/metrics.md"
+        "docs/metrics.md is out of date; run: holdfastd --print-metrics-reference > docs/metrics.md"
     );
 }

@@ -1,5 +1,5 @@
-//! Routes, rules and next hops against a real kernel, each test in a network namespace that lives
-//! as long as its thread. Needs root.
+//! Tests routes, rules and next hops against a real kernel. Each test runs in a network namespace that exists as long
+//! as the test's thread. The tests need root.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -21,9 +21,12 @@ fn in_namespace<F: Future<Output = ()>>(test: impl FnOnce() -> F + Send + 'stati
         return;
     }
     let thread = std::thread::spawn(move || {
-        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("a namespace of its own");
-        let runtime =
-            tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET)
+            .expect("a network namespace can be created");
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .expect("a runtime can be built");
         ip("link set lo up");
         runtime.block_on(test());
     });
@@ -34,7 +37,7 @@ fn in_namespace<F: Future<Output = ()>>(test: impl FnOnce() -> F + Send + 'stati
 
 /// Runs `ip` in the calling thread's namespace.
 fn ip(args: &str) -> String {
-    let out = Command::new("ip").args(args.split_whitespace()).output().expect("ip exists");
+    let out = Command::new("ip").args(args.split_whitespace()).output().expect("`ip` is installed");
     assert!(out.status.success(), "ip {args}: {}", String::from_utf8_lossy(&out.stderr));
     String::from_utf8_lossy(&out.stdout).into_owned()
 }
@@ -67,7 +70,11 @@ fn kernel_routes_match_desired_routes() {
         ip("route del 203.0.113.10 table 4242");
         assert_eq!(routes.apply(tun.ifindex(), &desired).await.unwrap(), 1);
         drop(tun);
-        assert_eq!(ip("-4 route show table all 203.0.113.10"), "", "gone with the device");
+        assert_eq!(
+            ip("-4 route show table all 203.0.113.10"),
+            "",
+            "the route disappears with the device"
+        );
     });
 }
 
@@ -92,7 +99,7 @@ fn thousand_routes_are_installed_in_paced_batches() {
             (0..1000u32).map(|n| (IpAddr::from((0x0a00_0000 + n).to_be_bytes()), 100)).collect();
         let from = std::time::Instant::now();
         assert_eq!(routes.apply(tun.ifindex(), &desired).await.unwrap(), 1000);
-        assert!(from.elapsed() >= Duration::from_millis(90), "nine pauses");
+        assert!(from.elapsed() >= Duration::from_millis(90), "ten batches need nine pauses");
         assert_eq!(ip("route show table 4242").lines().count(), 1000);
         routes.apply(tun.ifindex(), &BTreeMap::new()).await.unwrap();
         assert_eq!(ip("-4 route show table 4242"), "");
@@ -112,7 +119,7 @@ fn missing_rules_are_reported_with_working_commands() {
         rules.install(&netlink).await.unwrap();
         for family in ["-4", "-6"] {
             let shown = ip(&format!("{family} rule show table 4243"));
-            assert_eq!(shown.lines().count(), 1, "idempotent");
+            assert_eq!(shown.lines().count(), 1, "a second installation adds no rule");
         }
         // Each interface has a rule of its own.
         let both = Rules { interfaces: vec!["eth0".to_owned(), "eth1".to_owned()], table: 4243 };
@@ -120,7 +127,7 @@ fn missing_rules_are_reported_with_working_commands() {
         assert!(missing.len() == 1 && missing[0].contains("iif eth1"), "{missing:?}");
         both.install(&netlink).await.unwrap();
         assert_eq!(ip("-4 rule show table 4243").lines().count(), 2);
-        // An address that is gone loses its blackhole; an operator's prefix stays.
+        // The blackhole route of a removed address is deleted, but the route that an operator added stays.
         ip("route add blackhole 198.51.100.0/24 table 4243");
         let vip = blackhole_prefixes(&[address("203.0.113.10")], std::iter::empty());
         rules.sync_blackholes(&netlink, &vip).await.unwrap();
@@ -141,7 +148,7 @@ async fn missing_rules(netlink: &Netlink, rules: &Rules, vip: IpAddr, lip: IpAdd
         ip(command);
     }
     let left = rules.missing(netlink, &needed).await.unwrap();
-    assert_eq!(left.len(), 1, "the other blackhole: {left:?}");
+    assert_eq!(left.len(), 1, "one blackhole route is still missing: {left:?}");
     rules.sync_blackholes(netlink, &needed).await.unwrap();
     assert_eq!(rules.missing(netlink, &needed).await.unwrap(), Vec::<String>::new());
 }
@@ -161,7 +168,7 @@ fn large_pool_is_covered_by_few_blackholes() {
         assert!(lines < 20, "{lines} routes");
         assert_eq!(rules.missing(&netlink, &pool(6_000)).await.unwrap(), Vec::<String>::new());
         let last = ip("-4 route show table 4243 match 198.18.23.111");
-        assert!(!last.is_empty(), "the last address of the pool");
+        assert!(!last.is_empty(), "the last address of the pool is covered");
         // A single missing blackhole route is detected.
         ip("route del blackhole 198.18.0.0/20 table 4243");
         let missing = rules.missing(&netlink, &pool(6_000)).await.unwrap();
@@ -235,7 +242,11 @@ async fn flood(router: &str) {
     let resolved = |to| matches!(network.borrow().hops.route(to), Route::Neighbour(_));
     let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
     let tick = async || {
-        assert!(tokio::time::Instant::now() < deadline, "not in time: {}", ip("neigh show"));
+        assert!(
+            tokio::time::Instant::now() < deadline,
+            "timed out; neighbours: {}",
+            ip("neigh show")
+        );
         tokio::time::sleep(Duration::from_millis(50)).await;
     };
     demand.set_backends([backend].into());
@@ -243,12 +254,12 @@ async fn flood(router: &str) {
         demand.requests.add(&client.into());
         tick().await;
     }
-    // The limit for the default table size and all larger ones.
+    // This limit applies to the kernel's default neighbour table size and to all larger sizes.
     let pending = Limits::for_table_size(usize::MAX).pending;
     let mut forged = (0..).map(|n: u128| IpAddr::V6((0xfd00_0007 << 96 | 1 << 32 | n).into()));
     let forged_entries = || ip("neigh show nud all to fd00:7::1:0:0/96");
     let mut seen = std::collections::BTreeSet::new();
-    // Until the first forged entries have timed out and others have replaced them.
+    // Keep flooding until the first forged entries have timed out and new forged entries have replaced them.
     while seen.len() <= pending || !resolved(late_backend) {
         forged.by_ref().take(5_000).for_each(|source| demand.requests.add(&source.into()));
         tick().await;
@@ -284,30 +295,33 @@ async fn follow_gateway(_router: &str) {
     // No packet has been sent, so the watcher itself must have the gateway resolved.
     let vips = [address("203.0.113.10"), address("2001:db8::10")];
     let resolved = network.wait_for(|n| n.problems(&vips).is_empty());
-    let seen =
-        tokio::time::timeout(limit, resolved).await.expect("the gateway in time").unwrap().clone();
+    let seen = tokio::time::timeout(limit, resolved)
+        .await
+        .expect("the gateway is resolved in time")
+        .unwrap()
+        .clone();
     let hop = |n: &watch::Network, ip: &str| n.hops.route(address(ip)).hop();
-    let to_world = hop(&seen, "192.0.2.1").expect("a next hop");
+    let to_world = hop(&seen, "192.0.2.1").expect("there is an IPv4 next hop");
     assert_eq!((to_world.mtu, to_world.src_mac), (1500, seen.links[0].1.mac));
     assert_eq!(hop(&seen, "10.7.0.1").unwrap().dst_mac, to_world.dst_mac);
-    let to_world_6 = hop(&seen, "2001:db8:9::1").expect("a next hop for IPv6");
+    let to_world_6 = hop(&seen, "2001:db8:9::1").expect("there is an IPv6 next hop");
     assert_eq!(to_world_6.dst_mac, to_world.dst_mac);
     let connected = ["10.7.0.0/24", "10.7.0.2/32", "fd00:7::/64", "fd00:7::2/128"]
         .map(|prefix| prefix.parse().unwrap());
     assert_eq!(netlink.connected(&[]).await.unwrap(), connected);
-    // A new MAC at the router, and a smaller MTU here, are followed.
+    // The watcher picks up a smaller MTU on the interface, and then a new MAC address of the router.
     ip("link set eth0 mtu 1400");
     let smaller = network.wait_for(|n| hop(n, "192.0.2.1").is_some_and(|h| h.mtu == 1400));
-    tokio::time::timeout(limit, smaller).await.expect("the MTU in time").unwrap();
+    tokio::time::timeout(limit, smaller).await.expect("the new MTU is seen in time").unwrap();
     ip("neigh replace 10.7.0.1 lladdr 02:00:00:00:00:99 nud permanent dev eth0");
     let moved = network
         .wait_for(|n| hop(n, "192.0.2.1").is_some_and(|h| h.dst_mac == [2, 0, 0, 0, 0, 0x99]));
-    tokio::time::timeout(limit, moved).await.expect("the new MAC in time").unwrap();
+    tokio::time::timeout(limit, moved).await.expect("the new MAC address is seen in time").unwrap();
     ip("route del default");
     let lost = network.wait_for(|n| n.problems(&vips).iter().any(|p| p.contains("gateway")));
-    tokio::time::timeout(limit, lost).await.expect("the loss of the route in time").unwrap();
+    tokio::time::timeout(limit, lost).await.expect("the lost route is noticed in time").unwrap();
     let now = network.borrow();
     assert_eq!(now.problems(&vips).len(), 1, "IPv6 has a router");
     assert_eq!(now.problems(&vips[1..]), Vec::<String>::new());
-    assert_eq!(now.problems(&[]), Vec::<String>::new(), "one is enough without VIPs");
+    assert_eq!(now.problems(&[]), Vec::<String>::new(), "without VIPs, one router is enough");
 }

@@ -1,17 +1,22 @@
-//! The state machine that decides what a director announces to its routers. No I/O.
+//! Implements the state machine that decides what a director announces to its routers. This module does no I/O.
 //!
 //! [`Machine::step`] is called many times a second with the current [`Inputs`]. It returns [`Outputs`]: what to
 //! announce and which commands to propose to the cluster. It reads no clock; times are monotonic milliseconds.
+//!
+//! A director announces the VIPs and the local IPs (LIPs), which are the source addresses of packets to backends.
+//! Before it moves traffic, it records a *planned change* (a join, drain or undrain) in the cluster and waits for all
+//! directors to *flush*, that is, to replicate their unreplicated sessions. The routes are attached to a TUN device
+//! held by the *guard*, a process that withdraws them when the daemon crashes or hangs.
 
 use holdfast_schema::cluster::{MemberState, PlannedChange, PlannedKind};
 
 use super::desired::{DesiredLevels, Level};
 use super::steps::{Drain, DrainStep};
 
-/// How long after the last change of an announcement a planned change ends.
+/// The delay between the last change of an announcement and the end of the planned change.
 pub const SETTLE_MS: u64 = 10_000;
 
-/// How long a director waits for a leader before it announces at the *worse* level with its last configuration.
+/// How long a director waits for a leader before it announces its last known configuration at lowered preference.
 const LEADERLESS_MS: u64 = 10_000;
 
 /// How long the quorum must be lost before this director counts as cut off. An election takes 1.5 s and must not
@@ -21,7 +26,7 @@ const CUT_OFF_MS: u64 = 4_000;
 /// How long the quorum must be back before this director no longer counts as cut off.
 const RECONNECTED_MS: u64 = 1_000;
 
-/// How long a command to the cluster may stay without effect before it is repeated.
+/// How long to wait for a proposed command to take effect before proposing it again.
 const REPEAT_MS: u64 = 1_000;
 
 /// The inputs of one step.
@@ -35,21 +40,21 @@ pub struct Inputs {
     pub planned: Vec<PlannedChange>,
     /// Whether an earlier planned drain of another director is under way.
     pub others_drain_first: bool,
-    /// Whether this director is in contact with a leader of every group.
+    /// Whether this director is in contact with the leader of every Raft group.
     pub quorum: bool,
     /// Whether the replicas have caught up, with the reason if they have not.
     pub caught_up: Result<(), String>,
     /// Local problems that prevent announcing, apart from the guard.
     pub local_problems: Vec<String>,
-    /// Whether the guard holds the device (or none is needed).
+    /// Whether the guard holds the TUN device. Also true if no guard is needed.
     pub guard: bool,
-    /// The planned change for which all directors have flushed and applied.
+    /// The ID of the planned change whose flush is complete on all directors, if any.
     pub flushed: Option<u64>,
     /// The levels at which BIRD announces the VIPs and the LIPs; `None` if unknown.
     pub exported: Option<DesiredLevels>,
-    /// The number of groups in which this director votes.
+    /// The number of Raft groups in which this director votes.
     pub votes: u32,
-    /// Whether other directors can replace it as a voter.
+    /// Whether other directors can replace this director as a voter.
     pub votes_movable: bool,
     /// Milliseconds since the last packet of a client.
     pub quiet_clients_ms: u64,
@@ -104,11 +109,11 @@ pub enum Stage {
     Lips(u64),
     /// Announcing VIPs.
     Vips(u64),
-    /// In service.
+    /// All routes are announced, and the director is in service.
     Serving,
-    /// Handing its traffic over to the other directors.
+    /// The director is handing its traffic over to the other directors.
     Draining(Drain),
-    /// Withdrawn, still a member.
+    /// The routes are withdrawn, but the director is still a member.
     Drained,
 }
 
@@ -143,8 +148,8 @@ pub struct Machine {
     cut_off: bool,
     last_desired: DesiredLevels,
     recent_requests: Vec<(ClusterRequest, u64)>,
-    /// The latest planned change that existed before this join or undrain began. Its flush is out of date, so it
-    /// must not be reused.
+    /// The ID of the latest planned change that existed before this join or undrain began. That change must not be
+    /// reused, because its flush is out of date.
     stale: Option<u64>,
     not_ready_reasons: Vec<String>,
 }
@@ -189,7 +194,8 @@ impl Machine {
         now_ms < self.changed_ms + ms
     }
 
-    /// Handles the loss of the routes (guard release or stall). The director goes through the join steps again.
+    /// Handles the loss of the routes, which happens when the guard withdraws them or the daemon was suspended for too
+    /// long. The director goes through the join steps again.
     pub fn on_routes_lost(&mut self, now_ms: u64, reason: &str) {
         if matches!(self.stage, Stage::Drained) {
             return;
@@ -305,7 +311,7 @@ impl Machine {
         self.base
     }
 
-    /// Returns to `Stage::Down` if a local problem appears or the director is cut off. Returns whether it did.
+    /// Goes back to `Stage::Down` if a local problem appears or the director is cut off. Returns true in that case.
     fn abort_on_fault(&mut self, inputs: &Inputs) -> bool {
         let lost = !inputs.local_problems.is_empty() || self.cut_off;
         if lost {
@@ -340,7 +346,7 @@ impl Machine {
             return self.base;
         }
         if self.planned(inputs, self.kind) != Some(id) {
-            // The planned change was ended because it took too long. Begin a new one.
+            // The cluster ended the planned change because it took too long. Begin a new planned change.
             self.enter(Stage::Planning, inputs.now_ms);
             return self.base;
         }

@@ -1,3 +1,9 @@
+//! Tests the announcement state machine against a simulated cluster, BIRD and guard.
+//!
+//! The guard is the process that withdraws (*releases*) the routes when the daemon crashes or hangs. A planned change
+//! is a join, drain or undrain, for which all directors first *flush*, that is, replicate their sessions. A local IP
+//! (LIP) is a source address that directors use for packets to backends.
+
 use super::*;
 use holdfast_schema::cluster::DirectorId;
 
@@ -136,7 +142,8 @@ fn join_waits_for_all_directors_to_flush() {
 #[test]
 fn flush_of_earlier_join_is_not_reused() {
     let mut world = World::new(MemberState::Active);
-    // The previous incarnation began a planned change and exited before ending it. All directors flushed back then.
+    // The previous daemon process began a planned change and exited before ending it. All directors flushed for that
+    // change at the time.
     let (director, kind) = (DirectorId(1), PlannedKind::Join);
     world.inputs.planned.push(PlannedChange { id: 3, director, kind });
     world.run(2_000);
@@ -473,8 +480,8 @@ mod any_order {
         ]
     }
 
-    /// Runs one tick and checks that a drain never raises a level, except to the last resort when no other
-    /// director serves. In that case the drain must not withdraw anything either.
+    /// Runs one tick and checks two rules of a drain. While another director serves, the drain never raises a level.
+    /// While no other director serves, the drain withdraws nothing and may raise a level only to the last resort.
     fn tick_and_check_drain(world: &mut World) -> Result<Outputs, TestCaseError> {
         let before = world.machine.last_desired;
         let out = world.tick();

@@ -1,4 +1,8 @@
-//! Sessions of the whole cluster, merged from what each director holds.
+//! Lists and counts the sessions of the whole cluster, by querying every director and merging the results.
+//!
+//! Several directors usually hold a record of the same session. The session's *owner* is the director that forwards the
+//! client's side. When the client's packets move to another director, that director *adopts* the session and becomes
+//! the owner.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -88,9 +92,9 @@ struct Merged {
     record: SessionRecord,
     replicated: bool,
     holders: Vec<DirectorId>,
-    /// The director that forwards the client's side, which is the one that last received a packet from the client.
+    /// The director that last received a packet from the client, and therefore forwards the client's side.
     forwarder: DirectorId,
-    /// How long ago that packet arrived; `None` if no responding director has received one.
+    /// How long ago the client's last packet arrived; `None` if no responding director has received a packet.
     seen_ms: Option<u32>,
 }
 
@@ -106,15 +110,16 @@ fn merge(names: &Names<'_>, answers: Vec<(DirectorId, HeldSessions)>, limit: usi
                 // An older release does not send this field. Assume that the owner received the client's packets.
                 None => (record.owner == from).then_some(record.client.age_ms),
             };
-            // A replica's record has an approximate age of the client's last packet, but does not identify the
-            // director that received it. Unless the sender received packets itself, assume the owner.
+            // A replica's record has the approximate age of the client's last packet, but does not identify the
+            // director that received the packet. Unless the responding director received packets itself, assume that
+            // the owner did.
             let forwarder = if seen_ms.is_some() { from } else { record.owner };
             let fresh = Merged { holders: vec![from], forwarder, seen_ms, record, replicated };
             match sessions.get_mut(&fresh.record.key) {
                 Some(known) if known.record.incarnation == fresh.record.incarnation => {
                     known.merge_from(fresh);
                 }
-                // Port reuse: the newer incarnation is the current session.
+                // The client reused its port. Keep the newer session and ignore the older record.
                 Some(known) if known.record.incarnation > fresh.record.incarnation => {}
                 _ => {
                     sessions.insert(fresh.record.key, fresh);
@@ -136,8 +141,8 @@ fn merge(names: &Names<'_>, answers: Vec<(DirectorId, HeldSessions)>, limit: usi
 }
 
 impl Merged {
-    /// Ranks a record, lowest first: the director that most recently received the client's packets itself, then the
-    /// record with the latest adoption.
+    /// Returns the sort key of a record; the lowest key is best. The best record is that of the director which most
+    /// recently received a packet from the client. In a tie, the most recently adopted record is best.
     fn distance(&self) -> (u32, Reverse<u32>, u32) {
         let SessionRecord { generation, client, .. } = &self.record;
         (self.seen_ms.unwrap_or(u32::MAX), Reverse(*generation), client.age_ms)
@@ -193,8 +198,8 @@ async fn total(node: &Arc<Node>, local: JoinHandle<HeldCount>, request: Request)
     total
 }
 
-/// Sums the counts per owner. An owner's own count takes precedence. For an owner that did not respond, the highest
-/// count among its replicas is used.
+/// Sums the counts per owner. An owner's own count takes precedence. For an owner that did not respond, this uses the
+/// highest count that any other director reports for that owner.
 fn sum_counts(names: &Names<'_>, answers: Vec<(DirectorId, HeldCount)>) -> SessionCount {
     let mut owned: BTreeMap<DirectorId, (bool, u64, BTreeMap<String, u64>)> = BTreeMap::new();
     for (from, held) in answers {

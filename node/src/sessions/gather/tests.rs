@@ -1,3 +1,6 @@
+//! Tests how the session lists and counts of several directors are merged. The *owner* of a session is the director
+//! that forwards its client side. Another director becomes the owner by *adopting* the session.
+
 use super::*;
 use holdfast_schema::cluster::{BackendId, ListenerId};
 use holdfast_schema::flow::Protocol;
@@ -42,7 +45,7 @@ fn held_with_age(record: SessionRecord, seen_ms: Option<u32>) -> HeldSessions {
 
 #[test]
 fn idle_session_is_listed_at_its_owner() {
-    // Replicas learn of a packet slightly later and respond at different times, so their ages differ.
+    // Replicas receive updates slightly later and respond at different times, so they report different packet ages.
     let (owner, replicas) = (record(1, 3, 5_010), [record(1, 3, 5_002), record(1, 3, 4_998)]);
     let listed_at = |seen: [Option<u32>; 3]| {
         let [a, b] = replicas.clone();
@@ -54,10 +57,10 @@ fn idle_session_is_listed_at_its_owner() {
         merge(&Names(None), answers, 10).sessions.remove(0).director
     };
     assert_eq!(listed_at([None, None, Some(5_010)]), "director 3");
-    assert_eq!(listed_at([None, None, None]), "director 3", "it was restarted");
+    assert_eq!(listed_at([None, None, None]), "director 3", "the owner was restarted");
     // The client's packets arrive at another director, which has not adopted the session yet.
     assert_eq!(listed_at([None, Some(40), Some(5_010)]), "director 2");
-    // The same with releases that do not report which packets they received themselves.
+    // The result is the same with older software releases, which do not report which packets they received themselves.
     let [a, b] = replicas.clone();
     let answers = vec![
         (DirectorId(1), held(vec![(a, true)])),
@@ -125,7 +128,7 @@ fn replicas_are_not_counted_twice() {
     let count = |rows: &[(u32, u64)]| HeldCount {
         by_owner: rows.iter().map(|(owner, n)| (DirectorId(*owner), states(*n))).collect(),
     };
-    // Director 3 is dead; 1 holds all of its sessions, 2 only some.
+    // Director 3 is dead. Director 1 holds all of director 3's sessions, and director 2 holds only some.
     let answers = vec![
         (DirectorId(1), count(&[(1, 10), (2, 4), (3, 7)])),
         (DirectorId(2), count(&[(1, 8), (2, 5), (3, 6)])),

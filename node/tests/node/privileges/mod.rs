@@ -1,4 +1,4 @@
-//! The privilege check at the start of every test that uses network namespaces.
+//! Checks for root privileges at the start of every test that uses network namespaces.
 
 /// Whether a test that needs root may run. Without root the test fails, unless skipping was requested.
 pub fn root() -> bool {
