@@ -10,9 +10,9 @@ use super::reply::Reply;
 /// What BIRD announces now.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Exported {
-    /// BGP sessions that are established.
+    /// The names of the BGP sessions that are established.
     pub established: Vec<String>,
-    /// All BGP sessions.
+    /// The number of BGP sessions, whether established or not.
     pub sessions: usize,
     /// Host routes exported over at least one established session, with the best metric (MED).
     pub routes: BTreeMap<IpAddr, u32>,
