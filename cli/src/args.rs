@@ -1,4 +1,5 @@
-//! The command-line definition, from which docs/cli.md is generated.
+//! Defines the command line. The doc comments on commands and options are the `--help` text, and docs/cli.md is
+//! generated from them.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! HTTP/1.1 over the admin socket.
+//! Implements the client of a director's admin API, which is JSON over HTTP/1.1 on a unix socket.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};

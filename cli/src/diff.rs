@@ -1,4 +1,5 @@
-//! Describes the differences between two configurations. The order of their items is ignored.
+//! Describes the differences between two cluster configurations. The order of listeners, groups and backends is
+//! ignored.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +26,7 @@ pub enum ChangeKind {
 pub struct Change {
     /// The kind of change.
     pub change: ChangeKind,
-    /// `lip-pool`, `listener`, `group`, `backend`.
+    /// The type of the item, such as `lip-pool`, `listener`, `group` or `backend`.
     pub what: &'static str,
     /// The item's name.
     pub name: String,
@@ -147,7 +148,7 @@ pub fn variant_name<T: Serialize>(value: &T) -> String {
     }
 }
 
-/// `3s`, `0` or `never`.
+/// Formats a `replicate-after` value, for example as `3s`, `0` or `never`.
 pub fn replicate_after(after: ReplicateAfter) -> String {
     match after {
         ReplicateAfter::Millis(millis) => format_millis(millis),
@@ -209,7 +210,7 @@ fn group(g: &GroupSpec) -> String {
     format!("health {}", health(&g.health))
 }
 
-/// A health check in a few words: `http :8080/healthz every 2s`.
+/// Summarises a health check, for example as `http :8080 /healthz every 2s within 1s, rise 2 fall 3`.
 pub fn health(health: &HealthSpec) -> String {
     let port = |port: &Option<u16>| port.map(|p| format!(" :{p}")).unwrap_or_default();
     let check = match &health.check {

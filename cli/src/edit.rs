@@ -1,4 +1,5 @@
-//! Configuration changes: read the configuration, modify it, and write it back unless it changed in the meantime.
+//! Changes the cluster's configuration by compare-and-set: reads the configuration, modifies it, and writes it back
+//! unless another client has changed it in the meantime.
 
 use std::time::Duration;
 
@@ -29,8 +30,8 @@ pub async fn put(
     client.send(Method::PUT, "/v1/config", &change).await
 }
 
-/// Asks the cluster whether it would accept this configuration. It fails with the same error as [`put`] would.
-/// Returns false if the director's release does not support this check.
+/// Checks whether the cluster would accept this configuration, and fails with the same error as [`put`] would. Returns
+/// false if the director's version of Holdfast does not support this check.
 pub async fn validate_on_cluster(
     client: &Client,
     revision: u64,
@@ -88,7 +89,7 @@ pub async fn edit(
 }
 
 /// Returns the errors that a change introduced. Existing errors are ignored, so that a newer CLI can still repair a
-/// configuration that an older one allowed.
+/// configuration that an older CLI accepted.
 fn new_errors(before: &[SpecError], after: Vec<SpecError>) -> Vec<SpecError> {
     after.into_iter().filter(|e| !before.iter().any(|b| b.message == e.message)).collect()
 }

@@ -1,4 +1,4 @@
-//! How a command fails: exit code, message, hint.
+//! Defines how a command reports failure: with an exit code, a message, and a hint at the remedy.
 
 use std::io::{IsTerminal, Write};
 
@@ -44,7 +44,7 @@ pub struct Failure {
     message: String,
     /// The remedy; may be empty.
     hint: String,
-    /// Extra JSON output and its key, for example the individual errors of a configuration.
+    /// The key and value of an extra field in JSON output, for example the individual errors of a configuration.
     details: (&'static str, Value),
 }
 
@@ -59,59 +59,60 @@ impl Failure {
         Failure { exit, code, message, hint, details: ("errors", Value::Null) }
     }
 
-    /// Exit 1.
+    /// A general error (exit code 1).
     pub fn error(message: impl Into<String>, hint: impl Into<String>) -> Failure {
         Failure::new(1, "error", message, hint)
     }
 
-    /// Exit 1: the named item does not exist.
+    /// The named item does not exist (exit code 1).
     pub fn not_found(message: impl Into<String>, hint: impl Into<String>) -> Failure {
         Failure::new(1, "not-found", message, hint)
     }
 
-    /// Exit 2.
+    /// The command line is invalid (exit code 2).
     pub fn usage(message: impl Into<String>, hint: impl Into<String>) -> Failure {
         Failure::new(2, "usage", message, hint)
     }
 
-    /// Exit 3.
+    /// The director cannot be reached (exit code 3).
     pub fn unreachable(message: impl Into<String>, hint: impl Into<String>) -> Failure {
         Failure::new(3, "unreachable", message, hint)
     }
 
-    /// Exit 4.
+    /// The operation is not permitted (exit code 4).
     pub fn not_allowed(message: impl Into<String>, hint: impl Into<String>) -> Failure {
         Failure::new(4, "not-allowed", message, hint)
     }
 
-    /// Exit 5.
+    /// The cluster is unhealthy or does not exist yet (exit code 5).
     pub fn unhealthy(message: impl Into<String>, hint: impl Into<String>) -> Failure {
         Failure::new(5, "unhealthy", message, hint)
     }
 
-    /// Exit 6.
+    /// A precondition failed (exit code 6).
     pub fn precondition(message: impl Into<String>, hint: impl Into<String>) -> Failure {
         Failure::new(6, "precondition", message, hint)
     }
 
-    /// Exit 6: a file was made from another revision of the configuration.
+    /// A file is based on a revision other than the configuration's current revision (exit code 6).
     pub fn outdated(message: String, hint: String, changes: Value) -> Failure {
         let mut failure = Failure::new(6, "revision-conflict", message, hint);
         failure.details = ("changes", changes);
         failure
     }
 
-    /// Exit 1: the user declined the confirmation. This is not an error, but the command did not succeed either.
+    /// The user declined the confirmation prompt (exit code 1). This is not an error, but the command did not succeed
+    /// either.
     pub fn cancelled(message: &str) -> Failure {
         Failure::new(1, CANCELLED, message, "")
     }
 
-    /// Exit 7.
+    /// The time limit passed before the operation finished (exit code 7).
     pub fn deadline(message: impl Into<String>, hint: impl Into<String>) -> Failure {
         Failure::new(7, "deadline", message, hint)
     }
 
-    /// Exit 130.
+    /// A signal interrupted the command (exit code 130).
     pub fn interrupted(message: impl Into<String>, hint: impl Into<String>) -> Failure {
         Failure::new(130, "interrupted", message, hint)
     }
@@ -170,7 +171,7 @@ impl Failure {
     }
 
     /// Standard output cannot be written. A closed pipe (`holdfast ... | head`) counts as silent success, because the
-    /// reader has all that it wanted.
+    /// reading program needs no more output.
     pub fn stdout(error: &std::io::Error) -> Failure {
         match error.kind() {
             std::io::ErrorKind::BrokenPipe => Failure::new(0, "", "", ""),
@@ -201,7 +202,7 @@ impl Failure {
             return self.exit;
         }
         let mut err = std::io::stderr().lock();
-        // If standard error is closed, there is nowhere to report that.
+        // Ignore write errors, because there is nowhere to report them if standard error is closed.
         let _ = match format {
             Format::Json => {
                 let mut body =

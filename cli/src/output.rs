@@ -40,7 +40,7 @@ impl Output {
 
     /// Prints a note for the user to standard error.
     pub fn note(self, text: &str) {
-        // If standard error is closed, there is nowhere to report that.
+        // Ignore write errors, because there is nowhere to report them if standard error is closed.
         let _ = writeln!(io::stderr().lock(), "{text}");
     }
 

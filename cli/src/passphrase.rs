@@ -12,7 +12,7 @@ use crate::failure::Failure;
 /// Maximum length of a passphrase in bytes.
 const MAX_PASSPHRASE_BYTES: u64 = 4_096;
 
-/// Reads the passphrase for a new backup. At a terminal it must be typed twice.
+/// Reads the passphrase for a new backup. At a terminal, the user must type the passphrase twice.
 pub async fn read_new(file: Option<&Path>) -> Result<Secret, Failure> {
     if let Some(file) = file {
         return read_file(file);
@@ -34,7 +34,7 @@ pub async fn read_existing(file: Option<&Path>) -> Result<Secret, Failure> {
     }
 }
 
-/// Disables terminal echo until it is dropped.
+/// Keeps terminal echo disabled. Dropping this value restores the previous terminal settings.
 struct EchoGuard(Termios);
 
 impl EchoGuard {
@@ -71,7 +71,7 @@ async fn prompt(label: &str) -> Result<Secret, Failure> {
     std::thread::spawn(move || {
         let mut line = String::new();
         let read = io::stdin().read_line(&mut line).map(|_| line);
-        // After an interruption the receiver is gone.
+        // Ignore a failure to send, because the receiver no longer exists after an interruption.
         let _ = sender.send(read);
     });
     let line = tokio::select! {

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// Writes the file and syncs it to disk. An existing file is replaced only when the new one is complete.
+/// Writes the file and syncs it to disk. An existing file is replaced only when the new file is complete.
 pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let name = path.file_name().ok_or_else(|| io::Error::other("the path has no file name"))?;
     let folder = match path.parent() {
@@ -22,7 +22,7 @@ pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
         File::open(folder)?.sync_all()
     };
     write_and_rename().inspect_err(|_| {
-        // Remove the temporary file. This may fail because it was never created.
+        // Remove the temporary file. Ignore errors, because the file may never have been created.
         let _ = fs::remove_file(&temp_path);
     })
 }

@@ -111,7 +111,7 @@ fn cli_reference_is_up_to_date() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/cli.md");
     let expected = markdown();
     if std::env::var_os("HOLDFAST_WRITE_DOCS").is_some() {
-        std::fs::write(&path, &expected).expect("docs/cli.md can be written");
+        std::fs::write(&path, &expected).expect("cannot write docs/cli.md");
     }
     let found = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(

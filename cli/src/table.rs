@@ -1,4 +1,4 @@
-//! A small table printer. Each column is as wide as its widest cell, and numbers are aligned right.
+//! Formats text tables. Each column is as wide as its widest cell, and numbers are aligned right.
 
 /// A table that grows row by row.
 #[derive(Debug)]
@@ -9,7 +9,7 @@ pub struct Table {
 }
 
 impl Table {
-    /// A table with these headings; a heading that begins with `>` has its column aligned right.
+    /// Creates a table with these headings. If a heading begins with `>`, its column is aligned right.
     pub fn new(headings: &[&str]) -> Table {
         let right = headings.iter().map(|h| h.starts_with('>')).collect();
         let headings = headings.iter().map(|h| h.trim_start_matches('>').to_owned()).collect();

@@ -1,4 +1,6 @@
-//! Parsers for command-line values. Those that match cluster file keys are validated by the same key table.
+//! Parses the values of command-line options. An option that corresponds to a key of the cluster file is validated by
+//! that key's entry in the key table. The key table (`config/keys.rs` in the schema crate) defines the type, range and
+//! default of every configuration key.
 
 use std::ffi::OsStr;
 use std::net::{IpAddr, SocketAddr};

@@ -1,4 +1,6 @@
-//! `holdfast-backend` on a backend of the lab.
+//! Runs the agent, `holdfast-backend`, on a backend of a lab. The agent attaches the BPF programs that a backend needs
+//! for TOA and for direct server return. A lab is a test cluster, with its routers, clients and backends, in network
+//! namespaces on one machine.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,7 +15,8 @@ use crate::run::{Background, binary, eventually, run};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A running `holdfast-backend` with its own BPF file system and cgroup. Dropping it removes both, and its programs.
+/// A running `holdfast-backend` with its own BPF file system and cgroup. Dropping this value removes the file system,
+/// the cgroup and the agent's BPF programs.
 pub struct Agent {
     daemon: Option<Background>,
     dir: tempfile::TempDir,
@@ -22,15 +25,17 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Starts the agent and waits until its programs are attached. Each of `services` has the address, protocol, port
-    /// and mode that clients connect to, in the format of the backend facts.
+    /// Starts the agent and waits until its BPF programs are attached. Each entry of `services` gives the address,
+    /// protocol, port and mode of a listener. The entries have the format of the backend facts, the JSON document in
+    /// which directors describe the cluster to agents.
     pub fn start(lab: &Lab, netns: &str, services: &[Value]) -> Result<Agent> {
         let dir = temp_dir()?;
         let mounts = fs::read_to_string("/proc/self/mounts")?;
         let unified = mounts.lines().find(|line| line.split(' ').nth(2) == Some("cgroup2"));
-        let unified = unified.and_then(|line| line.split(' ').nth(1)).context("no cgroup v2")?;
+        let unified =
+            unified.and_then(|line| line.split(' ').nth(1)).context("cgroup v2 is not mounted")?;
         let cgroup =
-            Path::new(unified).join(dir.path().file_name().context("the folder has no name")?);
+            Path::new(unified).join(dir.path().file_name().context("the directory has no name")?);
         let agent = Agent { daemon: None, dir, netns: netns.to_owned(), cgroup };
         agent.launch(lab, services)
     }
@@ -72,7 +77,8 @@ impl Agent {
         Ok(self)
     }
 
-    /// A command that runs on the backend, in the agent's cgroup. (`ip netns exec` would hide the cgroups.)
+    /// Builds a command that runs on the backend, in the agent's cgroup. The command uses `nsenter`, because `ip netns
+    /// exec` would hide the cgroup file system.
     pub fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new("sh");
         let enter = format!(
@@ -102,7 +108,7 @@ impl Drop for Agent {
         self.daemon = None;
         run(&mut self.program(&["uninstall"]), TIMEOUT).ok();
         run(Command::new("umount").arg(self.dir.path().join("bpf")), TIMEOUT).ok();
-        // Servers may have left workers behind.
+        // Kill any worker processes that servers have left in the cgroup.
         let removed = eventually("the cgroup is empty", TIMEOUT, || {
             for process in fs::read_to_string(self.cgroup.join("cgroup.procs"))?.lines() {
                 run(Command::new("kill").args(["-KILL", process]), TIMEOUT)?;

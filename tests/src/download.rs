@@ -1,4 +1,5 @@
-//! Slow downloads that last until the test finishes them.
+//! Provides HTTP downloads that read slowly, so that they stay in progress until the test finishes them. The downloads
+//! run in a lab. A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -18,11 +19,11 @@ use crate::run::run;
 const TIMEOUT: Duration = Duration::from_secs(20);
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A client reads this many bytes after each pause. At that pace a [`random_file`] takes 80 s.
+/// The number of bytes that a client reads after each pause. At that pace, downloading a [`random_file`] takes 80 s.
 const CHUNK_BYTES: u64 = 8 << 10;
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Creates a 32 MiB file of random data in the lab's `www` folder, and returns its path.
+/// Creates a 32 MiB file of random data in the lab's `www` directory, and returns the file's path.
 pub fn random_file(lab: &Lab) -> Result<PathBuf> {
     let www = lab.dir().join("www");
     fs::create_dir_all(&www)?;
@@ -39,17 +40,17 @@ pub fn random_file(lab: &Lab) -> Result<PathBuf> {
 
 /// A download that is under way.
 pub struct Download {
-    /// The client's end.
+    /// The client's address and port.
     pub client: SocketAddr,
     finish_tx: Sender<()>,
     reader: JoinHandle<std::io::Result<Vec<u8>>>,
 }
 
 impl Download {
-    /// Asks a web server for the [`random_file`], and waits for the first bytes.
+    /// Requests the [`random_file`] from a web server, and waits for the first bytes.
     pub fn start(netns: &str, server: SocketAddr) -> Result<Download> {
         let mut stream = in_netns(netns, || Ok(TcpStream::connect_timeout(&server, TIMEOUT)?))?;
-        // Fix the buffer size, because an autotuned buffer could hold the whole file.
+        // Set a fixed buffer size, because an autotuned buffer could hold the whole file.
         rustix::net::sockopt::set_socket_recv_buffer_size(&stream, 128 << 10)?;
         stream.set_read_timeout(Some(READ_TIMEOUT))?;
         stream.write_all(b"GET /large HTTP/1.0\r\n\r\n")?;
@@ -77,7 +78,8 @@ impl Download {
     pub fn finish(self, expected_file: &Path) -> Result<()> {
         // If the reader has already ended, joining it returns its error.
         self.finish_tx.send(()).ok();
-        let received = self.reader.join().expect("no panic").context("the download was broken")?;
+        let received =
+            self.reader.join().expect("the thread panicked").context("the download was broken")?;
         let head = received.strip_suffix(&fs::read(expected_file)?[..]);
         ensure!(head.is_some_and(|head| head.ends_with(b"\r\n\r\n")), "the download is damaged");
         Ok(())

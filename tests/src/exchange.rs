@@ -1,4 +1,5 @@
-//! Echo servers, and clients that verify the echoed data until they are stopped.
+//! Provides echo servers and their clients. An *exchange* is a client that runs rounds until the test stops it. In each
+//! *round*, the client sends data and verifies the echo.
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read, Write};
@@ -12,20 +13,20 @@ use anyhow::{Context, Result};
 
 use crate::netns::in_netns;
 
-/// How long an answer may take.
+/// The time limit for an echo.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// When a datagram counts as lost and is sent again.
+/// The time after which a datagram counts as lost and is sent again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Bytes per TCP round: several full-size segments in each direction.
 const BLOCK: usize = 64 << 10;
 /// Bytes per UDP round: small enough to fit into a tunnel.
 const DATAGRAM: usize = 1200;
-/// Room for the largest datagram.
+/// The size of a receive buffer that fits the largest datagram.
 const MAX_DATAGRAM: usize = 1 << 16;
-/// The pause between rounds. These tests check the path, not its speed.
+/// The pause between two rounds. The tests check connectivity, not speed.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// An echo service for TCP and UDP on one port; it lasts as long as the test.
+/// An echo service for TCP and UDP on one port. The service runs until the test ends.
 pub struct Echo {
     clients: Arc<Mutex<BTreeSet<SocketAddr>>>,
 }
@@ -43,16 +44,16 @@ impl Echo {
         let (tcp, udp) = (clients.clone(), clients.clone());
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                // A health check may be gone already.
+                // The connection of a health check may already be closed, in which case it has no peer address.
                 let Ok(client) = stream.peer_addr() else { continue };
-                tcp.lock().expect("no panic").insert(canonical(client));
+                tcp.lock().expect("the lock is poisoned").insert(canonical(client));
                 std::thread::spawn(move || std::io::copy(&mut &stream, &mut &stream));
             }
         });
         std::thread::spawn(move || {
             let mut datagram = vec![0; MAX_DATAGRAM];
             while let Ok((len, client)) = socket.recv_from(&mut datagram) {
-                udp.lock().expect("no panic").insert(canonical(client));
+                udp.lock().expect("the lock is poisoned").insert(canonical(client));
                 socket.send_to(&datagram[..len], client).ok();
             }
         });
@@ -66,7 +67,7 @@ impl Echo {
 
     /// The addresses of all clients so far.
     pub fn clients(&self) -> BTreeSet<SocketAddr> {
-        self.clients.lock().expect("no panic").clone()
+        self.clients.lock().expect("the lock is poisoned").clone()
     }
 }
 
@@ -77,7 +78,7 @@ fn canonical(address: SocketAddr) -> SocketAddr {
 
 /// A client that exchanges data with an [`Echo`] until it is stopped.
 pub struct Exchange {
-    /// The client's end.
+    /// The client's address and port.
     pub client: SocketAddr,
     rounds: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
@@ -101,8 +102,8 @@ impl Exchange {
         }))
     }
 
-    /// Waits for the echo of one datagram before it starts the rounds. Lost datagrams are sent again, and only replies
-    /// from `to` count.
+    /// Starts an exchange over UDP, after waiting for the echo of a first datagram. Lost datagrams are sent again, and
+    /// only replies from `to` count.
     pub fn udp(netns: &str, to: SocketAddr) -> Result<Exchange> {
         Exchange::datagrams(netns, to, DATAGRAM)
     }
@@ -118,7 +119,7 @@ impl Exchange {
         socket.set_read_timeout(Some(RETRY_INTERVAL))?;
         let client = socket.local_addr()?;
         echo_datagram(&socket, u64::MAX, len)
-            .with_context(|| format!("waiting for an echo from {to}"))?;
+            .with_context(|| format!("received no echo from {to}"))?;
         Ok(Exchange::start(client, move |round_number| echo_datagram(&socket, round_number, len)))
     }
 
@@ -148,7 +149,7 @@ impl Exchange {
     pub fn finish(mut self) -> Result<()> {
         self.stop.store(true, Ordering::Relaxed);
         let thread = self.thread.take().expect("only `finish` takes the thread");
-        thread.join().expect("no panic").context("the exchange was broken")
+        thread.join().expect("the thread panicked").context("the exchange was broken")
     }
 }
 

@@ -1,4 +1,6 @@
-//! A lab for one test, created by `holdfast-chaos lab up` and removed when dropped.
+//! Creates a lab for one test by running `holdfast-chaos lab up`, and removes the lab afterwards. A lab is a test
+//! cluster, with its routers, clients and backends, in network namespaces on one machine. A JSON file describes the
+//! lab's machines, addresses and processes.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,7 +12,8 @@ use tempfile::TempDir;
 
 use crate::run::{CommandOutput, binary, eventually, run};
 
-/// Creates a temporary folder for a test. Its name contains the process ID, so that leftovers can be identified.
+/// Creates a temporary directory for a test. The directory's name contains the process ID, so that leftovers can be
+/// identified.
 pub fn temp_dir() -> Result<TempDir> {
     let prefix = format!("hf-test-{}-", std::process::id());
     Ok(tempfile::Builder::new().prefix(&prefix).tempdir_in("/tmp")?)
@@ -25,15 +28,15 @@ pub struct Lab {
 /// A director of the lab.
 #[derive(Debug, Clone)]
 pub struct Director {
-    /// Its name.
+    /// The director's name.
     pub id: String,
-    /// Its network namespace.
+    /// The director's network namespace.
     pub netns: String,
-    /// Path of its admin socket.
+    /// The path of the director's admin socket.
     pub admin_socket: String,
-    /// Address of its metrics.
+    /// The URL of the director's metrics.
     pub metrics: String,
-    /// Process id of its daemon.
+    /// The process ID of the director's daemon.
     pub daemon: u32,
 }
 
@@ -43,7 +46,8 @@ impl Director {
         let pid = self.daemon;
         run(Command::new("kill").arg(pid.to_string()), deadline)?.ok()?;
         eventually("the daemon has ended", deadline, || {
-            // The first thread is a zombie before the last one has closed the files.
+            // Check the thread count too, because the main thread becomes a zombie before the last thread has closed
+            // the files.
             let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
             let has_exited =
                 |text: String| text.contains("State:\tZ") && text.contains("Threads:\t1\n");
@@ -54,18 +58,20 @@ impl Director {
 }
 
 impl Lab {
-    /// Creates a lab and waits until its cluster has settled. This process owns the lab: if the process is killed
-    /// before it can drop the lab, `lab down --stale` removes it.
+    /// Creates a lab and waits until its cluster has settled, which includes that all directors are up and announce
+    /// their routes. The test process owns the lab: if the process is killed before it can drop the lab, `lab down
+    /// --stale` removes the lab.
     pub fn up(directors: u32, backends: u32, clients: u32) -> Result<Lab> {
         Lab::up_with(directors, backends, clients, &[])
     }
 
-    /// [`Lab::up`] with further options of `lab up`.
+    /// Like [`Lab::up`], but passes further options to `lab up`.
     pub fn up_with(directors: u32, backends: u32, clients: u32, options: &[&str]) -> Result<Lab> {
         Lab::up_with_guard(directors, backends, clients, options, &binary("holdfast-guard"))
     }
 
-    /// Like `up_with`, with a different program as the guard.
+    /// Like `up_with`, but runs the program `guard` in place of `holdfast-guard`. The guard is the process that
+    /// withdraws a director's routes when its daemon crashes or hangs.
     pub fn up_with_guard(
         directors: u32,
         backends: u32,
@@ -93,7 +99,7 @@ impl Lab {
         Ok(lab)
     }
 
-    /// A folder that is removed with the lab.
+    /// A temporary directory that is removed with the lab.
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
@@ -103,21 +109,21 @@ impl Lab {
         &self.file
     }
 
-    /// The lab's description as it is now.
+    /// Reads the lab's current description.
     pub fn json(&self) -> Result<Value> {
         let text = std::fs::read_to_string(&self.file)
-            .with_context(|| format!("reading {}", self.file.display()))?;
+            .with_context(|| format!("cannot read {}", self.file.display()))?;
         Ok(serde_json::from_str(&text)?)
     }
 
-    /// Looks a string up in the description by JSON pointer.
+    /// Returns the string at a JSON pointer in the lab's description.
     pub fn text(&self, pointer: &str) -> Result<String> {
         let json = self.json()?;
         let value = json.pointer(pointer).with_context(|| format!("the lab has no {pointer}"))?;
         Ok(value.as_str().with_context(|| format!("{pointer} is not a string"))?.to_owned())
     }
 
-    /// The directors as they are now.
+    /// Reads the directors from the lab's current description.
     pub fn directors(&self) -> Result<Vec<Director>> {
         let json = self.json()?;
         let list = json["directors"].as_array().context("the lab has no directors")?;
@@ -131,20 +137,23 @@ impl Lab {
                     netns: text("netns")?,
                     admin_socket: text("admin_socket")?,
                     metrics: text("metrics")?,
-                    daemon: d["pids"]["daemon"].as_u64().context("no daemon pid")? as u32,
+                    daemon: d["pids"]["daemon"]
+                        .as_u64()
+                        .context("the director has no daemon process ID")?
+                        as u32,
                 })
             })
             .collect()
     }
 
-    /// A command to be run in a namespace.
+    /// Builds a command that runs `program` in a namespace.
     pub fn command_in(&self, netns: &str, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", netns]).arg(program);
         command
     }
 
-    /// The interface that leads out of a namespace.
+    /// Returns the interface of a namespace's default route.
     pub fn interface(&self, netns: &str) -> Result<String> {
         let mut ip = Command::new("ip");
         let text = run(ip.args(["-n", netns, "route", "show", "default"]), Duration::from_secs(5))?

@@ -1,8 +1,8 @@
-//! Helpers for the end-to-end tests: a lab that cleans up after itself, commands in its namespaces, and waiting for
-//! conditions.
+//! Helpers for the end-to-end tests. They create and remove labs, run commands in them, and wait for conditions. A lab
+//! is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 //!
-//! The tests drive the real binaries. They are taken from `HOLDFAST_BIN_DIR` if it is set, and otherwise from the test
-//! binary's build directory (`target/release`).
+//! The tests run Holdfast's real binaries. The binaries are taken from `HOLDFAST_BIN_DIR` if that variable is set, and
+//! otherwise from the test program's build directory (`target/release`).
 #![forbid(unsafe_code)]
 
 pub mod agent;

@@ -17,7 +17,7 @@ fn line_after<'t>(text: &'t str, word: &str) -> Option<&'t str> {
     text.lines().find_map(|line| line.trim().strip_prefix(word)).map(str::trim)
 }
 
-/// `wrk` writes times as `41.00parse_micros`, `1.20ms`, `2.00s`.
+/// Parses a time as `wrk` prints it (`41.00us`, `1.20ms`, `2.00s`) into microseconds.
 fn parse_micros(text: &str) -> Option<f64> {
     let units = [("us", 1.0), ("ms", 1e3), ("s", 1e6)];
     units
@@ -25,7 +25,7 @@ fn parse_micros(text: &str) -> Option<f64> {
         .find_map(|(unit, factor)| Some(text.strip_suffix(unit)?.parse::<f64>().ok()? * factor))
 }
 
-/// One request in this many may fail, because a busy machine occasionally loses a packet.
+/// One failure is tolerated per this many requests, because a busy machine occasionally loses a packet.
 const REQUESTS_PER_ALLOWED_FAILURE: u64 = 1_000;
 
 /// The number of failed requests: the socket errors and error responses that `wrk` reports.
@@ -55,7 +55,7 @@ pub fn requests(text: &str) -> Result<Requests> {
 
 /// Parses the output of `iperf3 -J` and returns the received bits per second.
 pub fn throughput(text: &str) -> Result<f64> {
-    let report: Value = serde_json::from_str(text).context("iperf3's report")?;
+    let report: Value = serde_json::from_str(text).context("cannot parse iperf3's report")?;
     let bits = report["end"]["sum_received"]["bits_per_second"].as_f64();
     bits.with_context(|| format!("iperf3 reported {}", report["error"]))
 }

@@ -1,5 +1,5 @@
-//! A minimal service manager. Like systemd (`FDSTORE=1`), it stores a daemon's descriptors for the next process, and
-//! closes them when the service ends.
+//! Implements a minimal service manager for tests. Like systemd (`FDSTORE=1`), the manager stores a daemon's file
+//! descriptors for the daemon's next process, and closes them when the service ends.
 
 use std::collections::BTreeMap;
 use std::io::IoSliceMut;
@@ -15,7 +15,7 @@ use anyhow::Result;
 use command_fds::{CommandFdExt, FdMapping};
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 
-/// Sets `LISTEN_PID` as systemd would, in a shell that then executes the daemon.
+/// A shell script that sets `LISTEN_PID` as systemd would, and then executes the daemon.
 const EXEC_SCRIPT: &str = "LISTEN_PID=$$ exec \"$@\"";
 
 /// Stores the descriptors of one service.
@@ -25,7 +25,7 @@ pub struct Manager {
 }
 
 impl Manager {
-    /// Listens at this socket until it is removed.
+    /// Starts a manager that listens on `socket` until the socket file is removed.
     pub fn start(socket: &Path) -> Result<Manager> {
         let receiver = UnixDatagram::bind(socket)?;
         receiver.set_read_timeout(Some(Duration::from_millis(500)))?;
@@ -38,7 +38,7 @@ impl Manager {
                 let Some(name) = text.lines().find_map(|l| l.strip_prefix("FDNAME=")) else {
                     continue;
                 };
-                let mut store = store.lock().expect("no panic");
+                let mut store = store.lock().expect("the lock is poisoned");
                 match fd {
                     Some(fd) if has("FDSTORE=1") => drop(store.insert(name.to_owned(), fd)),
                     _ if has("FDSTOREREMOVE=1") => drop(store.remove(name)),
@@ -51,12 +51,12 @@ impl Manager {
 
     /// The names of the stored descriptors.
     pub fn stored_names(&self) -> Vec<String> {
-        self.descriptors.lock().expect("no panic").keys().cloned().collect()
+        self.descriptors.lock().expect("the lock is poisoned").keys().cloned().collect()
     }
 
     /// The command that starts a daemon in a namespace and passes it the stored descriptors.
     pub fn command(&self, netns: &str, daemon: &[&str]) -> Result<Command> {
-        let descriptors = self.descriptors.lock().expect("no panic");
+        let descriptors = self.descriptors.lock().expect("the lock is poisoned");
         let mut command = Command::new("ip");
         command.args(["netns", "exec", netns, "sh", "-c", EXEC_SCRIPT, "manager"]).args(daemon);
         command.env("NOTIFY_SOCKET", &self.socket);
@@ -76,7 +76,7 @@ impl Drop for Manager {
     }
 }
 
-/// One message, with a descriptor if it has one.
+/// Receives one message, and the file descriptor that is attached to it, if any.
 fn receive(receiver: &UnixDatagram) -> Option<(String, Option<OwnedFd>)> {
     let mut text = [0; 4_096];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(4))];

@@ -1,9 +1,10 @@
-//! Sockets in the namespaces of a lab.
+//! Lets tests create sockets inside network namespaces.
 
 use anyhow::{Context, Result};
 use nix::sched::{CloneFlags, setns};
 
-/// Runs `work` on a thread in a network namespace. Sockets stay in the one they were made in.
+/// Runs `work` on a thread that has entered the network namespace `netns`. A socket that `work` creates stays in that
+/// namespace, even when another thread uses it later.
 pub fn in_netns<T: Send>(netns: &str, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     let path = format!("/run/netns/{netns}");
     std::thread::scope(|scope| {
@@ -12,6 +13,6 @@ pub fn in_netns<T: Send>(netns: &str, work: impl FnOnce() -> Result<T> + Send) -
             setns(file, CloneFlags::CLONE_NEWNET).with_context(|| path.clone())?;
             work()
         });
-        thread.join().expect("no panic in a namespace")
+        thread.join().expect("the thread in the namespace panicked")
     })
 }

@@ -1,4 +1,4 @@
-//! A QUIC echo server, and a client that uses it until it is stopped.
+//! Provides a QUIC echo server, and a client that exchanges data with the server until the test stops the client.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -18,7 +18,8 @@ const NAME: &str = "holdfast.test";
 /// How long a handshake may take.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The pause between rounds. These tests check the path, not its speed.
+/// The pause between two rounds, each of which sends data and verifies the echo. The tests check connectivity, not
+/// speed.
 const PAUSE: Duration = Duration::from_millis(5);
 
 fn runtime() -> Result<tokio::runtime::Runtime> {
@@ -66,7 +67,7 @@ fn own_address(to: SocketAddr) -> Result<SocketAddr> {
 
 /// A client that repeatedly sends data on one stream and verifies the echo.
 pub struct QuicClient {
-    /// Its address.
+    /// The client's address and port.
     pub client: SocketAddr,
     rounds: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
@@ -111,7 +112,7 @@ impl QuicClient {
         match ready.recv() {
             Ok(client) => Ok(QuicClient { client, rounds, stop, thread: Some(thread) }),
             Err(_) => {
-                thread.join().expect("no panic")?;
+                thread.join().expect("the thread panicked")?;
                 anyhow::bail!("the connection ended before its first answer")
             }
         }
@@ -125,7 +126,11 @@ impl QuicClient {
     /// Stops the client and returns any error that occurred.
     pub fn finish(mut self) -> Result<()> {
         self.stop.store(true, Ordering::Relaxed);
-        self.thread.take().expect("only `finish` takes the thread").join().expect("no panic")
+        self.thread
+            .take()
+            .expect("only `finish` takes the thread")
+            .join()
+            .expect("the thread panicked")
     }
 }
 

@@ -1,4 +1,8 @@
-//! Sets up the policy route that returns a backend's replies to the directors (`mode = "dnat"`), as in the manual.
+//! Sets up policy routing on a lab's router, so that a backend's replies return through the directors. Listeners with
+//! `mode = "dnat"` need this routing, and the setup follows the manual.
+//!
+//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine. A local IP
+//! (LIP) is an address that directors use as the source of their packets to backends.
 
 use std::fs;
 use std::net::IpAddr;
@@ -13,8 +17,9 @@ use crate::run::{eventually, run};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Adds a routing table on the lab's router that leads to the directors, and uses it for the service's packets to any
-/// host but a director. `from` lists the backend's addresses, and `port` is the service's port.
+/// Adds a routing table on the lab's router whose routes lead to the directors. The router uses that table for the
+/// service's replies, unless they are addressed to a director. `from` lists the backend's addresses, and `port` is the
+/// service's port.
 pub fn route_replies_via_directors(lab: &Lab, from: &[&str], port: u16) -> Result<()> {
     let router = lab.text("/routers/0/netns")?;
     add_tables(lab)?;
@@ -25,7 +30,8 @@ pub fn route_replies_via_directors(lab: &Lab, from: &[&str], port: u16) -> Resul
         ("-4", "10.71.0.0/16"),
         ("-4", "198.51.100.0/26"),
         ("-6", "fd00:47::/32"),
-        // IPv6 health checks use the source address that is closest to the backend's, which is the one for `dsr-l2`.
+        // IPv6 health checks come from the director's address that is closest to the backend's address. That address is
+        // in this prefix, which the lab uses for `dsr-l2`.
         ("-6", "fd00:4a::/32"),
         ("-6", "2001:db8:2::/122"),
     ] {
@@ -52,11 +58,12 @@ pub fn route_replies_via_directors(lab: &Lab, from: &[&str], port: u16) -> Resul
     })
 }
 
-/// Routes ICMP errors about packets to these backends through the directors, because they are addressed to clients.
+/// Routes ICMP errors about packets to these backends through the directors. The errors are addressed to clients, which
+/// would otherwise receive them untranslated.
 fn mark_errors(lab: &Lab, router: &str, backends: &[&str]) -> Result<()> {
     let mut rules = String::new();
     for backend in backends {
-        // The destination in the header that the error quotes.
+        // Match on the destination address of the packet that the error quotes.
         let (errors, quoted) = match backend.parse()? {
             IpAddr::V4(ip) => (
                 "icmp type { destination-unreachable, time-exceeded }",
@@ -83,7 +90,8 @@ fn ip(netns: &str, family: &str, args: &str) -> Result<String> {
     run(Command::new("ip").args(["-n", netns, family]).args(args.split(' ')), TIMEOUT)?.ok()
 }
 
-/// Adds one default route per director, through its first LIP. A director that takes a LIP over also gets its replies.
+/// Adds one default route per director, with the director's first LIP as next hop. When another director takes over
+/// that LIP, the replies follow.
 fn add_tables(lab: &Lab) -> Result<()> {
     let status = lab.query(&lab.directors()?[0], &["status"])?;
     let nodes = status["cluster"]["nodes"].as_array().context("the status has no nodes")?;
@@ -92,7 +100,10 @@ fn add_tables(lab: &Lab) -> Result<()> {
         let lips = node["lips"].as_array().context("the node has no LIPs")?;
         let lips: Vec<&str> = lips.iter().filter_map(|lip| lip.as_str()).collect();
         for (family, default, v6) in [(4, "0.0.0.0/0", false), (6, "::/0", true)] {
-            let lip = lips.iter().find(|lip| lip.contains(':') == v6).context("no such LIP")?;
+            let lip = lips
+                .iter()
+                .find(|lip| lip.contains(':') == v6)
+                .context("the node has no LIP of this address family")?;
             text += &format!(
                 "protocol static {{ ipv{family} {{ table replies{family}; }}; igp table \
                  master{family}; route {default} recursive {lip}; }}\n"
@@ -105,7 +116,7 @@ fn add_tables(lab: &Lab) -> Result<()> {
              replies{family}; import none; export all; }}; }}\n"
         );
     }
-    // Derive the lab's folder from the path of the first director's socket.
+    // Derive the lab's directory from the path of the first director's socket.
     let socket = lab.text("/directors/0/admin_socket")?;
     let folder = Path::new(&socket).ancestors().nth(2).context("the path has no parent")?;
     let (config, control) = (folder.join("r1/bird.conf"), folder.join("r1/bird.ctl"));

@@ -1,4 +1,4 @@
-//! Running commands, in the foreground with a deadline and in the background, and waiting.
+//! Runs commands for tests, either in the foreground with a deadline or in the background, and waits for conditions.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
@@ -8,13 +8,17 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
-/// The path of one of our binaries.
+/// Returns the path of one of Holdfast's binaries.
 pub fn binary(name: &str) -> PathBuf {
     let dir = match std::env::var_os("HOLDFAST_BIN_DIR") {
         Some(dir) => PathBuf::from(dir),
         None => {
-            let exe = std::env::current_exe().expect("a test has a path");
-            exe.parent().and_then(|deps| deps.parent()).expect("in target/PROFILE/deps").into()
+            let exe =
+                std::env::current_exe().expect("cannot determine the path of the test program");
+            exe.parent()
+                .and_then(|deps| deps.parent())
+                .expect("the test program must be in target/PROFILE/deps")
+                .into()
         }
     };
     let path = dir.join(name);
@@ -26,18 +30,18 @@ pub fn binary(name: &str) -> PathBuf {
     path
 }
 
-/// The folder with the programs of the release that upgrades are tested with.
+/// Returns the directory with the programs of the older Holdfast release from which the tests upgrade.
 pub fn older_release() -> Result<String> {
     std::env::var("HOLDFAST_OLD_BIN").context(
-        "HOLDFAST_OLD_BIN is not set; `tests/older-release.sh target` creates the folder for it",
+        "HOLDFAST_OLD_BIN is not set; `tests/older-release.sh target` creates the directory for it",
     )
 }
 
-/// How long it may take to write a program.
+/// The time limit for the command that installs a script.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Writes an executable script. A separate process creates the file. If this process did, a child started by another
-/// thread could inherit the open file, and running the script would fail with "Text file busy".
+/// Writes an executable script. A separate process creates the file. If the test process created it, a child started by
+/// another thread could inherit the open file, and running the script would fail with "Text file busy".
 pub fn script(program: &Path, text: &str) -> Result<()> {
     let source = program.with_extension("text");
     std::fs::write(&source, text)?;
@@ -49,16 +53,16 @@ pub fn script(program: &Path, text: &str) -> Result<()> {
     Ok(std::fs::remove_file(source)?)
 }
 
-/// A command that has ended.
+/// The exit code and output of a command that has ended.
 #[derive(Debug)]
 pub struct CommandOutput {
     /// The command line.
     pub command: String,
-    /// Its exit code; -1 if a signal ended it.
+    /// The exit code; -1 if a signal ended the command.
     pub code: i32,
-    /// Its standard output.
+    /// The command's standard output.
     pub stdout: String,
-    /// Its standard error.
+    /// The command's standard error.
     pub stderr: String,
 }
 
@@ -84,8 +88,8 @@ pub fn run(command: &mut Command, deadline: Duration) -> Result<CommandOutput> {
         .stderr(Stdio::piped())
         .spawn()
         .with_context(|| format!("cannot start {name}"))?;
-    let stdout = drain(child.stdout.take().expect("piped"));
-    let stderr = drain(child.stderr.take().expect("piped"));
+    let stdout = drain(child.stdout.take().expect("the output is piped"));
+    let stderr = drain(child.stderr.take().expect("the output is piped"));
     let until = Instant::now() + deadline;
     let status = loop {
         if let Some(status) = child.try_wait()? {
@@ -144,7 +148,7 @@ pub fn eventually<T>(
     }
 }
 
-/// A command in the background; killed when dropped.
+/// A command that runs in the background. Dropping this value kills the command.
 pub struct Background {
     child: Child,
     stdin: Option<ChildStdin>,
@@ -164,8 +168,8 @@ impl Background {
             .with_context(|| format!("cannot start {name}"))?;
         let (tx, lines) = channel();
         let streams: [Box<dyn Read + Send>; 2] = [
-            Box::new(child.stdout.take().expect("piped")),
-            Box::new(child.stderr.take().expect("piped")),
+            Box::new(child.stdout.take().expect("the output is piped")),
+            Box::new(child.stderr.take().expect("the output is piped")),
         ];
         for stream in streams {
             let tx = tx.clone();
@@ -181,16 +185,16 @@ impl Background {
         Ok(Background { child, stdin, lines, name })
     }
 
-    /// Its process id.
+    /// The command's process id.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Writes a line to its standard input.
+    /// Writes a line to the command's standard input.
     pub fn type_line(&mut self, line: &str) -> Result<()> {
         let stdin = self.stdin.as_mut().context("standard input is closed")?;
-        writeln!(stdin, "{line}").with_context(|| format!("typing to {}", self.name))?;
-        stdin.flush().with_context(|| format!("typing to {}", self.name))
+        writeln!(stdin, "{line}").with_context(|| format!("cannot write to {}", self.name))?;
+        stdin.flush().with_context(|| format!("cannot write to {}", self.name))
     }
 
     /// Waits for a line that `matcher` accepts, skipping all others.

@@ -1,4 +1,5 @@
-//! Adds services to a lab, and finds the directors that forward their connections.
+//! Adds listeners and backends to a lab, and finds the directors that forward their connections. A lab is a test
+//! cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use crate::web;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The director that forwards a client's packets, according to the CLI. Fails until the session is replicated.
+/// Returns the director that forwards a client's packets, according to the CLI. Fails if the session is not replicated
+/// yet.
 pub fn session_owner(lab: &Lab, client: &str) -> Result<Director> {
     let directors = lab.directors()?;
     let first = directors.first().context("the lab has no directors")?;
@@ -20,7 +22,11 @@ pub fn session_owner(lab: &Lab, client: &str) -> Result<Director> {
         bail!("the session of {client} is not replicated yet");
     }
     let name = entry["director"].as_str().context("the session has no director")?;
-    directors.iter().find(|d| d.id == name).cloned().with_context(|| format!("no director {name}"))
+    directors
+        .iter()
+        .find(|d| d.id == name)
+        .cloned()
+        .with_context(|| format!("the lab has no director {name}"))
 }
 
 /// Adds a group of one backend and a listener for it, as an operator would.
@@ -28,7 +34,7 @@ pub fn listen(lab: &Lab, name: &str, vip: &str, port: &str, backend: &str) -> Re
     listen_with(lab, name, vip, port, backend, &[])
 }
 
-/// [`listen`] with further options of `listener add`.
+/// Like [`listen`], but passes further options to `listener add`.
 pub fn listen_with(
     lab: &Lab,
     name: &str,
@@ -47,7 +53,7 @@ pub fn listen_with(
     Ok(())
 }
 
-/// The client's address and port of the oldest connection to this VIP and port in a namespace.
+/// Returns the local address and port of the oldest connection from the namespace `netns` to this VIP and port.
 pub fn client_of(lab: &Lab, netns: &str, vip: &str, port: u16) -> Result<String> {
     let mut ss = lab.command_in(netns, "ss");
     ss.args(["-Htn", "state", "established", "dst"]).arg(format!("{vip}:{port}"));
@@ -60,9 +66,10 @@ pub fn client_of(lab: &Lab, netns: &str, vip: &str, port: u16) -> Result<String>
         .to_owned())
 }
 
-/// The current value of a director's counter.
+/// Fetches the current value of a director's counter. `metrics` is the URL of the director's metrics, and `router` is
+/// the namespace from which the request is sent.
 pub fn counter_value(lab: &Lab, router: &str, metrics: &str, series: &str) -> Result<u64> {
     let text = web::get(lab.command_in(router, "curl"), metrics, &[])?;
     let value = text.lines().find_map(|line| line.strip_prefix(series));
-    Ok(value.with_context(|| format!("no {series}"))?.trim().parse()?)
+    Ok(value.with_context(|| format!("the metrics do not contain {series}"))?.trim().parse()?)
 }

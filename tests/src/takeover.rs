@@ -1,4 +1,8 @@
-//! Opens connections through one director and then kills that director.
+//! Provokes a takeover: opens connections through one director, kills that director (the *victim*), and checks that
+//! another director continues to forward the connections.
+//!
+//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine. An exchange
+//! is a client that keeps sending data to an echo server and verifies the replies.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -26,8 +30,8 @@ impl<'a> Takeover<'a> {
         Takeover { lab, victim: None, clients: Vec::new() }
     }
 
-    /// Opens a connection through the same director as all earlier ones. The router chooses the director by the
-    /// client's port, so this retries until the choice matches.
+    /// Opens a connection through the same director as all earlier connections. The router chooses the director by the
+    /// client's port, so this method calls `start` repeatedly until the router chooses that director.
     pub fn open<T>(
         &mut self,
         description: &str,
@@ -60,7 +64,7 @@ impl<'a> Takeover<'a> {
         self.open(description, || start().map(|exchange| (exchange.client, exchange)))
     }
 
-    /// Kills the director once its sessions are replicated.
+    /// Kills the victim once the sessions of all opened connections are replicated.
     pub fn kill(self) -> Result<KilledDirector<'a>> {
         for client in &self.clients {
             eventually("the session is replicated", TIMEOUT, || {
@@ -86,7 +90,7 @@ pub struct KilledDirector<'a> {
 }
 
 impl KilledDirector<'_> {
-    /// Waits until another director carries a session.
+    /// Waits until another director forwards the session of `client`.
     pub fn wait_until_moved(&self, client: SocketAddr) -> Result<()> {
         eventually("the session continues on another director", TIMEOUT, || {
             let director = owner_name(self.lab, &self.survivor, client)?;

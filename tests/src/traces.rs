@@ -1,4 +1,6 @@
-//! What a run could leave behind on the machine: namespaces, processes, mounts, links, rules, files.
+//! Lists everything that a lab could leave behind on the machine: namespaces, processes, mounts, links, rules and
+//! files. Tests compare the lists from before and after a run. A lab is a test cluster, with its routers, clients and
+//! backends, in network namespaces on one machine.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -8,7 +10,7 @@ use anyhow::Result;
 
 use crate::run::run;
 
-/// A list of everything a lab could leave behind.
+/// A snapshot of the machine's resources of the kinds that a lab could leave behind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Traces(BTreeSet<String>);
 
@@ -32,13 +34,13 @@ impl Traces {
         for dir in ["/run/netns", "/var/lib", "/etc", "/dev/shm", "/sys/fs/bpf"] {
             add("file", names_in(dir)?);
         }
-        // nginx writes here unless it is configured otherwise.
+        // nginx writes to these directories unless it is configured otherwise.
         for dir in ["/var/lib/nginx", "/var/log/nginx"] {
             let mut names = String::new();
             list_recursively(std::path::Path::new(dir), &mut names)?;
             add("file", names);
         }
-        // Other programs use these folders too, so include only files with Holdfast's names.
+        // Other programs use these directories too, so include only files with Holdfast's names.
         for dir in ["/tmp", "/run", "/var/tmp"] {
             let names = names_in(dir)?;
             let is_holdfast = |line: &&str| line.contains("hf-") || line.contains("holdfast");
@@ -47,13 +49,14 @@ impl Traces {
         Ok(Traces(found))
     }
 
-    /// The entries that are not in `before`.
+    /// Returns the entries of this snapshot that are not in `before`.
     pub fn since(&self, before: &Traces) -> Vec<String> {
         self.0.difference(&before.0).cloned().collect()
     }
 }
 
-/// Keeps the name of a link and drops its state, which other work on the machine may change.
+/// Reduces each line of `ip link` to the link's name. The link's state is omitted, because other work on the machine
+/// may change it.
 fn strip_counters(text: &str) -> String {
     text.lines()
         .filter_map(|line| line.split(':').nth(1))
@@ -61,7 +64,7 @@ fn strip_counters(text: &str) -> String {
         .collect()
 }
 
-/// Processes that a lab starts: ours, and the servers it runs in its namespaces.
+/// Lists the running processes of the kinds that a lab starts: Holdfast's programs and the third-party servers.
 fn holdfast_processes() -> Result<String> {
     let mut text = String::new();
     for entry in std::fs::read_dir("/proc")? {
@@ -73,7 +76,7 @@ fn holdfast_processes() -> Result<String> {
             text += &format!("{comm} {}\n", path.display());
         }
     }
-    // The tests' own processes are not traces.
+    // The test programs themselves do not count as leftovers.
     Ok(text
         .lines()
         .filter(|l| !l.starts_with("holdfast_tests"))

@@ -1,4 +1,5 @@
-//! HTTP for tests: a client, and a web server in a namespace of the lab.
+//! Provides an HTTP client (curl) and a web server (nginx) for tests. The server runs in a lab. A lab is a test
+//! cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::fs;
 use std::path::Path;
@@ -22,9 +23,9 @@ pub fn get(mut curl: Command, url: &str, parameters: &[&str]) -> Result<String> 
     run(&mut curl, REQUEST_TIMEOUT)?.ok()
 }
 
-/// Starts nginx with `listen` as the arguments of its `listen` directive. It serves the folder `www` and writes only
-/// inside the lab's folder. `limits` holds further directives for the server block. There are two log formats: `direct`
-/// logs the peer's address, and `proxied` logs the address from the PROXY header.
+/// Starts nginx with `listen` as the arguments of its `listen` directive. The server serves the directory `www` and
+/// writes only inside the lab's directory. `extra_directives` holds further directives for the server block. There are
+/// two log formats: `direct` logs the peer's address, and `proxied` logs the address from the PROXY header.
 pub fn nginx(lab: &Lab, netns: &str, www: &Path, listen: &str, limits: &str) -> Result<Background> {
     nginx_with_command(lab, lab.command_in(netns, "nginx"), www, listen, limits)
 }
@@ -47,7 +48,7 @@ pub fn nginx_with_command(
 
 fn configuration(work_dir: &Path, www: &Path, listen: &str, limits: &str) -> String {
     let (www, work_dir) = (www.display(), work_dir.display());
-    // Debian's nginx is built to keep its temporary folders in /var/lib.
+    // Debian's nginx keeps its temporary directories in /var/lib by default, so override each of them.
     let temp: String = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .iter()
         .map(|kind| format!("{kind}_temp_path {work_dir}/{kind}; "))

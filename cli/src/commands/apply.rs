@@ -1,4 +1,4 @@
-//! `holdfast apply`: replaces the cluster's configuration with a cluster file.
+//! Implements `holdfast apply`, which replaces the cluster's configuration with the contents of a cluster file.
 
 use std::io::{IsTerminal, Read, Write};
 use std::path::Path;
@@ -13,7 +13,7 @@ use crate::diff::{self, Change};
 use crate::edit;
 use crate::failure::Failure;
 
-/// Maximum number of notes shown. More would bury the list of changes.
+/// The maximum number of notes that are shown. More notes would make the list of changes hard to find.
 const MAX_NOTES: usize = 10;
 
 pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
@@ -114,7 +114,8 @@ fn show(context: &Context, changes: &[Change]) -> Result<(), Failure> {
     context.output.text(&diff::print(changes))
 }
 
-/// The error for a file made from another revision. Applying it would undo the changes made since.
+/// Builds the error for a file that is based on another revision of the configuration. Applying such a file would undo
+/// the changes made since that revision.
 fn outdated(checked: &CheckedCluster, document: &ConfigDocument, changes: &[Change]) -> Failure {
     let (file_revision, current_revision) =
         (checked.revision.unwrap_or_default(), document.revision);

@@ -1,4 +1,4 @@
-//! `holdfast backend`.
+//! Implements `holdfast backend`, which lists, adds, changes, drains and removes backends.
 
 use holdfast_schema::admin::Status;
 use holdfast_schema::config::{BackendSpec, ClusterSpec};

@@ -1,4 +1,4 @@
-//! `holdfast cluster`.
+//! Implements `holdfast cluster`, whose subcommands create, back up, recover and maintain a cluster.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! `holdfast config`.
+//! Implements `holdfast config`, which checks configuration files, and shows or compares the cluster's configuration.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};

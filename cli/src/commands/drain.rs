@@ -1,4 +1,5 @@
-//! `holdfast node drain`: starts a drain and watches it.
+//! Implements `holdfast node drain`, which starts a drain and shows its progress. A drain moves a director's traffic to
+//! the other directors without interrupting connections.
 
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
@@ -80,7 +81,8 @@ pub async fn run(
     })
 }
 
-/// Returns a final line of text output on whether the director may be switched off, if the status is available.
+/// Returns the final line of text output, which states whether the director may be switched off. Returns an empty
+/// string if the output is JSON or the status is unavailable.
 async fn switch_off_advice(context: &Context, name: &str) -> String {
     if context.output.is_json() {
         return String::new();
@@ -150,7 +152,7 @@ async fn poll_with_retry(context: &Context, path: &str) -> Result<Response<Drain
     }
 }
 
-/// Shows progress. On a terminal it overwrites one line; otherwise it prints a line per step.
+/// Shows the drain's progress. On a terminal it overwrites a single line. Elsewhere it prints one line per step.
 struct Progress {
     output: Output,
     terminal: bool,
@@ -210,7 +212,8 @@ fn line(status: &DrainStatus) -> String {
     };
     let DrainStatus { name, unreplicated, owned, votes, .. } = status;
     let mut line = match status.state {
-        // Its remaining sessions are idle and known to all directors. The final result covers its votes.
+        // Omit the counts for a drained director. Its remaining sessions are idle and known to all directors, and the
+        // command's final advice takes its votes into account.
         MemberState::Drained => return format!("{name}: drained"),
         _ => format!(
             "{name}: {activity} ({unreplicated} unreplicated sessions, {owned} owned, {votes} votes)"

@@ -1,4 +1,4 @@
-//! `holdfast group`.
+//! Implements `holdfast group`, which lists, adds, changes and removes groups of backends.
 
 use holdfast_schema::config::{ClusterSpec, GroupSpec, HealthCheck, HealthSpec};
 use serde_json::json;

@@ -1,4 +1,4 @@
-//! `holdfast listener`.
+//! Implements `holdfast listener`, which lists, adds, changes and removes listeners.
 
 use std::net::SocketAddr;
 

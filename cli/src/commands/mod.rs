@@ -1,4 +1,4 @@
-//! One module for each family of commands.
+//! Dispatches a parsed command line to the module that implements the command.
 
 mod apply;
 mod backend;
@@ -27,7 +27,7 @@ use crate::output::Output;
 /// The state shared by all commands.
 #[derive(Debug)]
 pub struct Context {
-    /// Where results go.
+    /// The printer for the command's results.
     pub output: Output,
     /// The client of the director's admin API.
     pub client: Client,
@@ -63,7 +63,7 @@ pub async fn run(arguments: Arguments) -> Result<(), Failure> {
     }
 }
 
-/// The error for an unknown name. It suggests the closest existing name.
+/// Builds the error for an unknown name. The hint suggests the closest existing name.
 fn unknown_name<'n>(kind: &str, name: &str, all: impl Iterator<Item = &'n str> + Clone) -> Failure {
     let hint = match closest(name, all.clone()) {
         Some(suggestion) => format!("did you mean \"{suggestion}\"?"),

@@ -1,4 +1,4 @@
-//! `holdfast node`.
+//! Implements `holdfast node`, which lists, adds, drains, undrains and removes directors.
 
 use holdfast_schema::admin::{
     ChangeResponse, ForceRequest, NodeAddRequest, NodeAdded, NodeStatus, Status,

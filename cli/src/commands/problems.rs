@@ -7,11 +7,12 @@ use holdfast_schema::cluster::MemberState;
 /// Maximum number of backend warnings to list. Further warnings are only counted.
 const MAX_BACKEND_WARNINGS: usize = 5;
 
-/// Without a leader, a backend that fails stays in the forwarding tables.
+/// The message for a cluster without a leader, in which a backend that fails stays in the forwarding tables.
 pub const FROZEN_HEALTH: &str =
     "backend health is not being updated: the control group has no leader";
 
-/// Lists the problems of the directors.
+/// Lists the reasons why the responding director is not ready, and why its cluster has not settled. A cluster has
+/// settled when all directors are up and serving, and no change is in progress.
 pub fn director_problems(status: &Status) -> Vec<String> {
     let unready = format!("{} is not ready", status.director);
     let mut problems: Vec<String> =
@@ -35,7 +36,8 @@ pub fn director_problems(status: &Status) -> Vec<String> {
     problems
 }
 
-/// Lists the listeners that take no new connections. Returns `None` if the director's release does not report this.
+/// Lists the listeners that take no new connections. Returns `None` if the director's version of Holdfast does not
+/// report the state of listeners.
 pub fn service_problems(cluster: &ClusterStatus) -> Option<Vec<String>> {
     let describe = |listener: &ListenerStatus| {
         let ListenerStatus { name, protocol, front, .. } = listener;
@@ -79,7 +81,7 @@ pub fn backend_warnings(cluster: &ClusterStatus) -> Vec<String> {
     warnings
 }
 
-/// Returns a sentence on whether a drained director may be switched off.
+/// Returns a sentence that states whether a drained director may be switched off.
 pub fn switch_off_advice(cluster: &ClusterStatus, name: &str) -> String {
     let others = |n: &&NodeStatus| n.up && n.name != name;
     let up = |voter: &&String| cluster.nodes.iter().filter(others).any(|n| n.name == **voter);
@@ -91,7 +93,7 @@ pub fn switch_off_advice(cluster: &ClusterStatus, name: &str) -> String {
     {
         return format!("{name} must not be switched off: no other director is serving");
     }
-    // How many more voters a group can lose without this director. The group with the fewest decides.
+    // Count how many more voters each Raft group could lose once this director is off. The smallest count decides.
     let spare = |voters: &Vec<String>| {
         let remaining = voters.iter().filter(up).count() as i64;
         remaining - (voters.len() / 2 + 1) as i64

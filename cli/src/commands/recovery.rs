@@ -1,4 +1,4 @@
-//! `holdfast cluster recover`, `backup` and `init --from`.
+//! Implements `holdfast cluster recover`, `holdfast cluster backup` and `holdfast cluster init --from`.
 
 use std::io::Read;
 use std::path::Path;
@@ -19,7 +19,8 @@ const PATH: &str = "/v1/cluster/recover";
 /// Maximum size of a backup file.
 const MAX_BACKUP_BYTES: u64 = 32 << 20;
 
-/// Shows which directors respond or, if `lost` names any, re-creates the control group without them.
+/// If `lost` is empty, shows which directors respond. If `lost` names directors, re-creates the control group without
+/// them. The control group is the Raft group that stores the membership and the configuration.
 pub async fn recover(
     context: &Context,
     lost: Vec<String>,

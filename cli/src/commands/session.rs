@@ -1,4 +1,4 @@
-//! `holdfast session`.
+//! Implements `holdfast session`, which lists, shows and counts the cluster's sessions.
 
 use std::fmt::Write;
 
@@ -35,7 +35,7 @@ fn path(path: &str, query: &SessionQuery) -> String {
     }
 }
 
-/// Warns in text output that the result is incomplete, because some directors did not answer.
+/// Prints a warning that the result is incomplete if any directors did not answer. JSON output gets no such warning.
 fn warn_incomplete(output: Output, missing: &[String]) {
     if !missing.is_empty() && !output.is_json() {
         output.note(&format!(

@@ -1,4 +1,5 @@
-//! `holdfast status`.
+//! Implements `holdfast status`, which shows the state of a director and its cluster and optionally checks their
+//! health.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -37,7 +38,8 @@ fn services(status: &Status) -> Result<Vec<String>, Failure> {
     let Some(cluster) = &status.cluster else {
         return Err(node::no_cluster(&status.director));
     };
-    // Releases that report outages use their own health checks while there is no leader.
+    // Without a leader, older releases of Holdfast stop updating backend health. Releases that report outages do not
+    // have this problem, because each director then uses its own health checks.
     if cluster.leader.is_none() && cluster.outages.is_none() {
         return Ok(vec![problems::FROZEN_HEALTH.to_owned()]);
     }
@@ -94,7 +96,8 @@ fn text(status: &Status, all_groups: bool) -> String {
     out
 }
 
-/// Describes the fast lane: its share of the traffic, or why it is closed.
+/// Describes the fast lane, in which the XDP program forwards packets by itself. The text gives the fast lane's share
+/// of the traffic, or the reason why it is disabled.
 fn fast_lane_text(fast_lane: &FastLaneStatus) -> String {
     match (&fast_lane.closed, fast_lane.of_packets) {
         (Some(reason), _) => format!("closed: {reason}"),
@@ -154,7 +157,7 @@ fn certificates_text(certificates: &[CertificateStatus]) -> String {
     first.iter().chain(&authority).map(|c| describe(c)).collect::<Vec<_>>().join(", ")
 }
 
-/// Describes the format in use, and why a newer one is not in use yet.
+/// Describes the cluster's data format, and why a newer format is not in use yet.
 fn format_text(format: &FormatStatus) -> String {
     let FormatStatus { in_use, newest, waits_for } = format;
     match (in_use < newest, waits_for.is_empty()) {
@@ -166,7 +169,8 @@ fn format_text(format: &FormatStatus) -> String {
     }
 }
 
-/// Summarises the Raft groups in one line: their leaders, the groups without a leader, and the group furthest behind.
+/// Summarises the Raft groups in one line: how many groups each director leads, which groups have no leader, and which
+/// group has the most unapplied entries.
 fn groups_summary(groups: &[RaftGroupStatus]) -> String {
     let mut leaders: BTreeMap<&str, usize> = BTreeMap::new();
     let mut leaderless = Vec::new();
@@ -223,7 +227,7 @@ fn groups(groups: &[RaftGroupStatus]) -> String {
     table.print()
 }
 
-/// Backends and their health as a table.
+/// Formats backends and their health as a table.
 pub fn backends<'b>(backends: impl Iterator<Item = &'b BackendStatus>) -> String {
     let mut table = Table::new(&["BACKEND", "ADDRESS", ">WEIGHT", "HEALTH", "WHY"]);
     for backend in backends {

@@ -1,4 +1,5 @@
-//! Tests the requests and the output of commands that change something.
+//! Tests the requests and the output of commands that change the cluster. The tests run the `holdfast` binary against a
+//! fake director, which serves predefined responses.
 
 use holdfast_schema::admin::{ErrorCode, NodeAdded};
 use holdfast_schema::config::reference::EXAMPLE_CLUSTER;
@@ -306,7 +307,7 @@ fn many_notes_do_not_hide_the_difference() {
     let groups: String = (0..25).map(|n| format!("\n[[group]]\nname = \"g{n}\"\n")).collect();
     let fake = with_config(example(), 0);
     let result = apply(&fake, &format!("{EXAMPLE_CLUSTER}{groups}"), &["--dry-run"]);
-    // Each group causes two notes: it has no backends and no listener.
+    // Each group causes two notes: one because it has no backends, and one because no listener uses it.
     assert_eq!(result.err.matches("  hint: ").count(), 10, "{}", result.err);
     assert!(
         result.err.contains("note: 40 more notes: `holdfast config check` shows"),
@@ -342,7 +343,8 @@ fn dry_run_is_validated_by_the_cluster() {
     assert_eq!(result.err, "error: 12 live sessions\n hint: drain the backend first\n");
 }
 
-/// The API keeps a listener option that a request omits, but a key omitted from a file means the default value.
+/// If a request omits a listener option, the API keeps the option's current value. If a file omits the key, it means
+/// the default value, so `apply` must send the defaults explicitly.
 #[test]
 fn apply_sends_defaults_for_omitted_keys() {
     let mut customised = example();

@@ -1,4 +1,5 @@
-//! `holdfast node drain`: progress, deadline, interruption.
+//! Tests `holdfast node drain`: its progress output, its timeout, and its reaction to signals. The tests run the
+//! `holdfast` binary against a fake director, which serves predefined responses.
 
 use std::sync::Mutex;
 

@@ -1,4 +1,5 @@
-//! Everything that can go wrong between the command and a director, and every exit code.
+//! Tests how the `holdfast` command handles failures, such as an unreachable director, an error response or invalid
+//! usage, and checks the exit codes.
 
 use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
@@ -52,7 +53,8 @@ fn forbidden_socket_exits_with_4() {
     mode(dir.path(), 0o755);
     mode(&socket, 0o000);
     // Root may open any file, so the test runs a copy of the binary as user `nobody`. A separate process makes the
-    // copy. Otherwise a child started by another test could inherit the open file, and running the copy would fail.
+    // copy. If the test process made it, a child started by another test could inherit the open file, and running the
+    // copy would fail.
     let program = dir.path().join("holdfast");
     let mut copy = std::process::Command::new("install");
     copy.args(["-m", "755", env!("CARGO_BIN_EXE_holdfast")]).arg(&program);

@@ -1,4 +1,5 @@
-//! Tests the requests, files and output of `cluster recover`, `backup` and `init --from`.
+//! Tests the requests, files and output of `cluster recover`, `backup` and `init --from`. The tests run the `holdfast`
+//! binary against a fake director, which serves predefined responses.
 
 use std::os::unix::fs::PermissionsExt;
 

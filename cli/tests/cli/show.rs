@@ -1,4 +1,5 @@
-//! Tests the complete output of read-only commands.
+//! Tests the complete output of read-only commands. The tests run the `holdfast` binary against a fake director, which
+//! serves predefined responses.
 
 use holdfast_schema::admin::{
     LeadingDrop, ListenerStatus, Outage, RaftGroupStatus, SessionCount, SessionList, Status,
@@ -76,7 +77,7 @@ fn status_check_fails_unless_settled_and_ready() {
     assert_eq!(error["message"], "d1 is not ready: kernel rules are missing");
 }
 
-/// A healthy status with one listener, which reports this problem, if any.
+/// Returns the status of a healthy cluster with one listener. The listener reports `problem`, if one is given.
 fn serving(problem: Option<&str>) -> Status {
     let mut status = healthy();
     let listener = ListenerStatus {
@@ -104,7 +105,7 @@ fn listener_without_backends_fails_only_the_service_check() {
     }
     let fake = with_status(serving(None));
     fake.run(&["status", "--check", "--check-services"]).ok();
-    // An unhealthy backend causes a warning if other backends still serve.
+    // An unhealthy backend causes only a warning if other backends still serve the listener.
     let mut unhealthy = serving(None);
     let backends = &mut unhealthy.cluster.as_mut().unwrap().backends;
     backends[1].draining = false;

@@ -1,4 +1,5 @@
-//! Tests prompts and progress lines on a terminal, which script(1) from Debian's bsdutils provides.
+//! Tests the prompts and progress lines that `holdfast` shows on a terminal. The tests get a pseudo-terminal from
+//! script(1), which is in Debian's package bsdutils.
 
 use std::io::{Read, Write};
 use std::process::{Command, Stdio};
@@ -15,7 +16,7 @@ fn run_in_terminal(fake: &FakeDirector, args: &str, prompt: &str, answer: &str) 
     run_with_prompts(fake, args, &[(prompt, answer)])
 }
 
-/// Like `run_in_terminal`, with several questions in order.
+/// Like `run_in_terminal`, but answers several prompts in order.
 fn run_with_prompts(fake: &FakeDirector, args: &str, answers: &[(&str, &str)]) -> (i32, String) {
     let program = env!("CARGO_BIN_EXE_holdfast");
     let line = format!("'{program}' --socket '{}' {args}", fake.socket().display());

@@ -1,8 +1,9 @@
-//! Buckets: a small number that can be derived from a packet in either direction of a session.
+//! Assigns sessions to buckets, and buckets to shards. A *bucket* is a number from 0 to 63 that can be derived from a
+//! packet in either direction of a session. A *shard* is one of the Raft groups that store sessions.
 //!
-//! `bucket = keyed_hash(protocol, client address, client port) & 63`. A FullNAT reply does not
-//! carry the client's address, therefore the local port is chosen so that
-//! `local_port & 63 == bucket`.
+//! For a client's packet, `bucket = keyed_hash(protocol, client address, client port) & 63`. With full NAT, a backend's
+//! reply does not carry the client's address. The director therefore chooses the local port (its source port towards
+//! the backend) so that `local_port & 63 == bucket`.
 
 use std::hash::Hasher;
 
@@ -12,7 +13,7 @@ use siphasher::sip::SipHasher13;
 
 use crate::flow::{Addr, Protocol};
 
-/// Number of buckets. It can never change, because local ports carry the bucket in their low bits.
+/// The number of buckets. This number can never change, because local ports carry the bucket in their low bits.
 pub const BUCKETS: usize = 64;
 
 /// A bucket, `0..BUCKETS`.
@@ -22,7 +23,7 @@ pub const BUCKETS: usize = 64;
 pub struct Bucket(u8);
 
 impl Bucket {
-    /// The bucket of a FullNAT reply: the low bits of the local port it is sent to.
+    /// The bucket of a full-NAT reply, which is the low bits of the local port that the reply is addressed to.
     #[inline]
     pub fn of_local_port(port: u16) -> Bucket {
         Bucket((port & (BUCKETS as u16 - 1)) as u8)
@@ -40,12 +41,13 @@ impl Bucket {
     }
 }
 
-/// The cluster's key for bucket hashing. It is generated at `cluster init` and can never be rotated.
+/// The cluster's key for bucket hashing. The key is generated at `cluster init` and can never be rotated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct BucketKey(pub [u8; 16]);
 
 impl BucketKey {
-    /// The bucket of a client's flow (SipHash-1-3: clients choose their ports, so the hash is keyed).
+    /// Computes the bucket of a client's flow with SipHash-1-3. The hash is keyed, because clients choose their own
+    /// ports and could otherwise choose their bucket.
     #[inline]
     pub fn bucket(&self, protocol: Protocol, client: &Addr, client_port: u16) -> Bucket {
         let mut hasher = SipHasher13::new_with_key(&self.0);
@@ -66,9 +68,9 @@ pub struct ShardId(pub u16);
 pub struct ShardSet(u64);
 
 impl ShardSet {
-    /// No shard.
+    /// The empty set.
     pub const NONE: ShardSet = ShardSet(0);
-    /// Every possible shard.
+    /// The set of every possible shard.
     pub const ALL: ShardSet = ShardSet(u64::MAX);
 
     /// Returns the set with this shard added.
@@ -87,7 +89,7 @@ impl ShardSet {
         self.0 & Self::bit(shard) != 0
     }
 
-    /// There are at most as many shards as [`BUCKETS`].
+    /// The bit that represents a shard. A `u64` suffices, because there are at most as many shards as [`BUCKETS`].
     fn bit(shard: ShardId) -> u64 {
         1u64.checked_shl(shard.0.into()).unwrap_or(0)
     }
@@ -99,7 +101,7 @@ impl FromIterator<ShardId> for ShardSet {
     }
 }
 
-/// Which shard each bucket belongs to. Fixed at `cluster init`.
+/// The mapping from buckets to shards, which is fixed at `cluster init`.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct ShardTable {
     shards: Vec<u16>,

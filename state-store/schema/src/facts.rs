@@ -1,6 +1,7 @@
-//! The facts about a cluster that `holdfast-backend` fetches on each backend machine.
+//! Defines the *backend facts*: a JSON document that lists a cluster's addresses and listeners. The agent
+//! `holdfast-backend` on each backend machine fetches the document from a director.
 //!
-//! There is no version number: readers ignore unknown fields and treat absent fields as empty.
+//! The document's schema has no version number: readers ignore unknown fields and treat absent fields as empty.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -15,10 +16,11 @@ use crate::session::ForwardingMode;
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct BackendFacts {
-    /// Increases with every change.
+    /// A counter that increases with every change.
     #[serde(default)]
     pub revision: u64,
-    /// The LIP pool, from which directors send. Whole prefixes are listed so that a new director is trusted at once.
+    /// The pool of local IPs (LIPs), which directors use as source addresses. Whole prefixes are listed so that a new
+    /// director is trusted at once.
     #[serde(default)]
     pub lips: Vec<Prefix>,
     /// The directors' own addresses.
@@ -27,7 +29,7 @@ pub struct BackendFacts {
     /// The listeners that clients connect to.
     #[serde(default)]
     pub vips: Vec<VipFacts>,
-    /// The backends of each group that a listener names.
+    /// The backend addresses of each group that a listener uses, by group name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub groups: BTreeMap<String, Vec<SocketAddr>>,
 }
@@ -42,16 +44,18 @@ pub struct VipFacts {
     pub protocol: Protocol,
     /// The port.
     pub port: u16,
-    /// How its packets reach the backends.
+    /// How the listener's packets reach the backends.
     pub mode: ForwardingMode,
-    /// Its key in [`BackendFacts::groups`]. Without one, every backend serves the listener.
+    /// The key of the listener's group in [`BackendFacts::groups`]. If the key is absent, every backend serves the
+    /// listener.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group: Option<String>,
     /// The listener's `mss`. With direct server return only the backend can apply it to the SYN-ACK.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mss: Option<u16>,
-    /// The listener's idle timeout. A backend that no longer serves the VIP directly keeps it until it has been idle
-    /// for this long, because sessions keep the mode and the backend that they began with.
+    /// The listener's idle timeout. A backend that no longer serves the VIP by direct server return keeps the VIP until
+    /// the VIP has been idle for this long. Existing sessions still need it, because they keep the mode and the backend
+    /// that they began with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idle_timeout_ms: Option<u32>,
 }

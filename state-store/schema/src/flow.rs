@@ -1,4 +1,4 @@
-//! Flow keys: the 5-tuple of one direction of a session, for IPv4 and IPv6 alike.
+//! Defines flow keys. A flow key is the 5-tuple of one direction of a session, and has the same form for IPv4 and IPv6.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -45,7 +45,8 @@ impl fmt::Display for Protocol {
     }
 }
 
-/// An IP address in 16 bytes: IPv6 as it is, IPv4 mapped (`::ffff:a.b.c.d`, RFC 4291 section 2.5.5.2).
+/// An IP address in 16 bytes. An IPv6 address is stored unchanged, and an IPv4 address is stored in its mapped form
+/// (`::ffff:a.b.c.d`, RFC 4291 section 2.5.5.2).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Encode, Decode)]
 #[repr(transparent)]
 pub struct Addr(pub [u8; 16]);
@@ -112,8 +113,8 @@ const MULTICAST: u8 = 0xff;
 
 /// One direction of a session as it appears on the wire: source, destination, protocol.
 ///
-/// A FullNAT session has two: *client* (CIP:cport > VIP:vport) and *reply* (RIP:rport > LIP:lport).
-/// Ports are in host order.
+/// A full-NAT session has two keys. The *client* key leads from the client to the VIP. The *reply* key leads from the
+/// backend to the local IP (LIP) and port that the director uses as source. Ports are in host byte order.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Encode, Decode)]
 pub struct FlowKey {
     /// Source address.
@@ -153,9 +154,9 @@ impl FlowKey {
         }
     }
 
-    /// A key shared by all fragments of a packet, needed because only the first fragment has ports. It cannot collide
-    /// with a flow's key, because its destination is a multicast address. For IPv6 the key does not include the
-    /// protocol (RFC 8200 section 4.5).
+    /// Builds the key that all fragments of a packet share. Fragments need such a key because only the first fragment
+    /// has ports. The key cannot collide with a flow's key, because its destination is changed to a multicast address.
+    /// For IPv6 the key does not include the protocol (RFC 8200 section 4.5).
     #[must_use]
     pub fn of_fragment(src: Addr, dst: Addr, protocol: Protocol, identification: u32) -> FlowKey {
         let mut marked = dst;

@@ -1,9 +1,10 @@
-//! The cluster's format: the version of the data that members write to disk and send to each other.
+//! Defines the cluster's *format*: the version of the data that its members, the directors, write to disk and send to
+//! each other.
 //!
-//! The whole cluster has a single format ([`ClusterState::format`](crate::cluster::ClusterState)). A release reads
-//! every format up to [`Format::NEWEST`], and each member advertises that limit to the others. The cluster upgrades
-//! to a newer format once all members can read it. Until then, no member writes anything that the oldest member cannot
-//! read.
+//! The whole cluster has a single format ([`ClusterState::format`](crate::cluster::ClusterState)). A release of
+//! Holdfast reads every format up to its [`Format::NEWEST`], and each member advertises that limit to the others. The
+//! cluster upgrades to a newer format once all members can read it. Until then, no member writes anything that the
+//! member with the oldest release cannot read.
 
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -18,9 +19,10 @@ pub struct Format(pub u16);
 impl Format {
     /// The first format. A member that advertises no format reads only this format.
     pub const FIRST: Format = Format(1);
-    /// Adds the format field itself, the replacement of a control replica, and the replacement of the cluster's CA.
+    /// Adds the cluster state's `format` field, and commands that replace the cluster's CA or a replica of the control
+    /// group. The control group is the Raft group that stores the membership and the configuration.
     pub const SECOND: Format = Format(2);
-    /// Adds IPv6, the forwarding modes besides full NAT, and options of listeners.
+    /// Adds IPv6, the forwarding modes other than full NAT, and listener options.
     pub const THIRD: Format = Format(3);
     /// The newest format that this release reads and writes.
     pub const NEWEST: Format = Format::THIRD;

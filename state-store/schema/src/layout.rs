@@ -1,8 +1,9 @@
-//! Layout versions for types that are embedded in many records and messages and gain fields over time.
+//! Encodes and decodes layout versions. A *layout* is one version of the binary encoding of a type that is embedded in
+//! many records and messages and gains fields over time.
 //!
 //! The first layout of such a type begins with a string, and therefore with the string's length. Later layouts begin
 //! with a marker that cannot be a valid length, followed by the string. A value that uses no newer fields is written in
-//! the first layout, which every release can read.
+//! the first layout, which every release of Holdfast can read.
 
 use bincode::de::Decoder;
 use bincode::de::read::Reader;
@@ -12,7 +13,8 @@ use bincode::{Decode, Encode};
 
 use crate::format::Format;
 
-/// Takes the place of the first layout's string length. The lowest 16 bits hold the layout version.
+/// The marker that later layouts write where the first layout has the string's length. The lowest 16 bits hold the
+/// layout version.
 const MARKER: u64 = 0xffff_ffff_ffff_0000;
 
 /// Writes the layout marker, unless the layout is the first one.

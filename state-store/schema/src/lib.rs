@@ -1,8 +1,8 @@
 //! Types shared by the parts of Holdfast.
 //!
-//! This crate defines everything that more than one part has to agree on: flows ([`flow`]), their buckets and shards
-//! ([`bucket`]), session records ([`session`]), the cluster state ([`cluster`]), configuration files ([`config`]) and
-//! the admin API ([`admin`]). It uses no I/O, clocks or threads.
+//! This crate defines everything that more than one part has to agree on: flows ([`flow`]), the hashing that assigns
+//! flows to Raft groups ([`bucket`]), session records ([`session`]), the cluster state ([`cluster`]), configuration
+//! files ([`config`]) and the admin API ([`admin`]). The crate uses no I/O, clocks or threads.
 #![forbid(unsafe_code)]
 
 pub mod admin;

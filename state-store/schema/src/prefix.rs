@@ -1,4 +1,4 @@
-//! IP prefixes (RFC 4632): an address and a prefix length.
+//! Defines IP prefixes (RFC 4632), which consist of an address and a prefix length.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -21,7 +21,7 @@ pub struct Prefix {
 /// Why a text is not a prefix.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PrefixError {
-    /// Not `ADDRESS/LENGTH`.
+    /// The text does not have the form `ADDRESS/LENGTH`.
     #[error("`{0}` is not ADDRESS/LENGTH")]
     Syntax(String),
     /// The length does not fit the address family.
@@ -37,13 +37,13 @@ pub enum PrefixError {
     HostBits {
         /// The prefix as given.
         given: String,
-        /// The prefix with the bits cleared.
+        /// The prefix with its host bits cleared.
         suggestion: String,
     },
 }
 
 impl Prefix {
-    /// A prefix; host bits must be zero.
+    /// Creates a prefix. Fails if the length is too large or if host bits are set.
     pub fn new(address: IpAddr, length: u8) -> Result<Prefix, PrefixError> {
         let max = Prefix::host(address).length;
         let net = IpNet::new(address, length).map_err(|_| PrefixError::Length { length, max })?;
@@ -75,7 +75,7 @@ impl Prefix {
         self.length
     }
 
-    /// Whether `address` lies inside.
+    /// Whether the prefix contains `address`.
     pub fn contains(&self, address: IpAddr) -> bool {
         IpNet::new(self.address, self.length).is_ok_and(|net| net.contains(&address))
     }
@@ -85,7 +85,7 @@ impl Prefix {
         self.contains(other.address) || other.contains(self.address)
     }
 
-    /// How many addresses lie inside (saturating).
+    /// The number of addresses in the prefix, saturating at `u64::MAX`.
     pub fn size(&self) -> u64 {
         let bits = if self.address.is_ipv4() { 32 } else { 128 } - u32::from(self.length);
         1u64.checked_shl(bits).unwrap_or(u64::MAX)

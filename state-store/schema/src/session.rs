@@ -1,10 +1,16 @@
 //! Session records and the changes that apply to them.
 //!
-//! A [`SessionRecord`] is the form in which directors exchange sessions: in Raft entries, in replies to miss queries
-//! and in snapshots. The packet path uses a different representation, the director's slab.
+//! A [`SessionRecord`] is the form in which directors exchange sessions: in Raft entries, in replies to queries about
+//! unknown sessions, and in snapshots. The packet path uses a different representation, in the director's session
+//! table.
 //!
 //! No wall clock is involved. A record states how long ago (`age_ms`) each side was last seen, as of the moment the
 //! record was built. The receiver subtracts that age from its own clock.
+//!
+//! The *store* consists of the Raft groups that replicate sessions, and each of these groups is a *shard*. Until a
+//! session is replicated, other directors keep copies of it as its *witnesses*. A director *adopts* a session when it
+//! starts to forward a session that another director created. A local IP (LIP) is an address that directors use as the
+//! source of their packets to backends.
 
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -20,7 +26,7 @@ pub const CLOSE_LINGER_MS: u32 = 5_000;
 /// unknown. It matches the backend's TIME_WAIT (RFC 9293 section 3.6.1; Linux: 60 s).
 pub const TIME_WAIT_LINGER_MS: u32 = 60_000;
 
-/// How long a session may stay half-open (no handshake, no answer).
+/// How long a session may stay half-open, that is, without a completed TCP handshake or a UDP reply.
 pub const HALF_OPEN_LINGER_MS: u32 = 30_000;
 
 /// Distinguishes successive uses of one flow key. Clients reuse 4-tuples, so a key alone does not identify a session.
@@ -31,12 +37,12 @@ pub const HALF_OPEN_LINGER_MS: u32 = 30_000;
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Encode, Decode, Serialize, Deserialize,
 )]
 pub struct Incarnation {
-    /// Set at creation: the creator's Unix time in ms, or one more than the stamp of the record it
-    /// replaces if that is greater. It only orders the uses of one key and plays no part in expiry.
+    /// The creator's Unix time in ms at creation. If the session replaces a record whose stamp is not smaller, the
+    /// stamp is that record's stamp plus one. The stamp only orders the uses of one key and plays no part in expiry.
     pub stamp: u64,
     /// The director that created the session.
     pub creator: DirectorId,
-    /// The creator's count of created sessions; its high 32 bits are the creator's own incarnation.
+    /// The number of sessions that the creator has created. The high 32 bits hold the creator's boot count.
     pub counter: u64,
     /// The client's initial sequence number (TCP), 0 for UDP.
     pub isn: u32,
@@ -56,17 +62,17 @@ impl Incarnation {
 pub struct SessionFlags(pub u16);
 
 impl SessionFlags {
-    /// TCP: the client's SYN. UDP: a datagram of the client.
+    /// The client has sent a SYN (TCP) or a datagram (UDP).
     pub const CLIENT_OPENED: SessionFlags = SessionFlags(1);
-    /// TCP: the backend's SYN-ACK. UDP: a datagram of the backend.
+    /// The backend has sent a SYN-ACK (TCP) or a datagram (UDP).
     pub const BACKEND_ANSWERED: SessionFlags = SessionFlags(1 << 1);
-    /// TCP: the handshake is complete. UDP: traffic in both directions.
+    /// The handshake is complete (TCP), or there was traffic in both directions (UDP).
     pub const ESTABLISHED: SessionFlags = SessionFlags(1 << 2);
-    /// A FIN of the client.
+    /// The client has sent a FIN.
     pub const CLIENT_FIN: SessionFlags = SessionFlags(1 << 3);
-    /// A FIN of the backend.
+    /// The backend has sent a FIN.
     pub const BACKEND_FIN: SessionFlags = SessionFlags(1 << 4);
-    /// A RST of either side.
+    /// Either side has sent a RST.
     pub const RESET: SessionFlags = SessionFlags(1 << 5);
     /// The backend's FIN came before the client's. The backend is then in TIME_WAIT, so the local port stays reserved.
     pub const BACKEND_CLOSED_FIRST: SessionFlags = SessionFlags(1 << 6);
@@ -74,7 +80,7 @@ impl SessionFlags {
     pub const DENIED: SessionFlags = SessionFlags(1 << 7);
     /// A PROXY header precedes the client's data, so sequence numbers differ between the two ends. (Since format 3.)
     pub const PROXY_HEADER: SessionFlags = SessionFlags(1 << 8);
-    /// The backend has acknowledged that header. (Since format 3.)
+    /// The backend has acknowledged the PROXY header. (Since format 3.)
     pub const PROXY_HEADER_ACKED: SessionFlags = SessionFlags(1 << 9);
 
     /// Whether every flag of `other` is set.
@@ -83,7 +89,7 @@ impl SessionFlags {
         self.0 & other.0 == other.0
     }
 
-    /// Both sets together.
+    /// Returns the union of both sets of flags.
     #[inline]
     #[must_use]
     pub fn with(self, other: SessionFlags) -> SessionFlags {
@@ -96,7 +102,7 @@ impl SessionFlags {
         self.has(Self::ESTABLISHED)
     }
 
-    /// Whether the session is over for both sides: reset, or both FINs.
+    /// Whether the session has ended for both sides, by a reset or by a FIN from each side.
     #[inline]
     pub fn closing(self) -> bool {
         self.has(Self::RESET) || self.has(Self::CLIENT_FIN.with(Self::BACKEND_FIN))
@@ -130,7 +136,7 @@ impl std::fmt::Debug for SessionFlags {
 }
 
 impl SessionFlags {
-    /// The state operators see.
+    /// The name of the session's state, as shown to operators.
     pub fn state_name(self) -> &'static str {
         if self.has(Self::RESET) {
             "reset"
@@ -148,8 +154,8 @@ impl SessionFlags {
     }
 }
 
-/// The last packet seen in one direction. The three fields are merged as a unit, keeping the more recent observation
-/// according to `age_ms`. Taking the maximum would be wrong, because sequence numbers wrap.
+/// The last packet seen in one direction. When two records are merged, all three fields come from the more recent
+/// observation according to `age_ms`. Taking the maximum of each field would be wrong, because sequence numbers wrap.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct DirectionState {
     /// Milliseconds since the last packet of this direction.
@@ -164,7 +170,7 @@ pub struct DirectionState {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ForwardingMode {
-    /// Source becomes LIP:lport, destination becomes RIP:rport.
+    /// The source becomes a LIP and a local port, and the destination becomes the backend's address and port.
     FullNat,
     /// Only the destination is rewritten.
     Dnat,
@@ -185,42 +191,42 @@ impl ForwardingMode {
 /// Everything that another director needs to take over a session.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct SessionRecord {
-    /// Client > VIP.
+    /// The flow key of the client's packets to the VIP.
     #[serde(with = "flow_text")]
     pub key: FlowKey,
-    /// Backend > LIP.
+    /// The flow key of the backend's replies, which are addressed to a LIP with full NAT.
     #[serde(with = "flow_text")]
     pub reply: FlowKey,
-    /// Which use of `key` this is.
+    /// Distinguishes this session from other sessions that have used the same `key`.
     pub incarnation: Incarnation,
-    /// Orders changes within one incarnation.
+    /// A counter that orders the changes within one incarnation.
     pub generation: u32,
-    /// The listener it came through.
+    /// The listener through which the client connected.
     pub listener: ListenerId,
     /// The backend selected when the session was created. It never changes.
     pub backend: BackendId,
-    /// How its packets are rewritten.
+    /// How the session's packets are rewritten.
     pub mode: ForwardingMode,
     /// The director that forwards the client's side.
     pub owner: DirectorId,
     /// The events seen so far.
     pub flags: SessionFlags,
-    /// Milliseconds since it was created.
+    /// Milliseconds since the session was created.
     pub created_age_ms: u32,
     /// The listener's idle timeout when the session began.
     pub idle_timeout_ms: u32,
-    /// Reserved and always 0. It remains because it is part of the stored and transmitted record.
+    /// Reserved and always 0. The field remains because it is part of the stored and transmitted record.
     pub isn_delta: u32,
-    /// Added to the client's TCP timestamps towards the backend (0: no rewriting).
+    /// The offset that is added to the client's TCP timestamps towards the backend. With 0 they are not rewritten.
     pub timestamp_delta: u32,
-    /// The client's side.
+    /// The last packet seen from the client.
     pub client: DirectionState,
-    /// The backend's side.
+    /// The last packet seen from the backend.
     pub backend_seen: DirectionState,
 }
 
 impl SessionRecord {
-    /// The bucket of this session.
+    /// The session's bucket: the hash value that determines its shard and its witnesses.
     pub fn bucket(&self, key: &BucketKey) -> Bucket {
         key.bucket(self.key.protocol, &self.key.src, self.key.src_port)
     }
@@ -259,13 +265,13 @@ impl SessionRecord {
         self.client.age_ms.min(self.backend_seen.age_ms)
     }
 
-    /// How long it may be idle before it expires.
+    /// How long the session may be idle before it expires.
     pub fn idle_limit_ms(&self) -> u32 {
         self.flags.idle_limit_ms(self.idle_timeout_ms)
     }
 }
 
-/// [`SessionRecord::supersedes`] for callers that store sessions in another form.
+/// Applies the rule of [`SessionRecord::supersedes`], for callers that store sessions in another form.
 pub fn supersedes(
     new: (&Incarnation, SessionFlags),
     existing: (&Incarnation, SessionFlags),
@@ -296,10 +302,10 @@ fn duplicate_rank(flags: SessionFlags) -> u8 {
 /// An update to a session that the store already has: a refresh, a close or an adoption.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct SessionUpdate {
-    /// Client > VIP.
+    /// The flow key of the client's packets to the VIP.
     #[serde(with = "flow_text")]
     pub key: FlowKey,
-    /// Which use of `key`.
+    /// Distinguishes the session from other sessions that have used the same `key`.
     pub incarnation: Incarnation,
     /// The director that sent the update.
     pub from: DirectorId,
@@ -307,9 +313,9 @@ pub struct SessionUpdate {
     pub owner: DirectorId,
     /// Flags to be merged by OR.
     pub flags: SessionFlags,
-    /// The client's side, if `from` saw packets of it.
+    /// The last packet from the client, if `from` saw any.
     pub client: Option<DirectionState>,
-    /// The backend's side, if `from` saw packets of it.
+    /// The last packet from the backend, if `from` saw any.
     pub backend_seen: Option<DirectionState>,
 }
 
@@ -321,7 +327,7 @@ impl SessionUpdate {
     }
 }
 
-/// One change to a shard's sessions, as directors propose them.
+/// One change to a shard's sessions, in the form in which a director proposes it to Raft.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum SessionChange {
     /// Stores a session. Idempotent. If the key exists, [`SessionRecord::supersedes`] selects the record to keep.
@@ -330,11 +336,11 @@ pub enum SessionChange {
     Update(SessionUpdate),
     /// Removes a session, unless a newer change was applied in the meantime. Only the shard's leader proposes this.
     Expire {
-        /// Client > VIP.
+        /// The flow key of the client's packets to the VIP.
         key: FlowKey,
-        /// Which use of `key`.
+        /// Distinguishes the session from other sessions that have used the same `key`.
         incarnation: Incarnation,
-        /// The shard-clock time (ms) of the last packet, as known to the leader when it proposed the expiry.
+        /// The time of the last packet in ms on the shard's clock, as known to the leader when it proposed the expiry.
         last_seen_ms: u64,
     },
 }
@@ -346,7 +352,8 @@ pub enum SessionLookup {
     Session(Box<SessionRecord>),
     /// There is no session with that key.
     NotFound,
-    /// The director has a session that it does not report, or may have lacked room for it, so it must not deny it.
+    /// The director either has a session that it does not report, or may have lacked room to store the session. It must
+    /// therefore not answer that the session does not exist.
     Inconclusive,
 }
 
@@ -360,28 +367,30 @@ impl SessionLookup {
     }
 }
 
-/// A director's L2 table as the store sees it: it receives applied changes and answers peers' queries.
+/// The interface through which the store reaches a director's session table. The implementation (the *sink*) receives
+/// the changes that the store has applied, and answers the queries of other directors.
 ///
-/// Called from the store's apply threads and from its network tasks; implementations must not wait
+/// The store calls these methods from its apply threads and from its network tasks, so implementations must not wait
 /// for the network or for the store.
 pub trait SessionSink: Send + Sync {
-    /// A create was applied, or the create of another session with the same key was rejected in favour of `record`.
-    /// The record's ages are relative to now.
+    /// A `Create` change was applied, or the creation of another session with the same key was rejected in favour of
+    /// `record`. The record's ages are relative to the time of the call.
     fn created(&self, record: &SessionRecord);
-    /// A create was rejected because the session has already ended.
+    /// A `Create` change was rejected because the session has already ended.
     fn refused(&self, _key: &FlowKey, _incarnation: &Incarnation) {}
     /// An update was applied.
     fn updated(&self, update: &SessionUpdate);
-    /// An expiry was applied. A sink that has seen recent traffic cancels it by proposing the session again.
+    /// An expiry was applied. A sink that has seen recent traffic cancels the expiry by proposing the session again.
     fn expired(&self, key: &FlowKey, incarnation: &Incarnation);
-    /// A snapshot of a whole shard was installed: sessions of that shard that `records` lacks are
-    /// removed unless they are locally alive or were never acknowledged.
+    /// A snapshot of a whole shard was installed. The sink removes the shard's sessions that are missing from
+    /// `records`, unless they are still active on this director or the store never acknowledged them.
     fn installed(&self, shard: ShardId, records: &[SessionRecord]);
-    /// Another director has registered `first`, a duplicate of a session that this director opened from the same SYN.
-    /// `first` was registered earlier, or has the better claim because its handshake is complete. One of the two
-    /// sessions has to yield.
+    /// Another director has registered `first` with a witness. `first` duplicates a session that this director opened
+    /// from the same SYN, and takes precedence because it was registered earlier or because its handshake is complete.
+    /// One of the two sessions has to yield.
     fn duplicate_found(&self, first: &SessionRecord);
-    /// These sessions were registered with this director as a witness. The sink may discard earlier denials of them.
+    /// These sessions were registered with this director as a witness. The sink may discard earlier answers that the
+    /// sessions do not exist.
     fn registered(&self, _records: &[SessionRecord]) {}
     /// Finds the session for a packet with this key, in either direction. `NotFound` guarantees that the key matches no
     /// session that was delivered to the sink and not yet reported as ended. Sessions whose listener or backend was
@@ -397,7 +406,7 @@ pub fn default_idle_timeout_ms(protocol: Protocol) -> u32 {
     }
 }
 
-/// Flow keys in JSON: `{"protocol":"tcp","src":"192.0.2.1:40000","dst":"203.0.113.10:80"}`.
+/// Serialises flow keys as JSON objects: `{"protocol":"tcp","src":"192.0.2.1:40000","dst":"203.0.113.10:80"}`.
 mod flow_text {
     use std::net::SocketAddr;
 

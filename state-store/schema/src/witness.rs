@@ -1,4 +1,6 @@
-//! The witnesses of a bucket: directors that hold its young sessions in memory and answer queries for them.
+//! Selects the *witnesses* of each bucket. A *young* session is a session that Raft has not replicated yet. Its
+//! witnesses are directors that hold a copy of it in memory and answer queries for it. A *bucket* is one of 64 hash
+//! values of a session's client address, port and protocol, and a session's *owner* is the director that forwards it.
 //!
 //! Witnesses are selected by rendezvous hashing (Thaler and Ravishankar, 1998) over the members that are not down.
 //! Every director computes the same ranking, and a member that joins or leaves affects only the buckets that it is
@@ -9,10 +11,10 @@
 use crate::bucket::Bucket;
 use crate::cluster::{ClusterState, DirectorId};
 
-/// Copies of a young session besides its owner's.
+/// The number of witnesses of a young session, which is the number of copies besides the owner's copy.
 pub const WITNESSES: usize = 2;
 
-/// Number of directors to query for a young session of unknown owner.
+/// The number of directors to query for a young session whose owner is unknown.
 pub const CANDIDATES: usize = WITNESSES + 1;
 
 /// The witness candidates of every bucket, for one set of live members.
@@ -41,7 +43,7 @@ impl WitnessTable {
         WitnessTable { order: order.collect() }
     }
 
-    /// The witnesses of this owner's young sessions in a bucket; fewer than two in small clusters.
+    /// The witnesses of the young sessions that `owner` has in a bucket. A small cluster has fewer than two witnesses.
     pub fn witnesses(
         &self,
         bucket: Bucket,
@@ -56,9 +58,10 @@ impl WitnessTable {
     }
 }
 
-/// A director's weight for a bucket (the finaliser of SplitMix64: Steele, Lea and Flood, 2014).
+/// Computes a director's rendezvous score for a bucket, using the finaliser of SplitMix64 (Steele, Lea and Flood,
+/// 2014).
 ///
-/// It may never change: directors of two versions must agree.
+/// This function must never change, because directors that run different versions must select the same witnesses.
 fn score(bucket: Bucket, director: DirectorId) -> u64 {
     let mut z =
         ((bucket.index() as u64) << 32 | u64::from(director.0)).wrapping_add(0x9e37_79b9_7f4a_7c15);

@@ -25,21 +25,21 @@ pub struct Block {
 /// The parts of a Markdown page that tests check.
 #[derive(Debug, Default)]
 pub struct Page {
-    /// The destinations of its links and images.
+    /// The destinations of the page's links and images.
     pub links: Vec<String>,
-    /// The anchors that GitHub generates for its headings.
+    /// The anchors that GitHub generates for the page's headings.
     pub anchors: Vec<String>,
-    /// Its fenced code blocks, in order.
+    /// The page's fenced code blocks, in order.
     pub blocks: Vec<Block>,
-    /// Its text and inline code, without the code blocks.
+    /// The page's text and inline code, without the code blocks.
     pub prose: String,
 }
 
 impl Page {
     /// Reads a page from a file.
     pub fn read(path: &Path) -> Result<Page> {
-        let text =
-            std::fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))?;
+        let text = std::fs::read_to_string(path)
+            .with_context(|| format!("cannot read {}", path.display()))?;
         Ok(Page::parse(&text))
     }
 

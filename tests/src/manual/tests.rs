@@ -1,4 +1,4 @@
-//! Checks that everything that the manual links to or cites exists.
+//! Checks that the pages, headings, source files and tests to which the manual refers exist.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +24,7 @@ fn files_with_extension(extension: &str) -> Vec<PathBuf> {
     found
 }
 
-/// The relative links of a page whose file or heading does not exist.
+/// Returns a page's relative links that point to a missing file or heading.
 fn broken_links(path: &Path) -> Vec<String> {
     let resolves = |link: &str| {
         let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
@@ -37,7 +37,7 @@ fn broken_links(path: &Path) -> Vec<String> {
     links.filter(|link| !link.contains("://") && !resolves(link)).collect()
 }
 
-/// Applies `check` to every page, and fails with the list of what it returned.
+/// Applies `check` to every page, and fails if `check` returns any findings.
 #[track_caller]
 fn assert_no_page_has(check: impl Fn(&Path) -> Vec<String>) {
     let mut findings = Vec::new();
@@ -82,7 +82,7 @@ fn index_links_every_page() {
     assert!(pages.is_empty(), "not in the index: {pages:#?}");
 }
 
-/// A page may cite a file by the end of its path.
+/// A page may cite a file by a suffix of its path, such as the file name alone.
 #[test]
 fn cited_source_files_exist() {
     let sources = files_with_extension("rs");

@@ -1,4 +1,10 @@
-//! A cluster of one director. No other director can take over, so connections wait while its daemon is replaced.
+//! Tests a cluster with a single director. No other director can take over its connections, so they must survive while
+//! its daemon is replaced.
+//!
+//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine. An exchange
+//! is a client that keeps sending data to an echo server and verifies the replies. The fast lane is the forwarding of
+//! established sessions by the XDP program, without the daemon's worker threads. The store is the Raft-replicated
+//! storage of sessions, and a young session is a session that is not in the store yet.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -15,7 +21,7 @@ use holdfast_tests::{Background, Director, Lab, binary, eventually, older_releas
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How often the daemon is replaced.
+/// The number of times that the daemon is replaced during a download.
 const REPLACEMENTS: usize = 10;
 
 /// Stops the running daemon and starts the next one.
@@ -33,7 +39,10 @@ fn replace(lab: &Lab, director: &Director, daemon: Option<Background>) -> Result
     let next = Background::start(next.arg("--config").arg(folder.join("node.toml")))?;
     eventually("the director serves again", TIMEOUT, || {
         let status = lab.query(director, &["status"])?;
-        ensure!(status["cluster"]["nodes"][0]["announcement"] == "announced", "not yet");
+        ensure!(
+            status["cluster"]["nodes"][0]["announcement"] == "announced",
+            "no routes are announced"
+        );
         Ok(())
     })?;
     Ok(next)
@@ -64,7 +73,10 @@ fn exchange_continues_without_daemon() -> Result<()> {
         let daemon = Background::start(&mut manager.command(&director.netns, &args)?)?;
         eventually("the director serves", TIMEOUT, || {
             let status = lab.query(&director, &["status"])?;
-            ensure!(status["cluster"]["nodes"][0]["announcement"] == "announced", "not yet");
+            ensure!(
+                status["cluster"]["nodes"][0]["announcement"] == "announced",
+                "no routes are announced"
+            );
             ensure!(
                 manager.stored_names() == ["program", "routes", "sessions"],
                 "{:?}",
@@ -92,10 +104,10 @@ fn exchange_continues_without_daemon() -> Result<()> {
             daemon.signal("TERM")?;
             ensure!(daemon.wait(TIMEOUT)? == 0, "the daemon did not exit cleanly");
         }
-        wait_for_progress("without a daemon")?;
+        wait_for_progress("the exchange continues without a daemon")?;
         daemon = start()?;
-        wait_for_progress("with the next daemon")?;
-        eventually("new connections", TIMEOUT, || Exchange::tcp(&client, to)?.finish())?;
+        wait_for_progress("the exchange continues with the next daemon")?;
+        eventually("a new connection succeeds", TIMEOUT, || Exchange::tcp(&client, to)?.finish())?;
     }
     exchange.finish()?;
     drop(daemon);
@@ -103,7 +115,8 @@ fn exchange_continues_without_daemon() -> Result<()> {
     lab.down()
 }
 
-/// The first release hands nothing over, so the surviving sessions come from the store.
+/// A daemon of Holdfast's first release passes no state to its successor, so the new daemon must load the sessions from
+/// the store.
 #[test]
 fn upgrade_from_release_without_fast_lane_logs_plain_restart() -> Result<()> {
     let older = older_release()?;
@@ -136,10 +149,11 @@ fn upgrade_from_release_without_fast_lane_logs_plain_restart() -> Result<()> {
     lab.down()
 }
 
-/// After a stop the next daemon has only the store, so a stopping daemon first writes its young sessions there.
+/// After a stop, the next daemon can load sessions only from the store. A stopping daemon must therefore write its
+/// young sessions to the store first.
 #[test]
 fn young_sessions_outlive_a_stop_and_a_start() -> Result<()> {
-    /// More sessions than would reach the store by chance while a daemon stops.
+    /// The number of UDP flows. It exceeds the number that could reach the store by chance while a daemon stops.
     const FLOWS: u16 = 20_000;
 
     let lab = Lab::up(1, 1, 1)?;
@@ -152,7 +166,8 @@ fn young_sessions_outlive_a_stop_and_a_start() -> Result<()> {
         let name = format!("young-{protocol}");
         listen_with(&lab, &name, &vip, "7", &format!("{addr}:7007"), &options)?;
     }
-    // During a planned change every session is replicated at once.
+    // Wait until the cluster has settled, because during a planned change such as a join, every session is replicated
+    // at once.
     lab.wait_until_settled(&director, TIMEOUT)?;
     let to = format!("{vip}:7").parse()?;
     in_netns(&client, || {
@@ -178,7 +193,7 @@ fn young_sessions_outlive_a_stop_and_a_start() -> Result<()> {
     ensure!(found > u64::from(FLOWS), "only {found} sessions are in the store");
     let before = exchange.rounds();
     eventually("the exchange continues", TIMEOUT, || {
-        ensure!(exchange.rounds() > before + 1, "not yet");
+        ensure!(exchange.rounds() > before + 1, "the exchange has not advanced");
         Ok(())
     })?;
     exchange.finish()?;
@@ -188,7 +203,7 @@ fn young_sessions_outlive_a_stop_and_a_start() -> Result<()> {
 
 #[test]
 fn a_download_outlives_ten_daemons() -> Result<()> {
-    /// Bytes that the client reads at a time: more than its socket buffer holds.
+    /// The number of bytes that the client reads at a time. It exceeds the size of the client's socket buffer.
     const CHUNK_BYTES: usize = 256 << 10;
 
     let lab = Lab::up(1, 1, 1)?;
@@ -214,20 +229,26 @@ fn a_download_outlives_ten_daemons() -> Result<()> {
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.write_all(b"GET /large HTTP/1.0\r\n\r\n")?;
 
-    // The client sets the pace, so every daemon carries some of the file, however slow the machine is.
+    // The client's reads limit the speed of the download, so every daemon forwards part of the file, however slow the
+    // machine is.
     let (mut received, mut daemon) = (Vec::new(), None);
     for nth in 1..=REPLACEMENTS {
         let (next, read_during_restart) = std::thread::scope(|scope| {
             let reader = scope.spawn(|| read_slowly(&stream, CHUNK_BYTES));
-            (replace(&lab, &director, daemon.take()), reader.join().expect("no panic"))
+            (replace(&lab, &director, daemon.take()), reader.join().expect("the thread panicked"))
         });
         daemon = Some(next?);
-        received.extend(read_during_restart.with_context(|| format!("during replacement {nth}"))?);
+        received.extend(
+            read_during_restart
+                .with_context(|| format!("the download failed during replacement {nth}"))?,
+        );
         let mut chunk = vec![0; CHUNK_BYTES];
-        stream.read_exact(&mut chunk).with_context(|| format!("after replacement {nth}"))?;
+        stream
+            .read_exact(&mut chunk)
+            .with_context(|| format!("the download failed after replacement {nth}"))?;
         received.extend(chunk);
     }
-    stream.read_to_end(&mut received).context("at the end")?;
+    stream.read_to_end(&mut received).context("cannot read the rest of the download")?;
     let head = received.strip_suffix(&file[..]).context("the download is damaged")?;
     ensure!(
         head.starts_with(b"HTTP/1.1 200") && head.ends_with(b"\r\n\r\n"),

@@ -1,4 +1,7 @@
-//! Backends fetch the cluster's facts from a director, using a certificate that the cluster has issued.
+//! Tests that a backend can fetch the *backend facts* from a director, using a certificate that the cluster has issued.
+//! The facts are a JSON document that lists the cluster's addresses and listeners.
+//!
+//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
@@ -19,7 +22,7 @@ fn certified_backend_can_fetch_facts() -> Result<()> {
     std::fs::create_dir(&folder)?;
     let path_of = |name: &str| folder.join(name);
     let fetch_facts = |certified: bool| -> Command {
-        // The server's certificate names the cluster and not this address, hence `--insecure`.
+        // `--insecure` is needed because the server's certificate names the cluster, not the director's address.
         let mut curl = lab.command_in(&backend, "curl");
         curl.args(["-sS", "--fail", "--insecure", "--max-time", "10", &url]);
         if certified {
@@ -35,15 +38,15 @@ fn certified_backend_can_fetch_facts() -> Result<()> {
 
     assert!(
         run(&mut fetch_facts(false), TIMEOUT)?.ok().is_err(),
-        "a client without a certificate is refused"
+        "a client without a certificate must be refused"
     );
     let facts: serde_json::Value =
         serde_json::from_str(&run(&mut fetch_facts(true), TIMEOUT)?.ok()?)?;
     assert_eq!(facts["directors"][0], lab.text("/directors/0/addr")?);
     assert_eq!(facts["vips"][0]["mode"], "full-nat");
-    assert!(!facts["lips"].as_array().context("expected a list")?.is_empty());
+    assert!(!facts["lips"].as_array().context("the response has no list of lips")?.is_empty());
 
-    // The command fails if the output folder does not exist.
+    // The command fails if the output directory does not exist.
     let missing =
         lab.holdfast(&director, &["cluster", "backend-certificate", "b1", "--folder", "/no/such"]);
     assert!(missing?.ok().is_err());

@@ -1,4 +1,7 @@
-//! Bad input to a running cluster gives a clear error, changes nothing, and leaves the daemons running.
+//! Tests that bad input to a running cluster causes a clear error, changes nothing, and leaves the daemons running.
+//!
+//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine. A local IP
+//! (LIP) is an address that directors use as the source of their packets to backends.
 
 use std::fs;
 use std::process::Command;
@@ -11,7 +14,8 @@ use serde_json::Value;
 const TIMEOUT: Duration = Duration::from_secs(20);
 const REFUSED_BY_PRECONDITION: i32 = 6;
 
-/// What must not change: configuration revision, members, and the daemons' process ids.
+/// Summarises the state that bad input must not change: the configuration revision, the members, and the daemons'
+/// process IDs.
 fn fingerprint(lab: &Lab) -> Result<String> {
     let directors = lab.directors()?;
     let status = lab.query(&directors[0], &["status"])?;
@@ -26,7 +30,7 @@ fn fingerprint(lab: &Lab) -> Result<String> {
     Ok(format!("{} {names:?} {pids:?}", status["cluster"]["revision"]))
 }
 
-/// Checks that `attempt` fails, prints all of `words`, and changes nothing. Returns its exit code.
+/// Checks that `attempt` fails, prints every expected fragment of text, and changes nothing. Returns the exit code.
 fn expect_refusal(
     lab: &Lab,
     case: &str,
@@ -103,10 +107,12 @@ fn invalid_configurations_are_refused() -> Result<()> {
         .trim_start_matches("http://")
         .split(':')
         .next()
-        .context("no host")?
+        .context("the metrics URL has no host")?
         .to_owned();
-    let subnet =
-        format!("\"{}.0/24\"", director_ip.rsplit_once('.').context("not an IPv4 address")?.0);
+    let subnet = format!(
+        "\"{}.0/24\"",
+        director_ip.rsplit_once('.').context("the director's address is not IPv4")?.0
+    );
 
     expect_refusal(&lab, "broken TOML", &["cluster.toml:1"], || {
         apply(&lab, first, "kind = \"cluster")
@@ -125,7 +131,8 @@ fn invalid_configurations_are_refused() -> Result<()> {
         &["connected", &directors[1].id, &prefix],
         || apply(&lab, first, &connected),
     )?;
-    // Backends that do not suit the mode: outside the subnet, on another port, and of the other family.
+    // Try backends that do not suit the listener's mode: a backend outside the directors' subnet, a backend on another
+    // port, and a backend of the other address family.
     for (mode, backend, words) in [
         ("dsr-l2", "192.0.2.77:9", ["not in a subnet of director", "dsr-tunnel"]),
         ("dsr-tunnel", "192.0.2.77:10", ["does not change the port 9", "192.0.2.77:10"]),
@@ -202,7 +209,7 @@ fn invalid_joins_and_removals_are_refused() -> Result<()> {
     })?;
 
     let added = lab.query(first, &["node", "add", "d9", "--expires", "1s"])?;
-    let expired = added["token"].as_str().context("no token")?.to_owned();
+    let expired = added["token"].as_str().context("the response has no token")?.to_owned();
     let issued = Instant::now();
     eventually("the token expires", TIMEOUT, || {
         ensure!(issued.elapsed() > Duration::from_millis(2_100), "the token is still valid");
@@ -216,13 +223,14 @@ fn invalid_joins_and_removals_are_refused() -> Result<()> {
         lab.holdfast(first, &["node", "add", &directors[1].id])
     })?;
 
-    // A drained director has no traffic that would prevent its removal. But with another director dead, only two of
-    // three voters are left, and removing one of them would lose the quorum.
+    // Drain the second director, so that traffic cannot be the reason for refusing its removal. Then kill the third
+    // director. Only two of three voters are left, so removing the second director would lose the quorum.
     let second = &directors[1];
     lab.holdfast(first, &["node", "drain", &second.id])?.ok()?;
     eventually("the director is drained", TIMEOUT, || {
         let status = lab.query(first, &["status"])?;
-        let nodes = status["cluster"]["nodes"].as_array().context("nodes")?.clone();
+        let nodes =
+            status["cluster"]["nodes"].as_array().context("the status has no nodes")?.clone();
         let drained = |n: &Value| n["name"] == *second.id && n["state"] == "drained";
         ensure!(nodes.iter().any(drained), "{nodes:?}");
         Ok(())
@@ -230,13 +238,15 @@ fn invalid_joins_and_removals_are_refused() -> Result<()> {
     run(Command::new("kill").args(["-KILL", &last.daemon.to_string()]), TIMEOUT)?.ok()?;
     eventually("the killed director is down", TIMEOUT, || {
         let status = lab.query(first, &["status"])?;
-        let nodes = status["cluster"]["nodes"].as_array().context("nodes")?.clone();
+        let nodes =
+            status["cluster"]["nodes"].as_array().context("the status has no nodes")?.clone();
         ensure!(nodes.iter().any(|n| n["name"] == *last.id && n["up"] == false), "{nodes:?}");
         Ok(())
     })?;
     let members = || -> Result<Value> {
         let status = lab.query(first, &["status"])?;
-        let nodes = status["cluster"]["nodes"].as_array().context("nodes")?.clone();
+        let nodes =
+            status["cluster"]["nodes"].as_array().context("the status has no nodes")?.clone();
         let known = nodes.iter().map(|n| format!("{} {}", n["name"], n["state"])).collect();
         Ok(Value::Array(vec![status["cluster"]["revision"].clone(), known]))
     };
@@ -272,17 +282,20 @@ fn used_join_token_is_refused() -> Result<()> {
     let lab = Lab::up(2, 1, 1)?;
     let directors = lab.directors()?;
     let (first, second) = (&directors[0], &directors[1]);
-    let token =
-        lab.query(first, &["node", "add", "d9"])?["token"].as_str().context("no token")?.to_owned();
+    let token = lab.query(first, &["node", "add", "d9"])?["token"]
+        .as_str()
+        .context("the response has no token")?
+        .to_owned();
     let file = lab.dir().join("node.toml");
     fs::write(&file, node_file(&lab, "d9", second)?)?;
-    // This namespace's director already uses the data interface, so the new member gets no traffic. Joining still uses
-    // up the token.
+    // The director that already runs in this namespace occupies the data interface, so the new member gets no traffic.
+    // Joining still uses up the token.
     let mut command = lab.command_in(&second.netns, binary("holdfastd"));
     let newcomer = Background::start(command.arg("--config").arg(&file).args(["--join", &token]))?;
     eventually("d9 is a member", TIMEOUT, || {
         let status = lab.query(first, &["status"])?;
-        let nodes = status["cluster"]["nodes"].as_array().context("nodes")?.clone();
+        let nodes =
+            status["cluster"]["nodes"].as_array().context("the status has no nodes")?.clone();
         ensure!(nodes.iter().any(|n| n["name"] == "d9"), "{nodes:?}");
         Ok(())
     })?;

@@ -1,5 +1,7 @@
-//! Certificates expire without disruption. The directors' clocks advance by months, some while they are switched off,
-//! and the cluster's CA is rotated under traffic.
+//! Tests that the expiry of certificates does not disrupt a cluster. The test advances the directors' clocks by months,
+//! at times while directors are switched off, and then rotates the cluster's CA under traffic.
+//!
+//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -32,7 +34,7 @@ impl ClockLab {
         Ok(socket.parent().context("the socket path has no parent")?.to_owned())
     }
 
-    /// Sets all clocks `set_day` days ahead of real time.
+    /// Sets the clocks of all directors ahead of real time by the given number of days.
     fn set_day(&self, set_day: i64) -> Result<()> {
         for director in 0..self.directors.len() {
             // Write in place, because the daemons are reading this file.
@@ -73,17 +75,18 @@ impl ClockLab {
         Ok(())
     }
 
-    /// Waits until the first director reports exactly these directors as up and ready, with certificates that are valid
-    /// for another two months by its clock.
+    /// Waits until the first director reports exactly the directors in `names` as up and ready. By the first director's
+    /// clock, their certificates must be valid for another two months.
     fn wait_until_serving(&self, names: &[&str]) -> Result<()> {
         eventually("the directors serve with valid certificates", TIMEOUT, || {
             let status = self.lab.query(&self.directors[0], &["status"])?;
             let cluster = &status["cluster"];
-            let nodes = cluster["nodes"].as_array().context("nodes")?;
+            let nodes = cluster["nodes"].as_array().context("the status has no nodes")?;
             let ready = nodes.iter().filter(|n| n["up"] == true && n["ready"] == true);
             let ready: Vec<&str> = ready.filter_map(|n| n["name"].as_str()).collect();
             ensure!(ready == names, "ready directors are {ready:?}: {}", cluster["unsettled"]);
-            let certificates = cluster["certificates"].as_array().context("certificates")?;
+            let certificates =
+                cluster["certificates"].as_array().context("the status has no certificates")?;
             for name in names {
                 let certificate = certificates.iter().find(|c| c["director"] == *name);
                 let left = certificate
@@ -91,17 +94,17 @@ impl ClockLab {
                     .context("no expiry is reported")?;
                 ensure!(left > 59 * DAY, "{name} has {} days left", left / DAY);
             }
-            ensure!(cluster["groups"][0]["leader"].is_string(), "no leader");
+            ensure!(cluster["groups"][0]["leader"].is_string(), "the control group has no leader");
             Ok(())
         })
     }
 
     fn token(&self, name: &str) -> Result<String> {
         let added = self.lab.query(&self.directors[0], &["node", "add", name])?;
-        Ok(added["token"].as_str().context("no token")?.to_owned())
+        Ok(added["token"].as_str().context("the response has no token")?.to_owned())
     }
 
-    /// Removes the third director, and adds it again as a new one.
+    /// Removes the third director, and lets its machine join again as a new director.
     fn replace_third(&mut self) -> Result<()> {
         let force = ["node", "remove", "d3", "--force", "its disk was stolen"];
         self.stop(2)?;
@@ -118,24 +121,30 @@ fn a_cluster_outlives_its_certificates() -> Result<()> {
     cluster.stop(2)?;
     for day in [60, 91, 400] {
         cluster.set_day(day)?;
-        cluster.wait_until_serving(&["d1", "d2"]).with_context(|| format!("day {day}"))?;
+        cluster
+            .wait_until_serving(&["d1", "d2"])
+            .with_context(|| format!("the directors do not serve on day {day}"))?;
         // Restart one director to force new handshakes, because existing connections would continue anyway.
         cluster.stop(1)?;
         cluster.start(1, None)?;
         cluster
             .wait_until_serving(&["d1", "d2"])
-            .with_context(|| format!("after a restart on day {day}"))?;
+            .with_context(|| format!("the directors do not serve after a restart on day {day}"))?;
     }
     cluster.start(2, None)?;
-    cluster.wait_until_serving(&["d1", "d2", "d3"]).context("d3 was away for 400 days")?;
+    cluster.wait_until_serving(&["d1", "d2", "d3"]).context("d3 did not rejoin after 400 days")?;
 
-    // A power cut of another 400 days.
+    // Imitate a power cut that stops all directors for another 400 days.
     (0..3).try_for_each(|director| cluster.stop(director))?;
     cluster.set_day(800)?;
     (0..3).try_for_each(|director| cluster.start(director, None))?;
-    cluster.wait_until_serving(&["d1", "d2", "d3"]).context("all were off for 400 days")?;
+    cluster
+        .wait_until_serving(&["d1", "d2", "d3"])
+        .context("the cluster did not restart after 400 days")?;
     cluster.replace_third()?;
-    cluster.wait_until_serving(&["d1", "d2", "d3"]).context("a new director joins on day 800")?;
+    cluster
+        .wait_until_serving(&["d1", "d2", "d3"])
+        .context("a new director could not join on day 800")?;
 
     // Rotate the CA repeatedly under traffic. Unused join tokens refer to the previous CA and become void.
     let mut workload = Command::new(binary("holdfast-chaos"));
@@ -144,7 +153,7 @@ fn a_cluster_outlives_its_certificates() -> Result<()> {
     let exit_code = loop {
         cluster.token("d4")?;
         let response = cluster.lab.query(&cluster.directors[0], &["cluster", "rotate-ca"])?;
-        let message = response["message"].as_str().context("no message")?;
+        let message = response["message"].as_str().context("the response has no message")?;
         ensure!(message.contains("now invalid") && message.ends_with("d4"), "{message}");
         if let Ok(code) = workload.wait(Duration::from_secs(1)) {
             break code;
@@ -158,7 +167,7 @@ fn a_cluster_outlives_its_certificates() -> Result<()> {
     cluster.replace_third()?;
     cluster
         .wait_until_serving(&["d1", "d2", "d3"])
-        .context("a new director joins under the new CA")?;
+        .context("a new director could not join under the new CA")?;
     cluster.daemons.clear();
     cluster.lab.down()
 }

@@ -1,5 +1,7 @@
-//! The shipped consoles and dashboards against a real Prometheus: every query finds data, and a dead listener, a
-//! dead director and firing alerts are shown in red.
+//! Tests the Prometheus consoles and Grafana dashboards in `deploy/` against a real Prometheus. Every query must find
+//! data. A listener without healthy backends, a failed director and firing alerts must be shown in red.
+//!
+//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpStream};
@@ -13,7 +15,7 @@ use serde_json::Value;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A query, and the file that it is from.
+/// The path of a console or dashboard, and one of the queries in that file.
 type Query = (PathBuf, String);
 
 fn files(folder: &str) -> Result<Vec<(PathBuf, String)>> {
@@ -36,7 +38,7 @@ fn console_queries(text: &str) -> Vec<String> {
     queries.map(|query| query.replace("%s", ".+")).collect()
 }
 
-/// The queries of a dashboard: those of its panels, and the selectors of its variables.
+/// The queries of a dashboard: its panels' queries and its variables' selectors.
 fn dashboard_queries(text: &str) -> Result<Vec<String>> {
     let dashboard: Value = serde_json::from_str(text)?;
     let mut queries = Vec::new();
@@ -54,19 +56,19 @@ fn dashboard_queries(text: &str) -> Result<Vec<String>> {
     Ok(queries)
 }
 
-/// The query behind a variable of a dashboard, if it has one.
+/// The query that supplies the values of a dashboard variable, if the variable has a query.
 fn selector(variable: &Value) -> Result<Option<&str>> {
     let Some(query) = variable["definition"].as_str() else { return Ok(None) };
     let inner = query.split_once('(').and_then(|(_, rest)| rest.rsplit_once(')'));
     let (inner, _) = inner.with_context(|| format!("{query} is not a function call"))?;
-    // `label_values(SELECTOR, LABEL)`, `query_result(QUERY)`
+    // The definition is either `label_values(SELECTOR, LABEL)` or `query_result(QUERY)`.
     if !query.starts_with("label_values(") {
         return Ok(Some(inner));
     }
     Ok(Some(inner.rsplit_once(", ").context("label_values has no label argument")?.0))
 }
 
-/// A query in which the variables of a dashboard match everything.
+/// Replaces the dashboard variables in a query with patterns that match everything.
 fn expand_variables(query: &str) -> String {
     let variables = ["$cluster", "$director", "$listener", "$group"];
     let query = query.replace("$__rate_interval", "1m");
@@ -89,7 +91,7 @@ fn all_queries() -> Result<Vec<Query>> {
     Ok(all)
 }
 
-/// The row of a console's table that begins with the link to this director or listener.
+/// Finds the row of a console's table that begins with a link to the director or listener `name`.
 fn row<'p>(page: &'p str, name: &str) -> Result<&'p str> {
     let (_, rest) = page
         .split_once(&format!(">{name}</a></td>"))
@@ -97,12 +99,13 @@ fn row<'p>(page: &'p str, name: &str) -> Result<&'p str> {
     Ok(rest.split("</tr>").next().unwrap_or(rest).trim())
 }
 
-/// The cell of a console's top row under this title.
+/// Finds the cell under `title` in a console's summary row.
 fn summary<'p>(page: &'p str, title: &str) -> Result<&'p str> {
     let (_, table) = page.split_once("id=\"summary\">").context("the page has no top row")?;
     let (titles, cells) = table.split_once("</tr>").context("the top row has no cells")?;
-    let column = titles.split("<th>").position(|t| t == title).context("no such title")?;
-    cells.split("<td").nth(column).context("no such cell")
+    let column =
+        titles.split("<th>").position(|t| t == title).context("the top row lacks the title")?;
+    cells.split("<td").nth(column).context("the top row has no cell under the title")
 }
 
 fn ensure_red(page: &str, title: &str, text: &str) -> Result<()> {
@@ -119,10 +122,12 @@ fn dashboard(name: &str) -> Result<Value> {
 
 fn panel<'d>(dashboard: &'d Value, title: &str) -> Result<&'d Value> {
     let mut panels = dashboard["panels"].as_array().into_iter().flatten();
-    panels.find(|panel| panel["title"] == title).with_context(|| format!("no panel {title}"))
+    panels
+        .find(|panel| panel["title"] == title)
+        .with_context(|| format!("the dashboard has no panel {title}"))
 }
 
-/// The colour that a stat panel gives a value: that of its mapping, or else of its threshold.
+/// The colour in which a stat panel shows a value. A value mapping takes precedence over the thresholds.
 fn colour(panel: &Value, value: f64) -> &str {
     let defaults = &panel["fieldConfig"]["defaults"];
     let mapped = defaults["mappings"][0]["options"][value.to_string()]["color"].as_str();
@@ -131,38 +136,42 @@ fn colour(panel: &Value, value: f64) -> &str {
     mapped.or_else(|| step?["color"].as_str()).unwrap_or("none")
 }
 
-/// The lab's Prometheus.
+/// A client of the Prometheus server that runs in the lab.
 struct Prometheus {
     address: String,
 }
 
 impl Prometheus {
-    /// The labels and the value of each series.
+    /// Runs a query and returns the labels and the value of each series.
     fn query(&self, query: &str) -> Result<Vec<(Value, f64)>> {
         let url = format!("{}/api/v1/query", self.address);
         let answer =
             web::get(Command::new("curl"), &url, &[&format!("query={}", expand_variables(query))])
                 .with_context(|| query.to_owned())?;
         let answer: Value = serde_json::from_str(&answer)?;
-        let series = answer["data"]["result"].as_array().context("no result")?;
+        let series = answer["data"]["result"].as_array().context("the response has no result")?;
         let read = |entry: &Value| {
-            Ok((entry["metric"].clone(), entry["value"][1].as_str().context("no value")?.parse()?))
+            Ok((
+                entry["metric"].clone(),
+                entry["value"][1].as_str().context("a series has no value")?.parse()?,
+            ))
         };
         series.iter().map(read).collect()
     }
 
-    /// The values of a query by one of their labels.
+    /// Runs a query and returns its values, keyed by the value of `label`.
     fn values_by_label(&self, label: &str, query: &str) -> Result<BTreeMap<String, f64>> {
         let name = |labels: Value| labels[label].as_str().unwrap_or_default().to_owned();
         Ok(self.query(query)?.into_iter().map(|(labels, value)| (name(labels), value)).collect())
     }
 
-    /// The values of a panel's first query, by the label in its legend or, in a table, by director.
+    /// Runs a panel's first query. The values are keyed by the label that the panel's legend uses, or by director if
+    /// the panel is a table.
     fn values(&self, panel: &Value) -> Result<BTreeMap<String, f64>> {
         let target = &panel["targets"][0];
         let legend = target["legendFormat"].as_str().filter(|legend| !legend.is_empty());
         let label = legend.map_or("director", |legend| legend.trim_matches(['{', '}']));
-        self.values_by_label(label, target["expr"].as_str().context("no query")?)
+        self.values_by_label(label, target["expr"].as_str().context("the panel has no query")?)
     }
 
     /// Ensures that a stat panel is in the top row and has a tile of this name and colour.
@@ -200,7 +209,8 @@ impl Prometheus {
 
 const UP: &str = "<td>yes</td>";
 const DOWN: &str = "<td class=\"bad\">no</td>";
-/// Idle connections through the listener `echo`. The chance that one director owns them all is 2 in 2^40.
+/// The number of idle connections that the test opens through the listener `echo`. The chance that one of the two
+/// directors owns all of them is 2 in 2^40.
 const SESSIONS: usize = 40;
 
 fn ensure_healthy(prometheus: &Prometheus, directors: [&Director; 2]) -> Result<()> {
@@ -268,7 +278,9 @@ fn ensure_dead_director_is_shown(
     }
     let director = dashboard("director")?;
     let mut variables = director["templating"]["list"].as_array().into_iter().flatten();
-    let picker = variables.find(|v| v["name"] == "director").context("no director picker")?;
+    let picker = variables
+        .find(|v| v["name"] == "director")
+        .context("the dashboard has no director picker")?;
     let choices = prometheus
         .values_by_label("director", selector(picker)?.context("the picker has no query")?)?;
     ensure!(choices.keys().eq(expected.keys()), "{choices:?}");
@@ -288,11 +300,15 @@ fn dashboards_show_dead_listener_and_dead_director() -> Result<()> {
     let mut empty = all_queries()?;
     let lab = Lab::up_with(2, 1, 1, &["--prometheus"])?;
     let consoles = lab.text("/consoles")?;
-    let address = consoles.split("/consoles/").next().context("no address")?.to_owned();
+    let address =
+        consoles.split("/consoles/").next().context("the consoles' URL has no address")?.to_owned();
     let prometheus = Prometheus { address };
     let [first, second] = &lab.directors()?[..] else { anyhow::bail!("expected two directors") };
     let listeners = eventually("listeners are scraped", TIMEOUT, || {
-        prometheus.query("holdfast_listener_info{listener='echo'}")?.pop().context("not yet")
+        prometheus
+            .query("holdfast_listener_info{listener='echo'}")?
+            .pop()
+            .context("the listener has not been scraped yet")
     })?;
     let label = |name: &str| listeners.0[name].as_str().context("a label is missing");
     let (vip, client) = (label("vip")?, lab.text("/clients/0/netns")?);
@@ -325,7 +341,8 @@ fn dashboards_show_dead_listener_and_dead_director() -> Result<()> {
     })?;
     ensure_all_sessions_counted(&prometheus)?;
 
-    // The first alert has the label `job`, the second only `cluster_id`. The second fires within 45 s.
+    // The two alerts cover both kinds of labelling: the first has the label `job`, and the second has only
+    // `cluster_id`. The second alert fires within 45 s.
     eventually("firing alerts are red", 3 * TIMEOUT, || {
         let (cluster, page) = (dashboard("cluster")?, prometheus.console("holdfast.html")?);
         for alert in ["HoldfastDirectorDown", "HoldfastListenerDown"] {
@@ -335,7 +352,7 @@ fn dashboards_show_dead_listener_and_dead_director() -> Result<()> {
         Ok(())
     })?;
 
-    // This lab has no outage in the network, so only the list of outages may stay empty.
+    // The lab's network has no outage, so the query that lists outages is the only query that may stay empty.
     prometheus.keep_empty(&mut empty)?;
     empty.retain(|(_, query)| query != "sum by (kind) (holdfast_outages) > 0");
     ensure!(empty.is_empty(), "these queries return no data: {empty:#?}");

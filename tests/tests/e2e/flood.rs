@@ -1,4 +1,6 @@
-//! A SYN flood from spoofed addresses, during which real clients connect and a director is drained.
+//! Tests that real clients can connect, and that a director can be drained, during a SYN flood from spoofed addresses.
+//!
+//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
@@ -45,7 +47,7 @@ fn nice(daemon: u32, thread: &str) -> Result<i32> {
     let found = tasks
         .flatten()
         .find_map(|task| parse_nice(std::fs::read_to_string(task.path().join("stat")).ok()?));
-    found.with_context(|| format!("no thread {thread}"))
+    found.with_context(|| format!("the daemon has no thread {thread}"))
 }
 
 #[test]
@@ -92,6 +94,6 @@ fn clients_and_drain_succeed_during_syn_flood() -> Result<()> {
     })?;
     held.finish()?;
     drop(flooding);
-    flooder.join().expect("no panic")?;
+    flooder.join().expect("the thread panicked")?;
     lab.down()
 }

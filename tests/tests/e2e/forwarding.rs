@@ -1,5 +1,9 @@
-//! Tests the forwarding modes and the methods of passing the client's address, with real kernels and programs, while
-//! the director that carries a connection dies.
+//! Tests the forwarding modes and the methods of passing the client's address to backends. The tests use real kernels
+//! and programs, and most of them kill the director that forwards the connections.
+//!
+//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine. In a
+//! takeover, another director continues to forward the connections of a failed director. The agent is the program
+//! `holdfast-backend`, which backends run for TOA and for direct server return.
 
 use std::fs;
 use std::io::{ErrorKind, Read, Write};
@@ -41,7 +45,7 @@ fn access_log(lab: &Lab) -> PathBuf {
     lab.dir().join("access.log")
 }
 
-/// Waits until nginx has logged a download of each of these clients.
+/// Waits until nginx has logged a download by each of these clients.
 fn wait_until_logged(log: &Path, clients: &[SocketAddr]) -> Result<()> {
     eventually("nginx logs its clients", TIMEOUT, || {
         let text = fs::read_to_string(log)?;
@@ -57,8 +61,8 @@ fn address(lab: &Lab, pointer: &str) -> Result<IpAddr> {
     Ok(lab.text(pointer)?.parse()?)
 }
 
-/// Clients of each family download a file from a backend of each family while their director dies. Checks that nginx
-/// logs their addresses, which it receives by the `client-address` method `method`.
+/// Makes clients of each address family download a file from a backend of each family while their director is killed.
+/// Checks that nginx logs the clients' addresses. `method` is the listeners' `client-address` setting.
 fn check_client_addresses(lab: &Lab, port: u16, file: &Path, method: &str) -> Result<()> {
     let client = lab.text("/clients/0/netns")?;
     let mut services = Vec::new();
@@ -140,7 +144,8 @@ fn dnat_preserves_client_address_and_survives_takeover() -> Result<()> {
     lab.down()
 }
 
-/// A router between directors and backend sends its "packet too big" errors to the client's own address.
+/// A router between the directors and the backend addresses its "packet too big" errors to the client, because `dnat`
+/// preserves the client's address.
 #[test]
 fn clients_learn_path_mtu_to_dnat_backend() -> Result<()> {
     const NARROW: &str = "1400";
@@ -223,7 +228,8 @@ fn connections_to_a_dead_backend_are_reset_in_time() -> Result<()> {
     let took = started.elapsed();
     ensure!(result == Err(ErrorKind::ConnectionReset), "after {took:?}: {result:?}");
     ensure!(took > Duration::from_secs(4), "reset too early, after {took:?}");
-    // The client retransmits at growing intervals, and the reset answers a retransmission.
+    // The reset is sent in reply to a retransmission, and the client retransmits at growing intervals, so allow extra
+    // time.
     ensure!(took < Duration::from_secs(15), "reset too late, after {took:?}");
     // An idle client is reset too.
     let result = idle.read(&mut [0]).map_err(|error| error.kind());
@@ -248,7 +254,7 @@ fn toa_shows_client_address_to_unmodified_server() -> Result<()> {
     lab.down()
 }
 
-/// Not a test: an echo server that other tests start by this name in the cgroup of `holdfast-backend`.
+/// An echo server rather than a test. Other tests start it by this name in the cgroup of `holdfast-backend`.
 #[test]
 #[ignore = "a server for another test, which starts it"]
 fn serve() -> Result<()> {
@@ -262,8 +268,8 @@ fn serve() -> Result<()> {
     Ok(())
 }
 
-/// Tests direct server return with TCP, UDP and a real web server. Each entry of `cases` has JSON pointers into the
-/// lab's description for a VIP and a backend address, and an optional kind of tunnel.
+/// Tests direct server return with TCP, UDP and a real web server. Each entry of `cases` consists of a VIP, a backend
+/// address and an optional kind of tunnel. Both addresses are given as JSON pointers into the lab's description.
 fn check_direct_return(cases: &[(&str, &str, Option<&str>)]) -> Result<()> {
     let lab = Lab::up_with(3, 1, 1, &["--families", "both"])?;
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
@@ -353,7 +359,8 @@ fn tunnels_of_each_kind_outlive_their_director() -> Result<()> {
     ])
 }
 
-/// The backend runs the service and passes its ordinary health check, but does not accept packets for the VIP.
+/// A backend without the agent runs the service and passes its ordinary health check, but does not accept packets for
+/// the VIP.
 #[test]
 fn a_backend_without_its_agent_gets_no_connections() -> Result<()> {
     let lab = Lab::up(2, 2, 1)?;
@@ -378,14 +385,17 @@ fn a_backend_without_its_agent_gets_no_connections() -> Result<()> {
     let ip = vip.to_string();
     let listener = ["listener", "add", "two", "--vip", &ip, "--port", &port, "--group", "two"];
     holdfast(&[&listener[..], &["--mode", "dsr-tunnel"]].concat())?;
-    // Before the deadline, the cluster will have been unchanged for ten seconds.
+    // The deadline is long enough to include ten seconds in which the cluster does not change.
     eventually("the backend without an agent is unhealthy", Duration::from_secs(60), || {
         let status = lab.query(director, &["status"])?;
         let backends =
             status["cluster"]["backends"].as_array().context("the status has no backends")?;
         let find_backend =
             |name: &str| backends.iter().find(|b| b["group"] == "two" && b["name"] == name);
-        let (one, two) = (find_backend("b1").context("b1")?, find_backend("b2").context("b2")?);
+        let (one, two) = (
+            find_backend("b1").context("b1 is not listed")?,
+            find_backend("b2").context("b2 is not listed")?,
+        );
         ensure!(one["healthy"] == true && two["healthy"] == false, "{one} {two}");
         ensure!(two.to_string().contains("does not answer for"), "{two}");
         Ok(())

@@ -1,5 +1,7 @@
-//! Fragmented datagrams between real kernels, through a router that sends the first fragment to one director and the
-//! rest to another.
+//! Tests fragmented UDP datagrams between real kernels. The router sends the first fragment of each datagram to one
+//! director and the remaining fragments to another director.
+//!
+//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::net::{IpAddr, SocketAddr};
 use std::process::Command;
@@ -61,7 +63,7 @@ fn fragments_split_across_directors_are_forwarded() -> Result<()> {
         split_fragments(&lab, &router, vip)?;
         let exchange = Exchange::datagrams(&client, (vip, PORT).into(), DATAGRAM)?;
         eventually("datagrams come back whole", TIMEOUT, || {
-            ensure!(exchange.rounds() >= 100, "{} so far", exchange.rounds());
+            ensure!(exchange.rounds() >= 100, "only {} rounds have completed", exchange.rounds());
             Ok(())
         })?;
         exchange.finish().with_context(|| name.to_owned())?;

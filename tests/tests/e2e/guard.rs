@@ -1,11 +1,15 @@
-//! A guard that cannot start for a while.
+//! Tests that a director recovers when its guard temporarily cannot start. The guard is the process that withdraws a
+//! director's routes when its daemon crashes or hangs.
+//!
+//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use holdfast_tests::{Lab, eventually, run, script, temp_dir};
 
-/// Models an overloaded machine: the daemon stops waiting for its guard after three seconds, and must try again.
+/// Imitates an overloaded machine, on which the guard starts too slowly. The daemon stops waiting for the guard after
+/// three seconds, and must then try to start it again.
 #[test]
 fn director_recovers_after_slow_guard_start() -> Result<()> {
     let dir = temp_dir()?;
@@ -25,7 +29,9 @@ fn director_recovers_after_slow_guard_start() -> Result<()> {
     ensure!(not_ready()? == "[]", "the director is not ready: {}", not_ready()?);
 
     std::fs::write(&slow, "")?;
-    let guard = lab.json()?["directors"][0]["pids"]["guard"].as_u64().context("no guard")?;
+    let guard = lab.json()?["directors"][0]["pids"]["guard"]
+        .as_u64()
+        .context("the lab lists no process ID for the guard")?;
     run(
         std::process::Command::new("kill").args(["-9", &guard.to_string()]),
         Duration::from_secs(5),

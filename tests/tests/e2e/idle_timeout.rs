@@ -1,5 +1,9 @@
-//! Connections that stay idle for their listener's whole idle timeout. If one end is gone, the other end is reset,
-//! whichever director carried the connection. Connections that both ends still have stay open.
+//! Tests connections that stay idle for their listener's whole idle timeout. Directors then probe both endpoints. If
+//! one endpoint is gone, the other endpoint must receive a reset, even if the director that forwarded the connection
+//! has failed. If both endpoints still have the connection, it must stay open.
+//!
+//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine. A session's
+//! owner is the director that forwards the client's packets.
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read, Write};
@@ -17,13 +21,14 @@ use nix::sys::socket::{setsockopt, sockopt};
 
 const IDLE: Duration = Duration::from_secs(8);
 
-/// The longest time from the end of the idle timeout to the reset. It covers a quarter of the timeout for the report of
-/// the last packet, two seconds to detect the owner's death, the leader's clock and expiry scan, the time in which an
-/// expiry can be cancelled, and the probes with their retries. That is a quarter of the timeout plus eight seconds; the
-/// rest is a margin for a shared machine.
+/// The longest permitted time from the end of the idle timeout to the reset.
+///
+/// The owner may report a session's last packet up to a quarter of the timeout late. Eight more seconds cover the
+/// detection of the owner's failure (two seconds), the Raft leader's clock and expiry scan, the period in which an
+/// expiry can be cancelled, and the probes with their retries. The rest is a margin for a shared machine.
 const BOUND: Duration = Duration::from_secs(24);
 
-/// In each round, this many connections lose their client, and as many lose their backend.
+/// The number of connections that lose their client in each round. The same number lose their backend.
 const CONNECTIONS: usize = 6;
 
 /// How an idle connection ended at one endpoint.
@@ -31,7 +36,7 @@ const CONNECTIONS: usize = 6;
 struct ConnectionEnd {
     side: &'static str,
     error: Option<ErrorKind>,
-    /// Time since its last byte.
+    /// The time from the connection's last byte to its end.
     after: Duration,
 }
 
@@ -44,14 +49,14 @@ fn watch(side: &'static str, mut stream: TcpStream, ends: Sender<ConnectionEnd>)
     });
 }
 
-/// Closes this end without sending anything to the peer, as a power failure would.
+/// Closes a socket without sending anything to the peer, as a power failure would.
 fn vanish(stream: TcpStream) -> std::io::Result<()> {
     setsockopt(&stream, sockopt::TcpRepair, &1)?;
     Ok(())
 }
 
-/// A backend that echoes each byte. The byte `c` means that the client will vanish. The byte `b` means that this end
-/// will, so its stream is handed to the test through `leaving`.
+/// Starts a backend that echoes each byte. The byte `c` announces that the client's socket will vanish. The byte `b`
+/// requests that the backend's socket vanishes, so the backend passes that stream to the test through `leaving`.
 fn serve(listener: TcpListener, ends: Sender<ConnectionEnd>, leaving: Arc<Mutex<Vec<TcpStream>>>) {
     std::thread::spawn(move || {
         for stream in listener.incoming() {
@@ -62,7 +67,7 @@ fn serve(listener: TcpListener, ends: Sender<ConnectionEnd>, leaving: Arc<Mutex<
                 while matches!(stream.read(&mut byte), Ok(1)) && stream.write_all(&byte).is_ok() {
                     match &byte {
                         b"c" => return watch("backend", stream, ends),
-                        b"b" => return leaving.lock().expect("no panic").push(stream),
+                        b"b" => return leaving.lock().expect("the lock is poisoned").push(stream),
                         _ => {}
                     }
                 }
@@ -86,7 +91,7 @@ fn connect(netns: &str, to: SocketAddr) -> Result<TcpStream> {
     })
 }
 
-/// A connection that exchanges a byte well within every idle timeout.
+/// A connection that exchanges a byte at intervals well below the idle timeout.
 struct ActiveConnection {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<std::io::Result<u32>>,
@@ -113,26 +118,31 @@ impl ActiveConnection {
 
     fn finish(self) -> Result<u32> {
         self.stop.store(true, Ordering::Relaxed);
-        let exchanges = self.thread.join().expect("no panic");
+        let exchanges = self.thread.join().expect("the thread panicked");
         exchanges.context("a connection in use was broken")
     }
 }
 
-/// Checks that all surviving ends of a round are reset within `bound`, and not before the idle timeout.
+/// Checks that the `expected` remaining endpoints of a round are reset within `bound`, but not before the idle timeout.
 fn all_reset(ends: &Receiver<ConnectionEnd>, expected: usize, bound: Duration) -> Result<()> {
     let until = Instant::now() + bound;
     for n in 0..expected {
         let left = until.saturating_duration_since(Instant::now());
-        let end =
-            ends.recv_timeout(left).with_context(|| format!("only {n} of {expected} ends"))?;
+        let end = ends
+            .recv_timeout(left)
+            .with_context(|| format!("only {n} of {expected} connections ended"))?;
         ensure!(end.error == Some(ErrorKind::ConnectionReset), "{end:?}");
-        ensure!(end.after >= IDLE - Duration::from_millis(100), "too early: {end:?}");
+        ensure!(
+            end.after >= IDLE - Duration::from_millis(100),
+            "the reset came too early: {end:?}"
+        );
         println!("{} reset after {:.1} s", end.side, end.after.as_secs_f64());
     }
     Ok(())
 }
 
-/// Names of the directors that carry replicated sessions of a listener; fails until there are `expected`.
+/// Returns the name of the owner of each established, replicated session to `vip`. Fails if there are fewer than
+/// `expected` such sessions.
 fn session_owners(
     lab: &Lab,
     director: &Director,
@@ -140,7 +150,7 @@ fn session_owners(
     expected: usize,
 ) -> Result<Vec<String>> {
     let shown = lab.query(director, &["session", "list", "--vip", vip])?;
-    let all = shown["sessions"].as_array().context("expected a list")?;
+    let all = shown["sessions"].as_array().context("the response has no list of sessions")?;
     let open = all.iter().filter(|s| s["state"] == "established" && s["replicated"] == true);
     let names: Vec<String> =
         open.filter_map(|s| s["director"].as_str().map(str::to_owned)).collect();
@@ -177,7 +187,8 @@ fn abandoned_connections_are_reset_even_after_takeover() -> Result<()> {
     })?;
     let in_use =
         vec![ActiveConnection::start(opened), ActiveConnection::start(connect(&client, to)?)];
-    // Opens connections and makes one end of each vanish once nothing is in flight. Returns their directors.
+    // This closure opens connections and makes one endpoint of each vanish once no data is in flight. It returns the
+    // names of the sessions' owners.
     let abandon_connections = |others: usize| -> Result<Vec<String>> {
         let mut leaving = Vec::new();
         for _ in 0..CONNECTIONS {
@@ -192,7 +203,7 @@ fn abandoned_connections_are_reset_even_after_takeover() -> Result<()> {
         let owners = eventually("all sessions are replicated", IDLE, || {
             session_owners(&lab, &directors[0], &vip, expected)
         })?;
-        leaving.append(&mut backends_leaving.lock().expect("no panic"));
+        leaving.append(&mut backends_leaving.lock().expect("the lock is poisoned"));
         assert_eq!(leaving.len(), 2 * CONNECTIONS);
         leaving.into_iter().try_for_each(vanish)?;
         Ok(owners)
@@ -211,14 +222,14 @@ fn abandoned_connections_are_reset_even_after_takeover() -> Result<()> {
     all_reset(&at_backend, CONNECTIONS, BOUND)?;
     let expiry_time = IDLE + IDLE / 4 + Duration::from_secs(8);
     eventually("the idle timeout and its margin have passed", IDLE + BOUND, || {
-        ensure!(since.elapsed() > expiry_time, "not yet");
+        ensure!(since.elapsed() > expiry_time, "the expiry time has not passed yet");
         Ok(())
     })?;
     for mut stream in idle_connections {
         exchange(&mut stream, b'u').context("an idle connection with two live ends was broken")?;
     }
 
-    // Repeat, and kill the director that carries most of the connections.
+    // Repeat the round, but this time kill the director that forwards most of the connections.
     let owners = abandon_connections(in_use.len())?;
     let names: BTreeSet<&String> = owners.iter().collect();
     let busiest = names.into_iter().max_by_key(|name| owners.iter().filter(|o| o == name).count());
@@ -227,7 +238,7 @@ fn abandoned_connections_are_reset_even_after_takeover() -> Result<()> {
     println!("killing {}, which carries {owners:?}", victim.id);
     run(Command::new("kill").args(["-KILL", &victim.daemon.to_string()]), Duration::from_secs(5))?
         .ok()?;
-    // The idle time of a dead owner's sessions counts from its death.
+    // If a session's owner has failed, the session's idle time counts from that failure.
     all_reset(&at_client, CONNECTIONS, IDLE + BOUND)?;
     all_reset(&at_backend, CONNECTIONS, BOUND)?;
 

@@ -1,4 +1,4 @@
-//! The archive of `make dist`, installed as the manual says.
+//! Tests the archive that `make dist` builds, by installing it as the manual describes.
 
 use std::process::Command;
 use std::time::Duration;

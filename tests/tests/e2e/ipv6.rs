@@ -1,5 +1,7 @@
-//! Clients and backends of both address families, in each combination, through the death of the director that
-//! carries them.
+//! Tests every combination of IPv4 and IPv6 clients and backends. The connections must survive when the director that
+//! forwards them is killed.
+//!
+//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};

@@ -1,4 +1,7 @@
-//! Packets of up to 9,000 bytes, which directors receive in several buffers, while their director dies.
+//! Tests that flows with packets of up to 9,000 bytes survive when their director is killed. A director receives such a
+//! packet in several buffers.
+//!
+//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::net::SocketAddr;
 
@@ -10,7 +13,7 @@ use holdfast_tests::{Lab, in_netns};
 
 const PORT: u16 = 9000;
 
-/// With its IP and UDP headers, the datagram fills the MTU.
+/// The UDP payload size at which a datagram, with its IP and UDP headers, exactly fills the MTU.
 const DATAGRAM: usize = 9_000 - 28;
 
 #[test]
@@ -33,7 +36,7 @@ fn jumbo_frames_outlive_their_director() -> Result<()> {
     killed.finish("tcp", stream)?;
     killed.finish("udp", datagrams)?;
 
-    // The client did not have to fragment them.
+    // Check that the client did not have to fragment its packets.
     let fragments = in_netns(&client, || {
         let text = std::fs::read_to_string("/proc/thread-self/net/snmp")?;
         let mut lines = text.lines().filter(|line| line.starts_with("Ip:"));

@@ -1,4 +1,7 @@
-//! Uploads through `proxy-v2` that pass the whole sequence space, between real kernels.
+//! Tests uploads through a `proxy-v2` listener that are longer than 4 GiB, so that their TCP sequence numbers wrap
+//! around. Both endpoints use the kernel's TCP.
+//!
+//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -12,7 +15,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const PORT: u16 = 9000;
 const BLOCK: usize = 1 << 20;
 
-/// 4.5 GiB.
+/// The number of blocks in an upload, which makes 4.5 GiB.
 const BLOCKS: u64 = 4_608;
 
 /// Writes the block's number at both of its ends, so that a lost, repeated or shifted byte is detected.
@@ -21,7 +24,8 @@ fn stamp(block: &mut [u8], number: u64) {
     block[BLOCK - 8..].copy_from_slice(&(!number).to_be_bytes());
 }
 
-/// Reads the PROXY header and the blocks, and answers the end of the upload with the client's port from the header.
+/// Reads the PROXY header and verifies the blocks. After the last block, replies with the client's port from the
+/// header.
 fn receive(mut stream: TcpStream) -> Result<()> {
     stream.set_read_timeout(Some(TIMEOUT))?;
     let mut fixed = [0; 16];
@@ -44,12 +48,14 @@ fn upload(mut stream: TcpStream) -> Result<()> {
     let mut block = vec![0; BLOCK];
     for number in 0..BLOCKS {
         stamp(&mut block, number);
-        stream.write_all(&block).with_context(|| format!("after {number} MiB"))?;
+        stream
+            .write_all(&block)
+            .with_context(|| format!("the upload failed after {number} MiB"))?;
     }
     let port = stream.local_addr()?.port();
     stream.shutdown(Shutdown::Write)?;
     let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).context("waiting for the answer")?;
+    stream.read_to_end(&mut answer).context("cannot read the server's reply")?;
     ensure!(answer == port.to_be_bytes(), "the server answered {answer:?} to port {port}");
     Ok(())
 }
@@ -65,7 +71,8 @@ fn proxy_v2_carries_uploads_past_4_gib() -> Result<()> {
     ] {
         let (vip, server) = (address(vip)?, SocketAddr::new(address(server)?, PORT));
         let listener = in_netns(&backend, || Ok(TcpListener::bind(server)?))?;
-        // Health checks connect, too, and fail here without consequence.
+        // Health checks also connect to this server. Receiving fails for their connections, which does not affect the
+        // test.
         let (results, received) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {

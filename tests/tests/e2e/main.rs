@@ -1,5 +1,7 @@
-//! End-to-end tests: the release binaries in labs of network namespaces. `tests/run.sh` runs several at once, except
-//! for the modules that it lists as exclusive.
+//! End-to-end tests, which run the optimised binaries in labs. A lab is a test cluster, with its routers, clients and
+//! backends, in network namespaces on one machine.
+//!
+//! `tests/run.sh` runs several tests at once, except those in the modules that it lists as exclusive.
 
 mod alone;
 mod backend_facts;

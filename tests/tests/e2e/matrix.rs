@@ -1,4 +1,5 @@
-//! A short run of the fault matrix: one fault on real traffic, and the rejection of invalid arguments.
+//! Tests the fault matrix (`holdfast-chaos chaos`), which injects faults into a test cluster under real traffic. The
+//! tests run a single fault, and check that invalid arguments are rejected.
 
 use std::process::Command;
 use std::time::Duration;
@@ -15,8 +16,8 @@ fn chaos(arguments: &[&str]) -> Result<CommandOutput> {
     run(Command::new(&chaos).args(["chaos", "--bin-dir"]).arg(folder).args(arguments), DEADLINE)
 }
 
-/// Most connections, of any age, move to another director while all directors are up. A director that receives a
-/// packet of an unknown session queries the others.
+/// The fault `reshuffle` makes the router send most connections, of any age, to a different director while all
+/// directors are up. A director that receives a packet of an unknown session must then query the other directors.
 #[test]
 fn router_reshuffle_loses_no_connection() -> Result<()> {
     let dir = tempfile::tempdir()?;

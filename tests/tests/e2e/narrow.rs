@@ -1,4 +1,8 @@
-//! Every mode with jumbo frames, on paths whose MTU shrinks in the middle of a transfer.
+//! Tests every forwarding mode with jumbo frames, on paths whose MTU shrinks in the middle of a transfer.
+//!
+//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine. An exchange
+//! is a client that keeps sending data to an echo server and verifies the replies. In a takeover, another director
+//! continues to forward the connections of a failed director.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -14,7 +18,7 @@ use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(40);
 
-/// The modes, each with a port of its own.
+/// The forwarding modes, each with the port of its listener.
 const MODES: [(&str, u16); 4] =
     [("full-nat", 9000), ("dnat", DNAT), ("dsr-l2", 9002), ("dsr-tunnel", 9003)];
 const DNAT: u16 = 9001;
@@ -26,7 +30,7 @@ struct Service {
     backend: SocketAddr,
 }
 
-/// One service for each mode and family.
+/// Lists one service for each forwarding mode and address family.
 fn services(lab: &Lab) -> Result<Vec<Service>> {
     let mut all = Vec::new();
     for (lan, suffix) in ["", "6"].into_iter().enumerate() {
@@ -96,7 +100,7 @@ fn every_mode_survives_shrinking_mtu_and_takeover() -> Result<()> {
         wait_for_progress(service, &exchange)?;
         transfers.push((service, exchange));
     }
-    // The client learns an MTU only if its packets were larger.
+    // Each MTU below is smaller than the previous one, because the client learns an MTU only if its packets exceed it.
     let client_learns = |service: &Service, exchange, mtu| {
         eventually(&format!("the client of {} learns MTU {mtu}", service.name), TIMEOUT, || {
             let route = route(&lab, &client, service.vip.ip())?;
@@ -109,12 +113,13 @@ fn every_mode_survives_shrinking_mtu_and_takeover() -> Result<()> {
         wait_for_progress(service, exchange)
     };
 
-    // Directors forward a router's ICMP errors. With `dsr-l2` there is no router on the path to the backend.
+    // Directors must pass a router's ICMP errors on to the client. Skip `dsr-l2`, which has no router on the path to
+    // the backend.
     for (service, exchange) in transfers.iter().filter(|(service, _)| service.mode != "dsr-l2") {
         set_route_mtu(&lab, &router, service.backend.ip(), 6_000)?;
         client_learns(service, exchange, 6_000)?;
     }
-    // Directors also generate these errors themselves.
+    // Directors must also generate these ICMP errors themselves when their own route has a smaller MTU.
     for (service, exchange) in &transfers {
         for director in lab.directors()? {
             set_route_mtu(&lab, &director.netns, service.backend.ip(), 4_000)?;

@@ -1,4 +1,5 @@
-//! A lab leaves nothing behind, whether the run succeeds, is interrupted with Ctrl-C, or fails.
+//! Tests that a lab leaves nothing behind on the machine, whether its run succeeds, is interrupted with Ctrl-C, or
+//! fails. A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::process::Command;
 use std::time::Duration;
@@ -58,7 +59,8 @@ fn failed_run_leaves_nothing() -> Result<()> {
     for name in ["holdfastd", "holdfast-guard", "holdfast"] {
         std::os::unix::fs::symlink(binary(name), broken.path().join(name))?;
     }
-    // The lab comes up to the point where its daemons are started.
+    // Replace the daemon with a script that fails, so that the lab starts only up to the point where it runs its
+    // daemons.
     let daemon = broken.path().join("holdfastd");
     std::fs::remove_file(&daemon)?;
     script(&daemon, "#!/bin/sh\necho this daemon ends at once >&2\nexit 1\n")?;
@@ -94,7 +96,11 @@ fn run_that_cannot_start_leaves_nothing() -> Result<()> {
     let mut command = Command::new(binary("holdfast-chaos"));
     command.arg("demo").arg("--bin-dir").arg(empty.path()).arg("--report").arg(&path);
     let finished = run(&mut command, Duration::from_secs(60))?;
-    assert_eq!(finished.code, 3, "neither fail nor unknown: {}", finished.stderr);
+    assert_eq!(
+        finished.code, 3,
+        "expected the exit code of a run that cannot start: {}",
+        finished.stderr
+    );
     assert!(finished.stderr.contains("holdfastd is not in"), "{}", finished.stderr);
     assert!(!path.exists(), "the old report was not removed");
     drop(empty);
@@ -109,7 +115,7 @@ fn stale_lab_of_killed_test_is_removed() -> Result<()> {
     let mut owner = Background::start(Command::new("sleep").arg("600"))?;
     let mut up = Command::new(&chaos);
     up.args(["lab", "up", "--no-cluster", "--directors", "1", "--owner", &owner.pid().to_string()]);
-    // With BPF programs and their file system on the backends.
+    // `--modes` also loads BPF programs and mounts their file system on the backends.
     up.args(["--modes", "--bin-dir"])
         .arg(chaos.parent().context("the binary's path has no parent")?);
     run(up.arg("--lab").arg(dir.path().join("lab.json")), Duration::from_secs(60))?.ok()?;
@@ -118,7 +124,7 @@ fn stale_lab_of_killed_test_is_removed() -> Result<()> {
     let namespace = |t: &String| t.starts_with("namespace: hf-x");
     ensure!(
         Traces::snapshot()?.since(&before).iter().any(namespace),
-        "removed while its owner is alive"
+        "the lab was removed while its owner was alive"
     );
     owner.signal("KILL")?;
     owner.wait(TIMEOUT)?;

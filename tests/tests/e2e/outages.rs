@@ -1,4 +1,8 @@
-//! `holdfast status` reports faults of the network within 15 s, and reports none in a healthy cluster.
+//! Tests that `holdfast status` reports network faults as outages within 15 s, and that it reports no outage in a
+//! healthy cluster.
+//!
+//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine. A local IP
+//! (LIP) is an address that directors use as the source of their packets to backends.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -22,7 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const LIP_POOL: &str = "198.51.100.0/26";
 const DNAT_PORT: u16 = 9001;
 
-/// Repeats an action in a namespace until the result is dropped.
+/// Repeats an action in a namespace until the returned sender is dropped.
 fn repeat(netns: &str, pause_ms: u64, action: impl Fn() + Send + 'static) -> Sender<()> {
     let ((running, stop), netns) = (channel(), netns.to_owned());
     std::thread::spawn(move || {
@@ -47,7 +51,7 @@ struct Network {
     directors: Vec<Director>,
     router: String,
     backend: String,
-    /// The folder of the router's BIRD, and its correct configuration.
+    /// The directory of the router's BIRD, and the text of BIRD's correct configuration.
     bird: (PathBuf, String),
 }
 
@@ -58,7 +62,7 @@ impl Network {
         run(self.lab.command_in(netns, program).args(arguments.split(' ')), TIMEOUT)?.ok().map(drop)
     }
 
-    /// Replaces the test's filter on a hook of a machine. An empty rule removes it.
+    /// Replaces the test's nftables rule on a netfilter hook of a machine. An empty `rule` removes the previous rule.
     fn filter(&self, netns: &str, hook: &str, rule: &str) -> Result<()> {
         let rules = format!(
             "add table inet fault\ndelete table inet fault\n\
@@ -67,7 +71,8 @@ impl Network {
         run(self.lab.command_in(netns, "nft").arg(rules), TIMEOUT)?.ok().map(drop)
     }
 
-    /// Gives the router its correct configuration with these replacements.
+    /// Loads the router's correct BIRD configuration after applying `mistakes`, which are pairs of correct and wrong
+    /// text.
     fn configure_router(&self, mistakes: &[(&str, &str)]) -> Result<()> {
         let (folder, mut text) = self.bird.clone();
         for (right, wrong) in mistakes {
@@ -106,7 +111,8 @@ impl Network {
         })
     }
 
-    /// Waits until every director reports these kinds and texts, and no other kind.
+    /// Waits until every director reports the expected outages and no outage of another kind. Each entry of `expected`
+    /// is a kind of outage and a text that its report must contain.
     fn expect(&self, expected: &[(&str, &str)]) -> Result<()> {
         let (began, kinds) = (Instant::now(), BTreeSet::from_iter(expected.iter().map(|e| e.0)));
         eventually(&format!("{kinds:?} is reported"), REPORT_DEADLINE, || {
@@ -140,7 +146,7 @@ impl Network {
         })
     }
 
-    /// Runs a planned change to its end. No director may report an outage meanwhile.
+    /// Runs a drain or undrain to completion, and checks that no director reports an outage during it.
     fn run_planned_change(&self, verb: &str) -> Result<()> {
         let director = &self.directors[1];
         std::thread::scope(|scope| {
@@ -153,7 +159,7 @@ impl Network {
                 ensure!(outage.is_err() || change.is_finished(), "the change is in progress");
                 Ok(outage)
             });
-            change.join().expect("no panic")?;
+            change.join().expect("the thread panicked")?;
             watched?.context(format!("during the {verb}"))
         })
     }
@@ -175,11 +181,11 @@ fn network_faults_are_reported_with_cause_and_remedy() -> Result<()> {
         let connect = move || drop(TcpStream::connect_timeout(&front, Duration::from_millis(300)));
         clients.push(repeat(&client, 100, connect));
     }
-    // A UDP service that never answers. Its health check uses TCP.
+    // Add a UDP service that never replies. Its health check uses TCP.
     let (front, back) = (socket_address(&vip, 514)?, socket_address(&server, 514)?);
     let (_sink, checks) =
         in_netns(&backend, || Ok((UdpSocket::bind(back)?, std::net::TcpListener::bind(back)?)))?;
-    // Connections that are not accepted would fill the backlog, and the checks would then fail.
+    // Accept the connections of the health checks. Unaccepted connections would fill the backlog and fail later checks.
     std::thread::spawn(move || checks.incoming().for_each(drop));
     listen_with(&lab, "syslog", &vip, "514", &back.to_string(), &["--protocol", "udp"])?;
     clients.push(repeat(&client, 200, move || datagram(front)));
@@ -197,7 +203,7 @@ fn network_faults_are_reported_with_cause_and_remedy() -> Result<()> {
     rejected_routes(&net, &vip)?;
     wrong_as_number(&net)?;
     let closed = socket_address(&vip, 9)?;
-    // One flow, so that one director receives all of it: up to 5,000 packets a second.
+    // Send up to 5,000 packets a second in a single flow, so that one director receives all of them.
     let socket = in_netns(&client, || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
     let flood = repeat(&client, 10, move || {
         for _ in 0..50 {
@@ -230,7 +236,7 @@ fn unrouted_lips_and_one_small_mtu(net: &Network) -> Result<()> {
     net.wait_for_recovery()
 }
 
-/// Faults that health checks and the probes of VIPs and LIPs all pass.
+/// Injects faults that are detected neither by health checks nor by the directors' probes of VIPs and LIPs.
 fn lost_replies_and_small_mtus_without_bfd(net: &Network) -> Result<()> {
     net.configure_router(&[("bfd on;", "bfd off;")])?;
     net.expect(&[("bfd_down", "d1: BFD to 10.71.1.1 is configured but not up")])?;
@@ -256,7 +262,7 @@ fn lost_replies_and_small_mtus_without_bfd(net: &Network) -> Result<()> {
     net.wait_for_recovery()
 }
 
-/// BGP is up and BIRD announces everything, but the router's policy accepts nothing.
+/// Makes the router's import policy reject all routes, while BGP stays up and BIRD still announces them.
 fn rejected_routes(net: &Network, vip: &str) -> Result<()> {
     net.configure_router(&[("import filter from_directors;", "import none;")])?;
     eventually("the router has no route", TIMEOUT, || {
@@ -266,7 +272,8 @@ fn rejected_routes(net: &Network, vip: &str) -> Result<()> {
         );
         Ok(())
     })?;
-    // Connections that began just before the routes went may be reported as unanswered, so other kinds are allowed.
+    // Connections that began just before the routes disappeared may be reported as unanswered, so allow other kinds of
+    // outage too.
     eventually("VIPs and LIPs are reported", REPORT_DEADLINE, || {
         let outages = Value::from(net.outages(&net.directors[0])?).to_string();
         for text in [
@@ -310,7 +317,7 @@ fn drops_in_a_network_without_icmp(net: &Network) -> Result<()> {
     net.filter(&net.router, "forward", "")
 }
 
-/// The last director serves although it has lost the majority.
+/// Checks that the last running director still serves, although the cluster has lost its majority.
 fn services_without_a_leader(net: &Network) -> Result<()> {
     for director in &net.directors[1..] {
         run(Command::new("kill").args(["-9", &director.daemon.to_string()]), TIMEOUT)?.ok()?;

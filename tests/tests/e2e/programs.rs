@@ -1,5 +1,7 @@
-//! Common servers behind a VIP: HAProxy sees its clients' addresses, DNS works, a QUIC connection survives its
-//! director, and a backend can be its own client.
+//! Tests common servers behind a VIP. HAProxy must see its clients' addresses, DNS must work, a QUIC connection must
+//! survive the failure of its director, and a backend must be able to connect to its own VIP.
+//!
+//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -52,7 +54,7 @@ fn haproxy_dns_and_quic_work_behind_vip() -> Result<()> {
         let options = ["--client-address", method];
         listen_with(&lab, method, &vip, port, &format!("{server}:{port}"), &options)?;
         check_client_address(&lab, &client, &vip, port)?;
-        // This is the only backend, so its request is routed back to itself.
+        // The client is now the listener's only backend, so the directors route the request back to the same machine.
         check_client_address(&lab, &backend, &vip, port)?;
     }
 

@@ -1,4 +1,6 @@
-//! Debian's Prometheus scrapes the lab, and what it counts agrees with what the clients saw.
+//! Tests that the counters which a real Prometheus scrapes from the directors agree with the traffic of the clients.
+//!
+//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::fs;
 use std::time::Duration;
@@ -10,7 +12,7 @@ use serde_json::Value;
 const TIMEOUT: Duration = Duration::from_secs(30);
 const REQUESTS: u64 = 200;
 
-/// Asks Prometheus for one number: the value of an expression that yields a single sample.
+/// Queries Prometheus for the value of an expression that yields a single sample.
 fn query_value(lab: &Lab, netns: &str, expression: &str) -> Result<f64> {
     let url = "http://127.0.0.1:9090/api/v1/query";
     let body = web::get(lab.command_in(netns, "curl"), url, &[&format!("query={expression}")])?;
@@ -95,12 +97,12 @@ fn counters_agree_with_the_clients() -> Result<()> {
     let mut served = 0;
     eventually("the page is served", TIMEOUT, || {
         served += fetch(1)?;
-        ensure!(served == 1, "no page");
+        ensure!(served == 1, "the page was not served");
         Ok(())
     })?;
 
     // Directors publish their counters asynchronously and Prometheus scrapes once a second, so wait for the expected
-    // value. Counters never decrease, so an overcount still fails.
+    // value. Waiting cannot hide a count that is too high, because counters never decrease.
     let sum_metric = |metric: &str, labels: &str| -> Result<f64> {
         query_value(&lab, &router, &format!("sum({metric}{{{labels}}})"))
     };
@@ -125,7 +127,7 @@ fn counters_agree_with_the_clients() -> Result<()> {
         );
         Ok(())
     })?;
-    // All traffic belongs to one listener and one backend, whichever path it took.
+    // The cluster has traffic for only one listener and one backend, so the counters of each must equal the totals.
     eventually("listener and backend have carried everything", TIMEOUT, || {
         let all = (opened()?, bytes()?);
         for (scope, labels) in [("listener", "listener=\"pages\""), ("backend", "backend=\"b1\"")] {

@@ -1,4 +1,5 @@
-//! Runs the commands of docs/quickstart.md as they are written, in one shell.
+//! Runs the commands of docs/quickstart.md as they are written, in one shell, and checks the output that the page
+//! shows. The commands create a lab, which is a test cluster in network namespaces.
 
 use std::os::unix::fs::symlink;
 use std::path::Path;
@@ -9,10 +10,11 @@ use anyhow::{Context, Result, ensure};
 use holdfast_tests::manual::{Page, repository};
 use holdfast_tests::{binary, run, temp_dir};
 
-/// Printed after each block of commands, to separate their outputs.
+/// The line that is printed after each block of commands, to separate the outputs of the blocks.
 const SEPARATOR: &str = "-- end of block --";
 
-/// Removes the lab if a command fails before the page's last step does.
+/// The path of the lab's description file. Dropping this value removes the lab, in case a command fails before the
+/// page's last step has removed the lab.
 struct LabFile<'a>(&'a Path);
 
 impl Drop for LabFile<'_> {
@@ -35,15 +37,16 @@ fn commands_succeed_and_print_what_the_page_shows() -> Result<()> {
         } else {
             expected
                 .last_mut()
-                .context("output before the first command")?
+                .context("the page shows output before its first command")?
                 .extend(block.text.lines());
         }
     }
     ensure!(expected.iter().any(|lines| !lines.is_empty()), "the page shows no output");
 
-    // A checkout in which the binaries are already built.
+    // Imitate a checkout in which the binaries are already built.
     let checkout = temp_dir()?;
-    let binaries = binary("holdfast-chaos").parent().context("a binary has a folder")?.to_owned();
+    let binaries =
+        binary("holdfast-chaos").parent().context("the binary's path has no parent")?.to_owned();
     for name in ["Makefile", "deploy"] {
         symlink(repository().join(name), checkout.path().join(name))?;
     }

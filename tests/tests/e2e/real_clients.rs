@@ -1,4 +1,6 @@
-//! Real clients (ssh, curl, iperf3) survive the death of the director that carries their connections.
+//! Tests that real clients (ssh, curl, iperf3) keep their connections when the director that forwards them is killed.
+//!
+//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -43,7 +45,8 @@ fn sshd(lab: &Lab, netns: &str, addr: &str, keys: &Keys) -> Result<Background> {
             dir.join("authorized_keys").display()
         ),
     )?;
-    // sshd needs a folder in /run. The namespace has private mounts, so this does not affect the host's /run.
+    // sshd needs a directory in /run. The namespace has private mounts, so the new mount does not affect the host's
+    // /run.
     let mut command = lab.command_in(netns, "sh");
     let start =
         "mount -t tmpfs tmpfs /run && mkdir /run/sshd && exec /usr/sbin/sshd -D -e -f \"$0\"";
@@ -64,7 +67,8 @@ fn ssh(lab: &Lab, netns: &str, vip: &str, keys: &Keys) -> Command {
     command
 }
 
-/// The pid in `WORD:PID:`; the terminal's echo of the command (`WORD:$$:`) does not match.
+/// Parses the process ID from a line that contains `WORD:PID:`. The terminal's echo of the command (`WORD:$$:`) does
+/// not match.
 fn shell_pid(line: &str, word: &str) -> Option<u32> {
     let rest = &line[line.find(&format!("{word}:"))? + word.len() + 1..];
     rest.split(':').next()?.parse().ok()
@@ -142,7 +146,8 @@ fn ssh_curl_and_iperf3_outlive_their_director() -> Result<()> {
         .into_iter()
         .find(|d| d.id != victim.id)
         .context("the lab has no other director")?;
-    // The victim's kernel may have forwarded that line after the daemon died. Later lines go through a survivor.
+    // The kernel of the killed director may still have forwarded the previous line after its daemon died. Type more
+    // lines until one passes through another director.
     eventually("the CLI shows the new owner", TIMEOUT, || {
         shell.type_line("true")?;
         let shown = lab.query(&survivor, &["session", "list", "--client", &port])?;

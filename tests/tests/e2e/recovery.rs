@@ -1,5 +1,7 @@
-//! Two of three directors are lost permanently, and then all of them. The cluster recovers, and directors that return
-//! with their old disks are rejected.
+//! Tests recovery from the permanent loss of two of three directors, and then from the loss of all directors. In both
+//! cases the cluster must serve again, and must reject lost directors that return with their old disks.
+//!
+//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -15,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
 const CONNECTIONS: usize = 20;
 
-/// A backend that echoes each byte.
+/// Starts a backend that echoes each byte.
 fn serve(listener: TcpListener) {
     std::thread::spawn(move || {
         for stream in listener.incoming() {
@@ -32,7 +34,7 @@ fn exchange(stream: &mut TcpStream) -> Result<()> {
     stream.write_all(b"u")?;
     let mut reply = [0];
     stream.read_exact(&mut reply)?;
-    ensure!(reply == *b"u", "another byte came back");
+    ensure!(reply == *b"u", "the echo differs from the byte that was sent");
     Ok(())
 }
 
@@ -78,11 +80,14 @@ fn start_with_empty_disk(
 
 fn join_cluster(lab: &Lab, member: &Director, newcomer: &Director) -> Result<Background> {
     let added = lab.query(member, &["node", "add", &newcomer.id])?;
-    let daemon =
-        start_with_empty_disk(lab, newcomer, Some(added["token"].as_str().context("no token")?))?;
+    let daemon = start_with_empty_disk(
+        lab,
+        newcomer,
+        Some(added["token"].as_str().context("the response has no token")?),
+    )?;
     eventually("the director serves", SETTLE_TIMEOUT, || {
         let status = lab.query(member, &["status"])?;
-        let nodes = status["cluster"]["nodes"].as_array().context("nodes")?;
+        let nodes = status["cluster"]["nodes"].as_array().context("the status has no nodes")?;
         let serves = |n: &Value| n["name"] == *newcomer.id && n["state"] == "active";
         ensure!(nodes.iter().any(serves), "{nodes:?}");
         Ok(())
@@ -109,7 +114,7 @@ fn expect_rejected(lab: &Lab, director: &Director) -> Result<()> {
 fn cluster_recovers_from_majority_and_total_loss() -> Result<()> {
     let lab = Lab::up(3, 1, 1)?;
     let directors = lab.directors()?;
-    let [first, second, third] = &directors[..] else { panic!("three directors") };
+    let [first, second, third] = &directors[..] else { panic!("expected three directors") };
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
     let (vip, addr) = (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?);
     let to: SocketAddr = format!("{vip}:7070").parse()?;
@@ -126,7 +131,7 @@ fn cluster_recovers_from_majority_and_total_loss() -> Result<()> {
     }
     eventually("all sessions are replicated", TIMEOUT, || {
         let shown = lab.query(third, &["session", "list", "--vip", &vip])?;
-        let all = shown["sessions"].as_array().context("expected a list")?;
+        let all = shown["sessions"].as_array().context("the response has no list of sessions")?;
         let replicated = all.iter().filter(|s| s["replicated"] == true).count();
         ensure!(replicated >= CONNECTIONS, "{replicated}");
         Ok(())
@@ -142,7 +147,7 @@ fn cluster_recovers_from_majority_and_total_loss() -> Result<()> {
     let command = eventually("the majority is lost", TIMEOUT, || {
         let plan = lab.query(third, &["cluster", "recover"])?;
         ensure!(plan["silent"].as_array().is_some_and(|s| s.len() == 2), "{plan}");
-        Ok(plan["command"].as_str().context("no command")?.to_owned())
+        Ok(plan["command"].as_str().context("the recovery plan has no command")?.to_owned())
     })?;
     ensure!(command == "holdfast cluster recover --lost d1 --lost d2", "{command}");
     let words: Vec<&str> = command.split(' ').skip(1).collect();
@@ -151,19 +156,19 @@ fn cluster_recovers_from_majority_and_total_loss() -> Result<()> {
         lab.query(third, &[&words[..], &["--force", "burnt down"]].concat())?["message"]
     );
     for stream in &mut open {
-        exchange(stream).context("a connection that was open")?;
+        exchange(stream).context("a connection did not survive the recovery")?;
     }
     lab.wait_until_settled(third, SETTLE_TIMEOUT)?;
     connect(&client, to)?;
     lab.holdfast(third, &["listener", "set", "bytes", "--idle-timeout", "10m"])?.ok()?;
 
-    // Start both at once, because together they are a majority of the old voters.
+    // Restart both lost directors at once, because together they are a majority of the old voters.
     std::thread::scope(|scope| {
         let both = [first, second].map(|d| scope.spawn(|| expect_rejected(&lab, d)));
-        both.into_iter().try_for_each(|thread| thread.join().expect("no panic"))
+        both.into_iter().try_for_each(|thread| thread.join().expect("the thread panicked"))
     })?;
     let mut daemons = vec![join_cluster(&lab, third, first)?];
-    open.iter_mut().try_for_each(exchange).context("a connection, after a director joined")?;
+    open.iter_mut().try_for_each(exchange).context("a connection broke when a director joined")?;
 
     // Now all directors are lost, and only a backup remains.
     let (file, secret): (PathBuf, PathBuf) = (lab.dir().join("backup"), lab.dir().join("secret"));
@@ -173,7 +178,8 @@ fn cluster_recovers_from_majority_and_total_loss() -> Result<()> {
     lab.query(third, &["cluster", "backup", &file, "--passphrase-file", &secret])?;
     daemons.clear();
     kill(third.daemon)?;
-    // Restore at an address that the third director has stored for a peer.
+    // Restore the backup on the first director's machine. The third director's old data still lists that machine's
+    // address as a peer.
     daemons.push(start_with_empty_disk(&lab, first, None)?);
     let init = ["cluster", "init", "--from", &file, "--passphrase-file", &secret];
     let restored = lab.query(first, &init)?;

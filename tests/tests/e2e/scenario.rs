@@ -1,6 +1,8 @@
-//! A short run of the scenario: one crash step on real traffic, and both positive controls.
+//! Runs single steps of the demo scenario (`holdfast-chaos demo`), which injects a fault into a test cluster under real
+//! traffic. The scenario's verdict is *pass*, *fail* or *unknown*.
 //!
-//! A *pass* is meaningful only if the scenario can also report *fail* and *unknown*, so the controls provoke both.
+//! A *pass* is meaningful only if the scenario can also report the other two verdicts. Two control runs therefore
+//! provoke them: a run without replication must fail, and a run without a fault must end as *unknown*.
 
 use std::path::Path;
 use std::process::Command;
@@ -20,7 +22,8 @@ fn one_step(step: &str, report: &Path, extra: &[&str]) -> Result<CommandOutput> 
     let chaos = binary("holdfast-chaos");
     run(
         Command::new(&chaos)
-            // A busy machine opens fewer connections in three seconds than the demo requires by default.
+            // On a busy machine, fewer connections open within three seconds than the demo requires by default, so
+            // `--young` lowers that requirement.
             .args(["demo", "--steps", step, "--young", "420", "--bin-dir"])
             .arg(chaos.parent().context("the binary's path has no parent")?)
             .arg("--report")
@@ -75,7 +78,7 @@ fn director_with_damaged_log_rejoins_without_loss() -> Result<()> {
     Ok(())
 }
 
-/// Runs both controls in parallel in separate labs. Their verdicts do not depend on timing.
+/// Runs the two control runs in parallel, each in its own test cluster. Their verdicts do not depend on timing.
 #[test]
 fn controls_report_fail_and_unknown() -> Result<()> {
     std::thread::scope(|scope| {

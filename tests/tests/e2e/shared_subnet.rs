@@ -1,5 +1,9 @@
-//! Directors, a client and a backend in one subnet: neighbours are resolved on demand, and a backend may run on a
-//! director's machine.
+//! Tests a network in which the directors, a client and a backend share one subnet. Directors must resolve their
+//! neighbours' MAC addresses on demand, and a backend may run on a director's machine.
+//!
+//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine. An exchange
+//! is a client that keeps sending data to an echo server and verifies the replies. The fast lane is the forwarding of
+//! established sessions by the XDP program, without the daemon's worker threads.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -27,7 +31,8 @@ fn holdfast(lab: &Lab, command: &str) -> Result<String> {
     lab.holdfast(&lab.directors()?[0], &command.split(' ').collect::<Vec<_>>())?.ok()
 }
 
-/// Adds a listener with one backend. It has no health check, because that would make the kernel resolve the backend.
+/// Adds a listener with one backend. The backend has no health check, because a check would make the kernel resolve the
+/// backend's MAC address before the first connection does.
 fn serve(lab: &Lab, name: &str, vip: IpAddr, backend: IpAddr) -> Result<SocketAddr> {
     holdfast(lab, &format!("group add {name} --health none"))?;
     holdfast(lab, &format!("backend add {name} b1 {}", SocketAddr::new(backend, PORT)))?;
@@ -78,7 +83,7 @@ fn neighbours_and_local_backends_survive_changes_and_takeover() -> Result<()> {
     let (router, directors) = (lab.text("/routers/0/netns")?, lab.directors()?);
     let wildcard = SocketAddr::from((Ipv6Addr::UNSPECIFIED, PORT));
 
-    // The first connections of a client that no director has resolved yet lose no packet.
+    // No director has resolved the client's MAC address yet. The client's first connections must still lose no packet.
     Echo::start(&backend, wildcard)?;
     let mut services = Vec::new();
     for (name, vip, server) in [
@@ -100,19 +105,20 @@ fn neighbours_and_local_backends_survive_changes_and_takeover() -> Result<()> {
         ensure!(dropped == 0, "{} dropped {dropped} packets without a next hop", director.id);
     }
 
-    // From here on only direct delivery reaches the client.
+    // From here on the router drops packets to the client, so directors must deliver them directly.
     let chain = "chain forward { type filter hook forward priority 0; oifname c1 drop; }";
     run_in(&lab, &router, &format!("nft table inet direct {{ {chain}; }}"))?;
     wait_for_progress("the client is served directly", &exchanges)?;
     fast_lane_forwards(&lab)?;
 
-    // Neither machine announces its new MAC address.
+    // Change the MAC addresses of the client and the backend. Neither machine announces its new address.
     run_in(&lab, &client, "ip link set data0 address 02:00:00:00:00:c1")?;
     run_in(&lab, &backend, "ip link set data0 address 02:00:00:00:00:b1")?;
     wait_for_progress("directors follow the new MAC addresses", &exchanges)?;
     fast_lane_forwards(&lab)?;
 
-    // Each survivor has a backend, so whichever one takes a connection over may be its host.
+    // Find the director that will be killed, and start a backend on each of the two others (the survivors). A
+    // connection to such a backend may then be taken over by the director on the same machine.
     let victim = eventually("the session is replicated", TIMEOUT, || {
         session_owner(&lab, &exchanges[0].client.to_string())
     })?;
@@ -139,7 +145,7 @@ fn neighbours_and_local_backends_survive_changes_and_takeover() -> Result<()> {
     for exchange in &exchanges {
         killed.wait_until_moved(exchange.client)?;
     }
-    // Each survivor in turn carries all connections, those to its own backend included.
+    // Route all connections through each survivor in turn, including the connections to the backend on its own machine.
     for number in &survivors {
         for (key, vips) in [("addr", "spare_vips"), ("addr6", "spare_vips6")] {
             let via = lab.text(&format!("/directors/{number}/{key}"))?;

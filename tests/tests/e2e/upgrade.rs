@@ -1,4 +1,5 @@
-//! A rolling upgrade from an older release to this one, and back, under the demo's traffic.
+//! Tests a rolling upgrade from an older release of Holdfast to the current release, and the downgrade back. The
+//! command `holdfast-chaos demo` performs both steps under client traffic and reports any lost connections.
 
 use std::process::Command;
 use std::time::Duration;
@@ -29,12 +30,15 @@ fn upgrade_and_downgrade_lose_no_connection() -> Result<()> {
     let report: Value = serde_json::from_str(&text)?;
     assert_eq!(finished.code, 0, "{report:#}\n{}", finished.stderr);
     assert_eq!(report["verdict"], "pass");
-    for (step, name) in
-        report["steps"].as_array().context("steps")?.iter().zip(["upgrade", "downgrade"])
+    for (step, name) in report["steps"]
+        .as_array()
+        .context("the report has no steps")?
+        .iter()
+        .zip(["upgrade", "downgrade"])
     {
         assert_eq!(step["name"], name);
         assert!(step["eligible_taken_over"].as_u64() >= Some(40), "{step:#}");
-        for age in step["ages"].as_array().context("ages")? {
+        for age in step["ages"].as_array().context("the step has no results by age")? {
             assert_eq!((&age["lost"], &age["wrong_backend"]), (&0.into(), &0.into()), "{step:#}");
         }
     }

@@ -1,6 +1,7 @@
-//! A fake admin API that returns the responses that a test defines, and records the requests.
+//! Provides a fake director: an admin API server that returns the responses that a test defines, and records the
+//! requests.
 //!
-//! It implements HTTP/1.1 by hand, so that it shares no code with the command under test.
+//! The server implements HTTP/1.1 by hand, so that it shares no code with the command under test.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -81,7 +82,8 @@ impl FakeDirector {
                 }
                 let Ok(stream) = stream else { return };
                 let Some(request) = read(&stream) else { continue };
-                // Log the request before responding, so that it is in the log once the command has the response.
+                // Record the request before responding, so that the request is in the log by the time the command has
+                // the response.
                 log.lock().unwrap().push(request.clone());
                 write(&stream, respond(&request));
             }
@@ -236,8 +238,8 @@ pub fn example() -> ClusterSpec {
     parse_cluster(EXAMPLE_CLUSTER, "example").unwrap()
 }
 
-/// A fake director that stores a configuration and rejects writes with a wrong revision. It also reports a conflict for
-/// the first `conflicts` writes.
+/// Starts a fake director that stores a configuration and rejects writes with a wrong revision. The director also
+/// reports a revision conflict for the first `conflicts` writes.
 pub fn with_config(spec: ClusterSpec, conflicts: u32) -> FakeDirector {
     let state = Mutex::new((7u64, serde_json::to_value(spec).unwrap(), conflicts));
     FakeDirector::start(move |request| {
@@ -263,7 +265,7 @@ pub fn with_config(spec: ClusterSpec, conflicts: u32) -> FakeDirector {
     })
 }
 
-/// The status of a two-director cluster that has not settled.
+/// The status of a two-director cluster that has not settled, because a drain is in progress and a shard has no leader.
 pub fn status() -> Status {
     let node = |id: u32, name: &str, state, up: bool| NodeStatus {
         id,
@@ -342,7 +344,7 @@ pub fn status() -> Status {
     }
 }
 
-/// The status of a settled cluster.
+/// The same status as `status()`, but marked as settled, which means that the cluster reports no problems.
 pub fn healthy() -> Status {
     let mut status = status();
     let cluster = status.cluster.as_mut().unwrap();

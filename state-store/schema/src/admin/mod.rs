@@ -1,4 +1,4 @@
-//! Request and response types of the admin API: JSON over HTTP/1.1 on a unix socket.
+//! Defines the request and response types of the admin API, which is JSON over HTTP/1.1 on a unix socket.
 //!
 //! | method and path | body | response |
 //! |---|---|---|
@@ -27,6 +27,10 @@
 //! `null` counts as a value, not as absent.
 //!
 //! Every error is an [`ErrorBody`], with an HTTP status that indicates its class.
+//!
+//! The control group is the Raft group that stores the membership and the configuration. The *session groups* or
+//! *shards* are the Raft groups that store sessions. A local IP (LIP) is an address that directors use as the source of
+//! their packets to backends. A format is a version of the data that directors store and exchange.
 
 mod outage;
 mod query;
@@ -66,23 +70,23 @@ pub struct ErrorBody {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ErrorCode {
-    /// 400: the request is malformed (exit 2).
+    /// The request is malformed (HTTP 400, exit code 2).
     BadRequest,
-    /// 403 (exit 4).
+    /// The request is not permitted (HTTP 403, exit code 4).
     NotAllowed,
-    /// 404 (exit 1).
+    /// The named object does not exist (HTTP 404, exit code 1).
     NotFound,
-    /// 409: the configuration was changed concurrently (exit 6).
+    /// The configuration was changed concurrently (HTTP 409, exit code 6).
     RevisionConflict,
-    /// 412: a precondition failed. The hint states whether the operation can be forced (exit 6).
+    /// A precondition failed (HTTP 412, exit code 6). The hint states whether the operation can be forced.
     Precondition,
-    /// 422: the configuration is inconsistent (exit 1).
+    /// The configuration is inconsistent (HTTP 422, exit code 1).
     Invalid,
-    /// 501: not supported yet (exit 1).
+    /// The feature is not supported yet (HTTP 501, exit code 1).
     Unsupported,
-    /// 503: no cluster yet, no leader, or a timeout (exit 5).
+    /// There is no cluster yet or no leader, or the request timed out (HTTP 503, exit code 5).
     Unavailable,
-    /// 500 (exit 1).
+    /// The director had an internal error (HTTP 500, exit code 1).
     Internal,
 }
 
@@ -140,14 +144,14 @@ pub struct HoldRequest {
     pub hold: bool,
 }
 
-/// Request for a certificate with which a backend can fetch the cluster's facts from directors.
+/// Request for a certificate with which a backend can fetch the cluster's addresses and listeners from directors.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CertificateRequest {
     /// Human-readable name of the backend.
     pub name: String,
 }
 
-/// A certificate that only allows a backend to fetch the cluster's facts. All three fields are PEM.
+/// A certificate that only allows a backend to fetch the cluster's addresses and listeners. All three fields are PEM.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackendCertificate {
     /// The certificate.
@@ -158,7 +162,7 @@ pub struct BackendCertificate {
     pub ca: String,
 }
 
-/// Request to open a join slot for a new director.
+/// Request to issue a token with which a new director can join.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NodeAddRequest {
     /// The director's name: `id` in its node file.
@@ -167,7 +171,7 @@ pub struct NodeAddRequest {
     pub expires_in_s: u64,
 }
 
-/// Response after a join slot was opened.
+/// Response that contains the join token for a new director.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NodeAdded {
     /// Name of the new director.
@@ -191,7 +195,7 @@ pub struct ForceRequest {
 /// The configuration and its revision.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ConfigDocument {
-    /// Its revision.
+    /// The configuration's revision.
     pub revision: u64,
     /// The configuration.
     pub spec: ClusterSpec,
@@ -204,7 +208,8 @@ pub struct ConfigChange {
     pub expected_revision: u64,
     /// The whole new configuration.
     pub spec: ClusterSpec,
-    /// Applies the change even if it removes listeners or backends with live sessions. The reason is recorded.
+    /// The operator's reason for forcing the change even if it removes listeners or backends with live sessions. The
+    /// reason is recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub force: Option<String>,
 }
@@ -216,9 +221,9 @@ pub struct Status {
     pub director: String,
     /// Version of `holdfastd`.
     pub version: String,
-    /// `waiting` (no cluster yet), `member`.
+    /// `waiting` if the director belongs to no cluster yet, and otherwise `member`.
     pub phase: String,
-    /// The cluster, once there is one.
+    /// The cluster's status, if the director belongs to a cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterStatus>,
     /// Reasons why this director is not ready; empty if it is ready.
@@ -228,13 +233,15 @@ pub struct Status {
     pub tables: Option<TablesStatus>,
     /// How the XDP program is attached: `native`, `skb`.
     pub xdp_mode: String,
-    /// Fast lane statistics. The first releases do not report them.
+    /// Statistics of the fast lane, in which the XDP program forwards packets by itself. The first releases of Holdfast
+    /// do not report them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fast_lane: Option<FastLaneStatus>,
-    /// Its leading drop reason, if it has recently dropped packets.
+    /// The director's most frequent drop reason, if the director has recently dropped packets.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leading_drop: Option<LeadingDrop>,
-    /// Warnings for the operator. They repeat [`ClusterStatus::outages`] for clients that predate that field.
+    /// Warnings for the operator. They include the entries of [`ClusterStatus::outages`], for clients that are older
+    /// than that field.
     pub warnings: Vec<String>,
 }
 
@@ -255,11 +262,11 @@ pub struct FastLaneStatus {
 /// director.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct TablesStatus {
-    /// Configuration revision they were built from.
+    /// The configuration revision that the tables were built from.
     pub revision: u64,
-    /// Health version they were built from.
+    /// The version of the backends' health state that the tables were built from.
     pub health_version: u64,
-    /// Their hash (48 bits).
+    /// The 48-bit hash of the tables.
     pub hash: u64,
 }
 
@@ -268,30 +275,32 @@ pub struct TablesStatus {
 pub struct ClusterStatus {
     /// The cluster's id.
     pub id: String,
-    /// The format that the members write. The first release does not report it.
+    /// The format that the members write. The first release of Holdfast does not report the format.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format: Option<FormatStatus>,
-    /// Certificate lifetimes: first the CA's, then those of the directors that report an expiry time.
+    /// Certificate lifetimes. The CA's certificate comes first, followed by the certificates of the directors that
+    /// report an expiry time.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub certificates: Vec<CertificateStatus>,
     /// Configuration revision.
     pub revision: u64,
-    /// Membership epoch.
+    /// A counter that increases when the members or their states change.
     pub membership_epoch: u64,
     /// Leader of the control group, by name.
     pub leader: Option<String>,
     /// The members.
     pub nodes: Vec<NodeStatus>,
-    /// The groups: control first, then the shards.
+    /// The Raft groups: first the control group, then the shards.
     pub groups: Vec<RaftGroupStatus>,
-    /// Planned changes in progress.
+    /// The planned changes (joins, drains and undrains) that are in progress.
     pub planned: Vec<PlannedStatus>,
     /// Backends and their cluster-wide health state.
     pub backends: Vec<BackendStatus>,
     /// Listeners and whether they accept new connections. Earlier releases do not report this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listeners: Option<Vec<ListenerStatus>>,
-    /// Outages found by any director, causes first. They do not affect `settled`. Earlier releases report `None`.
+    /// The outages that any director has detected, with causes before their consequences. Outages do not affect
+    /// `settled`. Earlier releases report `None`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outages: Option<Vec<Outage>>,
     /// Whether all members are up, caught up and announced, all voters are in place, and no planned change is running.
@@ -307,7 +316,7 @@ pub struct FormatStatus {
     pub in_use: Format,
     /// The newest format that the responding director supports.
     pub newest: Format,
-    /// Why the newest is not in use yet.
+    /// The reasons why the newest format is not in use yet.
     pub waits_for: Vec<String>,
 }
 
@@ -325,25 +334,26 @@ pub struct CertificateStatus {
 pub struct NodeStatus {
     /// Director ID.
     pub id: u32,
-    /// Its name.
+    /// The director's name.
     pub name: String,
-    /// Where peers reach it.
+    /// The address at which other directors reach this director.
     pub address: SocketAddr,
-    /// Its administrative state.
+    /// The director's administrative state.
     pub state: MemberState,
-    /// Whether it is currently responding.
+    /// Whether the director is currently responding.
     pub up: bool,
-    /// Whether it reports itself as ready; `None` if unknown.
+    /// Whether the director reports itself as ready; `None` if unknown.
     pub ready: Option<bool>,
-    /// `announced`, `worse` or `withdrawn`; `None` if unknown.
+    /// The state of the director's routes: `announced`, `worse` (announced with lowered preference) or `withdrawn`;
+    /// `None` if unknown.
     pub announcement: Option<String>,
-    /// Its incarnation.
+    /// The director's boot count.
     pub incarnation: u64,
-    /// Its LIPs.
+    /// The director's LIPs.
     pub lips: Vec<String>,
-    /// Sessions it owns.
+    /// The number of sessions that the director owns.
     pub sessions: Option<u64>,
-    /// How many groups it votes in.
+    /// The number of Raft groups in which the director votes.
     pub votes: u32,
 }
 
@@ -352,13 +362,13 @@ pub struct NodeStatus {
 pub struct RaftGroupStatus {
     /// `control` or `shard-N`.
     pub name: String,
-    /// Its leader, by name.
+    /// The name of the group's leader.
     pub leader: Option<String>,
-    /// Its term.
+    /// The group's term.
     pub term: u64,
-    /// Committed index.
+    /// The index of the last committed log entry.
     pub committed: u64,
-    /// Index applied here.
+    /// The index of the last log entry that the responding director has applied.
     pub applied: u64,
     /// Voters, by name.
     pub voters: Vec<String>,
@@ -382,32 +392,32 @@ pub struct PlannedStatus {
 /// A backend's health.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct BackendStatus {
-    /// Its group.
+    /// The backend's group.
     pub group: String,
-    /// Its name.
+    /// The backend's name.
     pub name: String,
-    /// Where it listens.
+    /// The address and port on which the backend listens.
     pub address: SocketAddr,
-    /// Its weight.
+    /// The backend's weight.
     pub weight: u16,
-    /// Whether an operator has excluded it from new sessions.
+    /// Whether an operator has excluded the backend from new sessions.
     pub draining: bool,
     /// The cluster-wide health state; `None` if it has not been determined yet.
     pub healthy: Option<bool>,
-    /// Why it is unhealthy, as this director saw it.
+    /// Why the backend is unhealthy, according to the responding director.
     pub reason: Option<String>,
 }
 
 /// Whether a listener can accept new connections.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ListenerStatus {
-    /// Its name.
+    /// The listener's name.
     pub name: String,
     /// VIP and port.
     pub front: SocketAddr,
     /// TCP or UDP.
     pub protocol: Protocol,
-    /// Its group.
+    /// The listener's group.
     pub group: String,
     /// Number of backends that accept new connections.
     pub backends: u32,
@@ -419,19 +429,19 @@ pub struct ListenerStatus {
 /// Progress of a drain.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct DrainStatus {
-    /// The director.
+    /// The name of the director that is being drained.
     pub name: String,
-    /// Its state.
+    /// The director's state.
     pub state: MemberState,
     /// The current step: `waiting`, `flushing`, `moving-votes`, `vips-worse`, `lips-worse`, `quiet`, `drained`.
     pub step: String,
-    /// Sessions that exist only on this director.
+    /// The number of sessions that exist only on this director.
     pub unreplicated: u64,
-    /// Sessions it still owns.
+    /// The number of sessions that the director still owns.
     pub owned: u64,
-    /// Groups it still votes in.
+    /// The number of Raft groups in which the director still votes.
     pub votes: u32,
-    /// Milliseconds since the last packet of a client.
+    /// Milliseconds since the director last received a client's packet.
     pub quiet_ms: u64,
     /// What the drain is waiting for, and other notes for the operator.
     pub notes: Vec<String>,
@@ -453,28 +463,28 @@ pub struct SessionList {
 pub struct SessionEntry {
     /// The session record.
     pub record: SessionRecord,
-    /// The name of its state.
+    /// The name of the session's state.
     pub state: String,
-    /// Name of its listener.
+    /// The name of the session's listener.
     pub listener: String,
-    /// Name of its backend (`group/name`).
+    /// The name of the session's backend (`group/name`).
     pub backend: String,
-    /// The director that forwards the client's side (the one that saw the client last).
+    /// The director that forwards the client's side, which is the director that last received a packet from the client.
     pub director: String,
-    /// Whether the store has acknowledged it.
+    /// Whether the session's shard has acknowledged its replication.
     pub replicated: bool,
-    /// Directors that hold it.
+    /// The directors that have a copy of the session.
     pub holders: Vec<String>,
 }
 
 /// Session counts.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct SessionCount {
-    /// Distinct sessions.
+    /// The number of distinct sessions.
     pub total: u64,
-    /// By owner's name.
+    /// The number of sessions that each director owns, by the director's name.
     pub by_director: Vec<(String, u64)>,
-    /// By state.
+    /// The number of sessions in each state.
     pub by_state: Vec<(String, u64)>,
     /// Directors that did not answer.
     pub missing: Vec<String>,

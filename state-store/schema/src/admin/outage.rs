@@ -1,4 +1,6 @@
-//! Outages that directors find by probing the network and watching their traffic.
+//! Defines the admin API's types for outages. An outage is a fault that directors detect by probing the network and by
+//! watching their traffic. A local IP (LIP) is an address that directors use as the source of their packets to
+//! backends.
 
 use std::fmt;
 
@@ -9,26 +11,26 @@ use serde::{Deserialize, Serialize};
 pub enum OutageKind {
     /// A BGP session is down, or BIRD does not answer.
     BgpDown,
-    /// The routers do not deliver a VIP.
+    /// The routers do not deliver packets for a VIP to a director.
     VipUndelivered,
-    /// The routers do not deliver a LIP.
+    /// The routers do not deliver packets for a LIP to a director.
     LipUndelivered,
     /// Directors differ in MTU from each other or from their router.
     Mtu,
-    /// One drop reason accounts for most of a director's traffic.
+    /// A director drops most of its traffic for a single reason.
     Drops,
-    /// Backends pass their checks, but connections through a listener get no answer.
+    /// Backends pass their health checks, but connections through a listener get no answer.
     ListenerUnanswered,
     /// BFD is configured and not up.
     BfdDown,
     /// A router drops packets whose source is another director's LIP.
     SourceFilter,
-    /// Most of a director's traffic is a flood that it drops for one reason.
+    /// Most of a director's traffic is a flood, which the director drops for a single reason.
     Flood,
 }
 
 impl OutageKind {
-    /// All kinds, causes before their consequences.
+    /// All kinds of outage, ordered so that causes come before their consequences.
     pub const ALL: [OutageKind; 9] = [
         OutageKind::BgpDown,
         OutageKind::VipUndelivered,
@@ -57,16 +59,16 @@ impl OutageKind {
     }
 }
 
-/// A fault that affects clients now, or will when a director fails.
+/// A fault that affects clients now, or that will affect them when a director fails.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Outage {
-    /// An [`OutageKind`]'s label. Later releases may add kinds.
+    /// The label of an [`OutageKind`]. Later releases of Holdfast may add kinds.
     pub kind: String,
     /// The affected directors.
     pub directors: Vec<String>,
     /// The cause.
     pub message: String,
-    /// What to do.
+    /// What the operator can do about the outage.
     pub remedy: String,
 }
 

@@ -1,4 +1,4 @@
-//! Session filters: the query string of `GET /v1/sessions` and `/v1/sessions/count`.
+//! Defines the session filter that forms the query string of `GET /v1/sessions` and `GET /v1/sessions/count`.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -31,8 +31,8 @@ pub struct SessionQuery {
     /// One of [`SESSION_STATES`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<String>,
-    /// Number of sessions to list: [`DEFAULT_SESSION_LIMIT`] if absent, and at most [`MAX_SESSION_LIMIT`].
-    /// Counting ignores it.
+    /// The number of sessions to list: [`DEFAULT_SESSION_LIMIT`] if absent, and at most [`MAX_SESSION_LIMIT`]. A
+    /// request for a count ignores this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<usize>,
 }
@@ -77,7 +77,7 @@ impl Endpoint {
     }
 }
 
-/// Neither an address nor `ADDRESS:PORT`.
+/// The error for a text that is neither an address nor `ADDRESS:PORT`.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("`{0}` is neither ADDRESS nor ADDRESS:PORT")]
 pub struct EndpointError(String);

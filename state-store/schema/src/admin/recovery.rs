@@ -1,4 +1,5 @@
-//! Admin API types for recovery from lost directors, for backups and for restores.
+//! Defines the admin API's types for recovery from lost directors, for backups and for restores. The control group is
+//! the Raft group that stores the membership and the configuration.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -9,7 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 pub struct RecoverRequest {
     /// Names of the lost directors.
     pub lost: Vec<String>,
-    /// The operator's reason; recorded.
+    /// The operator's reason for the recovery, which is recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub force: Option<String>,
 }
@@ -19,11 +20,11 @@ pub struct RecoverRequest {
 pub struct RecoveryPlan {
     /// Directors that respond, or whose heartbeats a responding director receives.
     pub answering: Vec<String>,
-    /// All other directors.
+    /// The directors that neither respond nor send heartbeats to a responding director.
     pub silent: Vec<String>,
     /// The director with the most up-to-date log; `None` if there is nothing to recover.
     pub run_on: Option<String>,
-    /// The command to run on that director if the silent directors are permanently lost.
+    /// The command to run on the director `run_on` if the directors in `silent` are permanently lost.
     pub command: Option<String>,
     /// The state of the control group, in one sentence.
     pub message: String,
@@ -40,7 +41,7 @@ impl std::fmt::Debug for Secret {
     }
 }
 
-/// A file; base64 in JSON.
+/// The contents of a file, encoded as base64 in JSON.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Blob(pub Vec<u8>);
 
@@ -70,7 +71,7 @@ pub struct BackupRequest {
     pub passphrase: Secret,
 }
 
-/// A backup.
+/// The response to a backup request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BackupResponse {
     /// The cluster's id.
@@ -97,11 +98,11 @@ pub struct RestoreRequest {
 pub struct RestoreResponse {
     /// The cluster's id.
     pub cluster_id: String,
-    /// Its configuration revision.
+    /// The configuration revision of the restored cluster.
     pub revision: u64,
     /// The first director of the restored cluster.
     pub director: String,
-    /// The directors of the backup. None of them is a member any more.
+    /// The directors that were members when the backup was made. None of them is a member any more.
     pub removed: Vec<String>,
 }
 

@@ -1,6 +1,8 @@
-//! The binary encoding of [`ClusterState`] in each format.
+//! Implements the binary encoding of [`ClusterState`] for each format. A format is a version of the data that directors
+//! store and exchange.
 //!
-//! The state is embedded in many records and messages, so it carries its own layout version ([`crate::layout`]).
+//! The state is embedded in many records and messages, so its encoding begins with its own version, the *layout*
+//! ([`crate::layout`]).
 
 use bincode::de::Decoder;
 use bincode::enc::Encoder;

@@ -1,7 +1,9 @@
-//! The cluster state stored by the control group: members, listeners, groups, LIPs, planned changes.
+//! Defines the cluster state: members, listeners, server groups, local IPs (LIPs) and planned changes. A LIP is an
+//! address that directors use as the source of their packets to backends.
 //!
-//! The control group replicates [`ClusterState`], and a [`ControlCommand`] changes it. The state store applies the
-//! commands deterministically.
+//! The *control group* is the Raft group that replicates [`ClusterState`]. A [`ControlCommand`] changes the state, and
+//! every replica applies the commands deterministically. Sessions are stored in separate Raft groups, the *session
+//! groups* or *shards*. A format is a version of the data that directors store and exchange.
 
 mod layout;
 
@@ -61,15 +63,15 @@ id!(
 pub struct ClusterState {
     /// The cluster ID: 32 hex digits, generated at `init`.
     pub cluster_id: String,
-    /// Key of the bucket hash.
+    /// The key of the hash that assigns each session to one of 64 buckets.
     pub bucket_key: BucketKey,
-    /// Bucket to shard.
+    /// The shard that stores the sessions of each bucket.
     pub shards: ShardTable,
     /// How many session groups there are.
     pub shard_count: u16,
-    /// Configuration revision: the only counter that operators compare and set.
+    /// The configuration's revision. It is the only counter that operators use in compare-and-set updates.
     pub revision: u64,
-    /// Counts changes of `members` and their states.
+    /// A counter that increases when `members` or the state of a member changes.
     pub membership_epoch: u64,
     /// The current members by ID. Removed members are not listed.
     pub members: BTreeMap<DirectorId, Member>,
@@ -81,7 +83,7 @@ pub struct ClusterState {
     pub listeners: BTreeMap<String, Listener>,
     /// Groups of `spec` with their IDs, by name.
     pub groups: BTreeMap<String, Group>,
-    /// Outstanding join tokens, by name of the slot.
+    /// The outstanding join tokens, by the name of the director that may join.
     pub tokens: BTreeMap<String, JoinSlot>,
     /// The planned changes in progress.
     pub planned: Vec<PlannedChange>,
@@ -89,16 +91,16 @@ pub struct ClusterState {
     pub next: NextIds,
     /// PEM of the cluster's CA certificate.
     pub ca_certificate: String,
-    /// PEM of the CA's key. Never leaves the replicas of the control group.
+    /// The CA's private key in PEM form. The key never leaves the replicas of the control group.
     #[serde(skip)]
     pub ca_key: String,
     /// The most recent request IDs and their outcomes, oldest first.
     #[serde(skip)]
     pub requests: Vec<(RequestId, ControlOutcome)>,
-    /// The format that the members write. It never decreases.
+    /// The format that the members write. The format never decreases.
     #[serde(default)]
     pub format: Format,
-    /// The control group's own replicas.
+    /// The generation and the replica IDs of the control group itself.
     #[serde(default)]
     pub control: ControlFormation,
 }
@@ -108,7 +110,7 @@ pub struct ClusterState {
 pub struct ControlFormation {
     /// The group's generation. A group that permanently loses its majority is re-created as the next generation.
     pub generation: u32,
-    /// The replica that began this generation.
+    /// The ID of the replica that began this generation.
     pub first: u64,
     /// The seats of directors whose control replica lost its data and was replaced. A *seat* distinguishes a director's
     /// successive replicas: it is the director's boot count at the time of the replacement.
@@ -168,23 +170,23 @@ pub struct NextIds {
 pub struct Member {
     /// Director ID.
     pub id: DirectorId,
-    /// The name operators use; `id` in its node file.
+    /// The name that operators use, which is the `id` in the director's node file.
     pub name: String,
-    /// Where peers reach it (QUIC over UDP).
+    /// The address at which other directors reach this director (QUIC over UDP).
     pub address: SocketAddr,
-    /// Its replica ID in the session groups. For the control group, see [`ControlFormation::replica`].
+    /// The director's replica ID in the session groups. For the control group, see [`ControlFormation::replica`].
     pub replica: ReplicaId,
-    /// Its boot count.
+    /// The director's boot count.
     pub incarnation: u64,
-    /// Its administrative state.
+    /// The director's administrative state.
     pub state: MemberState,
-    /// Whether the control group has declared it down.
+    /// Whether the control group has declared the director down.
     pub down: bool,
-    /// Whether the run before its current incarnation ended without a clean shutdown.
+    /// Whether the director's previous run ended without a clean shutdown.
     pub unclean: bool,
-    /// SHA-256 of its certificate's public key (SubjectPublicKeyInfo), pinned at join.
+    /// The SHA-256 hash of the director's public key (SubjectPublicKeyInfo), pinned when the director joined.
     pub key_fingerprint: [u8; 32],
-    /// Prefixes directly connected to it, as it reported them.
+    /// The prefixes of the director's directly connected subnets, as the director reported them.
     pub connected: Vec<Prefix>,
 }
 
@@ -192,22 +194,22 @@ pub struct Member {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MemberState {
-    /// It replicates, and does not attract traffic yet.
+    /// The member replicates state, but does not attract traffic yet.
     Joining,
-    /// It serves traffic.
+    /// The member serves traffic.
     Active,
-    /// It is moving its traffic to other directors.
+    /// The member is moving its traffic to other directors.
     Draining,
-    /// It is withdrawn but still a member.
+    /// The member has withdrawn its routes, but still belongs to the cluster.
     Drained,
 }
 
-/// A local address of FullNAT.
+/// The assignment of one LIP to a director.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct LipAssignment {
-    /// The director that opens sessions from this LIP; `None` if the LIP is free or orphaned.
+    /// The director that opens sessions from this LIP; `None` if the LIP is free or quarantined.
     pub owner: Option<DirectorId>,
-    /// A removed director's LIP that may still have sessions.
+    /// Whether the LIP is withheld from reuse because it has lost its owner and may still have sessions.
     pub quarantined: bool,
 }
 
@@ -216,7 +218,7 @@ pub struct LipAssignment {
 pub struct Listener {
     /// Listener ID.
     pub id: ListenerId,
-    /// Its configuration.
+    /// The listener's configuration.
     pub spec: ListenerSpec,
 }
 
@@ -225,7 +227,7 @@ pub struct Listener {
 pub struct Group {
     /// Group ID.
     pub id: GroupId,
-    /// Its configuration. The `backends` field below repeats the configured backends with their IDs.
+    /// The group's configuration. The `backends` field below repeats the configured backends with their IDs.
     pub spec: GroupSpec,
     /// The backends by name.
     pub backends: BTreeMap<String, Backend>,
@@ -236,16 +238,17 @@ pub struct Group {
 pub struct Backend {
     /// Backend ID.
     pub id: BackendId,
-    /// Its configuration.
+    /// The backend's configuration.
     pub spec: BackendSpec,
 }
 
-/// An open slot through which a new machine can join with a token.
+/// A reservation that lets one new machine join the cluster with a token.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct JoinSlot {
     /// SHA-256 of the token's secret.
     pub secret_hash: [u8; 32],
-    /// Expiry in Unix time (s), by the clock of the issuing leader. The leader checks it; the state machine does not.
+    /// The token's expiry in Unix time (s), by the clock of the issuing leader. The leader checks the expiry; the state
+    /// machine does not.
     pub expires_at_s: u64,
 }
 
@@ -285,7 +288,8 @@ pub enum ControlCommand {
         expected: u64,
         /// The whole new configuration.
         spec: Box<ClusterSpec>,
-        /// Drop the live sessions of removed listeners and backends. The reason is logged.
+        /// The operator's reason for dropping the live sessions of removed listeners and backends, if the change is
+        /// forced. The reason is logged.
         force: Option<String>,
     },
     /// Open a slot for a new director.
@@ -304,33 +308,34 @@ pub enum ControlCommand {
         name: String,
         /// SHA-256 of the secret that the director presented.
         secret_hash: [u8; 32],
-        /// Where peers reach it.
+        /// The address at which other directors reach the new director.
         address: SocketAddr,
-        /// SHA-256 of its public key.
+        /// The SHA-256 hash of the director's public key.
         key_fingerprint: [u8; 32],
-        /// Prefixes directly connected to it.
+        /// The prefixes of the director's directly connected subnets.
         connected: Vec<Prefix>,
     },
     /// A member has started or restarted.
     Started {
         /// The member.
         director: DirectorId,
-        /// Where peers reach it now.
+        /// The address at which other directors now reach the member.
         address: SocketAddr,
-        /// Its last run ended without a clean shutdown.
+        /// Whether the member's last run ended without a clean shutdown.
         unclean: bool,
-        /// It has lost the data of its session groups and needs a new replica ID.
+        /// Whether the member has lost the data of its session groups and needs a new replica ID.
         amnesiac: bool,
-        /// Prefixes directly connected to it.
+        /// The prefixes of the member's directly connected subnets.
         connected: Vec<Prefix>,
     },
     /// Declare a member down or up, based on whether a majority of observers receives its heartbeats.
     SetDown {
         /// The member.
         director: DirectorId,
-        /// The incarnation that was observed. The command does not affect any other incarnation.
+        /// The member's boot count when it was observed. The command has no effect if the member has another boot
+        /// count.
         incarnation: u64,
-        /// Down or up.
+        /// `true` declares the member down, and `false` declares it up.
         down: bool,
     },
     /// Move a member to another state.
@@ -371,7 +376,7 @@ pub enum ControlCommand {
     Proceed {
         /// The member.
         director: DirectorId,
-        /// The state it was in.
+        /// The state that the member is expected to be in.
         from: MemberState,
         /// The new state.
         to: MemberState,
@@ -380,8 +385,8 @@ pub enum ControlCommand {
     RaiseFormat {
         /// The new format.
         to: Format,
-        /// The next director ID at the time when all members were found to support the format. If a director has joined
-        /// since then, it is not yet known which formats that director supports.
+        /// The value of the next director ID when all members were found to support the format. A different value
+        /// reveals that a director has joined since then, and that director may not support the format.
         next_director: u32,
     },
     /// A member's control replica has lost its data and is re-created with a new ID. (Since format 2.)
@@ -393,9 +398,9 @@ pub enum ControlCommand {
     },
     /// Replace the cluster's CA. Outstanding join tokens name the old CA and become invalid. (Since format 2.)
     ReplaceAuthority {
-        /// PEM of its certificate.
+        /// The new CA's certificate in PEM form.
         certificate: String,
-        /// PEM of its key.
+        /// The new CA's private key in PEM form.
         key: String,
     },
 }
@@ -433,7 +438,7 @@ pub enum ControlOutcome {
         /// The ID that the command allocated (for a director or a planned change), if any.
         number: Option<u64>,
     },
-    /// Refused, nothing changed.
+    /// The command was refused and changed nothing.
     Refused(Refusal),
 }
 
@@ -458,13 +463,14 @@ pub enum RefusalCode {
     Exists,
     /// The configuration was changed concurrently.
     RevisionConflict,
-    /// The command would lose the quorum, the last director serving a VIP or live sessions, or break a design rule.
+    /// The command would lose the quorum, remove the last director that serves a VIP, drop live sessions, or break a
+    /// design rule.
     Precondition,
     /// The configuration is inconsistent, or conflicts with the directors' networks.
     Invalid,
-    /// The token is wrong, used or expired; the key is not pinned.
+    /// The token is wrong, used or expired, or the director's key is not pinned.
     NotAllowed,
-    /// Not supported yet.
+    /// The feature is not supported yet.
     Unsupported,
 }
 

@@ -1,4 +1,4 @@
-//! Reads a cluster file.
+//! Parses a cluster file, the TOML file that configures a cluster's listeners, groups and backends.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -49,8 +49,8 @@ pub fn check_cluster(text: &str, file: &str) -> Result<CheckedCluster, ConfigErr
     })
 }
 
-/// The partial result: valid listeners and backends, and groups that at least have a name. Keeping it allows the rules
-/// between them to be checked even when the file has other errors.
+/// The parts of a file that have been parsed so far: the valid listeners and backends, and the groups that at least
+/// have a name. Keeping these parts allows the validation rules to run even when the file has other errors.
 #[derive(Default)]
 struct Reader {
     spec: ClusterSpec,
@@ -150,7 +150,7 @@ impl Reader {
     }
 }
 
-/// Runs `read` on the table. Returns `None` if it reported an error.
+/// Runs `read` on the table. Returns `None` if `read` reported an error.
 fn read_complete<T>(
     table: &Table<'_, '_>,
     read: impl FnOnce(&Table<'_, '_>) -> Option<T>,

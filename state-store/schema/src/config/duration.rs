@@ -1,17 +1,17 @@
-//! Human-readable durations: `"500ms"`, `"3s"`, `"15m"`, `"1h"`, `"2d"`, `"1m30s"`, `0`.
+//! Parses and formats human-readable durations, such as `"500ms"`, `"3s"`, `"15m"`, `"1h"`, `"2d"`, `"1m30s"` and `0`.
 
 /// Why a text is not a duration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DurationError {
-    /// A number without a unit.
+    /// The text is a number without a unit.
     #[error("a number alone has no unit; write `{0}ms` or `{0}s`")]
     Unit(String),
-    /// Not a duration at all.
+    /// The text does not have the form of a duration.
     #[error(
         "a duration is a whole number and a unit (ms, s, m, h, d), such as `500ms`, `3s` or `1m30s`"
     )]
     Syntax,
-    /// Longer than 49 days (milliseconds are kept in 32 bits).
+    /// The duration is longer than 49 days, so its milliseconds do not fit into 32 bits.
     #[error("the duration is longer than 49 days")]
     TooLong,
 }

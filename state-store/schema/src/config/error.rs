@@ -1,4 +1,4 @@
-//! Errors in configuration files, each with its location, cause and remedy.
+//! Defines the errors in configuration files. Each error has a location, a cause and a remedy.
 
 use std::fmt;
 use std::ops::Range;
@@ -45,7 +45,7 @@ impl fmt::Display for ConfigError {
 #[serde(transparent)]
 pub struct ConfigErrors(pub Vec<ConfigError>);
 
-/// Errors beyond this number are counted but not shown.
+/// The maximum number of errors that are shown. Further errors are only counted.
 const MAX_ERRORS_SHOWN: usize = 100;
 
 impl fmt::Display for ConfigErrors {
@@ -63,10 +63,11 @@ impl fmt::Display for ConfigErrors {
     }
 }
 
-/// Longer lines are not quoted.
+/// The maximum length of a source line that an error quotes.
 const MAX_QUOTED_LINE_BYTES: usize = 160;
 
-/// Characters are counted in advance for blocks of this many bytes, so that a column in a long line is cheap to find.
+/// The block size in bytes. The characters of each block are counted in advance, so that a column in a long line is
+/// cheap to find.
 const BLOCK: usize = 256;
 
 /// Counts the characters that start in these bytes of UTF-8.
@@ -79,7 +80,7 @@ pub(super) struct Source<'t> {
     file: &'t str,
     text: &'t str,
     line_starts: Vec<usize>,
-    /// The number of characters before each block, and in the whole text.
+    /// The number of characters before each block. The last entry is the number in the whole text.
     before_block: Vec<usize>,
 }
 
@@ -109,7 +110,7 @@ impl<'t> Source<'t> {
         self.line_starts.partition_point(|start| *start <= offset).saturating_sub(1)
     }
 
-    /// The line that a byte offset lies on, and where it begins.
+    /// Returns the starting offset and the text of the line that contains a byte offset.
     pub(super) fn line_at(&self, offset: usize) -> (usize, &'t str) {
         let line = self.line_of(offset);
         let start = self.line_starts[line];
@@ -120,7 +121,7 @@ impl<'t> Source<'t> {
         (start, text.strip_suffix('\r').unwrap_or(text))
     }
 
-    /// An error that concerns these bytes of the text.
+    /// Builds an error that points to the bytes in `span`.
     pub(super) fn error(&self, span: &Range<usize>, message: String, hint: String) -> ConfigError {
         let line = self.line_of(span.start);
         let (start, line_text) = self.line_at(span.start);
@@ -130,7 +131,8 @@ impl<'t> Source<'t> {
         };
         let column = 1 + chars(start, span.start.min(end));
         let width = chars(span.start.min(end), span.end.min(end)).max(1);
-        // Control characters would move the marks (tabs) or the terminal (escapes).
+        // Replace control characters with spaces. A tab would misalign the `^` markers, and an escape sequence would be
+        // interpreted by the terminal.
         let quoted = if line_text.len() > MAX_QUOTED_LINE_BYTES { "" } else { line_text };
         let shown: String = quoted.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
         let source = if shown.trim().is_empty() { String::new() } else { shown };

@@ -1,4 +1,4 @@
-//! Rules between a listener's mode, its options and its backends.
+//! Checks that a listener's options and backends are compatible with its forwarding mode.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -12,7 +12,7 @@ use crate::session::ForwardingMode;
 pub(super) fn is_unicast(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(a) => {
-            // 0.0.0.0/8 and 240.0.0.0/4: RFC 6890 section 2.2.2.
+            // Exclude 0.0.0.0/8, multicast and 240.0.0.0/4 (RFC 6890 section 2.2.2).
             a.octets()[0] != 0 && a.octets()[0] < 224 && !a.is_loopback()
         }
         // An IPv4-mapped address would be confused with the IPv4 address that it contains.
@@ -24,7 +24,7 @@ pub(super) fn is_unicast(address: IpAddr) -> bool {
     }
 }
 
-/// `group/backend`, formatted only when an error needs it.
+/// A backend's full name, `group/backend`, which is formatted only when an error message needs it.
 struct FullName<'s>(&'s GroupSpec, &'s BackendSpec);
 
 impl fmt::Display for FullName<'_> {
@@ -68,7 +68,7 @@ impl Validator<'_> {
         }
     }
 
-    /// Whether packets of the client's family can reach this backend.
+    /// Checks that the listener's mode can deliver the client's packets to a backend of this address family.
     fn check_families(
         &mut self,
         location: Location,
@@ -108,7 +108,7 @@ impl Validator<'_> {
     }
 }
 
-/// Each listener in this mode, paired with its group.
+/// Returns each listener that uses `mode`, paired with the listener's group.
 pub fn groups_of<'s>(
     listeners: &'s [ListenerSpec],
     groups: &'s [GroupSpec],

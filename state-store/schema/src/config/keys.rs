@@ -1,7 +1,8 @@
-//! The key table: every key of node files and cluster files.
+//! Defines the *key table*, which lists every key of the two kinds of configuration file. A node file configures one
+//! machine, and a cluster file configures the services of the whole cluster.
 //!
 //! The parsers take each key's allowed values and default from this table, and the reference (docs/configuration.md) is
-//! generated from it, so the two cannot disagree.
+//! generated from the same table, so the parsers and the reference cannot disagree.
 
 use std::ops::RangeInclusive;
 
@@ -12,9 +13,9 @@ use super::limits;
 pub struct Section {
     /// The header as written in the file, such as `[[listener]]`; empty for the top level.
     pub title: &'static str,
-    /// Introduction for the reference.
+    /// The text that introduces the section in the reference.
     pub intro: &'static str,
-    /// Its keys.
+    /// The section's keys.
     pub keys: &'static [Key],
     /// Keys that are recognised but not supported.
     pub unsupported: &'static [Unsupported],
@@ -23,20 +24,20 @@ pub struct Section {
 /// One key.
 #[derive(Debug)]
 pub struct Key {
-    /// Its name.
+    /// The key's name.
     pub name: &'static str,
     /// The type and range of its value.
     pub kind: Kind,
     /// The behaviour when the key is absent.
     pub presence: Presence,
-    /// Description for the reference.
+    /// The key's description in the reference.
     pub description: &'static str,
 }
 
 /// The type and range of a value.
 #[derive(Debug)]
 pub enum Kind {
-    /// Letters, digits, `.`, `_`, `-`.
+    /// A name, which consists of letters, digits, `.`, `_` and `-`.
     Name,
     /// Any text.
     Text,
@@ -90,7 +91,7 @@ const ONLY_DEFAULT_GROUPS: &str = "only `default` groups are supported";
 const ONLY_MAGLEV: &str = "only `maglev` is supported";
 const CLIENT_ADDRESS: &str = "set `client-address` on the listener";
 
-/// A node file: the settings of one machine.
+/// The top-level keys of a node file.
 pub static NODE: Section = Section {
     title: "",
     intro: "The settings of one machine. `holdfastd --config FILE` reads them at startup.",
@@ -229,7 +230,7 @@ pub static NODE: Section = Section {
     unsupported: &[],
 };
 
-/// `[announce]` of a node file.
+/// The keys of `[announce]` in a node file.
 pub static ANNOUNCE: Section = Section {
     title: "[announce]",
     intro: "How VIP and LIP routes reach the router. The guard holds the routes on a TUN device, in a dedicated \
@@ -265,7 +266,7 @@ pub static ANNOUNCE: Section = Section {
     unsupported: &[],
 };
 
-/// A cluster file: what the cluster serves.
+/// The top-level keys of a cluster file.
 pub static CLUSTER: Section = Section {
     title: "",
     intro: "The cluster's services. `holdfast apply -f FILE` shows the changes and applies them to all directors.",
@@ -314,7 +315,7 @@ pub static CLUSTER: Section = Section {
     unsupported: &[],
 };
 
-/// `[[listener]]` of a cluster file.
+/// The keys of a `[[listener]]` in a cluster file.
 pub static LISTENER: Section = Section {
     title: "[[listener]]",
     intro: "The VIP, port and protocol that clients connect to, and how their traffic is handled.",
@@ -454,7 +455,7 @@ pub static LISTENER: Section = Section {
     ],
 };
 
-/// `[[group]]` of a cluster file.
+/// The keys of a `[[group]]` in a cluster file.
 pub static GROUP: Section = Section {
     title: "[[group]]",
     intro: "A set of backends.",
@@ -493,7 +494,7 @@ pub static GROUP: Section = Section {
     unsupported: &[],
 };
 
-/// `health` of a group.
+/// The keys of a group's `health` table.
 pub static HEALTH: Section = Section {
     title: "health = { ... }",
     intro: "How the backends of a group are checked; also written as a table `[group.health]`. Every director checks \
@@ -574,7 +575,7 @@ pub static HEALTH: Section = Section {
     unsupported: &[],
 };
 
-/// `[[group.backend]]` of a cluster file.
+/// The keys of a `[[group.backend]]` in a cluster file.
 pub static BACKEND: Section = Section {
     title: "[[group.backend]]",
     intro: "One server of the preceding `[[group]]`.",
@@ -610,7 +611,7 @@ pub static BACKEND: Section = Section {
 };
 
 impl Section {
-    /// The key of this name.
+    /// Finds the key with this name.
     pub fn key(&self, name: &str) -> Option<&'static Key> {
         self.keys.iter().find(|key| key.name == name)
     }

@@ -1,5 +1,5 @@
-//! The two kinds of configuration file, distinguished by their first key `kind`: `node` (the settings of one machine)
-//! and `cluster` (what the cluster serves).
+//! Parses, validates and writes configuration files. The first key, `kind`, distinguishes the two kinds of file. A node
+//! file configures one machine, and a cluster file configures the services of the whole cluster.
 //!
 //! [`spec`] holds the types. [`keys`] is the table of all keys, from which the parsers, the defaults and the reference
 //! in docs/configuration.md are derived. [`mod@validate`] checks the rules that involve more than one key. The parsers

@@ -1,4 +1,4 @@
-//! Reads a node file.
+//! Parses a node file, the TOML file that holds the settings of one director's machine.
 
 use std::net::SocketAddr;
 

@@ -1,4 +1,5 @@
-//! The listener options added in format 3, and the binary encoding of [`ListenerSpec`].
+//! Defines the listener options that format 3 added, and the binary encoding of [`ListenerSpec`]. A format is a version
+//! of the data that directors store and exchange.
 
 use bincode::de::Decoder;
 use bincode::enc::Encoder;
@@ -14,9 +15,10 @@ use crate::layout;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 #[serde(default, rename_all = "snake_case")]
 pub struct ListenerOptions {
-    /// Whether the XDP program may forward its established sessions by itself.
+    /// Whether the XDP program may forward the listener's established sessions by itself.
     pub fast_lane: bool,
-    /// Delay (ms) from finding a backend dead to resetting its established TCP connections; `None` never resets them.
+    /// The delay (ms) between marking a backend unhealthy and resetting its established TCP connections. With `None`
+    /// they are never reset.
     pub reset_dead_after_ms: Option<u32>,
     /// The tunnel to the backends (`dsr-tunnel`).
     pub tunnel: Tunnel,
@@ -54,11 +56,11 @@ pub enum Tunnel {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ClientAddress {
-    /// The address is not passed on. With full NAT, backends see a LIP.
+    /// The address is not passed on. With full NAT, backends see only a local IP (LIP) of the directors.
     None,
-    /// By a TCP option (254) on the first packets.
+    /// The address is passed in TCP option 254 on the first packets.
     Toa,
-    /// By a PROXY protocol header, version 2, in front of the client's data.
+    /// The address is passed in a PROXY protocol header, version 2, in front of the client's data.
     ProxyV2,
 }
 

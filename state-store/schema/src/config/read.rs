@@ -1,4 +1,5 @@
-//! Parses TOML tables according to the key table, collecting every error.
+//! Parses the TOML tables of a configuration file and collects every error. The parser follows the key table in
+//! `keys.rs`, which defines the type, range and default of every key.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Ordering;
@@ -20,12 +21,12 @@ use super::values::{
 use super::{closest, limits};
 use crate::prefix::Prefix;
 
-/// The kinds of file.
+/// The kinds of configuration file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FileKind {
     /// The settings of one machine.
     Node,
-    /// What the cluster serves.
+    /// The services of the whole cluster.
     Cluster,
 }
 
@@ -52,8 +53,8 @@ impl FileKind {
     }
 }
 
-/// The kind of a file, ignoring its errors. If `kind` is missing or mistyped, the other top-level keys decide, so
-/// that they are not all reported as unknown.
+/// Determines the kind of a file, ignoring the file's errors. If `kind` is missing or mistyped, the kind is inferred
+/// from the other top-level keys, so that those keys are not all reported as unknown.
 pub fn kind_of(text: &str) -> Option<FileKind> {
     let (document, _) = DeTable::parse_recoverable(text);
     kind_in(document.get_ref())
@@ -75,7 +76,8 @@ fn kind_in(document: &DeTable<'_>) -> Option<FileKind> {
     }
 }
 
-/// Reads a file of this kind with `body`. `body` returns `None` if it reported an error.
+/// Parses a file of the given kind by passing its top-level table to `body`. `body` returns `None` if it reported an
+/// error.
 pub(super) fn read_file<T>(
     text: &str,
     file: &str,
@@ -132,8 +134,9 @@ pub(super) struct Report<'t> {
 }
 
 impl Report<'_> {
-    /// Reports a TOML syntax error. If the line has a lookalike character, that replaces the parser's message.
-    /// `lookalikes` records, by the offset of each line searched so far, whether the line has such a character.
+    /// Reports a TOML syntax error. If the line has a lookalike character, such as a curly quote, a message about that
+    /// character replaces the parser's message. `lookalikes` records, by the offset of each line searched so far,
+    /// whether the line has such a character.
     fn syntax(&self, span: &Range<usize>, message: &str, lookalikes: &mut HashMap<usize, bool>) {
         let (start, line) = self.source.line_at(span.start);
         let explained = lookalikes.entry(start).or_insert_with(|| {
@@ -180,7 +183,8 @@ impl Report<'_> {
         let syntax_error_lines: HashSet<usize> =
             errors.iter().filter(|(_, c, _)| *c == Class::Syntax).map(|(_, _, e)| e.line).collect();
         if !syntax_error_lines.is_empty() {
-            // A syntax error can hide keys, so drop "missing key" errors, and value errors on the same line.
+            // A syntax error can hide keys, so drop all "missing key" errors. Also drop value errors on lines that have
+            // a syntax error.
             errors.retain(|(_, class, error)| match class {
                 Class::Syntax => true,
                 Class::Missing => false,
@@ -371,7 +375,7 @@ impl<'r, 'd> Table<'r, 'd> {
         })
     }
 
-    /// A duration; the inner `None` stands for `"never"`.
+    /// Reads a duration in milliseconds. The inner `None` stands for `"never"`.
     pub(super) fn millis_or_never(&self, name: &str) -> Option<Option<u32>> {
         self.value(name, |value, key| {
             let Kind::MillisOrNever(range) = &key.kind else {
@@ -432,7 +436,7 @@ impl<'r, 'd> Table<'r, 'd> {
         })
     }
 
-    /// A list of prefixes, each with its span. Invalid prefixes are reported and omitted.
+    /// Reads a list of prefixes, each with its span. Invalid prefixes are reported and omitted.
     pub(super) fn prefixes(&self, name: &str) -> Option<Vec<(Prefix, Range<usize>)>> {
         self.key(name);
         let Some(value) = self.table.get(name) else { return Some(Vec::new()) };

@@ -1,4 +1,5 @@
-//! Generates the reference for both kinds of file (docs/configuration.md) from the key table.
+//! Generates docs/configuration.md, the reference for node files and cluster files. Its source is the key table in
+//! `keys.rs`, which defines every configuration key.
 
 use std::fmt::Write;
 
@@ -40,7 +41,7 @@ pub fn markdown() -> String {
     out
 }
 
-/// A small node file; a test reads it.
+/// A small example of a node file. The reference shows it, and a test checks that it is valid.
 pub const EXAMPLE_NODE: &str = r#"kind = "node"
 id = "d1"
 peer-address = "192.0.2.11:7411"
@@ -51,7 +52,7 @@ metrics-address = "192.0.2.11:9411"
 bird-socket = "/run/bird/bird.ctl"
 "#;
 
-/// A small cluster file; a test reads it.
+/// A small example of a cluster file. The reference shows it, and a test checks that it is valid.
 pub const EXAMPLE_CLUSTER: &str = r#"kind = "cluster"
 lip-pool = ["198.51.100.0/28"]
 

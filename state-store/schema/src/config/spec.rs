@@ -1,4 +1,7 @@
-//! The configuration as types.
+//! Defines the types that hold a parsed configuration: the cluster's services, and the settings of one machine.
+//!
+//! A local IP (LIP) is an address that directors use as the source of their packets to backends. A format is a version
+//! of the data that directors store and exchange.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -12,10 +15,10 @@ use crate::format::Format;
 use crate::prefix::Prefix;
 use crate::session::ForwardingMode;
 
-/// What the cluster serves (`kind = "cluster"`).
+/// The services that the cluster provides, as configured in a cluster file (`kind = "cluster"`).
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct ClusterSpec {
-    /// Prefixes that LIPs are taken from.
+    /// The prefixes from which LIPs are allocated.
     pub lip_pool: Vec<Prefix>,
     /// How many LIPs each director gets.
     pub lips_per_director: u16,
@@ -54,7 +57,7 @@ impl Default for ClusterSpec {
     }
 }
 
-/// A VIP, port and protocol, and how their traffic is handled. Its encoding is in `options.rs`.
+/// A VIP, port and protocol, and how their traffic is handled. The binary encoding of this type is in `options.rs`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ListenerSpec {
     /// Unique name.
@@ -69,7 +72,7 @@ pub struct ListenerSpec {
     pub mode: ForwardingMode,
     /// Name of the server group.
     pub group: String,
-    /// Age (ms) from which a session is replicated.
+    /// The age at which a session is replicated.
     pub replicate_after: ReplicateAfter,
     /// Idle timeout (ms).
     pub idle_timeout_ms: u32,
@@ -86,9 +89,9 @@ pub struct ListenerSpec {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ReplicateAfter {
-    /// When it is established and has reached this age (ms); 0 means immediately.
+    /// The session is replicated once it is established and has reached this age (ms); 0 means immediately.
     Millis(u32),
-    /// Never: the session is lost with its director.
+    /// The session is never replicated, so it is lost if its director fails.
     Never,
 }
 
@@ -123,16 +126,16 @@ pub struct GroupSpec {
     pub backends: Vec<BackendSpec>,
 }
 
-/// One real server: address + port + weight.
+/// A server that receives sessions, with its address, port and weight.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct BackendSpec {
-    /// Unique within its group.
+    /// The backend's name, which is unique within its group.
     pub name: String,
-    /// Where it listens.
+    /// The address and port on which the backend listens.
     pub address: SocketAddr,
-    /// Its share of new sessions, relative to the other backends. With 0 it gets no new sessions.
+    /// The backend's share of new sessions, relative to the other backends. With 0 it gets no new sessions.
     pub weight: u16,
-    /// It gets no new sessions; existing sessions continue.
+    /// Whether the backend is excluded from new sessions. Existing sessions continue.
     pub draining: bool,
 }
 
@@ -145,9 +148,9 @@ pub struct HealthSpec {
     pub interval_ms: u32,
     /// Time (ms) after which a check has failed.
     pub timeout_ms: u32,
-    /// Successes in a row that make a backend healthy.
+    /// The number of consecutive successful checks that make a backend healthy.
     pub rise: u8,
-    /// Failures in a row that make it unhealthy.
+    /// The number of consecutive failed checks that make a backend unhealthy.
     pub fall: u8,
 }
 
@@ -167,14 +170,14 @@ impl Default for HealthSpec {
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "type")]
 pub enum HealthCheck {
-    /// No check: always healthy.
+    /// The backend is not checked and always counts as healthy.
     None,
-    /// A TCP connection can be opened.
+    /// The check passes if a TCP connection can be opened.
     Tcp {
         /// The port to check; the backend's port if absent.
         port: Option<u16>,
     },
-    /// `GET path` answers with the expected status.
+    /// The check passes if `GET path` returns the expected status.
     Http {
         /// The port to check; the backend's port if absent.
         port: Option<u16>,
@@ -195,7 +198,7 @@ pub const DEFAULT_ADMIN_SOCKET: &str = "/run/holdfast/admin.sock";
 pub struct NodeSpec {
     /// The director's name.
     pub id: String,
-    /// Where peers reach this director (QUIC over UDP); also the address it listens on.
+    /// The address on which this director listens for the other directors (QUIC over UDP).
     pub peer_address: SocketAddr,
     /// Data directory.
     pub data_dir: PathBuf,
@@ -204,7 +207,7 @@ pub struct NodeSpec {
     /// An optional second interface, for example towards the backends.
     #[serde(default)]
     pub second_interface: Option<String>,
-    /// How many of its queues have a worker (one thread and one AF_XDP socket each).
+    /// The number of the interface's receive queues that have a worker. A worker is a thread with an AF_XDP socket.
     pub workers: u16,
     /// Native XDP, SKB mode, or native with SKB as fallback.
     pub xdp_mode: XdpMode,
@@ -212,23 +215,25 @@ pub struct NodeSpec {
     pub fast_lane: bool,
     /// Unix socket of the admin API.
     pub admin_socket: PathBuf,
-    /// Where `/metrics` is served, if anywhere.
+    /// The address on which `/metrics` is served, if any.
     pub metrics_address: Option<SocketAddr>,
-    /// Where backends fetch the cluster's facts, if anywhere.
+    /// The address from which backends fetch the cluster's addresses and listeners, if any.
     pub backends_address: Option<SocketAddr>,
     /// Maximum number of sessions that this director can hold.
     pub max_sessions: u32,
-    /// Maximum number of young sessions that it stores as a witness for other directors.
+    /// Maximum number of young (not yet replicated) sessions of other directors that this director keeps copies of, as
+    /// their witness.
     pub max_young_sessions: u32,
     /// Maximum queries per second for unknown sessions.
     pub asks_per_second: u32,
-    /// Maximum number of these queries for the clients of one /24.
+    /// Maximum queries per second for unknown sessions of the clients in one /24.
     pub asks_per_second_and_prefix: u32,
     /// Route announcement settings. With `None` nothing is announced, which suits tests and trials.
     pub announce: Option<AnnounceSpec>,
-    /// Time (ms) without a heartbeat after which the guard withdraws the routes.
+    /// Time (ms) without a heartbeat from the daemon after which the guard, a separate process, withdraws the routes.
     pub guard_timeout_ms: u32,
-    /// Time (ms) after a membership or announcement change during which UDP misses query the other directors.
+    /// Time (ms) after a membership or announcement change during which the director queries the other directors about
+    /// unknown UDP flows.
     pub udp_ask_ms: u32,
 }
 
@@ -244,9 +249,9 @@ impl NodeSpec {
 pub struct AnnounceSpec {
     /// BIRD's control socket.
     pub bird_socket: PathBuf,
-    /// Name of the TUN device that the guard holds.
+    /// Name of the TUN device that carries the routes. The guard process holds the device open.
     pub device: String,
-    /// Routing table that BIRD learns from.
+    /// The routing table from which BIRD imports the routes.
     pub table: u32,
     /// Routing table with the blackholes for VIP and LIP prefixes.
     pub blackhole_table: u32,
@@ -256,9 +261,9 @@ pub struct AnnounceSpec {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum XdpMode {
-    /// Native; SKB where native fails.
+    /// Use native mode, and fall back to SKB mode if that fails.
     Auto,
-    /// Native only; fail if it is unavailable.
+    /// Use native mode, and fail if it is unavailable.
     Native,
     /// SKB mode.
     Skb,

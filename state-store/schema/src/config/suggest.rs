@@ -1,6 +1,6 @@
-//! "Did you mean" suggestions: finds the valid word closest to a mistyped one.
+//! Builds "did you mean" suggestions by finding the valid word that is closest to a mistyped word.
 
-/// The candidate most similar to `given`, if any is similar enough.
+/// Returns the candidate that is most similar to `input`, if any candidate is similar enough.
 ///
 /// Similarity is measured by the optimal string alignment distance (insertions, deletions, substitutions and swaps of
 /// adjacent characters), which may be at most a third of the longer word's length. Case is ignored, and `_` equals `-`.
@@ -23,7 +23,7 @@ pub fn list_existing(names: &[&str]) -> String {
 }
 
 fn normalize(word: &str) -> String {
-    // Truncate, because the comparison is quadratic and no key is this long.
+    // Truncate the word, because the comparison takes quadratic time and no key is this long.
     word.chars().take(64).map(|c| if c == '_' { '-' } else { c.to_ascii_lowercase() }).collect()
 }
 

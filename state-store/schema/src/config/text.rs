@@ -1,4 +1,5 @@
-//! Decodes the bytes of a file as text, and detects lookalike characters.
+//! Decodes the bytes of a configuration file as text, and detects lookalikes: characters that are invisible or resemble
+//! TOML syntax, such as curly quotes.
 
 /// Why bytes are not the text of a configuration file.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -9,7 +10,7 @@ pub struct TextError {
 }
 
 impl TextError {
-    /// What to do about it.
+    /// The remedy that is shown with the error.
     pub const HINT: &str = "save it as UTF-8";
 
     /// Formats the error for the file with this name.
@@ -21,9 +22,9 @@ impl TextError {
     }
 }
 
-/// The text of a file.
+/// Decodes the bytes of a file as UTF-8.
 pub fn decode(bytes: Vec<u8>) -> Result<String, TextError> {
-    // With or without a byte order mark, every other byte of plain text in UTF-16 is zero.
+    // Detect UTF-16 by its byte order mark or, without a mark, by a zero in exactly one of the first two bytes.
     let is_utf16 = match bytes.as_slice() {
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => true,
         [first, second, ..] => (*first == 0) != (*second == 0),
@@ -46,14 +47,14 @@ pub(super) struct Lookalike {
     pub at: usize,
     /// The character.
     pub found: char,
-    /// Its name.
+    /// The character's name.
     pub name: &'static str,
     /// What to type instead.
     pub hint: &'static str,
 }
 
-/// The first lookalike character in a line, outside straight quotes and comments. Such characters come from web pages
-/// and word processors.
+/// Finds the first lookalike character in a line, outside straight quotes and comments. Such characters come from web
+/// pages and word processors.
 pub(super) fn lookalike(line: &str) -> Option<Lookalike> {
     let mut quote = None;
     for (at, found) in line.char_indices() {

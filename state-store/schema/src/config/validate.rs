@@ -1,7 +1,11 @@
-//! Validation rules for a cluster configuration that do not depend on the state of a running cluster.
+//! Validates a cluster configuration against the rules that do not depend on the state of a running cluster.
 //!
-//! The parsers apply them to files, and the control group applies them to changes from the admin API, so they cannot be
-//! bypassed. They are deterministic and take linear time, except for the checks of the few pool prefixes.
+//! The parsers apply the rules to files, and the control group (the Raft group that stores the configuration) applies
+//! them to changes from the admin API, so the rules cannot be bypassed. Validation is deterministic and takes linear
+//! time, except for the checks of the few prefixes in the LIP pool.
+//!
+//! A local IP (LIP) is an address that directors use as the source of their packets to backends. A format is a version
+//! of the data that directors store and exchange.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -20,7 +24,8 @@ use crate::session::ForwardingMode;
 /// is refused either way.
 const ERROR_CUTOFF: usize = 1_000;
 
-/// Only this many unknown group names get a suggestion: each is compared with every group.
+/// The maximum number of unknown group names that get a suggestion. The limit bounds the cost, because each such name
+/// is compared with every group.
 const MAX_SUGGESTIONS: usize = 100;
 
 /// A rule that the configuration breaks.
@@ -32,13 +37,14 @@ pub struct SpecError {
     pub message: String,
     /// What to do about it; may be empty.
     pub hint: String,
-    /// The only problem is that Holdfast does not support the feature yet.
+    /// Whether the only problem is that Holdfast does not support the feature yet.
     pub unsupported: bool,
 }
 
 impl SpecError {
-    /// The message to display. The wording of `message` itself must not change: in clusters at format 1 it is part of
-    /// the replicated state, which must be identical on all releases.
+    /// Returns the message to display, which is `message` with some phrases reworded. The wording of `message` itself
+    /// must not change: in clusters at format 1 it is part of the replicated state, which must be identical on all
+    /// releases.
     pub fn text(&self) -> String {
         let rewordings = [
             ("not there yet", "not supported yet"),
@@ -67,16 +73,16 @@ pub enum Location {
     Listener(usize, &'static str),
     /// A key of a group or of its health check.
     Group(usize, &'static str),
-    /// A backend's key: group, backend.
+    /// A backend's key. The indexes are those of the group and of the backend within the group.
     Backend(usize, usize, &'static str),
 }
 
-/// Every rule that the configuration breaks; empty if it is valid.
+/// Returns an error for every rule that the configuration breaks. The list is empty if the configuration is valid.
 pub fn validate(spec: &ClusterSpec) -> Vec<SpecError> {
     validate_for(spec, Format::NEWEST)
 }
 
-/// Every rule that the configuration breaks in a cluster of this format.
+/// Returns an error for every rule that the configuration breaks in a cluster of this format.
 pub fn validate_for(spec: &ClusterSpec, format: Format) -> Vec<SpecError> {
     let mut validator = Validator { spec, format, errors: Vec::new() };
     validator.check_sizes();
@@ -87,7 +93,7 @@ pub fn validate_for(spec: &ClusterSpec, format: Format) -> Vec<SpecError> {
     validator.errors
 }
 
-/// Settings that are valid but probably unintended.
+/// Returns warnings about settings that are valid but probably unintended.
 pub fn warnings(spec: &ClusterSpec) -> Vec<SpecError> {
     let mut validator = Validator { spec, format: Format::NEWEST, errors: Vec::new() };
     let only_udp = only_udp(spec);
@@ -127,7 +133,7 @@ pub fn warnings(spec: &ClusterSpec) -> Vec<SpecError> {
     validator.errors
 }
 
-/// For each group name that a listener uses, whether all its listeners are UDP.
+/// Maps the name of each group that a listener uses to whether all of the group's listeners are UDP.
 fn only_udp(spec: &ClusterSpec) -> HashMap<&str, bool> {
     let mut groups = HashMap::new();
     for listener in &spec.listeners {

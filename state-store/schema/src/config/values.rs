@@ -1,4 +1,4 @@
-//! Parsing and error messages for individual values.
+//! Parses individual configuration values, and builds the error messages for invalid values.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
@@ -8,7 +8,8 @@ use toml::de::{DeInteger, DeValue};
 use super::keys::{Key, Kind, Unsupported};
 use super::{DurationError, closest, format_millis, limits, parse_millis};
 
-/// Why a value is invalid. The message follows the key's name: `port` ... is 0; it must be 1 to 65535.
+/// Why a value is invalid. The message continues a sentence that begins with the key's name. For example, the message
+/// "is 0; it must be 1 to 65535" follows `port`.
 pub(super) struct Problem {
     pub(super) message: String,
     pub(super) hint: String,
@@ -105,7 +106,8 @@ pub fn parse_address(text: &str) -> Result<IpAddr, ValueError> {
     })
 }
 
-/// A hint on how to write this IPv6 address with a port. Its last group may have been intended as the port.
+/// Builds a hint on how to write this IPv6 address with a port. The address's last group may have been intended as the
+/// port, so the hint also offers that reading.
 fn bracketed(text: &str) -> String {
     let alternative = text.rsplit_once(':').and_then(|(ip, port)| {
         let (ip, port) = (ip.parse::<Ipv6Addr>().ok()?, port.parse::<u16>().ok()?);

@@ -1,4 +1,4 @@
-//! Writes a cluster configuration as a cluster file.
+//! Converts a cluster configuration to the TOML text of a cluster file.
 
 use std::fmt::Write;
 
@@ -8,7 +8,7 @@ use super::{ClientAddress, ListenerOptions, Tunnel, format_millis};
 use crate::flow::Protocol;
 use crate::session::ForwardingMode;
 
-/// A TOML basic string.
+/// Quotes text as a TOML basic string.
 fn quoted(text: &str) -> String {
     toml::Value::String(text.to_owned()).to_string()
 }
@@ -19,7 +19,8 @@ impl ClusterSpec {
         self.to_toml().replacen('\n', &format!("\nrevision = {revision}\n"), 1)
     }
 
-    /// The equivalent cluster file. For a valid `spec`, `parse_cluster(&spec.to_toml(), "")` returns `spec`.
+    /// Returns the text of the equivalent cluster file. For a valid `spec`, `parse_cluster(&spec.to_toml(), "")`
+    /// returns `spec`.
     pub fn to_toml(&self) -> String {
         let pool: Vec<String> = self.lip_pool.iter().map(|p| quoted(&p.to_string())).collect();
         let mut out = String::from("kind = \"cluster\"\n");
@@ -68,7 +69,7 @@ impl ListenerSpec {
         self.write_options(out);
     }
 
-    /// Writes only options that differ from the defaults, so that older releases can read the file too.
+    /// Writes only the options that differ from the defaults, so that older releases of Holdfast can read the file too.
     fn write_options(&self, out: &mut String) {
         let ListenerOptions { fast_lane, reset_dead_after_ms, tunnel, client_address, mss } =
             self.options;

@@ -1,4 +1,5 @@
-//! Checks that every name promised by a release still exists: commands, flags, keys, metrics and routes.
+//! Checks that the public names of earlier Holdfast releases still exist: commands, flags, configuration keys, metrics
+//! and API routes. docs/compatibility.md promises that these names stay.
 //!
 //! `promised/COMMIT.txt` lists the names in the reference pages (docs/cli.md, docs/configuration.md, docs/metrics.md)
 //! and the admin API of that commit. Separate tests check the pages themselves against the program.
@@ -31,12 +32,12 @@ fn rows(page: &str, columns: usize) -> BTreeSet<String> {
     rows
 }
 
-/// `METHOD PATH` of every route of the admin API.
+/// Lists every route of the admin API as `METHOD PATH`.
 fn routes() -> BTreeSet<String> {
     let code = read("node/src/admin/server.rs");
     let mut routes = BTreeSet::new();
     for route in code.split(".route(").skip(1) {
-        let (path, handlers) = route.split_once(',').expect("a path and its handlers");
+        let (path, handlers) = route.split_once(',').expect("a route has a path and handlers");
         let handlers = handlers.split('\n').next().unwrap_or(handlers);
         for method in ["get", "post", "put", "delete"] {
             let begins = |at: usize| !handlers[..at].ends_with(|c: char| c.is_alphanumeric());

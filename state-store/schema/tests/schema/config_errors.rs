@@ -1,5 +1,7 @@
-//! Tests the messages for invalid configuration files. All errors are reported together, each with its location, its
-//! cause and a hint. The texts are compared in full.
+//! Tests the messages for invalid configuration files. All errors of a file must be reported together, each with its
+//! location, its cause and a hint. The main tests compare the complete text.
+//!
+//! A node file configures one machine, and a cluster file configures the services of the whole cluster.
 
 use holdfast_schema::config::{
     DEFAULT_ADMIN_SOCKET, FileKind, HealthSpec, check_cluster, kind_of, limits, parse_cluster,
@@ -17,7 +19,7 @@ fn node_errors(text: &str) -> String {
 const GROUP: &str =
     "[[group]]\nname = \"web\"\n[[group.backend]]\nname = \"b1\"\naddress = \"10.0.0.1:80\"\n";
 
-/// A cluster file with this line in its only listener.
+/// Builds a cluster file whose only listener contains `line`.
 fn listener_with(line: &str) -> String {
     format!(
         "kind = \"cluster\"\nlip-pool = [\"198.51.100.0/28\"]\n[[listener]]\nname = \"web\"\n\
@@ -154,7 +156,7 @@ address = "198.51.100.3:80"
     assert_eq!(found[2].hint, "did you mean \"web\"?");
 }
 
-/// A backend that does not suit its listener's mode is reported at its location, with a remedy.
+/// If a backend does not suit its listener's mode, the error points to the backend and includes a remedy.
 #[test]
 fn modes_that_do_not_fit_their_backends_are_refused() {
     let six = |line: &str| listener_with(line).replace("203.0.113.10", "2001:db8::10");
@@ -224,7 +226,7 @@ fn syntax_errors_are_reported_by_line() {
 
 #[test]
 fn error_causes_no_follow_up_errors() {
-    // The group's definition comes after the syntax error.
+    // The syntax error hides the group's definition, which must not cause a second error about a missing group.
     let cut = listener_with("").replace("[[group]]\nname = \"web\"", "[[group]]\nname = \"we");
     let errors = parse_cluster(&cut, "c.toml").unwrap_err();
     assert!(errors.0.iter().all(|e| e.message.starts_with("TOML: ")), "{errors}");
@@ -454,7 +456,8 @@ fn mistyped_kind_causes_no_other_errors() {
     }
 }
 
-/// Processor time of this thread in clock ticks. Unlike elapsed time, it does not depend on the machine's load.
+/// Returns this thread's processor time in clock ticks. Unlike elapsed time, processor time does not depend on the
+/// machine's load.
 fn thread_ticks() -> u64 {
     let stat = std::fs::read_to_string("/proc/thread-self/stat").unwrap();
     let (_, fields) = stat.rsplit_once(") ").unwrap();
@@ -478,7 +481,7 @@ fn files_full_of_errors_are_checked_about_as_fast_as_others() {
             i + 1
         )
     };
-    // Baseline: a tenth of the entries, whose only error is that there are too many.
+    // As a baseline, measure a file with a tenth of the entries. Its only error is that it has too many entries.
     let tenth = (0..COUNT / 10).map(|i| pair(i, &format!("g{i}"), "")).collect();
     let allowed = 40 * (check(tenth).1 + 2);
     for (case, body) in [

@@ -1,4 +1,5 @@
-//! `to_toml` and `parse_cluster` are each other's inverse, and no text makes the readers panic.
+//! Property tests of the configuration parsers. They check that `parse_cluster` reads back exactly what `to_toml`
+//! wrote, and that no text makes a parser panic.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 

@@ -1,4 +1,5 @@
-//! Tests of the configuration files, their reference, and the names that earlier releases offered.
+//! Tests the configuration files and their reference page, and checks that the public names of earlier Holdfast
+//! releases still exist.
 
 mod compatibility;
 mod config_errors;

@@ -1,4 +1,5 @@
-//! Checks that docs/configuration.md matches the key table, and that the examples on other pages are valid.
+//! Checks that docs/configuration.md matches the key table, and that the examples on other pages are valid. The key
+//! table (`config/keys.rs` in the schema crate) defines the type, range and default of every configuration key.
 
 use std::path::Path;
 
@@ -9,7 +10,7 @@ fn the_reference_has_not_drifted() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/configuration.md");
     let expected = reference::markdown();
     if std::env::var_os("HOLDFAST_WRITE_DOCS").is_some() {
-        std::fs::write(&path, &expected).expect("docs/configuration.md can be written");
+        std::fs::write(&path, &expected).expect("cannot write docs/configuration.md");
     }
     let found = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(
@@ -24,7 +25,7 @@ fn the_reference_has_not_drifted() {
 fn the_examples_are_valid() {
     for page in ["README.md", "docs/install.md", "docs/listeners.md"] {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(page);
-        let text = std::fs::read_to_string(path).expect("the page can be read");
+        let text = std::fs::read_to_string(path).expect("cannot read the page");
         let examples = text.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next());
         let mut checked = 0;
         for example in examples {
