@@ -23,7 +23,7 @@ fn one_step(step: &str, report: &Path, extra: &[&str]) -> Result<CommandOutput> 
     run(
         Command::new(&chaos)
             // On a busy machine, fewer connections open within three seconds than the demo requires by default, so
-            // `--young` lowers that requirement.
+            // `--young` sets a lower number.
             .args(["demo", "--steps", step, "--young", "420", "--bin-dir"])
             .arg(chaos.parent().context("the binary's path has no parent")?)
             .arg("--report")
