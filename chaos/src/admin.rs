@@ -13,13 +13,13 @@ use hyper::body::Bytes;
 use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
 
-const DEADLINE: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Requests `GET /v1/status` from the admin API at `socket`.
 pub async fn status(socket: &Path) -> Result<Status> {
-    let body = match tokio::time::timeout(DEADLINE, get(socket, "/v1/status")).await {
+    let body = match tokio::time::timeout(REQUEST_TIMEOUT, get(socket, "/v1/status")).await {
         Ok(body) => body?,
-        Err(_) => bail!("{} did not respond within {DEADLINE:?}", socket.display()),
+        Err(_) => bail!("{} did not respond within {REQUEST_TIMEOUT:?}", socket.display()),
     };
     serde_json::from_slice(&body).context("the response is not a valid status")
 }
@@ -51,8 +51,8 @@ async fn get(socket: &Path, path: &str) -> Result<Bytes> {
 
 /// Fetches a page over HTTP/1.0 from the current namespace, blocking. The `fetch` command runs this in a namespace.
 pub fn fetch(address: SocketAddr, path: &str) -> Result<String> {
-    let mut stream = std::net::TcpStream::connect_timeout(&address, DEADLINE)?;
-    stream.set_read_timeout(Some(DEADLINE))?;
+    let mut stream = std::net::TcpStream::connect_timeout(&address, REQUEST_TIMEOUT)?;
+    stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
     write!(stream, "GET {path} HTTP/1.0\r\nHost: {address}\r\nConnection: close\r\n\r\n")?;
     let mut text = String::new();
     stream.read_to_string(&mut text)?;
@@ -65,7 +65,7 @@ pub fn fetch(address: SocketAddr, path: &str) -> Result<String> {
 
 /// Sums a metric's samples in a Prometheus exposition, excluding samples whose labels contain `excluded_label`. Returns
 /// `None` if the metric is absent.
-pub fn sum_of(exposition: &str, metric: &str, without: Option<&str>) -> Option<f64> {
+pub fn sum_metric(exposition: &str, metric: &str, excluded_label: Option<&str>) -> Option<f64> {
     let mut sum = None;
     for line in exposition.lines() {
         let Some(rest) = line.strip_prefix(metric) else { continue };
@@ -79,8 +79,8 @@ pub fn sum_of(exposition: &str, metric: &str, without: Option<&str>) -> Option<f
         else {
             continue;
         };
-        let counts = without.is_none_or(|text| !labels.contains(text));
-        *sum.get_or_insert(0.0) += if counts { value } else { 0.0 };
+        let is_included = excluded_label.is_none_or(|text| !labels.contains(text));
+        *sum.get_or_insert(0.0) += if is_included { value } else { 0.0 };
     }
     sum
 }
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn samples_of_one_metric_are_added() {
+    fn samples_of_one_metric_are_summed() {
         let text = "# HELP holdfast_guard_releases_total x\n\
                     # TYPE holdfast_guard_releases_total counter\n\
                     holdfast_guard_releases_total{reason=\"silent } worker\"} 2\n\
@@ -98,9 +98,9 @@ mod tests {
                     holdfast_guard_releases_total_other 9\n\
                     holdfast_up 1\n";
         let releases = "holdfast_guard_releases_total";
-        assert_eq!(sum_of(text, releases, None), Some(3.0));
-        assert_eq!(sum_of(text, releases, Some("reason=\"death\"")), Some(2.0));
-        assert_eq!(sum_of(text, "holdfast_up", None), Some(1.0));
-        assert_eq!(sum_of(text, "holdfast_down", None), None);
+        assert_eq!(sum_metric(text, releases, None), Some(3.0));
+        assert_eq!(sum_metric(text, releases, Some("reason=\"death\"")), Some(2.0));
+        assert_eq!(sum_metric(text, "holdfast_up", None), Some(1.0));
+        assert_eq!(sum_metric(text, "holdfast_down", None), None);
     }
 }

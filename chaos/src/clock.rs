@@ -20,7 +20,7 @@ pub fn unix_ms() -> i64 {
 }
 
 /// Converts a wall-clock time to the monotonic clock, using the current offset between them.
-pub fn monotonic_of(unix: i64) -> u64 {
+pub fn unix_to_monotonic(unix: i64) -> u64 {
     (now_ms() as i64 - (unix_ms() - unix)).max(0) as u64
 }
 
@@ -77,7 +77,7 @@ mod tests {
     #[test]
     fn wall_time_converts_to_monotonic() {
         let (now, unix) = (now_ms(), unix_ms());
-        let converted = monotonic_of(unix - 500);
+        let converted = unix_to_monotonic(unix - 500);
         assert!(converted.abs_diff(now - 500) < 50, "{converted} {now}");
     }
 }

@@ -116,8 +116,8 @@ pub async fn run_in(netns: &str, argv: &[&str]) -> Result<String> {
 }
 
 fn describe<S: AsRef<OsStr>>(argv: &[S]) -> String {
-    let words: Vec<_> = argv.iter().map(|w| w.as_ref().to_string_lossy()).collect();
-    words.join(" ")
+    let args: Vec<_> = argv.iter().map(|w| w.as_ref().to_string_lossy()).collect();
+    args.join(" ")
 }
 
 #[cfg(test)]
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn standard_input_is_fed_and_deadlines_are_kept() {
+    async fn stdin_is_passed_and_timeout_is_enforced() {
         let text = run_within(&["cat"], Some("line"), DEFAULT_TIMEOUT).await.unwrap();
         assert_eq!(text, "line");
         let late =

@@ -250,14 +250,14 @@ mod tests {
     }
 
     #[test]
-    fn item_order_is_not_a_difference() {
+    fn reordering_items_yields_no_changes() {
         let mut other = example();
         other.groups[0].backends.reverse();
         assert_eq!(changes(&example(), &other), []);
     }
 
     #[test]
-    fn every_kind_of_difference_is_named() {
+    fn diff_lists_added_changed_and_removed_items() {
         let mut new = example();
         new.lip_pool = vec!["198.18.0.0/28".parse().unwrap()];
         new.lips_per_director = 3;

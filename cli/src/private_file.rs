@@ -8,18 +8,18 @@ use std::path::Path;
 /// Writes the file and syncs it to disk. An existing file is replaced only when the new file is complete.
 pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let name = path.file_name().ok_or_else(|| io::Error::other("the path has no file name"))?;
-    let folder = match path.parent() {
-        Some(folder) if folder != Path::new("") => folder,
+    let dir = match path.parent() {
+        Some(dir) if dir != Path::new("") => dir,
         _ => Path::new("."),
     };
-    let temp_path = folder.join(format!(".{}.{}.new", name.to_string_lossy(), std::process::id()));
+    let temp_path = dir.join(format!(".{}.{}.new", name.to_string_lossy(), std::process::id()));
     let write_and_rename = || {
         let mut file =
             OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp_path)?;
         file.write_all(bytes)?;
         file.sync_all()?;
         fs::rename(&temp_path, path)?;
-        File::open(folder)?.sync_all()
+        File::open(dir)?.sync_all()
     };
     write_and_rename().inspect_err(|_| {
         // Remove the temporary file. Ignore errors, because the file may never have been created.

@@ -8,7 +8,7 @@ use clap::{Arg, Command, CommandFactory};
 use crate::args::Arguments;
 use crate::failure::EXIT_CODES;
 
-const HEAD: &str = "\
+const PAGE_HEADER: &str = "\
 # The command `holdfast`
 
 <!-- Generated from the command line's definition. Do not edit; regenerate it with
@@ -23,7 +23,7 @@ the API's JSON, and an error is one JSON object: `code`, `message`, `hint`, and 
 fn markdown() -> String {
     let mut root = Arguments::command();
     root.build();
-    let mut out = String::from(HEAD);
+    let mut out = String::from(PAGE_HEADER);
     out.push_str("\n## Exit codes\n\n| code | meaning |\n|---|---|\n");
     for (code, meaning) in EXIT_CODES {
         let _ = writeln!(out, "| {code} | {meaning} |");
@@ -47,15 +47,15 @@ fn describe(out: &mut String, command: &Command, parent: &str) {
     let about = about.unwrap_or_default();
     let (first, rest) = about.split_once("\n\n").unwrap_or((&about, ""));
     let about = format!("{}.\n\n{rest}", first.trim_end_matches('.'));
-    let own = || command.get_arguments().filter(|a| !a.is_global_set() && !is_help(a));
-    let usage: Vec<String> = own().map(usage_form).collect();
+    let command_args = || command.get_arguments().filter(|a| !a.is_global_set() && !is_help(a));
+    let usage: Vec<String> = command_args().map(usage_form).collect();
     let _ = write!(out, "\n## `{path}`\n\n{}\n\n", about.trim_end());
     let _ = write!(out, "```\n{path} {}", usage.join(" "));
     *out = out.trim_end().to_owned();
     out.push_str("\n```\n");
-    if own().next().is_some() {
+    if command_args().next().is_some() {
         out.push('\n');
-        arguments(out, own());
+        arguments(out, command_args());
     }
 }
 

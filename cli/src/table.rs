@@ -4,17 +4,17 @@
 #[derive(Debug)]
 pub struct Table {
     columns: usize,
-    right: Vec<bool>,
+    right_aligned: Vec<bool>,
     rows: Vec<Vec<String>>,
 }
 
 impl Table {
     /// Creates a table with these headings. If a heading begins with `>`, its column is aligned right.
     pub fn new(headings: &[&str]) -> Table {
-        let right = headings.iter().map(|h| h.starts_with('>')).collect();
+        let right_aligned = headings.iter().map(|h| h.starts_with('>')).collect();
         let headings = headings.iter().map(|h| h.trim_start_matches('>').to_owned()).collect();
-        let mut table = Table { columns: 0, right, rows: vec![headings] };
-        table.columns = table.right.len();
+        let mut table = Table { columns: 0, right_aligned, rows: vec![headings] };
+        table.columns = table.right_aligned.len();
         table
     }
 
@@ -36,7 +36,8 @@ impl Table {
                 let pad = " ".repeat(widths[column] - chars(cell));
                 let gap = if column > 0 { "  " } else { "" };
                 line += gap;
-                line += &if self.right[column] { pad + cell } else { format!("{cell}{pad}") };
+                line +=
+                    &if self.right_aligned[column] { pad + cell } else { format!("{cell}{pad}") };
             }
             out += line.trim_end();
             out.push('\n');
@@ -54,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_line_up() {
+    fn columns_are_aligned() {
         let mut table = Table::new(&["NAME", ">COUNT", "NOTE"]);
         table.row(["é".into(), "5".into(), String::new()]);
         table.row(["longer".into(), "1000".into(), "last".into()]);

@@ -28,17 +28,17 @@ use support::packet::{ACK, Packet, at};
 use support::{BACKEND_PORT, Lab, ME, START, VIP, WEB, cluster, tables_of};
 
 /// The size of a chunk of packet memory, as in a UMEM, and the offset of a frame in it.
-const CHUNK: usize = 2048;
+const CHUNK_BYTES: usize = 2048;
 const HEADROOM: usize = 256;
 
 /// The length of a frame: a bare ACK with Ethernet padding.
-const FRAME: usize = 60;
+const FRAME_BYTES: usize = 60;
 
 /// Packets per round.
-const ROUND: usize = 64 * BATCH;
+const PACKETS_PER_ROUND: usize = 64 * BATCH;
 
 /// Maximum number of packets in a callgrind run. Every run generates this many packets, however many it processes.
-const CALLGRIND_MAX: usize = 200_000;
+const MAX_CALLGRIND_PACKETS: usize = 200_000;
 
 struct Options {
     sessions: Vec<u32>,
@@ -66,8 +66,8 @@ fn options() -> Result<Options, String> {
             }
         }
     }
-    if options.callgrind.is_some_and(|n| n > CALLGRIND_MAX) {
-        return Err(format!("--callgrind: at most {CALLGRIND_MAX} packets"));
+    if options.callgrind.is_some_and(|n| n > MAX_CALLGRIND_PACKETS) {
+        return Err(format!("--callgrind: at most {MAX_CALLGRIND_PACKETS} packets"));
     }
     Ok(options)
 }
@@ -118,14 +118,14 @@ fn open(table: &SessionTable, n: u32) {
 }
 
 /// The packet of one direction of session number `n`.
-fn frame(n: u32, reply: bool) -> [u8; FRAME] {
+fn frame(n: u32, reply: bool) -> [u8; FRAME_BYTES] {
     let (key, back) = keys(n);
     let key = if reply { back } else { key };
     let v4 = |addr: holdfast_schema::flow::Addr, port| {
         at(addr.v4_octets().expect("the benchmark uses IPv4").into(), port)
     };
     let packet = Packet::tcp(v4(key.src, key.src_port), v4(key.dst, key.dst_port), ACK, n, n >> 1);
-    let mut bytes = [0; FRAME];
+    let mut bytes = [0; FRAME_BYTES];
     let written = packet.bytes();
     bytes[..written.len()].copy_from_slice(&written);
     bytes
@@ -141,7 +141,7 @@ fn lab(sessions: u32) -> Lab {
 
 /// Builds one frame for each direction of each session, in random order, and repeats them until there are at least
 /// `min_count` frames.
-fn frames(sessions: u32, min_count: usize) -> Vec<[u8; FRAME]> {
+fn frames(sessions: u32, min_count: usize) -> Vec<[u8; FRAME_BYTES]> {
     let mut flows: Vec<(u32, bool)> = (0..sessions).flat_map(|n| [(n, false), (n, true)]).collect();
     flows.shuffle(&mut StdRng::seed_from_u64(1));
     let count = min_count.max(flows.len());
@@ -152,7 +152,7 @@ fn frames(sessions: u32, min_count: usize) -> Vec<[u8; FRAME]> {
 fn process(lab: &mut Lab, chunks: &mut [u8], chunk: usize, headroom: usize) -> u64 {
     let mut verdicts = [Verdict::Parked; BATCH];
     let mut frames: Vec<Frame<'_>> =
-        chunks.chunks_mut(chunk).map(|bytes| Frame::new(bytes, headroom, FRAME)).collect();
+        chunks.chunks_mut(chunk).map(|bytes| Frame::new(bytes, headroom, FRAME_BYTES)).collect();
     let verdicts = &mut verdicts[..frames.len()];
     lab.now_ns += 1_000;
     let begin = Instant::now();
@@ -163,17 +163,17 @@ fn process(lab: &mut Lab, chunks: &mut [u8], chunk: usize, headroom: usize) -> u
 }
 
 /// Copies frames into chunks, as a driver does.
-fn receive(chunks: &mut [u8], frames: &[[u8; FRAME]], chunk: usize, headroom: usize) {
+fn receive(chunks: &mut [u8], frames: &[[u8; FRAME_BYTES]], chunk: usize, headroom: usize) {
     for (chunk, frame) in chunks.chunks_mut(chunk).zip(frames) {
-        chunk[headroom..headroom + FRAME].copy_from_slice(frame);
+        chunk[headroom..headroom + FRAME_BYTES].copy_from_slice(frame);
     }
 }
 
 fn measure(sessions: u32, packets: usize) {
     let mut lab = lab(sessions);
-    let frames = frames(sessions, ROUND);
-    let mut umem = vec![0u8; CHUNK * 4096];
-    let mut batches = umem.chunks_mut(CHUNK * BATCH).collect::<Vec<_>>();
+    let frames = frames(sessions, PACKETS_PER_ROUND);
+    let mut umem = vec![0u8; CHUNK_BYTES * 4096];
+    let mut batches = umem.chunks_mut(CHUNK_BYTES * BATCH).collect::<Vec<_>>();
     let (mut rounds, mut spent, mut in_round, mut done) = (Vec::new(), 0, 0, 0);
     // Three unmeasured passes fill the flow cache and enter all sessions into the fast lane, the table from which the
     // XDP program forwards.
@@ -185,23 +185,23 @@ fn measure(sessions: u32, packets: usize) {
         }
         index = (index + 1) % batches.len();
         let chunks = &mut *batches[index];
-        receive(chunks, batch, CHUNK, HEADROOM);
-        let took = process(&mut lab, chunks, CHUNK, HEADROOM);
+        receive(chunks, batch, CHUNK_BYTES, HEADROOM);
+        let took = process(&mut lab, chunks, CHUNK_BYTES, HEADROOM);
         done += BATCH;
         if done <= warm_up {
             continue;
         }
         spent += took;
         in_round += BATCH;
-        if in_round == ROUND {
-            rounds.push(spent as f64 / ROUND as f64);
+        if in_round == PACKETS_PER_ROUND {
+            rounds.push(spent as f64 / PACKETS_PER_ROUND as f64);
             (spent, in_round) = (0, 0);
         }
     }
     rounds.sort_by(f64::total_cmp);
     let quantile = |fraction: f64| rounds[((rounds.len() - 1) as f64 * fraction) as usize];
     println!(
-        "sessions={sessions} ns_per_packet={:.1} quartiles={:.1}..{:.1} best={:.1} rounds={} of {ROUND} packets",
+        "sessions={sessions} ns_per_packet={:.1} quartiles={:.1}..{:.1} best={:.1} rounds={} of {PACKETS_PER_ROUND} packets",
         quantile(0.5),
         quantile(0.25),
         quantile(0.75),
@@ -214,15 +214,15 @@ fn count(sessions: u32, packets: usize) {
     let mut lab = lab(sessions);
     // A callgrind run has few packets, so only this many flows get a packet. The table has the requested size, but
     // lookups touch only these flows.
-    let flows = sessions.min(CALLGRIND_MAX as u32 / 2);
-    let all = frames(flows, CALLGRIND_MAX);
+    let flows = sessions.min(MAX_CALLGRIND_PACKETS as u32 / 2);
+    let all = frames(flows, MAX_CALLGRIND_PACKETS);
     // Process the same packets twice, from densely packed memory: once to fill the flow cache and once to be counted.
     // All packets are copied both times, however many the second pass processes.
-    for keep in [CALLGRIND_MAX, packets] {
-        let mut memory = vec![0u8; FRAME * CALLGRIND_MAX];
-        receive(&mut memory, &all, FRAME, 0);
-        for batch in memory[..FRAME * keep].chunks_mut(FRAME * BATCH) {
-            process(&mut lab, batch, FRAME, 0);
+    for keep in [MAX_CALLGRIND_PACKETS, packets] {
+        let mut memory = vec![0u8; FRAME_BYTES * MAX_CALLGRIND_PACKETS];
+        receive(&mut memory, &all, FRAME_BYTES, 0);
+        for batch in memory[..FRAME_BYTES * keep].chunks_mut(FRAME_BYTES * BATCH) {
+            process(&mut lab, batch, FRAME_BYTES, 0);
         }
     }
     println!("sessions={sessions} flows={flows} processed={packets}");

@@ -38,7 +38,7 @@ const PORT: u16 = 53;
 const FORWARDER_CPU: usize = 1;
 const SENDER_CPU: usize = 0;
 /// Packets sent between two reads of the clock.
-const RUN: u64 = 100_000;
+const PACKETS_PER_CLOCK_READ: u64 = 100_000;
 /// The number of local IPs (LIPs), and of backends. Together they provide enough ports for a million flows that are all
 /// new at once.
 const ADDRESS_PAIRS: u8 = 16;
@@ -51,9 +51,9 @@ struct Arguments {
 
 fn arguments() -> Result<Arguments> {
     let mut parsed = Arguments { flows: vec![1_000, 100_000], rounds: 5, seconds: 2 };
-    let mut words = std::env::args().skip(1);
-    while let Some(option) = words.next() {
-        let value = words.next().with_context(|| format!("{option} needs a value"))?;
+    let mut args = std::env::args().skip(1);
+    while let Some(option) = args.next() {
+        let value = args.next().with_context(|| format!("{option} needs a value"))?;
         let bad = || format!("{option}: `{value}` is not a number");
         match option.as_str() {
             "--flows" => {
@@ -278,8 +278,8 @@ impl Bench {
             (Instant::now(), self.traffic.arrived()?, cpu::spent_ns(&forwarder));
         let (mut sent, mut lost) = (0, 0);
         while start.elapsed() < Duration::from_secs(seconds) {
-            lost += self.traffic.send(RUN)?;
-            sent += RUN;
+            lost += self.traffic.send(PACKETS_PER_CLOCK_READ)?;
+            sent += PACKETS_PER_CLOCK_READ;
         }
         let arrived = (self.traffic.arrived()? - before) as f64;
         ensure!(lost * 20 < sent, "{lost} of {sent} packets were lost");
@@ -315,7 +315,7 @@ fn main() -> Result<()> {
         println!("{flows} flows  CPU ns per packet   of kernel NAT     Mpps");
         for (at, (_, name)) in SETUPS.iter().enumerate() {
             let median_of =
-                |of: &dyn Fn(&Vec<Rate>) -> f64| median(rounds.iter().map(of).collect());
+                |metric: &dyn Fn(&Vec<Rate>) -> f64| median(rounds.iter().map(metric).collect());
             println!(
                 "{name:<12} {:>18.0} {:>15.2} {:>8.3}",
                 median_of(&|round| round[at].cpu_ns),

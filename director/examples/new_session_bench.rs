@@ -26,7 +26,7 @@ use support::{Lab, ME, START, VIP, WEB, cluster, tables_of};
 const SESSIONS: u32 = 64 * BATCH as u32;
 
 /// The size in bytes of a chunk of packet memory.
-const CHUNK: usize = 256;
+const CHUNK_BYTES: usize = 256;
 
 /// Processor time of this thread (ns).
 fn thread_ns() -> u64 {
@@ -65,7 +65,7 @@ fn round(syns: &[Vec<u8>], register: bool) -> f64 {
     let mut spent = 0;
     let mut lost = 0;
     for syns in syns.chunks(BATCH) {
-        let mut chunks: Vec<[u8; CHUNK]> = vec![[0; CHUNK]; syns.len()];
+        let mut chunks: Vec<[u8; CHUNK_BYTES]> = vec![[0; CHUNK_BYTES]; syns.len()];
         let copied = chunks.iter_mut().zip(syns);
         let mut frames: Vec<Frame<'_>> = copied
             .map(|(chunk, syn)| {

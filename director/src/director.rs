@@ -469,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn half_open_limit_defaults_to_a_quarter() {
+    fn half_open_limit_defaults_to_quarter_of_max_sessions() {
         let config = DirectorConfig::new("eth0", DirectorId(1), 1);
         assert_eq!(config.max_half_open * 4, config.max_sessions);
         let small = config.with_max_sessions(2);

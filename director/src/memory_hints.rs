@@ -16,15 +16,15 @@ pub(crate) fn prefetch<T>(value: &T) {
     let _ = value;
 }
 
-const HUGE_PAGE: usize = 2 << 20;
+const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// Requests huge pages for a large table. They cause fewer TLB misses, and the kernel frees them many times faster when
 /// the process dies. Returns false if the kernel refuses, which affects only performance.
 #[allow(unsafe_code)]
 pub(crate) fn prefer_huge_pages<T>(memory: &[T]) -> bool {
     let begin = memory.as_ptr().addr();
-    let (first, end) = (begin.next_multiple_of(HUGE_PAGE), begin + size_of_val(memory));
-    let Some(length) = end.checked_sub(first).filter(|length| *length >= HUGE_PAGE) else {
+    let (first, end) = (begin.next_multiple_of(HUGE_PAGE_BYTES), begin + size_of_val(memory));
+    let Some(length) = end.checked_sub(first).filter(|length| *length >= HUGE_PAGE_BYTES) else {
         return true; // too small to matter
     };
     let pages = memory.as_ptr().with_addr(first).cast_mut().cast();
@@ -38,8 +38,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hints_leave_memory_alone() {
-        let memory = vec![7u64; 3 * HUGE_PAGE / 8];
+    fn hints_do_not_change_memory_contents() {
+        let memory = vec![7u64; 3 * HUGE_PAGE_BYTES / 8];
         prefetch(&memory[0]);
         prefer_huge_pages(&memory);
         prefer_huge_pages::<u64>(&[]);

@@ -24,7 +24,7 @@ const WAITING: u64 = 2;
 const ANSWERED: u64 = 3;
 const REFUSED: u64 = 4;
 const UNSENT: u64 = 5;
-const KIND: u64 = 7;
+const STATE_MASK: u64 = 7;
 
 #[derive(Debug, Default)]
 struct CheckSlot {
@@ -96,7 +96,7 @@ impl ReachChecks {
 
     /// Returns the result of a check, if there is one yet.
     pub fn result(&self, check: &ReachCheck) -> Option<ReachResult> {
-        match self.slots.get(check.slot)?.state.load(Ordering::Acquire) & KIND {
+        match self.slots.get(check.slot)?.state.load(Ordering::Acquire) & STATE_MASK {
             ANSWERED => Some(ReachResult::Accepted),
             REFUSED => Some(ReachResult::Refused),
             UNSENT => Some(ReachResult::Unsent),
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_reply_acknowledging_the_syn_counts() {
+    fn reply_is_ignored_unless_it_acknowledges_the_syn() {
         let reach = ReachChecks::default();
         let check = reach.begin(vip(), BackendId(0), u32::MAX).unwrap();
         assert_eq!(reach.record_reply(check.local_port(), 5, false), Some(BackendId(0)));
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_are_bounded_and_reused() {
+    fn check_slots_are_limited_and_reused() {
         let reach = ReachChecks::default();
         let all: Vec<ReachCheck> =
             std::iter::from_fn(|| reach.begin(vip(), BackendId(1), 9)).collect();

@@ -22,7 +22,7 @@ fn remaining_s(expires_s: i64) -> i64 {
 }
 
 /// Remaining validity (s) of this director's certificate and of the CA certificate.
-pub fn own(node: &Node) -> Vec<(&'static str, i64)> {
+pub fn own_remaining_validity(node: &Node) -> Vec<(&'static str, i64)> {
     let authority = node.cluster().and_then(|cluster| authority_expiry_s(&cluster));
     let known = [("director", node.store.certificate_expiry_s()), ("authority", authority)];
     known
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn certificate_warns_in_last_thirty_days() {
+    fn certificate_expiring_within_thirty_days_causes_warning() {
         let certificate = |director: Option<&str>, days: i64| CertificateStatus {
             director: director.map(str::to_owned),
             ends_in_s: days * DAY_S,

@@ -26,7 +26,7 @@ const STALL_MS: u64 = 300;
 const PRIORITY: i32 = 2;
 
 /// If the async runtime makes no progress for this long, watchdog notifications to the service manager stop.
-const RUNTIME_SILENT_NS: u64 = 10_000_000_000;
+const RUNTIME_HEARTBEAT_TIMEOUT_NS: u64 = 10_000_000_000;
 
 /// Handle of the heartbeat thread.
 pub struct Heartbeat {
@@ -75,7 +75,7 @@ pub fn start(
                 page.heartbeat(0).store(now_ns, Ordering::Release);
             }
             let runtime_alive = now_ns.saturating_sub(runtime_heartbeat.load(Ordering::Relaxed))
-                < RUNTIME_SILENT_NS;
+                < RUNTIME_HEARTBEAT_TIMEOUT_NS;
             if let Some(every) = watchdog
                 && now_ns - watchdog_ns >= every.as_nanos() as u64
                 && runtime_alive
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn heartbeat_runs_until_ended() {
+    fn heartbeat_runs_until_stopped() {
         let (page, _fd) = SharedPage::create().unwrap();
         let heartbeat = start(Some(page), Arc::default(), |_| {}).unwrap();
         for _ in 0..3 {

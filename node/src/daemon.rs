@@ -382,17 +382,18 @@ async fn replicate_all(node: &Node, time_limit: Duration) {
         return;
     }
     let since_ms = mono_ms();
-    let latest = Instant::now() + time_limit;
-    let (mut deadline, mut fewest) = (Instant::now() + REPLICATION_STALL_TIMEOUT, u64::MAX);
+    let final_deadline = Instant::now() + time_limit;
+    let (mut deadline, mut fewest_remaining) =
+        (Instant::now() + REPLICATION_STALL_TIMEOUT, u64::MAX);
     loop {
         // Each check scans the whole table.
         let table = forwarder.sessions().clone();
         let scan = tokio::task::spawn_blocking(move || table.unreplicated_before(since_ms));
         match scan.await {
             Ok(0) => break,
-            Ok(left) if left < fewest && Instant::now() < latest => {
-                fewest = left;
-                deadline = latest.min(Instant::now() + REPLICATION_STALL_TIMEOUT);
+            Ok(left) if left < fewest_remaining && Instant::now() < final_deadline => {
+                fewest_remaining = left;
+                deadline = final_deadline.min(Instant::now() + REPLICATION_STALL_TIMEOUT);
             }
             Ok(left) if Instant::now() >= deadline => {
                 tracing::warn!(

@@ -49,8 +49,8 @@ impl FormatHold {
                 _ => {}
             },
         }
-        if let Some(folder) = self.file.parent() {
-            std::fs::File::open(folder)?.sync_all()?;
+        if let Some(directory) = self.file.parent() {
+            std::fs::File::open(directory)?.sync_all()?;
         }
         self.held.store(held, Ordering::Relaxed);
         Ok(())
@@ -122,14 +122,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hold_survives_restart() {
-        let folder = tempfile::tempdir().unwrap();
-        let hold = FormatHold::read(folder.path());
+    fn format_hold_survives_restart() {
+        let directory = tempfile::tempdir().unwrap();
+        let hold = FormatHold::read(directory.path());
         assert!(!hold.is_held());
         hold.set(false).unwrap();
         hold.set(true).unwrap();
-        assert!(hold.is_held() && FormatHold::read(folder.path()).is_held());
+        assert!(hold.is_held() && FormatHold::read(directory.path()).is_held());
         hold.set(false).unwrap();
-        assert!(!FormatHold::read(folder.path()).is_held());
+        assert!(!FormatHold::read(directory.path()).is_held());
     }
 }

@@ -16,7 +16,7 @@ pub async fn rules(spec: &NodeSpec) -> anyhow::Result<()> {
         return Ok(());
     };
     let netlink = Netlink::open()?;
-    let rules = Rules::of(spec, announce);
+    let rules = Rules::from_spec(spec, announce);
     rules.install(&netlink).await?;
     let known = saved_cluster::read(&spec.data_dir);
     let blackholes = match &known {

@@ -107,7 +107,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn change_ends_on_timeout_or_director_down() {
+    fn planned_change_ends_on_timeout_or_when_director_is_down() {
         let mut watch = Watch::default();
         let (up, down) = (with_member(false), with_member(true));
         assert!(watch.overdue(&up, 1_000).is_empty());

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lip_is_released_after_idle_period() {
+    fn lip_returns_to_pool_after_idle_period() {
         let lip = "198.51.100.1".parse().unwrap();
         let mut idle = IdleLips::default();
         assert!(!idle.record(lip, 0, 1_000));

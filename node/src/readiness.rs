@@ -12,7 +12,7 @@ const RULES_REFRESH: Duration = Duration::from_secs(1);
 /// The routing rules that this director needs, or `None` if it announces no routes.
 pub fn rules(node: &Node) -> Option<Rules> {
     let announce = node.spec.announce.as_ref()?;
-    Some(Rules::of(&node.spec, announce))
+    Some(Rules::from_spec(&node.spec, announce))
 }
 
 /// The local problems that prevent this director from announcing, if any.

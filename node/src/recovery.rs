@@ -76,10 +76,10 @@ impl Responses {
 
 /// Reports which members respond, and which command to run if the control group has lost its majority.
 pub async fn plan(node: &Arc<Node>) -> Result<RecoveryPlan, StoreError> {
-    let own = node.store.recovery_report(None).await?;
+    let own_report = node.store.recovery_report(None).await?;
     let (cluster, me) = node.cluster().zip(node.me()).ok_or(StoreError::NotMember)?;
     let Responses { standings: others, failed } = query_all(node, None).await;
-    let survey = Survey { cluster: &cluster, me, own: &own, others: &others };
+    let survey = Survey { cluster: &cluster, me, local_report: &own_report, others: &others };
     let (mut answering, mut silent) = (Vec::new(), Vec::new());
     for member in cluster.members.values() {
         let answers = failed.iter().any(|(id, _)| *id == member.id);
@@ -101,7 +101,7 @@ pub async fn plan(node: &Arc<Node>) -> Result<RecoveryPlan, StoreError> {
         );
         return Ok(RecoveryPlan { answering, silent, run_on: None, command: None, message });
     }
-    let newest = others.iter().filter(|(_, s)| s.log > own.log).max_by_key(|(_, s)| s.log);
+    let newest = others.iter().filter(|(_, s)| s.log > own_report.log).max_by_key(|(_, s)| s.log);
     let run_on = newest.map_or(me, |(id, _)| *id);
     let run_on = cluster.members.get(&run_on).map(|m| m.name.clone());
     let lost: String = silent.iter().map(|name| format!(" --lost {name}")).collect();

@@ -12,7 +12,7 @@ use holdfast_schema::cluster::ClusterState;
 use crate::node::Node;
 
 /// The minimum interval between writes of the file, because changes come in bursts.
-const PAUSE: Duration = Duration::from_millis(500);
+const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(500);
 
 fn file(data_dir: &Path) -> PathBuf {
     data_dir.join("last-cluster.json")
@@ -46,15 +46,15 @@ pub fn write(data_dir: &Path, cluster: &ClusterState) -> std::io::Result<()> {
 pub async fn run(node: Arc<Node>) {
     let mut changed = node.store.cluster();
     loop {
-        let now = changed.borrow_and_update().clone();
-        if let Some(cluster) = now {
+        let current = changed.borrow_and_update().clone();
+        if let Some(cluster) = current {
             let dir = node.spec.data_dir.clone();
             let written = tokio::task::spawn_blocking(move || write(&dir, &cluster)).await;
             if let Ok(Err(error)) = written {
                 tracing::warn!(%error, "cannot save the cluster state in the data directory");
             }
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(MIN_WRITE_INTERVAL).await;
         if changed.changed().await.is_err() {
             return;
         }

@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_mappings_see_the_same_words() {
+    fn writes_are_visible_through_both_mappings() {
         let (daemon_page, fd) = SharedPage::create().unwrap();
         let guard_page = SharedPage::open(&fd).unwrap();
         daemon_page.heartbeat(3).store(77, Ordering::Relaxed);

@@ -18,7 +18,7 @@ const REPEAT_INTERVAL: Duration = Duration::from_millis(500);
 const TICK: Duration = Duration::from_millis(100);
 
 /// Builds this director's summary.
-pub fn own(node: &Node) -> Summary {
+pub fn build(node: &Node) -> Summary {
     let announced = node.announced.lock().clone();
     let cluster = node.cluster();
     let tables = node.forwarder.get().map(|f| f.tables());
@@ -47,11 +47,11 @@ pub async fn run(node: Arc<Node>) {
     let mut ticks = 0u32;
     loop {
         tokio::time::sleep(TICK).await;
-        let now = own(&node);
+        let current = build(&node);
         ticks += 1;
-        if now != last || ticks * TICK >= REPEAT_INTERVAL {
-            broadcast(&node, &Message::Summary(Box::new(now.clone())));
-            last = now;
+        if current != last || ticks * TICK >= REPEAT_INTERVAL {
+            broadcast(&node, &Message::Summary(Box::new(current.clone())));
+            last = current;
             ticks = 0;
         }
     }

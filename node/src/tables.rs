@@ -13,10 +13,10 @@ use crate::netlink::hops::Hops;
 use crate::node::Node;
 
 /// Delay before a rebuild, because changes come in bursts.
-const SETTLE: Duration = Duration::from_millis(2);
+const REBUILD_DELAY: Duration = Duration::from_millis(2);
 
 /// Polling interval. Polling is needed because there is no notification when a leader is lost or elected.
-const REFRESH: Duration = Duration::from_millis(500);
+const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Polling interval after a start, until the first health version arrives. The director announces its VIPs as soon as
 /// its own checks have results, so those results must be in the tables by then.
@@ -93,14 +93,14 @@ pub async fn run(node: Arc<Node>) {
             }
         }
         let starting = node.health.current().version == 0 && mono_ms() < started_ms + STARTING_MS;
-        let refresh = if starting { STARTING_REFRESH } else { REFRESH };
+        let refresh = if starting { STARTING_REFRESH } else { REFRESH_INTERVAL };
         tokio::select! {
             _ = cluster_changed.changed() => {}
             _ = health_changed.changed() => {}
             _ = network.changed() => {}
             () = tokio::time::sleep(refresh) => {}
         }
-        tokio::time::sleep(SETTLE).await;
+        tokio::time::sleep(REBUILD_DELAY).await;
     }
 }
 

@@ -137,9 +137,9 @@ async fn wait_until_applied(counts: &[Arc<CountingSink>], expected: u64, max_pen
     let (mut seen, mut since) = (applied(counts), Instant::now());
     while expected.saturating_sub(seen) > max_pending {
         tokio::time::sleep(Duration::from_micros(500)).await;
-        let now = applied(counts);
-        if now != seen {
-            (seen, since) = (now, Instant::now());
+        let applied_now = applied(counts);
+        if applied_now != seen {
+            (seen, since) = (applied_now, Instant::now());
         } else if since.elapsed() > Duration::from_secs(2) {
             return expected - seen;
         }

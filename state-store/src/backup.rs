@@ -27,9 +27,9 @@ const VERSION: u16 = 1;
 const ITERATIONS: u32 = 600_000;
 /// Higher iteration counts are rejected, so that a damaged file cannot keep a director busy.
 const MAX_ITERATIONS: u32 = 10_000_000;
-const SALT: usize = 16;
-const HEADER: usize = MAGIC.len() + 2 + 4 + SALT + NONCE_LEN + 8;
-const CHECKSUM: usize = 32;
+const SALT_LEN: usize = 16;
+const HEADER_LEN: usize = MAGIC.len() + 2 + 4 + SALT_LEN + NONCE_LEN + 8;
+const CHECKSUM_LEN: usize = 32;
 
 /// The minimum passphrase length for a new backup (bytes).
 pub const MIN_PASSPHRASE_LEN: usize = 8;
@@ -90,7 +90,7 @@ fn seal_with(
     passphrase: &str,
     iterations: u32,
 ) -> Result<Vec<u8>, BackupError> {
-    let (salt, nonce): ([u8; SALT], [u8; NONCE_LEN]) = (rand::random(), rand::random());
+    let (salt, nonce): ([u8; SALT_LEN], [u8; NONCE_LEN]) = (rand::random(), rand::random());
     let mut sealed = codec::encode(record);
     let length = (sealed.len() + CHACHA20_POLY1305.tag_len()) as u64;
     let mut file = MAGIC.to_vec();
@@ -118,24 +118,24 @@ pub fn open(file: &[u8], passphrase: &str) -> Result<ControlRecord, BackupError>
         return Err(BackupError::NotABackup);
     }
     let cut = |want: usize| BackupError::Truncated { have: file.len() as u64, want: want as u64 };
-    let (header, rest) = file.split_at_checked(HEADER).ok_or(cut(HEADER))?;
+    let (header, rest) = file.split_at_checked(HEADER_LEN).ok_or(cut(HEADER_LEN))?;
     let mut fields = &header[MAGIC.len()..];
     let version = u16::from_le_bytes(take(&mut fields));
     if version > VERSION {
         return Err(BackupError::Newer(version));
     }
     let iterations = u32::from_le_bytes(take(&mut fields));
-    let (salt, nonce): ([u8; SALT], [u8; NONCE_LEN]) = (take(&mut fields), take(&mut fields));
+    let (salt, nonce): ([u8; SALT_LEN], [u8; NONCE_LEN]) = (take(&mut fields), take(&mut fields));
     let length = u64::from_le_bytes(take(&mut fields));
-    let want = length.saturating_add((HEADER + CHECKSUM) as u64);
+    let want = length.saturating_add((HEADER_LEN + CHECKSUM_LEN) as u64);
     if (file.len() as u64) < want {
         return Err(BackupError::Truncated { have: file.len() as u64, want });
     }
-    let (body, checksum) = file.split_at(file.len() - CHECKSUM);
+    let (body, checksum) = file.split_at(file.len() - CHECKSUM_LEN);
     if file.len() as u64 > want || sha256(body) != *checksum {
         return Err(BackupError::Damaged);
     }
-    let mut sealed = rest[..rest.len() - CHECKSUM].to_vec();
+    let mut sealed = rest[..rest.len() - CHECKSUM_LEN].to_vec();
     let plain = key(passphrase, &salt, iterations)?
         .open_in_place(Nonce::assume_unique_for_key(nonce), Aad::from(header), &mut sealed)
         .map_err(|_| BackupError::Passphrase)?;
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn no_damaged_byte_goes_unnoticed() {
+    fn corruption_of_any_byte_is_detected() {
         let (_, file) = sealed();
         for at in 0..file.len() {
             let mut damaged = file.clone();

@@ -21,9 +21,9 @@ use crate::pki::JoinToken;
 use crate::transport::{Connector, Receiver, Transport};
 
 /// Maximum number of messages in flight between two directors.
-const IN_FLIGHT: usize = 16_384;
+const MAX_MESSAGES_IN_FLIGHT: usize = 16_384;
 /// The interval between heartbeats.
-const HEARTBEAT: Duration = Duration::from_millis(50);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A handle to the network. Clones share the same network.
 #[derive(Clone, Default)]
@@ -173,7 +173,7 @@ impl Connector for MemoryNetwork {
 /// Sends this node's heartbeats to all reachable members.
 async fn send_heartbeats(inner: Weak<Inner>, node: Weak<Node>) {
     loop {
-        tokio::time::sleep(HEARTBEAT).await;
+        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
         let (Some(inner), Some(node)) = (inner.upgrade(), node.upgrade()) else { return };
         if node.closed.load(Ordering::Relaxed) {
             return;
@@ -308,7 +308,7 @@ impl Drop for MemoryTransport {
 }
 
 fn deliver(from: DirectorId, peer: Arc<Node>) -> mpsc::Sender<Bytes> {
-    let (queue, mut arriving) = mpsc::channel::<Bytes>(IN_FLIGHT);
+    let (queue, mut arriving) = mpsc::channel::<Bytes>(MAX_MESSAGES_IN_FLIGHT);
     let runtime = peer.runtime.clone();
     runtime.spawn(async move {
         while let Some(message) = arriving.recv().await {

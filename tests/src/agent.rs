@@ -69,8 +69,12 @@ impl Agent {
         self.daemon = Some(Background::start(&mut self.program(&["run"]))?);
         eventually("holdfast-backend has attached its programs", TIMEOUT, || {
             let status = self.status()?;
-            let held = status["held-vips"].as_array().context("the status has no held-vips")?;
-            ensure!(services.iter().all(|service| held.contains(&service["address"])), "{status}");
+            let held_vips =
+                status["held-vips"].as_array().context("the status has no held-vips")?;
+            ensure!(
+                services.iter().all(|service| held_vips.contains(&service["address"])),
+                "{status}"
+            );
             ensure!(status["programs"].as_array().is_some_and(|all| !all.is_empty()), "{status}");
             Ok(())
         })?;

@@ -18,11 +18,11 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// The time after which a datagram counts as lost and is sent again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Bytes per TCP round: several full-size segments in each direction.
-const BLOCK: usize = 64 << 10;
+const BLOCK_BYTES: usize = 64 << 10;
 /// Bytes per UDP round: small enough to fit into a tunnel.
-const DATAGRAM: usize = 1200;
+const DATAGRAM_BYTES: usize = 1200;
 /// The size of a receive buffer that fits the largest datagram.
-const MAX_DATAGRAM: usize = 1 << 16;
+const MAX_DATAGRAM_BYTES: usize = 1 << 16;
 /// The pause between two rounds. The tests check connectivity, not speed.
 const PAUSE: Duration = Duration::from_millis(5);
 
@@ -51,7 +51,7 @@ impl Echo {
             }
         });
         std::thread::spawn(move || {
-            let mut datagram = vec![0; MAX_DATAGRAM];
+            let mut datagram = vec![0; MAX_DATAGRAM_BYTES];
             while let Ok((len, client)) = socket.recv_from(&mut datagram) {
                 udp.lock().expect("the lock is poisoned").insert(canonical(client));
                 socket.send_to(&datagram[..len], client).ok();
@@ -94,9 +94,9 @@ impl Exchange {
         stream.read_exact(&mut [0])?;
         let client = stream.local_addr()?;
         Ok(Exchange::start(client, move |round_number| {
-            let block = pattern(round_number, BLOCK);
+            let block = pattern(round_number, BLOCK_BYTES);
             stream.write_all(&block)?;
-            let mut reply = vec![0; BLOCK];
+            let mut reply = vec![0; BLOCK_BYTES];
             stream.read_exact(&mut reply)?;
             if reply == block { Ok(()) } else { Err(ErrorKind::InvalidData.into()) }
         }))
@@ -105,7 +105,7 @@ impl Exchange {
     /// Starts an exchange over UDP, after waiting for the echo of a first datagram. Lost datagrams are sent again, and
     /// only replies from `to` count.
     pub fn udp(netns: &str, to: SocketAddr) -> Result<Exchange> {
-        Exchange::datagrams(netns, to, DATAGRAM)
+        Exchange::datagrams(netns, to, DATAGRAM_BYTES)
     }
 
     /// Like [`Exchange::udp`], with datagrams of `len` bytes.
@@ -167,7 +167,7 @@ fn echo_datagram(socket: &UdpSocket, round_number: u64, len: usize) -> std::io::
     let mut datagram = pattern(round_number, len);
     datagram[..8].copy_from_slice(&round_number.to_be_bytes());
     let until = Instant::now() + TIMEOUT;
-    let mut reply = vec![0; MAX_DATAGRAM];
+    let mut reply = vec![0; MAX_DATAGRAM_BYTES];
     while Instant::now() < until {
         socket.send(&datagram)?;
         // Skip duplicate replies to datagrams that were sent twice.

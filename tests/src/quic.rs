@@ -13,7 +13,7 @@ use quinn::{ClientConfig, Endpoint, ServerConfig};
 
 use crate::netns::in_netns;
 
-const NAME: &str = "holdfast.test";
+const SERVER_NAME: &str = "holdfast.test";
 
 /// How long a handshake may take.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -28,7 +28,7 @@ fn runtime() -> Result<tokio::runtime::Runtime> {
 
 /// Starts a server in a namespace and returns its certificate. The server runs until the test ends.
 pub fn serve(netns: &str, address: SocketAddr) -> Result<CertificateDer<'static>> {
-    let generated = rcgen::generate_simple_self_signed([NAME.to_owned()])?;
+    let generated = rcgen::generate_simple_self_signed([SERVER_NAME.to_owned()])?;
     let certificate = generated.cert.der().clone();
     let key = PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der());
     let config = ServerConfig::with_single_cert(vec![certificate.clone()], key.into())?;
@@ -58,7 +58,7 @@ pub fn serve(netns: &str, address: SocketAddr) -> Result<CertificateDer<'static>
 }
 
 /// The source address that this namespace uses to reach `to`, with port 0.
-fn own_address(to: SocketAddr) -> Result<SocketAddr> {
+fn source_address(to: SocketAddr) -> Result<SocketAddr> {
     let any: IpAddr = if to.is_ipv4() { [0u8; 4].into() } else { [0u8; 16].into() };
     let socket = UdpSocket::bind((any, 0))?;
     socket.connect(to)?;
@@ -88,8 +88,8 @@ impl QuicClient {
         let (count, stop_flag, netns) = (rounds.clone(), stop.clone(), netns.to_owned());
         let (ready_tx, ready) = mpsc::channel();
         let client_loop = async move {
-            let endpoint = Endpoint::client(own_address(to)?)?;
-            let connection = endpoint.connect_with(config, to, NAME)?;
+            let endpoint = Endpoint::client(source_address(to)?)?;
+            let connection = endpoint.connect_with(config, to, SERVER_NAME)?;
             let connection = tokio::time::timeout(TIMEOUT, connection).await??;
             let (mut send, mut receive) = connection.open_bi().await?;
             while !stop_flag.load(Ordering::Relaxed) {

@@ -118,8 +118,8 @@ fn add_tables(lab: &Lab) -> Result<()> {
     }
     // Derive the lab's directory from the path of the first director's socket.
     let socket = lab.text("/directors/0/admin_socket")?;
-    let folder = Path::new(&socket).ancestors().nth(2).context("the path has no parent")?;
-    let (config, control) = (folder.join("r1/bird.conf"), folder.join("r1/bird.ctl"));
+    let dir = Path::new(&socket).ancestors().nth(2).context("the path has no parent")?;
+    let (config, control) = (dir.join("r1/bird.conf"), dir.join("r1/bird.ctl"));
     fs::write(&config, fs::read_to_string(&config)? + &text)?;
     let output =
         run(Command::new("birdc").arg("-s").arg(&control).arg("configure"), TIMEOUT)?.ok()?;

@@ -88,8 +88,8 @@ pub fn run(command: &mut Command, deadline: Duration) -> Result<CommandOutput> {
         .stderr(Stdio::piped())
         .spawn()
         .with_context(|| format!("cannot start {name}"))?;
-    let stdout = drain(child.stdout.take().expect("the output is piped"));
-    let stderr = drain(child.stderr.take().expect("the output is piped"));
+    let stdout = read_in_background(child.stdout.take().expect("the output is piped"));
+    let stderr = read_in_background(child.stderr.take().expect("the output is piped"));
     let until = Instant::now() + deadline;
     let status = loop {
         if let Some(status) = child.try_wait()? {
@@ -120,7 +120,7 @@ fn terminate(child: &mut Child) {
     child.wait().ok();
 }
 
-fn drain(mut from: impl Read + Send + 'static) -> Receiver<String> {
+fn read_in_background(mut from: impl Read + Send + 'static) -> Receiver<String> {
     let (tx, rx) = channel();
     std::thread::spawn(move || {
         let mut bytes = Vec::new();
@@ -259,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_that_takes_too_long_may_clean_up() {
+    fn timed_out_command_gets_sigterm_before_kill() {
         let dir = tempfile::tempdir().unwrap();
         let (ready, cleaned) = (dir.path().join("ready"), dir.path().join("cleaned"));
         let script = format!(

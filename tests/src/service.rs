@@ -54,7 +54,7 @@ pub fn listen_with(
 }
 
 /// Returns the local address and port of the oldest connection from the namespace `netns` to this VIP and port.
-pub fn client_of(lab: &Lab, netns: &str, vip: &str, port: u16) -> Result<String> {
+pub fn client_address(lab: &Lab, netns: &str, vip: &str, port: u16) -> Result<String> {
     let mut ss = lab.command_in(netns, "ss");
     ss.args(["-Htn", "state", "established", "dst"]).arg(format!("{vip}:{port}"));
     let text = run(&mut ss, TIMEOUT)?.ok()?;

@@ -12,11 +12,11 @@ use crate::run::run;
 
 /// A snapshot of the machine's resources of the kinds that a lab could leave behind.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Traces(BTreeSet<String>);
+pub struct ResourceSnapshot(BTreeSet<String>);
 
-impl Traces {
+impl ResourceSnapshot {
     /// Takes a snapshot of the machine's current state.
-    pub fn snapshot() -> Result<Traces> {
+    pub fn snapshot() -> Result<ResourceSnapshot> {
         let mut found = BTreeSet::new();
         let mut add = |kind: &str, text: String| {
             found.extend(text.lines().map(|line| format!("{kind}: {}", line.trim())));
@@ -25,7 +25,7 @@ impl Traces {
             run(Command::new(program).args(args), Duration::from_secs(10))?.ok()
         };
         add("namespace", output("ip", &["netns", "list"])?);
-        add("link", strip_counters(&output("ip", &["-o", "link", "show"])?));
+        add("link", link_names(&output("ip", &["-o", "link", "show"])?));
         add("rule", output("ip", &["rule", "show"])?);
         add("rule6", output("ip", &["-6", "rule", "show"])?);
         add("mount", std::fs::read_to_string("/proc/self/mounts")?);
@@ -46,18 +46,18 @@ impl Traces {
             let is_holdfast = |line: &&str| line.contains("hf-") || line.contains("holdfast");
             add("file", names.lines().filter(is_holdfast).collect::<Vec<&str>>().join("\n"));
         }
-        Ok(Traces(found))
+        Ok(ResourceSnapshot(found))
     }
 
     /// Returns the entries of this snapshot that are not in `before`.
-    pub fn since(&self, before: &Traces) -> Vec<String> {
+    pub fn since(&self, before: &ResourceSnapshot) -> Vec<String> {
         self.0.difference(&before.0).cloned().collect()
     }
 }
 
 /// Reduces each line of `ip link` to the link's name. The link's state is omitted, because other work on the machine
 /// may change it.
-fn strip_counters(text: &str) -> String {
+fn link_names(text: &str) -> String {
     text.lines()
         .filter_map(|line| line.split(':').nth(1))
         .map(|name| name.trim().to_owned() + "\n")
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_found_at_any_depth() {
+    fn recursive_listing_includes_nested_files() {
         let dir = tempfile::tempdir().unwrap();
         let deep = dir.path().join("body/0/1");
         std::fs::create_dir_all(&deep).unwrap();

@@ -26,8 +26,14 @@ pub fn get(mut curl: Command, url: &str, parameters: &[&str]) -> Result<String> 
 /// Starts nginx with `listen` as the arguments of its `listen` directive. The server serves the directory `www` and
 /// writes only inside the lab's directory. `extra_directives` holds further directives for the server block. There are
 /// two log formats: `direct` logs the peer's address, and `proxied` logs the address from the PROXY header.
-pub fn nginx(lab: &Lab, netns: &str, www: &Path, listen: &str, limits: &str) -> Result<Background> {
-    nginx_with_command(lab, lab.command_in(netns, "nginx"), www, listen, limits)
+pub fn nginx(
+    lab: &Lab,
+    netns: &str,
+    www: &Path,
+    listen: &str,
+    extra_directives: &str,
+) -> Result<Background> {
+    nginx_with_command(lab, lab.command_in(netns, "nginx"), www, listen, extra_directives)
 }
 
 /// Like [`nginx`], but started with the given command.
@@ -36,17 +42,17 @@ pub fn nginx_with_command(
     mut command: Command,
     www: &Path,
     listen: &str,
-    limits: &str,
+    extra_directives: &str,
 ) -> Result<Background> {
     let work_dir = tempfile::Builder::new().prefix("nginx-").tempdir_in(lab.dir())?.keep();
     let config = work_dir.join("nginx.conf");
-    fs::write(&config, configuration(&work_dir, www, listen, limits))?;
+    fs::write(&config, configuration(&work_dir, www, listen, extra_directives))?;
     // Without -e, nginx writes its first errors to /var/log.
     command.arg("-e").arg(work_dir.join("error.log")).arg("-c").arg(&config);
     Background::start(&mut command)
 }
 
-fn configuration(work_dir: &Path, www: &Path, listen: &str, limits: &str) -> String {
+fn configuration(work_dir: &Path, www: &Path, listen: &str, extra_directives: &str) -> String {
     let (www, work_dir) = (www.display(), work_dir.display());
     // Debian's nginx keeps its temporary directories in /var/lib by default, so override each of them.
     let temp: String = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
@@ -59,7 +65,7 @@ fn configuration(work_dir: &Path, www: &Path, listen: &str, limits: &str) -> Str
          http {{ access_log off; {temp}\n\
          log_format direct '$remote_addr $remote_port $uri';\n\
          log_format proxied '$proxy_protocol_addr $proxy_protocol_port $uri';\n\
-         server {{ listen {listen}; root {www}; {limits} }} }}\n"
+         server {{ listen {listen}; root {www}; {extra_directives} }} }}\n"
     )
 }
 
@@ -68,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_written_outside_of_its_folder() {
+    fn nginx_writes_only_to_its_work_directory() {
         let text = configuration(Path::new("/tmp/here"), Path::new("/tmp/www"), "10.0.0.1:80", "");
         for word in ["pid", "lock_file", "error_log"] {
             assert!(text.contains(&format!("{word} /tmp/here/")), "{word}: {text}");

@@ -92,12 +92,12 @@ impl LossReport {
     /// Formats the losses and their budgets as a table.
     pub fn table(&self) -> String {
         let line = |(key, item): (&(Cause, Loss), &LossTotals)| {
-            let (name, most) =
+            let (name, max_losses) =
                 (format!("{:?} {:?}", key.0, key.1), Budget::limit(key.0, key.1, self.seeds));
             let LossTotals { losses, seeds, worst_seed: (max_per_seed, seed) } = item;
             let status = if self.exceeds(*key, item) { "OVER BUDGET" } else { "permitted" };
             format!(
-                "{name:>22}  {losses} ({status}: limit {most}; in {seeds} seeds, {max_per_seed} in seed {seed})"
+                "{name:>22}  {losses} ({status}: limit {max_losses}; in {seeds} seeds, {max_per_seed} in seed {seed})"
             )
         };
         self.items.iter().map(line).collect::<Vec<_>>().join("\n")
@@ -119,10 +119,10 @@ mod tests {
     fn budget_is_twice_the_measured_rate() {
         for Budget { cause, loss, losses, max_per_seed } in BUDGETS {
             for seeds in [1, 300, 10_000] {
-                let most = 2 * losses * seeds / 10_000 + 2 * max_per_seed;
+                let max_losses = 2 * losses * seeds / 10_000 + 2 * max_per_seed;
                 let is_within = |losses| report(seeds, losses, (*cause, *loss)).is_within_budget();
                 assert!(
-                    is_within(most) && !is_within(most + 1),
+                    is_within(max_losses) && !is_within(max_losses + 1),
                     "{cause:?} {loss:?} in {seeds} seeds"
                 );
             }

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn same_seed_same_numbers() {
+    fn same_seed_gives_same_numbers() {
         let numbers = |seed, name| {
             let mut rng = Rng::new(seed, name);
             (0..20).map(|_| rng.draw()).collect::<Vec<_>>()
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_stay_in_their_bounds_and_reach_them() {
+    fn drawn_numbers_cover_exactly_the_given_range() {
         let mut rng = Rng::new(1, "bounds");
         let drawn: Vec<u64> = (0..500).map(|_| rng.between(3, 6)).collect();
         for number in 3..=6 {

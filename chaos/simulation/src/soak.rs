@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn violation_nondeterminism_or_exceeded_budget_fails_tally() {
+    fn soak_fails_on_violation_nondeterminism_or_exceeded_budget() {
         let tally = |rule, nondeterministic: &[u64]| {
             let mut tally =
                 Tally { nondeterministic: nondeterministic.to_vec(), ..Tally::default() };

@@ -11,20 +11,20 @@ const LABEL_ROWS: usize = 3;
 
 /// Returns each fault's label row, and whether the full label fits. If it does not, only the fault's number is shown.
 pub fn label_rows(faults: &[Fault], x: &Linear) -> Vec<(usize, bool)> {
-    let mut taken = [f64::MIN; LABEL_ROWS];
+    let mut row_ends = [f64::MIN; LABEL_ROWS];
     let mut rows = Vec::new();
     for (index, fault) in faults.iter().enumerate() {
         let from = x.at(fault.begin_ms as f64);
-        let place = |text: &str, taken: &mut [f64; LABEL_ROWS]| {
+        let place = |text: &str, row_ends: &mut [f64; LABEL_ROWS]| {
             let (from, until) = label_extent(from, text);
-            let row = taken.iter().position(|t| *t < from)?;
-            taken[row] = until + 14.0;
+            let row = row_ends.iter().position(|t| *t < from)?;
+            row_ends[row] = until + 14.0;
             Some(row)
         };
         let long = fault_name(index, fault);
-        rows.push(match place(&long, &mut taken) {
+        rows.push(match place(&long, &mut row_ends) {
             Some(row) => (row, true),
-            None => (place(&(index + 1).to_string(), &mut taken).unwrap_or(0), false),
+            None => (place(&(index + 1).to_string(), &mut row_ends).unwrap_or(0), false),
         });
     }
     rows
@@ -44,16 +44,17 @@ pub fn fault_name(index: usize, fault: &Fault) -> String {
 
 /// Assigns each planned change the first free row. Concurrent changes get separate rows, and a short change reserves
 /// room for its label beside it.
-pub fn rows_of(planned: &[Span<String>], x: &Linear) -> Vec<usize> {
-    let mut taken: Vec<f64> = Vec::new();
+pub fn planned_change_rows(planned: &[Span<String>], x: &Linear) -> Vec<usize> {
+    let mut row_ends: Vec<f64> = Vec::new();
     let mut rows = Vec::new();
     for change in planned {
         let (from, until) = (x.at(change.from as f64), x.at(change.until as f64));
-        let row = taken.iter().position(|t| *t <= from).unwrap_or(taken.len()).min(MAX_ROWS - 1);
-        if row == taken.len() {
-            taken.push(0.0);
+        let row =
+            row_ends.iter().position(|t| *t <= from).unwrap_or(row_ends.len()).min(MAX_ROWS - 1);
+        if row == row_ends.len() {
+            row_ends.push(0.0);
         }
-        taken[row] = until + text_width(&change.value) + 8.0;
+        row_ends[row] = until + text_width(&change.value) + 8.0;
         rows.push(row);
     }
     rows
@@ -87,7 +88,7 @@ mod tests {
         let x = Linear::new((0.0, 100_000.0), (LEFT, RIGHT));
         let span = |from, until| Span { from, until, value: "drain d1".to_owned() };
         assert_eq!(
-            rows_of(&[span(0, 9_000), span(1_000, 2_000), span(60_000, 61_000)], &x),
+            planned_change_rows(&[span(0, 9_000), span(1_000, 2_000), span(60_000, 61_000)], &x),
             [0, 1, 0]
         );
     }

@@ -54,7 +54,7 @@ pub fn render(report: &Report) -> String {
             index + 1,
             step.name.name(),
             escape(&step.director),
-            escape(&sum(step)),
+            escape(&summarize_losses(step)),
         )
         .ok();
         let name = step.name.name();
@@ -115,9 +115,9 @@ fn split_error(lost: &LostConnection) -> (&str, &str) {
 }
 
 /// Summarizes a step's losses by cause, for example `7 lost; 5 reset, 2 silence; 1 not opened`.
-fn sum(step: &StepReport) -> String {
+fn summarize_losses(step: &StepReport) -> String {
     let unopened: u64 = step.ages.iter().map(|a| a.unconnected).sum();
-    let parts = [sum_of_opened(step), format!("{} not opened", number(unopened))];
+    let parts = [summarize_established_losses(step), format!("{} not opened", number(unopened))];
     let present = [step.ages.iter().any(|a| a.lost > 0), unopened > 0];
     let parts =
         parts.into_iter().zip(present).filter(|(_, present)| *present).map(|(text, _)| text);
@@ -125,7 +125,7 @@ fn sum(step: &StepReport) -> String {
 }
 
 /// Summarizes the losses of established connections by cause.
-fn sum_of_opened(step: &StepReport) -> String {
+fn summarize_established_losses(step: &StepReport) -> String {
     let mut counts: BTreeMap<LossCause, u64> = BTreeMap::new();
     let opened = || step.lost.iter().filter(|l| l.cause != LossCause::NotOpened);
     for lost in opened() {
@@ -136,11 +136,11 @@ fn sum_of_opened(step: &StepReport) -> String {
     let parts: Vec<String> = parts.collect();
     let all: u64 = step.ages.iter().map(|a| a.lost).sum();
     let listed = opened().count() as u64;
-    let of = match all > listed {
+    let listed_prefix = match all > listed {
         true => format!("of the {} listed: ", number(listed)),
         false => String::new(),
     };
-    format!("{} lost; {of}{}", number(all.max(listed)), parts.join(", "))
+    format!("{} lost; {listed_prefix}{}", number(all.max(listed)), parts.join(", "))
 }
 
 /// The report's name for a cause of loss.
@@ -150,7 +150,7 @@ fn cause_name(cause: LossCause) -> String {
 }
 
 fn group(html: &mut String, fault: &str, key: &LossGroup, lost: &[&LostConnection]) {
-    let (class, name, words) = match key.classification {
+    let (class, name, label) = match key.classification {
         LossClass::NotPermitted => ("bad", "held", "not permitted"),
         LossClass::TooMany => ("bad", "too-many", "more than permitted"),
         LossClass::WithinShare => ("some", "within", "within the permitted share"),
@@ -165,7 +165,7 @@ fn group(html: &mut String, fault: &str, key: &LossGroup, lost: &[&LostConnectio
     write!(
         html,
         "<details class=\"fate\" data-fault=\"{fault}\" data-how=\"{cause}\" data-standing=\"{name}\"{open}><summary><b>{}</b> \
-         <b>{cause}</b> {} · <b class=\"{class}\">{words}</b> <span class=\"note\">{}</span></summary>\
+         <b>{cause}</b> {} · <b class=\"{class}\">{label}</b> <span class=\"note\">{}</span></summary>\
          <div class=\"wide high\"><table class=\"lost\"><thead><tr><th>age<th class=\"n\">ms old<th>kind\
          <th>client &gt; VIP<th>backend<th class=\"n\">at, ms<th class=\"n\">last byte, ms\
          <th class=\"n\">exchanges<th>director<th></thead><tbody>",
@@ -179,7 +179,9 @@ fn group(html: &mut String, fault: &str, key: &LossGroup, lost: &[&LostConnectio
 }
 
 fn row(html: &mut String, lost: &LostConnection) {
-    let text = |of: &Option<String>| of.as_deref().map_or_else(|| "?".to_owned(), escape);
+    let text = |render_step: &Option<String>| {
+        render_step.as_deref().map_or_else(|| "?".to_owned(), escape)
+    };
     let client = lost.client.map_or_else(|| "?".to_owned(), |c| c.to_string());
     let last = lost.last_byte_ms.map_or_else(|| "never".to_owned(), |ms| ms.to_string());
     let director = match (&lost.director_before, &lost.director_after) {
@@ -251,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn losses_are_grouped_by_cause_failures_first() {
+    fn groups_that_fail_the_run_are_listed_first() {
         let young = |cause, error, permitted| lost(Age::Young, cause, error, permitted);
         let all = [
             young(LossCause::Silence, "no data was received in time", true),
@@ -271,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn excess_over_share_is_not_attributed_individually() {
+    fn partly_permitted_group_is_classified_as_too_many() {
         let two = [(); 2]
             .map(|()| lost(Age::Young, LossCause::Silence, "no data was received in time", false));
         let classification = |excess| groups(step(Age::Young, excess, &two))[0].0.clone();
@@ -281,13 +283,13 @@ mod tests {
     #[test]
     fn all_losses_are_listed() {
         let many = vec![lost(Age::Young, LossCause::Reset, "reading: reset", true); 2_000];
-        let of = |step| render(&Report { steps: vec![step], ..Report::default() });
-        let html = of(step(Age::Young, 0, &many));
+        let render_step = |step| render(&Report { steps: vec![step], ..Report::default() });
+        let html = render_step(step(Age::Young, 0, &many));
         assert_eq!(html.matches("<tr><td>young").count(), 2_000);
         assert!(html.contains("2,000 lost; 2,000 reset") && !html.contains("more that"), "{html}");
         let mut older = step(Age::Young, 0, &many[..200]);
         older.ages[0].lost = 2_000;
-        let html = of(older);
+        let html = render_step(older);
         assert!(html.contains("2,000 lost; of the 200 listed: 200 reset"), "{html}");
         assert!(html.contains("and 1,800 more that this report does not list"), "{html}");
     }

@@ -32,7 +32,7 @@ pub fn head(report: &MatrixReport) -> Head {
         ),
     };
     Head {
-        kicker: format!(
+        subtitle: format!(
             "Holdfast fault matrix · seeds {}{began} · {}",
             seeds.join(", "),
             duration(report.took_ms)
@@ -51,7 +51,7 @@ pub fn body(report: &MatrixReport) -> String {
             "Connections that had to survive. Taken over: another director had to continue them.";
         html += &section("By forwarding mode", note, &modes);
     }
-    html += &queries::of_steps(report.runs.iter().flat_map(|run| &run.steps));
+    html += &queries::render(report.runs.iter().flat_map(|run| &run.steps));
     let hint = match report.runs.iter().any(|run| repro_command(run).is_some()) {
         true => " The command below each reason reruns only that lab.",
         false => "",
@@ -60,15 +60,16 @@ pub fn body(report: &MatrixReport) -> String {
     html += &section("Labs", &note, &labs(report));
     let commit = report.runs.first().map_or("", |r| r.environment.commit.as_str());
     html += &section("Reproduction", "", &run::repro_html(commit, &report.command));
-    for (index, one) in report.runs.iter().enumerate() {
-        let open = if one.verdict == Verdict::Pass && report.runs.len() > 1 { "" } else { " open" };
+    for (index, lab_report) in report.runs.iter().enumerate() {
+        let open =
+            if lab_report.verdict == Verdict::Pass && report.runs.len() > 1 { "" } else { " open" };
         writeln!(
             html,
             "<details class=\"run\" id=\"run-{index}\"{open}><summary>{} {}</summary>{}{}</details>",
-            verdict(one),
-            escape(&title(one)),
-            run::body(one),
-            run::environment(one),
+            verdict(lab_report),
+            escape(&title(lab_report)),
+            run::body(lab_report),
+            run::environment(lab_report),
         )
         .ok();
     }
@@ -94,17 +95,17 @@ fn labs(report: &MatrixReport) -> String {
         "<table class=\"whole\"><thead><tr><th>lab<th class=\"n\">faults<th class=\"n\">took<th>verdict\
          <th>reason</thead><tbody>",
     );
-    for (index, one) in report.runs.iter().enumerate() {
+    for (index, lab_report) in report.runs.iter().enumerate() {
         write!(
             html,
             "<tr><td class=\"name\"><a href=\"#run-{index}\">{}</a><td class=\"n\">{}<td class=\"n\">{}<td>{}\
              <td>{}{}</tr>",
-            escape(&title(one)),
-            number(one.steps.len() as u64),
-            duration(one.took_ms),
-            verdict(one),
-            escape(&one.reason),
-            repro_command(one).map(|c| format!("<br><code>{}</code>", escape(c))).unwrap_or_default()
+            escape(&title(lab_report)),
+            number(lab_report.steps.len() as u64),
+            duration(lab_report.took_ms),
+            verdict(lab_report),
+            escape(&lab_report.reason),
+            repro_command(lab_report).map(|c| format!("<br><code>{}</code>", escape(c))).unwrap_or_default()
         )
         .ok();
     }

@@ -59,7 +59,7 @@ pub fn render_matrix(report: &MatrixReport) -> String {
 /// The header of a page.
 struct Head {
     /// The line that identifies the run.
-    kicker: String,
+    subtitle: String,
     /// A one-sentence summary of the result.
     headline: String,
     /// The reason of the verdict.
@@ -68,7 +68,7 @@ struct Head {
 
 fn page(verdict: Verdict, head: &Head, body: &str) -> String {
     let word = verdict_label(verdict);
-    let Head { kicker, headline, reason } = head;
+    let Head { subtitle, headline, reason } = head;
     format!(
         "<!DOCTYPE html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">\
          <meta name=\"viewport\" content=\"width=device-width,initial-scale=1\">\
@@ -79,7 +79,7 @@ fn page(verdict: Verdict, head: &Head, body: &str) -> String {
          <h1><span class=\"verdict {class}\">{word}</span> {headline}</h1>\
          <p class=\"reason\">{reason}</p></header>\n{body}</main>\
          <script>{script}</script></body></html>\n",
-        kicker = escape(kicker),
+        kicker = escape(subtitle),
         headline = escape(headline),
         reason = escape(reason),
         class = word.to_lowercase(),

@@ -99,9 +99,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_curve_goes_from_the_first_connection_to_the_last() {
+    fn curve_spans_all_percentiles() {
         let (x, y) = (TailScale::new((0.0, 340.0)), LogMillis::new(1_000, (100.0, 0.0)));
-        let all = Distribution::of((0..90).map(|_| 0).chain((0..10).map(|_| 1_100)));
+        let all = Distribution::from_values((0..90).map(|_| 0).chain((0..10).map(|_| 1_100)));
         let points = curve(&all, &x, &y);
         let rounded: Vec<(i64, i64)> =
             points.iter().map(|(x, y)| (x.round() as i64, y.round() as i64)).collect();

@@ -14,7 +14,7 @@ const NOTE: &str = "Each query is a new UDP flow and is sent once. <b>In outage<
     queries of each run; <b class=\"bad\">red</b> means that a run exceeded it. Partitions have no limit.";
 
 /// The queries of these steps, summed by fault; empty if none were sent.
-pub fn of_steps<'a>(steps: impl IntoIterator<Item = &'a StepReport>) -> String {
+pub fn render<'a>(steps: impl IntoIterator<Item = &'a StepReport>) -> String {
     let faults = by_fault(steps);
     if faults.is_empty() {
         return String::new();

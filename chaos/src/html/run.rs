@@ -29,7 +29,7 @@ pub fn head(report: &Report) -> Head {
     let mut totals = LossTotals::default();
     report.steps.iter().for_each(|step| totals.add(step.name, &step.ages));
     Head {
-        kicker: format!(
+        subtitle: format!(
             "Holdfast chaos run · seed {} · commit {} · {} · {}",
             report.seed,
             e.commit,
@@ -90,9 +90,9 @@ pub fn summarize_losses(totals: &LossTotals, verdict: Verdict, faults: u64) -> S
 pub fn body(report: &Report) -> String {
     let mut html = String::new();
     if !report.steps.is_empty() {
-        html += &section("Results by fault", AGES_NOTE, &tables::survivors(report));
+        html += &section("Results by fault", AGES_NOTE, &tables::results_by_step(report));
     }
-    html += &queries::of_steps(&report.steps);
+    html += &queries::render(&report.steps);
     html += &section(
         "Lost connections",
         "Lost connections, including those that could not be opened, are grouped by what the client observed and by \
@@ -181,19 +181,22 @@ mod tests {
     use crate::scenario::steps::StepName;
 
     #[test]
-    fn the_headline_does_not_contradict_the_verdict() {
-        let of = |verdict, lost, within| {
+    fn headline_agrees_with_verdict() {
+        let headline_for = |verdict, lost, within| {
             let totals = LossTotals::for_test(3_178, 890, lost, within);
             summarize_losses(&totals, verdict, 6)
         };
         let all =
             "6 faults: all 3,178 connections that had to survive did (counted once per fault)";
-        assert_eq!(of(Verdict::Pass, 0, 0), format!("{all}; 890 of them changed director."));
+        assert_eq!(
+            headline_for(Verdict::Pass, 0, 0),
+            format!("{all}; 890 of them changed director.")
+        );
         let lost = "6 faults: 7 of 3,178 connections that had to survive were lost (counted once per fault).";
-        assert_eq!(of(Verdict::Fail, 7, 1), lost);
-        assert!(of(Verdict::Fail, 0, 0).contains(". But the run failed"));
-        assert!(of(Verdict::Unknown, 0, 0).contains(". But the run is inconclusive"));
-        let within = of(Verdict::Pass, 0, 1);
+        assert_eq!(headline_for(Verdict::Fail, 7, 1), lost);
+        assert!(headline_for(Verdict::Fail, 0, 0).contains(". But the run failed"));
+        assert!(headline_for(Verdict::Unknown, 0, 0).contains(". But the run is inconclusive"));
+        let within = headline_for(Verdict::Pass, 0, 1);
         assert!(
             within.contains("3,177 of 3,178") && within.contains("within the permitted share"),
             "{within}"
@@ -210,8 +213,8 @@ mod tests {
         let report =
             Report { verdict: Verdict::Pass, reason, steps: vec![step], ..Report::default() };
         let head = head(&report);
-        let words = "1,664 more were lost, which is permitted: 1,664 in kill-all.";
-        assert!(head.headline.ends_with(words), "{}", head.headline);
+        let expected = "1,664 more were lost, which is permitted: 1,664 in kill-all.";
+        assert!(head.headline.ends_with(expected), "{}", head.headline);
         assert_eq!(head.reason, report.reason, "the stored reason is shown unchanged");
     }
 }

@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_leaves_the_plot() {
+    fn out_of_range_values_are_clamped() {
         let x = Linear::new((10.0, 20.0), (100.0, 200.0));
         assert_eq!([5.0, 10.0, 15.0, 99.0].map(|v| x.at(v)), [100.0, 100.0, 150.0, 200.0]);
         assert_eq!(Linear::new((1.0, 1.0), (0.0, 9.0)).at(1.0), 0.0);
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn ticks_are_round() {
+    fn ticks_fall_on_round_values() {
         let x = Linear::new((0.0, 187.0), (0.0, 1.0));
         assert_eq!(x.ticks(9.0), [0.0, 50.0, 100.0, 150.0]);
         assert_eq!(x.ticks(10.0), (0..=9).map(|i| f64::from(i) * 20.0).collect::<Vec<_>>());

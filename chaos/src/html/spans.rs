@@ -91,17 +91,17 @@ pub struct Tables {
 
 /// The tables of each director over time. `None` means unknown.
 pub fn tables(histories: &[DirectorHistory], end: u64) -> Vec<Vec<Span<Option<Tables>>>> {
-    let of = |status: &DirectorStatus| {
+    let extract = |status: &DirectorStatus| {
         Some((status.revision?, status.health_version?, status.table_hash?))
     };
     let mut hashes: BTreeMap<(u64, u64), BTreeSet<u64>> = BTreeMap::new();
     let all =
         histories.iter().flat_map(|history| &history.changes).filter_map(|c| c.status.as_ref());
-    for (revision, health_version, hash) in all.filter_map(of) {
+    for (revision, health_version, hash) in all.filter_map(extract) {
         hashes.entry((revision, health_version)).or_default().insert(hash);
     }
     let tables = |_: u64, status: Option<&DirectorStatus>| {
-        let (revision, health_version, hash) = of(status?)?;
+        let (revision, health_version, hash) = extract(status?)?;
         let differs = hashes.get(&(revision, health_version)).is_some_and(|all| all.len() > 1);
         Some(Tables { revision, health_version, hash, differs })
     };
@@ -120,11 +120,11 @@ pub fn leaders(histories: &[DirectorHistory], end: u64) -> Vec<Span<Leader>> {
 }
 
 /// How many session groups each director reported leading, in the order of `histories`.
-pub fn led(histories: &[DirectorHistory], end: u64) -> Vec<Span<Vec<u32>>> {
+pub fn groups_led(histories: &[DirectorHistory], end: u64) -> Vec<Span<Vec<u32>>> {
     combined_spans(histories, end, |status| {
-        let mut led = vec![0; histories.len()];
-        status.for_each(|(index, s)| led[index] = s.shards_led);
-        led
+        let mut groups_led = vec![0; histories.len()];
+        status.for_each(|(index, s)| groups_led[index] = s.shards_led);
+        groups_led
     })
 }
 
@@ -169,14 +169,18 @@ pub fn planned(histories: &[DirectorHistory], end: u64) -> Vec<Span<String>> {
 fn director_spans<T: PartialEq>(
     history: &DirectorHistory,
     end: u64,
-    of: impl Fn(u64, Option<&DirectorStatus>) -> T,
+    extract: impl Fn(u64, Option<&DirectorStatus>) -> T,
 ) -> Vec<Span<T>> {
     let mut spans: Vec<Span<T>> = Vec::new();
     for (index, change) in history.changes.iter().enumerate() {
         let until = history.changes.get(index + 1).map_or(end, |next| next.at_ms).min(end);
         push(
             &mut spans,
-            Span { from: change.at_ms, until, value: of(change.at_ms, change.status.as_ref()) },
+            Span {
+                from: change.at_ms,
+                until,
+                value: extract(change.at_ms, change.status.as_ref()),
+            },
         );
     }
     spans
@@ -186,7 +190,7 @@ fn director_spans<T: PartialEq>(
 fn combined_spans<T: PartialEq>(
     histories: &[DirectorHistory],
     end: u64,
-    of: impl Fn(&mut dyn Iterator<Item = (usize, &DirectorStatus)>) -> T,
+    extract: impl Fn(&mut dyn Iterator<Item = (usize, &DirectorStatus)>) -> T,
 ) -> Vec<Span<T>> {
     let times: BTreeSet<u64> = histories.iter().flat_map(|l| &l.changes).map(|c| c.at_ms).collect();
     let times: Vec<u64> = times.into_iter().collect();
@@ -199,7 +203,7 @@ fn combined_spans<T: PartialEq>(
         let status = histories.iter().zip(&at).enumerate().filter_map(|(history, (l, at))| {
             Some((history, l.changes[..*at].last()?.status.as_ref()?))
         });
-        let value = of(&mut { status });
+        let value = extract(&mut { status });
         let until = times.get(index + 1).copied().unwrap_or(end).min(end);
         push(&mut spans, Span { from: *now, until, value });
     }
@@ -249,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_director_that_does_not_answer_is_silent() {
+    fn director_without_status_is_unresponsive() {
         let changes = [(0, None), (20, sample("d1", 1, 7)), (40, None), (60, sample("d1", 1, 7))];
         let history = history("d1", &changes);
         let actual: Vec<_> = plain(&state_spans(&history, 100))
@@ -283,24 +287,24 @@ mod tests {
         assert_eq!(leaders, expected);
         assert_eq!(elections(&histories, 100), [70, 90]);
         assert_eq!(plain(&planned(&histories, 100)), [(70, 90, "drain d1".to_owned())]);
-        let led = plain(&led(&histories, 100));
-        assert_eq!(led, [(0, 10, vec![2, 0]), (10, 50, vec![2, 2]), (50, 100, vec![0, 2])]);
+        let groups_led = plain(&groups_led(&histories, 100));
+        assert_eq!(groups_led, [(0, 10, vec![2, 0]), (10, 50, vec![2, 2]), (50, 100, vec![0, 2])]);
     }
 
     #[test]
     fn differing_tables_of_one_revision_are_flagged() {
         let same =
             [history("d1", &[(0, sample("d1", 1, 7))]), history("d2", &[(10, sample("d1", 1, 7))])];
-        let of = |histories: &[DirectorHistory]| -> Vec<Vec<bool>> {
+        let extract = |histories: &[DirectorHistory]| -> Vec<Vec<bool>> {
             let tables = tables(histories, 100);
             let actual = |spans: &Vec<Span<Option<Tables>>>| {
                 spans.iter().filter_map(|s| s.value.as_ref()).map(|t| t.differs).collect()
             };
             tables.iter().map(actual).collect()
         };
-        assert_eq!(of(&same), [[false], [false]]);
+        assert_eq!(extract(&same), [[false], [false]]);
         let differing = [same[0].clone(), history("d2", &[(10, sample("d1", 1, 8))])];
-        assert_eq!(of(&differing), [[true], [true]]);
+        assert_eq!(extract(&differing), [[true], [true]]);
     }
 
     #[test]

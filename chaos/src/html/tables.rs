@@ -14,7 +14,7 @@ use crate::scenario::report::{
 use crate::scenario::steps::StepName;
 
 /// The results of each step by connection age, and by cohort in a collapsible table.
-pub fn survivors(report: &Report) -> String {
+pub fn results_by_step(report: &Report) -> String {
     let mut ages = String::from(AGES_HEAD);
     for (index, step) in report.steps.iter().enumerate() {
         let first = |rows| fault(index, step, rows);
@@ -42,46 +42,51 @@ pub fn survivors(report: &Report) -> String {
 /// Renders each fault's totals over all runs.
 pub fn faults(report: &MatrixReport) -> String {
     let mut html = String::from(AGES_HEAD);
-    for of in &report.faults {
-        let happened = match of.happened == of.runs {
-            true => format!("took effect in {} of {} runs", of.happened, of.runs),
+    for fault_report in &report.faults {
+        let happened = match fault_report.happened == fault_report.runs {
+            true => {
+                format!("took effect in {} of {} runs", fault_report.happened, fault_report.runs)
+            }
             false => {
-                format!("<b class=\"doubt\">took effect in {} of {} runs</b>", of.happened, of.runs)
+                format!(
+                    "<b class=\"doubt\">took effect in {} of {} runs</b>",
+                    fault_report.happened, fault_report.runs
+                )
             }
         };
         let first = |rows: usize| {
             format!(
                 "<th scope=\"rowgroup\" rowspan=\"{rows}\"><b>{}</b><br><span class=\"note\">{}; \
                  {happened}</span></th>",
-                of.name.name(),
-                escape(&of.description)
+                fault_report.name.name(),
+                escape(&fault_report.description)
             )
         };
-        age_rows(&mut html, of.name, &of.ages, &first);
+        age_rows(&mut html, fault_report.name, &fault_report.ages, &first);
     }
     html + "</table></div>"
 }
 
 /// Every fault by forwarding mode. Empty if all connections used full NAT.
 pub fn modes(report: &MatrixReport) -> String {
-    let with_modes: Vec<_> = report.faults.iter().filter(|of| !of.modes.is_empty()).collect();
+    let with_modes: Vec<_> = report.faults.iter().filter(|entry| !entry.modes.is_empty()).collect();
     let Some(first) = with_modes.first() else { return String::new() };
     let mut html = String::from("<div class=\"wide\"><table class=\"whole\"><thead><tr><th>fault");
-    for of in &first.modes {
-        let name = escape(&of.mode);
+    for entry in &first.modes {
+        let name = escape(&entry.mode);
         write!(html, "<th class=\"n\">{name}<th class=\"n\">taken<br>over<th class=\"n\">lost")
             .ok();
     }
     html.push_str("</thead><tbody>");
     for fault in with_modes {
         write!(html, "<tr><td class=\"name\">{}", fault.name.name()).ok();
-        for of in &fault.modes {
-            let (eligible, taken_over) = (number(of.eligible), number(of.taken_over));
-            let class = if of.lost > 0 { "n bad" } else { "n" };
+        for entry in &fault.modes {
+            let (eligible, taken_over) = (number(entry.eligible), number(entry.taken_over));
+            let class = if entry.lost > 0 { "n bad" } else { "n" };
             write!(
                 html,
                 "<td class=\"n\">{eligible}<td class=\"n\">{taken_over}<td class=\"{class}\">{}",
-                number(of.lost)
+                number(entry.lost)
             )
             .ok();
         }
@@ -97,8 +102,13 @@ const AGES_HEAD: &str = "<div class=\"wide\"><table class=\"whole survivors\"><t
     <th class=\"n\">not<br>opened</thead>";
 
 /// Writes a fault's rows, one for each age group that has connections.
-fn age_rows(html: &mut String, of: StepName, ages: &[AgeReport], first: &dyn Fn(usize) -> String) {
-    let fault = of.name();
+fn age_rows(
+    html: &mut String,
+    step: StepName,
+    ages: &[AgeReport],
+    first: &dyn Fn(usize) -> String,
+) {
+    let fault = step.name();
     let nonempty: Vec<&AgeReport> =
         ages.iter().filter(|a| a.eligible + a.unconnected > 0).collect();
     html.push_str("<tbody>");
@@ -109,8 +119,8 @@ fn age_rows(html: &mut String, of: StepName, ages: &[AgeReport], first: &dyn Fn(
         // The rule's text is shown, in a row of its own, only if connections were lost.
         let rows = nonempty.len() + nonempty.iter().filter(|a| a.lost > 0).count();
         let first = if index == 0 { first(rows) } else { String::new() };
-        let allowed = rule(of, age.age);
-        let (row_class, lost) = match (allowed, excess(of, age)) {
+        let allowed = rule(step, age.age);
+        let (row_class, lost) = match (allowed, excess(step, age)) {
             (LossRule::Unavoidable(_), 0) => ("shown", "n"),
             (LossRule::Unavoidable(_), _) => ("shown", "n bad"),
             (_, 0) => ("judged", "n some"),
@@ -138,15 +148,15 @@ fn age_rows(html: &mut String, of: StepName, ages: &[AgeReport], first: &dyn Fn(
             number(age.reset),
             if age.wrong_backend > 0 { "n bad" } else { "n" },
             number(age.wrong_backend),
-            bound(age.eligible, age.lost),
-            bound(age.moved, age.moved_lost),
+            format_loss_rate(age.eligible, age.lost),
+            format_loss_rate(age.moved, age.moved_lost),
             if age.refused > 0 { "n bad" } else { "n" },
             number(age.unconnected),
         )
         .ok();
         if age.lost > 0 {
-            let words = escape(&age.rule);
-            write!(html, "<tr><td colspan=\"11\" class=\"rule note\">{words}</tr>").ok();
+            let rule_text = escape(&age.rule);
+            write!(html, "<tr><td colspan=\"11\" class=\"rule note\">{rule_text}</tr>").ok();
         }
     }
     html.push_str("</tbody>");
@@ -185,29 +195,29 @@ fn fault(index: usize, step: &StepReport, rows: usize) -> String {
     html + "</th>"
 }
 
-fn kind_row(html: &mut String, fault: &str, of: &CohortReport, first: &str) {
-    let lost = of.eligible.saturating_sub(of.survived);
+fn kind_row(html: &mut String, fault: &str, cohort: &CohortReport, first: &str) {
+    let lost = cohort.eligible.saturating_sub(cohort.survived);
     let class = |n: u64| if n > 0 { "n bad" } else { "n" };
-    let name = escape(&of.name);
+    let name = escape(&cohort.name);
     write!(
         html,
         "<tr data-fault=\"{fault}\" data-cohort=\"{name}\">{first}<td>{name}<td class=\"n\">{}\
          <td class=\"n\">{}<td class=\"{}\">{}<td class=\"{}\">{}<td class=\"{}\">{}<td class=\"n\">{}</tr>",
-        number(of.eligible),
-        number(of.survived),
+        number(cohort.eligible),
+        number(cohort.survived),
         class(lost),
         number(lost),
-        class(of.moved_backend),
-        number(of.moved_backend),
-        class(of.corrupt),
-        number(of.corrupt),
-        bound(of.eligible, lost),
+        class(cohort.moved_backend),
+        number(cohort.moved_backend),
+        class(cohort.corrupt),
+        number(cohort.corrupt),
+        format_loss_rate(cohort.eligible, lost),
     )
     .ok();
 }
 
 /// The loss rate: the upper bound 3/n (rule of three) if none of `n` was lost, otherwise the measured share.
-fn bound(n: u64, lost: u64) -> String {
+fn format_loss_rate(n: u64, lost: u64) -> String {
     match (n, lost) {
         (0, _) => "–".to_owned(),
         (_, 0) => format!("&lt; {}", percent((3.0 / n as f64).min(1.0))),
@@ -221,15 +231,15 @@ pub fn stalls(all: &StallPhases, step: &StepStalls) -> String {
         "<table class=\"small\"><thead><tr><th>phase<th class=\"n\">count<th class=\"n\">p50\
          <th class=\"n\">p99<th class=\"n\">longest</thead><tbody>",
     );
-    for ((class, name), of) in PHASES.iter().zip(phases(all, step)) {
-        let some = |ms| if of.count > 0 { duration(ms) } else { "–".to_owned() };
-        let [p50, p99] = [0.5, 0.99].map(|share| some(of.quantile(share)));
+    for ((class, name), entry) in PHASES.iter().zip(phases(all, step)) {
+        let some = |ms| if entry.count > 0 { duration(ms) } else { "–".to_owned() };
+        let [p50, p99] = [0.5, 0.99].map(|share| some(entry.quantile(share)));
         write!(
             html,
             "<tr data-phase=\"{class}\"><td><i class=\"key {class}\"></i>{name}<td class=\"n\">{}\
              <td class=\"n\">{p50}<td class=\"n\">{p99}<td class=\"n\">{}</tr>",
-            number(of.count),
-            some(of.max_ms)
+            number(entry.count),
+            some(entry.max_ms)
         )
         .ok();
     }
@@ -273,15 +283,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bound_is_rule_of_three_or_loss_rate() {
-        assert_eq!(bound(400, 0), "&lt; 0.75 %");
-        assert_eq!(bound(2, 0), "&lt; 100 %");
-        assert_eq!(bound(400, 2), "0.5 % lost");
-        assert_eq!(bound(0, 0), "–");
+    fn loss_rate_is_upper_bound_if_nothing_was_lost() {
+        assert_eq!(format_loss_rate(400, 0), "&lt; 0.75 %");
+        assert_eq!(format_loss_rate(2, 0), "&lt; 100 %");
+        assert_eq!(format_loss_rate(400, 2), "0.5 % lost");
+        assert_eq!(format_loss_rate(0, 0), "–");
     }
 
     #[test]
-    fn unawaited_route_changes_are_reported() {
+    fn route_change_count_is_shown_if_no_move_time_exists() {
         let render = |routes_moved_ms, routes_changed| {
             let step = StepReport { routes_moved_ms, routes_changed, ..StepReport::test_crash() };
             fault(0, &step, 1)

@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_that_is_escaped_can_become_markup() {
+    fn escaped_text_contains_no_markup() {
         let bad = "</script><b a=\"x\" c='y'>&amp;\u{1}";
         let safe = escape(bad);
         assert!(!safe.contains(['<', '>', '"', '\'']), "{safe}");
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_readable() {
+    fn counts_shares_and_durations_are_formatted() {
         assert_eq!([0, 999, 1_000, 1_234_567].map(number), ["0", "999", "1,000", "1,234,567"]);
         let shares = [0.0, 0.0075, 0.003, 0.000_012_3, 0.5, 1.0];
         let expected = ["0 %", "0.75 %", "0.3 %", "0.0012 %", "50 %", "100 %"];

@@ -14,7 +14,7 @@ use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 
 use super::modes;
-use super::plan::{Plan, Site, VIPS};
+use super::plan::{Machine, Plan, VIPS};
 use super::spawn::{Priority, spawn};
 use crate::command::{DEFAULT_TIMEOUT, in_netns, run};
 use crate::scenario::wait::until;
@@ -60,34 +60,34 @@ pub async fn start(plan: &Plan) -> Result<()> {
     let mut bytes = vec![0; BULK_SIZE];
     SmallRng::seed_from_u64(u64::from(plan.owner.0)).fill_bytes(&mut bytes);
     std::fs::write(&file, &bytes)?;
-    for site in plan.backends() {
-        start_lab_servers(plan, site).await?;
-        start_nginx(plan, site, &www.display().to_string()).await?;
+    for machine in plan.backends() {
+        start_lab_servers(plan, machine).await?;
+        start_nginx(plan, machine, &www.display().to_string()).await?;
     }
-    for site in plan.backends() {
+    for machine in plan.backends() {
         for port in [ECHO_PORT, NGINX_PORT] {
-            wait_until_listening(plan, site, port).await?;
+            wait_until_listening(plan, machine, port).await?;
         }
     }
     Ok(())
 }
 
 /// Starts the test services on an additional backend, and waits until they listen.
-pub async fn serve(plan: &Plan, site: Site) -> Result<()> {
-    start_lab_servers(plan, site).await?;
-    wait_until_listening(plan, site, ECHO_PORT).await
+pub async fn serve(plan: &Plan, machine: Machine) -> Result<()> {
+    start_lab_servers(plan, machine).await?;
+    wait_until_listening(plan, machine, ECHO_PORT).await
 }
 
-async fn start_lab_servers(plan: &Plan, site: Site) -> Result<()> {
+async fn start_lab_servers(plan: &Plan, machine: Machine) -> Result<()> {
     let exe = std::env::current_exe()
         .context("cannot determine the path of this program")?
         .display()
         .to_string();
-    let (name, netns) = (site.name(), plan.netns(site));
-    let mut addresses: Vec<IpAddr> = vec![site.addr().into(), site.addr6().into()];
+    let (name, netns) = (machine.name(), plan.netns(machine));
+    let mut addresses: Vec<IpAddr> = vec![machine.addr().into(), machine.addr6().into()];
     // A backend that joins later serves only full NAT.
-    if plan.modes && plan.backends().any(|b| b == site) {
-        addresses.extend(modes::addresses(site));
+    if plan.modes && plan.backends().any(|b| b == machine) {
+        addresses.extend(modes::addresses(machine));
     }
     let addresses: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
     let log = plan.file(&name, "backend.log");
@@ -96,8 +96,8 @@ async fn start_lab_servers(plan: &Plan, site: Site) -> Result<()> {
     spawn(&netns, &argv, Priority::Normal, &log, &[]).await.map(|_| ())
 }
 
-async fn start_nginx(plan: &Plan, site: Site, www: &str) -> Result<()> {
-    let (name, addr, addr6) = (site.name(), site.addr(), site.addr6());
+async fn start_nginx(plan: &Plan, machine: Machine, www: &str) -> Result<()> {
+    let (name, addr, addr6) = (machine.name(), machine.addr(), machine.addr6());
     let dir = plan.dir().join(&name).join("nginx");
     std::fs::create_dir_all(&dir)?;
     let here = dir.display();
@@ -119,13 +119,13 @@ async fn start_nginx(plan: &Plan, site: Site, www: &str) -> Result<()> {
     let error_log = format!("{here}/error.log");
     let argv = ["nginx", "-e", &error_log, "-c", &config.display().to_string()];
     let log = plan.file(&name, "nginx.out");
-    spawn(&plan.netns(site), &argv, Priority::Normal, &log, &[]).await?;
+    spawn(&plan.netns(machine), &argv, Priority::Normal, &log, &[]).await?;
     Ok(())
 }
 
-async fn wait_until_listening(plan: &Plan, site: Site, port: u16) -> Result<()> {
-    let netns = plan.netns(site);
-    until(&format!("{} listens on port {port}", site.name()), DEFAULT_TIMEOUT, async || {
+async fn wait_until_listening(plan: &Plan, machine: Machine, port: u16) -> Result<()> {
+    let netns = plan.netns(machine);
+    until(&format!("{} listens on port {port}", machine.name()), DEFAULT_TIMEOUT, async || {
         let filter = format!("sport = :{port}");
         let output = run(&in_netns(&netns, &["ss", "-Hltn", &filter])).await?;
         ensure!(
@@ -156,7 +156,8 @@ pub fn cluster_file(plan: &Plan) -> String {
             let at = SocketAddr::new(*vip, port);
             text += &listener(plan, &format!("{name}{suffix}"), name, at, protocol);
         }
-        let address = |site| SocketAddr::new(plan.families.backend_address(site), backend_port);
+        let address =
+            |machine| SocketAddr::new(plan.families.backend_address(machine), backend_port);
         text += &group(plan, name, protocol, address);
     }
     for service in modes::services().filter(|_| plan.modes) {
@@ -165,7 +166,7 @@ pub fn cluster_file(plan: &Plan) -> String {
         text += &listener(plan, name, name, at, protocol);
         text += service.variant.keys;
         text.push('\n');
-        text += &group(plan, name, protocol, |site| service.backend(site));
+        text += &group(plan, name, protocol, |machine| service.backend(machine));
     }
     text
 }
@@ -180,15 +181,20 @@ fn listener(plan: &Plan, name: &str, group: &str, at: SocketAddr, protocol: &str
     )
 }
 
-fn group(plan: &Plan, name: &str, protocol: &str, address: impl Fn(Site) -> SocketAddr) -> String {
+fn group(
+    plan: &Plan,
+    name: &str,
+    protocol: &str,
+    address: impl Fn(Machine) -> SocketAddr,
+) -> String {
     // UDP has no handshake to check; the same process serves TCP on another port.
     let port = if protocol == "udp" { format!("port = {ECHO_PORT}, ") } else { String::new() };
     let mut text = format!(
         "\n[[group]]\nname = \"{name}\"\n\
          health = {{ type = \"tcp\", {port}interval = \"1s\", timeout = \"900ms\", rise = 1, fall = 5 }}\n"
     );
-    for site in plan.backends() {
-        let (backend, address) = (site.name(), address(site));
+    for machine in plan.backends() {
+        let (backend, address) = (machine.name(), address(machine));
         write!(text, "\n[[group.backend]]\nname = \"{backend}\"\naddress = \"{address}\"\n").ok();
     }
     text

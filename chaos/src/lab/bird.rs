@@ -9,13 +9,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 
 use super::dnat_return;
-use super::plan::{DATA_INTERFACE, DIRECTOR_AS, Plan, ROUTER_AS, Site};
+use super::plan::{DATA_INTERFACE, DIRECTOR_AS, Machine, Plan, ROUTER_AS};
 use super::spawn::{Priority, spawn};
 use crate::command::run;
 use crate::scenario::wait::until;
 
-const DIRECTOR: &str = include_str!("../../../deploy/bird/director.conf");
-const ROUTER: &str = include_str!("../../../deploy/bird/router.conf");
+const DIRECTOR_TEMPLATE: &str = include_str!("../../../deploy/bird/director.conf");
+const ROUTER_TEMPLATE: &str = include_str!("../../../deploy/bird/router.conf");
 const BFD_INTERVAL: &str = "100 ms";
 
 /// Starts the router's BIRD with a BGP session for each director in the plan.
@@ -35,15 +35,15 @@ pub async fn reconfigure_router(plan: &Plan) -> Result<()> {
 }
 
 /// Starts a director's BIRD.
-pub async fn start_director(plan: &Plan, site: Site) -> Result<()> {
-    let name = site.name();
+pub async fn start_director(plan: &Plan, machine: Machine) -> Result<()> {
+    let name = machine.name();
     let text = fill(
-        DIRECTOR,
+        DIRECTOR_TEMPLATE,
         &[
-            ("ROUTER_ID", site.addr().to_string()),
+            ("ROUTER_ID", machine.addr().to_string()),
             ("INTERFACE", DATA_INTERFACE.to_owned()),
-            ("ADDRESS", site.addr().to_string()),
-            ("ROUTER", site.gateway().to_string()),
+            ("ADDRESS", machine.addr().to_string()),
+            ("ROUTER", machine.gateway().to_string()),
             ("AS", DIRECTOR_AS.to_string()),
             ("ROUTER_AS", ROUTER_AS.to_string()),
             ("BFD_INTERVAL", BFD_INTERVAL.to_owned()),
@@ -52,14 +52,14 @@ pub async fn start_director(plan: &Plan, site: Site) -> Result<()> {
     )?;
     std::fs::create_dir_all(plan.dir().join(&name))?;
     std::fs::write(plan.file(&name, "bird.conf"), text)?;
-    start(plan, &name, &plan.netns(site)).await
+    start(plan, &name, &plan.netns(machine)).await
 }
 
 /// Runs a `birdc` command against a machine's BIRD.
-pub async fn birdc(plan: &Plan, machine: &str, words: &[&str]) -> Result<String> {
+pub async fn birdc(plan: &Plan, machine: &str, args: &[&str]) -> Result<String> {
     let socket = plan.file(machine, "bird.ctl").display().to_string();
     let mut argv = vec!["birdc", "-s", &socket];
-    argv.extend(words);
+    argv.extend(args);
     run(&argv).await
 }
 
@@ -77,7 +77,7 @@ fn write_router(plan: &Plan) -> Result<()> {
         })
         .collect();
     let text = fill(
-        ROUTER,
+        ROUTER_TEMPLATE,
         &[
             ("ROUTER_ID", "10.70.0.1".to_owned()),
             ("AS", ROUTER_AS.to_string()),
@@ -88,8 +88,8 @@ fn write_router(plan: &Plan) -> Result<()> {
         ],
     )?;
     std::fs::create_dir_all(plan.dir().join("r1"))?;
-    let answers = std::fs::read_to_string(dnat_return::config_file(plan)).unwrap_or_default();
-    std::fs::write(plan.file("r1", "bird.conf"), text + &answers)?;
+    let reply_routes = std::fs::read_to_string(dnat_return::config_file(plan)).unwrap_or_default();
+    std::fs::write(plan.file("r1", "bird.conf"), text + &reply_routes)?;
     Ok(())
 }
 
@@ -112,14 +112,14 @@ async fn start(plan: &Plan, machine: &str, netns: &str) -> Result<()> {
 }
 
 /// Substitutes the template's `@WORDS@`. A placeholder without a value is an error.
-fn fill(template: &str, words: &[(&str, String)]) -> Result<String> {
+fn fill(template: &str, args: &[(&str, String)]) -> Result<String> {
     // Drop the comments, which mention the placeholders and would be substituted too. The lab does not need them.
     let mut text: String = template
         .lines()
         .filter(|line| !line.trim_start().starts_with('#'))
         .flat_map(|line| [line, "\n"])
         .collect();
-    for (word, value) in words {
+    for (word, value) in args {
         text = text.replace(&format!("@{word}@"), value);
     }
     if let Some(line) = text.lines().find(|line| line.contains('@')) {
@@ -134,8 +134,8 @@ mod tests {
 
     #[test]
     fn unfilled_placeholder_is_an_error() {
-        let words = [("A", "1".to_owned())];
-        assert_eq!(fill("# @B@ is explained here\nx @A@;\n", &words).unwrap(), "x 1;\n");
-        assert!(fill("x @A@ @B@;", &words).unwrap_err().to_string().contains("@B@"));
+        let args = [("A", "1".to_owned())];
+        assert_eq!(fill("# @B@ is explained here\nx @A@;\n", &args).unwrap(), "x 1;\n");
+        assert!(fill("x @A@ @B@;", &args).unwrap_err().to_string().contains("@B@"));
     }
 }

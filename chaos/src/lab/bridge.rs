@@ -8,7 +8,7 @@
 
 use anyhow::{Context, Result};
 
-use super::plan::{Kind, Plan, Site};
+use super::plan::{Machine, MachineKind, Plan};
 use crate::command::{ip_batch, run, run_in};
 
 /// Prefix lengths (IPv4, IPv6) of the shared subnet, which contains the addresses of all machines.
@@ -35,8 +35,8 @@ pub async fn create(plan: &Plan) -> Result<()> {
 }
 
 /// Attaches two links to the bridge: the machine's existing link, and a new link to the router for that machine.
-pub async fn connect(plan: &Plan, site: Site) -> Result<()> {
-    let (name, router, mtu) = (site.name(), plan.router(), plan.mtu);
+pub async fn connect(plan: &Plan, machine: Machine) -> Result<()> {
+    let (name, router, mtu) = (machine.name(), plan.router(), plan.mtu);
     let commands = format!(
         "link add name r-{name} type veth peer name {name} netns {router}\n\
          link set r-{name} master {BRIDGE} mtu {mtu} up\nlink set {name} master {BRIDGE} mtu {mtu} up\n"
@@ -46,13 +46,17 @@ pub async fn connect(plan: &Plan, site: Site) -> Result<()> {
 
 /// Routes that keep traffic between clients and backends on the router, where `dnat` replies are diverted to the
 /// directors.
-pub fn routes(site: Site) -> String {
-    let [four, six] = match site.kind {
-        Kind::Director => return String::new(),
-        Kind::Client => Kind::Backend.prefixes(),
-        Kind::Backend => Kind::Client.prefixes(),
+pub fn routes(machine: Machine) -> String {
+    let [four, six] = match machine.kind {
+        MachineKind::Director => return String::new(),
+        MachineKind::Client => MachineKind::Backend.prefixes(),
+        MachineKind::Backend => MachineKind::Client.prefixes(),
     };
-    format!("route add {four} via {}\nroute add {six} via {}\n", site.gateway(), site.gateway6())
+    format!(
+        "route add {four} via {}\nroute add {six} via {}\n",
+        machine.gateway(),
+        machine.gateway6()
+    )
 }
 
 #[cfg(test)]
@@ -67,10 +71,13 @@ mod tests {
     fn all_machines_are_in_one_subnet() {
         let four = Prefix::containing(director(1).addr().into(), PREFIX_LENGTHS.0);
         let six = Prefix::containing(director(1).addr6().into(), PREFIX_LENGTHS.1);
-        for site in [director(16), client(32), backend(32)] {
-            let [own_four, own_six] = site.kind.prefixes();
-            assert!(own_four.contains(site.addr().into()) && own_six.contains(site.addr6().into()));
-            assert!(four.contains(site.addr().into()) && six.contains(site.addr6().into()));
+        for machine in [director(16), client(32), backend(32)] {
+            let [own_four, own_six] = machine.kind.prefixes();
+            assert!(
+                own_four.contains(machine.addr().into())
+                    && own_six.contains(machine.addr6().into())
+            );
+            assert!(four.contains(machine.addr().into()) && six.contains(machine.addr6().into()));
         }
         let [lan_four, lan_six] = lan::addresses(backend(1));
         assert!(four.contains(lan_four) && six.contains(lan_six));

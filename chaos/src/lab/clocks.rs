@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 
-use super::plan::{Plan, Site};
+use super::plan::{Machine, Plan};
 use crate::command::run;
 
 const SOURCE: &str = include_str!("clock_shift.c");
@@ -31,8 +31,8 @@ fn library(plan: &Plan) -> PathBuf {
 }
 
 /// Sets the offset of a director's wall clock from the machine's.
-pub fn set(plan: &Plan, site: Site, seconds: i64) -> Result<()> {
-    let file = plan.file(&site.name(), "clock");
+pub fn set(plan: &Plan, machine: Machine, seconds: i64) -> Result<()> {
+    let file = plan.file(&machine.name(), "clock");
     std::fs::create_dir_all(file.parent().context("the clock file has no directory")?)?;
     // Write in place, because a process that reads a mapped file while it is truncated receives a signal.
     std::fs::OpenOptions::new()
@@ -45,11 +45,11 @@ pub fn set(plan: &Plan, site: Site, seconds: i64) -> Result<()> {
 }
 
 /// The environment variables that give a daemon its own clock.
-pub fn environment(plan: &Plan, site: Site) -> Vec<(&'static str, String)> {
+pub fn environment(plan: &Plan, machine: Machine) -> Vec<(&'static str, String)> {
     if !plan.clocks {
         return Vec::new();
     }
-    let file = plan.file(&site.name(), "clock");
+    let file = plan.file(&machine.name(), "clock");
     vec![
         ("LD_PRELOAD", library(plan).display().to_string()),
         ("HOLDFAST_LAB_CLOCK", file.display().to_string()),
@@ -71,7 +71,7 @@ mod tests {
     use crate::command::command;
 
     #[tokio::test]
-    async fn a_process_sees_the_clock_that_was_set_for_it() {
+    async fn preloaded_library_shifts_wall_clock() {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name).display().to_string();
         std::fs::write(path("shift.c"), SOURCE).unwrap();
@@ -84,8 +84,8 @@ mod tests {
             date.env("LD_PRELOAD", path("shift.so")).env("HOLDFAST_LAB_CLOCK", path("clock"));
             let printed = date.output().await.unwrap().stdout;
             let printed: i64 = String::from_utf8(printed).unwrap().trim().parse().unwrap();
-            let off = printed - unix_ms() / 1000;
-            assert!((off - shift).abs() < 20, "{off}");
+            let offset = printed - unix_ms() / 1000;
+            assert!((offset - shift).abs() < 20, "{offset}");
         }
     }
 }

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail, ensure};
 use holdfast_schema::admin::Status;
 use serde_json::Value;
 
-use super::plan::{BACKENDS_PORT, DATA_INTERFACE, METRICS_PORT, PEER_PORT, Plan, Site};
+use super::plan::{BACKENDS_PORT, DATA_INTERFACE, METRICS_PORT, Machine, PEER_PORT, Plan};
 use super::spawn::{Priority, alive, spawn};
 use super::{backends, clocks, describe, dnat_return, fd_store};
 use crate::admin;
@@ -41,10 +41,10 @@ pub async fn form(plan: &Plan, progress: &dyn Fn(&str)) -> Result<()> {
     let file = plan.dir().join("cluster.toml");
     std::fs::write(&file, backends::cluster_file(plan))?;
     holdfast(plan, first, &["apply", "-f", &file.display().to_string()]).await?;
-    for site in directors {
-        progress(&format!("{} joins", site.name()));
-        let token = token(plan, first, site).await?;
-        start(plan, site, Some(&token)).await?;
+    for machine in directors {
+        progress(&format!("{} joins", machine.name()));
+        let token = token(plan, first, machine).await?;
+        start(plan, machine, Some(&token)).await?;
     }
     progress("the cluster settles");
     wait_until_settled(plan, SETTLE_TIMEOUT).await?;
@@ -55,8 +55,8 @@ pub async fn form(plan: &Plan, progress: &dyn Fn(&str)) -> Result<()> {
 }
 
 /// Registers a new director and returns its join token.
-pub async fn token(plan: &Plan, at: Site, newcomer: Site) -> Result<String> {
-    let output = holdfast(plan, at, &["node", "add", &newcomer.name()]).await?;
+pub async fn token(plan: &Plan, at: Machine, new_director: Machine) -> Result<String> {
+    let output = holdfast(plan, at, &["node", "add", &new_director.name()]).await?;
     let answer: Value = serde_json::from_str(&output)
         .with_context(|| format!("`holdfast node add` did not answer with JSON: {output}"))?;
     let token = answer["token"].as_str();
@@ -64,28 +64,29 @@ pub async fn token(plan: &Plan, at: Site, newcomer: Site) -> Result<String> {
 }
 
 /// Installs the kernel's rules and starts a director's daemon; waits until it answers.
-pub async fn start(plan: &Plan, site: Site, token: Option<&str>) -> Result<u32> {
-    let (name, netns) = (site.name(), plan.netns(site));
+pub async fn start(plan: &Plan, machine: Machine, token: Option<&str>) -> Result<u32> {
+    let (name, netns) = (machine.name(), plan.netns(machine));
     std::fs::create_dir_all(plan.dir().join(&name))?;
     let config = plan.file(&name, "node.toml");
-    std::fs::write(&config, node_file(plan, site))?;
-    let (daemon, config) = (plan.daemon(site).display().to_string(), config.display().to_string());
+    std::fs::write(&config, node_file(plan, machine))?;
+    let (daemon, config) =
+        (plan.daemon(machine).display().to_string(), config.display().to_string());
     run_in(&netns, &[&daemon, "--config", &config, "--install-rules"]).await?;
-    let socket = plan.admin_socket(site);
+    let socket = plan.admin_socket(machine);
     // Remove any socket left by a killed daemon, so that it is not mistaken for the new daemon's socket.
     std::fs::remove_file(&socket).ok();
     let log = plan.file(&name, "holdfastd.log");
-    let clock = clocks::environment(plan, site);
+    let clock = clocks::environment(plan, machine);
     let mut env = vec![("RUST_BACKTRACE", "1")];
     env.extend(clock.iter().map(|(name, value)| (*name, value.as_str())));
     if let Some(token) = token {
         env.push((TOKEN_VARIABLE, token));
     }
-    let notify = plan.notify_socket(site);
+    let notify = plan.notify_socket(machine);
     fd_store::listen(&notify)?;
-    let (words, fd_env) = fd_store::restore_command(&notify);
+    let (args, fd_env) = fd_store::restore_command(&notify);
     env.extend(fd_env.iter().map(|(name, value)| (name.as_str(), value.as_str())));
-    let mut argv: Vec<&str> = words.iter().map(String::as_str).collect();
+    let mut argv: Vec<&str> = args.iter().map(String::as_str).collect();
     argv.extend([daemon.as_str(), "--config", &config]);
     let pid = spawn(&netns, &argv, Priority::Normal, &log, &env).await?;
     let ready = until("the daemon responds", DEFAULT_TIMEOUT, async || {
@@ -102,30 +103,30 @@ pub async fn start(plan: &Plan, site: Site, token: Option<&str>) -> Result<u32> 
 }
 
 /// Runs `holdfast` against a director and returns its JSON output. Fails if the command fails.
-pub async fn holdfast(plan: &Plan, at: Site, words: &[&str]) -> Result<String> {
-    holdfast_within(plan, at, words, Duration::from_secs(60)).await
+pub async fn holdfast(plan: &Plan, at: Machine, args: &[&str]) -> Result<String> {
+    holdfast_within(plan, at, args, Duration::from_secs(60)).await
 }
 
 /// [`holdfast`] with a deadline.
 pub async fn holdfast_within(
     plan: &Plan,
-    at: Site,
-    words: &[&str],
+    at: Machine,
+    args: &[&str],
     deadline: Duration,
 ) -> Result<String> {
     let program = plan.binary("holdfast").display().to_string();
     let socket = plan.admin_socket(at).display().to_string();
     let mut argv = vec![program.as_str(), "--socket", &socket, "--output", "json"];
-    argv.extend(words);
+    argv.extend(args);
     run_within(&argv, None, deadline).await
 }
 
 /// Waits until every director reports that the cluster has settled.
 pub async fn wait_until_settled(plan: &Plan, deadline: Duration) -> Result<()> {
     until_every("the cluster settles", deadline, Duration::from_millis(200), async || {
-        for site in plan.directors() {
-            let name = site.name();
-            let status = admin::status(&plan.admin_socket(site))
+        for machine in plan.directors() {
+            let name = machine.name();
+            let status = admin::status(&plan.admin_socket(machine))
                 .await
                 .with_context(|| format!("querying {name}"))?;
             check_settled(&status, plan.directors.len())
@@ -147,9 +148,9 @@ fn check_settled(status: &Status, directors: usize) -> Result<()> {
 }
 
 /// The PID of a director's daemon. Fails if the daemon is not running.
-pub async fn daemon_pid(plan: &Plan, site: Site) -> Result<u32> {
-    let pids = describe::pids(plan, site).await?;
-    pids.daemon.with_context(|| format!("no holdfastd runs on {}", site.name()))
+pub async fn daemon_pid(plan: &Plan, machine: Machine) -> Result<u32> {
+    let pids = describe::pids(plan, machine).await?;
+    pids.daemon.with_context(|| format!("no holdfastd runs on {}", machine.name()))
 }
 
 fn logs_hint(plan: &Plan) -> String {
@@ -162,8 +163,8 @@ fn last_lines(log: &std::path::Path, count: usize) -> String {
     lines[lines.len().saturating_sub(count)..].join("\n")
 }
 
-fn node_file(plan: &Plan, site: Site) -> String {
-    let (name, addr) = (site.name(), site.addr());
+fn node_file(plan: &Plan, machine: Machine) -> String {
+    let (name, addr) = (machine.name(), machine.addr());
     let path = |file: &str| plan.file(&name, file).display().to_string();
     // Older releases do not support these keys.
     let mut newer_keys = String::new();
@@ -234,8 +235,8 @@ mod tests {
         let text = backends::cluster_file(&plan);
         let cluster = holdfast_schema::config::parse_cluster(&text, "cluster.toml").unwrap();
         for listener in &cluster.listeners {
-            let way = modes::MODE_VARIANTS.iter().find(|way| way.vip == listener.vip);
-            let mode = way.map_or(ForwardingMode::FullNat, |way| way.mode);
+            let variant = modes::MODE_VARIANTS.iter().find(|variant| variant.vip == listener.vip);
+            let mode = variant.map_or(ForwardingMode::FullNat, |variant| variant.mode);
             assert_eq!(listener.mode, mode, "{}", listener.name);
             assert!(plan.vips().contains(&listener.vip), "{}", listener.name);
         }

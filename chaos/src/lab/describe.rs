@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
 use super::families::SPARE_VIPS6;
-use super::plan::{METRICS_PORT, Plan, SPARE_VIPS, Site};
+use super::plan::{METRICS_PORT, Machine, Plan, SPARE_VIPS};
 use super::spawn::processes;
 use super::{lan, prometheus};
 
@@ -30,13 +30,13 @@ pub struct Description {
     #[serde(default)]
     pub spare_vips6: Vec<String>,
     /// The clients.
-    pub clients: Vec<Machine>,
+    pub clients: Vec<MachineDescription>,
     /// The routers.
-    pub routers: Vec<Machine>,
+    pub routers: Vec<MachineDescription>,
     /// The backends.
-    pub backends: Vec<BackendMachine>,
+    pub backends: Vec<BackendDescription>,
     /// The directors.
-    pub directors: Vec<DirectorMachine>,
+    pub directors: Vec<DirectorDescription>,
     /// The URL of the Prometheus consoles, if the lab has a Prometheus.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consoles: Option<String>,
@@ -44,7 +44,7 @@ pub struct Description {
 
 /// A client or router, which is described only by its name and namespace.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Machine {
+pub struct MachineDescription {
     /// The machine's name.
     pub name: String,
     /// The machine's network namespace.
@@ -53,7 +53,7 @@ pub struct Machine {
 
 /// A backend.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct BackendMachine {
+pub struct BackendDescription {
     /// The machine's name.
     pub name: String,
     /// The machine's network namespace.
@@ -70,7 +70,7 @@ pub struct BackendMachine {
 
 /// A director.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct DirectorMachine {
+pub struct DirectorDescription {
     /// The machine's name.
     pub id: String,
     /// The machine's network namespace.
@@ -100,15 +100,15 @@ pub struct Pids {
 }
 
 /// Looks up the current PIDs of a director's processes.
-pub async fn pids(plan: &Plan, site: Site) -> Result<Pids> {
-    let processes = processes(&plan.netns(site)).await?;
+pub async fn pids(plan: &Plan, machine: Machine) -> Result<Pids> {
+    let processes = processes(&plan.netns(machine)).await?;
     let find = |name: &str| processes.iter().find(|p| p.name == name).map(|p| p.pid);
     Ok(Pids { daemon: find("holdfastd"), guard: find("holdfast-guard"), bird: find("bird") })
 }
 
 /// The URL of a director's metrics.
-pub fn metrics_url(site: Site) -> String {
-    format!("http://{}:{METRICS_PORT}/metrics", site.addr())
+pub fn metrics_url(machine: Machine) -> String {
+    format!("http://{}:{METRICS_PORT}/metrics", machine.addr())
 }
 
 /// Describes a lab as it is now.
@@ -116,15 +116,15 @@ pub async fn describe(plan: &Plan) -> Result<Description> {
     let texts = |vips: &[IpAddr]| vips.iter().map(ToString::to_string).collect();
     let (vips6, vips): (Vec<_>, Vec<_>) = plan.vips().into_iter().partition(IpAddr::is_ipv6);
     let mut directors = Vec::new();
-    for site in plan.directors() {
-        directors.push(DirectorMachine {
-            id: site.name(),
-            netns: plan.netns(site),
-            addr: site.addr().to_string(),
-            addr6: site.addr6().to_string(),
-            admin_socket: plan.admin_socket(site).display().to_string(),
-            metrics: metrics_url(site),
-            pids: pids(plan, site).await?,
+    for machine in plan.directors() {
+        directors.push(DirectorDescription {
+            id: machine.name(),
+            netns: plan.netns(machine),
+            addr: machine.addr().to_string(),
+            addr6: machine.addr6().to_string(),
+            admin_socket: plan.admin_socket(machine).display().to_string(),
+            metrics: metrics_url(machine),
+            pids: pids(plan, machine).await?,
         });
     }
     Ok(Description {
@@ -133,11 +133,14 @@ pub async fn describe(plan: &Plan) -> Result<Description> {
         spare_vips: texts(&SPARE_VIPS.map(IpAddr::V4)),
         vips6: texts(&vips6),
         spare_vips6: texts(&SPARE_VIPS6.map(IpAddr::V6)),
-        clients: plan.clients().map(|c| Machine { name: c.name(), netns: plan.netns(c) }).collect(),
-        routers: vec![Machine { name: "r1".into(), netns: plan.router() }],
+        clients: plan
+            .clients()
+            .map(|c| MachineDescription { name: c.name(), netns: plan.netns(c) })
+            .collect(),
+        routers: vec![MachineDescription { name: "r1".into(), netns: plan.router() }],
         backends: plan
             .backends()
-            .map(|b| BackendMachine {
+            .map(|b| BackendDescription {
                 name: b.name(),
                 netns: plan.netns(b),
                 addr: b.addr().to_string(),

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
-use super::plan::{Plan, Site, run_dir};
+use super::plan::{Machine, Plan, run_dir};
 use crate::command::run;
 
 /// The size of a disk, which is several times what a lab director needs.
@@ -16,15 +16,15 @@ const SIZE: u64 = 256 << 20;
 /// The name of the file that fills a disk.
 const FILLER: &str = "filler";
 
-fn data_dir(plan: &Plan, site: Site) -> PathBuf {
-    plan.file(&site.name(), "data")
+fn data_dir(plan: &Plan, machine: Machine) -> PathBuf {
+    plan.file(&machine.name(), "data")
 }
 
 /// Gives a director that has not been started yet a disk of its own.
-pub async fn attach(plan: &Plan, site: Site) -> Result<()> {
-    let dir = data_dir(plan, site);
+pub async fn attach(plan: &Plan, machine: Machine) -> Result<()> {
+    let dir = data_dir(plan, machine);
     std::fs::create_dir_all(&dir)?;
-    let image = plan.file(&site.name(), "disk.img");
+    let image = plan.file(&machine.name(), "disk.img");
     std::fs::File::create(&image)?.set_len(SIZE)?;
     let (image, dir) = (image.display().to_string(), dir.display().to_string());
     // Disable extents to prevent preallocation. A log with a few megabytes preallocated would not notice a full disk
@@ -37,9 +37,9 @@ pub async fn attach(plan: &Plan, site: Site) -> Result<()> {
 }
 
 /// Fills a director's disk completely. Returns the number of bytes written.
-pub fn fill(plan: &Plan, site: Site) -> Result<u64> {
+pub fn fill(plan: &Plan, machine: Machine) -> Result<u64> {
     use std::io::Write;
-    let mut file = std::fs::File::create(data_dir(plan, site).join(FILLER))?;
+    let mut file = std::fs::File::create(data_dir(plan, machine).join(FILLER))?;
     let (chunk, mut written) = (vec![0; 64 << 10], 0);
     let mut size = chunk.len();
     loop {
@@ -57,14 +57,14 @@ pub fn fill(plan: &Plan, site: Site) -> Result<u64> {
 }
 
 /// Undoes [`fill`].
-pub fn free_space(plan: &Plan, site: Site) -> Result<()> {
-    std::fs::remove_file(data_dir(plan, site).join(FILLER)).context("emptying a disk")
+pub fn free_space(plan: &Plan, machine: Machine) -> Result<()> {
+    std::fs::remove_file(data_dir(plan, machine).join(FILLER)).context("emptying a disk")
 }
 
 /// Corrupts a byte in the middle of the control log, which stores membership and configuration. The director's daemon
 /// must not be running.
-pub fn damage_log(plan: &Plan, site: Site) -> Result<()> {
-    let files = std::fs::read_dir(data_dir(plan, site).join("control"))?;
+pub fn damage_log(plan: &Plan, machine: Machine) -> Result<()> {
+    let files = std::fs::read_dir(data_dir(plan, machine).join("control"))?;
     let logs = files.flatten().map(|file| file.path());
     let log = logs.filter(|path| path.extension().is_some_and(|e| e == "log")).max();
     let log = log.context("there is no control log")?;
@@ -76,13 +76,13 @@ pub fn damage_log(plan: &Plan, site: Site) -> Result<()> {
 }
 
 /// Blocks all writes to a director's disk.
-pub async fn freeze(plan: &Plan, site: Site) -> Result<()> {
-    run(&["fsfreeze", "-f", &data_dir(plan, site).display().to_string()]).await.map(|_| ())
+pub async fn freeze(plan: &Plan, machine: Machine) -> Result<()> {
+    run(&["fsfreeze", "-f", &data_dir(plan, machine).display().to_string()]).await.map(|_| ())
 }
 
 /// Undoes [`freeze`].
-pub async fn thaw(plan: &Plan, site: Site) -> Result<()> {
-    run(&["fsfreeze", "-u", &data_dir(plan, site).display().to_string()]).await.map(|_| ())
+pub async fn thaw(plan: &Plan, machine: Machine) -> Result<()> {
+    run(&["fsfreeze", "-u", &data_dir(plan, machine).display().to_string()]).await.map(|_| ())
 }
 
 /// Thaws all disks of a run. Not even SIGKILL ends a process that is blocked on a frozen disk.
@@ -106,9 +106,9 @@ fn mounted(run_id: &str) -> Vec<String> {
 }
 
 /// The mount points in a directory.
-fn mount_points_under(mounts: &str, folder: &Path) -> Vec<String> {
+fn mount_points_under(mounts: &str, directory: &Path) -> Vec<String> {
     let points = mounts.lines().filter_map(|line| line.split(' ').nth(1));
-    points.filter(|point| Path::new(point).starts_with(folder)).map(str::to_owned).collect()
+    points.filter(|point| Path::new(point).starts_with(directory)).map(str::to_owned).collect()
 }
 
 #[cfg(test)]

@@ -15,11 +15,11 @@ use crate::command::{DEFAULT_TIMEOUT, ip_batch, run};
 use crate::scenario::wait::until;
 
 /// The routing table for backend replies.
-const TABLE: &str = "100";
+const REPLY_TABLE: &str = "100";
 /// The prefix of all directors.
-const DIRECTORS: &str = "10.71.0.0/16";
+const DIRECTOR_PREFIX: &str = "10.71.0.0/16";
 /// The prefix of all backends.
-const BACKENDS: &str = "10.73.0.0/16";
+const BACKEND_PREFIX: &str = "10.73.0.0/16";
 
 /// The file with the part of the router's BIRD configuration that fills the reply table. The file does not exist until
 /// the cluster has assigned LIPs.
@@ -42,7 +42,7 @@ pub async fn route_replies(plan: &Plan) -> Result<()> {
     ip_batch(Some(&router), &rules()).await?;
     bird::reconfigure_router(plan).await?;
     until("replies have a next hop through each director", DEFAULT_TIMEOUT, async || {
-        let output = run(&["ip", "-n", &router, "route", "show", "table", TABLE]).await?;
+        let output = run(&["ip", "-n", &router, "route", "show", "table", REPLY_TABLE]).await?;
         let next_hops = output.matches(" dev d").count();
         ensure!(next_hops == plan.directors.len(), "{next_hops} next hops: {output}");
         Ok(())
@@ -58,7 +58,7 @@ fn bird_config(lips: &[&str]) -> String {
         )
     });
     let kernel = format!(
-        "protocol kernel {{ merge paths on limit 16; kernel table {TABLE}; \
+        "protocol kernel {{ merge paths on limit 16; kernel table {REPLY_TABLE}; \
          ipv4 {{ table answers; import none; export all; }}; }}\n"
     );
     std::iter::once("ipv4 table answers;\n".to_owned()).chain(each).chain([kernel]).collect()
@@ -67,13 +67,13 @@ fn bird_config(lips: &[&str]) -> String {
 /// The policy routing rules. Backend traffic to directors and LIPs still uses the main table.
 fn rules() -> String {
     // Without a route in this table, a reply would go straight to the client, whose reset would end the connection.
-    let mut rules = format!("route add blackhole 0.0.0.0/0 table {TABLE} metric 4000\n");
-    for to in [DIRECTORS, LIP_POOL] {
+    let mut rules = format!("route add blackhole 0.0.0.0/0 table {REPLY_TABLE} metric 4000\n");
+    for to in [DIRECTOR_PREFIX, LIP_POOL] {
         rules += &format!("rule add priority 100 to {to} lookup main\n");
     }
     for (protocol, port) in [("tcp", ECHO_PORT), ("udp", UDP_PORT)] {
         rules += &format!(
-            "rule add priority 101 from {BACKENDS} ipproto {protocol} sport {port} lookup {TABLE}\n"
+            "rule add priority 101 from {BACKEND_PREFIX} ipproto {protocol} sport {port} lookup {REPLY_TABLE}\n"
         );
     }
     rules
@@ -88,10 +88,10 @@ mod tests {
 
     #[test]
     fn prefixes_distinguish_directors_from_backends() {
-        let has = |prefix: &str, site: super::super::plan::Site| {
-            prefix.parse::<Prefix>().unwrap().contains(site.addr().into())
+        let has = |prefix: &str, machine: super::super::plan::Machine| {
+            prefix.parse::<Prefix>().unwrap().contains(machine.addr().into())
         };
-        assert!(has(DIRECTORS, director(16)) && has(BACKENDS, backend(32)));
-        assert!(!has(DIRECTORS, backend(1)) && !has(BACKENDS, client(1)));
+        assert!(has(DIRECTOR_PREFIX, director(16)) && has(BACKEND_PREFIX, backend(32)));
+        assert!(!has(DIRECTOR_PREFIX, backend(1)) && !has(BACKEND_PREFIX, client(1)));
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 
 use super::disks;
-use super::plan::{PLAN_FILE, Plan, RUN_BASE, run_dir, run_of_netns};
+use super::plan::{PLAN_FILE, Plan, RUN_PARENT_DIR, run_dir, run_id_from_netns};
 use super::spawn::{kill_all, kill_strays, start_time};
 use crate::command::run;
 
@@ -49,9 +49,9 @@ pub fn namespaces() -> Vec<String> {
 pub async fn remove(run_id: &str) -> Result<()> {
     let plan = Plan::load(run_id).ok();
     let run_namespaces = || -> Vec<String> {
-        namespaces().into_iter().filter(|n| run_of_netns(n) == Some(run_id)).collect()
+        namespaces().into_iter().filter(|n| run_id_from_netns(n) == Some(run_id)).collect()
     };
-    let folder = run_dir(run_id);
+    let directory = run_dir(run_id);
     disks::thaw_all(run_id).await;
     // Repeat, because a command that was running when the run was interrupted may still add a namespace.
     for _ in 0..10 {
@@ -76,7 +76,7 @@ pub async fn remove(run_id: &str) -> Result<()> {
         unmount_netns().await?;
     }
     disks::detach_all(run_id).await?;
-    remove_directory(&folder)
+    remove_directory(&directory)
 }
 
 /// Kills the processes in a namespace and removes it, together with its links, rules and routes.
@@ -93,10 +93,10 @@ pub async fn remove_netns(netns: &str) -> Result<()> {
 }
 
 /// Removes a directory recursively. A missing directory is not an error.
-pub fn remove_directory(folder: &Path) -> Result<()> {
-    match std::fs::remove_dir_all(folder) {
+pub fn remove_directory(directory: &Path) -> Result<()> {
+    match std::fs::remove_dir_all(directory) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("removing {}", folder.display()))
+            Err(error).with_context(|| format!("removing {}", directory.display()))
         }
         _ => Ok(()),
     }
@@ -105,12 +105,12 @@ pub fn remove_directory(folder: &Path) -> Result<()> {
 /// The runs that have a directory or a namespace.
 pub fn all_runs() -> BTreeSet<String> {
     let mut runs: BTreeSet<String> =
-        namespaces().iter().filter_map(|n| run_of_netns(n)).map(str::to_owned).collect();
-    if let Ok(entries) = std::fs::read_dir(RUN_BASE) {
+        namespaces().iter().filter_map(|n| run_id_from_netns(n)).map(str::to_owned).collect();
+    if let Ok(entries) = std::fs::read_dir(RUN_PARENT_DIR) {
         runs.extend(entries.filter_map(|entry| {
             let entry = entry.ok()?;
             let name = entry.file_name().into_string().ok()?;
-            let run = run_of_netns(&format!("{name}-r1"))?.to_owned();
+            let run = run_id_from_netns(&format!("{name}-r1"))?.to_owned();
             entry.path().join(PLAN_FILE).is_file().then_some(run)
         }));
     }
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_is_stale_when_its_process_is_gone() {
+    fn run_is_stale_after_its_owner_exits() {
         let pid = std::process::id();
         let started = start_time(pid).unwrap();
         assert!(!is_stale(Some(&plan((pid, started), false))));

@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-use super::plan::{LIP_POOL, Site, VIPS};
+use super::plan::{LIP_POOL, Machine, VIPS};
 
 /// IPv6 VIPs of the lab's own listeners.
 pub const VIPS6: [Ipv6Addr; 2] = [vip6(0x10), vip6(0x11)];
@@ -59,11 +59,11 @@ impl Families {
     }
 
     /// A backend's address in the cluster configuration.
-    pub fn backend_address(self, site: Site) -> IpAddr {
+    pub fn backend_address(self, machine: Machine) -> IpAddr {
         match self {
-            Families::Both if site.number.is_multiple_of(2) => site.addr6().into(),
-            Families::Ipv6 => site.addr6().into(),
-            _ => site.addr().into(),
+            Families::Both if machine.number.is_multiple_of(2) => machine.addr6().into(),
+            Families::Ipv6 => machine.addr6().into(),
+            _ => machine.addr().into(),
         }
     }
 }
@@ -79,8 +79,8 @@ mod tests {
     fn dual_stack_mixes_vips_and_backends_of_both_families() {
         let both = Families::Both;
         assert_eq!(both.vip_rotation(1).iter().filter(|vip| vip.is_ipv6()).count(), 1);
-        let of = |number| both.backend_address(backend(number)).is_ipv6();
-        assert_eq!((of(1), of(2), of(3)), (false, true, false));
+        let is_ipv6 = |number| both.backend_address(backend(number)).is_ipv6();
+        assert_eq!((is_ipv6(1), is_ipv6(2), is_ipv6(3)), (false, true, false));
         for families in [Families::Ipv4, both, Families::Ipv6] {
             let vips = families.vips();
             assert!(families.vip_rotation(0).iter().all(|vip| vips.contains(vip)));

@@ -110,7 +110,7 @@ fn handle_message(fds: &mut BTreeMap<String, StoredFd>, text: &str, fd: Option<S
 
 /// Whether a descriptor refers to a regular file or a memory file.
 fn is_file(fd: RawFd) -> bool {
-    std::fs::metadata(format!("/proc/self/fd/{fd}")).is_ok_and(|of| of.is_file())
+    std::fs::metadata(format!("/proc/self/fd/{fd}")).is_ok_and(|metadata| metadata.is_file())
 }
 
 /// The command prefix and environment that pass the stored descriptors to a new daemon.
@@ -124,9 +124,9 @@ pub fn restore_command(socket: &Path) -> (Vec<String>, Vec<(String, String)>) {
         return (Vec::new(), env);
     }
     // The shell keeps its PID across the exec, and opens the descriptors in numerical order.
-    let (own, mut script) = (std::process::id(), String::new());
+    let (own_pid, mut script) = (std::process::id(), String::new());
     for (number, (_, fd)) in (3..).zip(&fds) {
-        script += &format!("exec {number}<>/proc/{own}/fd/{fd}; ");
+        script += &format!("exec {number}<>/proc/{own_pid}/fd/{fd}; ");
     }
     script += "export LISTEN_PID=$$; exec \"$@\"";
     let names: Vec<_> = fds.iter().map(|(name, _)| name.as_str()).collect();
@@ -158,9 +158,9 @@ mod tests {
     fn wait_for_stored(socket: &Path, count: usize) -> (Vec<String>, Vec<(String, String)>) {
         let deadline = Instant::now() + Duration::from_secs(20);
         loop {
-            let (words, env) = restore_command(socket);
+            let (prefix, env) = restore_command(socket);
             if env.iter().filter(|(name, _)| name == "LISTEN_FDS").count() == count {
-                return (words, env);
+                return (prefix, env);
             }
             assert!(Instant::now() < deadline, "{env:?}");
             std::thread::yield_now();
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_descriptor_comes_back_to_the_next_process() {
+    fn stored_descriptor_is_passed_to_next_process() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("notify.sock");
         listen(&socket).unwrap();
@@ -176,9 +176,9 @@ mod tests {
         file.write_all(b"remembered").unwrap();
         send(&socket, "READY=1\n", &[]);
         send(&socket, "FDSTORE=1\nFDNAME=sessions\n", &[file.as_raw_fd()]);
-        let (words, env) = wait_for_stored(&socket, 1);
+        let (prefix, env) = wait_for_stored(&socket, 1);
         let show = "test $LISTEN_PID = $$ && echo $LISTEN_FDNAMES && cat /proc/self/fd/3";
-        let (program, rest) = words.split_first().unwrap();
+        let (program, rest) = prefix.split_first().unwrap();
         let next = Command::new(program).args(rest).args(["sh", "-c", show]).envs(env).output();
         assert_eq!(String::from_utf8(next.unwrap().stdout).unwrap(), "sessions\nremembered");
         send(&socket, "FDSTOREREMOVE=1\nFDNAME=sessions\n", &[]);

@@ -12,12 +12,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use anyhow::Result;
 
-use super::plan::{DATA_INTERFACE, Kind, Plan, Site};
+use super::plan::{DATA_INTERFACE, Machine, MachineKind, Plan};
 use crate::command::{ip_batch, run_in};
 
 /// A machine's addresses in the shared subnet.
-pub fn addresses(site: Site) -> [IpAddr; 2] {
-    let host = if site.kind == Kind::Backend { 100 + site.number } else { site.number };
+pub fn addresses(machine: Machine) -> [IpAddr; 2] {
+    let host =
+        if machine.kind == MachineKind::Backend { 100 + machine.number } else { machine.number };
     [
         Ipv4Addr::new(10, 74, 0, host).into(),
         Ipv6Addr::new(0xfd00, 74, 0, 0, 0, 0, 0, host.into()).into(),
@@ -27,15 +28,15 @@ pub fn addresses(site: Site) -> [IpAddr; 2] {
 /// Connects the existing directors and backends to the subnet.
 pub async fn create(plan: &Plan) -> Result<()> {
     for backend in plan.backends() {
-        let mut own = String::new();
+        let mut commands = String::new();
         for address in addresses(backend) {
             // Use a host prefix, so that the backend's traffic to directors still goes through the router.
             // The backend's own connections must use its first address. With IPv6, that requires deprecating this one.
             let (prefix_len, lifetime) =
                 if address.is_ipv4() { (32, "") } else { (128, " preferred_lft 0") };
-            writeln!(own, "addr add {address}/{prefix_len} dev {DATA_INTERFACE}{lifetime}")?;
+            writeln!(commands, "addr add {address}/{prefix_len} dev {DATA_INTERFACE}{lifetime}")?;
         }
-        ip_batch(Some(&plan.netns(backend)), &own).await?;
+        ip_batch(Some(&plan.netns(backend)), &commands).await?;
     }
     for director in plan.directors() {
         join(plan, director).await?;
@@ -44,7 +45,7 @@ pub async fn create(plan: &Plan) -> Result<()> {
 }
 
 /// Connects a director to the subnet. Call this before starting its daemon, which reads its subnets at startup.
-pub async fn join(plan: &Plan, director: Site) -> Result<()> {
+pub async fn join(plan: &Plan, director: Machine) -> Result<()> {
     let mut routes = String::new();
     for address in addresses(director) {
         writeln!(routes, "route add {address} dev {}", director.name())?;
@@ -57,14 +58,14 @@ pub async fn join(plan: &Plan, director: Site) -> Result<()> {
 }
 
 /// The router's rules that pass frames between a director and the backends.
-fn switching_rules(plan: &Plan, director: Site) -> String {
-    let chain = |site: Site| {
-        let name = site.name();
+fn switching_rules(plan: &Plan, director: Machine) -> String {
+    let chain = |machine: Machine| {
+        let name = machine.name();
         format!(
             "add chain netdev lan {name} {{ type filter hook ingress device \"{name}\" priority 0; }}\n"
         )
     };
-    let rule = |from: Site, frames: String, to: Site| {
+    let rule = |from: Machine, frames: String, to: Machine| {
         format!("add rule netdev lan {} {frames} fwd to \"{}\"\n", from.name(), to.name())
     };
     let mut rules = format!("add table netdev lan\n{}", chain(director));

@@ -7,28 +7,28 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 
 use super::down::{namespaces, netns_exists, remove_directory, remove_netns};
-use super::plan::RUN_BASE;
+use super::plan::RUN_PARENT_DIR;
 use super::spawn::alive;
 
 /// The prefixes of namespace names that contain a PID, as used by `doctor` and the daemon's tests.
 const NETNS_PREFIXES: [&str; 3] = ["hf-doctor-", "hf-nd-", "hf-node-"];
 /// The prefix of the end-to-end tests' directories. The PID follows it.
-const FOLDER_PREFIX: &str = "hf-test-";
+const DIRECTORY_PREFIX: &str = "hf-test-";
 
 /// A resource whose process is gone.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Leftover {
     /// A network namespace.
     Namespace(String),
-    /// A directory in [`RUN_BASE`].
-    Folder(String),
+    /// A directory in [`RUN_PARENT_DIR`].
+    Directory(String),
 }
 
 impl fmt::Display for Leftover {
     fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Leftover::Namespace(name) => write!(to, "Namespace {name}"),
-            Leftover::Folder(name) => write!(to, "Directory {RUN_BASE}/{name}"),
+            Leftover::Directory(name) => write!(to, "Directory {RUN_PARENT_DIR}/{name}"),
         }
     }
 }
@@ -42,7 +42,7 @@ impl Leftover {
                 ensure!(!netns_exists(name), "namespace {name} could not be removed");
                 Ok(())
             }
-            Leftover::Folder(name) => remove_directory(&Path::new(RUN_BASE).join(name)),
+            Leftover::Directory(name) => remove_directory(&Path::new(RUN_PARENT_DIR).join(name)),
         }
     }
 }
@@ -51,11 +51,11 @@ impl Leftover {
 pub fn find() -> Vec<Leftover> {
     let gone = |pid: Option<u32>| pid.is_some_and(|pid| !alive(pid));
     let spaces = namespaces().into_iter().filter(|n| gone(pid_of_netns(n)));
-    let entries = std::fs::read_dir(RUN_BASE).into_iter().flatten();
-    let folders = entries
+    let entries = std::fs::read_dir(RUN_PARENT_DIR).into_iter().flatten();
+    let directories = entries
         .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
-        .filter(|n| gone(pid_of_folder(n)));
-    spaces.map(Leftover::Namespace).chain(folders.map(Leftover::Folder)).collect()
+        .filter(|n| gone(pid_of_directory(n)));
+    spaces.map(Leftover::Namespace).chain(directories.map(Leftover::Directory)).collect()
 }
 
 /// The PID in a namespace name, which is its last number. A letter may follow to distinguish a process's namespaces.
@@ -65,8 +65,8 @@ fn pid_of_netns(name: &str) -> Option<u32> {
     rest.trim_end_matches('-').rsplit('-').next()?.parse().ok()
 }
 
-fn pid_of_folder(name: &str) -> Option<u32> {
-    name.strip_prefix(FOLDER_PREFIX)?.split('-').next()?.parse().ok()
+fn pid_of_directory(name: &str) -> Option<u32> {
+    name.strip_prefix(DIRECTORY_PREFIX)?.split('-').next()?.parse().ok()
 }
 
 #[cfg(test)]
@@ -88,23 +88,23 @@ mod tests {
         ] {
             assert_eq!(pid_of_netns(name), pid, "{name}");
         }
-        assert_eq!(pid_of_folder("hf-test-4711-abc"), Some(4711));
+        assert_eq!(pid_of_directory("hf-test-4711-abc"), Some(4711));
         for other in ["hf-xdp12", "hf-test-abc", "test-4711-abc"] {
-            assert_eq!(pid_of_folder(other), None, "{other}");
+            assert_eq!(pid_of_directory(other), None, "{other}");
         }
     }
 
     #[test]
     fn resources_of_live_process_are_kept() {
         let own_pid = std::process::id();
-        let folder = |pid: u32| {
-            let name = format!("{FOLDER_PREFIX}{pid}-");
-            let made = tempfile::Builder::new().prefix(&name).tempdir_in(RUN_BASE).unwrap();
+        let directory = |pid: u32| {
+            let name = format!("{DIRECTORY_PREFIX}{pid}-");
+            let made = tempfile::Builder::new().prefix(&name).tempdir_in(RUN_PARENT_DIR).unwrap();
             let leftover = made.path().file_name().unwrap().to_str().unwrap().to_owned();
-            (made, Leftover::Folder(leftover))
+            (made, Leftover::Directory(leftover))
         };
         // No process has an id above the kernel's limit of 2^22.
-        let ((_mine, mine), (_gone, gone)) = (folder(own_pid), folder(1 << 23));
+        let ((_mine, mine), (_gone, gone)) = (directory(own_pid), directory(1 << 23));
         let found = find();
         assert!(found.contains(&gone), "{found:?}");
         assert!(!found.contains(&mine), "{found:?}");

@@ -6,7 +6,7 @@
 use anyhow::{Context, Result, ensure};
 
 use super::families::{LIP_POOL6, VIP_PREFIX6};
-use super::plan::{DATA_INTERFACE, Kind, Plan, Site};
+use super::plan::{DATA_INTERFACE, Machine, MachineKind, Plan};
 use super::{bridge, lan};
 use crate::command::{ip_batch, run, run_in};
 use crate::router::probes;
@@ -64,14 +64,16 @@ pub async fn create_router(plan: &Plan) -> Result<()> {
 }
 
 /// Makes a machine's namespace and its link to the router or the bridge.
-pub async fn attach(plan: &Plan, site: Site) -> Result<()> {
-    let (router, netns, name) = (plan.router(), plan.netns(site), site.name());
-    let (addr, gateway, data) = (site.addr(), site.gateway(), DATA_INTERFACE);
-    let (addr6, gateway6, mtu) = (site.addr6(), site.gateway6(), plan.mtu);
+pub async fn attach(plan: &Plan, machine: Machine) -> Result<()> {
+    let (router, netns, name) = (plan.router(), plan.netns(machine), machine.name());
+    let (addr, gateway, data) = (machine.addr(), machine.gateway(), DATA_INTERFACE);
+    let (addr6, gateway6, mtu) = (machine.addr6(), machine.gateway6(), plan.mtu);
     run(&["ip", "netns", "add", &netns]).await?;
-    let own: &[&str] = if site.kind == Kind::Client { &CLIENT_SYSCTLS } else { &[] };
-    sysctl(&netns, COMMON_SYSCTLS.iter().chain(&["net.ipv4.ip_forward=0"]).chain(own)).await?;
-    let (mac, switch) = (site.mac(), plan.switch());
+    let client_sysctls: &[&str] =
+        if machine.kind == MachineKind::Client { &CLIENT_SYSCTLS } else { &[] };
+    sysctl(&netns, COMMON_SYSCTLS.iter().chain(&["net.ipv4.ip_forward=0"]).chain(client_sysctls))
+        .await?;
+    let (mac, switch) = (machine.mac(), plan.switch());
     ip_batch(
         None,
         &format!(
@@ -81,11 +83,11 @@ pub async fn attach(plan: &Plan, site: Site) -> Result<()> {
     .await?;
     let (mut lengths, mut routes) = ((24, 64), String::new());
     if plan.bridge {
-        bridge::connect(plan, site).await?;
-        (lengths, routes) = (bridge::PREFIX_LENGTHS, bridge::routes(site));
+        bridge::connect(plan, machine).await?;
+        (lengths, routes) = (bridge::PREFIX_LENGTHS, bridge::routes(machine));
     }
     let (length, length6) = lengths;
-    configure_offloads(plan, site)
+    configure_offloads(plan, machine)
         .await
         .with_context(|| format!("cannot configure the offloads of the link to {name}"))?;
     ip_batch(
@@ -97,9 +99,9 @@ pub async fn attach(plan: &Plan, site: Site) -> Result<()> {
     )
     .await?;
     // BIRD uses the most recently added address when it announces IPv6 routes.
-    let (lan, lan6) = match site.kind {
-        Kind::Director => {
-            let [v4, v6] = lan::addresses(site);
+    let (lan, lan6) = match machine.kind {
+        MachineKind::Director => {
+            let [v4, v6] = lan::addresses(machine);
             (format!("addr add {v4}/24 dev {data}\n"), format!("addr add {v6}/64 dev {data}\n"))
         }
         _ => Default::default(),
@@ -118,11 +120,11 @@ pub async fn attach(plan: &Plan, site: Site) -> Result<()> {
 /// AF_XDP sees frames as the sender's stack left them, so every interface that sends towards a director must compute
 /// its checksums in software (`rx off` at the receiver has no effect). Frames that a director sends with XDP_TX need
 /// NAPI at the router's end, which `gro on` enables.
-async fn configure_offloads(plan: &Plan, site: Site) -> Result<()> {
-    let (switch, netns) = (plan.switch(), plan.netns(site));
+async fn configure_offloads(plan: &Plan, machine: Machine) -> Result<()> {
+    let (switch, netns) = (plan.switch(), plan.netns(machine));
     run_in(&netns, &["ethtool", "-K", DATA_INTERFACE, "tx", "off"]).await?;
-    if site.kind == Kind::Director {
-        run_in(&switch, &["ethtool", "-K", &site.name(), "tx", "off", "gro", "on"]).await?;
+    if machine.kind == MachineKind::Director {
+        run_in(&switch, &["ethtool", "-K", &machine.name(), "tx", "off", "gro", "on"]).await?;
     }
     Ok(())
 }
@@ -134,8 +136,8 @@ async fn sysctl<'a>(netns: &str, settings: impl Iterator<Item = &'a &'a str>) ->
 }
 
 /// Drops every frame to and from a director, while the links stay up.
-pub async fn cut(plan: &Plan, site: Site) -> Result<()> {
-    let name = site.name();
+pub async fn cut(plan: &Plan, machine: Machine) -> Result<()> {
+    let name = machine.name();
     let chain = |direction: &str, hook: &str| {
         format!(
             "add chain netdev cut-{name} {direction} {{ type filter hook {hook} \
@@ -151,8 +153,8 @@ pub async fn cut(plan: &Plan, site: Site) -> Result<()> {
 }
 
 /// Undoes [`cut`].
-pub async fn restore(plan: &Plan, site: Site) -> Result<()> {
-    let table = format!("cut-{}", site.name());
+pub async fn restore(plan: &Plan, machine: Machine) -> Result<()> {
+    let table = format!("cut-{}", machine.name());
     run_in(&plan.switch(), &["nft", "delete", "table", "netdev", &table]).await.map(|_| ())
 }
 
@@ -163,31 +165,31 @@ pub fn ensure_peers_routed(plan: &Plan) -> Result<()> {
 }
 
 /// The table that [`block`] makes in the router.
-const BLOCKED: &str = "blocked";
+const BLOCK_TABLE: &str = "blocked";
 
 /// Makes the router drop and count forwarded packets that match any of `rules`, which are nft expressions.
 pub async fn block(plan: &Plan, rules: &[String]) -> Result<()> {
     ensure_peers_routed(plan)?;
     let rules: String = rules
         .iter()
-        .map(|rule| format!("add rule inet {BLOCKED} forward {rule} counter drop\n"))
+        .map(|rule| format!("add rule inet {BLOCK_TABLE} forward {rule} counter drop\n"))
         .collect();
     let table = format!(
-        "add table inet {BLOCKED}\n\
-         add chain inet {BLOCKED} forward {{ type filter hook forward priority 0; }}\n{rules}"
+        "add table inet {BLOCK_TABLE}\n\
+         add chain inet {BLOCK_TABLE} forward {{ type filter hook forward priority 0; }}\n{rules}"
     );
     run_in(&plan.router(), &["nft", &table]).await.map(|_| ())
 }
 
 /// How many packets each rule of [`block`] has dropped so far.
 pub async fn blocked_counts(plan: &Plan) -> Result<Vec<u64>> {
-    let output = run_in(&plan.router(), &["nft", "list", "table", "inet", BLOCKED]).await?;
+    let output = run_in(&plan.router(), &["nft", "list", "table", "inet", BLOCK_TABLE]).await?;
     Ok(counters(&output))
 }
 
 /// Undoes [`block`].
 pub async fn unblock(plan: &Plan) -> Result<()> {
-    run_in(&plan.router(), &["nft", "delete", "table", "inet", BLOCKED]).await.map(|_| ())
+    run_in(&plan.router(), &["nft", "delete", "table", "inet", BLOCK_TABLE]).await.map(|_| ())
 }
 
 /// Parses the packet count of each counter from the output of `nft list table`.

@@ -135,26 +135,26 @@ pub async fn create_infrastructure(plan: &Plan, progress: &dyn Fn(&str)) -> Resu
     }
     if plan.clocks {
         clocks::build_library(plan).await?;
-        for site in plan.directors() {
-            clocks::set(plan, site, 0)?;
+        for machine in plan.directors() {
+            clocks::set(plan, machine, 0)?;
         }
     }
     if let Some(number) = plan.own_disk {
         disks::attach(plan, plan::director(number)).await?;
     }
-    for site in plan.directors().chain(plan.clients()).chain(plan.backends()) {
-        links::attach(plan, site).await?;
+    for machine in plan.directors().chain(plan.clients()).chain(plan.backends()) {
+        links::attach(plan, machine).await?;
     }
     lan::create(plan).await?;
     progress("BIRD on the router and the directors");
     bird::start_router(plan).await?;
-    for site in plan.directors() {
-        bird::start_director(plan, site).await?;
+    for machine in plan.directors() {
+        bird::start_director(plan, machine).await?;
     }
     if plan.modes {
         progress("VIPs and tunnels on the backends");
-        for site in plan.backends() {
-            modes::prepare(plan, site).await?;
+        for machine in plan.backends() {
+            modes::prepare(plan, machine).await?;
         }
     }
     progress("servers on the backends");

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::backends::{ECHO_PORT, PROXIED_PORT, UDP_PORT};
 use super::lan;
-use super::plan::{DATA_INTERFACE, LIP_POOL, Plan, Site};
+use super::plan::{DATA_INTERFACE, LIP_POOL, Machine, Plan};
 use super::spawn::{Priority, alive, spawn};
 use crate::command::{DEFAULT_TIMEOUT, run};
 use crate::scenario::wait::until;
@@ -96,10 +96,10 @@ pub struct Service {
 
 impl Service {
     /// The backend's address in the cluster configuration.
-    pub fn backend(&self, site: Site) -> SocketAddr {
+    pub fn backend(&self, machine: Machine) -> SocketAddr {
         let address = match self.variant.mode {
-            ForwardingMode::DsrL2 => lan::addresses(site)[0],
-            _ => site.addr().into(),
+            ForwardingMode::DsrL2 => lan::addresses(machine)[0],
+            _ => machine.addr().into(),
         };
         SocketAddr::new(address, self.backend_port)
     }
@@ -119,27 +119,27 @@ pub fn services() -> impl Iterator<Item = Service> {
 
 /// A backend's additional listening addresses: its address in the subnet shared with the directors, and the VIPs
 /// whose packets reach it unchanged.
-pub fn addresses(site: Site) -> Vec<IpAddr> {
+pub fn addresses(machine: Machine) -> Vec<IpAddr> {
     let direct = MODE_VARIANTS.iter().filter(|variant| variant.mode.is_direct());
-    let [lan, _] = lan::addresses(site);
+    let [lan, _] = lan::addresses(machine);
     std::iter::once(lan).chain(direct.map(|variant| variant.vip.into())).collect()
 }
 
 /// Starts `holdfast-backend` on a backend, and waits until it has configured the VIPs. The program's BPF file system is
 /// mounted in the lab's directory, so it is unmounted when the lab is removed.
-pub async fn prepare(plan: &Plan, site: Site) -> Result<()> {
-    let machine = site.name();
-    let path = |file: &str| plan.file(&machine, file);
+pub async fn prepare(plan: &Plan, machine: Machine) -> Result<()> {
+    let machine_name = machine.name();
+    let path = |file: &str| plan.file(&machine_name, file);
     let (pins, facts, config) = (path("bpf"), path("facts.json"), path("backend.toml"));
     std::fs::create_dir_all(&pins)?;
     run(&["mount", "-t", "bpf", PROGRAM, &pins.display().to_string()])
         .await
         .context("mounting a BPF file system")?;
-    std::fs::write(&facts, serde_json::to_string_pretty(&cluster(plan))?)?;
+    std::fs::write(&facts, serde_json::to_string_pretty(&cluster_facts(plan))?)?;
     std::fs::write(&config, agent_file(&facts.display(), &pins.display()))?;
     let (program, config) =
         (plan.binary(PROGRAM).display().to_string(), config.display().to_string());
-    let (netns, log) = (plan.netns(site), path("holdfast-backend.log"));
+    let (netns, log) = (plan.netns(machine), path("holdfast-backend.log"));
     let argv = [program.as_str(), "--config", &config, "run"];
     let pid = spawn(&netns, &argv, Priority::Normal, &log, &[]).await?;
     let configured = until("the VIPs are configured", DEFAULT_TIMEOUT, async || {
@@ -148,21 +148,21 @@ pub async fn prepare(plan: &Plan, site: Site) -> Result<()> {
         }
         // The VIPs are added last, after everything is attached.
         let output = run(&["ip", "-n", &netns, "-o", "-4", "address", "show", "dev", "lo"]).await?;
-        let missing = addresses(site)
+        let missing = addresses(machine)
             .into_iter()
             .skip(1)
             .find(|vip| !output.contains(&format!(" {vip}/32 ")));
         ensure!(missing.is_none(), "{missing:?} is missing");
         Ok(true)
     });
-    let configured = configured.await.with_context(|| machine.clone())?;
-    ensure!(configured, "{PROGRAM} on {machine} has exited; see {}", log.display());
+    let configured = configured.await.with_context(|| machine_name.clone())?;
+    ensure!(configured, "{PROGRAM} on {machine_name} has exited; see {}", log.display());
     Ok(())
 }
 
 /// The cluster facts, which list the VIPs and the directors' addresses for `holdfast-backend`. All values are known
 /// before the cluster is formed.
-fn cluster(plan: &Plan) -> Value {
+fn cluster_facts(plan: &Plan) -> Value {
     let vip = |Service { variant, protocol, port, .. }| json!({ "address": variant.vip, "protocol": protocol, "port": port, "mode": variant.mode });
     json!({
         "revision": 1,
@@ -201,15 +201,15 @@ mod tests {
     #[test]
     fn backend_listens_on_every_destination_address() {
         for service in services() {
-            let site = backend(2);
+            let machine = backend(2);
             let at = match service.variant.mode.is_direct() {
                 true => service.variant.vip.into(),
-                false => service.backend(site).ip(),
+                false => service.backend(machine).ip(),
             };
-            let everywhere = [addresses(site), vec![site.addr().into()]].concat();
+            let everywhere = [addresses(machine), vec![machine.addr().into()]].concat();
             assert!(everywhere.contains(&at), "{}", service.name);
             // Health checks use the backend's configured address.
-            assert!(everywhere.contains(&service.backend(site).ip()), "{}", service.name);
+            assert!(everywhere.contains(&service.backend(machine).ip()), "{}", service.name);
         }
     }
 }

@@ -16,7 +16,7 @@ use super::families::Families;
 use super::modes::MODE_VARIANTS;
 
 /// The parent of each lab's directory, `hf-RUN`.
-pub const RUN_BASE: &str = "/tmp";
+pub const RUN_PARENT_DIR: &str = "/tmp";
 /// The name of the file in a lab's directory that stores the plan.
 pub const PLAN_FILE: &str = "holdfast-lab.json";
 /// VIPs of the lab's own listeners.
@@ -47,7 +47,7 @@ pub const DATA_INTERFACE: &str = "data0";
 /// The kinds of machine behind the router.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Kind {
+pub enum MachineKind {
     /// A director, which forwards connections.
     Director,
     /// A client, which opens connections.
@@ -56,54 +56,54 @@ pub enum Kind {
     Backend,
 }
 
-impl Kind {
+impl MachineKind {
     /// The IPv4 and the IPv6 prefix of all machines of this kind.
     pub fn prefixes(self) -> [Prefix; 2] {
-        let any = Site { kind: self, number: 0 };
+        let any = Machine { kind: self, number: 0 };
         [Prefix::containing(any.addr().into(), 16), Prefix::containing(any.addr6().into(), 32)]
     }
 }
 
 /// A machine of the lab, numbered from 1 within its kind.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub struct Site {
+pub struct Machine {
     /// The kind of machine.
-    pub kind: Kind,
+    pub kind: MachineKind,
     /// The machine's number within its kind.
     pub number: u8,
 }
 
 /// A director.
-pub fn director(number: u8) -> Site {
-    Site { kind: Kind::Director, number }
+pub fn director(number: u8) -> Machine {
+    Machine { kind: MachineKind::Director, number }
 }
 
 /// A client.
-pub fn client(number: u8) -> Site {
-    Site { kind: Kind::Client, number }
+pub fn client(number: u8) -> Machine {
+    Machine { kind: MachineKind::Client, number }
 }
 
 /// A backend.
-pub fn backend(number: u8) -> Site {
-    Site { kind: Kind::Backend, number }
+pub fn backend(number: u8) -> Machine {
+    Machine { kind: MachineKind::Backend, number }
 }
 
-impl Site {
+impl Machine {
     /// The machine's name, such as `d1`, `c1` or `b1`. The router's interface towards the machine has the same name.
     pub fn name(self) -> String {
         let letter = match self.kind {
-            Kind::Director => 'd',
-            Kind::Client => 'c',
-            Kind::Backend => 'b',
+            MachineKind::Director => 'd',
+            MachineKind::Client => 'c',
+            MachineKind::Backend => 'b',
         };
         format!("{letter}{}", self.number)
     }
 
     fn second_octet(self) -> u8 {
         match self.kind {
-            Kind::Director => 71,
-            Kind::Client => 72,
-            Kind::Backend => 73,
+            MachineKind::Director => 71,
+            MachineKind::Client => 72,
+            MachineKind::Backend => 73,
         }
     }
 
@@ -233,8 +233,8 @@ impl Plan {
     }
 
     /// A machine's namespace.
-    pub fn netns(&self, site: Site) -> String {
-        format!("hf-{}-{}", self.run, site.name())
+    pub fn netns(&self, machine: Machine) -> String {
+        format!("hf-{}-{}", self.run, machine.name())
     }
 
     /// The path of the Holdfast binary `name`.
@@ -243,39 +243,39 @@ impl Plan {
     }
 
     /// The daemon that a director runs.
-    pub fn daemon(&self, site: Site) -> PathBuf {
-        let older = self.older_bin_dir.as_ref().filter(|_| self.older.contains(&site.number));
+    pub fn daemon(&self, machine: Machine) -> PathBuf {
+        let older = self.older_bin_dir.as_ref().filter(|_| self.older.contains(&machine.number));
         older.unwrap_or(&self.bin_dir).join("holdfastd")
     }
 
     /// A director's admin socket.
-    pub fn admin_socket(&self, site: Site) -> PathBuf {
-        self.file(&site.name(), "admin.sock")
+    pub fn admin_socket(&self, machine: Machine) -> PathBuf {
+        self.file(&machine.name(), "admin.sock")
     }
 
     /// The socket to which a director's daemon sends the file descriptors that must survive a daemon restart.
-    pub fn notify_socket(&self, site: Site) -> PathBuf {
-        self.file(&site.name(), "notify.sock")
+    pub fn notify_socket(&self, machine: Machine) -> PathBuf {
+        self.file(&machine.name(), "notify.sock")
     }
 
     /// The VIPs of the lab's own listeners.
     pub fn vips(&self) -> Vec<IpAddr> {
-        let others = MODE_VARIANTS.iter().filter(|_| self.modes).map(|way| way.vip.into());
+        let others = MODE_VARIANTS.iter().filter(|_| self.modes).map(|variant| variant.vip.into());
         self.families.vips().into_iter().chain(others).collect()
     }
 
     /// The existing directors.
-    pub fn directors(&self) -> impl Iterator<Item = Site> + '_ {
+    pub fn directors(&self) -> impl Iterator<Item = Machine> + '_ {
         self.directors.iter().map(|n| director(*n))
     }
 
     /// The clients.
-    pub fn clients(&self) -> impl Iterator<Item = Site> + use<> {
+    pub fn clients(&self) -> impl Iterator<Item = Machine> + use<> {
         (1..=self.clients).map(client)
     }
 
     /// The backends.
-    pub fn backends(&self) -> impl Iterator<Item = Site> + use<> {
+    pub fn backends(&self) -> impl Iterator<Item = Machine> + use<> {
         (1..=self.backends).map(backend)
     }
 
@@ -295,7 +295,7 @@ impl Plan {
 
 /// The directory of a run.
 pub fn run_dir(run: &str) -> PathBuf {
-    Path::new(RUN_BASE).join(format!("hf-{run}"))
+    Path::new(RUN_PARENT_DIR).join(format!("hf-{run}"))
 }
 
 /// A new run id.
@@ -308,7 +308,7 @@ pub fn new_run_id() -> String {
 }
 
 /// Extracts the run ID from a namespace name. Returns `None` if the namespace does not belong to a lab.
-pub fn run_of_netns(name: &str) -> Option<&str> {
+pub fn run_id_from_netns(name: &str) -> Option<&str> {
     let (run, machine) = name.strip_prefix("hf-")?.split_once('-')?;
     let machine_ok = machine.starts_with(['r', 's', 'd', 'c', 'b'])
         && machine.len() > 1
@@ -326,17 +326,17 @@ mod tests {
     #[test]
     fn run_id_is_parsed_from_namespace_name() {
         let run = new_run_id();
-        assert_eq!(run_of_netns(&format!("hf-{run}-r1")), Some(run.as_str()));
-        assert_eq!(run_of_netns("hf-xdp12-d13"), Some("xdp12"));
+        assert_eq!(run_id_from_netns(&format!("hf-{run}-r1")), Some(run.as_str()));
+        assert_eq!(run_id_from_netns("hf-xdp12-d13"), Some("xdp12"));
         for other in ["hf-xdp12", "hf-xdp12-tap", "hf-abcde-d1", "xdp12-d1", "hf-xdp12-d"] {
-            assert_eq!(run_of_netns(other), None, "{other}");
+            assert_eq!(run_id_from_netns(other), None, "{other}");
         }
     }
 
     #[test]
     fn machines_have_distinct_addresses() {
-        let sites = [director(1), director(2), client(1), backend(1)];
-        let mut addrs: Vec<_> = sites.iter().flat_map(|s| [s.addr(), s.gateway()]).collect();
+        let machines = [director(1), director(2), client(1), backend(1)];
+        let mut addrs: Vec<_> = machines.iter().flat_map(|s| [s.addr(), s.gateway()]).collect();
         addrs.sort();
         addrs.dedup();
         assert_eq!(addrs.len(), 8);

@@ -19,11 +19,11 @@ use crate::command::{command, find};
 use crate::scenario::wait::until;
 
 /// Prometheus's subdirectory in the run's directory.
-const MACHINE: &str = "prometheus";
+const SUBDIRECTORY: &str = "prometheus";
 /// The address on which Prometheus listens in the router's namespace.
 const LISTEN_ADDRESS: &str = "127.0.0.1:9090";
 /// The file that stores the URL of the consoles, for use in `lab.json`.
-const ADDRESS: &str = "address";
+const CONSOLES_URL_FILE: &str = "address";
 
 macro_rules! shipped {
     ($($file:literal),*) => {
@@ -32,7 +32,7 @@ macro_rules! shipped {
 }
 
 /// The relative path and content of each file that is copied from deploy/prometheus.
-const SHIPPED: [(&str, &str); 5] = shipped![
+const SHIPPED_FILES: [(&str, &str); 5] = shipped![
     "holdfast-rules.yml",
     "console_libraries/holdfast.lib",
     "consoles/holdfast.html",
@@ -41,7 +41,7 @@ const SHIPPED: [(&str, &str); 5] = shipped![
 ];
 
 /// The file that lists the scrape targets. Prometheus watches it for changes.
-const DIRECTORS: &str = "directors.json";
+const TARGETS_FILE: &str = "directors.json";
 
 /// Returns the configuration from deploy/prometheus with the lab's directors as scrape targets. The scrape interval is
 /// shortened to one second, because a lab runs for only a few minutes.
@@ -51,19 +51,19 @@ fn configuration() -> Result<String> {
         .split_once("static_configs:\n")
         .context("prometheus.yml has no static_configs section")?;
     let head = head.replace("scrape_interval: 5s", "scrape_interval: 1s");
-    Ok(format!("{head}file_sd_configs:\n      - files: [{DIRECTORS}]\n"))
+    Ok(format!("{head}file_sd_configs:\n      - files: [{TARGETS_FILE}]\n"))
 }
 
 /// Updates the scrape targets to the current directors, if the lab has a Prometheus.
 pub fn update_targets(plan: &Plan) -> Result<()> {
-    let file = plan.file(MACHINE, DIRECTORS);
-    if !file.parent().is_some_and(|folder| folder.exists()) {
+    let file = plan.file(SUBDIRECTORY, TARGETS_FILE);
+    if !file.parent().is_some_and(|directory| directory.exists()) {
         return Ok(());
     }
     let targets: Vec<String> =
-        plan.directors().map(|site| format!("{}:{METRICS_PORT}", site.addr())).collect();
+        plan.directors().map(|machine| format!("{}:{METRICS_PORT}", machine.addr())).collect();
     // Rename into place, so that Prometheus never reads a partial file.
-    let new = plan.file(MACHINE, "directors.new");
+    let new = plan.file(SUBDIRECTORY, "directors.new");
     std::fs::write(&new, serde_json::json!([{ "targets": targets }]).to_string())?;
     Ok(std::fs::rename(new, file)?)
 }
@@ -73,8 +73,8 @@ pub async fn start(plan: &Plan) -> Result<String> {
     if find("prometheus").is_none() {
         bail!("prometheus is not installed: apt-get install prometheus");
     }
-    let path = |name: &str| plan.file(MACHINE, name);
-    for (name, text) in SHIPPED {
+    let path = |name: &str| plan.file(SUBDIRECTORY, name);
+    for (name, text) in SHIPPED_FILES {
         let path = path(name);
         std::fs::create_dir_all(path.parent().context("a Prometheus file has no directory")?)?;
         std::fs::write(path, text)?;
@@ -101,28 +101,28 @@ pub async fn start(plan: &Plan) -> Result<String> {
     .await
     .with_context(|| format!("Prometheus did not start; its log is {}", log.display()))?;
     let consoles = format!("http://{address}/consoles/holdfast.html");
-    std::fs::write(path(ADDRESS), &consoles)?;
+    std::fs::write(path(CONSOLES_URL_FILE), &consoles)?;
     Ok(consoles)
 }
 
 /// The address of the consoles, if the lab has a Prometheus.
 pub fn consoles(plan: &Plan) -> Option<String> {
-    std::fs::read_to_string(plan.file(MACHINE, ADDRESS)).ok()
+    std::fs::read_to_string(plan.file(SUBDIRECTORY, CONSOLES_URL_FILE)).ok()
 }
 
 /// Listens on a free port of the host and hands the socket to a forwarding process in the router's namespace.
 async fn start_forwarder(plan: &Plan) -> Result<SocketAddr> {
     let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?;
-    let own = std::env::current_exe()
+    let exe = std::env::current_exe()
         .context("cannot determine the path of this program")?
         .display()
         .to_string();
     let router = plan.router();
-    let mut words = LAUNCH_PREFIX.to_vec();
-    words.extend(["ip", "netns", "exec", &router, &own, "way-to", LISTEN_ADDRESS]);
-    let log = std::fs::File::create(plan.file(MACHINE, "way.log"))?;
-    command(&words)
+    let mut argv = LAUNCH_PREFIX.to_vec();
+    argv.extend(["ip", "netns", "exec", &router, &exe, "way-to", LISTEN_ADDRESS]);
+    let log = std::fs::File::create(plan.file(SUBDIRECTORY, "way.log"))?;
+    command(&argv)
         .stdin(Stdio::from(OwnedFd::from(listener)))
         .stdout(log.try_clone()?)
         .stderr(log)
@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_shipped_configuration_gets_the_labs_directors() {
+    fn lab_directors_become_scrape_targets() {
         let text = configuration().unwrap();
         assert!(
             text.ends_with("    file_sd_configs:\n      - files: [directors.json]\n"),

@@ -28,10 +28,10 @@ pub struct Impairment {
     pub loss_percent: u32,
     /// The minimum delay (ms)
     #[arg(long = "least-ms", default_value_t = 2)]
-    pub least_ms: u64,
+    pub min_delay_ms: u64,
     /// The maximum delay (ms)
     #[arg(long = "most-ms", default_value_t = 8)]
-    pub most_ms: u64,
+    pub max_delay_ms: u64,
     /// The seed for the random losses and delays
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
@@ -48,7 +48,7 @@ impl Impairment {
         if random.random_range(0..100) < self.loss_percent {
             return None;
         }
-        let micros = random.random_range(self.least_ms * 1000..=self.most_ms * 1000);
+        let micros = random.random_range(self.min_delay_ms * 1000..=self.max_delay_ms * 1000);
         Some(Duration::from_micros(micros))
     }
 }
@@ -132,7 +132,7 @@ mod tests {
 
     #[test]
     fn datagrams_are_dropped_or_randomly_delayed() {
-        let impairment = Impairment { loss_percent: 10, least_ms: 2, most_ms: 8, seed: 1 };
+        let impairment = Impairment { loss_percent: 10, min_delay_ms: 2, max_delay_ms: 8, seed: 1 };
         let mut random = SmallRng::seed_from_u64(1);
         let delays: Vec<_> = (0..10_000).map(|_| impairment.choose_delay(&mut random)).collect();
         let lost = delays.iter().filter(|f| f.is_none()).count();

@@ -11,7 +11,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::plan::{Kind, Plan, director};
+use super::plan::{MachineKind, Plan, director};
 use crate::command::search_path;
 
 /// The environment variable from which `holdfast` takes the path of the admin socket.
@@ -28,16 +28,17 @@ fn find_machine(plan: &Plan, name: &str) -> Result<(String, PathBuf)> {
     if name == ROUTER {
         return Ok((plan.router(), default_socket(plan)));
     }
-    let sites = || plan.directors().chain(plan.backends()).chain(plan.clients());
-    let Some(site) = sites().find(|site| site.name() == name) else {
-        let names: Vec<String> = sites().map(|site| site.name()).chain([ROUTER.into()]).collect();
+    let machines = || plan.directors().chain(plan.backends()).chain(plan.clients());
+    let Some(machine) = machines().find(|machine| machine.name() == name) else {
+        let names: Vec<String> =
+            machines().map(|machine| machine.name()).chain([ROUTER.into()]).collect();
         bail!("the lab has no machine \"{name}\"; its machines are {}", names.join(", "));
     };
-    let socket = match site.kind {
-        Kind::Director => plan.admin_socket(site),
-        Kind::Client | Kind::Backend => default_socket(plan),
+    let socket = match machine.kind {
+        MachineKind::Director => plan.admin_socket(machine),
+        MachineKind::Client | MachineKind::Backend => default_socket(plan),
     };
-    Ok((plan.netns(site), socket))
+    Ok((plan.netns(machine), socket))
 }
 
 /// Replaces this process with `command`, or with the user's shell if `command` is empty. The caller of this program

@@ -52,13 +52,13 @@ pub async fn spawn(
     // Each wrapper execs the next, so the PID does not change. `setsid` also gives each process its own scheduling
     // group, which imitates separate machines. The group gets a larger share, because a real director would not share
     // its CPUs with a compiler.
-    let mut words = LAUNCH_PREFIX.to_vec();
+    let mut full_argv = LAUNCH_PREFIX.to_vec();
     if priority == Priority::High && is_realtime_allowed().await {
-        words.extend(["chrt", "-f", "1"]);
+        full_argv.extend(["chrt", "-f", "1"]);
     }
-    words.extend(["ip", "netns", "exec", netns]);
-    words.extend(argv);
-    let child = command(&words)
+    full_argv.extend(["ip", "netns", "exec", netns]);
+    full_argv.extend(argv);
+    let child = command(&full_argv)
         .envs(env.iter().copied())
         .stdin(Stdio::null())
         .stdout(out)
@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn log_viewers_are_not_strays() {
+    fn log_viewer_is_not_a_lab_process() {
         let entering = b"setsid\0sh\0-c\0x\0lab\0ip\0netns\0exec\0hf-xab12-b1\0server";
         assert!(is_stray(entering, "xab12", || false));
         assert!(!is_stray(entering, "xab1", || true), "another run");
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_process_about_to_enter_a_namespace_is_ended() {
+    async fn process_about_to_enter_namespace_is_killed() {
         let mut other = command(&["sleep", "60"]).kill_on_drop(true).spawn().unwrap();
         let argv = ["sh", "-c", "sleep 60; :", "ip", "netns", "exec", "hf-xzzzz-d1"];
         let mut stray = command(&argv).kill_on_drop(true).spawn().unwrap();

@@ -28,7 +28,7 @@ mod tests {
 cut off in the mid";
 
     #[test]
-    fn the_first_loss_of_that_neighbour_counts() {
+    fn first_down_event_of_neighbour_is_returned() {
         let at = parse_utc("2026-11-21 11:45:10.000").unwrap();
         let d2 = Ipv4Addr::new(10, 71, 2, 2);
         assert_eq!(session_down_time(LOG, d2, at), Some(at + 2_100));

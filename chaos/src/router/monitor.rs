@@ -10,7 +10,7 @@ use tokio::process::Child;
 use tokio::sync::watch;
 
 use super::paths::word_after;
-use crate::clock::{monotonic_of, parse_utc};
+use crate::clock::{parse_utc, unix_to_monotonic};
 use crate::command::{command, in_netns, run};
 
 /// The egress interfaces of a route.
@@ -179,8 +179,8 @@ impl Watcher {
         let history = self.history.lock().expect("the lock is not poisoned");
         let new = history.changes.get(self.processed..).unwrap_or_default();
         self.processed = history.changes.len();
-        let of = new.iter().map(|c| &c.destination).filter(|d| destinations.contains(d));
-        of.cloned().collect()
+        let affected = new.iter().map(|c| &c.destination).filter(|d| destinations.contains(d));
+        affected.cloned().collect()
     }
 }
 
@@ -211,7 +211,7 @@ impl Monitor {
             let mut lines = BufReader::new(out).lines();
             while let Ok(Some(line)) = lines.next_line().await {
                 if let Some((unix, destination, devices)) = parse_event(&line) {
-                    let at_ms = monotonic_of(unix);
+                    let at_ms = unix_to_monotonic(unix);
                     to.lock().expect("the lock is not poisoned").changes.push(Change {
                         at_ms,
                         destination,
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn device_is_left_when_last_route_moves() {
+    fn removal_time_is_when_last_route_leaves_device() {
         let h = history();
         assert_eq!(h.removal_time("d1", 90), Some(130));
         assert_eq!(h.removal_time("d2", 90), None, "d2 never lost a route");
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_of_all_destinations_together_count_once() {
+    fn change_of_several_destinations_counts_once() {
         let mut h = history();
         h.first.insert("vip2".into(), devices(&["d1", "d2", "d3"]));
         h.changes.push(change(951, "vip2", &["d1", "d2", "d3"]));

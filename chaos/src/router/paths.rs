@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_matched_with_questions() {
+    fn route_answers_are_matched_to_queries() {
         let stdout = "203.0.113.10 from 10.72.1.2 via 10.71.1.2 dev d1 \\    cache iif c1 \n\
                       203.0.113.10 from 10.72.1.2 via 10.71.3.2 dev d3 \\    cache iif c1 \n";
         let stderr = "RTNETLINK answers: Network is unreachable\nCommand failed -:2\n";

@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_routers_list_is_read() {
+    fn nft_probe_set_is_parsed() {
         let output = r#"{"nftables": [{"metainfo": {"version": "1.0.6"}}, {"set": {"family": "ip6",
             "name": "seen", "elem": [{"concat": ["tcp", 40000, 7001, "fd00:48:1::2", "d1"]},
             {"concat": ["udp", 40000, 7004, "fd00:48:1::2", "d3"]}]}}]}"#;
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_probe_has_what_the_router_hashes() {
+    fn probe_carries_protocol_ports_and_dscp() {
         let (from, to) = ("[fd00:48:1::2]:40000", "[2001:db8:1::10]:80");
         let packet = packet(6, from.parse().unwrap(), to.parse().unwrap());
         assert_eq!((packet.len(), packet[0] >> 4, packet[6]), (60, 6, 6));

@@ -53,10 +53,13 @@ impl TraceState {
 
     /// The connections to these destinations.
     fn flows_to(&self, destinations: impl Fn(IpAddr) -> bool) -> FlowsByInterface {
-        let of = |flows: &Vec<Flow>| {
+        let matching = |flows: &Vec<Flow>| {
             flows.iter().filter(|f| destinations(f.remote.ip())).copied().collect()
         };
-        self.incoming.iter().map(|(interface, flows)| (interface.clone(), of(flows))).collect()
+        self.incoming
+            .iter()
+            .map(|(interface, flows)| (interface.clone(), matching(flows)))
+            .collect()
     }
 }
 

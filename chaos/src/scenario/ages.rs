@@ -228,7 +228,7 @@ mod tests {
     #[test]
     fn age_boundaries_match_their_definitions() {
         let facts = facts(StepName::KillDaemon);
-        let of = |r: &Record| age(r, &facts, 30_000, &PARAMS, &SilenceLimits::default());
+        let actual = |r: &Record| age(r, &facts, 30_000, &PARAMS, &SilenceLimits::default());
         for (opened, expected) in [
             (6_000, Age::Long),
             (6_001, Age::Young),
@@ -240,16 +240,16 @@ mod tests {
         ] {
             let mut record = record(1, opened);
             record.finished(opened.max(10_000) + 400);
-            assert_eq!(of(&record), Some(expected), "{opened}");
+            assert_eq!(actual(&record), Some(expected), "{opened}");
         }
         let mut over = record(1, 9_000);
         over.finished(9_999);
-        assert_eq!(of(&over), None);
-        assert_eq!(of(&record(1, 30_000)), None, "it belongs to the next step");
+        assert_eq!(actual(&over), None);
+        assert_eq!(actual(&record(1, 30_000)), None, "it belongs to the next step");
         let mut half_open = Record::new(4, Cohort::Young, Transport::Tcp, over.remote, 9_000);
-        assert_eq!(of(&half_open), Some(Age::Newborn), "the handshake was not done");
+        assert_eq!(actual(&half_open), Some(Age::Newborn), "the handshake was not done");
         half_open.connected(10_400);
-        assert_eq!(of(&half_open), Some(Age::Newborn));
+        assert_eq!(actual(&half_open), Some(Age::Newborn));
     }
 
     #[test]
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn late_connect_counts_once() {
+    fn late_connect_is_not_also_counted_as_lost() {
         let vip = "203.0.113.10:7001".parse().unwrap();
         let mut late = Record::new(9, Cohort::Young, Transport::Tcp, vip, 10_050);
         late.connected(30_050);
@@ -312,7 +312,7 @@ mod tests {
         );
         let soon = StepFacts { repaired_ms: 19_000, ..facts(StepName::KillAll) };
         assert_eq!(evaluate(&soon, &usual), (0, 1, 1, 1));
-        assert_eq!(evaluate(&soon, &SilenceLimits::of(40_000)), (1, 0, 0, 0));
+        assert_eq!(evaluate(&soon, &SilenceLimits::uniform(40_000)), (1, 0, 0, 0));
         let (_, lost) = count_by_age(&late, &soon, u64::MAX, &PARAMS, &usual);
         assert_eq!((lost[0].cause, lost[0].at_ms), (LossCause::NotOpened, 1_050));
         assert!(lost[0].error.ends_with("(opened after 20000 ms)"), "{}", lost[0].error);
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn reset_after_fatal_silence_counts_as_silence() {
+    fn reset_after_silence_limit_counts_as_silence() {
         let mut records = [record(1, 9_000), record(2, 9_000)];
         // The connections are silent from 9,500 ms, so they count as lost 10 s later.
         records[0].failed(19_499, "exchanging: reset", Some(libc::ECONNRESET));
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn all_losses_are_listed_unpermitted_first() {
+    fn unpermitted_losses_are_listed_first() {
         // One in five newborn connections whose director is unknown may be lost.
         let evaluate = |newborn: u64| {
             let mut records: Vec<Record> = (11..=2_011).map(|id| record(id, 9_990)).collect();
@@ -365,10 +365,10 @@ mod tests {
             let facts = facts(StepName::KillDaemon);
             let (ages, lost) =
                 count_by_age(&records, &facts, u64::MAX, &PARAMS, &SilenceLimits::default());
-            let of = ages[Age::Newborn as usize].clone();
-            assert_eq!((of.maybe_hit, of.lost, of.not_covered), (2_000, newborn, 0));
+            let actual = ages[Age::Newborn as usize].clone();
+            assert_eq!((actual.maybe_hit, actual.lost, actual.not_covered), (2_000, newborn, 0));
             assert_eq!((lost.len() as u64, lost[0].id), (newborn + 1, 2_011));
-            (of.excess, lost.iter().filter(|l| l.permitted).count())
+            (actual.excess, lost.iter().filter(|l| l.permitted).count())
         };
         assert_eq!(evaluate(400), (Some(0), 400));
         assert_eq!(

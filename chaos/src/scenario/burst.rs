@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use super::clients::Port;
+use super::clients::ReservedPort;
 use super::verdict::MIN_YOUNG_MOVED;
 
 /// The burst starts this long before the fault (ms), so all its connections are younger than `replicate-after`.
@@ -73,13 +73,17 @@ impl BurstSize {
 }
 
 /// How many of `ports` are routed to a targeted director.
-fn hits(ports: &[Port], targets: &BTreeSet<String>) -> usize {
+fn hits(ports: &[ReservedPort], targets: &BTreeSet<String>) -> usize {
     ports.iter().filter(|p| targets.contains(&p.director)).count()
 }
 
 /// The number of ports to try next, if too few of `ports` reach the targets. This can happen when an earlier burst had
 /// the same target: its ports are unavailable for a minute, and most of them led to that director.
-pub fn retry_count(ports: &[Port], targets: &BTreeSet<String>, size: BurstSize) -> Option<u32> {
+pub fn retry_count(
+    ports: &[ReservedPort],
+    targets: &BTreeSet<String>,
+    size: BurstSize,
+) -> Option<u32> {
     let (tried, hit) = (ports.len(), hits(ports, targets));
     let wanted = tried * size.hit * 11 / 10 / hit.max(1) + 16;
     let few = (1..size.hit).contains(&hit) && tried < MAX_SOCKETS as usize;
@@ -87,12 +91,16 @@ pub fn retry_count(ports: &[Port], targets: &BTreeSet<String>, size: BurstSize) 
 }
 
 /// Picks the requested number of ports, taking them in their given order, which is unrelated to the router's hash.
-pub fn pick(ports: Vec<Port>, targets: &BTreeSet<String>, size: BurstSize) -> Vec<Port> {
-    let (hit, others): (Vec<Port>, Vec<Port>) =
+pub fn pick(
+    ports: Vec<ReservedPort>,
+    targets: &BTreeSet<String>,
+    size: BurstSize,
+) -> Vec<ReservedPort> {
+    let (hit, others): (Vec<ReservedPort>, Vec<ReservedPort>) =
         ports.into_iter().partition(|p| targets.contains(&p.director));
     // If the fault has no target, all connections are bystanders.
     let bystanders = if targets.is_empty() { size.hit + size.bystanders } else { size.bystanders };
-    let mut chosen: Vec<Port> =
+    let mut chosen: Vec<ReservedPort> =
         hit.into_iter().take(size.hit).chain(others.into_iter().take(bystanders)).collect();
     // Shuffle, so that both targeted connections and bystanders occur at all ages.
     chosen.sort_by_key(|p| u32::from(p.local.port()).wrapping_mul(0x9e37_79b9));
@@ -103,8 +111,8 @@ pub fn pick(ports: Vec<Port>, targets: &BTreeSet<String>, size: BurstSize) -> Ve
 mod tests {
     use super::*;
 
-    fn ports(count: u16, directors: u16) -> Vec<Port> {
-        let port = |n: u16| Port {
+    fn ports(count: u16, directors: u16) -> Vec<ReservedPort> {
+        let port = |n: u16| ReservedPort {
             client: 0,
             local: std::net::SocketAddr::new([10, 72, 1, 2].into(), 40_000 + n),
             director: format!("d{}", 1 + n % directors),
@@ -127,13 +135,13 @@ mod tests {
     }
 
     #[test]
-    fn by_default_a_thousand_are_needed() {
+    fn default_burst_requires_thousand_moved_connections() {
         assert_eq!(YoungLoad::for_demo(crate::args::DEFAULT_YOUNG).needed, 1_000);
         assert_eq!(YoungLoad::for_matrix(280).needed, 200);
     }
 
     #[test]
-    fn more_ports_are_tried_after_earlier_bursts() {
+    fn more_ports_are_tried_if_too_few_reach_targets() {
         let size = BurstSize { hit: 1_000, bystanders: 250 };
         let names = BTreeSet::from(["d1".to_owned()]);
         assert_eq!(retry_count(&ports(4_000, 4), &names, size), None, "enough");

@@ -14,7 +14,7 @@ use tokio::process::{Child, ChildStdin, ChildStdout};
 
 use crate::command::{command, in_netns};
 use crate::lab::backends::{BULK_PORT, DRIP_PORT, ECHO_PORT, UDP_PORT};
-use crate::lab::describe::Machine;
+use crate::lab::describe::MachineDescription;
 use crate::lab::modes::MODE_VARIANTS;
 use crate::lab::spawn::LAUNCH_PREFIX;
 use crate::lab::{Families, Plan};
@@ -25,8 +25,8 @@ use crate::workload::queries::QueryLog;
 use crate::workload::record::{Cohort, Record, Transport};
 
 /// The size of each client's range of connection record IDs.
-const BASE: u64 = 10_000_000;
-const DEADLINE: Duration = Duration::from_secs(30);
+const RECORD_IDS_PER_CLIENT: u64 = 10_000_000;
+const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The settings that determine which VIPs the clients connect to.
 #[derive(Clone, Copy, Debug)]
@@ -50,8 +50,8 @@ fn targets(selection: VipSelection, cohort: Cohort) -> Vec<SocketAddr> {
         Cohort::Echo | Cohort::Udp if selection.modes => {
             let others = MODE_VARIANTS
                 .iter()
-                .filter(|way| cohort == Cohort::Echo || !way.passes_client_address);
-            let others: Vec<IpAddr> = others.map(|way| way.vip.into()).collect();
+                .filter(|variant| cohort == Cohort::Echo || !variant.passes_client_address);
+            let others: Vec<IpAddr> = others.map(|variant| variant.vip.into()).collect();
             let full_nat = rotation.iter().copied().cycle().take(rotation.len() * others.len());
             full_nat.zip(others.into_iter().cycle()).flat_map(<[IpAddr; 2]>::from).collect()
         }
@@ -62,7 +62,7 @@ fn targets(selection: VipSelection, cohort: Cohort) -> Vec<SocketAddr> {
 
 /// A port that is reserved for a burst.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Port {
+pub struct ReservedPort {
     /// The index of the client process that holds the port.
     pub client: usize,
     /// The local address that the reserved socket is bound to.
@@ -85,18 +85,18 @@ struct ClientProcess {
     name: String,
     stdin: ChildStdin,
     lines: Lines<BufReader<ChildStdout>>,
-    number: u64,
+    last_request_number: u64,
     // Dropping this handle kills the client process.
     _child: Child,
 }
 
 impl ClientProcess {
-    fn start(machine: &Machine, index: u64, log: &Path) -> Result<ClientProcess> {
+    fn start(machine: &MachineDescription, index: u64, log: &Path) -> Result<ClientProcess> {
         let exe = std::env::current_exe()
             .context("cannot determine the path of this program")?
             .display()
             .to_string();
-        let base = (index * BASE).to_string();
+        let base = (index * RECORD_IDS_PER_CLIENT).to_string();
         let stderr_log =
             std::fs::File::create(log).with_context(|| format!("creating {}", log.display()))?;
         // Like every lab process, the client runs in its own session, outside our process group.
@@ -114,14 +114,14 @@ impl ClientProcess {
             stdin: child.stdin.take().context("the client process has no pipe")?,
             lines: BufReader::new(child.stdout.take().context("the client process has no pipe")?)
                 .lines(),
-            number: 0,
+            last_request_number: 0,
             _child: child,
         })
     }
 
     async fn request(&mut self, command: Command) -> Result<Reply> {
-        self.number += 1;
-        let mut line = serde_json::to_vec(&Request { number: self.number, command })?;
+        self.last_request_number += 1;
+        let mut line = serde_json::to_vec(&Request { number: self.last_request_number, command })?;
         line.push(b'\n');
         let exchange = async {
             self.stdin.write_all(&line).await?;
@@ -132,22 +132,22 @@ impl ClientProcess {
                 let answer: Response =
                     serde_json::from_str(&answer).context("parsing the client's reply")?;
                 // Skip replies to earlier commands that arrived after their deadline.
-                if answer.number >= self.number {
+                if answer.number >= self.last_request_number {
                     return Ok(answer.reply);
                 }
             }
         };
-        match tokio::time::timeout(DEADLINE, exchange).await {
+        match tokio::time::timeout(REPLY_TIMEOUT, exchange).await {
             Ok(reply) => reply,
-            Err(_) => bail!("the client {} did not reply within {DEADLINE:?}", self.name),
+            Err(_) => bail!("the client {} did not reply within {REPLY_TIMEOUT:?}", self.name),
         }
     }
 }
 
 impl Clients {
     /// Starts a process in each client namespace. Error output is logged in the lab's directory.
-    pub fn start(machines: &[Machine], plan: &Plan) -> Result<Clients> {
-        let start = |(index, machine): (usize, &Machine)| {
+    pub fn start(machines: &[MachineDescription], plan: &Plan) -> Result<Clients> {
+        let start = |(index, machine): (usize, &MachineDescription)| {
             let dir = plan.dir().join(&machine.name);
             std::fs::create_dir_all(&dir)?;
             ClientProcess::start(machine, index as u64, &dir.join("client.log"))
@@ -162,7 +162,7 @@ impl Clients {
         &mut self,
         cohort: Cohort,
         count: u32,
-        over_ms: u64,
+        spread_ms: u64,
         file: Option<&Path>,
     ) -> Result<()> {
         let clients = self.all.len() as u32;
@@ -170,13 +170,13 @@ impl Clients {
             let count = count / clients + u32::from(index < count % clients);
             let file = file.map(|f| f.display().to_string());
             let targets = targets(self.selection, cohort);
-            client.request(Command::Open { cohort, count, targets, over_ms, file }).await?;
+            client.request(Command::Open { cohort, count, targets, spread_ms, file }).await?;
         }
         Ok(())
     }
 
     /// Sets how many young connections all clients together open per second.
-    pub async fn young(&mut self, per_second: u32) -> Result<()> {
+    pub async fn set_young_rate(&mut self, per_second: u32) -> Result<()> {
         let each = per_second.div_ceil(self.all.len() as u32);
         for client in &mut self.all {
             let targets = targets(self.selection, Cohort::Young);
@@ -186,7 +186,7 @@ impl Clients {
     }
 
     /// Sets how many DNS-like queries all clients together send per second.
-    pub async fn queries(&mut self, per_second: u32, targets: &[SocketAddr]) -> Result<()> {
+    pub async fn set_query_rate(&mut self, per_second: u32, targets: &[SocketAddr]) -> Result<()> {
         let per_second = per_second.div_ceil(self.all.len() as u32);
         for client in &mut self.all {
             client.request(Command::Queries { per_second, targets: targets.to_vec() }).await?;
@@ -210,7 +210,7 @@ impl Clients {
     }
 
     /// Binds sockets for a burst, and asks the router where their connections would go.
-    pub async fn reserve(&mut self, router: &str, count: u32) -> Result<Vec<Port>> {
+    pub async fn reserve(&mut self, router: &str, count: u32) -> Result<Vec<ReservedPort>> {
         let clients = self.all.len() as u32;
         let mut all = Vec::new();
         for (client, process) in self.all.iter_mut().enumerate() {
@@ -225,26 +225,26 @@ impl Clients {
             let flows: Vec<Flow> = (0..).zip(address_pairs).map(flow).collect();
             let mut paths = paths::query(router, &process.name, &flows).await?;
             all.extend(flows.iter().filter_map(|f| {
-                Some(Port { client, local: f.local, director: paths.remove(&f.id)? })
+                Some(ReservedPort { client, local: f.local, director: paths.remove(&f.id)? })
             }));
         }
         Ok(all)
     }
 
     /// Opens short connections from the reserved ports in `chosen`, spread evenly over `spread_ms`.
-    pub async fn burst(&mut self, chosen: &[Port], over_ms: u64) -> Result<()> {
+    pub async fn burst(&mut self, chosen: &[ReservedPort], spread_ms: u64) -> Result<()> {
         for (index, process) in self.all.iter_mut().enumerate() {
             let own_ports = chosen.iter().filter(|p| p.client == index);
             let locals = own_ports.map(|p| p.local).collect();
-            process.request(Command::Burst { locals, over_ms }).await?;
+            process.request(Command::Burst { locals, spread_ms }).await?;
         }
         Ok(())
     }
 
     /// Triggers an exchange on the idle connections that have had none since `since_ms`.
-    pub async fn wake_idle(&mut self, since_ms: u64, over_ms: u64) -> Result<()> {
+    pub async fn wake_idle(&mut self, since_ms: u64, spread_ms: u64) -> Result<()> {
         for client in &mut self.all {
-            client.request(Command::WakeIdle { since_ms, over_ms }).await?;
+            client.request(Command::WakeIdle { since_ms, spread_ms }).await?;
         }
         Ok(())
     }
@@ -254,11 +254,11 @@ impl Clients {
         &mut self,
         since_ms: u64,
         connected_before_ms: u64,
-        patience_ms: u64,
+        silence_limit_ms: u64,
     ) -> Result<ConnectionCounts> {
         let mut all = ConnectionCounts::default();
         for client in &mut self.all {
-            let counts = Command::Counts { since_ms, connected_before_ms, patience_ms };
+            let counts = Command::Counts { since_ms, connected_before_ms, silence_limit_ms };
             match client.request(counts).await? {
                 Reply::Counts(counts) => {
                     all.open += counts.open;
@@ -287,16 +287,18 @@ impl Clients {
     }
 
     /// Groups `flows` by their ingress interface on the router.
-    pub fn incoming(&self, flows: &Flows) -> FlowsByInterface {
-        let of = |client| flows.iter().filter(move |(of, _)| *of == client).map(|(_, flow)| *flow);
+    pub fn flows_by_interface(&self, flows: &Flows) -> FlowsByInterface {
+        let of_client = |client| {
+            flows.iter().filter(move |(of_client, _)| *of_client == client).map(|(_, flow)| *flow)
+        };
         let each = self.all.iter().enumerate();
-        each.map(|(client, process)| (process.name.clone(), of(client).collect())).collect()
+        each.map(|(client, process)| (process.name.clone(), of_client(client).collect())).collect()
     }
 
     /// Queries the router for the path of each flow.
     pub async fn paths(&self, router: &str, flows: &Flows) -> Result<Paths> {
         let mut all = Paths::new();
-        for (interface, flows) in self.incoming(flows) {
+        for (interface, flows) in self.flows_by_interface(flows) {
             all.extend(paths::query(router, &interface, &flows).await?);
         }
         Ok(all)
@@ -331,10 +333,10 @@ mod tests {
                 let to = |vip: IpAddr| all.iter().filter(|target| target.ip() == vip).count();
                 let served = MODE_VARIANTS
                     .iter()
-                    .filter(|way| cohort == Cohort::Echo || !way.passes_client_address);
-                for way in served.clone() {
-                    let share = to(way.vip.into()) * served.clone().count() * 2;
-                    assert_eq!(share, all.len(), "{}", way.name);
+                    .filter(|variant| cohort == Cohort::Echo || !variant.passes_client_address);
+                for variant in served.clone() {
+                    let share = to(variant.vip.into()) * served.clone().count() * 2;
+                    assert_eq!(share, all.len(), "{}", variant.name);
                 }
                 for target in targets(false, cohort) {
                     assert!(to(target.ip()) * 8 >= all.len(), "{target}");

@@ -15,9 +15,9 @@ const MIN_UPTIME_MS: u64 = 62_000;
 pub fn wait_ms(facts: &[StepFacts], directors: &[String], began_ms: u64, now_ms: u64) -> u64 {
     let wait = |director: &String| {
         let (mut started_ms, mut crashed_early) = (began_ms, false);
-        let is_restarting_crash = |of: &&StepFacts| of.name.is_crash() && of.name.restarts();
+        let is_restarting_crash = |step: &&StepFacts| step.name.is_crash() && step.name.restarts();
         for crash in
-            facts.iter().filter(is_restarting_crash).filter(|of| of.failed.contains(director))
+            facts.iter().filter(is_restarting_crash).filter(|step| step.failed.contains(director))
         {
             crashed_early = crash.begin_ms < started_ms + MIN_UPTIME_MS;
             started_ms = crash.repaired_ms;

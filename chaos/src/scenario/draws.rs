@@ -7,7 +7,7 @@
 //! A step is one injected fault or planned change.
 
 use super::steps::StepName;
-use crate::lab::plan::Site;
+use crate::lab::plan::Machine;
 
 /// The inputs that determine a step's targets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -22,19 +22,19 @@ pub struct Draw {
 
 impl Draw {
     /// Sorts the candidates into the order in which they are hit.
-    pub fn order(self, candidates: impl IntoIterator<Item = Site>) -> Vec<Site> {
-        let mut order: Vec<Site> = candidates.into_iter().collect();
-        order.sort_by_cached_key(|site| (self.sort_key(*site), *site));
+    pub fn order(self, candidates: impl IntoIterator<Item = Machine>) -> Vec<Machine> {
+        let mut order: Vec<Machine> = candidates.into_iter().collect();
+        order.sort_by_cached_key(|machine| (self.sort_key(*machine), *machine));
         order
     }
 
     /// The director's sort key.
-    fn sort_key(self, site: Site) -> u64 {
+    fn sort_key(self, machine: Machine) -> u64 {
         let parts = [
             &self.seed.to_le_bytes()[..],
             self.step.name().as_bytes(),
             &self.nth.to_le_bytes(),
-            &[site.number],
+            &[machine.number],
         ];
         // FNV-1a: the same on every machine and in every version.
         let hash = parts.concat().iter().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
@@ -54,7 +54,7 @@ mod tests {
 
     fn order(seed: u64, step: StepName, nth: u64, directors: u8) -> Vec<u8> {
         let draw = Draw { seed, step, nth };
-        draw.order((1..=directors).map(director)).iter().map(|site| site.number).collect()
+        draw.order((1..=directors).map(director)).iter().map(|machine| machine.number).collect()
     }
 
     #[test]

@@ -7,7 +7,7 @@ use crate::clock::unix_ms;
 use crate::lab::plan::Plan;
 
 /// Describes the environment at the start of a run. `command` is the command that repeats the run.
-pub fn now(plan: &Plan, commit: Option<&str>, command: String) -> Environment {
+pub fn capture(plan: &Plan, commit: Option<&str>, command: String) -> Environment {
     let read = |file: &str| std::fs::read_to_string(file).unwrap_or_default();
     let kernel = uname().map_or_else(
         |_| "unknown".to_owned(),
@@ -38,10 +38,10 @@ pub fn now(plan: &Plan, commit: Option<&str>, command: String) -> Environment {
 
 /// The one-minute load average, in hundredths.
 pub fn load() -> u64 {
-    load_of(&std::fs::read_to_string("/proc/loadavg").unwrap_or_default())
+    parse_load(&std::fs::read_to_string("/proc/loadavg").unwrap_or_default())
 }
 
-fn load_of(loadavg: &str) -> u64 {
+fn parse_load(loadavg: &str) -> u64 {
     let minute = loadavg.split(' ').next().and_then(|word| word.parse::<f64>().ok());
     minute.map_or(0, |load| (load * 100.0).round() as u64)
 }
@@ -60,8 +60,8 @@ mod tests {
 
     #[test]
     fn proc_files_are_parsed() {
-        assert_eq!(load_of("1.25 0.80 0.40 2/300 1234\n"), 125);
-        assert_eq!(load_of(""), 0);
+        assert_eq!(parse_load("1.25 0.80 0.40 2/300 1234\n"), 125);
+        assert_eq!(parse_load(""), 0);
         assert_eq!(
             field("processor\t: 0\nmodel name\t: Fast One\n", "model name"),
             Some("Fast One")

@@ -49,7 +49,7 @@ pub struct StepFacts {
     /// How often the router changed its routes between the start of the step and its repair.
     pub routes_changed: u64,
     /// How long a connection's data may be overdue in this step before the connection counts as lost (ms).
-    pub patience_ms: u64,
+    pub silence_limit_ms: u64,
     /// Guard releases that the injected fault does not explain.
     pub guard_releases: u64,
     /// Guard releases caused by the fault.
@@ -77,7 +77,7 @@ impl StepFacts {
             after: Paths::new(),
             moves: Moves::new(),
             routes_changed: 1,
-            patience_ms: 10_000,
+            silence_limit_ms: 10_000,
             guard_releases: 0,
             guard_releases_injected: 0,
         }
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn brief_reroute_moves_only_open_connections() {
+    fn brief_reroute_counts_only_for_open_connections() {
         let paths = |list: &[(u64, &str)]| -> Paths {
             list.iter().map(|(id, director)| (*id, (*director).to_owned())).collect()
         };

@@ -37,7 +37,7 @@ pub struct PermittedLoss {
 
 /// A percentage is meaningless for a small group of connections. Half of such a group may be lost, but no more than
 /// this number.
-const FEW: u64 = 3;
+const SMALL_COHORT_LIMIT: u64 = 3;
 
 /// The properties of a lost connection that the rules evaluate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -209,14 +209,14 @@ impl LossRule {
                 )
             }
             LossRule::Unavoidable(PermittedLoss { reason, all, reset, one_in }) => {
-                let of = match all {
+                let scope = match all {
                     true => "",
                     false => " of those that may have used an affected director",
                 };
                 let resets = if reset { "" } else { ", but none by a reset" };
                 let others = if all { "" } else { "; no others may be lost" };
                 format!(
-                    "at most 1 in {one_in}{of} may be lost (of a small group: half, up to {FEW}){resets}{others}; \
+                    "at most 1 in {one_in}{scope} may be lost (of a small group: half, up to {SMALL_COHORT_LIMIT}){resets}{others}; \
                      reason: {reason}"
                 )
             }
@@ -263,8 +263,8 @@ impl LossRule {
 impl PermittedLoss {
     /// The maximum number of permitted losses in `cohort`.
     pub fn limit(self, cohort: &AgeReport) -> u64 {
-        let of = if self.all { cohort.eligible } else { cohort.maybe_hit };
-        (of / self.one_in).max(of.div_ceil(2).min(FEW))
+        let population = if self.all { cohort.eligible } else { cohort.maybe_hit };
+        (population / self.one_in).max(population.div_ceil(2).min(SMALL_COHORT_LIMIT))
     }
 }
 
@@ -297,11 +297,11 @@ mod tests {
     }
 
     #[test]
-    fn limit_is_share_or_half_of_small_cohort() {
+    fn loss_limit_is_a_share_except_in_small_cohorts() {
         let excess = |rule: LossRule, maybe_hit, lost| {
             rule.excess(&AgeReport { maybe_hit, ..cohort(1_000, lost, lost) })
         };
-        for (one_in, of, most) in [
+        for (one_in, population, most) in [
             (5, 35, 7),
             (50, 333, 6),
             (50, 108, 3),
@@ -312,7 +312,11 @@ mod tests {
             (50, 0, 0),
         ] {
             let rule = unregistered_rule(one_in);
-            assert_eq!((excess(rule, of, most), excess(rule, of, most + 1)), (0, 1), "{of}");
+            assert_eq!(
+                (excess(rule, population, most), excess(rule, population, most + 1)),
+                (0, 1),
+                "{population}"
+            );
         }
         let others = AgeReport { maybe_hit: 1_000, ..cohort(1_000, 9, 12) };
         assert_eq!(unregistered_rule(50).excess(&others), 3, "losses that the rule does not cover");

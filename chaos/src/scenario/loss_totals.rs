@@ -47,18 +47,18 @@ impl LossTotals {
             self.unopened.push((fault, unopened));
         }
         self.refused += ages.iter().map(|a| a.refused).sum::<u64>();
-        for of in ages {
-            let rule = rule(fault, of.age);
-            let excess = excess(fault, of);
-            let permitted = of.lost.saturating_sub(excess);
+        for age_report in ages {
+            let rule = rule(fault, age_report.age);
+            let excess = excess(fault, age_report);
+            let permitted = age_report.lost.saturating_sub(excess);
             self.lost += excess;
             self.add_permitted(rule, fault, permitted);
             if let LossRule::Unavoidable(_) = rule {
                 self.all += excess;
                 continue;
             }
-            self.all += of.eligible;
-            self.moved += of.moved;
+            self.all += age_report.eligible;
+            self.moved += age_report.moved;
             self.within_share += permitted;
         }
     }
@@ -124,23 +124,24 @@ mod tests {
     use super::*;
     use crate::scenario::report::Age;
 
-    fn of(age: Age) -> AgeReport {
+    fn age_report(age: Age) -> AgeReport {
         let none = AgeReport::new(age, String::new());
         AgeReport { eligible: 1_000, moved: 1_000, maybe_hit: 1_000, ..none }
     }
 
     #[test]
-    fn totals_cover_only_evaluated_connections() {
-        let young = AgeReport { lost: 2, moved_lost: 2, ..of(Age::Young) };
-        let newborn = AgeReport { lost: 9, moved_lost: 9, not_covered: 3, ..of(Age::Newborn) };
+    fn totals_exclude_unavoidable_losses() {
+        let young = AgeReport { lost: 2, moved_lost: 2, ..age_report(Age::Young) };
+        let newborn =
+            AgeReport { lost: 9, moved_lost: 9, not_covered: 3, ..age_report(Age::Newborn) };
         let mut totals = LossTotals::default();
-        totals.add(StepName::KillDaemon, &[of(Age::Long), young, newborn]);
+        totals.add(StepName::KillDaemon, &[age_report(Age::Long), young, newborn]);
         assert_eq!(
             (totals.all, totals.moved, totals.lost, totals.within_share),
             (2_003, 2_000, 4, 1)
         );
         let mut reshuffled = LossTotals::default();
-        reshuffled.add(StepName::Reshuffle, &[AgeReport { lost: 1, ..of(Age::Later) }]);
+        reshuffled.add(StepName::Reshuffle, &[AgeReport { lost: 1, ..age_report(Age::Later) }]);
         let LossTotals { all, moved, lost, within_share, .. } = reshuffled;
         assert_eq!((all, moved, lost, within_share), (1_000, 1_000, 1, 0));
         assert_eq!(reshuffled.reason_suffix(), "", "only permitted losses are listed");
@@ -150,15 +151,15 @@ mod tests {
     fn permitted_losses_show_count_and_reason() {
         let mut totals = LossTotals::default();
         assert_eq!(totals.reason_suffix(), "");
-        let lost = |age, lost| AgeReport { lost, moved_lost: lost, ..of(age) };
+        let lost = |age, lost| AgeReport { lost, moved_lost: lost, ..age_report(age) };
         let young = lost(Age::Young, 10);
         totals.add(StepName::KillAll, &[young, lost(Age::Newborn, 9)]);
         totals.add(StepName::KillDaemon, &[lost(Age::Young, 1), lost(Age::Later, 2)]);
         totals.add(StepName::HangDaemon, &[lost(Age::Newborn, 3)]);
         let short = totals.describe_permitted(false, |n| n.to_string());
-        let words = "25 more were lost, which is permitted: 19 in kill-all, 1 in kill-daemon, 2 in kill-daemon, \
+        let expected = "25 more were lost, which is permitted: 19 in kill-all, 1 in kill-daemon, 2 in kill-daemon, \
                      3 in hang-daemon";
-        assert_eq!(short, words);
+        assert_eq!(short, expected);
         let none = AgeReport::new(Age::Later, String::new());
         totals.add(StepName::KillAll, &[AgeReport { unconnected: 3, refused: 1, ..none }]);
         assert_eq!(totals.refused, 1);

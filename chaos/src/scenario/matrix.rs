@@ -17,7 +17,7 @@ use super::faults::{LossRule, description, rule};
 use super::loss_totals::LossTotals;
 use super::progress::Progress;
 use super::report::{
-    Age, AgeReport, Environment, FaultReport, MatrixReport, Modes, Report, Verdict,
+    Age, AgeReport, Environment, FaultReport, MatrixReport, ModeCounts, Report, Verdict,
 };
 use super::reproduce::{ReproCommand, describe_checkout};
 use super::run::Settings;
@@ -225,7 +225,7 @@ async fn run_job(
     };
     *current_run.borrow_mut() = Some(plan.run.clone());
     let command = repro.command(&[("SEED", job.seed.to_string()), ("FAULTS", joined(&job.faults))]);
-    let environment = environment::now(&plan, chaos.commit.as_deref(), command);
+    let environment = environment::capture(&plan, chaos.commit.as_deref(), command);
     let progress = Progress::new();
     let ended = run_scenario(plan.clone(), settings, job.faults, progress, began_ms).await;
     let mut report = ended.unwrap_or_else(|error| {
@@ -314,7 +314,7 @@ fn combine(command: &str, runs: &[Report], took_ms: u64) -> MatrixReport {
         }
         fault.eligible += step.cohorts.iter().map(|c| c.eligible).sum::<u64>();
         fault.lost += step.cohorts.iter().map(|c| c.eligible - c.survived).sum::<u64>();
-        let mut modes = Modes::default();
+        let mut modes = ModeCounts::default();
         modes.add(&fault.modes);
         modes.add(&step.modes);
         fault.modes = modes.into_reports();
@@ -354,8 +354,9 @@ fn render(report: &MatrixReport) -> String {
     text += &by_mode(report.faults.iter().map(|f| (f.name.name(), f.modes.as_slice())));
     text += &super::table::queries(report.runs.iter().flat_map(|run| &run.steps));
     let permitted = report.faults.iter().flat_map(|fault| {
-        let of = |a: &&AgeReport| matches!(rule(fault.name, a.age), LossRule::Unavoidable(_));
-        let ages = fault.ages.iter().filter(|a| a.lost > 0).filter(of);
+        let is_unavoidable =
+            |a: &&AgeReport| matches!(rule(fault.name, a.age), LossRule::Unavoidable(_));
+        let ages = fault.ages.iter().filter(|a| a.lost > 0).filter(is_unavoidable);
         ages.map(|a| format!("{}, {}: {}", fault.name.name(), a.age.name(), a.rule))
     });
     for line in permitted {
@@ -386,8 +387,8 @@ mod tests {
     use crate::args::{Action, Arguments};
     use crate::scenario::report::StepReport;
 
-    fn arguments(words: &[&str]) -> Chaos {
-        let line = ["holdfast-chaos", "chaos"].iter().chain(words);
+    fn arguments(text: &[&str]) -> Chaos {
+        let line = ["holdfast-chaos", "chaos"].iter().chain(text);
         match Arguments::try_parse_from(line).unwrap().action {
             Action::Chaos(chaos) => chaos,
             other => panic!("{other:?}"),
@@ -422,7 +423,7 @@ mod tests {
     /// With the same number of directors, the fault hits the same director as in the full matrix
     /// ([`super::super::draws`]).
     #[test]
-    fn single_fault_gets_director_count_of_full_matrix() {
+    fn single_fault_runs_with_as_many_directors_as_in_full_matrix() {
         for testbed in &TESTBEDS {
             let mut directors = testbed.directors;
             for fault in testbed.faults {
@@ -439,9 +440,9 @@ mod tests {
 
     /// The arguments that `make` would pass to the program, taken from a dry run.
     fn make_arguments(command: &str) -> Vec<String> {
-        let words = command.strip_prefix("make ").unwrap();
+        let text = command.strip_prefix("make ").unwrap();
         let mut make = std::process::Command::new("sh");
-        make.arg("-c").arg(format!("make --dry-run {words}"));
+        make.arg("-c").arg(format!("make --dry-run {text}"));
         make.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
         // Clear the variables inherited from a `make` that may be running this test.
         for variable in ["MAKEFLAGS", "MFLAGS", "MAKELEVEL", "SEED", "SEEDS", "FAULTS", "ARGS"] {
@@ -456,14 +457,14 @@ mod tests {
 
     #[test]
     fn make_accepts_the_repeat_command() {
-        for given in [
+        for input in [
             &["--faults", "one-way,kill-all", "--seed", "3", "--young", "200"][..],
             &["--seeds", "5", "--report", "elsewhere.json"],
             &[],
         ] {
-            let chaos = arguments(given);
-            let words = ["holdfast-chaos", "chaos"].iter().chain(given).map(|w| (*w).to_owned());
-            let command = command(&chaos, &ReproCommand::from_args("chaos", words));
+            let chaos = arguments(input);
+            let text = ["holdfast-chaos", "chaos"].iter().chain(input).map(|w| (*w).to_owned());
+            let command = command(&chaos, &ReproCommand::from_args("chaos", text));
             let make_arguments = make_arguments(&command);
             let repro = arguments(&make_arguments.iter().map(String::as_str).collect::<Vec<_>>());
             let settings = |c: &Chaos| (c.faults.clone(), c.seed, c.seeds, c.young);
@@ -496,9 +497,9 @@ mod tests {
     }
 
     #[test]
-    fn seeds_are_added_up_and_the_worst_verdict_counts() {
-        let given = "make chaos SEEDS=2";
-        let all = combine(given, &[run(1, Verdict::Pass, 0), run(2, Verdict::Unknown, 0)], 5);
+    fn combined_report_sums_seeds_and_takes_worst_verdict() {
+        let input = "make chaos SEEDS=2";
+        let all = combine(input, &[run(1, Verdict::Pass, 0), run(2, Verdict::Unknown, 0)], 5);
         assert_eq!(all.verdict, Verdict::Unknown);
         assert_eq!(all.reason, "seed 2, three: UNKNOWN: so");
         assert_eq!(all.faults[0].ages[1].bound, Some(0.0015));
@@ -508,11 +509,11 @@ mod tests {
             ("commit 0123456789ab: make chaos SEEDS=2\n", "seed 2: make chaos SEED=2\n");
         assert!(text.contains(whole) && text.ends_with(lab), "{text}");
         assert!(!text.contains("make chaos SEED=1"), "a lab that passed needs no command: {text}");
-        let failed = combine(given, &[run(1, Verdict::Fail, 3), run(2, Verdict::Unknown, 0)], 5);
+        let failed = combine(input, &[run(1, Verdict::Fail, 3), run(2, Verdict::Unknown, 0)], 5);
         assert_eq!((failed.verdict, failed.faults[0].ages[1].lost), (Verdict::Fail, 3));
-        let order = combine(given, &[run(1, Verdict::Unknown, 0), run(2, Verdict::Fail, 3)], 5);
+        let order = combine(input, &[run(1, Verdict::Unknown, 0), run(2, Verdict::Fail, 3)], 5);
         assert_eq!(order.reason, "seed 2, three: FAIL: so; seed 1, three: UNKNOWN: so");
-        let passed = combine(given, &[run(1, Verdict::Pass, 0)], 5);
+        let passed = combine(input, &[run(1, Verdict::Pass, 0)], 5);
         assert_eq!(passed.reason, "1 faults, and no connection that had to survive was lost");
         // One loss exceeds the limit if fewer than a thousand connections moved, regardless of the other seeds.
         let share = |seed, moved, lost, excess| {
@@ -522,13 +523,13 @@ mod tests {
             *young = AgeReport { moved, moved_lost: lost, excess: Some(excess), ..young.clone() };
             run
         };
-        let sum = combine(given, &[share(1, 900, 1, 1), share(2, 900, 0, 0)], 5);
+        let sum = combine(input, &[share(1, 900, 1, 1), share(2, 900, 0, 0)], 5);
         assert_eq!(sum.faults[0].ages[1].excess, Some(1));
         let mut all = run(1, Verdict::Pass, 400);
         all.steps[0].name = StepName::KillAll;
         all.steps[0].ages[1].excess = Some(0);
-        let permitted = combine(given, &[all], 5).reason;
-        let words = "was lost; 400 more were lost, which is permitted: 400 in kill-all (all daemons were killed";
-        assert!(permitted.contains(words), "{permitted}");
+        let permitted = combine(input, &[all], 5).reason;
+        let text = "was lost; 400 more were lost, which is permitted: 400 in kill-all (all daemons were killed";
+        assert!(permitted.contains(text), "{permitted}");
     }
 }

@@ -88,7 +88,7 @@ pub async fn demo(demo: Demo) -> Result<ExitCode> {
     let planned = plan.clone();
     let repro = ReproCommand::from_args("demo", std::env::args());
     let command = repro.command(&[("SEED", demo.seed.to_string())]);
-    let environment = environment::now(&plan, demo.commit.as_deref(), command);
+    let environment = environment::capture(&plan, demo.commit.as_deref(), command);
     let work = async move {
         crate::check_requirements().await?;
         Ok(run_scenario(planned, settings, steps, Progress::new(), began_ms).await)
@@ -247,7 +247,7 @@ fn write_records(file: &Path, records: &[crate::workload::record::Record]) -> Re
 fn print_records(records: &[crate::workload::record::Record], now: u64) -> usize {
     let lost: Vec<_> = records.iter().filter(|r| r.lost_ms(now).is_some()).collect();
     let stalls = records.iter().map(|r| r.worst_stall_ms(0, u64::MAX, now)).collect();
-    let stalls = report::Stalls::of(stalls);
+    let stalls = report::Stalls::from_values(stalls);
     println!(
         "{} connections, {} lost; stall p50 {} ms, p99 {} ms, max {} ms",
         records.len(),

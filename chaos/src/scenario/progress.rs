@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressStyle};
 
 /// How often progress within a step is printed when there is no terminal.
-const PLAIN_EVERY: Duration = Duration::from_secs(5);
+const PLAIN_OUTPUT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Displays the progress of a run.
 pub struct Progress {
@@ -45,7 +45,9 @@ impl Progress {
     pub fn set_status(&self, text: &str) {
         match &self.bar {
             Some(bar) => bar.set_message(text.to_owned()),
-            None if self.last_printed.get().elapsed() >= PLAIN_EVERY => self.println(text),
+            None if self.last_printed.get().elapsed() >= PLAIN_OUTPUT_INTERVAL => {
+                self.println(text)
+            }
             None => {}
         }
     }

@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn planned_change_fails_above_the_limit() {
+    fn planned_change_fails_with_too_many_unanswered_queries() {
         for name in [StepName::AddNode, StepName::DrainNode, StepName::UndrainNode] {
             assert_eq!(verdict(name, &[(BEGIN, LIMIT)]), Verdict::Pass);
             assert_eq!(verdict(name, &[(BEGIN, LIMIT), (BEGIN + 20_000, 1)]), Verdict::Fail);
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn outage_without_survivors_lasts_until_repair() {
+    fn outage_of_all_directors_lasts_until_repair() {
         let facts =
             StepFacts { no_survivor: true, ..StepFacts::for_test(StepName::KillAll, BEGIN) };
         let at = |ms| evaluate_step(facts.clone(), &[(ms, 500)]).verdict;

@@ -6,54 +6,54 @@
 
 use std::collections::BTreeMap;
 
-use crate::lab::plan::Site;
+use crate::lab::plan::Machine;
 
 /// Each guard's release count so far, excluding releases that the daemon requested. A count is `None` if it could not
 /// be read.
-pub type Reading = BTreeMap<Site, Option<u64>>;
+pub type Reading = BTreeMap<Machine, Option<u64>>;
 
 /// The most recent release count of each guard.
 #[derive(Clone, Debug, Default)]
-pub struct Releases {
-    last: BTreeMap<Site, u64>,
+pub struct GuardReleaseTracker {
+    last: BTreeMap<Machine, u64>,
 }
 
 /// The change in the release counts between two readings.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ReleaseDelta {
     /// The number of releases of each guard.
-    pub count: BTreeMap<Site, u64>,
+    pub count: BTreeMap<Machine, u64>,
     /// Reasons why the count may be wrong.
     pub anomalies: Vec<String>,
 }
 
-impl Releases {
+impl GuardReleaseTracker {
     /// Whether an earlier reading included this director.
-    pub fn has_reading(&self, site: Site) -> bool {
-        self.last.contains_key(&site)
+    pub fn has_reading(&self, machine: Machine) -> bool {
+        self.last.contains_key(&machine)
     }
 
     /// Processes a reading. `restarted` lists the directors whose daemons were restarted since the previous reading,
     /// so their counters start from zero.
-    pub fn update(&mut self, now: &Reading, restarted: &[Site]) -> ReleaseDelta {
+    pub fn update(&mut self, current: &Reading, restarted: &[Machine]) -> ReleaseDelta {
         let mut delta = ReleaseDelta::default();
-        for site in restarted {
-            self.last.insert(*site, 0);
+        for machine in restarted {
+            self.last.insert(*machine, 0);
         }
-        for (site, now) in now {
-            let name = site.name();
-            let Some(now) = *now else {
+        for (machine, current) in current {
+            let name = machine.name();
+            let Some(current) = *current else {
                 delta.anomalies.push(format!("the metrics of {name} cannot be read"));
                 continue;
             };
-            let previous = self.last.insert(*site, now).unwrap_or(0);
-            let count = now.checked_sub(previous).unwrap_or_else(|| {
+            let previous = self.last.insert(*machine, current).unwrap_or(0);
+            let count = current.checked_sub(previous).unwrap_or_else(|| {
                 delta
                     .anomalies
                     .push(format!("the counters of {name} were reset by an unexpected restart"));
-                now
+                current
             });
-            delta.count.insert(*site, count);
+            delta.count.insert(*machine, count);
         }
         delta
     }
@@ -74,7 +74,7 @@ mod tests {
 
     #[test]
     fn releases_between_two_readings_are_counted_once() {
-        let mut releases = Releases::default();
+        let mut releases = GuardReleaseTracker::default();
         releases.update(&reading([Some(1), Some(0)]), &[]);
         let delta = releases.update(&reading([Some(1), Some(2)]), &[]);
         assert_eq!(counts(&delta), [0, 2]);
@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn restarted_daemon_counts_from_zero() {
-        let mut releases = Releases::default();
+        let mut releases = GuardReleaseTracker::default();
         releases.update(&reading([Some(1), Some(0)]), &[]);
         // The guard released the routes once before the restart and once after it, so both readings show 1.
         let delta = releases.update(&reading([Some(1), Some(0)]), &[director(1)]);
@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn unexpected_restart_makes_count_unreliable() {
-        let mut releases = Releases::default();
+        let mut releases = GuardReleaseTracker::default();
         releases.update(&reading([Some(3), Some(0)]), &[]);
         let delta = releases.update(&reading([Some(1), Some(0)]), &[]);
         assert_eq!(counts(&delta), [1, 0]);
@@ -105,8 +105,8 @@ mod tests {
     }
 
     #[test]
-    fn failed_reading_is_covered_by_next_one() {
-        let mut releases = Releases::default();
+    fn releases_missed_by_failed_reading_are_counted_later() {
+        let mut releases = GuardReleaseTracker::default();
         releases.update(&reading([Some(1), Some(0)]), &[]);
         let unreadable = releases.update(&reading([None, Some(0)]), &[]);
         assert_eq!(unreadable.anomalies, ["the metrics of d1 cannot be read"]);

@@ -62,8 +62,8 @@ pub fn describe_checkout(commit: &str) -> String {
 }
 
 /// Joins arguments into a shell command line, quoting them where necessary.
-fn shell_join(shell_join: &[String]) -> String {
-    shell_join.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" ")
+fn shell_join(args: &[String]) -> String {
+    args.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" ")
 }
 
 /// Quotes `word` for a shell, if necessary.
@@ -95,10 +95,10 @@ mod tests {
     }
 
     #[test]
-    fn other_options_are_repeated() {
-        let of = |text| repro(text).command(&[("SEED", "7".into())]);
-        assert_eq!(of("--no-inject --seed=7"), "make demo SEED=7 ARGS=--no-inject");
-        let two = of("--seed 7 --steps kill-daemon,add-node --young 420");
+    fn other_options_are_passed_in_args_variable() {
+        let command_for = |text| repro(text).command(&[("SEED", "7".into())]);
+        assert_eq!(command_for("--no-inject --seed=7"), "make demo SEED=7 ARGS=--no-inject");
+        let two = command_for("--seed 7 --steps kill-daemon,add-node --young 420");
         assert_eq!(two, "make demo SEED=7 ARGS='--steps kill-daemon,add-node --young 420'");
     }
 

@@ -15,7 +15,7 @@ use tokio::time::MissedTickBehavior;
 use super::report::{CpuUsage, DirectorHistory, DirectorStatus, StatusChange};
 use crate::admin;
 use crate::clock::now_ms;
-use crate::lab::plan::{Plan, Site};
+use crate::lab::plan::{Machine, Plan};
 
 /// How often a director is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -31,7 +31,7 @@ const MAX_CPU_SAMPLES: usize = 2_400;
 /// Samples the status of the directors and the CPU utilization in the background.
 pub struct Sampler {
     began_ms: u64,
-    histories: BTreeMap<Site, Rc<RefCell<DirectorHistory>>>,
+    histories: BTreeMap<Machine, Rc<RefCell<DirectorHistory>>>,
     busy: Rc<RefCell<CpuUsage>>,
     // The tasks are aborted when the sampler is dropped.
     tasks: JoinSet<()>,
@@ -53,16 +53,16 @@ impl Sampler {
 
     /// Starts sampling the directors of `plan` that are not sampled yet.
     pub fn follow(&mut self, plan: &Plan) {
-        for site in plan.directors() {
-            if self.histories.contains_key(&site) {
+        for machine in plan.directors() {
+            if self.histories.contains_key(&machine) {
                 continue;
             }
             let history = Rc::new(RefCell::new(DirectorHistory {
-                name: site.name(),
+                name: machine.name(),
                 ..DirectorHistory::default()
             }));
-            self.histories.insert(site, history.clone());
-            self.tasks.spawn_local(watch(plan.admin_socket(site), history, self.began_ms));
+            self.histories.insert(machine, history.clone());
+            self.tasks.spawn_local(watch(plan.admin_socket(machine), history, self.began_ms));
         }
     }
 
@@ -163,9 +163,9 @@ fn add(busy: &mut CpuUsage, percent: u8, at_ms: u64) {
     }
 }
 
-fn mean(of: &[u8]) -> u8 {
-    let sum: usize = of.iter().map(|p| usize::from(*p)).sum();
-    (sum / of.len().max(1)) as u8
+fn mean(samples: &[u8]) -> u8 {
+    let sum: usize = samples.iter().map(|p| usize::from(*p)).sum();
+    (sum / samples.len().max(1)) as u8
 }
 
 /// Cumulative idle and total time of all CPUs.
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn status_yields_reporting_directors_own_state() {
+    fn sample_contains_state_of_reporting_director() {
         let group = |name: &str, leader: &str, term: u64| {
             serde_json::json!({"name": name, "leader": leader, "term": term, "committed": 1,
                 "applied": 1, "voters": [], "learners": [], "sessions": 0})

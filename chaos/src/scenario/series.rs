@@ -14,7 +14,7 @@ use super::verdict::{RunParams, silence_limits};
 use crate::workload::record::{Cohort, Record, SilenceLimits, Stall};
 
 /// The minimum length of a timeline interval.
-const EVERY_MS: u64 = 250;
+const MIN_INTERVAL_MS: u64 = 250;
 /// The maximum number of intervals.
 const MAX_INTERVALS: u64 = 1_200;
 
@@ -55,10 +55,10 @@ pub fn timeline(
     let alive: Vec<AliveSeries> = alive
         .into_iter()
         .map(|(cohort, changes)| {
-            let mut now = 0;
+            let mut running_count = 0;
             let counts = changes.into_iter().map(|change| {
-                now += change;
-                now.max(0) as u32
+                running_count += change;
+                running_count.max(0) as u32
             });
             AliveSeries { cohort: cohort.name().to_owned(), count: counts.collect() }
         })
@@ -139,7 +139,7 @@ struct Grid {
 impl Grid {
     fn over(from_ms: u64, until_ms: u64) -> Grid {
         let span = until_ms.saturating_sub(from_ms).max(1);
-        let every_ms = span.div_ceil(MAX_INTERVALS).next_multiple_of(EVERY_MS);
+        let every_ms = span.div_ceil(MAX_INTERVALS).next_multiple_of(MIN_INTERVAL_MS);
         Grid { from_ms, every_ms, count: span.div_ceil(every_ms) as usize }
     }
 
@@ -165,7 +165,7 @@ pub fn stalls(
     let phase = |from: u64, until: u64, counts: &dyn Fn(&Record) -> bool| Phase {
         from_ms: from.saturating_sub(params.began_ms),
         until_ms: until.saturating_sub(params.began_ms),
-        stalls: Distribution::of(
+        stalls: Distribution::from_values(
             records
                 .iter()
                 .filter(|r| counts(r) && spans_phase(r, from, until, &limits, params.taken_ms))
@@ -263,14 +263,14 @@ mod tests {
         lost.progress(2_100, 2_350);
         lost.failed(9_900, "reset", None);
         let records = [ended, lost, stalls_at(connection(3, Cohort::Echo), &[])];
-        let line = timeline(&records, &[facts()], &PARAMS, &BASELINE);
-        assert_eq!((line.from_ms, line.every_ms), (1_000, 250));
-        let [echo, young] = &line.alive[..] else { panic!("{:?}", line.alive) };
+        let result = timeline(&records, &[facts()], &PARAMS, &BASELINE);
+        assert_eq!((result.from_ms, result.every_ms), (1_000, 250));
+        let [echo, young] = &result.alive[..] else { panic!("{:?}", result.alive) };
         assert_eq!((echo.cohort.as_str(), young.cohort.as_str()), ("echo", "young"));
         assert_eq!(echo.count.len(), 76, "19 s of intervals");
         assert_eq!((echo.count[0], echo.count[30], echo.count[31]), (2, 2, 1));
         assert_eq!((young.count[11], young.count[12], young.count[75]), (1, 0, 0));
-        let fault = &line.faults[0];
+        let fault = &result.faults[0];
         assert_eq!((fault.begin_ms, fault.done_ms, fault.end_ms), (9_000, 9_050, 13_000));
     }
 
@@ -279,17 +279,17 @@ mod tests {
         let stalled = stalls_at(connection(1, Cohort::Echo), &[(10_100, 10_600)]);
         let mut records = vec![stalled];
         records.extend((2..=100).map(|id| stalls_at(connection(id, Cohort::Echo), &[])));
-        let line = timeline(&records, &[facts()], &PARAMS, &BASELINE);
+        let result = timeline(&records, &[facts()], &PARAMS, &BASELINE);
         // Intervals end at 10,000, 10,250, 10,500, 10,750.
-        assert_eq!(line.stalls.max_ms[31..36], [0, 150, 400, 500, 0]);
-        assert!(line.stalls.p99_ms.iter().all(|p99| *p99 == 0), "one of a hundred");
+        assert_eq!(result.stalls.max_ms[31..36], [0, 150, 400, 500, 0]);
+        assert!(result.stalls.p99_ms.iter().all(|p99| *p99 == 0), "one of a hundred");
         records.truncate(99);
-        let line = timeline(&records, &[facts()], &PARAMS, &BASELINE);
-        assert_eq!(line.stalls.p99_ms[31..36], [0, 150, 400, 500, 0], "one of 99");
+        let result = timeline(&records, &[facts()], &PARAMS, &BASELINE);
+        assert_eq!(result.stalls.p99_ms[31..36], [0, 150, 400, 500, 0], "one of 99");
     }
 
     #[test]
-    fn a_long_run_has_longer_intervals() {
+    fn long_run_uses_longer_intervals() {
         let grid = Grid::over(5_000, 5_000 + 7_200_000);
         assert_eq!((grid.every_ms, grid.count), (6_000, 1_200));
         assert_eq!(grid.index(5_000 + 7_200_000), None);
@@ -305,28 +305,28 @@ mod tests {
             stalls_at(connection(3, Cohort::Echo), &[(16_000, 16_040)]),
         ];
         let phases = stalls(&records, &[facts()], &PARAMS, &BASELINE);
-        let of = |phase: &Phase| phase.stalls.buckets.clone();
-        assert_eq!(of(&phases.baseline), [(0, 2), (20, 1)]);
+        let summarize = |phase: &Phase| phase.stalls.buckets.clone();
+        assert_eq!(summarize(&phases.baseline), [(0, 2), (20, 1)]);
         assert_eq!((phases.baseline.from_ms, phases.baseline.until_ms), (2_000, 7_000));
         let step = &phases.steps[0];
-        assert_eq!(of(&step.before), [(0, 2), (30, 1)], "since the phase without faults");
-        assert_eq!(of(&step.during), [(0, 1), (200, 1), (500, 1)]);
-        assert_eq!(of(&step.moved), [(500, 1)]);
-        assert_eq!(of(&step.after), [(0, 2), (40, 1)]);
+        assert_eq!(summarize(&step.before), [(0, 2), (30, 1)], "since the phase without faults");
+        assert_eq!(summarize(&step.during), [(0, 1), (200, 1), (500, 1)]);
+        assert_eq!(summarize(&step.moved), [(500, 1)]);
+        assert_eq!(summarize(&step.after), [(0, 2), (40, 1)]);
     }
 
     #[test]
     fn connection_waiting_for_full_restart_is_not_lost() {
         let waits = [stalls_at(connection(1, Cohort::Echo), &[(10_000, 20_500)])];
         let all = StepFacts { evaluated_ms: 20_900, ..facts() };
-        let of = |facts: StepFacts| {
+        let summarize = |facts: StepFacts| {
             let facts = [facts];
-            let line = timeline(&waits, &facts, &PARAMS, &BASELINE);
+            let result = timeline(&waits, &facts, &PARAMS, &BASELINE);
             let during = stalls(&waits, &facts, &PARAMS, &BASELINE).steps[0].during.stalls.clone();
-            (*line.alive[0].count.last().unwrap(), during.count, during.max_ms)
+            (*result.alive[0].count.last().unwrap(), during.count, during.max_ms)
         };
-        assert_eq!(of(all.clone()), (0, 0, 0), "ten seconds are too long elsewhere");
-        assert_eq!(of(StepFacts { patience_ms: 40_000, ..all }), (1, 1, 10_500));
+        assert_eq!(summarize(all.clone()), (0, 0, 0), "ten seconds are too long elsewhere");
+        assert_eq!(summarize(StepFacts { silence_limit_ms: 40_000, ..all }), (1, 1, 10_500));
     }
 
     #[test]

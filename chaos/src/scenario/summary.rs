@@ -51,13 +51,13 @@ pub fn render(reports: &[Report]) -> String {
 }
 
 fn row(name: StepName, runs: &[&StepReport]) -> Vec<String> {
-    let sum = |of: fn(&StepReport) -> u64| runs.iter().map(|s| of(s)).sum::<u64>();
-    let worst = |of: fn(&StepReport) -> u64| runs.iter().map(|s| of(s)).max().unwrap_or(0);
+    let sum = |field: fn(&StepReport) -> u64| runs.iter().map(|s| field(s)).sum::<u64>();
+    let worst = |field: fn(&StepReport) -> u64| runs.iter().map(|s| field(s)).max().unwrap_or(0);
     let survived = sum(|s| s.cohorts.iter().map(|c| c.survived).sum());
     let eligible = sum(|s| s.cohorts.iter().map(|c| c.eligible).sum());
     let moved = runs.iter().filter_map(|s| s.routes_moved_ms).max();
     let moved = match (moved, name.routes_bound_ms()) {
-        (Some(ms), Some(bound)) => format!("{ms} (< {bound}{})", missed(ms, bound)),
+        (Some(ms), Some(bound)) => format!("{ms} (< {bound}{})", exceeded_marker(ms, bound)),
         (Some(ms), None) => ms.to_string(),
         (None, _) => "-".into(),
     };
@@ -70,11 +70,11 @@ fn row(name: StepName, runs: &[&StepReport]) -> Vec<String> {
         format!("{} of {}", sum(|s| s.young.survived), sum(|s| s.young.total)),
         moved,
         p99.to_string(),
-        bound.map_or("-".into(), |bound| format!("< {bound}{}", missed(p99, bound))),
+        bound.map_or("-".into(), |bound| format!("< {bound}{}", exceeded_marker(p99, bound))),
     ]
 }
 
-fn missed(ms: u64, bound: u64) -> &'static str {
+fn exceeded_marker(ms: u64, bound: u64) -> &'static str {
     if ms < bound { "" } else { " !" }
 }
 
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn summary_sums_survivors_and_shows_worst_stall() {
+    fn summary_totals_connections_and_shows_worst_stall() {
         let runs = [report(1, Verdict::Pass, 100, 400), report(2, Verdict::Fail, 99, 900)];
         let text = render(&runs);
         for part in ["199 of 200", "18 of 20", "80", "90 (< 100)", "900", "< 800 !"] {
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn error_names_invalid_report_file() {
+    fn invalid_report_error_includes_file_name() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let path = file.path().to_owned();
         let error = summarize_files(std::slice::from_ref(&path)).unwrap_err().to_string();

@@ -174,7 +174,7 @@ pub fn age_rows(step: &str, runs: &str, ages: &[AgeReport]) -> Vec<Vec<String>> 
 pub fn by_mode<'a>(steps: impl Iterator<Item = (&'a str, &'a [ModeReport])>) -> String {
     let steps: Vec<_> = steps.filter(|(_, modes)| !modes.is_empty()).collect();
     let Some((_, first)) = steps.first() else { return String::new() };
-    let head = first.iter().map(|of| of.mode.clone());
+    let head = first.iter().map(|mode_report| mode_report.mode.clone());
     let mut rows: Vec<Vec<String>> = vec![["step".to_owned()].into_iter().chain(head).collect()];
     for (step, modes) in steps {
         let cells =
@@ -290,9 +290,9 @@ mod tests {
 
     #[test]
     fn multiple_modes_are_listed_separately() {
-        let of =
+        let mode_report =
             |mode: &str, lost| ModeReport { mode: mode.into(), eligible: 27, taken_over: 9, lost };
-        let modes = [of("full-nat", 0), of("dsr-l2", 2)];
+        let modes = [mode_report("full-nat", 0), mode_report("dsr-l2", 2)];
         let text = by_mode([("kill-daemon", &modes[..]), ("cut-off", &[])].into_iter());
         assert!(text.contains("full-nat") && text.contains("dsr-l2"), "{text}");
         assert!(text.contains("0 of 27 (9)") && text.contains("2 of 27 (9)"), "{text}");

@@ -44,13 +44,18 @@ impl Reserved {
         self.0.iter().map(|(local, (_, target))| (*local, *target)).collect()
     }
 
-    /// Opens connections from the sockets at `locals`, spread evenly over `over_ms`, and closes the other sockets. Must
+    /// Opens connections from the sockets at `locals`, spread evenly over `spread_ms`, and closes the other sockets. Must
     /// run in a `LocalSet`.
-    pub fn open(mut self, recorder: &Recorder, locals: &[SocketAddr], over_ms: u64) -> Result<()> {
+    pub fn open(
+        mut self,
+        recorder: &Recorder,
+        locals: &[SocketAddr],
+        spread_ms: u64,
+    ) -> Result<()> {
         for (number, local) in (0..).zip(locals.iter().copied()) {
             let (socket, target) =
                 self.0.remove(&local).with_context(|| format!("{local} is not reserved"))?;
-            let wait = Duration::from_micros(over_ms * 1000 * number / locals.len() as u64);
+            let wait = Duration::from_micros(spread_ms * 1000 * number / locals.len() as u64);
             let recorder = recorder.clone();
             spawn_local(async move {
                 tokio::time::sleep(wait).await;

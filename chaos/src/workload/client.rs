@@ -48,22 +48,22 @@ impl Client {
     /// Executes a command. Must run in a `LocalSet`.
     pub fn execute(&mut self, command: Command) -> Result<Reply> {
         match command {
-            Command::Open { cohort, count, targets, over_ms, file } => {
-                self.open(cohort, count, &targets, over_ms, file)?;
+            Command::Open { cohort, count, targets, spread_ms, file } => {
+                self.open(cohort, count, &targets, spread_ms, file)?;
             }
             Command::Young { per_second, targets } => self.young(per_second, targets),
             Command::Queries { per_second, targets } => self.queries(per_second, targets),
             Command::QueryLog => return Ok(Reply::QueryLog(self.query_log.borrow().clone())),
-            Command::WakeIdle { since_ms, over_ms } => {
+            Command::WakeIdle { since_ms, spread_ms } => {
                 for wake in self.recorder.idle_since(since_ms) {
                     spawn_local(async move {
-                        tokio::time::sleep(random_delay(over_ms)).await;
+                        tokio::time::sleep(random_delay(spread_ms)).await;
                         wake.notify_one();
                     });
                 }
             }
-            Command::Counts { since_ms, connected_before_ms, patience_ms } => {
-                let counts = self.recorder.counts(since_ms, connected_before_ms, patience_ms);
+            Command::Counts { since_ms, connected_before_ms, silence_limit_ms } => {
+                let counts = self.recorder.counts(since_ms, connected_before_ms, silence_limit_ms);
                 return Ok(Reply::Counts(counts));
             }
             Command::Reserve { count, targets } => {
@@ -72,8 +72,8 @@ impl Client {
                 self.reserved = Reserved::bind(count, &targets)?;
                 return Ok(Reply::Reserved { address_pairs: self.reserved.address_pairs() });
             }
-            Command::Burst { locals, over_ms } => {
-                std::mem::take(&mut self.reserved).open(&self.recorder, &locals, over_ms)?;
+            Command::Burst { locals, spread_ms } => {
+                std::mem::take(&mut self.reserved).open(&self.recorder, &locals, spread_ms)?;
             }
             Command::Flows { since_ms } => {
                 return Ok(Reply::Flows { flows: self.recorder.flows(since_ms) });
@@ -90,7 +90,7 @@ impl Client {
         cohort: Cohort,
         count: u32,
         targets: &[SocketAddr],
-        over_ms: u64,
+        spread_ms: u64,
         file: Option<String>,
     ) -> Result<()> {
         let file = match (cohort, file) {
@@ -105,7 +105,7 @@ impl Client {
         for (number, target) in (0..count).zip(targets) {
             let (recorder, file) = (self.recorder.clone(), file.clone());
             spawn_local(async move {
-                tokio::time::sleep(random_delay(over_ms)).await;
+                tokio::time::sleep(random_delay(spread_ms)).await;
                 match (cohort, file) {
                     (Cohort::Bulk, Some(file)) => bulk::run(recorder, target, file).await,
                     (Cohort::Drip, _) => drip::run(recorder, target).await,
@@ -159,8 +159,8 @@ impl Client {
     }
 }
 
-fn random_delay(over_ms: u64) -> Duration {
-    Duration::from_millis(rand::rng().random_range(0..=over_ms))
+fn random_delay(spread_ms: u64) -> Duration {
+    Duration::from_millis(rand::rng().random_range(0..=spread_ms))
 }
 
 /// Reads commands until standard input ends. Runs in a `LocalSet`.

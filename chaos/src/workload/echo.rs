@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use super::burst::{bind_socket, source_address};
 use super::record::{Cohort, Transport};
 use super::recorder::{RecordHandle, Recorder};
-use super::wire::{Frame, HEADER, Kind};
+use super::wire::{Frame, HEADER_LEN, Kind};
 use crate::clock::now_ms;
 
 /// The exchange pattern of a connection.
@@ -25,7 +25,7 @@ pub struct ExchangePattern {
 
 impl ExchangePattern {
     /// The pace of a kind of connection.
-    pub fn of(cohort: Cohort) -> ExchangePattern {
+    pub fn for_cohort(cohort: Cohort) -> ExchangePattern {
         match cohort {
             Cohort::Idle => ExchangePattern { every_ms: 20_000..=20_000, exchanges: None },
             Cohort::Young => ExchangePattern {
@@ -67,7 +67,7 @@ pub fn connected(handle: &RecordHandle, stream: TcpStream) -> TcpStream {
 pub async fn run(recorder: Recorder, cohort: Cohort, target: SocketAddr) {
     let handle = recorder.open(cohort, Transport::Tcp, target);
     if let Some(stream) = connect(&handle, target).await {
-        run_exchanges(&handle, stream, ExchangePattern::of(cohort)).await;
+        run_exchanges(&handle, stream, ExchangePattern::for_cohort(cohort)).await;
     }
 }
 
@@ -98,13 +98,14 @@ async fn exchange(
     rand::rng().fill_bytes(&mut payload);
     let request = Frame::from_client(Kind::Request, seq, payload);
     stream.write_all(&request.encode()).await?;
-    let mut bytes = vec![0; HEADER];
+    let mut bytes = vec![0; HEADER_LEN];
     stream.read_exact(&mut bytes).await?;
-    let head: [u8; HEADER] = bytes[..].try_into().expect("the buffer has the length of a header");
+    let head: [u8; HEADER_LEN] =
+        bytes[..].try_into().expect("the buffer has the length of a header");
     match Frame::payload_len(&head) {
         Ok(length) => {
-            bytes.resize(HEADER + length, 0);
-            stream.read_exact(&mut bytes[HEADER..]).await?;
+            bytes.resize(HEADER_LEN + length, 0);
+            stream.read_exact(&mut bytes[HEADER_LEN..]).await?;
         }
         Err(error) => {
             // Framing is lost permanently, because the start of the next frame is unknown.

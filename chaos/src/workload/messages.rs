@@ -34,7 +34,7 @@ pub enum Command {
         targets: Vec<SocketAddr>,
         /// The period over which the connections are opened (ms).
         #[serde(rename = "over_ms")]
-        over_ms: u64,
+        spread_ms: u64,
         /// For downloads, the file with the expected content.
         file: Option<String>,
     },
@@ -68,7 +68,7 @@ pub enum Command {
         locals: Vec<SocketAddr>,
         /// The period over which the connections are opened (ms).
         #[serde(rename = "over_ms")]
-        over_ms: u64,
+        spread_ms: u64,
     },
     /// Trigger an exchange on the idle connections that have had none since `since_ms`, spread over a period.
     #[serde(rename = "speak")]
@@ -77,7 +77,7 @@ pub enum Command {
         since_ms: u64,
         /// The period over which the exchanges are spread (ms).
         #[serde(rename = "over_ms")]
-        over_ms: u64,
+        spread_ms: u64,
     },
     /// Return the current connection counts.
     #[serde(rename = "look")]
@@ -88,7 +88,7 @@ pub enum Command {
         connected_before_ms: u64,
         /// How long a connection's data may be overdue before the connection counts as lost.
         #[serde(rename = "patience_ms")]
-        patience_ms: u64,
+        silence_limit_ms: u64,
     },
     /// List the connections that are open or have ended since `since_ms`.
     Flows {

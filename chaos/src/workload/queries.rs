@@ -12,15 +12,15 @@ use tokio::task::spawn_local;
 use tokio::time::{Instant, MissedTickBehavior, sleep_until, timeout};
 
 use super::burst::wildcard_address;
-use super::wire::{Frame, HEADER, Kind};
+use super::wire::{Frame, HEADER_LEN, Kind};
 use crate::clock::now_ms;
 
 /// A query without a correct answer after this time is unanswered.
 pub const TIMEOUT: Duration = Duration::from_secs(2);
 /// A socket keeps its port for this long. By then the directors have expired the session, so the next query from
 /// that port is a new flow.
-const PORT_HELD: Duration = Duration::from_secs(3);
-const PAYLOAD: usize = 16;
+const PORT_HOLD_TIME: Duration = Duration::from_secs(3);
+const PAYLOAD_LEN: usize = 16;
 
 /// When each query was sent (ms). Queries that are still waiting for an answer are in neither list.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -42,7 +42,7 @@ pub async fn run(log: Rc<RefCell<QueryLog>>, interval: Duration, targets: Vec<So
 }
 
 async fn query(log: Rc<RefCell<QueryLog>>, number: u64, target: SocketAddr) {
-    let (sent_ms, release) = (now_ms(), Instant::now() + PORT_HELD);
+    let (sent_ms, close_at) = (now_ms(), Instant::now() + PORT_HOLD_TIME);
     let socket = match UdpSocket::bind(wildcard_address(target)).await {
         Ok(socket) => socket,
         Err(error) => return eprintln!("no socket for a query to {target}: {error}"),
@@ -51,14 +51,14 @@ async fn query(log: Rc<RefCell<QueryLog>>, number: u64, target: SocketAddr) {
         Ok(Ok(())) => log.borrow_mut().answered_ms.push(sent_ms),
         Ok(Err(_)) | Err(_) => log.borrow_mut().unanswered_ms.push(sent_ms),
     }
-    sleep_until(release).await;
+    sleep_until(close_at).await;
 }
 
 /// Sends a query and waits for its answer; other datagrams are ignored.
 async fn exchange(socket: &UdpSocket, number: u64, target: SocketAddr) -> io::Result<()> {
     socket.connect(target).await?;
-    socket.send(&Frame::from_client(Kind::Request, number, vec![0; PAYLOAD]).encode()).await?;
-    let mut bytes = [0; HEADER + PAYLOAD];
+    socket.send(&Frame::from_client(Kind::Request, number, vec![0; PAYLOAD_LEN]).encode()).await?;
+    let mut bytes = [0; HEADER_LEN + PAYLOAD_LEN];
     loop {
         let length = socket.recv(&mut bytes).await?;
         if Frame::decode(&bytes[..length]).is_ok_and(|f| f.kind == Kind::Reply && f.seq == number) {

@@ -109,7 +109,7 @@ struct LimitSpan {
 
 impl SilenceLimits {
     /// A limit that is the same at all times.
-    pub fn of(limit_ms: u64) -> SilenceLimits {
+    pub fn uniform(limit_ms: u64) -> SilenceLimits {
         let mut limits = SilenceLimits::default();
         limits.set_between(0, u64::MAX, limit_ms);
         limits
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_before_a_late_error_is_the_loss() {
+    fn loss_is_dated_by_silence_that_precedes_error() {
         let mut r = record();
         r.progress(3001, 3251);
         r.failed(60_000, "reset", None);
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stall_is_the_excess_over_the_gap() {
+    fn stall_is_delay_beyond_expected_gap() {
         let mut r = record();
         r.progress(3001, 3251);
         r.progress(3254, 3504); // 3 ms late: scheduling
@@ -382,7 +382,7 @@ mod tests {
         r.progress(20_000, 20_250);
         assert_eq!(r.lost_with(&limits, 20_001), None);
         assert_eq!(r.lost_with(&limits, 30_250), Some(21_250), "outside of the span");
-        assert_eq!(r.lost_with(&SilenceLimits::of(60_000), 30_250), None);
+        assert_eq!(r.lost_with(&SilenceLimits::uniform(60_000), 30_250), None);
     }
 
     #[test]
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn connecting_slowly_is_no_stall() {
+    fn slow_connect_is_not_a_stall() {
         let r = record();
         assert_eq!(r.worst_stall_ms(0, 9000, 3000), 0);
         let never =
@@ -421,7 +421,10 @@ mod tests {
         let usual = SilenceLimits::default();
         assert_eq!(opened_after(Cohort::Young, 9_999, &usual), (None, false));
         assert_eq!(opened_after(Cohort::Young, 10_000, &usual), (Some(2_000), true));
-        assert_eq!(opened_after(Cohort::Young, 30_000, &SilenceLimits::of(40_000)), (None, false));
+        assert_eq!(
+            opened_after(Cohort::Young, 30_000, &SilenceLimits::uniform(40_000)),
+            (None, false)
+        );
         assert_eq!(
             opened_after(Cohort::Bulk, 10_000, &usual),
             (None, false),

@@ -69,10 +69,10 @@ impl Recorder {
         &self,
         since_ms: u64,
         connected_before_ms: u64,
-        patience_ms: u64,
+        silence_limit_ms: u64,
     ) -> ConnectionCounts {
         let now = now_ms();
-        let patience = SilenceLimits::of(patience_ms);
+        let patience = SilenceLimits::uniform(silence_limit_ms);
         let mut counts = ConnectionCounts::default();
         let mut pending = std::collections::BTreeMap::new();
         for Entry { record, .. } in self.entries.borrow().iter() {

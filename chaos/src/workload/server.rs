@@ -14,10 +14,10 @@ use tokio::task::spawn_local;
 use tokio::time::Instant;
 
 use super::drip;
-use super::wire::{Frame, HEADER, Kind, MAX_NAME, MAX_PAYLOAD};
+use super::wire::{Frame, HEADER_LEN, Kind, MAX_NAME, MAX_PAYLOAD};
 
 /// How long datagrams are pushed to a client that does not renew its subscription.
-const SUBSCRIBED: Duration = Duration::from_secs(30);
+const SUBSCRIPTION_LIFETIME: Duration = Duration::from_secs(30);
 /// The maximum number of clients to which datagrams are pushed.
 const MAX_SUBSCRIBERS: usize = 10_000;
 
@@ -82,18 +82,18 @@ async fn accept<F: Future<Output = std::io::Result<()>> + 'static>(
 
 async fn echo(mut stream: TcpStream, name: Rc<str>) -> std::io::Result<()> {
     let source = stream.peer_addr()?;
-    let mut bytes = vec![0; HEADER];
+    let mut bytes = vec![0; HEADER_LEN];
     loop {
-        bytes.resize(HEADER, 0);
+        bytes.resize(HEADER_LEN, 0);
         match stream.read_exact(&mut bytes).await {
             Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(()),
             other => other?,
         };
-        let head: [u8; HEADER] =
+        let head: [u8; HEADER_LEN] =
             bytes[..].try_into().expect("the buffer has the length of a header");
         let length = Frame::payload_len(&head).map_err(std::io::Error::other)?;
-        bytes.resize(HEADER + length, 0);
-        stream.read_exact(&mut bytes[HEADER..]).await?;
+        bytes.resize(HEADER_LEN + length, 0);
+        stream.read_exact(&mut bytes[HEADER_LEN..]).await?;
         // A corrupt request ends the connection, which the client detects.
         let request = Frame::decode(&bytes).map_err(std::io::Error::other)?;
         let answer = Frame { kind: Kind::Reply, name: name.to_string(), source, ..request };
@@ -142,7 +142,7 @@ struct Subscriber {
 
 async fn udp_service(socket: Rc<UdpSocket>, name: Rc<str>) -> Result<()> {
     let mut subscribers: HashMap<SocketAddr, Subscriber> = HashMap::new();
-    let mut bytes = vec![0; HEADER + MAX_PAYLOAD];
+    let mut bytes = vec![0; HEADER_LEN + MAX_PAYLOAD];
     let mut ticks = tokio::time::interval(Duration::from_millis(10));
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
     loop {
@@ -163,7 +163,7 @@ async fn udp_service(socket: Rc<UdpSocket>, name: Rc<str>) -> Result<()> {
                         let every = Duration::from_millis(frame.seq.clamp(20, 60_000));
                         let new = Subscriber { every, next: now, until: now, seq: 0 };
                         let subscriber = subscribers.entry(from).or_insert(new);
-                        subscriber.until = now + SUBSCRIBED;
+                        subscriber.until = now + SUBSCRIPTION_LIFETIME;
                     }
                     _ => {}
                 }

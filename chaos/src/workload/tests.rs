@@ -43,7 +43,7 @@ async fn serve_at(name: &'static str, address: IpAddr) -> Ports {
 
 fn open(client: &mut Client, cohort: Cohort, count: u32, target: SocketAddr) {
     let targets = vec![target];
-    client.execute(Command::Open { cohort, count, targets, over_ms: 10, file: None }).unwrap();
+    client.execute(Command::Open { cohort, count, targets, spread_ms: 10, file: None }).unwrap();
 }
 
 fn records(client: &mut Client) -> Vec<Record> {
@@ -58,7 +58,7 @@ fn counts(client: &mut Client, since_ms: u64) -> ConnectionCounts {
         .execute(Command::Counts {
             since_ms,
             connected_before_ms: u64::MAX,
-            patience_ms: LOST_AFTER_MS,
+            silence_limit_ms: LOST_AFTER_MS,
         })
         .unwrap()
     {
@@ -129,7 +129,7 @@ async fn idle_connections_exchange_on_command() {
             let since_ms = now_ms() + 1;
             tokio::time::sleep(Duration::from_millis(5)).await;
             assert_eq!(counts(&mut client, since_ms).pending, [(Cohort::Idle, 3)]);
-            client.execute(Command::WakeIdle { since_ms, over_ms: 20 }).unwrap();
+            client.execute(Command::WakeIdle { since_ms, spread_ms: 20 }).unwrap();
             wait(&mut client, "all have exchanged again", |r| r.iter().all(|r| r.progress == 2))
                 .await;
             assert_eq!(counts(&mut client, since_ms).pending, []);
@@ -158,7 +158,7 @@ async fn young_connections_open_and_close() {
 }
 
 #[tokio::test]
-async fn a_burst_comes_from_the_ports_that_were_chosen() {
+async fn burst_uses_chosen_ports() {
     LocalSet::new()
         .run_until(async {
             let targets = vec![serve("b1").await.echo, serve_at("b1", LOCAL6).await.echo];
@@ -172,7 +172,7 @@ async fn a_burst_comes_from_the_ports_that_were_chosen() {
             assert!(reserved[9].1.is_ipv4() && reserved[10].1.is_ipv6());
             let locals: Vec<SocketAddr> = reserved.iter().map(|(l, _)| *l).collect();
             let chosen: Vec<SocketAddr> = locals.iter().copied().step_by(2).collect();
-            client.execute(Command::Burst { locals: chosen.clone(), over_ms: 50 }).unwrap();
+            client.execute(Command::Burst { locals: chosen.clone(), spread_ms: 50 }).unwrap();
             wait(&mut client, "all have exchanged", |records| {
                 records.len() == 10 && records.iter().all(|r| r.progress >= 2)
             })
@@ -181,7 +181,7 @@ async fn a_burst_comes_from_the_ports_that_were_chosen() {
             used.sort();
             assert_eq!(used, chosen);
             assert_eq!(counts(&mut client, 0).short_lived, 10);
-            let again = Command::Burst { locals: vec![locals[1]], over_ms: 0 };
+            let again = Command::Burst { locals: vec![locals[1]], spread_ms: 0 };
             let error = client.execute(again).unwrap_err().to_string();
             assert!(error.contains("is not reserved"), "the other sockets were closed: {error}");
         })
@@ -204,7 +204,7 @@ async fn failed_connect_still_records_its_port() {
 }
 
 #[tokio::test]
-async fn a_server_that_goes_away_is_a_loss() {
+async fn close_by_server_counts_as_loss() {
     LocalSet::new()
         .run_until(async {
             let listener = TcpListener::bind((LOCAL, 0)).await.unwrap();
@@ -232,12 +232,12 @@ async fn corruption_and_backend_change_are_detected() {
             spawn_local(async move {
                 let (mut stream, _) = listener.accept().await.unwrap();
                 for (name, damage) in [("b1", false), ("b2", false), ("b1", true)] {
-                    let mut bytes = vec![0; super::wire::HEADER];
+                    let mut bytes = vec![0; super::wire::HEADER_LEN];
                     stream.read_exact(&mut bytes).await.unwrap();
                     let length =
                         super::wire::Frame::payload_len(bytes[..].try_into().unwrap()).unwrap();
                     bytes.resize(bytes.len() + length, 0);
-                    stream.read_exact(&mut bytes[super::wire::HEADER..]).await.unwrap();
+                    stream.read_exact(&mut bytes[super::wire::HEADER_LEN..]).await.unwrap();
                     let mut frame = super::wire::Frame::decode(&bytes).unwrap();
                     frame.kind = super::wire::Kind::Reply;
                     frame.name = name.into();
@@ -285,7 +285,7 @@ async fn downloads_are_compared_byte_by_byte() {
                 let cohort = Cohort::Bulk;
                 let targets = vec![target];
                 client
-                    .execute(Command::Open { cohort, count: 1, targets, over_ms: 0, file })
+                    .execute(Command::Open { cohort, count: 1, targets, spread_ms: 0, file })
                     .unwrap();
                 wait(&mut client, "it has ended", |r| {
                     r.iter().filter(|r| r.ended.is_some()).count() == expected
@@ -302,7 +302,7 @@ async fn downloads_are_compared_byte_by_byte() {
 }
 
 #[tokio::test]
-async fn a_proxied_connection_begins_with_its_header() {
+async fn proxied_service_requires_proxy_header() {
     LocalSet::new()
         .run_until(async {
             let ports = serve("b1").await;

@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout_at};
 use super::burst::wildcard_address;
 use super::record::{Cohort, Transport};
 use super::recorder::{RecordHandle, Recorder};
-use super::wire::{Frame, HEADER, Kind, MAX_PAYLOAD};
+use super::wire::{Frame, HEADER_LEN, Kind, MAX_PAYLOAD};
 use crate::clock::now_ms;
 
 /// The interval between a client's requests or a backend's pushed datagrams (ms).
@@ -84,7 +84,7 @@ impl Flow<'_> {
 
     /// Receives datagrams until `until`.
     async fn receive_until(&mut self, until: Instant, request: &Frame) -> Result<(), String> {
-        let mut bytes = vec![0; HEADER + MAX_PAYLOAD];
+        let mut bytes = vec![0; HEADER_LEN + MAX_PAYLOAD];
         while let Ok(got) = timeout_at(until, self.socket.recv(&mut bytes)).await {
             let got = got.map_err(|e| e.to_string())?;
             self.handle_datagram(&bytes[..got], request)?;

@@ -10,7 +10,7 @@
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 /// The length of a frame's header in bytes.
-pub const HEADER: usize = 64;
+pub const HEADER_LEN: usize = 64;
 /// The maximum length of a payload in bytes.
 pub const MAX_PAYLOAD: usize = 4096;
 /// The maximum length of a backend's name in bytes.
@@ -80,7 +80,7 @@ impl Frame {
     /// The frame as bytes.
     pub fn encode(&self) -> Vec<u8> {
         let name = &self.name.as_bytes()[..self.name.len().min(MAX_NAME)];
-        let mut out = Vec::with_capacity(HEADER + self.payload.len());
+        let mut out = Vec::with_capacity(HEADER_LEN + self.payload.len());
         out.extend(MAGIC);
         out.push(match self.kind {
             Kind::Request => 1,
@@ -107,7 +107,7 @@ impl Frame {
     }
 
     /// How long the payload behind this header is.
-    pub fn payload_len(header: &[u8; HEADER]) -> Result<usize, WireError> {
+    pub fn payload_len(header: &[u8; HEADER_LEN]) -> Result<usize, WireError> {
         if &header[..4] != MAGIC {
             return Err(WireError::Magic);
         }
@@ -117,7 +117,7 @@ impl Frame {
 
     /// Reads a whole frame.
     pub fn decode(bytes: &[u8]) -> Result<Frame, WireError> {
-        let (header, payload) = bytes.split_first_chunk::<HEADER>().ok_or(WireError::Magic)?;
+        let (header, payload) = bytes.split_first_chunk::<HEADER_LEN>().ok_or(WireError::Magic)?;
         if Frame::payload_len(header)? != payload.len() {
             return Err(WireError::Malformed);
         }

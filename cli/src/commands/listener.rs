@@ -117,12 +117,12 @@ fn set_options(listener: &mut ListenerSpec, policy: &ListenerPolicy) -> Result<(
         let hint = "add --mode dsr-tunnel, or omit it";
         return Err(Failure::usage("--tunnel has no effect without mode `dsr-tunnel`", hint));
     }
-    for (flag, given) in [
+    for (flag, is_set) in [
         ("--client-address", policy.client_address.is_some()),
         ("--mss", policy.mss.is_some()),
         ("--reset-dead-after", policy.reset_dead_after.is_some()),
     ] {
-        if given && listener.protocol == Protocol::Udp {
+        if is_set && listener.protocol == Protocol::Udp {
             let message = format!("{flag} has no effect for a UDP listener");
             return Err(Failure::usage(message, "omit it"));
         }

@@ -8,7 +8,7 @@ use holdfast_schema::cluster::MemberState;
 const MAX_BACKEND_WARNINGS: usize = 5;
 
 /// The message for a cluster without a leader, in which a backend that fails stays in the forwarding tables.
-pub const FROZEN_HEALTH: &str =
+pub const STALE_HEALTH_MESSAGE: &str =
     "backend health is not being updated: the control group has no leader";
 
 /// Lists the reasons why the responding director is not ready, and why its cluster has not settled. A cluster has
@@ -76,7 +76,7 @@ pub fn backend_warnings(cluster: &ClusterStatus) -> Vec<String> {
         |b: &BackendStatus| Some(format!("backend {}/{}: {}", b.group, b.name, b.reason.as_ref()?));
     warnings.extend(healthy.filter_map(describe_problem).take(MAX_BACKEND_WARNINGS));
     if cluster.leader.is_none() && !cluster.backends.is_empty() {
-        warnings.push(FROZEN_HEALTH.to_owned());
+        warnings.push(STALE_HEALTH_MESSAGE.to_owned());
     }
     warnings
 }

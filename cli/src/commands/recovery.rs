@@ -14,7 +14,7 @@ use super::Context;
 use crate::failure::Failure;
 use crate::{passphrase, private_file};
 
-const PATH: &str = "/v1/cluster/recover";
+const RECOVER_PATH: &str = "/v1/cluster/recover";
 
 /// Maximum size of a backup file.
 const MAX_BACKUP_BYTES: u64 = 32 << 20;
@@ -27,11 +27,12 @@ pub async fn recover(
     force: Option<String>,
 ) -> Result<(), Failure> {
     if lost.is_empty() {
-        let response = context.client.get::<RecoveryPlan>(PATH).await?;
+        let response = context.client.get::<RecoveryPlan>(RECOVER_PATH).await?;
         return context.output.result(&response.json, || describe(&response.value));
     }
     let request = RecoverRequest { lost, force };
-    let response = context.client.send::<ChangeResponse>(Method::POST, PATH, &request).await?;
+    let response =
+        context.client.send::<ChangeResponse>(Method::POST, RECOVER_PATH, &request).await?;
     context.output.result(&response.json, || {
         format!(
             "{}\nnext: `holdfast status` shows the recovery of the session groups; `holdfast node add NAME` \

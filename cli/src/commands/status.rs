@@ -41,7 +41,7 @@ fn services(status: &Status) -> Result<Vec<String>, Failure> {
     // Without a leader, older releases of Holdfast stop updating backend health. Releases that report outages do not
     // have this problem, because each director then uses its own health checks.
     if cluster.leader.is_none() && cluster.outages.is_none() {
-        return Ok(vec![problems::FROZEN_HEALTH.to_owned()]);
+        return Ok(vec![problems::STALE_HEALTH_MESSAGE.to_owned()]);
     }
     let outages = cluster.outages.iter().flatten().map(Outage::to_string);
     let all =
@@ -180,10 +180,15 @@ fn groups_summary(groups: &[RaftGroupStatus]) -> String {
             None => leaderless.push(group.name.as_str()),
         }
     }
-    let led: Vec<String> = leaders.iter().map(|(name, n)| format!("{name} leads {n}")).collect();
+    let leader_counts: Vec<String> =
+        leaders.iter().map(|(name, n)| format!("{name} leads {n}")).collect();
     let sessions: u64 = groups.iter().map(|g| g.sessions).sum();
-    let led = if led.is_empty() { String::new() } else { format!(" ({})", led.join(", ")) };
-    let mut text = format!("{}{led}, {sessions} replicated sessions", groups.len());
+    let leader_counts = if leader_counts.is_empty() {
+        String::new()
+    } else {
+        format!(" ({})", leader_counts.join(", "))
+    };
+    let mut text = format!("{}{leader_counts}, {sessions} replicated sessions", groups.len());
     match leaderless.as_slice() {
         [] => {}
         all if all.len() == groups.len() => text += "; WITHOUT LEADER: all",

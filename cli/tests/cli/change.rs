@@ -244,7 +244,7 @@ fn existing_errors_do_not_block_other_changes() {
 }
 
 #[test]
-fn single_change_is_retried_after_revision_conflict() {
+fn edit_is_retried_after_revision_conflict() {
     let fake = with_config(example(), 3);
     assert_eq!(
         fake.run(&["backend", "set", "web", "web-1", "--weight", "1"]).ok(),
@@ -257,7 +257,7 @@ fn single_change_is_retried_after_revision_conflict() {
     assert_eq!(fake.request_lines().len(), 10, "the client gives up after five reads and writes");
 }
 
-const OTHER: &str = r#"kind = "cluster"
+const MODIFIED_CLUSTER_FILE: &str = r#"kind = "cluster"
 lip-pool = ["198.51.100.0/28"]
 [[listener]]
 name = "web"
@@ -271,7 +271,7 @@ name = "web-1"
 address = "10.0.0.11:443"
 "#;
 
-const DIFFERENCE: &str = "\
+const EXPECTED_DIFF: &str = "\
 ~ group web          health: http :8080 /healthz every 2s within 1s, rise 2 fall 3 -> tcp every 2s within 1s, rise 2 fall 3
 - backend web/web-2  10.0.0.12:443 weight 50
 ~ listener web       port: 443 -> 80
@@ -288,22 +288,22 @@ fn apply(fake: &FakeDirector, text: &str, more: &[&str]) -> fake::CommandOutput 
 #[test]
 fn apply_shows_and_applies_the_difference() {
     let fake = with_config(example(), 0);
-    let out = apply(&fake, OTHER, &["--force", "tested"]).ok();
-    assert_eq!(out, format!("{DIFFERENCE}applied (revision 8)\n"));
+    let out = apply(&fake, MODIFIED_CLUSTER_FILE, &["--force", "tested"]).ok();
+    assert_eq!(out, format!("{EXPECTED_DIFF}applied (revision 8)\n"));
     assert_eq!(last_put_body(&fake)["force"], "tested");
-    assert_eq!(apply(&fake, OTHER, &[]).ok(), "nothing to change (revision 8)\n");
+    assert_eq!(apply(&fake, MODIFIED_CLUSTER_FILE, &[]).ok(), "nothing to change (revision 8)\n");
     let out = apply(&fake, EXAMPLE_CLUSTER, &["--output", "json", "--yes"]).value();
     assert_eq!((&out["revision"], &out["done"]["revision"]), (&json!(9), &json!(9)));
     assert_eq!(
         out["changes"][1],
         json!({ "change": "added", "what": "backend", "name": "web/web-2", "details": ["10.0.0.12:443 weight 50"] })
     );
-    let input = run_with_input(&fake.socket(), &["apply", "-f", "-"], OTHER).ok();
+    let input = run_with_input(&fake.socket(), &["apply", "-f", "-"], MODIFIED_CLUSTER_FILE).ok();
     assert!(input.ends_with("applied (revision 10)\n"), "{input}");
 }
 
 #[test]
-fn many_notes_do_not_hide_the_difference() {
+fn apply_shows_at_most_ten_notes() {
     let groups: String = (0..25).map(|n| format!("\n[[group]]\nname = \"g{n}\"\n")).collect();
     let fake = with_config(example(), 0);
     let result = apply(&fake, &format!("{EXAMPLE_CLUSTER}{groups}"), &["--dry-run"]);
@@ -329,17 +329,20 @@ fn dry_run_is_validated_by_the_cluster() {
         })
     };
     let fake = validating_director(false);
-    let dry = apply(&fake, OTHER, &["--dry-run", "--force", "tested"]).ok();
+    let dry = apply(&fake, MODIFIED_CLUSTER_FILE, &["--dry-run", "--force", "tested"]).ok();
     assert_eq!(
         dry,
-        format!("{DIFFERENCE}the cluster would accept this; nothing was changed (revision 7)\n")
+        format!("{EXPECTED_DIFF}the cluster would accept this; nothing was changed (revision 7)\n")
     );
     let request = fake.requests().pop().unwrap().body;
     assert_eq!((&request["expected_revision"], &request["force"]), (&json!(7), &json!("tested")));
     assert_eq!(request["spec"]["listeners"][0]["port"], 80);
-    assert_eq!(apply(&fake, OTHER, &["--dry-run", "-o", "json"]).value()["judged"], true);
-    let result = apply(&validating_director(true), OTHER, &["--dry-run"]);
-    assert_eq!((result.code, result.out.as_str()), (6, DIFFERENCE));
+    assert_eq!(
+        apply(&fake, MODIFIED_CLUSTER_FILE, &["--dry-run", "-o", "json"]).value()["judged"],
+        true
+    );
+    let result = apply(&validating_director(true), MODIFIED_CLUSTER_FILE, &["--dry-run"]);
+    assert_eq!((result.code, result.out.as_str()), (6, EXPECTED_DIFF));
     assert_eq!(result.err, "error: 12 live sessions\n hint: drain the backend first\n");
 }
 
@@ -365,14 +368,14 @@ fn apply_sends_defaults_for_omitted_keys() {
 }
 
 #[test]
-fn dry_run_notes_that_older_director_cannot_validate() {
+fn dry_run_warns_if_director_cannot_validate() {
     let fake = with_config(example(), 0);
-    let result = apply(&fake, OTHER, &["--dry-run"]);
+    let result = apply(&fake, MODIFIED_CLUSTER_FILE, &["--dry-run"]);
     assert_eq!(result.code, 0);
-    assert_eq!(result.out, format!("{DIFFERENCE}nothing was changed (revision 7)\n"));
+    assert_eq!(result.out, format!("{EXPECTED_DIFF}nothing was changed (revision 7)\n"));
     assert!(result.err.contains("only the difference was checked"), "{}", result.err);
     assert_eq!(fake.request_lines(), ["GET /v1/config", "POST /v1/config/check"]);
-    let result = apply(&fake, OTHER, &["--dry-run", "--output", "json"]);
+    let result = apply(&fake, MODIFIED_CLUSTER_FILE, &["--dry-run", "--output", "json"]);
     assert_eq!(serde_json::from_str::<Value>(&result.out).unwrap()["judged"], false);
 }
 
@@ -414,13 +417,13 @@ fn apply_and_diff_accept_a_positional_file() {
     let fake = with_config(example(), 0);
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("c.toml");
-    std::fs::write(&file, OTHER).unwrap();
+    std::fs::write(&file, MODIFIED_CLUSTER_FILE).unwrap();
     let file = file.to_str().unwrap();
     for args in [&["config", "diff", file][..], &["config", "diff", "-f", file]] {
-        assert_eq!(fake.run(args).ok(), DIFFERENCE);
+        assert_eq!(fake.run(args).ok(), EXPECTED_DIFF);
     }
     assert!(fake.request_lines().iter().all(|line| line == "GET /v1/config"));
-    assert_eq!(fake.run(&["apply", file]).ok(), format!("{DIFFERENCE}applied (revision 8)\n"));
+    assert_eq!(fake.run(&["apply", file]).ok(), format!("{EXPECTED_DIFF}applied (revision 8)\n"));
     assert_eq!(fake.run(&["config", "diff", file]).ok(), "no difference (revision 8)\n");
     assert_eq!(fake.run(&["apply", file, "-f", file]).code, 2);
 }
@@ -428,14 +431,14 @@ fn apply_and_diff_accept_a_positional_file() {
 #[test]
 fn apply_reports_invalid_files_and_director_refusals() {
     let fake = with_config(example(), 0);
-    let err = apply(&fake, &OTHER.replace("port = 80", "prot = 80"), &[]).failed(1);
+    let err = apply(&fake, &MODIFIED_CLUSTER_FILE.replace("port = 80", "prot = 80"), &[]).failed(1);
     assert!(err.contains("c.toml:6:1: unknown key `prot`"), "{err}");
     assert!(err.contains("hint: did you mean `port`?"), "{err}");
     assert!(fake.request_lines().is_empty(), "no request is sent for an invalid file");
     let err = fake.run(&["apply", "-f", "/nonexistent/c.toml"]).failed(1);
     assert!(err.contains("cannot read /nonexistent/c.toml"), "{err}");
     let conflict = with_config(example(), 99);
-    let result = apply(&conflict, OTHER, &[]);
+    let result = apply(&conflict, MODIFIED_CLUSTER_FILE, &[]);
     assert_eq!(result.code, 6);
     assert!(result.err.contains("apply the file again"), "{}", result.err);
     assert_eq!(
@@ -451,8 +454,8 @@ fn apply_reports_invalid_files_and_director_refusals() {
             "drain it, or --force REASON",
         ),
     });
-    let result = apply(&live, OTHER, &[]);
-    assert_eq!((result.code, result.out.as_str()), (6, DIFFERENCE));
+    let result = apply(&live, MODIFIED_CLUSTER_FILE, &[]);
+    assert_eq!((result.code, result.out.as_str()), (6, EXPECTED_DIFF));
     assert_eq!(
         result.err,
         "error: backend web/web-2 has 12 sessions\n hint: drain it, or --force REASON\n"

@@ -44,7 +44,7 @@ fn steps(answers: &'static [fn() -> Reply]) -> FakeDirector {
 }
 
 #[test]
-fn drain_is_watched_until_it_finishes() {
+fn drain_shows_progress_until_finished() {
     let fake = steps(&[
         || drain_reply("flushing", 9),
         || drain_reply("flushing", 3),
@@ -82,7 +82,7 @@ fn json_output_has_final_status_and_no_progress() {
 }
 
 #[test]
-fn no_wait_only_starts_the_drain() {
+fn no_wait_flag_returns_after_starting_drain() {
     let fake = steps(&[|| drain_reply("flushing", 9)]);
     let out = fake.run(&["node", "drain", "d2", "--no-wait"]).ok();
     assert_eq!(out, "d2 is draining; `holdfast node drain d2` watches it\n");
@@ -90,7 +90,7 @@ fn no_wait_only_starts_the_drain() {
 }
 
 #[test]
-fn timeout_exits_with_7() {
+fn drain_timeout_exits_with_7() {
     let fake = steps(&[|| drain_reply("flushing", 9)]);
     let result = fake.run(&["node", "drain", "d2", "--timeout", "600ms"]);
     assert_eq!((result.code, result.out.as_str()), (7, ""));
@@ -135,7 +135,7 @@ fn refused_drain_shows_the_reason() {
 }
 
 #[test]
-fn concurrent_undrain_or_removal_ends_the_watch() {
+fn drain_command_fails_after_concurrent_undrain_or_removal() {
     let fake = steps(&[|| drain_reply("flushing", 9), || drain_reply("active", 0)]);
     let result = fake.run(&["node", "drain", "d2"]);
     assert_eq!(result.code, 6);

@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::fake::{FakeDirector, Reply, command, command_output, error, ok, run, session};
 
 #[test]
-fn an_unreachable_socket_is_explained() {
+fn unreachable_socket_error_includes_cause() {
     let dir = tempfile::tempdir().unwrap();
     let missing = dir.path().join("none.sock");
     let err = run(&missing, &["status"]).failed(3);
@@ -43,7 +43,7 @@ fn an_unreachable_socket_is_explained() {
 }
 
 #[test]
-fn forbidden_socket_exits_with_4() {
+fn socket_permission_error_exits_with_4() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("admin.sock");
     let _listener = UnixListener::bind(&socket).unwrap();
@@ -79,7 +79,7 @@ fn socket_defaults_to_the_environment_variable() {
 }
 
 #[test]
-fn each_api_error_has_its_exit_code() {
+fn api_errors_map_to_exit_codes() {
     for (code, exit) in [
         (ErrorCode::BadRequest, 2),
         (ErrorCode::NotAllowed, 4),
@@ -206,7 +206,7 @@ fn invalid_listener_values_are_rejected_with_a_reason() {
 }
 
 #[test]
-fn files_are_checked_offline() {
+fn config_check_works_without_director() {
     let dir = tempfile::tempdir().unwrap();
     let missing_socket = Path::new("/nonexistent/admin.sock");
     let file = |name: &str, text: &[u8]| {
@@ -297,7 +297,7 @@ fn closed_pipe_is_not_an_error() {
 }
 
 #[test]
-fn a_full_disk_is_an_error() {
+fn failed_write_to_stdout_is_an_error() {
     let full = std::fs::OpenOptions::new().write(true).open("/dev/full").unwrap();
     let mut command = command(Path::new("/none"), &["completions", "bash"]);
     let result = command_output(command.stdout(full).output().unwrap());
@@ -306,7 +306,7 @@ fn a_full_disk_is_an_error() {
 }
 
 #[test]
-fn help_version_and_completions() {
+fn help_version_and_completions_work_without_director() {
     let none = Path::new("/none");
     assert_eq!(run(none, &["--version"]).ok(), format!("holdfast {}\n", env!("CARGO_PKG_VERSION")));
     let help = run(none, &["--help"]).ok();

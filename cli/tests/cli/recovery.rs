@@ -55,13 +55,13 @@ fn backup_file_is_private_and_secrets_are_not_printed() {
     let path = |name: &str| dir.path().join(name).display().to_string();
     let (file, secret) = (path("backup"), path("secret"));
     std::fs::write(&secret, "correct horse\n").unwrap();
-    let made = || BackupResponse {
+    let backup_response = || BackupResponse {
         cluster_id: "0123".into(),
         revision: 7,
         directors: vec!["d1".into(), "d2".into()],
         file: Blob(vec![1, 2, 3]),
     };
-    let fake = FakeDirector::always(move || ok(&made()));
+    let fake = FakeDirector::always(move || ok(&backup_response()));
     let args = ["cluster", "backup", &file, "--passphrase-file", &secret];
     let out = fake.run(&args).ok();
     assert!(out.contains("cluster 0123, configuration revision 7, directors d1, d2"), "{out}");

@@ -151,7 +151,7 @@ fn outage_is_shown_once_and_fails_the_service_check() {
 }
 
 #[test]
-fn service_check_needs_an_announcement_but_no_leader() {
+fn service_check_requires_announced_vips_but_not_leader() {
     let mut status = serving(None);
     let cluster = status.cluster.as_mut().unwrap();
     (cluster.leader, cluster.outages) = (None, Some(Vec::new()));
@@ -247,7 +247,7 @@ fn nodes_and_backends_are_listed() {
 }
 
 #[test]
-fn the_configuration_is_shown_as_tables_and_as_a_file() {
+fn configuration_is_shown_as_tables_and_toml() {
     let fake = with_config(example(), 0);
     assert_eq!(
         fake.run(&["listener", "list"]).ok(),

@@ -43,7 +43,7 @@ fn run_with_prompts(fake: &FakeDirector, args: &str, answers: &[(&str, &str)]) -
 }
 
 #[test]
-fn apply_asks_before_it_changes_anything() {
+fn apply_prompts_for_confirmation() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("c.toml");
     std::fs::write(&file, EXAMPLE_CLUSTER.replace("port = 443", "port = 444")).unwrap();
@@ -85,7 +85,7 @@ fn json_apply_shows_the_difference_before_prompting() {
 }
 
 #[test]
-fn a_drain_overwrites_its_line() {
+fn drain_progress_overwrites_one_terminal_line() {
     let fake = FakeDirector::start(|request| {
         let drained = request.method == "GET";
         ok(&DrainStatus {
@@ -109,7 +109,7 @@ fn a_drain_overwrites_its_line() {
 }
 
 #[test]
-fn a_new_passphrase_is_typed_twice_and_not_shown() {
+fn new_passphrase_is_read_twice_without_echo() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("backup");
     let backup = format!("cluster backup '{}'", file.display());

@@ -17,11 +17,11 @@ use super::link::{DIRECTOR_MAC, Link, PEER_MAC};
 static PROGRAMS: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/sink.bpf.o"));
 
 /// The length of a frame without its frame check sequence. The frame has 64 bytes on the wire.
-const FRAME: usize = 60;
-const PAYLOAD: usize = FRAME - 14 - 20 - 8;
+const FRAME_BYTES: usize = 60;
+const PAYLOAD_BYTES: usize = FRAME_BYTES - 14 - 20 - 8;
 
 /// Number of frames that are handed to the kernel at once.
-const BATCH: usize = 64;
+const BATCH_FRAMES: usize = 64;
 
 /// Maximum number of packets in flight. The queue of a veth link holds 256.
 const MAX_IN_FLIGHT: u64 = 192;
@@ -35,7 +35,7 @@ pub type Flow = ((Ipv4Addr, u16), (Ipv4Addr, u16));
 /// A traffic source and a counting sink, both at the peer's end of a link.
 pub struct Traffic {
     socket: OwnedFd,
-    frames: Vec<[u8; FRAME]>,
+    frames: Vec<[u8; FRAME_BYTES]>,
     next: usize,
     arrived: PerCpuArray<MapData, u64>,
     _sink: Ebpf,
@@ -74,8 +74,8 @@ impl Traffic {
             let packet = PacketBuilder::ethernet2(PEER_MAC, DIRECTOR_MAC)
                 .ipv4(source.octets(), destination.octets(), 64)
                 .udp(*source_port, *destination_port);
-            let mut frame = [0; FRAME];
-            packet.write(&mut &mut frame[..], &[0; PAYLOAD])?;
+            let mut frame = [0; FRAME_BYTES];
+            packet.write(&mut &mut frame[..], &[0; PAYLOAD_BYTES])?;
             self.frames.push(frame);
         }
         self.next = 0;
@@ -89,7 +89,7 @@ impl Traffic {
             let since = Instant::now();
             loop {
                 let back = (self.arrived()? - before).min(sent - lost);
-                if sent - lost - back + BATCH as u64 <= MAX_IN_FLIGHT {
+                if sent - lost - back + BATCH_FRAMES as u64 <= MAX_IN_FLIGHT {
                     break;
                 }
                 if since.elapsed() > LOSS_TIMEOUT {
@@ -98,7 +98,7 @@ impl Traffic {
                 }
                 std::hint::spin_loop();
             }
-            sent += self.batch((packets - sent).min(BATCH as u64) as usize)?;
+            sent += self.batch((packets - sent).min(BATCH_FRAMES as u64) as usize)?;
         }
         let since = Instant::now();
         while self.arrived()? - before < sent && since.elapsed() < LOSS_TIMEOUT {
@@ -110,13 +110,15 @@ impl Traffic {
     /// Hands the next frames to the link.
     fn batch(&mut self, limit: usize) -> Result<u64> {
         let count = limit.min(self.frames.len() - self.next);
-        let mut buffers: [libc::iovec; BATCH] =
-            std::array::from_fn(|_| libc::iovec { iov_base: std::ptr::null_mut(), iov_len: FRAME });
+        let mut buffers: [libc::iovec; BATCH_FRAMES] = std::array::from_fn(|_| libc::iovec {
+            iov_base: std::ptr::null_mut(),
+            iov_len: FRAME_BYTES,
+        });
         for (buffer, frame) in buffers.iter_mut().zip(&mut self.frames[self.next..]) {
             buffer.iov_base = frame.as_mut_ptr().cast();
         }
         // SAFETY: `mmsghdr` is plain old data, for which all zeroes are valid.
-        let mut messages: [libc::mmsghdr; BATCH] = unsafe { std::mem::zeroed() };
+        let mut messages: [libc::mmsghdr; BATCH_FRAMES] = unsafe { std::mem::zeroed() };
         for (message, buffer) in messages.iter_mut().zip(&mut buffers) {
             message.msg_hdr.msg_iov = buffer;
             message.msg_hdr.msg_iovlen = 1;

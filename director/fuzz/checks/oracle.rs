@@ -159,12 +159,13 @@ impl Oracle {
         for (at, option) in options(header).into_iter().filter(|(_, option)| option[0] == TOA) {
             let uses_toa = self.setup.options.client_address == ClientAddress::Toa;
             let session = session.as_ref().filter(|s| s.listener == LISTENER && uses_toa);
-            let own = session.map(|session| {
+            let genuine_value = session.map(|session| {
                 let client = session.key.source();
                 [&client.port().to_be_bytes()[..], &octets(client.ip())].concat()
             });
-            let is_own = at == 20 && own.is_some_and(|own| own == option[2..]);
-            assert!(is_own, "a client's option 254 reaches the backend: {header:02x?}");
+            let is_genuine =
+                at == 20 && genuine_value.is_some_and(|genuine_value| genuine_value == option[2..]);
+            assert!(is_genuine, "a client's option 254 reaches the backend: {header:02x?}");
             self.coverage.toa = true;
         }
     }

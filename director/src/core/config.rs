@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn worker_shares_add_up_and_have_minimums() {
+    fn limits_are_divided_among_workers_but_keep_minimums() {
         let one = CoreConfig::for_workers(1_000_000, 1);
         let four = CoreConfig::for_workers(1_000_000, 4);
         assert_eq!(four.queries_per_second * 4, one.queries_per_second);

@@ -299,7 +299,7 @@ impl Core {
         if self.room.len() > 0
             && history == PacketHistory::Fresh
             && !meta.opens()
-            && self.room.holds(key)
+            && self.room.contains(key)
         {
             match self.try_park(ctx, frame, key, meta, WaitFor::Lock) {
                 Ok(()) => return Verdict::Parked,

@@ -18,7 +18,7 @@ fn configured(removed: Option<&str>) -> ConfiguredIds {
     if let Some(removed) = removed {
         cluster.groups.get_mut("web").unwrap().backends.remove(removed).unwrap();
     }
-    ConfiguredIds::of(&cluster)
+    ConfiguredIds::from_cluster(&cluster)
 }
 
 fn totals_of(
@@ -37,7 +37,7 @@ fn totals_of(
 }
 
 #[test]
-fn each_pair_keeps_its_own_slot() {
+fn each_listener_backend_pair_keeps_its_own_slot() {
     let counter_slots = CounterSlots::new();
     let pairs = || (1..40).flat_map(|l| (0..40).map(move |b| (ListenerId(l), backend(b))));
     let all: Vec<CounterSlot> = pairs().map(|(l, b)| counter_slots.slot_for(l, b)).collect();
@@ -62,7 +62,7 @@ fn pairs_without_a_slot_share_the_overflow_slot() {
 }
 
 #[test]
-fn closed_slot_carries_totals_over_and_restarts_at_zero() {
+fn closing_a_slot_preserves_totals_and_zeroes_the_slot() {
     let counter_slots = CounterSlots::new();
     let worker = counter_slots.register_worker();
     let closing = counter_slots.slot_for(WEB, backend(2));
@@ -101,7 +101,7 @@ fn backend_totals_survive_listener_removal() {
     counter_slots.count_opened(counter_slots.slot_for(WEB, backend(1)));
     let mut cluster = fixture::cluster(&[1]);
     cluster.listeners.clear();
-    let configured = ConfiguredIds::of(&cluster);
+    let configured = ConfiguredIds::from_cluster(&cluster);
     counter_slots.close(&configured, 0);
     counter_slots.close(&configured, REUSE_DELAY_MS);
     let totals = counter_slots.read().0;

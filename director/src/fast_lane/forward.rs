@@ -28,9 +28,9 @@ const MAX_SEQ_DISTANCE: u32 = 1 << 24;
 /// The length of the Ethernet header and an IPv4 header without options.
 const IP_END: usize = 34;
 /// The length of the Ethernet, IPv4 and UDP headers.
-const HEAD: usize = 42;
+const UDP_HEADERS_LEN: usize = 42;
 /// The length of the Ethernet, IPv4 and TCP headers without options.
-const TCP_HEAD: usize = 54;
+const TCP_HEADERS_LEN: usize = 54;
 
 const TCP: u8 = 6;
 const UDP: u8 = 17;
@@ -53,7 +53,7 @@ pub(crate) struct ParsedHeaders {
 }
 
 #[inline]
-fn read_u32(head: &[u8; HEAD], offset: usize) -> u32 {
+fn read_u32(head: &[u8; UDP_HEADERS_LEN], offset: usize) -> u32 {
     u32::from_ne_bytes([head[offset], head[offset + 1], head[offset + 2], head[offset + 3]])
 }
 
@@ -61,7 +61,7 @@ impl ParsedHeaders {
     /// Parses a frame. Returns `None` for packets that never use the fast lane.
     #[inline]
     pub(crate) fn parse(frame: &[u8]) -> Option<ParsedHeaders> {
-        let head: &[u8; HEAD] = frame.first_chunk()?;
+        let head: &[u8; UDP_HEADERS_LEN] = frame.first_chunk()?;
         let be16 = |offset: usize| u16::from_be_bytes([head[offset], head[offset + 1]]);
         if [head[12], head[13], head[14]] != [8, 0, 0x45] || be16(20) & 0x3fff != 0 {
             return None;
@@ -80,7 +80,7 @@ impl ParsedHeaders {
             ..ParsedHeaders::default()
         };
         if protocol == TCP {
-            let tcp: &[u8; TCP_HEAD] = frame.first_chunk()?;
+            let tcp: &[u8; TCP_HEADERS_LEN] = frame.first_chunk()?;
             let be32 = |offset: usize| {
                 u32::from_be_bytes([tcp[offset], tcp[offset + 1], tcp[offset + 2], tcp[offset + 3]])
             };
@@ -161,7 +161,7 @@ impl FlowEntry<'_> {
 fn has_only_timestamps(frame: &[u8]) -> bool {
     match frame.get(46).map(|offset| offset >> 4) {
         Some(5) => true,
-        Some(8) => frame.get(TCP_HEAD..TCP_HEAD + 4) == Some(&[1, 1, 8, 10]),
+        Some(8) => frame.get(TCP_HEADERS_LEN..TCP_HEADERS_LEN + 4) == Some(&[1, 1, 8, 10]),
         _ => false,
     }
 }
@@ -228,7 +228,7 @@ impl FastLane {
         let hop =
             self.memory.hops.get().get(hop_index * HOP_WORDS..)?.first_chunk::<HOP_WORDS>()?;
         let hop = [hop[0].load(Ordering::Relaxed), hop[1].load(Ordering::Relaxed)];
-        let head: &[u8; HEAD] = frame.first_chunk()?;
+        let head: &[u8; UDP_HEADERS_LEN] = frame.first_chunk()?;
         let word = |offset| u64::from(read_u32(head, offset));
         let sum = word(14) + word(18) + word(22) + word(26) + word(30);
         let seq_ack = entry.words[word::SEQ_ACK].load(Ordering::Relaxed);
@@ -268,7 +268,7 @@ impl FastLane {
             !fold(u64::from(!u16::from_ne_bytes(old)) + u64::from(delta))
         };
         if headers.protocol == TCP {
-            let tcp: &mut [u8; TCP_HEAD] = frame.first_chunk_mut()?;
+            let tcp: &mut [u8; TCP_HEADERS_LEN] = frame.first_chunk_mut()?;
             let acked = entry.acked(headers);
             let mut changed = u64::from(transport);
             if entry.has_proxy_header() {
@@ -288,7 +288,7 @@ impl FastLane {
             let seq_ack = u64::from(headers.end) | u64::from(acked) << 32;
             entry.words[word::SEQ_ACK].store(seq_ack, Ordering::Relaxed);
         }
-        let bytes: &mut [u8; HEAD] = frame.first_chunk_mut()?;
+        let bytes: &mut [u8; UDP_HEADERS_LEN] = frame.first_chunk_mut()?;
         if headers.protocol == UDP && [bytes[40], bytes[41]] != [0, 0] {
             // A checksum of zero would mean that there is none (RFC 768).
             let new = match adjusted([bytes[40], bytes[41]], transport) {

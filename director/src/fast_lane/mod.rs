@@ -126,7 +126,7 @@ pub struct FastLane {
 }
 
 /// Converts four packet bytes to a word in native byte order, as the program reads them.
-fn quad(bytes: [u8; 4]) -> u64 {
+fn native_word(bytes: [u8; 4]) -> u64 {
     u64::from(u32::from_ne_bytes(bytes))
 }
 
@@ -184,10 +184,12 @@ impl FastLane {
     #[inline]
     fn hash(&self, source: u32, destination: u32, ports: u32, protocol: u8) -> u32 {
         let [k0, k1, k2, k3, ..] = self.setup;
-        let wide = |a: u32, b: u32| u64::from(a) * u64::from(b);
-        let mut hash = wide(source.wrapping_add(k0), destination.wrapping_add(k1));
-        hash =
-            hash.wrapping_add(wide(ports.wrapping_add(k2), u32::from(protocol).wrapping_add(k3)));
+        let widening_mul = |a: u32, b: u32| u64::from(a) * u64::from(b);
+        let mut hash = widening_mul(source.wrapping_add(k0), destination.wrapping_add(k1));
+        hash = hash.wrapping_add(widening_mul(
+            ports.wrapping_add(k2),
+            u32::from(protocol).wrapping_add(k3),
+        ));
         hash ^= hash >> 32;
         hash = hash.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         hash ^= hash >> 29;
@@ -231,7 +233,7 @@ impl FastLane {
         let put = |at: usize, value: u64| entry[at].store(value, Ordering::Relaxed);
         let both = |low: u64, high: u64| low | high << 32;
         let (hop, generation) = spec.hop;
-        put(word::ADDRESSES, both(quad(old[0]), quad(old[1])));
+        put(word::ADDRESSES, both(native_word(old[0]), native_word(old[1])));
         let mut route_bits = u64::from(hop) << route::SHIFT;
         route_bits |= u64::from(spec.counter_slot.0) << route::COUNTER_SLOT_SHIFT;
         if spec.key.protocol == Protocol::Udp {
@@ -243,12 +245,15 @@ impl FastLane {
         if spec.has_proxy_header {
             route_bits |= route::HAS_PROXY_HEADER;
         }
-        put(word::ROUTE, quad(old_ports) | route_bits);
-        put(word::NEW_ADDRESSES, both(quad(new[0]), quad(new[1])));
+        put(word::ROUTE, native_word(old_ports) | route_bits);
+        put(word::NEW_ADDRESSES, both(native_word(new[0]), native_word(new[1])));
         let moved = [(old[0], new[0]), (old[1], new[1])];
         let ip = delta(&[moved[0], moved[1], ([1, protocol, 0, 0], [0, protocol, 0, 0])]);
         let transport = delta(&[moved[0], moved[1], (old_ports, new_ports)]);
-        put(word::NEW_PORTS, both(quad(new_ports), u64::from(ip) | u64::from(transport) << 16));
+        put(
+            word::NEW_PORTS,
+            both(native_word(new_ports), u64::from(ip) | u64::from(transport) << 16),
+        );
         self.set_last_packet(index, &spec.last_packet);
         put(word::ORDER, if spec.none_in_flight { layout::CLEAR } else { 0 });
         let uses = taken & !(state::REUSE_INCREMENT - 1);
@@ -338,7 +343,7 @@ impl FastLane {
         for (cell, hop) in cells.as_chunks::<HOP_WORDS>().0.iter().zip(hops) {
             let ([a, b, c, d, e, f], [g, h, i, j, k, l]) = (hop.dst_mac, hop.src_mac);
             cell[0].store(u64::from_ne_bytes([a, b, c, d, e, f, g, h]), Ordering::Relaxed);
-            cell[1].store(quad([i, j, k, l]) | u64::from(hop.mtu) << 32, Ordering::Relaxed);
+            cell[1].store(native_word([i, j, k, l]) | u64::from(hop.mtu) << 32, Ordering::Relaxed);
         }
     }
 

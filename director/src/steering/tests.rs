@@ -180,7 +180,7 @@ fn both_programs_steer_single_buffer_frames() {
 
 /// mlx5 leaves the first buffer empty. A test run puts at least the Ethernet header there.
 #[test]
-fn headers_outside_the_first_buffer_are_steered() {
+fn frame_with_headers_beyond_first_buffer_is_steered() {
     for_each_case(9_274, |program, name, frame, verdict| {
         for linear in 14..frame.len() {
             let got = run(program, frame, linear).expect("a short first buffer needs Linux 6.18");

@@ -82,7 +82,7 @@ impl ForwardingTables {
             boot_counts: cluster.members.values().map(|m| (m.id, m.incarnation)).collect(),
             vips,
             lips: cluster.lips.keys().map(|ip| Addr::from(*ip)).collect(),
-            configured: Arc::new(ConfiguredIds::of(cluster)),
+            configured: Arc::new(ConfiguredIds::from_cluster(cluster)),
             own_lips: own.map(|(ip, _)| Addr::from(*ip)).collect(),
             by_address: listeners
                 .iter()

@@ -27,8 +27,8 @@ impl IdSet {
     fn has_removals_since(&self, before: &IdSet) -> bool {
         // An ID that was allocated and removed between the two configurations may still be used by sessions from other
         // directors.
-        let in_between = before.next..self.next;
-        before.used.iter().copied().chain(in_between).any(|id| self.is_removed(id))
+        let new_ids = before.next..self.next;
+        before.used.iter().copied().chain(new_ids).any(|id| self.is_removed(id))
     }
 }
 
@@ -41,7 +41,7 @@ pub struct ConfiguredIds {
 
 impl ConfiguredIds {
     /// Collects the IDs from the cluster's configuration.
-    pub fn of(cluster: &ClusterState) -> ConfiguredIds {
+    pub fn from_cluster(cluster: &ClusterState) -> ConfiguredIds {
         let listeners = cluster.listeners.values().map(|listener| listener.id.0);
         let backends = cluster.groups.values().flat_map(|group| group.backends.values());
         ConfiguredIds {
@@ -71,7 +71,7 @@ mod tests {
     fn configured(backends: usize, change: impl Fn(&mut ClusterState)) -> ConfiguredIds {
         let mut cluster = fixture::cluster(&vec![1; backends]);
         change(&mut cluster);
-        ConfiguredIds::of(&cluster)
+        ConfiguredIds::from_cluster(&cluster)
     }
 
     fn remove(cluster: &mut ClusterState, backend: &str) {
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn draining_health_and_weight_remove_nothing() {
+    fn drain_health_or_weight_change_is_not_a_removal() {
         let before = configured(2, |_| {});
         let after = configured(2, |cluster| {
             for backend in cluster.groups.get_mut("web").unwrap().backends.values_mut() {

@@ -12,8 +12,8 @@ use holdfast_schema::flow::{Addr, Protocol};
 use siphasher::sip::SipHasher13;
 
 /// Table sizes. They are prime, so that every step size visits every slot.
-const SMALL: usize = 16_381;
-const LARGE: usize = 65_521;
+const SMALL_TABLE_SLOTS: usize = 16_381;
+const LARGE_TABLE_SLOTS: usize = 65_521;
 
 /// With up to this many equally weighted backends, the small table gives each at least 255 slots.
 const MAX_SMALL_BACKENDS: usize = 64;
@@ -57,7 +57,11 @@ impl Maglev {
     /// The table size for a group. It must depend on the group's configuration and not on backend health, because
     /// tables of different sizes map flows in unrelated ways.
     pub fn size_for(configured_backends: usize) -> usize {
-        if configured_backends <= MAX_SMALL_BACKENDS { SMALL } else { LARGE }
+        if configured_backends <= MAX_SMALL_BACKENDS {
+            SMALL_TABLE_SLOTS
+        } else {
+            LARGE_TABLE_SLOTS
+        }
     }
 
     /// Builds a table of `size` slots (a prime) from (ID, weight) pairs. A backend with weight 0 gets no slot. The
@@ -179,12 +183,12 @@ mod tests {
 
     fn table(weights: &[u16]) -> Maglev {
         let backends: Vec<_> = weights.iter().zip(1..).map(|(w, id)| (BackendId(id), *w)).collect();
-        Maglev::build(&BucketKey([9; 16]), &backends, SMALL)
+        Maglev::build(&BucketKey([9; 16]), &backends, SMALL_TABLE_SLOTS)
     }
 
     /// A SYN that finds no free port looks up further choices, so an attacker controls how often this runs.
     #[test]
-    fn search_for_further_choices_is_bounded() {
+    fn search_for_fallback_backends_is_bounded() {
         for (weights, expected) in
             [(&[1][..], 1), (&[1, 1], 2), (&[9_000, 1], 2), (&[5_000, 1, 0, 1], 3), (&[1; 20], 8)]
         {

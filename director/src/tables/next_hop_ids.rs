@@ -39,7 +39,8 @@ impl NextHopIds {
             }
         };
         let known: HashMap<NextHop, (), RandomState> = all.iter().map(|hop| (*hop, ())).collect();
-        let mut new: Vec<NextHop> = hops.all().filter(|hop| !known.contains_key(hop)).collect();
+        let mut new: Vec<NextHop> =
+            hops.resolved_hops().filter(|hop| !known.contains_key(hop)).collect();
         new.sort_unstable();
         new.dedup();
         match before {
@@ -136,7 +137,7 @@ mod tests {
             let after = hops(after);
             let next = NextHopIds::new(&after, Some((&before, &hop_ids)));
             assert_eq!(next.generation() == hop_ids.generation(), same, "{case}");
-            for hop in after.all() {
+            for hop in after.resolved_hops() {
                 let (id, _) = next.id(&hop).unwrap();
                 assert_eq!(next.hops()[usize::from(id)], hop, "{case}");
                 assert!(!same || hop_ids.id(&hop).is_none_or(|(old, _)| old == id), "{case}");

@@ -121,8 +121,8 @@ impl NextHops {
 
     /// Whether every IPv4 address that had a resolved next hop in `before` still has the same next hop.
     pub(super) fn preserves(&self, before: &NextHops) -> bool {
-        let all = self.lengths.iter().chain(&before.lengths);
-        let routes = all.flat_map(|l| l.routes.keys().map(|addr| (*addr, l.mask)));
+        let resolved_hops = self.lengths.iter().chain(&before.lengths);
+        let routes = resolved_hops.flat_map(|l| l.routes.keys().map(|addr| (*addr, l.mask)));
         routes.filter(|(addr, _)| addr >> 32 == 0xffff).all(|(addr, mask)| {
             let old = before.resolved_within(addr, mask);
             old.is_none() || old == self.resolved_within(addr, mask)
@@ -130,7 +130,7 @@ impl NextHops {
     }
 
     /// The resolved next hop of each route that has one.
-    pub(super) fn all(&self) -> impl Iterator<Item = NextHop> {
+    pub(super) fn resolved_hops(&self) -> impl Iterator<Item = NextHop> {
         let routes = self.lengths.iter().flat_map(|length| length.routes.values());
         routes.filter_map(|route| route.resolved())
     }
@@ -215,17 +215,17 @@ mod tests {
     }
 
     #[test]
-    fn only_a_changed_neighbour_invalidates_the_fast_lane() {
+    fn fast_lane_is_invalidated_only_when_a_neighbour_changes() {
         let subnet = ("10.0.0.0/24", Route::OnLink(Some(hop(1))));
-        let with = |route| hops(&[subnet, ("10.0.0.2/32", route)], None);
-        let (unknown, cached) = (hops(&[subnet], None), with(Route::Cached(hop(9))));
-        let resolved = with(Route::Neighbour(hop(2)));
+        let hops_with_route = |route| hops(&[subnet, ("10.0.0.2/32", route)], None);
+        let (unknown, cached) = (hops(&[subnet], None), hops_with_route(Route::Cached(hop(9))));
+        let resolved = hops_with_route(Route::Neighbour(hop(2)));
         assert!(
             resolved.preserves(&unknown)
                 && resolved.preserves(&cached)
                 && unknown.preserves(&cached)
         );
-        assert!(!with(Route::Neighbour(hop(3))).preserves(&resolved));
+        assert!(!hops_with_route(Route::Neighbour(hop(3))).preserves(&resolved));
         assert!(!unknown.preserves(&resolved));
     }
 }

@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn every_candidate_carries_the_bucket_and_is_unprivileged() {
+    fn candidate_ports_encode_the_bucket_and_are_unprivileged() {
         for bucket in Bucket::all() {
             for port in ports(&PortCursors::new(1), bucket, 20) {
                 assert!(port >= 1_024);
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_of_both_halves_covers_the_class_without_repeats() {
+    fn full_cursor_cycle_yields_each_port_of_class_once() {
         let bucket = Bucket::of_local_port(63);
         let distinct = |rounds| {
             ports(&PortCursors::new(0), bucket, rounds).into_iter().collect::<BTreeSet<u16>>()
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn candidates_cover_the_whole_class() {
+    fn candidates_include_every_port_of_the_class() {
         let cursors = PortCursors::new(0);
         let lip = Addr::from_v4_octets([192, 0, 2, 1]);
         let all = || -> BTreeSet<u16> {
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn incarnation_selects_preferred_and_confined_half() {
+    fn incarnation_selects_which_half_of_ports_is_used() {
         let bucket = Bucket::of_local_port(5);
         let half = |port: u16| (u32::from(port) / BUCKETS as u32) % 2;
         for incarnation in [4, 5] {
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn older_incarnation_does_not_restore_its_half() {
+    fn setting_an_older_incarnation_is_ignored() {
         let cursors = PortCursors::new(2);
         cursors.set_incarnation(3);
         cursors.set_incarnation(2);

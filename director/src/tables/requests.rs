@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn refused_request_is_accepted_after_the_flood() {
+    fn refused_request_is_accepted_once_queue_has_room() {
         let requests = NeighbourRequests::default();
         (0..50_000).for_each(|n| requests.add(&addr(n)));
         assert_eq!(requests.take().count(), CAPACITY);

@@ -60,7 +60,7 @@ fn quarantined_lip_is_known_but_opens_no_sessions() {
 }
 
 #[test]
-fn directors_agree_on_backends_and_hash() {
+fn directors_compute_same_backend_choices_and_table_hash() {
     let state = cluster(&[1, 2, 3]);
     let (a, b) = (tables(&state, 1), tables(&state, 2));
     assert_eq!(a.hash, b.hash);
@@ -139,7 +139,7 @@ fn ineligible_backends_get_no_new_sessions() {
 }
 
 #[test]
-fn further_choices_are_all_different() {
+fn fallback_backend_choices_are_distinct() {
     let tables = tables(&cluster(&[1, 5, 1, 1]), 1);
     let listener = &tables.listeners()[0];
     for n in 0..200 {
@@ -154,7 +154,7 @@ fn further_choices_are_all_different() {
 }
 
 #[test]
-fn a_rebuild_keeps_cursors_and_unchanged_tables() {
+fn rebuild_reuses_port_cursors_and_unchanged_maglev_tables() {
     let state = cluster(&[1, 1]);
     let first = tables(&state, 1);
     let next = ForwardingTables::build(
@@ -196,7 +196,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn shares_follow_weights(weights in prop::collection::vec(1u16..20, 1..12)) {
+    fn share_of_flows_is_proportional_to_backend_weight(weights in prop::collection::vec(1u16..20, 1..12)) {
         let tables = tables(&cluster(&weights), 1);
         let flows = 40_000;
         let mut counts: HashMap<BackendId, u32> = HashMap::new();

@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn udp_zero_stays_and_computed_zero_becomes_ones() {
+    fn absent_udp_checksum_is_kept_and_computed_zero_becomes_ffff() {
         assert_eq!(Delta::NONE.word(0x5555, 0x3285).apply_udp(0), 0);
         assert_eq!(Delta::NONE.word(0x5555, 0x3285).apply_udp(0xdd2f), 0xffff);
     }
@@ -170,7 +170,7 @@ mod tests {
         }
 
         #[test]
-        fn incremental_equals_full(
+        fn incremental_update_equals_full_recomputation(
             mut bytes in proptest::collection::vec(any::<u8>(), 16..200),
             edits in proptest::collection::vec((any::<u16>(), any::<u16>()), 1..20),
             quad in any::<([u8; 4], u16)>(),

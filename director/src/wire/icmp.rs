@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn kinds_agree_with_the_encoder() {
+    fn parsed_kinds_match_independent_encoder() {
         let echo = IcmpEchoHeader { id: 1, seq: 2 };
         let needed = DestUnreachableHeader::FragmentationNeeded { next_hop_mtu: 1400 };
         for (icmp, kind, mtu) in [

@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn flow_is_read_for_both_protocols() {
+    fn flow_key_is_parsed_from_tcp_and_udp_quotes() {
         for (udp, port, protocol) in [(true, 53, Protocol::Udp), (false, 80, Protocol::Tcp)] {
             let quote = Quote::parse(&quoted(udp, 1)[..28]).unwrap();
             assert_eq!((quote.flow.src_port, quote.flow.dst_port), (port, 40000));

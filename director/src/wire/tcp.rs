@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_agree_with_the_encoder() {
+    fn parsed_fields_match_independent_encoder() {
         let mut header = TcpHeader::new(40000, 80, 0xdead_beef, 1000);
         (header.ack, header.acknowledgment_number) = (true, 77);
         (header.syn, header.fin) = (true, true);
@@ -217,9 +217,9 @@ mod tests {
             (&[3, 3, 7, 2], 1),
             (&[8, 2, 9, 200], 1),
         ] {
-            let walked: Vec<_> = TcpOptions { rest: bytes }.collect();
-            assert_eq!(walked.len(), good + 1, "{bytes:?}");
-            assert_eq!(walked.last(), Some(&Err(WireError::TcpOption)), "{bytes:?}");
+            let parsed_options: Vec<_> = TcpOptions { rest: bytes }.collect();
+            assert_eq!(parsed_options.len(), good + 1, "{bytes:?}");
+            assert_eq!(parsed_options.last(), Some(&Err(WireError::TcpOption)), "{bytes:?}");
         }
         assert_eq!(
             TcpOptions { rest: &[1, 0, 2, 0] }.count(),
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn only_syn_without_ack_rst_fin_opens() {
+    fn only_a_plain_syn_opens_a_connection() {
         for (flags, opens) in [
             (0x02, true),
             (0xc2, true), // ECN set-up (RFC 3168)

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lengths_must_agree() {
+    fn length_field_is_validated_against_buffer() {
         let mut bytes = [0x9c, 0x40, 0, 53, 0, 11, 0xab, 0xcd, b'a', b'b', b'c', b'-'];
         let view = Udp::parse(&bytes).unwrap();
         assert_eq!((view.src_port(), view.dst_port(), view.checksum()), (40000, 53, 0xabcd));

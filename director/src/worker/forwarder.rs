@@ -27,17 +27,17 @@ use crate::xdp::monotonic_ns;
 const ANSWERS_PER_ITERATION: usize = 64;
 
 /// Capacity of a worker's answer queue. It exceeds the number of queries that can be outstanding.
-const ANSWERS: usize = 4096;
+const ANSWER_QUEUE_CAPACITY: usize = 4096;
 
 /// Capacity of a worker's probe queue and of its health check queue. Neither queue ever needs this many entries.
-const PROBES: usize = 1024;
+const PROBE_QUEUE_CAPACITY: usize = 1024;
 
 /// How often the offset between the wall clock and the monotonic clock is refreshed.
 const CLOCK_INTERVAL_NS: u64 = 1_000_000_000;
 
 /// Capacities of a worker's outgoing rings of queries and of young sessions.
-const QUERIES: usize = 4_096;
-const YOUNG: usize = 16_384;
+const QUERY_RING_CAPACITY: usize = 4_096;
+const YOUNG_RING_CAPACITY: usize = 16_384;
 
 /// The worker's end of the rings to the node. Using it neither allocates nor blocks.
 pub(crate) struct Outgoing {
@@ -74,8 +74,8 @@ pub(crate) struct Incoming {
 
 /// Creates the rings of one worker.
 pub(crate) fn rings(consumer: Arc<RingConsumer>) -> (Outgoing, Incoming) {
-    let (query_producer, queries) = rtrb::RingBuffer::new(QUERIES);
-    let (young_producer, young) = rtrb::RingBuffer::new(YOUNG);
+    let (query_producer, queries) = rtrb::RingBuffer::new(QUERY_RING_CAPACITY);
+    let (young_producer, young) = rtrb::RingBuffer::new(YOUNG_RING_CAPACITY);
     (
         Outgoing { queries: query_producer, young: young_producer, consumer },
         Incoming { queries, young },
@@ -95,9 +95,9 @@ pub(crate) struct Shared {
 impl Shared {
     pub(crate) fn new() -> Shared {
         Shared {
-            answers: ArrayQueue::new(ANSWERS),
-            probes: ArrayQueue::new(PROBES),
-            checks: ArrayQueue::new(PROBES),
+            answers: ArrayQueue::new(ANSWER_QUEUE_CAPACITY),
+            probes: ArrayQueue::new(PROBE_QUEUE_CAPACITY),
+            checks: ArrayQueue::new(PROBE_QUEUE_CAPACITY),
             counters: Arc::default(),
             query_udp: AtomicBool::new(false),
         }
@@ -182,7 +182,7 @@ impl PacketCore for Forwarder {
         let mut unsent = [0; DropReason::COUNT];
         let parked = self.core.parked();
         // Answers must not delay received packets. If there were no packets, there is time for all answers.
-        let max_answers = if received == 0 { ANSWERS } else { ANSWERS_PER_ITERATION };
+        let max_answers = if received == 0 { ANSWER_QUEUE_CAPACITY } else { ANSWERS_PER_ITERATION };
         for _ in 0..self.shared.answers.len().min(max_answers) {
             let Some(answer) = self.shared.answers.pop() else { break };
             let release = &mut |frame: &mut Frame<'_>, verdict| {

@@ -176,8 +176,8 @@ mod tests {
 
     #[test]
     fn card_reset_is_not_counted_as_loss() {
-        let silent_at_first = [(None, 0), (Some(5_000), 10), (Some(5_000), 20)];
-        assert_eq!(evaluate(&silent_at_first), (vec![false; 3], 0));
+        let first_reading_missing = [(None, 0), (Some(5_000), 10), (Some(5_000), 20)];
+        assert_eq!(evaluate(&first_reading_missing), (vec![false; 3], 0));
         let reset = [(Some(5_000), 0), (None, 10), (Some(1), 20), (Some(1), 30)];
         assert_eq!(evaluate(&reset), (vec![false; 4], 0));
     }

@@ -27,7 +27,7 @@ const IDLE_WAIT_MS: i32 = 5;
 const BUSY_WAIT_MS: i32 = 1;
 
 /// A gap this long between loop iterations is a stall, and everything queued for the worker is then stale.
-const STALL: Duration = Duration::from_millis(300);
+const STALL_THRESHOLD: Duration = Duration::from_millis(300);
 
 /// The handle through which other threads control a worker.
 #[derive(Debug)]
@@ -139,7 +139,7 @@ impl<C: PacketCore> Worker<C> {
     /// Discards packets received before a stall, because other directors have taken over in the meantime.
     fn discard_stale(&mut self, now_ns: u64, last_ns: u64) {
         let counters = &self.control.counters;
-        let stalled = u128::from(now_ns - last_ns) >= STALL.as_nanos();
+        let stalled = u128::from(now_ns - last_ns) >= STALL_THRESHOLD.as_nanos();
         if stalled {
             add(&counters.stalls, 1);
         }

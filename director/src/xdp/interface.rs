@@ -8,7 +8,7 @@ use super::error::XdpError;
 use super::ethtool::{Offload, Queues, Request, control_socket};
 
 /// The length in bytes of the Ethernet header plus a VLAN tag, which a card may not have stripped.
-const LINK_HEADER: u32 = 18;
+const LINK_HEADER_LEN: u32 = 18;
 
 /// The headroom that the kernel reserves before every received packet (XDP_PACKET_HEADROOM).
 pub(crate) const KERNEL_HEADROOM: u32 = 256;
@@ -75,7 +75,7 @@ impl Interface {
     }
 
     /// The lower interfaces on which this interface's packets arrive: the members of a bond, or the parent of a VLAN.
-    fn lower(&self) -> Vec<Interface> {
+    fn lower_interfaces(&self) -> Vec<Interface> {
         let Ok(entries) = std::fs::read_dir(format!("/sys/class/net/{}", self.name)) else {
             return Vec::new();
         };
@@ -114,7 +114,7 @@ impl Interface {
     pub fn queues(&self) -> Option<Queues> {
         if self.is_bond {
             // A packet keeps the index of the queue on which the bond's member received it.
-            let members = self.lower();
+            let members = self.lower_interfaces();
             let member_queues =
                 members.iter().filter_map(|lower| Some(lower.queues()?.receive)).max()?;
             // An index that the bond does not have maps to the bond's first queue.
@@ -176,7 +176,7 @@ impl Interface {
     pub(crate) fn disable_offloads(&self) -> DisabledFeatures {
         let mut disabled = DisabledFeatures::default();
         // Lower interfaces come first: a change to this interface may propagate to them and hide their old state.
-        for lower in self.lower() {
+        for lower in self.lower_interfaces() {
             let mut lower_changes = DisabledFeatures::default();
             lower.turn_off(&mut lower_changes, Offload::Lro, "lro", "merged packets are dropped");
             disabled.lower.push((lower, lower_changes));
@@ -284,7 +284,7 @@ pub struct FrameLayout {
 impl FrameLayout {
     /// The layout for an MTU, or `None` if the MTU is too large.
     fn for_mtu(mtu: u32) -> Option<FrameLayout> {
-        let frame_bytes = KERNEL_HEADROOM + LINK_HEADER + mtu;
+        let frame_bytes = KERNEL_HEADROOM + LINK_HEADER_LEN + mtu;
         let single_chunk = [2048, 4096].into_iter().find(|chunk| frame_bytes <= *chunk);
         match single_chunk {
             Some(chunk_bytes) => Some(FrameLayout { chunk_bytes, frame_bytes: chunk_bytes }),

@@ -353,7 +353,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_need_publish_and_slots_need_release() {
+    fn entry_is_visible_after_publish_and_reusable_after_release() {
         let (mut producer, mut consumer) = pair::<u64>(2, u32::MAX);
         assert!(producer.push(1));
         assert_eq!(consumer.pop(), None);
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ring_that_does_not_fit_its_memory_is_refused() {
+    fn ring_larger_than_its_memory_is_rejected() {
         let memory = Arc::new(Mapping::anonymous(4096).unwrap());
         let layout = Layout { producer: 0, consumer: 64, flags: 128, entries: 192 };
         assert!(RxRing::new(memory.clone(), layout, 256).is_err());
@@ -425,7 +425,7 @@ mod tests {
     proptest! {
         /// Compares the ring with a plain queue, from any start index, but most often from one near the wrap.
         #[test]
-        fn a_ring_is_a_bounded_queue(
+        fn ring_behaves_like_a_bounded_queue(
             start in prop_oneof![any::<u32>(), (0u32..64).prop_map(|n| u32::MAX - n)],
             bits in 0u32..6,
             steps in steps(),

@@ -361,7 +361,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn preemption_toggles_unless_another_policy_is_set() {
+    fn preemption_setting_preserves_other_scheduling_policies() {
         let after =
             |preempts| set_thread_preempts(preempts).and_then(|()| thread_policy()).unwrap();
         let thread = std::thread::spawn(move || {
@@ -374,14 +374,14 @@ mod tests {
     }
 
     #[test]
-    fn the_clock_goes_forward() {
+    fn monotonic_clock_advances() {
         let before = monotonic_ns();
         assert!(before > 0);
         assert!(monotonic_ns() >= before);
     }
 
     #[test]
-    fn a_signal_ends_a_wait_once() {
+    fn signal_ends_wait_until_cleared() {
         let [first, second, wake] = [0; 3].map(|_| EventFd::new().unwrap());
         let wait =
             |ms| wait([first.as_fd(), second.as_fd()].into_iter(), wake.as_fd(), ms).unwrap();

@@ -55,7 +55,7 @@ fn assert_only_failure(sums: &Totals, cause: Failure, times: u64) {
 }
 
 #[test]
-fn a_connection_counts_for_its_listener_and_its_backend() {
+fn connection_is_counted_for_listener_and_backend() {
     let mut lab = Lab::new();
     let (client, vip) = (at(CLIENT, 44_000), at(VIP, WEB));
     let syn = Packet::tcp(client, vip, SYN, 100, 0);
@@ -137,7 +137,7 @@ fn evicted_half_open_session_counts_as_failed() {
 }
 
 #[test]
-fn resets_of_unknown_connections_count_for_the_director() {
+fn resets_of_unknown_connections_are_counted_per_director() {
     let mut lab = Lab::new();
     let packet = Packet::tcp(at(CLIENT, 5), at(VIP, WEB), ACK, 101, 501).bytes();
     for _ in 0..2 {

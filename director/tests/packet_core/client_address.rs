@@ -115,7 +115,7 @@ fn toa_is_added_after_port_reuse() {
 }
 
 #[test]
-fn toa_displaces_options_when_space_is_full() {
+fn toa_replaces_other_options_when_header_is_full() {
     let mut case = case(ClientAddress::Toa, None, (true, true));
     case.client((SYN, 100, 0), b"");
     case.backend((SYN | ACK, 900, 101), b"", &[]);
@@ -138,7 +138,7 @@ fn malformed_client_options_are_dropped() {
 }
 
 #[test]
-fn syn_data_is_removed_and_toa_removes_multipath() {
+fn syn_loses_its_data_and_with_toa_its_multipath_option() {
     let multipath = [30, 4, 1, 1];
     for (method, remaining) in [(ClientAddress::Toa, &[][..]), (ClientAddress::ProxyV2, &multipath)]
     {
@@ -291,7 +291,7 @@ fn proxied() -> Case {
 }
 
 #[test]
-fn challenge_ack_after_backend_reset_gets_an_exact_reset() {
+fn challenge_ack_after_backend_reset_is_answered_with_matching_reset() {
     let mut case = proxied();
     case.backend((ACK, 901, 129), b"lost", &[]);
     case.backend((RST | ACK, 905, 129), b"", &[]);
@@ -300,7 +300,7 @@ fn challenge_ack_after_backend_reset_gets_an_exact_reset() {
 }
 
 #[test]
-fn client_reset_after_lost_data_reaches_the_backend_through_a_probe() {
+fn probe_delivers_client_reset_to_backend_after_data_loss() {
     let mut case = proxied();
     for seq in [101, 105, 101] {
         case.client((ACK, seq, 901), b"lost");

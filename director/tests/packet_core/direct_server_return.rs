@@ -137,7 +137,7 @@ fn active_dsr_session_is_not_replaced_by_forged_handshake() {
 
 /// Two directors saw the same SYN and chose different backends, because a backend change was propagating.
 #[test]
-fn losing_dnat_duplicate_resets_its_backend() {
+fn backend_of_replaced_dnat_duplicate_is_reset() {
     let mut case = Case::new(ForwardingMode::Dnat, (false, false), ListenerOptions::default());
     case.lab.sent(&write(&case.to_vip(Protocol::Tcp, (SYN, 100, 0), b"")));
     let mut first = case.session(Protocol::Tcp).unwrap();
@@ -241,7 +241,7 @@ fn tunnel_path_mtu_is_reported_to_clients() {
 
 /// An ICMP error from a client-side router about a backend's packet must reach that backend.
 #[test]
-fn errors_about_direct_replies_reach_their_backend() {
+fn icmp_errors_about_direct_replies_reach_the_backend() {
     let options = ListenerOptions::default();
     let mut case = Case::new(ForwardingMode::DsrTunnel, (true, false), options);
     case.lab.sent(&write(&case.to_vip(Protocol::Tcp, (SYN, 100, 0), b"")));

@@ -140,7 +140,7 @@ fn each_failed_open_has_its_drop_reason() {
 }
 
 #[test]
-fn a_director_without_lips_opens_nothing() {
+fn director_without_local_ips_opens_no_session() {
     let mut cluster = cluster();
     for lip in cluster.lips.values_mut() {
         lip.owner = Some(OTHER);
@@ -151,7 +151,7 @@ fn a_director_without_lips_opens_nothing() {
 }
 
 #[test]
-fn a_full_table_refuses_new_sessions_and_keeps_the_old() {
+fn full_table_refuses_new_sessions_and_keeps_existing_ones() {
     let mut lab = Lab::with_config(20, CoreConfig::for_workers(20, 1));
     let first = syn(1);
     let (local, backend) = open(&mut lab, &first);

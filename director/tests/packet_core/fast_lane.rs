@@ -73,7 +73,7 @@ fn new_flow_entry_forwards_at_once_if_worker_is_idle() {
 }
 
 #[test]
-fn takeover_enters_fast_lane_on_first_tcp_or_second_udp_packet() {
+fn remote_session_enters_fast_lane_on_first_tcp_or_second_udp_packet() {
     for udp in [false, true] {
         let (f, mut lab) = (remote_session(44_000, udp), Lab::new());
         let mut record = f.record.clone();

@@ -328,7 +328,7 @@ fn ipv4_without_df_is_fragmented_at_1280_for_ipv6() {
 
 /// These segments cannot be fragmented, so the smallest IPv6 MTU would drop them although they fit.
 #[test]
-fn edited_segments_without_df_use_the_next_hops_mtu() {
+fn modified_segments_without_df_use_next_hop_mtu() {
     for client_address in [ClientAddress::Toa, ClientAddress::ProxyV2] {
         let options = ListenerOptions { client_address, ..ListenerOptions::default() };
         let mut case = Case::new(ForwardingMode::FullNat, (false, true), options);
@@ -416,7 +416,7 @@ fn a_fragment_that_hides_a_header_is_dropped() {
 
 /// An attacker can send later fragments without ever sending the first.
 #[test]
-fn orphan_fragments_are_limited_in_time_and_space() {
+fn wait_for_first_fragment_is_limited_in_time_and_space() {
     let mut lab = Lab::new();
     let datagram = |client: u8, len: usize| {
         let src = ([198, 51, 100, client], 4_000).into();
@@ -466,7 +466,7 @@ fn fragments_for_foreign_addresses_are_dropped() {
 
 /// The first fragment arrives at one director, and the remaining fragments at another.
 #[test]
-fn later_fragments_query_other_directors() {
+fn fragment_without_first_fragment_triggers_query() {
     let payload = payload();
     let mut first = Lab::new();
     let table = Arc::new(SessionTable::new(10_000, 5_000, OTHER, 1));

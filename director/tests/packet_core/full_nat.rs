@@ -38,7 +38,7 @@ pub fn open_answered(
 }
 
 #[test]
-fn both_directions_of_tcp_and_udp() {
+fn tcp_and_udp_are_translated_in_both_directions() {
     for (udp, port) in [(false, WEB), (true, DNS)] {
         for ip_options in [&[][..], &[1, 1, 1, 0], &[7, 7, 4, 0, 0, 0, 0, 0]] {
             let mut lab = Lab::new();
@@ -98,7 +98,7 @@ fn absent_udp_checksum_stays_absent() {
 }
 
 #[test]
-fn a_computed_udp_checksum_of_zero_becomes_ones() {
+fn zero_udp_checksum_is_sent_as_all_ones() {
     // Try payloads until the translated checksum is all ones. etherparse implements the same rule.
     let mut lab = Lab::new();
     let (client, vip) = (at(CLIENT, 40_003), at(VIP, DNS));
@@ -129,7 +129,7 @@ fn a_damaged_checksum_stays_damaged() {
 }
 
 #[test]
-fn ethernet_padding_is_carried_and_not_summed() {
+fn ethernet_padding_is_forwarded_but_not_checksummed() {
     let mut lab = Lab::new();
     let syn = Packet::tcp(at(CLIENT, 40_005), at(VIP, WEB), SYN, 1, 0);
     let mut padded = syn.bytes();
@@ -160,7 +160,7 @@ fn sessions_spread_over_backends_lips_and_ports() {
 }
 
 #[test]
-fn one_batch_holds_many_flows_in_order() {
+fn batch_of_many_flows_is_forwarded_in_order() {
     let mut lab = Lab::new();
     let mut packets = Vec::new();
     for port in 30_000..30_100 {

@@ -38,13 +38,13 @@ fn replay(target: &str, check: fn(&[u8])) -> usize {
 }
 
 #[test]
-fn wire_corpus() {
+fn wire_corpus_replays_without_panic() {
     write_seeds();
     assert!(replay("wire", checks::parsers::wire) >= 8);
 }
 
 #[test]
-fn core_corpus() {
+fn core_corpus_replays_without_panic() {
     write_seeds();
     assert!(replay("core", |data| _ = script::core(data)) >= 8);
 }

@@ -181,7 +181,7 @@ fn padding_after_short_quote_is_not_treated_as_checksum() {
 }
 
 #[test]
-fn an_error_does_not_touch_its_session() {
+fn icmp_error_does_not_update_its_session() {
     let mut f = Flow::new(false, 0);
     let before = f.lab.table.session_of(f.client, f.vip);
     f.lab.advance_ms(700);
@@ -193,7 +193,7 @@ fn an_error_does_not_touch_its_session() {
 }
 
 #[test]
-fn bad_errors_are_dropped_with_their_reason() {
+fn invalid_icmp_errors_are_dropped_with_reason() {
     let mut f = Flow::new(false, 20);
     let (vip, client) = (f.vip, f.client);
     let error = errors()[0].clone();
@@ -285,7 +285,7 @@ fn error_about_unknown_flow_causes_query_but_no_reset() {
 }
 
 #[test]
-fn a_packet_too_big_with_df_is_answered() {
+fn oversized_packet_with_df_gets_icmp_error() {
     let mut lab = Lab::new();
     let (client, vip) = (at(CLIENT, 42_000), at(VIP, SMALL_MTU_WEB));
     let (local, backend) = open_answered(&mut lab, &Packet::tcp(client, vip, SYN, 1, 0), 1);
@@ -309,7 +309,7 @@ fn a_packet_too_big_with_df_is_answered() {
 }
 
 #[test]
-fn an_expired_ttl_is_answered_within_the_budget() {
+fn expired_ttl_gets_rate_limited_icmp_error() {
     let config = CoreConfig {
         icmp_errors_per_second: 10,
         icmp_error_burst: 2,

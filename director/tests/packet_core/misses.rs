@@ -74,7 +74,7 @@ pub(super) fn found(query: &MissQuery, record: &SessionRecord) -> MissAnswer {
 
 /// Packets may arrive faster than the core polls for parked flows whose session has become known.
 #[test]
-fn full_flow_queue_drops_nothing_once_session_is_known() {
+fn full_queue_of_parked_packets_drops_nothing_once_session_is_known() {
     let remote = remote_session(44_030, false);
     let config = CoreConfig { waiting_packets_per_flow: 2, ..CoreConfig::for_workers(1_000, 1) };
     let mut lab = Lab::with_config(1_000, config);
@@ -177,7 +177,7 @@ fn late_answer_still_installs_the_session() {
 /// After a stall, a worker finds answers that are as old as its parked packets. Other directors have taken over those
 /// sessions by now, so a reset would end a live connection.
 #[test]
-fn an_answer_after_a_stall_resets_nothing() {
+fn denial_after_worker_stall_causes_no_reset() {
     let remote = remote_session(44_020, false);
     let up = Packet::tcp(remote.client, remote.vip, ACK, 101, 501);
     let mut lab = Lab::new();
@@ -233,7 +233,7 @@ fn parked_flows_are_looked_up_once_per_millisecond() {
 }
 
 #[test]
-fn datagram_too_large_to_park_is_scheduled() {
+fn datagram_too_large_to_park_opens_session_at_once() {
     let config = CoreConfig { waiting_bytes: 200, ..CoreConfig::for_workers(1_000, 1) };
     let mut lab = Lab::with_config(1_000, config);
     let game = |port, size| Packet::udp(at(CLIENT, port), at(VIP, GAME)).payload(&vec![1; size]);
@@ -322,7 +322,7 @@ fn second_denial_resets_the_connection() {
 }
 
 #[test]
-fn denial_is_cached_for_100_ms_or_until_a_new_session() {
+fn denial_is_cached_for_100_ms_or_until_session_opens() {
     let (client, vip) = (at(CLIENT, 44_005), at(VIP, WEB));
     let packet = Packet::tcp(client, vip, ACK, 1, 1).bytes();
     let mut lab = Lab::new();
@@ -411,7 +411,7 @@ fn denial_does_not_carry_over_to_the_next_connection() {
 }
 
 #[test]
-fn denied_replies_and_drop_policy_packets_are_dropped() {
+fn denied_packet_is_dropped_if_from_backend_or_policy_is_drop() {
     for (packet, reason) in [
         (
             Packet::tcp(at(CLIENT, 44_006), at(VIP, DROPPING_WEB), ACK, 1, 1),
@@ -436,7 +436,7 @@ fn denied_replies_and_drop_policy_packets_are_dropped() {
 }
 
 #[test]
-fn dont_know_answer_never_causes_a_reset() {
+fn inconclusive_answer_never_causes_a_reset() {
     let mut lab = Lab::new();
     let packet = Packet::tcp(at(CLIENT, 44_007), at(VIP, WEB), ACK, 1, 1).bytes();
     lab.process_one(&packet);
@@ -447,7 +447,7 @@ fn dont_know_answer_never_causes_a_reset() {
 }
 
 #[test]
-fn udp_queries_in_ask_mode_or_after_a_change() {
+fn new_udp_flow_is_queried_in_ask_mode_or_after_cluster_change() {
     let mut lab = Lab::new();
     let dns = |port| Packet::udp(at(CLIENT, port), at(VIP, DNS));
     let game = |port| Packet::udp(at(CLIENT, port), at(VIP, GAME));
@@ -478,7 +478,7 @@ fn udp_queries_in_ask_mode_or_after_a_change() {
 }
 
 #[test]
-fn query_budget_limits_queries_and_schedules_udp() {
+fn exhausted_query_budget_stops_queries_but_admits_udp() {
     let config = CoreConfig {
         queries_per_second: 1_000,
         query_burst: 10,
@@ -550,7 +550,7 @@ fn rejected_record_is_queried_again_within_original_timeout() {
 }
 
 #[test]
-fn the_waiting_room_is_bounded() {
+fn number_of_parked_packets_is_limited() {
     let config = CoreConfig {
         waiting_packets: 6,
         waiting_flows: 3,

@@ -24,12 +24,17 @@ fn full_nat_translates_between_all_families() {
     {
         let mut case = Case::new(ForwardingMode::FullNat, ipv6, ListenerOptions::default());
         let first = case.to_vip(protocol, (SYN, 100, 0), if ipv6.0 { b"odd" } else { b"" });
-        let there = read(&case.lab.sent(&write(&first)));
-        assert_same_except_endpoints(&first, &there, there.src, case.server);
-        let lip = if ipv6.1 { ip(OWN_LIP_V6) } else { there.src.ip() };
-        assert_eq!(there.src.ip(), lip, "{ipv6:?}");
-        let back =
-            |tcp, payload| PacketSpec { src: case.server, dst: there.src, protocol, tcp, payload };
+        let at_backend = read(&case.lab.sent(&write(&first)));
+        assert_same_except_endpoints(&first, &at_backend, at_backend.src, case.server);
+        let lip = if ipv6.1 { ip(OWN_LIP_V6) } else { at_backend.src.ip() };
+        assert_eq!(at_backend.src.ip(), lip, "{ipv6:?}");
+        let back = |tcp, payload| PacketSpec {
+            src: case.server,
+            dst: at_backend.src,
+            protocol,
+            tcp,
+            payload,
+        };
         for (tcp, payload) in [
             ((SYN | ACK, 900, 101), &b""[..]),
             ((ACK, 901, 101), b"data"),
@@ -41,13 +46,13 @@ fn full_nat_translates_between_all_families() {
         }
         let more = case.to_vip(protocol, (ACK, 101, 910), b"question");
         let got = read(&case.lab.sent(&write(&more)));
-        assert_same_except_endpoints(&more, &got, there.src, case.server);
+        assert_same_except_endpoints(&more, &got, at_backend.src, case.server);
         assert!(case.session(protocol).unwrap().flags.established(), "{ipv6:?} {protocol}");
     }
 }
 
 #[test]
-fn a_datagram_without_checksum_gets_one_for_ipv6() {
+fn translation_to_ipv6_adds_missing_udp_checksum() {
     let mut case = Case::new(ForwardingMode::FullNat, (false, true), ListenerOptions::default());
     let sent = case.to_vip(Protocol::Udp, (0, 0, 0), b"odd");
     let mut frame = write(&sent);
@@ -58,7 +63,7 @@ fn a_datagram_without_checksum_gets_one_for_ipv6() {
 
 /// The packet sizes are at the limit set by the difference between the IPv4 and IPv6 header lengths.
 #[test]
-fn too_big_after_translation_reports_the_adjusted_mtu() {
+fn packet_oversized_by_translation_reports_adjusted_mtu() {
     for (ipv6, largest, reported_mtu) in
         [((false, true), 1_480, 1_480), ((true, false), 1_520, 1_500)]
     {
@@ -118,8 +123,8 @@ fn icmp_errors_are_translated_between_families() {
     for ipv6 in family_pairs().filter(|ipv6| *ipv6 != (false, false)) {
         let mut case = Case::new(ForwardingMode::FullNat, ipv6, ListenerOptions::default());
         let syn = case.to_vip(Protocol::Tcp, (SYN, 100, 0), b"");
-        let there = case.lab.sent(&write(&syn));
-        let lip = read(&there).src;
+        let at_backend = case.lab.sent(&write(&syn));
+        let lip = read(&at_backend).src;
         let answer = PacketSpec {
             src: case.server,
             dst: lip,
@@ -131,7 +136,7 @@ fn icmp_errors_are_translated_between_families() {
         // An error on the path to the client is delivered to the backend, and vice versa.
         for (undelivered, router, sender, peer, sender_ipv6, router_ipv6) in [
             (&back, ipv6.0, case.server, lip, ipv6.1, ipv6.0),
-            (&there, ipv6.1, case.client, case.vip, ipv6.0, ipv6.1),
+            (&at_backend, ipv6.1, case.client, case.vip, ipv6.0, ipv6.1),
         ] {
             let router = ip(if router { "2001:db8:ff::1" } else { "172.16.5.1" });
             let (v4, v6) = (
@@ -284,7 +289,7 @@ fn dnat_keeps_the_clients_address() {
 }
 
 #[test]
-fn dnat_backend_is_never_scheduled_to_itself() {
+fn dnat_client_never_gets_backend_on_its_own_host() {
     for (ipv6, protocol) in
         [false, true].into_iter().flat_map(|ipv6| [(ipv6, Protocol::Tcp), (ipv6, Protocol::Udp)])
     {
@@ -411,7 +416,7 @@ fn tunnels_over_ipv6_have_one_flow_label_per_flow() {
 
 /// The SYN for the second VIP and the backend's answer reach different directors.
 #[test]
-fn dnat_answer_on_a_closed_session_follows_the_new_vip() {
+fn dnat_reply_matching_closed_session_uses_new_vip() {
     let ((mut case, second), (mut other, _)) =
         (dnat_with_two_vips(false), dnat_with_two_vips(false));
     CONNECTION.into_iter().for_each(|segment| send(&mut case, segment));

@@ -30,7 +30,7 @@ fn after_a_change(change: impl FnOnce(&mut ClusterState)) -> Lab {
 }
 
 #[test]
-fn new_flow_is_served_whatever_happens_to_its_query() {
+fn new_flow_is_forwarded_for_every_query_outcome() {
     type Reply = fn(u64) -> Option<MissAnswer>;
     let replies: [Reply; 3] =
         [|_| None, |id| Some(MissAnswer::Unknown { id }), |id| Some(MissAnswer::Denied { id })];
@@ -72,7 +72,7 @@ fn listener_with_only_new_flows_stops_querying() {
 }
 
 #[test]
-fn moved_flows_keep_their_sessions_among_new_ones() {
+fn moved_flows_keep_sessions_during_flood_of_new_flows() {
     let (mut lab, mut previous) = (after_a_change(|_| {}), Lab::new());
     previous.skip_counter_slot_checks();
     for port in 1..=4_000 {

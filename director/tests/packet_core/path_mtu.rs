@@ -60,7 +60,7 @@ fn reported(frame: &[u8], (vip, client): (SocketAddr, SocketAddr)) -> (u16, u32)
 }
 
 #[test]
-fn routers_mtu_is_reduced_by_the_added_bytes() {
+fn reported_mtu_is_reduced_by_inserted_bytes() {
     for (method, ipv6) in
         METHODS.into_iter().flat_map(|m| family_pairs().map(move |ipv6| (m, ipv6)))
     {
@@ -107,7 +107,7 @@ fn send_fragmentable(case: &mut Case, seq: u32, bytes: usize) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn segment_without_df_is_cut_and_keeps_the_address() {
+fn segment_without_df_is_cut_and_keeps_client_address() {
     for method in METHODS {
         let mut case = opened(method, (false, false));
         let [frame] = &send_fragmentable(&mut case, 101, 1_460)[..] else {
@@ -131,7 +131,7 @@ fn later_proxied_segment_is_fragmented_and_shifted_once() {
 }
 
 #[test]
-fn too_big_budget_is_isolated_from_other_errors_and_clients() {
+fn too_big_errors_have_separate_rate_limit_per_client() {
     let mut lab = Lab::with_config(10_000, CoreConfig::for_workers(10_000, 1));
     lab.skip_counter_slot_checks();
     let syn = |host: u8, port: u16| {

@@ -65,8 +65,8 @@ proptest! {
             lab.sent(&Packet::tcp(backend, local, SYN | ACK, 1, 2).bytes());
             lab.sent(&Packet::tcp(packet.src, packet.dst, ACK, 2, 2).bytes());
         }
-        let there = lab.sent(&packet.bytes());
-        prop_assert_eq!(&there, &packet.forwarded(local, backend).bytes());
+        let at_backend = lab.sent(&packet.bytes());
+        prop_assert_eq!(&at_backend, &packet.forwarded(local, backend).bytes());
         // The backend echoes the packet, with the endpoints swapped and everything else unchanged.
         let echoed = Packet { src: backend, dst: local, ttl: packet.ttl - 1, ..packet.clone() };
         let back = lab.sent(&echoed.bytes());

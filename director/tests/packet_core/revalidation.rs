@@ -32,11 +32,12 @@ const NEW: (u32, u32) = (0x9000_0001, 0x5000_0001);
 fn opened(record: &SessionRecord, (client, backend): (u32, u32)) -> SessionRecord {
     let flags = record.flags.with(F::BACKEND_ANSWERED).with(F::ESTABLISHED);
     let mut open = SessionRecord { flags, ..record.clone() };
-    (open.client, open.backend_seen) = (seen(client, backend), seen(backend, client));
+    (open.client, open.backend_seen) =
+        (direction_state(client, backend), direction_state(backend, client));
     open
 }
 
-fn seen(seq: u32, ack: u32) -> DirectionState {
+fn direction_state(seq: u32, ack: u32) -> DirectionState {
     DirectionState { age_ms: 5_000, seq, ack }
 }
 
@@ -171,7 +172,8 @@ fn mismatching_segment_triggers_revalidation() {
             // A director with more recent sequence numbers confirms that the segment matches.
             let id = stale.lab.take_queries()[0].id;
             let mut fresh = stale.remote.record.clone();
-            (fresh.client, fresh.backend_seen) = (seen(NEW.0, NEW.1), seen(NEW.1, NEW.0));
+            (fresh.client, fresh.backend_seen) =
+                (direction_state(NEW.0, NEW.1), direction_state(NEW.1, NEW.0));
             (fresh.client.age_ms, fresh.backend_seen.age_ms) = (0, 0);
             let expected = data.forwarded(stale.remote.local, stale.remote.backend).bytes();
             let released = stale.lab.answer(MissAnswer::Found { id, record: fresh });
@@ -184,7 +186,7 @@ fn mismatching_segment_triggers_revalidation() {
 
 /// A fast connection has sent much data since its record was last updated, and no director need have seen it.
 #[test]
-fn fast_session_continues_without_an_answer() {
+fn fast_connection_continues_when_query_is_unanswered() {
     const FAR: u32 = 1 << 25;
     for (upload, reverse_bytes, forwarded) in [
         (true, 0, true),
@@ -392,7 +394,7 @@ fn syn_ack_acknowledging_syn_data_keeps_the_session() {
 }
 
 #[test]
-fn rejected_newer_record_does_not_fall_back_to_older() {
+fn stale_record_is_not_used_when_newer_record_is_rejected() {
     let mut stale = StaleRecord::new(44_205);
     let mut cluster = cluster();
     let backends = &mut cluster.groups.get_mut("web").unwrap().backends;
@@ -410,7 +412,7 @@ fn rejected_newer_record_does_not_fall_back_to_older() {
 
 /// The remaining query budget is reserved for packets whose session is completely unknown.
 #[test]
-fn without_query_budget_unrefuted_segments_are_forwarded() {
+fn plausible_segments_are_forwarded_when_query_budget_is_low() {
     let config = CoreConfig { query_burst: 4, ..CoreConfig::for_workers(1_000, 1) };
     let mut stale = StaleRecord::with(44_206, config);
     for port in 1..4 {
@@ -431,7 +433,7 @@ fn without_query_budget_unrefuted_segments_are_forwarded() {
 /// The client reused its port at another director, which died before it could report that. If the old connection's
 /// record were used, the new connection's packets would go to a backend that resets it.
 #[test]
-fn new_connection_is_not_forwarded_by_closed_record() {
+fn closed_record_is_not_used_for_new_connection() {
     let remote = remote_session(44_100, false);
     let mut old = remote.record.clone();
     for flag in [F::BACKEND_ANSWERED, F::ESTABLISHED, F::CLIENT_FIN, F::BACKEND_FIN] {
@@ -441,8 +443,8 @@ fn new_connection_is_not_forwarded_by_closed_record() {
     (new.incarnation.stamp, new.incarnation.isn) = (old.incarnation.stamp + 1, 9_000);
     new.reply.dst_port ^= 64;
     new.flags = remote.record.flags.with(F::BACKEND_ANSWERED).with(F::ESTABLISHED);
-    (old.client, old.backend_seen) = (seen(OLD.0, OLD.1), seen(OLD.1, OLD.0));
-    (new.client, new.backend_seen) = (seen(NEW.0, NEW.1), seen(NEW.1, NEW.0));
+    (old.client, old.backend_seen) = (direction_state(OLD.0, OLD.1), direction_state(OLD.1, OLD.0));
+    (new.client, new.backend_seen) = (direction_state(NEW.0, NEW.1), direction_state(NEW.1, NEW.0));
     let new_local = at(*remote.local.ip(), new.reply.dst_port);
     for answer_record in [&new, &old] {
         let mut lab = Lab::new();
@@ -550,7 +552,7 @@ fn final_ack_is_not_revalidated() {
     let last = Packet::tcp(remote.client, remote.vip, ACK, OLD.0 + 1, OLD.1 + 1_000);
     assert_eq!(lab.sent(&last.bytes()), last.forwarded(remote.local, remote.backend).bytes());
     // Without sequence numbers in the record, the segment cannot be matched to the connection.
-    (closed.client, closed.backend_seen) = (seen(0, 0), seen(0, 0));
+    (closed.client, closed.backend_seen) = (direction_state(0, 0), direction_state(0, 0));
     closed.flags = remote.record.flags.with(F::CLIENT_FIN).with(F::BACKEND_FIN);
     let mut lab = Lab::new();
     lab.table.tick(lab.now_ns / MS);

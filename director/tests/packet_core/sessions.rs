@@ -55,7 +55,7 @@ fn state_is_tracked_from_syn_to_last_fin() {
 /// An attacker can send a RST with the right addresses and ports. Like the endpoint, the director validates its
 /// sequence number.
 #[test]
-fn a_blind_reset_is_forwarded_and_ends_nothing() {
+fn blind_reset_is_forwarded_but_keeps_session_open() {
     for from_backend in [false, true] {
         let mut lab = Lab::new();
         let (client, vip) = (at(CLIENT, 43_010), at(VIP, WEB));
@@ -145,7 +145,7 @@ fn resetting_an_older_backend_connection_keeps_the_new_session() {
 }
 
 #[test]
-fn a_syn_on_a_closing_session_opens_a_new_one() {
+fn syn_on_closing_session_opens_new_session() {
     for reset in [false, true] {
         let mut lab = Lab::new();
         let (client, vip) = (at(CLIENT, 43_004), at(VIP, WEB));
@@ -308,7 +308,7 @@ fn sessions_of_a_removed_backend_become_unknown() {
 
 /// The worker's tables are slightly older than the session table's configuration, so the SYN waits for the new tables.
 #[test]
-fn a_syn_for_a_backend_that_was_just_removed_goes_to_another() {
+fn syn_for_just_removed_backend_gets_another_backend() {
     let mut lab = Lab::new();
     let (client, vip) = (at(CLIENT, 43_012), at(VIP, WEB));
     let syn = Packet::tcp(client, vip, SYN, 100, 0);
@@ -340,7 +340,7 @@ fn a_syn_for_a_backend_that_was_just_removed_goes_to_another() {
 }
 
 #[test]
-fn stamps_are_unix_time() {
+fn session_timestamps_are_unix_time() {
     let config =
         CoreConfig { unix_ms_at_zero: 1_700_000_000_000, ..CoreConfig::for_workers(10, 1) };
     let mut lab = Lab::with_config(10, config);

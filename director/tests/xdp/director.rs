@@ -148,14 +148,14 @@ fn assert_serves_traffic(workers: u16) {
 }
 
 #[test]
-fn tcp_and_udp_through_one_worker() {
+fn one_worker_forwards_tcp_and_udp() {
     if privileged() {
         assert_serves_traffic(1);
     }
 }
 
 #[test]
-fn tcp_and_udp_through_two_workers() {
+fn two_workers_forward_tcp_and_udp() {
     if privileged() {
         assert_serves_traffic(2);
     }
@@ -251,7 +251,7 @@ fn new_tables_change_what_is_steered_and_served() {
 }
 
 #[test]
-fn closed_fast_lane_advises_a_restart_which_reopens_it() {
+fn closed_fast_lane_reports_restart_advice_and_reopens_on_restart() {
     if !privileged() {
         return;
     }

@@ -44,14 +44,14 @@ fn assert_steers(mode: XdpMode) {
 }
 
 #[test]
-fn native_mode_steers_vips_and_lips_and_nothing_else() {
+fn native_mode_steers_only_vips_and_local_ips() {
     if privileged() {
         assert_steers(XdpMode::Native);
     }
 }
 
 #[test]
-fn skb_mode_steers_the_same() {
+fn skb_mode_steers_only_vips_and_local_ips() {
     if privileged() {
         assert_steers(XdpMode::Skb);
     }
@@ -85,7 +85,7 @@ fn jumbo_frames_are_forwarded_intact() {
 }
 
 #[test]
-fn tags_fragments_and_broken_headers() {
+fn steering_handles_vlan_tags_fragments_and_broken_headers() {
     if !privileged() {
         return;
     }
@@ -230,7 +230,7 @@ fn dnat_replies_are_steered_by_their_source() {
 }
 
 #[test]
-fn a_queue_without_a_socket_drops_and_counts() {
+fn packets_on_queue_without_socket_are_dropped_and_counted() {
     if !privileged() {
         return;
     }
@@ -315,7 +315,7 @@ fn idle_core_can_send_and_heartbeats_continue() {
 }
 
 #[test]
-fn foreign_mac_is_passed_and_mac_change_is_detected() {
+fn frame_for_other_mac_goes_to_kernel_and_mac_change_is_detected() {
     if !privileged() {
         return;
     }

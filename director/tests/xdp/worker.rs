@@ -138,14 +138,14 @@ fn stalled_worker_discards_queued_packets() {
 }
 
 #[test]
-fn discarding_on_request_needs_no_stall() {
+fn worker_discards_queued_packets_on_request() {
     if privileged() {
         assert_discards_queued(Duration::ZERO, true);
     }
 }
 
 #[test]
-fn an_interface_that_was_down_serves_again() {
+fn forwarding_resumes_when_interface_comes_back_up() {
     if !privileged() {
         return;
     }
@@ -208,7 +208,7 @@ fn nice_of(name: &str) -> Option<i32> {
 }
 
 #[test]
-fn a_workers_priority_can_be_set() {
+fn worker_priority_can_be_set() {
     if !privileged() {
         return;
     }

@@ -65,9 +65,9 @@ impl Agent {
     /// yet, `facts` is `None` and the state left by an earlier process is used.
     pub async fn start(config: Config, facts: Option<&BackendFacts>) -> anyhow::Result<Agent> {
         let machine = Machine::open()?;
-        let own = own_addresses(&config, &machine).await?;
+        let own_ips = own_addresses(&config, &machine).await?;
         let desired =
-            facts.map(|facts| DesiredState::new(facts, &own)).transpose()?.unwrap_or_default();
+            facts.map(|facts| DesiredState::new(facts, &own_ips)).transpose()?.unwrap_or_default();
         let survey_result = survey(&config, &desired, &machine).await?;
         if let Some(reasons) = refusals(&validate(&config, &desired, &survey_result)) {
             bail!("{reasons}");
@@ -220,7 +220,7 @@ impl Agent {
     ) -> anyhow::Result<()> {
         let (pins, key) = (&self.config.pins, (link.index, direction == Direction::Out));
         let is_current = self.attached.contains(&key);
-        let has_filter = self.machine.filters(link.index, direction).await?.has_own;
+        let has_filter = self.machine.filters(link.index, direction).await?.has_our_filter;
         if use_tcx {
             if !(is_current && tcx::is_attached(pins, link.index, direction)?) {
                 self.programs.attach_with_tcx(pins, link, direction, &mut self.maps)?;
@@ -258,12 +258,12 @@ impl Agent {
                 }
             }
         }
-        let held = self.machine.loopback_addresses().await?;
-        for vip in vips.difference(&held) {
+        let on_loopback = self.machine.loopback_addresses().await?;
+        for vip in vips.difference(&on_loopback) {
             self.maps.record_change(Change::Address(*vip), 1)?;
             self.machine.add_to_loopback(*vip).await?;
         }
-        release_vips(&self.machine, &mut self.maps, |vip| !vips.contains(&vip)).await?;
+        remove_vips(&self.machine, &mut self.maps, |vip| !vips.contains(&vip)).await?;
         if vips.is_empty() {
             restore_settings(&mut self.maps)?;
         }
@@ -279,9 +279,9 @@ async fn detach(
     direction: Direction,
 ) -> anyhow::Result<()> {
     tcx::detach(pins, link.index, direction)?;
-    if machine.filters(link.index, direction).await?.has_own {
+    if machine.filters(link.index, direction).await?.has_our_filter {
         detach_from_interface(&link.name, direction);
-        if machine.filters(link.index, direction).await?.has_own {
+        if machine.filters(link.index, direction).await?.has_our_filter {
             bail!("cannot detach the program from `{}`; see `tc filter show dev {0}`", link.name);
         }
     }
@@ -322,7 +322,7 @@ pub async fn detach_from_interfaces(
 }
 
 /// Removes the VIPs that `is_selected` selects from `lo`, if we added them.
-pub async fn release_vips(
+pub async fn remove_vips(
     machine: &Machine,
     maps: &mut Maps,
     is_selected: impl Fn(std::net::IpAddr) -> bool,

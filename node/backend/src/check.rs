@@ -15,9 +15,9 @@ use crate::validate::{Finding, validate};
 pub async fn check(config: &Config, json: bool) -> anyhow::Result<bool> {
     let mut findings = Vec::new();
     let machine = Machine::open()?;
-    let own = own_addresses(config, &machine).await?;
+    let own_ips = own_addresses(config, &machine).await?;
     let desired =
-        match fetch(&config.source).await.and_then(|facts| DesiredState::new(&facts, &own)) {
+        match fetch(&config.source).await.and_then(|facts| DesiredState::new(&facts, &own_ips)) {
             Ok(desired) => {
                 findings.push(Finding::passed("facts"));
                 desired

@@ -116,7 +116,7 @@ pub struct Config {
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 struct File {
     #[serde(default)]
-    interfaces: Option<Names>,
+    interfaces: Option<InterfaceNames>,
     #[serde(default)]
     cgroup: Option<PathBuf>,
     #[serde(default = "default_pins")]
@@ -153,7 +153,7 @@ struct File {
 
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "expected \"auto\" or a list of names, like [\"eth0\"]")]
-enum Names {
+enum InterfaceNames {
     One(String),
     Some(Vec<String>),
 }
@@ -237,9 +237,9 @@ impl Config {
         };
         let interfaces = match file.interfaces {
             None => Interfaces::Auto,
-            Some(Names::One(name)) if name == "auto" => Interfaces::Auto,
-            Some(Names::One(name)) => Interfaces::Named(vec![name]),
-            Some(Names::Some(names)) if !names.is_empty() => Interfaces::Named(names),
+            Some(InterfaceNames::One(name)) if name == "auto" => Interfaces::Auto,
+            Some(InterfaceNames::One(name)) => Interfaces::Named(vec![name]),
+            Some(InterfaceNames::Some(names)) if !names.is_empty() => Interfaces::Named(names),
             Some(_) => bail!("`interfaces` is empty. Name at least one, or write \"auto\""),
         };
         if file.refresh_seconds == 0 {
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn pins_are_found_despite_missing_or_invalid_config() {
+    fn pin_directory_is_read_from_missing_or_invalid_config() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), "pins = \"/bpf/x\"\nnonsense = 1").unwrap();
         assert_eq!(Config::read_pins(file.path()).unwrap(), PathBuf::from("/bpf/x"));

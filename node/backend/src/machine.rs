@@ -60,7 +60,7 @@ impl Direction {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Filters {
     /// Whether our filter is attached.
-    pub has_own: bool,
+    pub has_our_filter: bool,
     /// The number of other filters.
     pub others: usize,
     /// The priorities of the other filters that can run before ours.
@@ -250,7 +250,7 @@ impl Machine {
                     }
                     let is_own = priority == u32::from(FILTER_PRIORITY)
                         && handle == TcHandle { major: 0, minor: FILTER_HANDLE };
-                    found.has_own |= is_own;
+                    found.has_our_filter |= is_own;
                     found.others += usize::from(!is_own);
                     // Packets begin in chain 0. Within one priority, the newest filter runs first.
                     let in_other_chain =
@@ -278,7 +278,7 @@ impl Machine {
     pub async fn remove_qdisc(&self, index: u32) -> anyhow::Result<()> {
         for direction in [Direction::In, Direction::Out] {
             let filters = self.filters(index, direction).await?;
-            if filters.has_own || filters.others > 0 {
+            if filters.has_our_filter || filters.others > 0 {
                 return Ok(());
             }
         }

@@ -83,19 +83,19 @@ mod tests {
     }
 
     #[test]
-    fn vip_is_released_one_timeout_after_last_packet() {
+    fn vip_is_removed_after_idle_timeout() {
         let kept = BOTH | IS_RETIRING;
         let roles = roles_after(0, &[(0, 0), (9, BOTH), (18, 0), (19, 0), (20, BOTH)]);
         assert_eq!(roles, [kept, kept, kept, 0, 0]);
     }
 
     #[test]
-    fn plain_packets_do_not_keep_the_tunnel() {
+    fn untunnelled_packets_do_not_keep_tunnel_role() {
         assert_eq!(roles_after(IS_VIP, &[(0, 0), (10, IS_VIP)]), [BOTH | IS_RETIRING, IS_VIP]);
     }
 
     #[test]
-    fn vip_without_listener_is_released_at_once() {
+    fn vip_without_listener_is_removed_at_once() {
         let (mut desired, current) = (DesiredState::default(), [(VIP, BOTH)].into());
         let retiring =
             Retirement::default().retain(&mut desired, &current, &BTreeSet::new(), Instant::now());

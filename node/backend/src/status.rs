@@ -79,7 +79,7 @@ async fn collect_status(config: &Config) -> anyhow::Result<Status> {
                 let directions = status.interfaces.entry(link.name.clone()).or_default();
                 for (direction, name) in [(Direction::In, "in"), (Direction::Out, "out")] {
                     if tcx::is_attached(&config.pins, index, direction)?
-                        || machine.filters(index, direction).await?.has_own
+                        || machine.filters(index, direction).await?.has_our_filter
                     {
                         directions.push(name);
                     }

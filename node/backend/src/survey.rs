@@ -133,7 +133,7 @@ async fn earlier_programs(
     let filters = machine.filters(link.index, direction).await?;
     // `run` will attach with tcx ahead of all other programs, so none runs earlier. The exception is a tc filter of
     // ours from an earlier software release: until it is replaced, its position counts.
-    if use_tcx && !filters.has_own {
+    if use_tcx && !filters.has_our_filter {
         return Ok(Vec::new());
     }
     let mut found = tcx::describe(&link.name, direction, &ids);

@@ -196,7 +196,7 @@ const NAME_BYTES: usize = 32;
 const MAX_FEATURES: u32 = 1024;
 
 /// Makes one ethtool request. `words` must be as long as its header declares.
-fn ethtool(socket: &OwnedFd, interface: &str, words: &mut [u32]) -> io::Result<()> {
+fn ethtool(socket: &OwnedFd, interface: &str, buffer: &mut [u32]) -> io::Result<()> {
     // SAFETY: ifreq is plain old data, for which all zeroes is a value.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     if interface.len() >= libc::IFNAMSIZ {
@@ -205,7 +205,7 @@ fn ethtool(socket: &OwnedFd, interface: &str, words: &mut [u32]) -> io::Result<(
     for (to, from) in request.ifr_name.iter_mut().zip(interface.bytes()) {
         *to = from as libc::c_char;
     }
-    request.ifr_ifru.ifru_data = words.as_mut_ptr().cast();
+    request.ifr_ifru.ifru_data = buffer.as_mut_ptr().cast();
     // SAFETY: the request is a valid ifreq, and `words` outlives the call and has room for the answer.
     let result = unsafe { libc::ioctl(socket.as_raw_fd(), SIOCETHTOOL as _, &raw mut request) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }

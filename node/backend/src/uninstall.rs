@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::Context;
 
-use crate::agent::{detach_from_interfaces, lock, release_vips, restore_settings};
+use crate::agent::{detach_from_interfaces, lock, remove_vips, restore_settings};
 use crate::machine::Machine;
 use crate::maps::{Maps, folder};
 
@@ -18,7 +18,7 @@ pub async fn uninstall(pins: &Path) -> anyhow::Result<()> {
         if let Ok(mut maps) = Maps::open(pins) {
             let machine = Machine::open()?;
             detach_from_interfaces(pins, &machine, &mut maps, |_| true).await?;
-            release_vips(&machine, &mut maps, |_| true).await?;
+            remove_vips(&machine, &mut maps, |_| true).await?;
             restore_settings(&mut maps)?;
         }
     }

@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn releasing_hold_names_remaining_holders() {
+    fn lifted_hold_message_lists_remaining_holders() {
         assert!(!hold_released_message("d1", Format::FIRST, &[]).contains("but"));
         let held = hold_released_message("d1", Format::FIRST, &["d2".to_owned(), "d3".to_owned()]);
         assert!(held.contains("still held by d2, d3"), "{held}");

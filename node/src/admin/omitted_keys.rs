@@ -121,7 +121,7 @@ mod tests {
     }
 
     /// The listener that results from a change containing this JSON listener.
-    fn changed(
+    fn listener_after_change(
         cluster: &ClusterState,
         revision: u64,
         listener: Value,
@@ -150,10 +150,10 @@ mod tests {
         listener["idle_timeout_ms"] = json!(60_000);
         let expected =
             ListenerSpec { idle_timeout_ms: 60_000, ..cluster.spec.listeners[0].clone() };
-        assert_eq!(changed(&cluster, 1, listener.clone()).unwrap(), expected);
+        assert_eq!(listener_after_change(&cluster, 1, listener.clone()).unwrap(), expected);
         listener["name"] = json!("other");
         assert_eq!(
-            changed(&cluster, 1, listener).unwrap().options,
+            listener_after_change(&cluster, 1, listener).unwrap().options,
             ListenerOptions::default(),
             "a new listener has nothing to keep"
         );
@@ -167,13 +167,13 @@ mod tests {
         listener["fast_lane"] = json!(true);
         let kept = cluster.spec.listeners[0].options;
         let options = ListenerOptions { mss: None, fast_lane: true, ..kept };
-        assert_eq!(changed(&cluster, 1, listener).unwrap().options, options);
+        assert_eq!(listener_after_change(&cluster, 1, listener).unwrap().options, options);
         let mut all = cluster.spec.listeners[0].clone();
         all.options = ListenerOptions::default();
         let written = serde_json::to_value(&all).unwrap();
-        assert_eq!(changed(&cluster, 1, written.clone()).unwrap(), all);
+        assert_eq!(listener_after_change(&cluster, 1, written.clone()).unwrap(), all);
         // If nothing is filled in, the revision check is left to the control group.
-        assert_eq!(changed(&cluster, 9, written).unwrap(), all);
+        assert_eq!(listener_after_change(&cluster, 9, written).unwrap(), all);
     }
 
     #[test]
@@ -181,17 +181,19 @@ mod tests {
         let cluster = cluster_with_options();
         for revision in [0, 2] {
             let refused =
-                changed(&cluster, revision, first_release_listener(&cluster)).unwrap_err().0;
+                listener_after_change(&cluster, revision, first_release_listener(&cluster))
+                    .unwrap_err()
+                    .0;
             assert_eq!(refused.code, ErrorCode::RevisionConflict);
         }
     }
 
     #[test]
-    fn parse_error_names_the_field_path() {
+    fn parse_error_includes_field_path() {
         let cluster = cluster_with_options();
         let mut listener = first_release_listener(&cluster);
         listener["port"] = json!("http");
-        let refused = changed(&cluster, 1, listener).unwrap_err().0;
+        let refused = listener_after_change(&cluster, 1, listener).unwrap_err().0;
         assert_eq!(refused.code, ErrorCode::BadRequest);
         assert!(refused.message.contains("spec.listeners[0]"), "{}", refused.message);
     }

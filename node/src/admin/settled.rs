@@ -198,13 +198,15 @@ mod tests {
     #[test]
     fn each_problem_is_reported() {
         let mut nodes = [node("a"), node("b"), node("c")];
-        let whole = [group(&["a", "b", "c"], &[])];
+        let complete_groups = [group(&["a", "b", "c"], &[])];
         nodes[1].announcement = Some("worse".to_owned());
-        let [worse] = &check(&nodes, &whole)[..] else { panic!("expected exactly one problem") };
+        let [worse] = &check(&nodes, &complete_groups)[..] else {
+            panic!("expected exactly one problem")
+        };
         assert!(worse.starts_with("b: BIRD does not announce all its VIPs at normal"), "{worse}");
         nodes[1].announcement = Some("announced".to_owned());
         nodes[1].ready = None;
-        assert_eq!(check(&nodes, &whole), ["b is not ready"]);
+        assert_eq!(check(&nodes, &complete_groups), ["b is not ready"]);
         let summary = Summary { not_ready: vec!["no rule".to_owned()], ..Summary::default() };
         let reasons =
             unsettled_reasons(&nodes[1..2], |_| Some(Arc::new(summary.clone())), &[], &[], &[]);
@@ -221,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn planned_changes_are_named_by_director() {
+    fn planned_changes_are_reported_per_director() {
         let mut nodes = [node("a"), node("b"), node("c")];
         let change =
             |kind, director: &str| PlannedStatus { id: 1, kind, director: director.to_owned() };
@@ -241,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn causes_are_reported_first_and_once() {
+    fn down_directors_precede_merged_raft_problems() {
         let mut nodes = [node("a"), node("b"), node("c")];
         let mut groups: Vec<RaftGroupStatus> = (0..17)
             .map(|n| RaftGroupStatus { name: format!("shard-{n}"), ..group(&["a", "b", "c"], &[]) })

@@ -56,20 +56,20 @@ fn build_status(node: &Node) -> Status {
         table.and_then(|t| half_open_warning(t.half_open, t.max_half_open, t.half_open_evicted)),
     );
     warnings.extend(node.cluster().iter().flat_map(|c| config::tunnel_mtu_problems(node, &c.spec)));
-    let disowned = node.store.eviction_reason();
+    let eviction_reason = node.store.eviction_reason();
     let not_ready = match node.store.phase() {
         Phase::Waiting => {
             vec!["waiting for `holdfast cluster init`, or for a start with a join token".to_owned()]
         }
-        Phase::Member => {
-            disowned.clone().map_or_else(|| announced.not_ready.clone(), |reason| vec![reason])
-        }
+        Phase::Member => eviction_reason
+            .clone()
+            .map_or_else(|| announced.not_ready.clone(), |reason| vec![reason]),
     };
     let cluster = node.cluster().map(|cluster| {
         let found = node.outages.merged(&cluster);
         warnings.extend(found.outages.iter().map(Outage::to_string).chain(found.warnings));
         let status = cluster_status(node, &cluster, found.outages);
-        match disowned {
+        match eviction_reason {
             None => status,
             Some(reason) => last_known_status(status, &cluster, reason),
         }
@@ -217,17 +217,17 @@ fn differing_tables(
     nodes: &[NodeStatus],
     summaries: &BTreeMap<DirectorId, Arc<Summary>>,
 ) -> Vec<String> {
-    let Some(own) = node.me().and_then(|me| summaries.get(&me)) else { return Vec::new() };
+    let Some(own_summary) = node.me().and_then(|me| summaries.get(&me)) else { return Vec::new() };
     let differs = |n: &&NodeStatus| {
         summaries.get(&DirectorId(n.id)).is_some_and(|s| {
-            (s.revision, s.health_version) == (own.revision, own.health_version)
-                && s.table_hash != own.table_hash
+            (s.revision, s.health_version) == (own_summary.revision, own_summary.health_version)
+                && s.table_hash != own_summary.table_hash
         })
     };
     let describe = |n: &NodeStatus| {
         format!(
             "{} and this director have different forwarding tables at revision {}",
-            n.name, own.revision
+            n.name, own_summary.revision
         )
     };
     nodes.iter().filter(|n| n.up).filter(differs).map(describe).collect()
@@ -238,7 +238,7 @@ fn summaries(node: &Node, cluster: &ClusterState) -> BTreeMap<DirectorId, Arc<Su
     let mut summaries = BTreeMap::new();
     for id in cluster.members.keys() {
         let summary = match node.me() == Some(*id) {
-            true => Some(Arc::new(crate::summary::own(node))),
+            true => Some(Arc::new(crate::summary::build(node))),
             false => node.summaries.get(*id),
         };
         summaries.extend(summary.map(|s| (*id, s)));

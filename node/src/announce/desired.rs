@@ -156,7 +156,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_owner_of_a_lip_is_preferred() {
+    fn own_lip_gets_better_metric_than_other_lips() {
         assert_eq!(
             routes(Level::Normal, Level::Normal),
             list(&[("198.51.100.1", 100), ("198.51.100.2", 200), ("203.0.113.10", 100)])

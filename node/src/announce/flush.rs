@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn all_flush_then_all_apply() {
+    fn flush_completes_after_all_directors_replicate_and_apply() {
         let mut world = World::new();
         assert_eq!(world.step(), (vec![], false), "no flush is requested");
         world.flush.set_target(Some(7));

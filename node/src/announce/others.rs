@@ -53,7 +53,7 @@ pub fn all_except(node: &Node, cluster: &ClusterState, excluded: DirectorId) -> 
             state: m.state,
             up: !m.down && peers.iter().find(|p| p.id == m.id).is_none_or(|p| p.up),
             summary: match node.me() == Some(m.id) {
-                true => Some(Arc::new(crate::summary::own(node))),
+                true => Some(Arc::new(crate::summary::build(node))),
                 false => node.summaries.get(m.id),
             },
         })

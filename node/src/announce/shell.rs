@@ -50,7 +50,7 @@ pub struct Announcer {
     node: Arc<Node>,
     machine: Machine,
     flush: FlushJob,
-    view: InputBuilder,
+    input_builder: InputBuilder,
     sole_director: SoleDirector,
     announcements: Option<Announcements>,
     applied: Option<(u32, DesiredRoutes)>,
@@ -69,11 +69,11 @@ fn exported_levels(
     withheld: &BTreeSet<IpAddr>,
 ) -> DesiredLevels {
     let vips: Vec<IpAddr> = cluster.vips().into_iter().filter(|v| !withheld.contains(v)).collect();
-    let (own, others): (Vec<_>, Vec<_>) =
+    let (own_lips, others): (Vec<_>, Vec<_>) =
         cluster.lips.iter().partition(|(_, a)| a.owner == Some(me));
     let ips = |list: &[(&IpAddr, _)]| list.iter().map(|(ip, _)| **ip).collect::<Vec<_>>();
-    let (own, others) = (ips(&own), ips(&others));
-    let all: Vec<IpAddr> = own.iter().chain(&others).copied().collect();
+    let (own_lips, others) = (ips(&own_lips), ips(&others));
+    let all: Vec<IpAddr> = own_lips.iter().chain(&others).copied().collect();
     let level = |set: &[IpAddr], normal: bool, desired_level: Level| {
         if set.is_empty() {
             return desired_level;
@@ -87,7 +87,8 @@ fn exported_levels(
         }
     };
     let vips_normal = exported.has_all(vips.iter().copied(), METRIC_WORSE - 1);
-    let lips_normal = exported.has_all(own, METRIC_BEST) && exported.has_all(others, METRIC_OTHERS);
+    let lips_normal =
+        exported.has_all(own_lips, METRIC_BEST) && exported.has_all(others, METRIC_OTHERS);
     DesiredLevels {
         vips: level(&vips, vips_normal, desired.vips),
         lips: level(&all, lips_normal, desired.lips),
@@ -98,14 +99,15 @@ impl Announcer {
     /// Creates the announcer for this node.
     pub fn new(node: Arc<Node>) -> Announcer {
         // Use a separate netlink socket, so that a route change does not wait for another task's dump.
-        let own = || Netlink::open().unwrap_or_else(|_| node.netlink.clone());
-        let announcements = node.spec.announce.as_ref().map(|a| Announcements::new(own(), a.table));
+        let open_netlink = || Netlink::open().unwrap_or_else(|_| node.netlink.clone());
+        let announcements =
+            node.spec.announce.as_ref().map(|a| Announcements::new(open_netlink(), a.table));
         Announcer {
             sole_director: SoleDirector::new(&node),
             node,
             machine: Machine::new(mono_ms()),
             flush: FlushJob::default(),
-            view: InputBuilder::default(),
+            input_builder: InputBuilder::default(),
             announcements,
             applied: None,
             next_reconcile: Instant::now(),
@@ -224,7 +226,7 @@ impl Announcer {
             (Some(cluster), Some(me)) => others::all_except(node, cluster, me),
             _ => Vec::new(),
         };
-        self.view.inputs(Observations {
+        self.input_builder.inputs(Observations {
             now_ms,
             me,
             cluster,

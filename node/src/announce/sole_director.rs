@@ -51,11 +51,12 @@ impl SoleDirector {
             self.inherited_until = None;
         }
         let (Some(guard), Some(cluster)) = (&node.guard, cluster) else { return };
-        let only =
+        let is_only_member =
             cluster.members.len() == 1 && cluster.members.keys().next() == node.me().as_ref();
         // A device that only the guard holds cannot be kept: it disappears when the guard exits.
-        let alone =
-            only && node.fd_store.has_manager() && (guard.has_device() || !guard.is_holding());
+        let alone = is_only_member
+            && node.fd_store.has_manager()
+            && (guard.has_device() || !guard.is_holding());
         if alone != guard.is_alone() || !alone && guard.has_device() {
             match alone {
                 true => tracing::info!(

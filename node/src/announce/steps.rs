@@ -10,19 +10,19 @@ use holdfast_schema::cluster::PlannedKind;
 
 /// How long a drain waits for other directors to replace this director as a Raft voter. After that time the drain
 /// continues, and the director remains a voter.
-const VOTES_MS: u64 = 5_000;
+const VOTER_REPLACEMENT_TIMEOUT_MS: u64 = 5_000;
 
 /// How long the routers have to react to the lowered preference. If client traffic continues, the VIPs are withdrawn.
-const SIGNAL_MS: u64 = 2_000;
+const ROUTER_REACTION_TIMEOUT_MS: u64 = 2_000;
 
 /// The `VipsWorse` step can end once no new session has been opened for this long and all sessions are replicated.
-const NO_NEW_MS: u64 = 1_000;
+const NO_NEW_SESSIONS_MS: u64 = 1_000;
 
 /// Traffic counts as stopped when no packet has arrived for this long.
 const QUIET_MS: u64 = 300;
 
 /// The time limit for each of the steps `VipsWorse`, `LipsWorse` and `Quiet`.
-const STEP_MS: u64 = 8_000;
+const STEP_TIMEOUT_MS: u64 = 8_000;
 
 /// The current step of a drain. The names are part of the admin API.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -127,7 +127,7 @@ impl Drain {
         planned: Option<u64>,
         out: &mut Outputs,
     ) -> DesiredLevels {
-        let now = inputs.now_ms;
+        let now_ms = inputs.now_ms;
         self.blocked_on = None;
         match self.step {
             DrainStep::Waiting => {
@@ -136,25 +136,25 @@ impl Drain {
                     Some(_) if inputs.others_drain_first => {
                         self.blocked_on = Some("waiting for an earlier drain".to_owned());
                     }
-                    Some(_) => self.enter(DrainStep::Flushing, now),
+                    Some(_) => self.enter(DrainStep::Flushing, now_ms),
                 }
                 self.initial
             }
             DrainStep::Flushing => {
                 if planned.is_none() {
-                    self.enter(DrainStep::Waiting, now);
+                    self.enter(DrainStep::Waiting, now_ms);
                 } else if self.all_flushed(inputs, planned, out) {
-                    self.enter(DrainStep::MovingVotes, now);
+                    self.enter(DrainStep::MovingVotes, now_ms);
                 }
                 self.initial
             }
             DrainStep::MovingVotes => {
-                let elapsed = now.saturating_sub(self.since_ms);
+                let elapsed_ms = now_ms.saturating_sub(self.since_ms);
                 if inputs.votes == 0 {
-                    self.enter(DrainStep::VipsWorse, now);
-                } else if !inputs.votes_movable || elapsed >= VOTES_MS {
+                    self.enter(DrainStep::VipsWorse, now_ms);
+                } else if !inputs.votes_movable || elapsed_ms >= VOTER_REPLACEMENT_TIMEOUT_MS {
                     self.note("the director remains a voter: no other director can replace it");
-                    self.enter(DrainStep::VipsWorse, now);
+                    self.enter(DrainStep::VipsWorse, now_ms);
                 }
                 self.initial
             }
@@ -171,16 +171,16 @@ impl Drain {
         planned: Option<u64>,
         out: &mut Outputs,
     ) -> DesiredLevels {
-        let now = inputs.now_ms;
+        let now_ms = inputs.now_ms;
         if self.initial.any() {
             if self.stay_last_resort(inputs) {
-                self.restart(now);
+                self.restart(now_ms);
                 return self.desired_levels();
             }
             let worse = matches!(self.step, DrainStep::VipsWorse | DrainStep::LipsWorse);
             if worse && !self.all_flushed(inputs, planned, out) {
                 self.blocked_on = Some("waiting until all directors have flushed again".to_owned());
-                self.restart(now);
+                self.restart(now_ms);
                 return self.desired_levels();
             }
         }
@@ -194,24 +194,24 @@ impl Drain {
             _ => inputs.exported.is_none_or(|s| !s.any()),
         };
         if is_exported {
-            self.exported_at_ms.get_or_insert(now);
+            self.exported_at_ms.get_or_insert(now_ms);
         }
-        let exported_for_ms = self.exported_at_ms.map(|at| now - at);
-        let elapsed = now.saturating_sub(self.since_ms);
+        let exported_for_ms = self.exported_at_ms.map(|at| now_ms - at);
+        let elapsed_ms = now_ms.saturating_sub(self.since_ms);
         let replicated = self.replicated(inputs);
         let (finished, next) = match self.step {
             DrainStep::VipsWorse => (
-                self.vips_moved(inputs, exported_for_ms, elapsed, replicated),
+                self.vips_moved(inputs, exported_for_ms, elapsed_ms, replicated),
                 DrainStep::LipsWorse,
             ),
             DrainStep::LipsWorse => {
-                (self.lips_moved(inputs, exported_for_ms, elapsed), DrainStep::Quiet)
+                (self.lips_moved(inputs, exported_for_ms, elapsed_ms), DrainStep::Quiet)
             }
-            _ => (self.is_quiet(inputs, exported_for_ms, elapsed), DrainStep::Drained),
+            _ => (self.is_quiet(inputs, exported_for_ms, elapsed_ms), DrainStep::Drained),
         };
         let levels = self.desired_levels();
         if finished && replicated {
-            self.enter(next, now);
+            self.enter(next, now_ms);
         }
         levels
     }
@@ -260,7 +260,7 @@ impl Drain {
     /// Whether all sessions count as replicated. While new sessions keep arriving, a few are always unreplicated. These
     /// sessions are tolerated if every Raft group has a leader, because their replication will then complete.
     fn replicated(&mut self, inputs: &Inputs) -> bool {
-        let in_progress = inputs.quorum && inputs.quiet_new_ms < NO_NEW_MS;
+        let in_progress = inputs.quorum && inputs.quiet_new_ms < NO_NEW_SESSIONS_MS;
         let replicated = inputs.unreplicated == 0 || in_progress;
         if !replicated {
             self.blocked_on = Some(format!(
@@ -275,31 +275,39 @@ impl Drain {
         &mut self,
         inputs: &Inputs,
         exported_for_ms: Option<u64>,
-        elapsed: u64,
+        elapsed_ms: u64,
         replicated: bool,
     ) -> bool {
         let traffic_continues = inputs.quiet_clients_ms < QUIET_MS;
-        let signal_timed_out = exported_for_ms.is_some_and(|ms| ms >= SIGNAL_MS);
+        let signal_timed_out = exported_for_ms.is_some_and(|ms| ms >= ROUTER_REACTION_TIMEOUT_MS);
         if signal_timed_out && traffic_continues && replicated && !self.withdrawn {
             self.note(
                 "the router ignores GRACEFUL_SHUTDOWN and prepending: VIPs were withdrawn instead",
             );
             self.withdrawn = true;
         }
-        let idle = inputs.quiet_new_ms >= NO_NEW_MS && !traffic_continues;
+        let idle = inputs.quiet_new_ms >= NO_NEW_SESSIONS_MS && !traffic_continues;
         let moved = exported_for_ms.is_some_and(|ms| ms >= QUIET_MS) && idle;
-        !self.initial.any() || moved || elapsed >= STEP_MS
+        !self.initial.any() || moved || elapsed_ms >= STEP_TIMEOUT_MS
     }
 
-    fn lips_moved(&mut self, inputs: &Inputs, exported_for_ms: Option<u64>, elapsed: u64) -> bool {
+    fn lips_moved(
+        &mut self,
+        inputs: &Inputs,
+        exported_for_ms: Option<u64>,
+        elapsed_ms: u64,
+    ) -> bool {
         let exported_for_ms = exported_for_ms.unwrap_or(0);
         let moved = exported_for_ms >= QUIET_MS && inputs.quiet_all_ms >= QUIET_MS;
-        !self.initial.any() || moved || exported_for_ms >= SIGNAL_MS || elapsed >= STEP_MS
+        !self.initial.any()
+            || moved
+            || exported_for_ms >= ROUTER_REACTION_TIMEOUT_MS
+            || elapsed_ms >= STEP_TIMEOUT_MS
     }
 
-    fn is_quiet(&mut self, inputs: &Inputs, exported_for_ms: Option<u64>, elapsed: u64) -> bool {
-        let quiet = inputs.quiet_all_ms >= QUIET_MS && elapsed >= QUIET_MS;
-        let finished = exported_for_ms.is_some() && quiet || elapsed >= STEP_MS;
+    fn is_quiet(&mut self, inputs: &Inputs, exported_for_ms: Option<u64>, elapsed_ms: u64) -> bool {
+        let quiet = inputs.quiet_all_ms >= QUIET_MS && elapsed_ms >= QUIET_MS;
+        let finished = exported_for_ms.is_some() && quiet || elapsed_ms >= STEP_TIMEOUT_MS;
         if finished && !quiet {
             self.note("packets still arrive although nothing is announced");
         }

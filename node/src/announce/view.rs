@@ -47,12 +47,12 @@ struct TrafficTimes {
 }
 
 impl TrafficTimes {
-    fn sample(&mut self, now: TrafficTotals, now_ms: u64) {
-        let last = std::mem::replace(&mut self.last, now);
+    fn sample(&mut self, totals: TrafficTotals, now_ms: u64) {
+        let last = std::mem::replace(&mut self.last, totals);
         for (at_ms, changed) in [
-            (&mut self.clients_ms, now.clients != last.clients),
-            (&mut self.all_ms, now.all != last.all),
-            (&mut self.new_ms, now.new != last.new),
+            (&mut self.clients_ms, totals.clients != last.clients),
+            (&mut self.all_ms, totals.all != last.all),
+            (&mut self.new_ms, totals.new != last.new),
         ] {
             if changed || *at_ms == 0 {
                 *at_ms = now_ms;

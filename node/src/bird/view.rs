@@ -93,13 +93,17 @@ pub fn bfd_sessions(reply: &Reply) -> Vec<BfdSession> {
 
 impl Exported {
     /// Whether every address is announced, each with a metric of at most `worst`.
-    pub fn has_all(&self, addresses: impl IntoIterator<Item = IpAddr>, worst: u32) -> bool {
-        addresses.into_iter().all(|a| self.routes.get(&a).is_some_and(|m| *m <= worst))
+    pub fn has_all(&self, addresses: impl IntoIterator<Item = IpAddr>, max_metric: u32) -> bool {
+        addresses.into_iter().all(|a| self.routes.get(&a).is_some_and(|m| *m <= max_metric))
     }
 
     /// Whether no address is announced with a metric below `best`.
-    pub fn none_better(&self, addresses: impl IntoIterator<Item = IpAddr>, best: u32) -> bool {
-        addresses.into_iter().all(|a| self.routes.get(&a).is_none_or(|m| *m >= best))
+    pub fn none_better(
+        &self,
+        addresses: impl IntoIterator<Item = IpAddr>,
+        min_metric: u32,
+    ) -> bool {
+        addresses.into_iter().all(|a| self.routes.get(&a).is_none_or(|m| *m >= min_metric))
     }
 
     /// The first of these addresses that is not announced at all.
@@ -179,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn sessions_and_their_state() {
+    fn bgp_sessions_are_parsed_with_their_state() {
         let reply = reply(
             "2002-Name       Proto      Table      State  Since         Info\n\
              1002-device1    Device     ---        up     10:00:00.000  \n \
@@ -262,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_exports_both_tables() {
+    fn ipv4_and_ipv6_exports_are_both_parsed() {
         let mut exported = Exported::default();
         announce(
             &mut exported,

@@ -251,8 +251,8 @@ impl Guard {
     /// daemon announced. Returns whether the guard was killed; [`Guard::poll`] then reports the release.
     pub fn kill_if_frozen(&self, max_age: Duration) -> bool {
         let heartbeat_ns = self.page.guard_heartbeat_ns.load(Ordering::Relaxed);
-        let silent = Duration::from_nanos(mono_ns().saturating_sub(heartbeat_ns));
-        if !self.is_holding() || heartbeat_ns == 0 || silent < max_age {
+        let heartbeat_age = Duration::from_nanos(mono_ns().saturating_sub(heartbeat_ns));
+        if !self.is_holding() || heartbeat_ns == 0 || heartbeat_age < max_age {
             return false;
         }
         let Some(mut state) = self.state.try_lock() else { return false };
@@ -318,7 +318,7 @@ mod tests {
     use super::*;
 
     /// A guard whose process does nothing. The test writes the guard's state to the page instead.
-    fn lingering() -> Guard {
+    fn idle_guard() -> Guard {
         let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/lingering-guard");
         Guard::new(&program, "hf0", 50).unwrap()
     }
@@ -340,7 +340,7 @@ mod tests {
 
     #[test]
     fn release_is_reported_before_guard_exits() {
-        let guard = lingering();
+        let guard = idle_guard();
         start(&guard);
         assert_eq!(guard.poll(), None);
         simulate_release(&guard, ReleaseReason::ControlSilent);
@@ -352,8 +352,8 @@ mod tests {
     }
 
     #[test]
-    fn start_fails_until_release_is_reported() {
-        let guard = lingering();
+    fn new_guard_cannot_start_until_previous_release_is_polled() {
+        let guard = idle_guard();
         start(&guard);
         let pid = guard.pid();
         simulate_release(&guard, ReleaseReason::WorkerSilent);

@@ -36,15 +36,15 @@ impl Watch {
         elapsed_ns: u64,
         mut heartbeat: impl FnMut(usize) -> u64,
     ) -> Option<usize> {
-        let watched = elapsed_ns.min(self.max_per_check_ns);
+        let counted_ns = elapsed_ns.min(self.max_per_check_ns);
         let mut silent = None;
         for (slot, state) in self.slots.iter_mut().enumerate() {
-            let now = heartbeat(slot);
-            if now == 0 || now != state.heartbeat {
-                *state = SlotState { heartbeat: now, unchanged_ns: 0 };
+            let current = heartbeat(slot);
+            if current == 0 || current != state.heartbeat {
+                *state = SlotState { heartbeat: current, unchanged_ns: 0 };
                 continue;
             }
-            state.unchanged_ns += watched;
+            state.unchanged_ns += counted_ns;
             if state.unchanged_ns > self.timeout_ns && silent.is_none() {
                 silent = Some(slot);
             }
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn machine_wide_stall_does_not_trigger_release() {
+    fn pause_of_whole_machine_causes_no_timeout() {
         let mut watch = Watch::new(50 * MS, 5 * MS);
         assert_eq!(watch.check(5 * MS, |_| 1), None);
         // The whole machine was paused for ten seconds, and the guard happens to run first.
@@ -95,7 +95,7 @@ mod tests {
     proptest! {
         /// No timeout is reported as long as every slot changes within the timeout, however irregular the checks are.
         #[test]
-        fn beating_slots_are_never_released(steps in proptest::collection::vec((1u64..40, 0u8..3), 1..300)) {
+        fn advancing_heartbeats_never_time_out(steps in proptest::collection::vec((1u64..40, 0u8..3), 1..300)) {
             let mut watch = Watch::new(50 * MS, 5 * MS);
             let (mut heartbeat, mut since) = (1u64, 0u64);
             for (elapsed_ms, beats) in steps {

@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_of_the_reports_decides() {
+    fn majority_of_reports_decides_backend_health() {
         let mut cluster = Cluster::with_directors(3);
         cluster.report(1, true).next(5);
         assert_eq!(cluster.health(), Some(true), "the first report decides");
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn due_after_changed_report_and_during_hold() {
+    fn aggregation_is_due_after_changed_report_and_during_hold_down() {
         let mut cluster = Cluster::with_directors(1);
         assert!(!cluster.aggregator.due());
         cluster.report(1, true);

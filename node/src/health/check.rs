@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn checks_behind_proxy_v2_send_local_header() {
+    async fn check_sends_proxy_header_if_backend_expects_it() {
         let (address, mut reports) = selective_server(OK, BAD_REQUEST).await;
         for method in [HealthCheck::Tcp { port: None }, http(None)] {
             let outcome = check(&method, address, &mut ProxyHeader::new(true), TIMEOUT).await;
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn failure_of_both_forms_reports_the_preferred_one() {
+    async fn first_error_is_reported_if_retry_also_fails() {
         let busy = Some("HTTP/1.1 503 Busy\r\n\r\n");
         let (address, _reports) = selective_server(busy, BAD_REQUEST).await;
         let outcome = check(&http(None), address, &mut ProxyHeader::new(true), TIMEOUT).await;
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn timeout_of_confirmed_form_is_not_retried() {
+    async fn timeout_is_not_retried_once_header_choice_is_confirmed() {
         let (address, _reports) = selective_server(None, OK).await;
         let (mut header, timeout) = (ProxyHeader::new(true), Duration::from_secs(1));
         header.confirm(true);

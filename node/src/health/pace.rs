@@ -36,8 +36,8 @@ pub fn shortest_interval_ms(backends: usize, rate_limit: f64) -> u32 {
 }
 
 /// The period (ms) over which the first checks are spread when this many backends are added.
-pub fn first_checks_ms(new: usize) -> u64 {
-    (new * 1_000 / MAX_CHECKS_PER_SECOND).max(20) as u64
+pub fn first_checks_ms(new_backends: usize) -> u64 {
+    (new_backends * 1_000 / MAX_CHECKS_PER_SECOND).max(20) as u64
 }
 
 #[cfg(test)]

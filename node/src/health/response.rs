@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn wanted_interim_status_is_accepted() {
+    fn expected_interim_status_is_accepted() {
         assert_eq!(status(b"HTTP/1.1 103 Early Hints\r\n", Some(103)), Code(103));
         assert_eq!(status(b"HTTP/1.1 103 Early Hints\r\n", Some(200)), Incomplete);
     }
@@ -95,7 +95,7 @@ mod tests {
     proptest! {
         /// Once a prefix of the response yields a result, further bytes do not change it.
         #[test]
-        fn more_bytes_change_no_status(
+        fn further_bytes_do_not_change_parsed_status(
             pieces in proptest::collection::vec(
                 prop_oneof![
                     "HTTP/1\\.[01] [0-9]{1,6}( [A-Z]{0,3})?\r?\n",

@@ -310,13 +310,13 @@ impl Runner {
     /// The number of backends that have no check result yet.
     pub fn unchecked(&self) -> usize {
         let generation = self.generation();
-        let mut known = self.unchecked.lock();
-        if known.0 != generation {
+        let mut cached = self.unchecked.lock();
+        if cached.0 != generation {
             let backends = self.backends.lock();
             let unchecked = backends.values().filter(|c| c.tracker.healthy().is_none());
-            *known = (generation, unchecked.count());
+            *cached = (generation, unchecked.count());
         }
-        known.1
+        cached.1
     }
 }
 

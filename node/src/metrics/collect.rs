@@ -47,8 +47,8 @@ fn announcements(node: &Node, out: &mut Scrape) {
     out.flag("holdfast_ready", &[], announced.ready);
     out.count("holdfast_local_problems", &[], announced.local_problems.len() as u64);
     for state in ["announced", "worse", "withdrawn"] {
-        let now = announced.announcement.as_deref() == Some(state);
-        out.flag("holdfast_announcement", &[state], now);
+        let is_current = announced.announcement.as_deref() == Some(state);
+        out.flag("holdfast_announcement", &[state], is_current);
     }
     out.count("holdfast_announced_routes", &[], announced.routes as u64);
     if let Some(bird) = &node.bird
@@ -326,7 +326,7 @@ fn backends_of(cluster: &ClusterState, health: &HealthVersion, out: &mut Scrape)
 }
 
 fn store(node: &Node, out: &mut Scrape) {
-    for (subject, left_s) in certificates::own(node) {
+    for (subject, left_s) in certificates::own_remaining_validity(node) {
         out.put("holdfast_certificate_expires_seconds", &[subject], left_s as f64);
     }
     out.flag("holdfast_has_quorum", &[], node.store.has_quorum());

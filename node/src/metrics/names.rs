@@ -565,7 +565,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_keep_the_conventions() {
+    fn metric_names_follow_prometheus_conventions() {
         let all = all();
         let mut names: Vec<&str> = all.iter().map(|d| d.name.as_str()).collect();
         names.sort_unstable();

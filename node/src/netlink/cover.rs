@@ -74,13 +74,13 @@ mod tests {
         /// Every address is in exactly one prefix, the prefixes contain no other address, and no two prefixes can
         /// be merged.
         #[test]
-        fn the_cover_is_exact_and_the_smallest(bytes in proptest::collection::btree_set(0u8..64, 0..64)) {
+        fn prefixes_cover_addresses_exactly_and_minimally(bytes in proptest::collection::btree_set(0u8..64, 0..64)) {
             let addresses: BTreeSet<IpAddr> =
                 bytes.iter().map(|n| IpAddr::from([10, 0, 0, *n])).collect();
             let found = cover(&addresses);
-            let held: Vec<IpAddr> = found.iter().flat_map(|p| p.addresses(u64::MAX)).collect();
-            prop_assert_eq!(held.len(), addresses.len());
-            prop_assert_eq!(held.into_iter().collect::<BTreeSet<_>>(), addresses);
+            let covered: Vec<IpAddr> = found.iter().flat_map(|p| p.addresses(u64::MAX)).collect();
+            prop_assert_eq!(covered.len(), addresses.len());
+            prop_assert_eq!(covered.into_iter().collect::<BTreeSet<_>>(), addresses);
             for (a, b) in found.iter().flat_map(|a| found.iter().map(move |b| (a, b))) {
                 prop_assert!(parent(a, b).is_none(), "{} and {}", a, b);
             }

@@ -97,12 +97,12 @@ pub struct Routes {
     best: BTreeMap<Prefix, RouteEntry>,
     /// The prefix lengths in use.
     lengths: BTreeSet<u8>,
-    own: BTreeSet<IpAddr>,
+    own_addresses: BTreeSet<IpAddr>,
 }
 
 impl Routes {
     /// Selects the best of these routes.
-    pub fn new(routes: &[RouteEntry], own: BTreeSet<IpAddr>) -> Routes {
+    pub fn new(routes: &[RouteEntry], own_addresses: BTreeSet<IpAddr>) -> Routes {
         let mut best: BTreeMap<Prefix, RouteEntry> = BTreeMap::new();
         for route in routes.iter().filter(|r| r.unicast) {
             match best.entry(route.prefix) {
@@ -119,7 +119,7 @@ impl Routes {
                 }
             }
         }
-        Routes { lengths: best.keys().map(Prefix::length).collect(), best, own }
+        Routes { lengths: best.keys().map(Prefix::length).collect(), best, own_addresses }
     }
 
     /// The routes that contain a prefix, longest first.
@@ -136,7 +136,8 @@ impl Routes {
         links: &'a [Link],
         ip: IpAddr,
     ) -> impl Iterator<Item = (&'a Link, Option<u32>)> {
-        let route = self.covering(Prefix::host(ip)).next().filter(|_| !self.own.contains(&ip));
+        let route =
+            self.covering(Prefix::host(ip)).next().filter(|_| !self.own_addresses.contains(&ip));
         route.into_iter().flat_map(move |route| {
             let direct = exits(links, route).filter(|(_, gateway)| gateway.is_none());
             direct.map(move |(link, _)| (link, route.mtu))
@@ -184,7 +185,7 @@ pub fn compute(
         |prefix| routes.covering(prefix).filter_map(|route| routed.get(&route.prefix).copied());
     let mut table = BTreeMap::new();
     // A worker can only transmit, so packets for this machine go to the router, which sends them back.
-    for own in routes.own.iter().copied().map(Prefix::host) {
+    for own in routes.own_addresses.iter().copied().map(Prefix::host) {
         table.insert(own, gateways_towards(own).next().map_or(Route::Unusable, Route::Gateway));
     }
     let mut add_neighbour = |(index, ip): NeighbourKey,
@@ -295,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn on_link_addresses_are_routed_by_their_state() {
+    fn on_link_next_hop_depends_on_neighbour_state() {
         let key = |host: u8| (7, IpAddr::from([10, 0, 0, host]));
         let entries = [
             route("0.0.0.0/0", 0, via(7, Some("10.0.0.1"))),
@@ -331,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_route_leads_to_the_routers_mac() {
+    fn default_route_uses_router_mac() {
         let routes = [
             route("0.0.0.0/0", 0, via(7, Some("10.0.0.1"))),
             route("10.0.0.0/24", 0, via(7, None)),
@@ -371,8 +372,9 @@ mod tests {
                 confirmed: mac.is_some(),
                 is_static: false,
             };
-            let now = [((7, first), state(macs[0])), ((7, second), state(macs[1]))].into();
-            let hops = compute(&[LINK], &routes, &now, &mut last_macs);
+            let current_neighbours =
+                [((7, first), state(macs[0])), ((7, second), state(macs[1]))].into();
+            let hops = compute(&[LINK], &routes, &current_neighbours, &mut last_macs);
             lookup(&hops, "192.0.2.1").unwrap().dst_mac
         };
         assert_eq!(leads_to([Some(ROUTER), Some(other)]), ROUTER);

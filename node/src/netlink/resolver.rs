@@ -10,18 +10,18 @@ use super::hops::{Neighbour, NeighbourKey};
 
 /// The interval between probes of each neighbour. All neighbours are probed together, so that one netlink dump reads
 /// all results.
-const PROBE_MS: u64 = 5_000;
+const PROBE_INTERVAL_MS: u64 = 5_000;
 
 /// How long a neighbour has to answer. By default the kernel sends three requests, one second apart.
 const ANSWER_TIMEOUT_MS: u64 = 4_000;
 
 /// Minimum interval between removals of clients. A removal is expensive, because every session must then be added again
 /// to the fast lane (the XDP program's forwarding of established sessions).
-const CLEANUP_MS: u64 = 60_000;
+const CLEANUP_INTERVAL_MS: u64 = 60_000;
 
 /// The number of resolutions and probes that may be started in a burst. The allowance is refilled by one each
 /// millisecond.
-const BURST: u64 = 256;
+const MAX_BURST_REQUESTS: u64 = 256;
 
 /// How many clients are tracked in each address family.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -111,7 +111,7 @@ impl Resolver {
             limits,
             entries: BTreeMap::new(),
             usage: Default::default(),
-            allowance: BURST,
+            allowance: MAX_BURST_REQUESTS,
             stepped_ms: 0,
             cleanup_ms: 0,
             due_ms: u64::MAX,
@@ -173,10 +173,11 @@ impl Resolver {
     ) -> Vec<(NeighbourKey, Action)> {
         let mut actions = self.observe(kernel, now_ms);
         if now_ms >= self.cleanup_ms {
-            self.cleanup_ms = now_ms + CLEANUP_MS;
+            self.cleanup_ms = now_ms + CLEANUP_INTERVAL_MS;
             self.clean_up(now_ms);
         }
-        self.allowance = BURST.min(self.allowance + now_ms.saturating_sub(self.stepped_ms));
+        self.allowance =
+            MAX_BURST_REQUESTS.min(self.allowance + now_ms.saturating_sub(self.stepped_ms));
         self.stepped_ms = now_ms;
         let mut due: Vec<_> = self.entries.iter_mut().filter(|(_, e)| now_ms >= e.due_ms).collect();
         due.sort_by_key(|(_, entry)| (entry.due_ms, !entry.backend));
@@ -260,7 +261,7 @@ impl Resolver {
 }
 
 fn next_probe(now_ms: u64) -> u64 {
-    (now_ms / PROBE_MS + 1) * PROBE_MS
+    (now_ms / PROBE_INTERVAL_MS + 1) * PROBE_INTERVAL_MS
 }
 
 #[cfg(test)]
@@ -323,23 +324,23 @@ mod tests {
     }
 
     #[test]
-    fn changed_mac_is_followed_without_a_gap() {
+    fn changed_mac_is_updated_without_losing_next_hop() {
         let mut link = Link::with([1, 2]);
         link.resolver.set_backends(&[key(1)].into(), 0);
         link.run(100, |link| link.request(2));
         assert_eq!([link.mac(1), link.mac(2)], [Some([1; 6]), Some([2; 6])]);
         link.machines = [(key(1), [11; 6]), (key(2), [12; 6])].into();
-        link.run(PROBE_MS + 100, |link| assert!(link.mac(1).and(link.mac(2)).is_some()));
+        link.run(PROBE_INTERVAL_MS + 100, |link| assert!(link.mac(1).and(link.mac(2)).is_some()));
         assert_eq!([link.mac(1), link.mac(2)], [Some([11; 6]), Some([12; 6])]);
     }
 
     #[test]
-    fn silent_backend_is_retried_and_silent_client_removed() {
+    fn unresponsive_backend_is_retried_but_client_is_removed() {
         let mut link = Link::with([1, 2]);
         link.resolver.set_backends(&[key(1)].into(), 0);
         link.run(100, |link| link.request(2));
         let machines = std::mem::take(&mut link.machines);
-        link.run(CLEANUP_MS + PROBE_MS, |_| ());
+        link.run(CLEANUP_INTERVAL_MS + PROBE_INTERVAL_MS, |_| ());
         assert_eq!(link.resolver.tracked(), [(key(1), None)].into());
         link.machines = machines;
         link.run(ANSWER_TIMEOUT_MS + 100, |_| ());
@@ -354,12 +355,13 @@ mod tests {
         let (before, mut forged) = (link.resolver.tracked(), 1_000..);
         assert_eq!(before.len(), 15);
         link.sent = 0;
-        link.run(3 * CLEANUP_MS, |link| {
+        link.run(3 * CLEANUP_INTERVAL_MS, |link| {
             forged.by_ref().take(20).for_each(|host| link.request(host));
             assert!(link.kernel.len() <= 1 + LIMITS.clients, "{}", link.kernel.len());
             assert_eq!(link.resolver.tracked(), before);
         });
-        let max_requests = (15 + LIMITS.pending) * (3 * CLEANUP_MS / ANSWER_TIMEOUT_MS) as usize;
+        let max_requests =
+            (15 + LIMITS.pending) * (3 * CLEANUP_INTERVAL_MS / ANSWER_TIMEOUT_MS) as usize;
         assert!(link.sent <= max_requests, "{} requests", link.sent);
     }
 
@@ -369,7 +371,7 @@ mod tests {
         link.resolver.set_backends(&[key(1)].into(), 0);
         link.run(500, |link| (2..=18).for_each(|host| link.request(host)));
         assert_eq!((link.resolver.tracked().len(), link.mac(18)), (1 + LIMITS.clients, None));
-        link.run(CLEANUP_MS, |link| link.request(18));
+        link.run(CLEANUP_INTERVAL_MS, |link| link.request(18));
         assert_eq!([1, 2, 17, 18].map(|host| link.mac(host).is_some()), [true, false, true, true]);
     }
 
@@ -378,7 +380,7 @@ mod tests {
         let mut link = Link::with(0..2_000);
         link.resolver.set_backends(&(0..2_000).map(key).collect(), 0);
         link.run(1_000, |_| ());
-        assert!(link.sent <= 1_000 + BURST as usize, "{} requests", link.sent);
+        assert!(link.sent <= 1_000 + MAX_BURST_REQUESTS as usize, "{} requests", link.sent);
         link.run(1_000, |_| ());
         assert!(link.resolver.tracked().values().all(Option::is_some));
     }
@@ -389,7 +391,7 @@ mod tests {
         link.kernel
             .insert(key(1), Neighbour { mac: Some([9; 6]), confirmed: true, is_static: true });
         link.resolver.set_backends(&[key(1)].into(), 0);
-        link.run(3 * PROBE_MS, |_| ());
+        link.run(3 * PROBE_INTERVAL_MS, |_| ());
         assert_eq!((link.mac(1), link.sent), (Some([9; 6]), 0));
     }
 }

@@ -9,10 +9,10 @@ use super::{Netlink, NetlinkError, host_route};
 
 /// How many routes are changed before a pause: BIRD's netlink buffer overflows when a thousand
 /// change at once, and catching up costs it seconds.
-const BATCH: usize = 100;
+const ROUTES_PER_BATCH: usize = 100;
 
 /// The pause between batches.
-const PAUSE: Duration = Duration::from_millis(10);
+const BATCH_PAUSE: Duration = Duration::from_millis(10);
 
 /// The desired routes, as a map from address to metric.
 pub type DesiredRoutes = BTreeMap<IpAddr, u32>;
@@ -75,8 +75,8 @@ impl Announcements {
             .collect();
         let steps = steps(&existing, desired);
         for (n, step) in steps.iter().enumerate() {
-            if n > 0 && n % BATCH == 0 {
-                tokio::time::sleep(PAUSE).await;
+            if n > 0 && n % ROUTES_PER_BATCH == 0 {
+                tokio::time::sleep(BATCH_PAUSE).await;
             }
             match *step {
                 Step::Add(address, metric) => {
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_metric_adds_before_it_deletes() {
+    fn metric_change_adds_new_route_before_deleting_old_route() {
         let existing = [(ip(1), 100), (ip(2), 100)].into();
         let desired = [(ip(1), 900)].into();
         assert_eq!(
@@ -119,19 +119,19 @@ mod tests {
             existing in proptest::collection::btree_set((0u8..6, 0u32..4), 0..12),
             desired in proptest::collection::btree_map(0u8..6, 0u32..4, 0..6),
         ) {
-            let mut now: BTreeSet<(IpAddr, u32)> = existing.iter().map(|(a, m)| (ip(*a), *m)).collect();
+            let mut installed: BTreeSet<(IpAddr, u32)> = existing.iter().map(|(a, m)| (ip(*a), *m)).collect();
             let desired: DesiredRoutes = desired.into_iter().map(|(a, m)| (ip(a), m)).collect();
-            let stays: Vec<IpAddr> = now.iter().map(|(a, _)| *a).filter(|a| desired.contains_key(a)).collect();
-            for step in steps(&now.clone(), &desired) {
+            let stays: Vec<IpAddr> = installed.iter().map(|(a, _)| *a).filter(|a| desired.contains_key(a)).collect();
+            for step in steps(&installed.clone(), &desired) {
                 match step {
-                    Step::Add(a, m) => prop_assert!(now.insert((a, m))),
-                    Step::Delete(a, m) => prop_assert!(now.remove(&(a, m))),
+                    Step::Add(a, m) => prop_assert!(installed.insert((a, m))),
+                    Step::Delete(a, m) => prop_assert!(installed.remove(&(a, m))),
                 }
                 for a in &stays {
-                    prop_assert!(now.iter().any(|(b, _)| a == b));
+                    prop_assert!(installed.iter().any(|(b, _)| a == b));
                 }
             }
-            prop_assert_eq!(now, desired.into_iter().collect::<BTreeSet<_>>());
+            prop_assert_eq!(installed, desired.into_iter().collect::<BTreeSet<_>>());
         }
     }
 }

@@ -73,7 +73,7 @@ pub fn blackhole_prefixes(vips: &[IpAddr], lips: impl Iterator<Item = IpAddr>) -
 
 impl Rules {
     /// The rules for a node's configuration.
-    pub fn of(spec: &NodeSpec, announce: &AnnounceSpec) -> Rules {
+    pub fn from_spec(spec: &NodeSpec, announce: &AnnounceSpec) -> Rules {
         let interfaces = spec.interfaces().map(str::to_owned).collect();
         Rules { interfaces, table: announce.blackhole_table }
     }

@@ -19,20 +19,20 @@ use super::{KernelRoute, Netlink, NetlinkError};
 use crate::clock::mono_ms;
 
 /// How often the workers' neighbour requests are polled. Workers make no system call to signal them.
-const POLL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The kernel's default size of a neighbour table. Only the initial network namespace shows the actual size.
 const DEFAULT_TABLE_SIZE: usize = 1_024;
 
 /// The time for which changes are collected before the kernel's state is read, because changes come in bursts.
-const SETTLE: Duration = Duration::from_millis(5);
+const BATCH_DELAY: Duration = Duration::from_millis(5);
 
 /// The interval at which the kernel's whole state is read even without a notification, because notifications can be
 /// lost.
-const REFRESH: Duration = Duration::from_secs(2);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The pause after the kernel's state could not be read.
-const RETRY: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The kernel's main routing table.
 const MAIN_TABLE: u32 = 254;
@@ -59,9 +59,9 @@ pub struct ResolutionRequests {
 impl ResolutionRequests {
     /// Sets the backends, which are resolved whether or not they get packets.
     pub fn set_backends(&self, backends: BTreeSet<IpAddr>) {
-        self.backends.send_if_modified(|now| {
-            let changed = *now != backends;
-            *now = backends;
+        self.backends.send_if_modified(|current| {
+            let changed = *current != backends;
+            *current = backends;
             changed
         });
     }
@@ -217,14 +217,14 @@ impl Watcher {
         sender: &watch::Sender<Arc<Network>>,
         changes: &mut (impl Stream<Item = Change> + Unpin),
     ) -> bool {
-        let (mut change, mut until) = (Change::Nothing, Instant::now() + POLL);
+        let (mut change, mut until) = (Change::Nothing, Instant::now() + POLL_INTERVAL);
         while Instant::now() < until {
             match tokio::time::timeout_at(until, changes.next()).await {
                 Ok(Some(reported)) => change = change.max(reported),
                 Ok(None) => return false,
                 Err(_) => break,
             }
-            until = until.min(Instant::now() + SETTLE);
+            until = until.min(Instant::now() + BATCH_DELAY);
         }
         if sender.is_closed() {
             return false;
@@ -243,10 +243,10 @@ impl Watcher {
         }
         match self.update(change).await {
             Ok(network) => {
-                sender.send_if_modified(|now| {
-                    let changed = **now != network;
+                sender.send_if_modified(|current| {
+                    let changed = **current != network;
                     if changed {
-                        *now = Arc::new(network);
+                        *current = Arc::new(network);
                     }
                     changed
                 });
@@ -255,7 +255,7 @@ impl Watcher {
                 let interfaces = &self.interfaces;
                 tracing::warn!(%error, ?interfaces, "cannot read the network's state");
                 // The update is still due, so pause to avoid flooding the log.
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
         true
@@ -308,7 +308,7 @@ impl Watcher {
         let main = all.into_iter().filter(|route| route.table == MAIN_TABLE);
         let main: Vec<RouteEntry> = main.map(|route| route.entry).collect();
         (self.links, self.routes) = (links, Routes::new(&main, own));
-        self.refresh = Instant::now() + REFRESH;
+        self.refresh = Instant::now() + REFRESH_INTERVAL;
         let locate = |ip| self.routes.locate(&self.links, ip);
         let backends =
             self.backends.borrow_and_update().iter().copied().filter_map(locate).collect();
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn unresponsive_router_is_a_problem_without_alternative() {
+    fn unresponsive_router_is_reported_only_if_no_other_router_works() {
         let both: &[(&str, &[u32])] = &[("0.0.0.0/0", &[1, 2])];
         assert_eq!(network(both, &[1, 2]).problems(&[]), [""; 0]);
         assert_eq!(

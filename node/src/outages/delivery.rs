@@ -18,13 +18,13 @@ use super::packet::Echo;
 use super::report::Finding;
 
 /// The maximum number of addresses that get their regular probe in one round. Probing 1,000 VIPs takes five rounds.
-const SWEEP: usize = 200;
+const ADDRESSES_PER_ROUND: usize = 200;
 
 /// The maximum number of addresses that are probed again in a round because their last probe was lost.
-const RETRIES: usize = 50;
+const RETRIES_PER_ROUND: usize = 50;
 
 /// The number of consecutive lost probes that count as an outage. A new route reaches the routers in less time.
-const LOSSES: u32 = 6;
+const OUTAGE_LOSSES: u32 = 6;
 
 /// Real traffic overrules lost probes only after this many losses. Traffic that is observed earlier may predate the
 /// first loss.
@@ -155,7 +155,7 @@ fn age(rounds: usize) -> &'static str {
 pub struct Delivery {
     round: usize,
     /// The last address that got its regular probe. The next round continues after this address.
-    swept: Option<IpAddr>,
+    last_probed: Option<IpAddr>,
     addresses: BTreeMap<IpAddr, Address>,
     /// For each family, the consecutive rounds in which probes and their controls were lost.
     unverified_rounds: [u32; 2],
@@ -191,12 +191,13 @@ impl Delivery {
 
         let lost = || self.addresses.iter().filter(|(_, state)| state.losses > 0);
         let mut retries: Vec<_> = lost().filter(|(_, state)| state.filtered.is_none()).collect();
-        retries.sort_by_key(|(_, state)| std::cmp::Reverse(state.losses.min(LOSSES)));
+        retries.sort_by_key(|(_, state)| std::cmp::Reverse(state.losses.min(OUTAGE_LOSSES)));
         let (before, after): (Vec<_>, Vec<_>) =
-            self.addresses.iter().partition(|(address, _)| Some(**address) <= self.swept);
-        let sweep: Vec<_> = after.into_iter().chain(before).take(SWEEP).collect();
-        self.swept = sweep.last().map(|(address, _)| **address);
-        let due: BTreeMap<_, _> = retries.into_iter().take(RETRIES).chain(sweep).collect();
+            self.addresses.iter().partition(|(address, _)| Some(**address) <= self.last_probed);
+        let sweep: Vec<_> = after.into_iter().chain(before).take(ADDRESSES_PER_ROUND).collect();
+        self.last_probed = sweep.last().map(|(address, _)| **address);
+        let due: BTreeMap<_, _> =
+            retries.into_iter().take(RETRIES_PER_ROUND).chain(sweep).collect();
         // Addresses with lost probes go first and recently answered addresses last, so that a rate limit affects
         // different addresses in each round.
         let mut due = Vec::from_iter(due);
@@ -300,7 +301,8 @@ impl Delivery {
             (OutageKind::VipUndelivered, "VIP", &targets.vips),
             (OutageKind::LipUndelivered, "LIP", &targets.lips),
         ] {
-            let is_lost = |state: &Address| state.losses >= LOSSES && state.filtered.is_none();
+            let is_lost =
+                |state: &Address| state.losses >= OUTAGE_LOSSES && state.filtered.is_none();
             let lost = addresses.iter().filter(|a| self.addresses.get(a).is_some_and(is_lost));
             let lost: Vec<_> = lost.collect();
             if !lost.is_empty() {
@@ -316,7 +318,7 @@ impl Delivery {
             }
         }
         let persistent = |losses: &BTreeMap<Router, u32>| -> BTreeSet<(String, u16)> {
-            let routers = losses.iter().filter(|(_, losses)| **losses >= LOSSES);
+            let routers = losses.iter().filter(|(_, losses)| **losses >= OUTAGE_LOSSES);
             routers.map(|(router, _)| (router.interface.clone(), router.mtu)).collect()
         };
         for (interface, mtu) in persistent(&self.length_losses) {
@@ -347,8 +349,10 @@ impl Delivery {
 
     /// Returns warnings about addresses whose delivery cannot be verified because ICMP is filtered.
     pub fn warnings(&self) -> Vec<String> {
-        let unverified_rounds =
-            ["IPv4", "IPv6"].into_iter().zip(self.unverified_rounds).filter(|(_, n)| *n >= LOSSES);
+        let unverified_rounds = ["IPv4", "IPv6"]
+            .into_iter()
+            .zip(self.unverified_rounds)
+            .filter(|(_, n)| *n >= OUTAGE_LOSSES);
         let mut warnings: Vec<String> = unverified_rounds
             .map(|(family, _)| {
                 format!(
@@ -413,7 +417,9 @@ pub(super) mod tests {
     ) -> Vec<String> {
         for _ in 0..rounds {
             let probes = delivery.plan(targets);
-            assert!(probes.len() <= SWEEP + RETRIES + 6 * targets.routers.len());
+            assert!(
+                probes.len() <= ADDRESSES_PER_ROUND + RETRIES_PER_ROUND + 6 * targets.routers.len()
+            );
             let results: Vec<_> = probes.into_iter().map(|p| (p.clone(), !loses(&p))).collect();
             delivery.record(targets, &results, traffic);
         }
@@ -428,7 +434,7 @@ pub(super) mod tests {
     fn missing_routes_are_reported_until_repaired() {
         let (mut delivery, idle) = (Delivery::default(), (&targets(), &Traffic::default()));
         assert_eq!(run(&mut delivery, idle, 20, |_| false), [""; 0]);
-        assert_eq!(run(&mut delivery, idle, LOSSES - 1, any_address), [""; 0]);
+        assert_eq!(run(&mut delivery, idle, OUTAGE_LOSSES - 1, any_address), [""; 0]);
         assert_eq!(
             run(&mut delivery, idle, 1, any_address),
             ["vip_undelivered", "lip_undelivered"]
@@ -449,11 +455,11 @@ pub(super) mod tests {
     fn traffic_overrules_lost_probes() {
         let (mut delivery, targets) = (Delivery::default(), targets());
         let busy = Traffic { vips: targets.vips.iter().copied().collect(), replies: [true, false] };
-        assert_eq!(run(&mut delivery, (&targets, &busy), LOSSES, any_address), [""; 0]);
+        assert_eq!(run(&mut delivery, (&targets, &busy), OUTAGE_LOSSES, any_address), [""; 0]);
         assert_eq!(run(&mut delivery, (&targets, &Traffic::default()), 20, any_address), [""; 0]);
         assert_eq!(delivery.warnings().len(), 1);
         let one_lip = |probe: &Probe| probe.test == Test::Address(targets.lips[0]);
-        let found = run(&mut Delivery::default(), (&targets, &busy), LOSSES, one_lip);
+        let found = run(&mut Delivery::default(), (&targets, &busy), OUTAGE_LOSSES, one_lip);
         assert_eq!(found, ["lip_undelivered"], "the replies may be those of the other LIP");
     }
 
@@ -482,7 +488,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn rate_limit_causes_no_outage_and_hides_none() {
+    fn rate_limit_neither_causes_nor_hides_an_outage() {
         let vips = (0..40u32).map(|n| IpAddr::from((0xc612_0000 + n).to_be_bytes())).collect();
         let mut targets = Targets { vips, ..targets() };
         targets.routers[0].mtu = 1400;
@@ -504,7 +510,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn traffic_from_before_the_outage_does_not_hide_it() {
+    fn earlier_traffic_does_not_hide_outage() {
         let (mut delivery, targets) = (Delivery::default(), targets());
         let busy = Traffic { vips: targets.vips.iter().copied().collect(), replies: [true; 2] };
         run(&mut delivery, (&targets, &busy), LOSSES_BEFORE_TRAFFIC - 1, any_address);
@@ -534,12 +540,12 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn length_and_source_tests_need_their_controls() {
+    fn mtu_and_source_filter_outages_require_answered_control_probe() {
         let mut targets = targets();
         targets.routers.iter_mut().for_each(|router| router.mtu = 1400);
         let found = |loses: &dyn Fn(Test) -> bool| {
             let idle = (&targets, &Traffic::default());
-            run(&mut Delivery::default(), idle, LOSSES, |probe| loses(probe.test))
+            run(&mut Delivery::default(), idle, OUTAGE_LOSSES, |probe| loses(probe.test))
         };
         assert_eq!(found(&|test| test == Test::Length(1500)), ["mtu"]);
         assert_eq!(found(&|test| matches!(test, Test::Length(_))), [""; 0]);

@@ -10,19 +10,19 @@ use holdfast_schema::admin::{LeadingDrop, OutageKind};
 use super::report::Finding;
 
 /// The number of recent rounds that are evaluated, called the window.
-const WINDOW: usize = 10;
+const WINDOW_ROUNDS: usize = 10;
 
 /// Drops count as an outage only if they occur in at least this many rounds of the window. When a director takes over
 /// another director's traffic, it drops packets in only one or two rounds.
-const ROUNDS: usize = 4;
+const MIN_ROUNDS_WITH_DROPS: usize = 4;
 
 /// The minimum number of drops in the window for a reason in [`HARMFUL`] to count as an outage.
-const NOISE: u64 = 100;
+const MIN_HARMFUL_DROPS: u64 = 100;
 
 /// The minimum number of drops in a round that count as a flood. This threshold applies to the reasons that are in
 /// neither [`FAULTS`] nor [`HARMFUL`]. Any sender can cause such drops without harming clients, and scanners do so on
 /// every idle director.
-const FLOOD: u64 = 1_000;
+const FLOOD_DROPS_PER_ROUND: u64 = 1_000;
 
 /// Reasons that point to a fault of the director or its network even when they are rare, with their remedies.
 const FAULTS: [(&str, &str); 8] = [
@@ -119,7 +119,7 @@ impl Drops {
     /// Records the sample of one round.
     pub fn record(&mut self, sample: Sample) {
         self.0.push_back(sample);
-        if self.0.len() > WINDOW + 1 {
+        if self.0.len() > WINDOW_ROUNDS + 1 {
             self.0.pop_front();
         }
     }
@@ -144,17 +144,20 @@ impl Drops {
         let harmful = HARMFUL.iter().find(|(reasons, _)| reasons.contains(&reason.as_str()));
         let (kind, in_round, in_window, remedy) = match (fault, harmful) {
             (Some((_, remedy)), _) => (OutageKind::Drops, 1, 1, *remedy),
-            (_, Some((_, remedy))) => (OutageKind::Drops, 1, NOISE, *remedy),
+            (_, Some((_, remedy))) => (OutageKind::Drops, 1, MIN_HARMFUL_DROPS, *remedy),
             _ => (
                 OutageKind::Flood,
-                FLOOD,
-                FLOOD,
+                FLOOD_DROPS_PER_ROUND,
+                FLOOD_DROPS_PER_ROUND,
                 "find the sender with `tcpdump` on the router; docs/metrics.md explains each drop reason",
             ),
         };
         let rounds = self.0.iter().zip(self.0.iter().skip(1));
         let rounds = rounds.filter(|(earlier, later)| later.since(earlier, &reason) >= in_round);
-        if 2 * packets <= of_packets || rounds.count() < ROUNDS || packets < in_window {
+        if 2 * packets <= of_packets
+            || rounds.count() < MIN_ROUNDS_WITH_DROPS
+            || packets < in_window
+        {
             return None;
         }
         let help = DropReason::ALL.iter().find(|known| known.label() == reason);
@@ -173,7 +176,7 @@ mod tests {
 
     /// Returns the state after a series of rounds. Each item is a round's number of packets and how many of them were
     /// dropped.
-    fn after(reason: &'static str, rounds: &[(u64, u64)]) -> Drops {
+    fn drops_after(reason: &'static str, rounds: &[(u64, u64)]) -> Drops {
         let (mut drops, mut sample) = (Drops::default(), Sample::default());
         drops.record(sample.clone());
         for (packets, dropped) in rounds {
@@ -187,16 +190,16 @@ mod tests {
     #[test]
     fn one_client_with_bad_checksums_is_reported() {
         let retransmissions = [1, 1, 0, 1, 0, 0, 0, 1].map(|n| (n, n));
-        let finding = after("transport_checksum", &retransmissions).finding().unwrap();
+        let finding = drops_after("transport_checksum", &retransmissions).finding().unwrap();
         assert!(
             finding.message.contains("`transport_checksum`") && finding.remedy.contains("tx off")
         );
-        let over = [&retransmissions[..], &[(0, 0); WINDOW]].concat();
-        assert_eq!(after("transport_checksum", &over).leading(), None);
+        let over = [&retransmissions[..], &[(0, 0); WINDOW_ROUNDS]].concat();
+        assert_eq!(drops_after("transport_checksum", &over).leading(), None);
     }
 
     #[test]
-    fn bursts_scans_and_minorities_are_not_outages() {
+    fn brief_harmless_or_infrequent_drops_are_not_outages() {
         for (reason, rounds) in [
             ("no_route", &[(900, 900), (90, 90), (1, 0), (1, 0)][..]),
             ("no_listener", &[(50, 50); 20]),
@@ -204,25 +207,29 @@ mod tests {
             ("no_backend", &[(3, 3); 20]),
             ("no_route", &[(1_000, 500); 20]),
         ] {
-            let drops = after(reason, rounds);
+            let drops = drops_after(reason, rounds);
             assert_eq!((drops.finding(), drops.leading().unwrap().reason), (None, reason.into()));
         }
     }
 
     #[test]
-    fn flood_has_its_own_kind() {
-        let finding = after("no_listener", &[(1_500, FLOOD); ROUNDS]).finding().unwrap();
+    fn many_harmless_drops_are_reported_as_flood() {
+        let finding =
+            drops_after("no_listener", &[(1_500, FLOOD_DROPS_PER_ROUND); MIN_ROUNDS_WITH_DROPS])
+                .finding()
+                .unwrap();
         assert!(finding.kind == "flood" && finding.remedy.contains("tcpdump"));
     }
 
     #[test]
-    fn missing_backend_needs_no_flood_and_has_its_own_remedy() {
-        let finding = after("no_backend", &[(50, 30); ROUNDS]).finding().unwrap();
+    fn no_backend_drops_are_reported_below_flood_threshold() {
+        let finding =
+            drops_after("no_backend", &[(50, 30); MIN_ROUNDS_WITH_DROPS]).finding().unwrap();
         assert!(finding.kind == "drops" && finding.remedy.contains("holdfast backend list"));
     }
 
     #[test]
-    fn remedies_name_existing_reasons() {
+    fn remedy_tables_use_only_existing_drop_reasons() {
         let is_core_reason = |reason| DropReason::ALL.iter().any(|known| known.label() == reason);
         assert!(
             FAULTS.iter().all(|(reason, _)| reason.starts_with("xdp_") || is_core_reason(*reason))

@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn redirect_is_recognized_and_answers_no_probe() {
+    fn redirect_is_parsed_and_not_mistaken_for_probe_reply() {
         for (family_index, src, dst) in
             [(0, "192.0.2.2", "203.0.113.10"), (1, "2001:db8::2", "2001:db8:1::10")]
         {

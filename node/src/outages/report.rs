@@ -15,7 +15,7 @@ use super::unanswered::{self, Pair, Suspect};
 
 /// The number of rounds before a changed MTU is compared with the other directors' MTUs. The delay gives an operator
 /// time to change all directors.
-const MTU_ROUNDS: u32 = 5;
+const MTU_GRACE_ROUNDS: u32 = 5;
 
 /// An outage that one director has found by itself.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -68,7 +68,7 @@ impl MtuAge {
     pub fn record(&mut self, mtu: Option<u32>) -> bool {
         let rounds = if mtu == self.mtu { self.rounds.saturating_add(1) } else { 0 };
         *self = MtuAge { mtu, rounds };
-        rounds < MTU_ROUNDS
+        rounds < MTU_GRACE_ROUNDS
     }
 }
 
@@ -200,19 +200,19 @@ mod tests {
     }
 
     #[test]
-    fn mtu_difference_is_confirmed_for_five_rounds() {
+    fn mtu_difference_is_reported_after_five_rounds() {
         let (mut age, other) = (MtuAge::default(), Report { mtu: Some(1500), ..Report::default() });
         let mut differs = |mtu| {
             let own = Report { mtu, mtu_is_new: age.record(mtu), ..Report::default() };
             !merge(&cluster(), &[("d1", &own), ("d2", &other)]).outages.is_empty()
         };
         assert!((0..9).all(|_| !differs(Some(1500))));
-        assert!((0..MTU_ROUNDS).all(|_| !differs(Some(1400))));
+        assert!((0..MTU_GRACE_ROUNDS).all(|_| !differs(Some(1400))));
         assert!(differs(Some(1400)) && !differs(Some(1500)));
     }
 
     #[test]
-    fn report_of_a_later_release_is_read() {
+    fn report_with_unknown_fields_is_parsed() {
         let text = r#"{"findings":[{"kind":"new","message":"m","remedy":"r","more":1}],"more":1}"#;
         let report: Report = serde_json::from_str(text).unwrap();
         assert_eq!(merge(&cluster(), &[("d1", &report)]).outages[0].kind, "new");

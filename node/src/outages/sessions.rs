@@ -10,7 +10,7 @@ use crate::bird::{BirdError, Exported};
 
 /// A session is reported once it has been down for this many rounds. Sessions need a few seconds to come up after BIRD
 /// starts.
-const ROUNDS: u32 = 6;
+const MIN_DOWN_ROUNDS: u32 = 6;
 
 /// The sessions that are down, by name.
 #[derive(Debug, Default)]
@@ -30,11 +30,11 @@ impl Sessions {
     pub fn record(&mut self, bird: &Result<Exported, BirdError>) {
         let mut before = std::mem::take(&mut self.0);
         for (name, finding, specific) in down(bird) {
-            let now = Down { rounds: 0, finding, specific };
+            let current = Down { rounds: 0, finding, specific };
             let (rounds, kept) = match before.remove(&name) {
                 Some(earlier) if earlier.specific && !specific => (earlier.rounds, earlier),
-                Some(earlier) => (earlier.rounds, now),
-                None => (0, now),
+                Some(earlier) => (earlier.rounds, current),
+                None => (0, current),
             };
             self.0.insert(name, Down { rounds: rounds.saturating_add(1), ..kept });
         }
@@ -42,7 +42,11 @@ impl Sessions {
 
     /// Returns a finding for each session that has been down for long enough to be reported.
     pub fn findings(&self) -> Vec<Finding> {
-        self.0.values().filter(|down| down.rounds >= ROUNDS).map(|d| d.finding.clone()).collect()
+        self.0
+            .values()
+            .filter(|down| down.rounds >= MIN_DOWN_ROUNDS)
+            .map(|d| d.finding.clone())
+            .collect()
     }
 }
 
@@ -108,10 +112,10 @@ mod tests {
     }
 
     #[test]
-    fn bgp_error_is_quoted_as_text_after_a_delay() {
+    fn persistent_bgp_error_is_reported_with_escaped_text() {
         let mut sessions = Sessions::default();
         sessions.record(&bird(Some("Idle Received: Bad\u{1b}[2J peer AS"), "Down"));
-        for _ in 1..ROUNDS {
+        for _ in 1..MIN_DOWN_ROUNDS {
             assert_eq!(sessions.findings(), []);
             sessions.record(&bird(Some("Active Socket: Connection reset by peer"), "Down"));
         }
@@ -121,7 +125,7 @@ mod tests {
         assert_eq!(finding.message, expected);
         sessions.record(&bird(None, "Init"));
         assert_eq!(sessions.findings(), [], "BFD comes up after BGP");
-        (1..ROUNDS).for_each(|_| sessions.record(&bird(None, "Down")));
+        (1..MIN_DOWN_ROUNDS).for_each(|_| sessions.record(&bird(None, "Down")));
         assert_eq!(sessions.findings()[0].kind, "bfd_down");
         sessions.record(&bird(None, "Up"));
         assert_eq!(sessions.findings(), []);

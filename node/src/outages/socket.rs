@@ -22,10 +22,10 @@ use super::packet::{self, ICMP_OFFSETS, ICMP_V6, PROTOCOL_OFFSETS, REDIRECT, Red
 use crate::netlink::watch::Network;
 
 /// The number of probes that are sent without a pause. The replies to one burst fit into the receive buffer.
-const BURST: usize = 25;
+const PROBES_PER_BURST: usize = 25;
 
 /// The pause after a burst.
-const PAUSE: Duration = Duration::from_millis(20);
+const BURST_PAUSE: Duration = Duration::from_millis(20);
 
 /// The maximum number of routers that are probed in each address family.
 const MAX_ROUTERS: usize = 4;
@@ -47,7 +47,7 @@ fn filter(ether_type: u16) -> Vec<SockFilter> {
     const LOAD: u16 = (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS) as u16;
     const EQUALS: u16 = (libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16;
     const RETURN: u16 = (libc::BPF_RET | libc::BPF_K) as u16;
-    let mark = u32::from_be_bytes([
+    let magic = u32::from_be_bytes([
         DELIVERY_PROBE_MAGIC[0],
         DELIVERY_PROBE_MAGIC[1],
         DELIVERY_PROBE_MAGIC[2],
@@ -56,7 +56,7 @@ fn filter(ether_type: u16) -> Vec<SockFilter> {
     let accept_at = |offset: usize| {
         [
             SockFilter::new(LOAD, 0, 0, (offset + icmp::HEADER_LEN) as u32),
-            SockFilter::new(EQUALS, 0, 1, mark),
+            SockFilter::new(EQUALS, 0, 1, magic),
             SockFilter::new(RETURN, 0, 0, SNAP_LEN as u32),
         ]
     };
@@ -159,7 +159,7 @@ impl Prober {
         let mut receive = || {
             let mut frame = [0; SNAP_LEN];
             for mut socket in &self.sockets {
-                for _ in 0..3 * probes.len() + BURST {
+                for _ in 0..3 * probes.len() + PROBES_PER_BURST {
                     let Ok(length) = socket.read(&mut frame) else { break };
                     redirects.extend(packet::redirect(&frame[..length]));
                     let Some((token, is_reply)) = packet::token(&frame[..length]) else { continue };
@@ -172,12 +172,12 @@ impl Prober {
         };
         for (index, probe) in probes.iter().enumerate() {
             self.send(probe, first_token.wrapping_add(index as u64));
-            if (index + 1) % BURST == 0 {
-                std::thread::sleep(PAUSE);
+            if (index + 1) % PROBES_PER_BURST == 0 {
+                std::thread::sleep(BURST_PAUSE);
                 receive();
             }
         }
-        std::thread::sleep(deadline.saturating_duration_since(Instant::now()).max(PAUSE));
+        std::thread::sleep(deadline.saturating_duration_since(Instant::now()).max(BURST_PAUSE));
         receive();
         (answered, redirects)
     }

@@ -87,12 +87,12 @@ impl Tracker {
         self.answered.retain(|pair, _| counts.contains_key(pair));
         let (mut earlier, mut all) = (std::mem::take(&mut self.suspects), Vec::new());
         let mut room = MAX_SUSPECTS - earlier.len();
-        for (pair, now) in &counts {
+        for (pair, current) in &counts {
             let before = self.counts.get(pair).copied().unwrap_or_default();
             let new = Counts {
-                opened: now.opened.saturating_sub(before.opened),
-                requests: now.requests.saturating_sub(before.requests),
-                answers: now.answers.saturating_sub(before.answers),
+                opened: current.opened.saturating_sub(before.opened),
+                requests: current.requests.saturating_sub(before.requests),
+                answers: current.answers.saturating_sub(before.answers),
             };
             all.push((*pair, new));
             if new.answers > 0 {
@@ -161,13 +161,13 @@ mod tests {
     fn round(tracker: &mut Tracker, rule: Option<Rule>, new: [u64; 3], age: Option<u32>) -> bool {
         let Counts { opened, requests, answers } =
             tracker.counts.get(&PAIR).copied().unwrap_or_default();
-        let now = Counts {
+        let current = Counts {
             opened: opened + new[0],
             requests: requests + new[1],
             answers: answers + new[2],
         };
         tracker.record(
-            [(PAIR, now)].into(),
+            [(PAIR, current)].into(),
             |_| rule,
             &age.map(|age| (PAIR, age)).into_iter().collect(),
         );
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn dnat_answers_at_another_director_refute_the_suspect() {
+    fn dnat_reply_through_another_director_prevents_outage() {
         for (answers, expected) in [(0, true), (1, false)] {
             let (mut local, mut remote) = (Tracker::default(), Tracker::default());
             let (mut age, mut found) = (None, false);
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn suspects_are_bounded() {
+    fn number_of_suspects_is_limited() {
         let mut tracker = Tracker::default();
         for opened in 1..4 {
             let counts = Counts { opened, ..Counts::default() };

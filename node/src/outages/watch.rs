@@ -205,7 +205,7 @@ impl Watch {
         for (pair, age) in others.values().flat_map(|other| &other.answered) {
             remote_answer_ages
                 .entry(*pair)
-                .and_modify(|least| *least = (*least).min(*age))
+                .and_modify(|min_age| *min_age = (*min_age).min(*age))
                 .or_insert(*age);
         }
         let counts = forwarder.sessions().counter_values().0.iter().filter_map(counts).collect();

@@ -279,7 +279,7 @@ async fn handle_request(node: Arc<Node>, request: Request) -> Response {
             let (flushed, unreplicated) = node.flush_status(planned);
             Response::Flush { flushed, unreplicated }
         }
-        Request::Sessions(query) => Response::Sessions(crate::sessions::query::held(&node, &query)),
+        Request::Sessions(query) => Response::Sessions(crate::sessions::query::list(&node, &query)),
         Request::Count(query) => Response::Count(crate::sessions::query::count(&node, &query)),
         Request::Live(uses) => Response::Count(crate::sessions::query::live(&node, &uses)),
         Request::Drain => Response::Drain(node.drain_status()),

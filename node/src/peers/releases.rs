@@ -162,7 +162,7 @@ fn assert_compatible<T: Serialize + DeserializeOwned + Debug>(old_json: &str, va
 }
 
 #[test]
-fn peers_of_other_releases_are_understood() {
+fn messages_are_compatible_with_older_and_newer_releases() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/messages/9c75bef.txt");
     let stored = std::fs::read_to_string(file).unwrap();
     let mut lines = stored.lines();

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flush_needs_two_passes_and_earlier_sessions_replicated() {
+    fn flush_completes_after_two_passes_once_older_sessions_are_replicated() {
         let planned =
             vec![PlannedChange { id: 7, director: DirectorId(1), kind: PlannedKind::Join }];
         let mut flushes = Flushes::default();

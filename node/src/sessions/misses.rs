@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn uncertain_denial_applies_only_to_udp() {
+    fn non_authoritative_denial_is_accepted_only_for_udp() {
         let query = |kind| {
             let key = ([192, 0, 2, 1], 1).into();
             MissQuery {

@@ -25,10 +25,10 @@ const FLUSH_BUDGET: usize = 65_536;
 const MIN_BUDGET: usize = 64;
 
 /// The number of changes that the store accepts or refuses as one batch.
-const CHUNK: usize = 512;
+const CHANGES_PER_BATCH: usize = 512;
 
 /// How long (ms) a shard's pending changes are kept while the store accepts none of them.
-const GIVE_UP_MS: u64 = 1_000;
+const PENDING_TIMEOUT_MS: u64 = 1_000;
 
 /// Minimum interval (ms) between full resyncs from the store. A resync is needed when more sessions failed to fit
 /// into the table than could be remembered individually.
@@ -185,13 +185,13 @@ impl PendingChanges {
         mut push: impl FnMut(ShardId, &[SessionChange]) -> bool,
     ) -> ShardSet {
         self.0.retain(|shard, ShardQueue { changes, since_ms }| {
-            let full = changes.chunks(CHUNK).position(|chunk| !push(*shard, chunk));
-            let proposed = full.map_or(changes.len(), |chunks| chunks * CHUNK);
+            let full = changes.chunks(CHANGES_PER_BATCH).position(|chunk| !push(*shard, chunk));
+            let proposed = full.map_or(changes.len(), |chunks| chunks * CHANGES_PER_BATCH);
             changes.drain(..proposed);
             if proposed > 0 {
                 *since_ms = None;
             }
-            !changes.is_empty() && now_ms < *since_ms.get_or_insert(now_ms) + GIVE_UP_MS
+            !changes.is_empty() && now_ms < *since_ms.get_or_insert(now_ms) + PENDING_TIMEOUT_MS
         });
         self.0.keys().copied().collect()
     }
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn only_down_or_removed_directors_have_departed() {
+    fn departed_list_contains_down_and_removed_directors() {
         let mut cluster = cluster();
         cluster.next.director = 4;
         cluster.members = (1..4).map(|id| (DirectorId(id), member(id, false))).collect();
@@ -271,9 +271,12 @@ mod tests {
         let other_shard_changes =
             || changes(10).into_iter().filter(|(shard, _)| *shard == ShardId(1));
         pending.add(other_shard_changes().collect());
-        assert_eq!((pending.propose(5 + GIVE_UP_MS - 1, other), pending.count()), (stuck, 5));
+        assert_eq!(
+            (pending.propose(5 + PENDING_TIMEOUT_MS - 1, other), pending.count()),
+            (stuck, 5)
+        );
         pending.add(other_shard_changes().collect());
-        let late = pending.propose(5 + GIVE_UP_MS, |_, _| false);
+        let late = pending.propose(5 + PENDING_TIMEOUT_MS, |_, _| false);
         assert_eq!((late, pending.count()), (ShardSet::NONE.with(ShardId(1)), 5));
     }
 }

@@ -49,7 +49,7 @@ impl Filter {
 }
 
 /// The local sessions that match, up to the query's limit.
-pub fn held(node: &Node, query: &SessionQuery) -> HeldSessions {
+pub fn list(node: &Node, query: &SessionQuery) -> HeldSessions {
     let mut lowest = LowestKeys::new(query.effective_limit());
     if let Some(forwarder) = node.forwarder.get() {
         let filter = Filter::new(query, node.cluster().as_deref());
@@ -129,7 +129,7 @@ mod tests {
     use crate::sessions::gather::tests::record;
 
     #[test]
-    fn lowest_keys_are_kept_in_any_order() {
+    fn lowest_keys_are_kept_regardless_of_input_order() {
         let listed = |ports: &[u16]| {
             let mut lowest = LowestKeys::new(3);
             ports

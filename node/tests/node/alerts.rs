@@ -11,16 +11,16 @@ use holdfast_node::metrics::names::{self, Kind};
 use prometheus::core::Collector;
 use prometheus::process_collector::ProcessCollector;
 
-fn file(path: &str) -> PathBuf {
+fn repository_path(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
 }
 
-fn text(path: &str) -> String {
-    std::fs::read_to_string(file(path)).unwrap_or_else(|e| panic!("{path}: {e}"))
+fn read_file(path: &str) -> String {
+    std::fs::read_to_string(repository_path(path)).unwrap_or_else(|e| panic!("{path}: {e}"))
 }
 
 fn promtool(arguments: &[&str], path: &str) {
-    let out = Command::new("promtool").args(arguments).arg(file(path)).output();
+    let out = Command::new("promtool").args(arguments).arg(repository_path(path)).output();
     let out = out.expect("promtool is installed (deploy/packages.sh)");
     let output = [out.stdout, out.stderr].concat();
     assert!(out.status.success(), "{arguments:?} {path}:\n{}", String::from_utf8_lossy(&output));
@@ -72,9 +72,9 @@ fn series(text: &str) -> Vec<(&str, &str)> {
 fn alerts_use_only_exported_metrics() {
     let exported = exported();
     // docs/metrics.md lists the possible values of each label.
-    let reference = text("docs/metrics.md");
+    let reference = read_file("docs/metrics.md");
     for path in ["holdfast-rules.yml", "holdfast-rules-test.yml"] {
-        let text = text(&format!("deploy/prometheus/{path}"));
+        let text = read_file(&format!("deploy/prometheus/{path}"));
         let found = series(&text);
         assert!(found.len() > 20, "{path}: only {found:?}");
         for (name, matchers) in found {
@@ -90,9 +90,10 @@ fn alerts_use_only_exported_metrics() {
                 assert!(labels.contains(label), "{path}: {name} has no label {label}");
                 let value = value.trim_matches(['~', '"']);
                 // The values of these labels depend on the installation, so docs/metrics.md does not list them.
-                let given = ["cluster_id", "listener", "group", "backend", "peer"];
+                let installation_specific_labels =
+                    ["cluster_id", "listener", "group", "backend", "peer"];
                 assert!(
-                    given.contains(&label) || reference.contains(value),
+                    installation_specific_labels.contains(&label) || reference.contains(value),
                     "{path}: {name} never has {label}={value}"
                 );
             }
@@ -109,10 +110,10 @@ fn alerts(rules: &str) -> Vec<(&str, &str)> {
 #[test]
 fn every_alert_has_severity_documentation_and_test() {
     let (rules, tests) = (
-        text("deploy/prometheus/holdfast-rules.yml"),
-        text("deploy/prometheus/holdfast-rules-test.yml"),
+        read_file("deploy/prometheus/holdfast-rules.yml"),
+        read_file("deploy/prometheus/holdfast-rules-test.yml"),
     );
-    let manual = text("docs/alerts.md");
+    let manual = read_file("docs/alerts.md");
     let value = |block: &str, key: &str| {
         let line = block.lines().find_map(|l| l.trim().strip_prefix(key).map(str::trim));
         line.unwrap_or_default().to_owned()
@@ -143,7 +144,7 @@ fn every_alert_has_severity_documentation_and_test() {
 #[test]
 fn alerts_keep_their_names() {
     // Operators route and silence alerts by name, so a renamed alert would break their configuration.
-    let rules = text("deploy/prometheus/holdfast-rules.yml");
+    let rules = read_file("deploy/prometheus/holdfast-rules.yml");
     let defined: BTreeSet<&str> = alerts(&rules).into_iter().map(|(name, _)| name).collect();
     for name in [
         "HoldfastDirectorDown",

@@ -194,7 +194,7 @@ fn single_director_initialises_configures_and_restarts() {
     assert_eq!(code, 200, "{done}");
     let (code, again) = daemon.request("POST", "/v1/cluster/init", &json!({"shards": 2}));
     assert_eq!(code, 412, "{again}");
-    bad_requests(&daemon);
+    check_bad_requests(&daemon);
 
     // A server listens on the router, so the backend becomes healthy.
     let server = machine.listen(&machine.router(), "0.0.0.0:80");
@@ -252,7 +252,7 @@ fn single_director_initialises_configures_and_restarts() {
     assert_eq!(daemon.stop(), Some(0));
 }
 
-fn bad_requests(daemon: &Daemon<'_>) {
+fn check_bad_requests(daemon: &Daemon<'_>) {
     let before = daemon.try_get("/v1/config").unwrap();
     let mut overlap = spec("10.78.0.1:80");
     overlap["lip_pool"] = json!(["203.0.113.0/28"]);
@@ -262,7 +262,7 @@ fn bad_requests(daemon: &Daemon<'_>) {
     let mut mode = spec("10.78.0.1:8080");
     mode["listeners"][0]["mode"] = json!("dsr-l2");
     let change = |spec: &Value| json!({"expected_revision": before["revision"], "spec": spec});
-    for (method, path, body, code, word) in [
+    for (method, path, body, code, expected_text) in [
         ("PUT", "/v1/config", change(&overlap), 422, "203.0.113.10"),
         ("PUT", "/v1/config", change(&connected), 422, "10.78.0.0/24"),
         ("PUT", "/v1/config", change(&mode), 422, "does not change the port"),
@@ -280,7 +280,7 @@ fn bad_requests(daemon: &Daemon<'_>) {
         let (got, error) = daemon.request(method, path, &body);
         let message = error["message"].as_str().unwrap_or_default();
         assert_eq!(got, code, "{method} {path}: {error}");
-        assert!(message.contains(word), "{method} {path}: {error}");
+        assert!(message.contains(expected_text), "{method} {path}: {error}");
     }
     assert_eq!(daemon.try_get("/v1/config").unwrap(), before, "nothing changed");
 }
@@ -368,11 +368,11 @@ fn startup_errors_exit_with_a_message() {
         return;
     }
     let machine = Machine::new("bad");
-    let refused = |args: &[&str], code: i32, word: &str| {
+    let refused = |args: &[&str], code: i32, expected_text: &str| {
         let out = machine.run(args);
         let stderr = String::from_utf8_lossy(&out.stderr).into_owned();
         assert_eq!(out.status.code(), Some(code), "{args:?}: {stderr}");
-        assert!(stderr.contains(word), "{args:?}: {stderr}");
+        assert!(stderr.contains(expected_text), "{args:?}: {stderr}");
     };
     refused(&["--join", "nonsense"], 1, "token");
     refused(&["--colour"], 2, "--colour");

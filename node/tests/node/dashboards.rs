@@ -6,8 +6,8 @@ use std::path::Path;
 use holdfast_node::metrics::names::{self, Kind};
 
 /// Lists all files in a directory and its subdirectories.
-fn files(folder: &Path) -> Vec<std::path::PathBuf> {
-    let entries = std::fs::read_dir(folder).expect("the directory exists");
+fn files(directory: &Path) -> Vec<std::path::PathBuf> {
+    let entries = std::fs::read_dir(directory).expect("the directory exists");
     let paths = entries.map(|entry| entry.expect("the entry is readable").path());
     paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
@@ -26,7 +26,9 @@ fn dashboards_use_only_defined_metrics() {
     };
     let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
     let mut seen = 0;
-    for path in ["prometheus", "grafana"].iter().flat_map(|folder| files(&deploy.join(folder))) {
+    for path in
+        ["prometheus", "grafana"].iter().flat_map(|directory| files(&deploy.join(directory)))
+    {
         let text = std::fs::read_to_string(&path).expect("the file is text");
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         for word in words.filter(|word| word.starts_with("holdfast_")) {

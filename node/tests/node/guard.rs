@@ -40,7 +40,7 @@ impl Namespace {
         String::from_utf8_lossy(&out.stdout).contains("hf0")
     }
 
-    fn gone_within(&self, limit: Duration) -> Duration {
+    fn wait_for_device_removal(&self, limit: Duration) -> Duration {
         let from = Instant::now();
         while self.device_exists() {
             assert!(from.elapsed() < limit, "the device is still there after {limit:?}");
@@ -85,14 +85,14 @@ impl Daemon {
             .spawn()
             .unwrap();
         let mut output = BufReader::new(child.stdout.take().unwrap()).lines();
-        let guard_pid = value(&mut output, "guard=").parse().unwrap();
+        let guard_pid = read_value(&mut output, "guard=").parse().unwrap();
         assert!(ns.device_exists());
         Daemon { child, output, guard_pid }
     }
 
     /// Waits until the stand-in daemon detects a release, and returns the reason.
     fn next_release_reason(&mut self) -> String {
-        value(&mut self.output, "released=")
+        read_value(&mut self.output, "released=")
     }
 
     fn signal(&self, signal: nix::sys::signal::Signal) {
@@ -106,7 +106,7 @@ impl Daemon {
 }
 
 /// The text after `name` in the first line that contains it.
-fn value(output: &mut Lines<BufReader<ChildStdout>>, name: &str) -> String {
+fn read_value(output: &mut Lines<BufReader<ChildStdout>>, name: &str) -> String {
     output
         .map(Result::unwrap)
         .find_map(|line| line.split_once(name).map(|(_, value)| value.trim().to_owned()))
@@ -175,56 +175,56 @@ fn helper_daemon() {
 }
 
 #[test]
-fn guard_releases_when_daemon_is_killed() {
+fn guard_withdraws_routes_when_daemon_is_killed() {
     if !root() {
         return;
     }
     let ns = Namespace::new("kill");
     let daemon = Daemon::start(&ns);
     daemon.signal(nix::sys::signal::Signal::SIGKILL);
-    let took = ns.gone_within(RELEASE_TIMEOUT);
+    let took = ns.wait_for_device_removal(RELEASE_TIMEOUT);
     eprintln!("gone {took:?} after kill -9");
 }
 
 #[test]
-fn guard_releases_when_daemon_hangs() {
+fn guard_withdraws_routes_when_daemon_hangs() {
     if !root() {
         return;
     }
     let ns = Namespace::new("hang");
     let daemon = Daemon::start(&ns);
     daemon.signal(nix::sys::signal::Signal::SIGSTOP);
-    let took = ns.gone_within(RELEASE_TIMEOUT + Duration::from_millis(TIMEOUT_MS));
+    let took = ns.wait_for_device_removal(RELEASE_TIMEOUT + Duration::from_millis(TIMEOUT_MS));
     eprintln!("gone {took:?} after SIGSTOP");
 }
 
 #[test]
-fn guard_releases_when_one_worker_hangs() {
+fn guard_withdraws_routes_when_one_worker_hangs() {
     if !root() {
         return;
     }
     let ns = Namespace::new("worker");
     let mut daemon = Daemon::start(&ns);
     daemon.send_command("silence-worker");
-    ns.gone_within(RELEASE_TIMEOUT + Duration::from_millis(TIMEOUT_MS));
+    ns.wait_for_device_removal(RELEASE_TIMEOUT + Duration::from_millis(TIMEOUT_MS));
     assert_eq!(daemon.next_release_reason(), "worker-silent");
 }
 
 #[test]
-fn guard_releases_on_command_or_when_killed() {
+fn routes_are_withdrawn_on_command_or_when_guard_is_killed() {
     if !root() {
         return;
     }
     let ns = Namespace::new("command");
     let mut daemon = Daemon::start(&ns);
     daemon.send_command("release");
-    ns.gone_within(RELEASE_TIMEOUT);
+    ns.wait_for_device_removal(RELEASE_TIMEOUT);
     assert_eq!(daemon.next_release_reason(), "command");
     drop(daemon);
     let mut daemon = Daemon::start(&ns);
     let guard = nix::unistd::Pid::from_raw(daemon.guard_pid as i32);
     nix::sys::signal::kill(guard, nix::sys::signal::Signal::SIGKILL).unwrap();
-    ns.gone_within(RELEASE_TIMEOUT);
+    ns.wait_for_device_removal(RELEASE_TIMEOUT);
     assert_eq!(daemon.next_release_reason(), "guard-failed");
 }
 
@@ -246,23 +246,23 @@ fn sole_director_keeps_its_routes() {
     assert_eq!(daemon.next_release_reason(), "guard-failed");
     assert!(ns.device_exists());
     daemon.send_command("start");
-    value(&mut daemon.output, "guard=");
+    read_value(&mut daemon.output, "guard=");
     daemon.send_command("others-joined");
     assert_eq!(daemon.next_release_reason(), "worker-silent");
-    ns.gone_within(RELEASE_TIMEOUT);
+    ns.wait_for_device_removal(RELEASE_TIMEOUT);
 }
 
 /// The daemon requests a release both when it stops and after a stall (a period in which it did not run). The two cases
 /// must be reported with different reasons.
 #[test]
-fn stall_release_has_its_own_reason() {
+fn withdrawal_after_stall_is_reported_as_stalled() {
     if !root() {
         return;
     }
     let ns = Namespace::new("stalled");
     let mut daemon = Daemon::start(&ns);
     daemon.send_command("release-stalled");
-    ns.gone_within(RELEASE_TIMEOUT);
+    ns.wait_for_device_removal(RELEASE_TIMEOUT);
     assert_eq!(daemon.next_release_reason(), "stalled");
 }
 

@@ -3,7 +3,7 @@
 //! `holdfastd --print-metrics-reference > docs/metrics.md`.
 
 #[test]
-fn docs_metrics_is_up_to_date() {
+fn metrics_page_matches_metric_definitions() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md");
     let expected = holdfast_node::metrics::reference::markdown();
     if std::env::var_os("HOLDFAST_WRITE_DOCS").is_some() {

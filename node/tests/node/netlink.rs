@@ -200,7 +200,7 @@ fn rule_after_main_table_counts_as_missing() {
 }
 
 #[test]
-fn the_gateway_is_resolved_and_changes_are_followed() {
+fn watcher_resolves_gateway_and_tracks_changes() {
     in_namespace(|| with_router("gateway", follow_gateway));
 }
 

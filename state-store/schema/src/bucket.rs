@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn local_port_carries_the_bucket() {
+    fn bucket_is_derived_from_local_port() {
         for bucket in Bucket::all() {
             let port = 1024 + bucket.index() as u16;
             assert_eq!(Bucket::of_local_port(port), bucket);
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn hash_is_pinned() {
+    fn bucket_hash_matches_pinned_values() {
         // Two versions of Holdfast in one cluster must agree, so the value may never change.
         let key = BucketKey([7; 16]);
         let client = Addr::from_v4_octets([192, 0, 2, 1]);
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn every_shard_gets_buckets() {
+    fn buckets_are_spread_evenly_over_shards() {
         let table = ShardTable::spread(16);
         let mut counts = [0; 16];
         Bucket::all().for_each(|b| counts[usize::from(table.shard(b).0)] += 1);

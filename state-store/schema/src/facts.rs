@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vip_without_a_mode_is_refused() {
+    fn vip_without_mode_is_refused() {
         let text = r#"{ "vips": [{ "address": "203.0.113.10", "protocol": "tcp", "port": 80 }] }"#;
         let error = serde_json::from_str::<BackendFacts>(text).unwrap_err().to_string();
         assert!(error.contains("missing field `mode`"), "{error}");

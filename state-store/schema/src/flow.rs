@@ -109,7 +109,7 @@ impl fmt::Debug for Addr {
 }
 
 /// The first byte of multicast addresses (RFC 4291 section 2.7).
-const MULTICAST: u8 = 0xff;
+const MULTICAST_FIRST_BYTE: u8 = 0xff;
 
 /// One direction of a session as it appears on the wire: source, destination, protocol.
 ///
@@ -161,7 +161,7 @@ impl FlowKey {
     pub fn of_fragment(src: Addr, dst: Addr, protocol: Protocol, identification: u32) -> FlowKey {
         let mut marked = dst;
         marked.0[1] ^= dst.0[0];
-        marked.0[0] = MULTICAST;
+        marked.0[0] = MULTICAST_FIRST_BYTE;
         FlowKey {
             src,
             dst: marked,
@@ -174,7 +174,7 @@ impl FlowKey {
     /// Whether this is a fragment key ([`FlowKey::of_fragment`]).
     #[inline]
     pub fn is_fragment(&self) -> bool {
-        self.dst.0[0] == MULTICAST
+        self.dst.0[0] == MULTICAST_FIRST_BYTE
     }
 
     /// Recovers the destination address from a fragment key, given the first byte of the address.
@@ -235,12 +235,13 @@ mod tests {
             assert_eq!((key.src_port, key.dst_port, key.protocol), (1, 2, Protocol::Tcp));
             assert_eq!(key.fragment_dst(dst.0[0]), dst);
         }
-        let of = |protocol| FlowKey::of_fragment(addr("2001:db8::9"), addr("::2"), protocol, 1);
-        assert_eq!(of(Protocol::Tcp), of(Protocol::Udp));
+        let key_for_protocol =
+            |protocol| FlowKey::of_fragment(addr("2001:db8::9"), addr("::2"), protocol, 1);
+        assert_eq!(key_for_protocol(Protocol::Tcp), key_for_protocol(Protocol::Udp));
     }
 
     #[test]
-    fn reversing_twice_is_the_identity() {
+    fn reversing_key_twice_restores_it() {
         let key = FlowKey::new(
             Protocol::Tcp,
             "192.0.2.1:40000".parse().unwrap(),

@@ -104,7 +104,7 @@ impl Prefix {
 impl FromStr for Prefix {
     type Err = PrefixError;
 
-    /// Reads `ADDRESS/LENGTH`, or `ADDRESS` alone as a host prefix.
+    /// Reads `ADDRESS/LENGTH`, or `CONSOLES_URL_FILE` alone as a host prefix.
     fn from_str(text: &str) -> Result<Prefix, PrefixError> {
         let syntax = || PrefixError::Syntax(text.to_owned());
         match text.split_once('/') {
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn host_bits_are_refused_with_the_remedy() {
+    fn host_bits_error_suggests_corrected_prefix() {
         let error = "10.1.2.3/24".parse::<Prefix>().unwrap_err();
         assert_eq!(
             error.to_string(),
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn containment_and_overlap() {
+    fn prefix_reports_containment_overlap_and_size() {
         let p: Prefix = "10.1.2.0/24".parse().unwrap();
         assert!(p.contains("10.1.2.255".parse().unwrap()));
         assert!(!p.contains("10.1.3.0".parse().unwrap()));

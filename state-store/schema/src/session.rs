@@ -436,7 +436,7 @@ mod tests {
 
     /// A SYN was retransmitted to another director. The same session must win in either order of comparison.
     #[test]
-    fn same_duplicate_wins_in_either_order() {
+    fn duplicate_resolution_is_independent_of_comparison_order() {
         type F = SessionFlags;
         let incarnation = |stamp, creator, isn| Incarnation {
             stamp,
@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn linger_depends_on_which_side_closed_first() {
+    fn linger_time_depends_on_which_side_closed_first() {
         type F = SessionFlags;
         let open = F::CLIENT_OPENED.with(F::BACKEND_ANSWERED).with(F::ESTABLISHED);
         assert_eq!(F::CLIENT_OPENED.idle_limit_ms(900_000), HALF_OPEN_LINGER_MS);

@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn lone_director_has_no_witness_and_pair_has_one() {
+    fn small_clusters_have_fewer_than_two_witnesses() {
         let (one, two) = (DirectorId(1), DirectorId(2));
         for bucket in Bucket::all() {
             assert_eq!(table(&[1]).witnesses(bucket, one).count(), 0);
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn the_order_is_pinned() {
+    fn ranking_matches_pinned_values() {
         let order: Vec<u32> = table(&[1, 2, 3, 4, 5])
             .order
             .iter()
@@ -103,7 +103,7 @@ mod tests {
     const PINNED: [u32; 12] = [2, 1, 4, 2, 3, 4, 3, 5, 1, 4, 5, 1];
 
     #[test]
-    fn load_is_spread() {
+    fn buckets_are_spread_across_directors() {
         let table = table(&[1, 2, 3, 4, 5, 6, 7, 8]);
         for id in 1..=8 {
             let queried =
@@ -132,13 +132,13 @@ mod tests {
 
         /// When a member leaves, the remaining candidates of each bucket keep their order.
         #[test]
-        fn departure_keeps_remaining_candidates(n in 4u32..12, gone in 1u32..12) {
+        fn removing_member_preserves_order_of_other_candidates(n in 4u32..12, removed in 1u32..12) {
             let before: Vec<u32> = (1..=n).collect();
-            let after: Vec<u32> = before.iter().copied().filter(|id| *id != gone).collect();
+            let after: Vec<u32> = before.iter().copied().filter(|id| *id != removed).collect();
             let (old, new) = (table(&before), table(&after));
             for bucket in Bucket::all() {
                 let kept: Vec<_> =
-                    old.candidates(bucket).iter().filter(|id| id.0 != gone).copied().collect();
+                    old.candidates(bucket).iter().filter(|id| id.0 != removed).copied().collect();
                 prop_assert_eq!(&new.candidates(bucket)[..kept.len()], &kept[..]);
             }
         }

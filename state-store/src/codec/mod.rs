@@ -21,20 +21,23 @@ pub mod wire;
 use bincode::config::{Configuration, Fixint, Limit, LittleEndian};
 
 /// The largest frame body that is read or written.
-pub const MAX_BODY: usize = 512 << 20;
+pub const MAX_BODY_BYTES: usize = 512 << 20;
 
 /// The largest body accepted in a frame from an unauthenticated peer ([`Framed::UNAUTHENTICATED`]).
-pub const MAX_UNAUTHENTICATED_BODY: usize = 64 << 10;
+pub const MAX_UNAUTHENTICATED_BODY_BYTES: usize = 64 << 10;
 
-const HEADER: usize = 8;
+const HEADER_BYTES: usize = 8;
 
-type Config = Configuration<LittleEndian, Fixint, Limit<MAX_BODY>>;
-const CONFIG: Config = bincode::config::legacy().with_limit::<MAX_BODY>();
+type Config = Configuration<LittleEndian, Fixint, Limit<MAX_BODY_BYTES>>;
+const CONFIG: Config = bincode::config::legacy().with_limit::<MAX_BODY_BYTES>();
 
 /// bincode allocates as much as a length field claims, up to the limit. The limit must therefore be small for peers
 /// without a certificate.
-const UNAUTHENTICATED_CONFIG: Configuration<LittleEndian, Fixint, Limit<MAX_UNAUTHENTICATED_BODY>> =
-    bincode::config::legacy().with_limit::<MAX_UNAUTHENTICATED_BODY>();
+const UNAUTHENTICATED_CONFIG: Configuration<
+    LittleEndian,
+    Fixint,
+    Limit<MAX_UNAUTHENTICATED_BODY_BYTES>,
+> = bincode::config::legacy().with_limit::<MAX_UNAUTHENTICATED_BODY_BYTES>();
 
 /// The types of frame. Numbers are never reused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -141,12 +144,12 @@ pub trait Framed: bincode::Encode + bincode::Decode<()> {
 
 /// Encodes a value as a frame.
 ///
-/// The size is not checked, because this program creates the values. Readers reject a body above [`MAX_BODY`].
+/// The size is not checked, because this program creates the values. Readers reject a body above [`MAX_BODY_BYTES`].
 pub fn encode<T: Framed>(value: &T) -> Vec<u8> {
-    let mut out = vec![0; HEADER];
+    let mut out = vec![0; HEADER_BYTES];
     bincode::encode_into_std_write(value, &mut out, CONFIG)
         .expect("encoding into a Vec cannot fail");
-    let length = (out.len() - HEADER) as u32;
+    let length = (out.len() - HEADER_BYTES) as u32;
     out[0..2].copy_from_slice(&(T::KIND as u16).to_le_bytes());
     out[2..4].copy_from_slice(&value.layout().to_le_bytes());
     out[4..8].copy_from_slice(&length.to_le_bytes());
@@ -185,14 +188,14 @@ pub fn is<T: Framed>(bytes: &[u8]) -> bool {
 }
 
 fn split(bytes: &[u8]) -> Result<(u16, u16, &[u8]), CodecError> {
-    let header: &[u8; HEADER] = bytes
+    let header: &[u8; HEADER_BYTES] = bytes
         .first_chunk()
-        .ok_or(CodecError::Truncated { actual: bytes.len(), expected: HEADER })?;
+        .ok_or(CodecError::Truncated { actual: bytes.len(), expected: HEADER_BYTES })?;
     let [k0, k1, v0, v1, l0, l1, l2, l3] = *header;
     let length = u32::from_le_bytes([l0, l1, l2, l3]) as usize;
-    let body = &bytes[HEADER..];
+    let body = &bytes[HEADER_BYTES..];
     if body.len() < length {
-        return Err(CodecError::Truncated { actual: bytes.len(), expected: HEADER + length });
+        return Err(CodecError::Truncated { actual: bytes.len(), expected: HEADER_BYTES + length });
     }
     if body.len() > length {
         return Err(CodecError::Trailing(body.len() - length));
@@ -227,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn hostile_lengths_are_errors() {
+    fn invalid_frame_lengths_are_rejected() {
         let frame = encode(&NodeMessage { body: vec![5; 40] });
         for cut in 0..frame.len() {
             assert!(decode::<NodeMessage>(&frame[..cut]).is_err());

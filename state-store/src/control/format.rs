@@ -35,11 +35,11 @@ impl FormatSwitch {
         &mut self,
         cluster: &ClusterState,
         now_ms: u64,
-        reads: impl Fn(DirectorId) -> Option<Format>,
+        readable_format: impl Fn(DirectorId) -> Option<Format>,
     ) {
         self.announced.retain(|id, _| cluster.members.contains_key(id));
         for id in cluster.members.keys() {
-            match reads(*id) {
+            match readable_format(*id) {
                 Some(format) => {
                     let known = self.announced.entry(*id).or_insert((format, now_ms));
                     if known.0 != format {
@@ -73,7 +73,7 @@ mod tests {
     use crate::control::tests::Cluster;
 
     #[test]
-    fn format_switches_after_all_support_it_for_a_minute() {
+    fn format_switches_one_minute_after_all_members_support_it() {
         let mut cluster = Cluster::of(3).record.cluster;
         cluster.format = Format::FIRST;
         let all = |_| Some(Format::SECOND);

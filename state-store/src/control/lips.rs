@@ -15,11 +15,14 @@ use holdfast_schema::format::Format;
 use super::{CommandResult, refuse};
 
 /// Only this many addresses of the pool are ever considered.
-pub(super) const MAX_POOL: u64 = 65_536;
+pub(super) const MAX_POOL_ADDRESSES: u64 = 65_536;
 
 /// The addresses of the pool, in order.
 pub(super) fn pool(spec: &ClusterSpec) -> impl Iterator<Item = IpAddr> + '_ {
-    spec.lip_pool.iter().flat_map(|p| p.addresses(MAX_POOL)).take(MAX_POOL as usize)
+    spec.lip_pool
+        .iter()
+        .flat_map(|p| p.addresses(MAX_POOL_ADDRESSES))
+        .take(MAX_POOL_ADDRESSES as usize)
 }
 
 /// Returns one filter per address family; each director gets a share of the addresses that match each filter. The first
@@ -73,11 +76,11 @@ pub(super) fn assign(cluster: &mut ClusterState) {
     let families = families(*format);
     let all = members.keys().flat_map(|director| families.iter().map(|family| (*director, family)));
     for (director, family) in all {
-        let mut own: Vec<IpAddr> = owned(lips, director).filter(family).collect();
-        for ip in own.split_off(own.len().min(per_director)) {
+        let mut owned_lips: Vec<IpAddr> = owned(lips, director).filter(family).collect();
+        for ip in owned_lips.split_off(owned_lips.len().min(per_director)) {
             lips.insert(ip, LipAssignment { owner: None, quarantined: true });
         }
-        let missing = per_director - own.len();
+        let missing = per_director - owned_lips.len();
         let free: Vec<IpAddr> = pool(spec)
             .filter(family)
             .filter(|ip| lips.get(ip).is_none_or(|a| a.owner.is_none() && !a.quarantined))

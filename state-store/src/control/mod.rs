@@ -40,7 +40,7 @@ pub use validate::{check as check_spec, objection};
 /// How many request IDs are remembered, so that a repeated request is not applied twice.
 const MAX_REQUESTS: usize = 512;
 /// How many of the most recent forced changes are kept on record.
-const MAX_FORCED_ACTS: usize = 256;
+const MAX_FORCED_OPERATIONS: usize = 256;
 /// Maximum number of voters in a group.
 pub const MAX_VOTERS: usize = 5;
 
@@ -106,8 +106,12 @@ pub fn init_cluster(f: InitParams) -> ControlRecord {
         format: Format::NEWEST,
         control: ControlFormation::default(),
     };
-    let form = ShardGeneration { generation: 1, first_voter: replica };
-    ControlRecord { cluster, shards: vec![form; usize::from(f.shards)], forced: Vec::new() }
+    let shard_generation = ShardGeneration { generation: 1, first_voter: replica };
+    ControlRecord {
+        cluster,
+        shards: vec![shard_generation; usize::from(f.shards)],
+        forced: Vec::new(),
+    }
 }
 
 /// The member record of a director that founds a cluster. Its replica ID equals its director ID.
@@ -271,7 +275,7 @@ fn command(record: &mut ControlRecord, proposal: &Proposal) -> CommandResult {
 
 /// Records a forced change. The texts are replicated state, so they must be the same in every release.
 fn record_forced(record: &mut ControlRecord, act: &str, reason: &str) {
-    if record.forced.len() >= MAX_FORCED_ACTS {
+    if record.forced.len() >= MAX_FORCED_OPERATIONS {
         record.forced.remove(0);
     }
     record.forced.push(ForcedOperation {
@@ -305,14 +309,15 @@ fn recreate_shard(
     voter: DirectorId,
 ) -> CommandResult {
     let first_voter = members::find(&record.cluster, voter)?.replica;
-    let Some(form) = record.shards.get_mut(usize::from(shard)) else {
+    let Some(shard_generation) = record.shards.get_mut(usize::from(shard)) else {
         return refuse(RefusalCode::NotFound, format!("there is no shard {shard}"), "");
     };
-    if form.generation != old_generation {
-        let message = format!("shard {shard} is in generation {} already", form.generation);
+    if shard_generation.generation != old_generation {
+        let message =
+            format!("shard {shard} is in generation {} already", shard_generation.generation);
         return refuse(RefusalCode::Precondition, message, "nothing needs to be done");
     }
-    *form = ShardGeneration { generation: old_generation + 1, first_voter };
+    *shard_generation = ShardGeneration { generation: old_generation + 1, first_voter };
     record_forced(
         record,
         &format!("shard {shard} formed anew as generation {}", old_generation + 1),

@@ -68,7 +68,7 @@ pub struct Survey<'a> {
     /// This director.
     pub me: DirectorId,
     /// This director's own report.
-    pub own: &'a RecoveryReport,
+    pub local_report: &'a RecoveryReport,
     /// The reports of the other directors that responded.
     pub others: &'a BTreeMap<DirectorId, RecoveryReport>,
 }
@@ -79,7 +79,8 @@ impl Survey<'_> {
     }
 
     fn all(&self) -> impl Iterator<Item = (DirectorId, &RecoveryReport)> {
-        std::iter::once((self.me, self.own)).chain(self.others.iter().map(|(id, s)| (*id, s)))
+        std::iter::once((self.me, self.local_report))
+            .chain(self.others.iter().map(|(id, s)| (*id, s)))
     }
 
     /// Returns a director that has evidence that `director` is alive. This is `director` itself if it responded, or
@@ -160,7 +161,7 @@ impl Survey<'_> {
             );
         }
         let newest = self.others.iter().max_by_key(|(_, s)| s.log);
-        if let Some((id, newest)) = newest.filter(|(_, s)| s.log > self.own.log) {
+        if let Some((id, newest)) = newest.filter(|(_, s)| s.log > self.local_report.log) {
             let entry = |(_, term, index): (u32, u64, u64)| format!("entry {index} of term {term}");
             return refuse(
                 RefusalCode::Precondition,
@@ -168,12 +169,12 @@ impl Survey<'_> {
                     "director {} has a newer control log: it ends with {}, and the local log ends with {}",
                     self.name(*id),
                     entry(newest.log),
-                    entry(self.own.log)
+                    entry(self.local_report.log)
                 ),
                 format!("run the same command on director {}", self.name(*id)),
             );
         }
-        if self.own.voters.is_empty() {
+        if self.local_report.voters.is_empty() {
             return refuse(
                 RefusalCode::Precondition,
                 format!(

@@ -107,7 +107,7 @@ fn healthy_cluster_has_no_verdicts() {
 }
 
 #[test]
-fn a_silent_member_is_down_after_a_second_and_up_when_it_is_back() {
+fn member_is_declared_down_without_heartbeats_and_up_when_they_resume() {
     let mut cluster = Cluster::new(3);
     cluster.run(2_000, 0, true, ALL);
     cluster.frozen[2] = true;
@@ -139,7 +139,7 @@ fn member_with_overdue_heartbeats_is_silent() {
 }
 
 #[test]
-fn one_way_silence_takes_no_member_down() {
+fn one_way_link_failure_does_not_mark_member_down() {
     let mut cluster = Cluster::new(3);
     cluster.run(2_000, 0, true, ALL);
     // The leader receives nothing from the third director. The second director receives the heartbeats of both.
@@ -195,7 +195,7 @@ fn down_member_stays_down_after_observer_stall() {
 }
 
 #[test]
-fn two_of_three_die_at_once() {
+fn two_simultaneous_failures_are_both_detected() {
     let mut cluster = Cluster::new(3);
     cluster.run(2_000, 0, true, ALL);
     cluster.frozen = vec![false, true, true];
@@ -295,7 +295,7 @@ fn older_heartbeat_does_not_replace_newer_views() {
 proptest! {
     /// For any stall of any director, a running director whose heartbeats reach all others is never declared down.
     #[test]
-    fn stalls_never_take_running_members_down(
+    fn stalls_never_cause_running_members_to_be_declared_down(
         count in 2usize..6,
         stalls in proptest::collection::vec((0usize..6, 1u64..40, 1u64..40), 1..6),
     ) {

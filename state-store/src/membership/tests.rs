@@ -41,7 +41,7 @@ fn new_members_become_learners_first() {
 }
 
 #[test]
-fn one_to_three_is_one_joint_change_when_both_have_caught_up() {
+fn growth_from_one_to_three_voters_is_one_joint_change() {
     let three = members(&[1, 2, 3]);
     assert_eq!(plan(1, &three, &conf(&[1], &[2, 3]), &|r| r != 3), None);
     let step = plan(1, &three, &conf(&[1], &[2, 3]), &all);
@@ -49,7 +49,7 @@ fn one_to_three_is_one_joint_change_when_both_have_caught_up() {
 }
 
 #[test]
-fn voters_are_odd_and_at_most_five() {
+fn voter_count_is_odd_and_at_most_five() {
     let four = members(&[1, 2, 3, 4]);
     assert_eq!(plan(1, &four, &conf(&[1, 2, 3], &[4]), &all), None);
     let seven = members(&[1, 2, 3, 4, 5, 6, 7]);
@@ -66,7 +66,7 @@ fn a_dead_voter_is_replaced_by_a_caught_up_learner() {
 }
 
 #[test]
-fn a_death_does_not_take_three_voters_to_one() {
+fn failed_voter_does_not_shrink_group_to_one_voter() {
     let three = [member(1), member(2), down(3)];
     assert_eq!(plan(1, &three, &conf(&[1, 2, 3], &[]), &|r| r != 3), None);
     let five = [member(1), member(2), member(3), down(4), down(5)];
@@ -79,7 +79,7 @@ fn a_death_does_not_take_three_voters_to_one() {
 }
 
 #[test]
-fn nothing_is_proposed_that_could_not_be_committed() {
+fn no_change_is_proposed_without_live_majority() {
     let lost = [member(1), down(2), down(3), member(4)];
     assert_eq!(plan(1, &lost, &conf(&[1, 2, 3], &[4]), &|r| r == 4 || r == 1), None);
 }
@@ -95,7 +95,7 @@ fn a_draining_member_gives_up_leadership_then_its_vote() {
 }
 
 #[test]
-fn a_drained_member_is_the_last_resort_as_a_voter() {
+fn drained_member_votes_only_if_no_other_member_can() {
     let three = [draining(1), member(2), member(3)];
     assert_eq!(plan(2, &three, &conf(&[1, 2, 3], &[]), &all), None);
     assert_eq!(
@@ -106,7 +106,7 @@ fn a_drained_member_is_the_last_resort_as_a_voter() {
 }
 
 #[test]
-fn sole_voter_drains_via_two_voters() {
+fn draining_sole_voter_first_promotes_second_voter() {
     let two = [draining(1), member(2)];
     let step = plan(1, &two, &conf(&[1], &[2]), &all);
     assert_eq!(step, Some(Change(vec![(2, Voter)])));
@@ -115,7 +115,7 @@ fn sole_voter_drains_via_two_voters() {
 }
 
 #[test]
-fn wiped_replica_is_replaced_by_its_new_id() {
+fn wiped_replica_is_replaced_by_directors_new_replica() {
     // Director 3 lost its data. Replica 3 no longer belongs to a member, and replica 7 is its new one.
     let now = members(&[1, 2, 7]);
     let step = plan(1, &now, &conf(&[1, 2, 3], &[]), &|r| r < 3);
@@ -133,7 +133,7 @@ fn removed_members_leave_the_group() {
 }
 
 #[test]
-fn a_joint_configuration_is_left_before_anything_else() {
+fn leaving_joint_configuration_precedes_other_changes() {
     let joint = Conf { joint: true, ..conf(&[1, 2, 3], &[]) };
     assert_eq!(plan(1, &members(&[1, 2, 3, 4]), &joint, &all), Some(Leave));
 }

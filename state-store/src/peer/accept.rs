@@ -122,11 +122,11 @@ async fn admit(shared: &Shared, incoming: Incoming) -> Result<Admitted, Failure>
         reason: HandshakeFailure::Timeout,
         text: "the handshake timed out".to_owned(),
     };
-    let connecting = incoming.accept().map_err(|e| Failure::of(&e))?;
+    let connecting = incoming.accept().map_err(|e| Failure::from_connection_error(&e))?;
     let connection = timeout(HANDSHAKE_TIMEOUT, connecting)
         .await
         .map_err(|_| timed_out())?
-        .map_err(|e| Failure::of(&e))?;
+        .map_err(|e| Failure::from_connection_error(&e))?;
     match tls::alpn(&connection).as_deref() {
         Some(ALPN_JOIN) => return Ok(Admitted::Joiner(connection)),
         Some(ALPN_PEER) => {}
@@ -188,7 +188,7 @@ async fn exchange_hello(
     connection: &Connection,
     peer: DirectorId,
 ) -> Result<Purpose, Failure> {
-    let lost = |e: quinn::ConnectionError| Failure::of(&e);
+    let lost = |e: quinn::ConnectionError| Failure::from_connection_error(&e);
     let (mut send, mut recv) = connection.accept_bi().await.map_err(lost)?;
     let bytes = recv.read_to_end(1 + HELLO_LEN).await.unwrap_or_default();
     let hello = match bytes.split_first() {

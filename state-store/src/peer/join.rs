@@ -20,10 +20,10 @@ use super::{PeerInfo, tls};
 use crate::pki::{JoinToken, director_name};
 
 /// The largest join request (bytes).
-pub const MAX_REQUEST: usize = 64 << 10;
+pub const MAX_REQUEST_BYTES: usize = 64 << 10;
 
 /// The largest answer (bytes).
-const MAX_RESPONSE: usize = 16 << 20;
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
 /// How long a joining director may take to send its request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -50,7 +50,7 @@ pub(super) async fn serve(shared: Arc<Shared>, connection: Connection) {
     };
     let request = timeout(REQUEST_TIMEOUT, async {
         let (send, mut recv) = connection.accept_bi().await.ok()?;
-        let request = recv.read_to_end(MAX_REQUEST).await.ok()?;
+        let request = recv.read_to_end(MAX_REQUEST_BYTES).await.ok()?;
         Some((send, request))
     });
     let Ok(Some((mut send, request))) = request.await else {
@@ -82,8 +82,8 @@ pub async fn join(
     request: Bytes,
     deadline: Duration,
 ) -> Result<Bytes, JoinError> {
-    if request.len() > MAX_REQUEST {
-        return Err(JoinError::TooLarge { bytes: request.len(), limit: MAX_REQUEST });
+    if request.len() > MAX_REQUEST_BYTES {
+        return Err(JoinError::TooLarge { bytes: request.len(), limit: MAX_REQUEST_BYTES });
     }
     let until = Instant::now() + deadline;
     let mut failures = Vec::new();
@@ -147,7 +147,7 @@ async fn send_request(
         let (mut send, mut recv) = connection.open_bi().await.map_err(|e| describe_error(&e))?;
         send.write_all(request).await.map_err(|e| describe_error(&e))?;
         send.finish().map_err(|e| describe_error(&e))?;
-        recv.read_to_end(MAX_RESPONSE).await.map_err(|e| describe_error(&e))
+        recv.read_to_end(MAX_RESPONSE_BYTES).await.map_err(|e| describe_error(&e))
     };
     let answer = answer.await;
     connection.close(close::DONE, b"");

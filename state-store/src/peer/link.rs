@@ -155,7 +155,7 @@ impl Failure {
     }
 
     /// Classifies an error that ended a connection before it was established.
-    pub(super) fn of(error: &ConnectionError) -> Failure {
+    pub(super) fn from_connection_error(error: &ConnectionError) -> Failure {
         let reason = match error {
             ConnectionError::TimedOut => HandshakeFailure::Timeout,
             ConnectionError::TransportError(_) if failed_in_tls(error) => {
@@ -195,10 +195,10 @@ pub(super) async fn dial(
                 HandshakeFailure::KeyNotPinned,
                 format!("the key at {} is not the one pinned for {}", info.address, info.name),
             ),
-            false => Failure::of(&e),
+            false => Failure::from_connection_error(&e),
         })?;
         // A stream can fail before the connection's close reason is known, so wait for that reason.
-        let ended = async || Failure::of(&connection.closed().await);
+        let ended = async || Failure::from_connection_error(&connection.closed().await);
         let exchange = async {
             let (mut send, mut recv) = connection.open_bi().await.ok()?;
             let hello = Hello { director: shared.me, purpose }.encode();

@@ -34,7 +34,7 @@ use crate::pki::{ClusterId, Fingerprint, Identity};
 const LINGER: Duration = Duration::from_millis(300);
 
 /// Requested size of the socket's buffers (bytes).
-const SOCKET_BUFFER: usize = 4 << 20;
+const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
 /// How long a shutdown waits for the socket to be closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -196,8 +196,8 @@ impl Network {
         // Larger buffers help while a snapshot arrives. The kernel caps their size (net.core.rmem_max), which is not a
         // reason to fail.
         if let Ok(state) = UdpSocketState::new((&socket).into()) {
-            let _ = state.set_recv_buffer_size((&socket).into(), SOCKET_BUFFER);
-            let _ = state.set_send_buffer_size((&socket).into(), SOCKET_BUFFER);
+            let _ = state.set_recv_buffer_size((&socket).into(), SOCKET_BUFFER_BYTES);
+            let _ = state.set_send_buffer_size((&socket).into(), SOCKET_BUFFER_BYTES);
         }
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()

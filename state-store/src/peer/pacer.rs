@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rate_is_kept_over_time() {
+    fn long_transfer_keeps_to_configured_rate() {
         let mut pacer = Pacer::new(1_000_000, 100_000);
         let mut now = Duration::ZERO;
         for _ in 0..1_000 {

@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_queue_drops_its_oldest() {
+    fn full_queue_drops_oldest_message() {
         let queue = SendQueue::new(QueueLimits { messages: 3, bytes: 100 });
         assert_eq!((1..=3).map(|n| queue.push(message(n, 1))).sum::<u64>(), 0);
         assert_eq!(queue.push(message(4, 1)), 1);
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn holding_back_while_crowded_prevents_drops() {
+    fn sender_that_pauses_on_congestion_loses_no_messages() {
         let queue = SendQueue::new(QueueLimits { messages: 4_096, bytes: 8 << 20 });
         // The peer reads nothing for six seconds. Every 2 ms, a large batch that can wait and a small urgent message
         // are due.
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn take_respects_limit_but_returns_at_least_one() {
+    fn take_respects_byte_limit_but_returns_at_least_one_message() {
         let queue = SendQueue::new(QueueLimits { messages: 10, bytes: 1_000 });
         (1..=4).for_each(|n| assert_eq!(queue.push(message(n, 10)), 0));
         assert_eq!(first_bytes(&queue.take_now(15)), [1, 2]);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn push_wakes_waiting_taker() {
+    async fn push_wakes_waiting_consumer() {
         let queue = std::sync::Arc::new(SendQueue::new(QueueLimits { messages: 10, bytes: 1_000 }));
         let taker = tokio::spawn({
             let queue = queue.clone();

@@ -23,7 +23,7 @@ use super::registry::Entry;
 use super::wire::{Purpose, SNAPSHOT_END, kind, status};
 
 /// The maximum chunk size on the wire (bytes). Larger chunks are split.
-const MAX_CHUNK: usize = 1 << 20;
+const MAX_CHUNK_BYTES: usize = 1 << 20;
 
 /// A transfer fails when it makes no progress for this long.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
@@ -32,7 +32,7 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The maximum size of the response (bytes).
-const MAX_RESPONSE: usize = 4 << 10;
+const MAX_RESPONSE_BYTES: usize = 4 << 10;
 
 pub(super) async fn send<S>(
     shared: &Shared,
@@ -84,7 +84,7 @@ where
             return Err(error);
         }
     }
-    let answer = timeout(RESPONSE_TIMEOUT, recv.read_to_end(MAX_RESPONSE + 1));
+    let answer = timeout(RESPONSE_TIMEOUT, recv.read_to_end(MAX_RESPONSE_BYTES + 1));
     let timed_out = |_| NetError::Timeout {
         peer: to,
         operation: "installing a snapshot",
@@ -128,7 +128,7 @@ where
     while let Some(chunk) = chunks.next().await {
         let mut chunk = chunk.map_err(|cause| WriteFailure::Other(NetError::Source(cause)))?;
         while !chunk.is_empty() {
-            let fragment = chunk.split_to(chunk.len().min(MAX_CHUNK));
+            let fragment = chunk.split_to(chunk.len().min(MAX_CHUNK_BYTES));
             let length = fragment.len();
             let wait = shared.snapshot_pacer.lock().reserve(shared.now(), length as u64);
             tokio::time::sleep(wait).await;
@@ -208,7 +208,7 @@ impl SnapshotReader {
             SNAPSHOT_END => return Ok(None),
             length => length as usize,
         };
-        if length == 0 || length > MAX_CHUNK {
+        if length == 0 || length > MAX_CHUNK_BYTES {
             let cause = format!("invalid snapshot chunk size of {length} bytes");
             return Err(NetError::Protocol { peer, cause });
         }
@@ -275,7 +275,7 @@ pub(super) async fn receive(
         Err(cause) => {
             tracing::warn!(%from, reason = cause, "a snapshot was not installed");
             let mut answer = vec![status::ERROR];
-            answer.extend_from_slice(&cause.as_bytes()[..cause.len().min(MAX_RESPONSE)]);
+            answer.extend_from_slice(&cause.as_bytes()[..cause.len().min(MAX_RESPONSE_BYTES)]);
             answer
         }
     };

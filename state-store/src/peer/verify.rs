@@ -129,7 +129,7 @@ impl ServerCertVerifier for ClusterVerifier {
     ) -> Result<ServerCertVerified, TlsError> {
         let is_cluster_ca = |certificate: &&CertificateDer<'_>| {
             inspect(certificate)
-                .is_ok_and(|facts| facts.authority && facts.key_fingerprint == self.authority)
+                .is_ok_and(|facts| facts.is_ca && facts.key_fingerprint == self.authority)
         };
         let authority = intermediates.iter().find(is_cluster_ca).ok_or_else(|| {
             TlsError::General("the token names a different CA than this member uses".to_owned())

@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_heartbeat_fits() {
+    fn largest_heartbeat_fits_size_limit() {
         let view =
             View { subject: DirectorId(1), incarnation: 1, observation: Observation::Missed };
         let heartbeat = Heartbeat {

@@ -100,7 +100,7 @@ impl Authority {
         let certificate = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
             .map_err(|e| parse_error(item, e))?;
         let facts = inspect(&certificate)?;
-        if !facts.authority {
+        if !facts.is_ca {
             return Err(parse_error(item, "it is not a CA certificate"));
         }
         if facts.key_fingerprint != sha256(&key.subject_public_key_info()) {
@@ -218,7 +218,7 @@ mod tests {
     use crate::pki::{DirectorKey, Identity};
 
     #[test]
-    fn a_director_gets_a_certificate_that_names_it() {
+    fn issued_certificate_identifies_director() {
         let now = SystemTime::now();
         let cluster = ClusterId::random();
         let authority = Authority::create(cluster, now).unwrap();
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_with_a_broken_signature_is_refused() {
+    fn request_with_invalid_signature_is_refused() {
         let now = SystemTime::now();
         let authority = Authority::create(ClusterId::random(), now).unwrap();
         let mut request = DirectorKey::generate().unwrap().request().unwrap();
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn certificates_are_backdated_a_day_and_last_ninety() {
+    fn certificate_is_backdated_one_day_and_valid_for_90_days() {
         let now = SystemTime::now();
         let authority = Authority::create(ClusterId::random(), now).unwrap();
         let key = DirectorKey::generate().unwrap();

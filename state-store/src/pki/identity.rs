@@ -119,7 +119,7 @@ impl Identity {
             return Err(PkiError::KeyMismatch);
         }
         let authority = inspect(authority)?;
-        if !authority.authority {
+        if !authority.is_ca {
             return Err(parse_error(item, "the second certificate is not a CA certificate"));
         }
         Ok(Identity {
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_key_or_a_chain_without_its_authority_is_refused() {
+    fn mismatched_key_or_missing_ca_is_refused() {
         let (key, chain) = issue(ClusterId::random());
         let other = DirectorKey::generate().unwrap();
         assert!(matches!(Identity::new(&other, &chain), Err(PkiError::KeyMismatch)));
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chain_with_another_authority_does_not_verify() {
+    fn chain_with_wrong_ca_fails_verification() {
         let cluster = ClusterId::random();
         let (key, chain) = issue(cluster);
         let other = Authority::create(cluster, SystemTime::now()).unwrap();

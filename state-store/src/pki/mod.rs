@@ -94,7 +94,7 @@ pub fn sha256(bytes: &[u8]) -> [u8; 32] {
 
 /// The fields of a certificate that Holdfast uses.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct CertificateFacts {
+pub struct CertificateInfo {
     /// The director and the cluster that the certificate identifies, if it is a director's certificate.
     pub director: Option<(DirectorId, ClusterId)>,
     /// The fingerprint of the certificate's public key.
@@ -104,11 +104,11 @@ pub struct CertificateFacts {
     /// Valid until (Unix time, s).
     pub not_after_s: i64,
     /// Whether this is a CA certificate, which may sign other certificates.
-    pub authority: bool,
+    pub is_ca: bool,
 }
 
 /// Parses a DER certificate without verifying its signature.
-pub fn inspect(certificate: &CertificateDer<'_>) -> Result<CertificateFacts, PkiError> {
+pub fn inspect(certificate: &CertificateDer<'_>) -> Result<CertificateInfo, PkiError> {
     let (rest, x509) = X509Certificate::from_der(certificate.as_ref())
         .map_err(|e| parse_error("certificate", e))?;
     if !rest.is_empty() {
@@ -120,17 +120,17 @@ pub fn inspect(certificate: &CertificateDer<'_>) -> Result<CertificateFacts, Pki
         [GeneralName::DNSName(name)] => parse_director_name(name),
         _ => None,
     });
-    Ok(CertificateFacts {
+    Ok(CertificateInfo {
         director,
         key_fingerprint: sha256(x509.public_key().raw),
         not_before_s: x509.validity().not_before.timestamp(),
         not_after_s: x509.validity().not_after.timestamp(),
-        authority: x509.is_ca(),
+        is_ca: x509.is_ca(),
     })
 }
 
 /// Parses the first certificate of a PEM text without verifying its signature.
-pub fn inspect_pem(pem: &str) -> Result<CertificateFacts, PkiError> {
+pub fn inspect_pem(pem: &str) -> Result<CertificateInfo, PkiError> {
     let certificate = CertificateDer::from_pem_slice(pem.as_bytes());
     inspect(&certificate.map_err(|e| parse_error("certificate", e))?)
 }

@@ -28,7 +28,7 @@ use super::{ClusterId, Fingerprint, sha256};
 
 const PREFIX: &str = "hfj1-";
 const VERSION: u8 = 1;
-const CHECKSUM: usize = 4;
+const CHECKSUM_BYTES: usize = 4;
 
 /// The maximum number of addresses in a token.
 pub const MAX_ADDRESSES: usize = 4;
@@ -37,7 +37,7 @@ pub const MAX_ADDRESSES: usize = 4;
 pub const MAX_NAME: usize = 63;
 
 /// The maximum length of a token's text.
-const MAX_TEXT: usize = 400;
+const MAX_TEXT_BYTES: usize = 400;
 
 /// A one-time permission to join a cluster. Its text form is a secret.
 #[derive(Clone, PartialEq, Eq)]
@@ -146,7 +146,7 @@ impl JoinToken {
             bytes.put_u16(address.port());
         }
         let checksum = sha256(&bytes);
-        bytes.put_slice(&checksum[..CHECKSUM]);
+        bytes.put_slice(&checksum[..CHECKSUM_BYTES]);
         format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
     }
 }
@@ -162,7 +162,7 @@ fn byte(from: &mut &[u8]) -> Result<u8, TokenError> {
 }
 
 fn has_valid_checksum(bytes: &[u8]) -> bool {
-    let covered = bytes.len().saturating_sub(CHECKSUM);
+    let covered = bytes.len().saturating_sub(CHECKSUM_BYTES);
     bytes[covered..] == sha256(&bytes[..covered])[..bytes.len() - covered]
 }
 
@@ -172,7 +172,7 @@ impl FromStr for JoinToken {
     fn from_str(text: &str) -> Result<JoinToken, TokenError> {
         let text = text.trim();
         let encoded = text.strip_prefix(PREFIX).ok_or(TokenError::Prefix)?;
-        if text.len() > MAX_TEXT {
+        if text.len() > MAX_TEXT_BYTES {
             return Err(TokenError::Damaged("it is too long"));
         }
         let bytes = URL_SAFE_NO_PAD.decode(encoded).map_err(|e| match e {
@@ -206,11 +206,11 @@ impl FromStr for JoinToken {
             addresses.push(SocketAddr::new(ip, u16::from_be_bytes(octets(&mut rest)?)));
         }
         let covered = bytes.len() - rest.len();
-        let checksum: [u8; CHECKSUM] = octets(&mut rest)?;
+        let checksum: [u8; CHECKSUM_BYTES] = octets(&mut rest)?;
         if !rest.is_empty() {
             return Err(TokenError::Damaged("it has trailing data"));
         }
-        if checksum != sha256(&bytes[..covered])[..CHECKSUM] {
+        if checksum != sha256(&bytes[..covered])[..CHECKSUM_BYTES] {
             return Err(TokenError::Damaged("its checksum is wrong"));
         }
         let name =
@@ -247,7 +247,7 @@ mod tests {
     #[test]
     fn every_truncation_is_detected() {
         let text = example().encode();
-        assert!(text.len() <= MAX_TEXT);
+        assert!(text.len() <= MAX_TEXT_BYTES);
         for end in PREFIX.len()..text.len() {
             let error = text[..end].parse::<JoinToken>().unwrap_err();
             assert!(
@@ -269,9 +269,9 @@ mod tests {
         assert_eq!(parse(&format!("{text}AAAA")), TokenError::Damaged("it has trailing data"));
         assert!(matches!(parse(&text.replacen("hfj1-AQ", "hfj1-A*", 1)), TokenError::Damaged(_)));
         let mut later = URL_SAFE_NO_PAD.decode(&text[PREFIX.len()..]).unwrap();
-        later.truncate(later.len() - CHECKSUM);
+        later.truncate(later.len() - CHECKSUM_BYTES);
         later[0] = 2;
-        later.extend_from_slice(&sha256(&later)[..CHECKSUM]);
+        later.extend_from_slice(&sha256(&later)[..CHECKSUM_BYTES]);
         let later = format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(later));
         assert_eq!(parse(&later), TokenError::Version(2));
         assert!(matches!(parse("hfj1-nonsense"), TokenError::Damaged(_)));
@@ -282,14 +282,14 @@ mod tests {
             &"x".repeat(MAX_NAME),
             [SocketAddr::from(([0u16; 8], 1)); 9],
         );
-        assert!(longest.unwrap().encode().len() <= MAX_TEXT);
+        assert!(longest.unwrap().encode().len() <= MAX_TEXT_BYTES);
         assert!(JoinToken::new(ClusterId([0; 16]), [0; 32], "", []).is_err());
         assert!(!format!("{:?}", example()).contains("secret"));
     }
 
     proptest! {
         #[test]
-        fn round_trip(
+        fn token_round_trips(
             cluster: [u8; 16],
             authority: [u8; 32],
             secret: [u8; 32],
@@ -305,7 +305,7 @@ mod tests {
         }
 
         #[test]
-        fn one_changed_character_never_passes(at in 5usize..180, with in "[A-Za-z0-9_-]") {
+        fn token_with_one_changed_character_is_rejected(at in 5usize..180, with in "[A-Za-z0-9_-]") {
             let text = example().encode();
             prop_assume!(at < text.len() && text[at..=at] != with);
             let changed = format!("{}{with}{}", &text[..at], &text[at + 1..]);

@@ -77,7 +77,7 @@ pub struct Disk {
     written: VecDeque<WriteItem>,
     outstanding: usize,
     /// Jobs reported so far.
-    done: u64,
+    completed_jobs: u64,
     bytes: usize,
     failed: Option<String>,
 }
@@ -86,7 +86,7 @@ impl Disk {
     /// Creates a queue whose jobs go to `writer`.
     pub fn new(writer: Box<dyn Writer>) -> Disk {
         let written = VecDeque::new();
-        Disk { writer, written, outstanding: 0, done: 0, bytes: 0, failed: None }
+        Disk { writer, written, outstanding: 0, completed_jobs: 0, bytes: 0, failed: None }
     }
 
     /// Queues a job. An error means that the disk or its writer has failed, and that nothing more will be written.
@@ -103,7 +103,7 @@ impl Disk {
 
     /// The number of the job whose report comes next, if there is one.
     pub fn awaited_job(&self) -> Option<u64> {
-        (self.outstanding > 0).then_some(self.done)
+        (self.outstanding > 0).then_some(self.completed_jobs)
     }
 
     /// Returns the next item that has been written, if there is one.
@@ -140,7 +140,7 @@ impl Disk {
 
     fn record_report(&mut self, report: Report) {
         self.outstanding -= 1;
-        self.done += 1;
+        self.completed_jobs += 1;
         self.bytes -= report.bytes;
         match report.result {
             Ok(()) => self.written.extend(report.items),

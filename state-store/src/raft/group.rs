@@ -298,7 +298,7 @@ impl<M: Machine> Group<M> {
     /// Takes the messages that need not wait for pending writes, provided that term and vote are on disk: all of a
     /// leader's messages, and other replicas' messages that depend only on the term.
     pub(super) fn take_urgent(&mut self) -> Vec<Message> {
-        let (is_leader, hard) = (self.is_leader(), self.raw.store().hard());
+        let (is_leader, hard) = (self.is_leader(), self.raw.store().hard_state());
         let persisted = (hard.term, hard.vote);
         let raft = &mut self.raw.raft;
         if raft.msgs.is_empty()
@@ -443,7 +443,7 @@ impl<M: Machine> Group<M> {
         let mut batch = Batch::default();
         let log = self.raw.mut_store();
         log.set_commit(index);
-        log.put_hard(&mut batch);
+        log.put_hard_state(&mut batch);
         disk.write_through(batch)?;
         let conf = self.raw.apply_conf_change(change).map_err(|e| e.to_string())?;
         tracing::info!(

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn vote_is_safe_once_latest_vote_is_written() {
+    fn vote_is_persisted_only_after_latest_vote_write() {
         let mut inflight = Inflight::default();
         inflight.add(1, true, true, Vec::new());
         inflight.add(2, true, true, Vec::new());

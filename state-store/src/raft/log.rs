@@ -33,7 +33,7 @@ pub struct PreparedSnapshot {
 pub struct Log {
     db: Database,
     group: u16,
-    hard: HardState,
+    hard_state: HardState,
     /// Configuration as of `applied`.
     conf: ConfState,
     /// The index of the last entry applied to the state machine.
@@ -69,14 +69,14 @@ impl Log {
             None => (meta.applied, meta.applied_term),
             Some(bytes) => pair(&bytes).ok_or_else(|| db.corrupt("invalid truncation record"))?,
         };
-        let mut hard = HardState::default();
+        let mut hard_state = HardState::default();
         if let Some(bytes) = db.get(&storage::key(group, Tag::HardState, &[]))? {
-            hard.merge_from_bytes(&bytes).map_err(|e| db.corrupt(e))?;
+            hard_state.merge_from_bytes(&bytes).map_err(|e| db.corrupt(e))?;
         }
         let mut log = Log {
             db: db.clone(),
             group,
-            hard,
+            hard_state,
             conf,
             applied: meta.applied,
             truncated,
@@ -105,7 +105,7 @@ impl Log {
             )));
         }
         // The commit index is written lazily, so it may lag. Every entry that the checkpoint covers is committed.
-        log.hard.commit = log.hard.commit.max(meta.applied).min(log.last.0);
+        log.hard_state.commit = log.hard_state.commit.max(meta.applied).min(log.last.0);
         Ok(log)
     }
 
@@ -153,25 +153,29 @@ impl Log {
     }
 
     /// Sets term, vote and commit index. Returns whether the term or vote changed.
-    pub fn set_hard(&mut self, hard: &HardState) -> bool {
-        let changes_vote = hard.term != self.hard.term || hard.vote != self.hard.vote;
-        self.hard = HardState { commit: self.hard.commit.max(hard.commit), ..hard.clone() };
+    pub fn set_hard_state(&mut self, hard_state: &HardState) -> bool {
+        let changes_vote =
+            hard_state.term != self.hard_state.term || hard_state.vote != self.hard_state.vote;
+        self.hard_state = HardState {
+            commit: self.hard_state.commit.max(hard_state.commit),
+            ..hard_state.clone()
+        };
         changes_vote
     }
 
     /// The latest term, vote and commit index, which may not be on disk yet.
-    pub fn hard(&self) -> &HardState {
-        &self.hard
+    pub fn hard_state(&self) -> &HardState {
+        &self.hard_state
     }
 
     /// Advances only the commit index.
     pub fn set_commit(&mut self, commit: u64) {
-        self.hard.commit = self.hard.commit.max(commit);
+        self.hard_state.commit = self.hard_state.commit.max(commit);
     }
 
     /// Adds the term, vote and commit index to a write batch.
-    pub fn put_hard(&self, batch: &mut Batch) {
-        let bytes = self.hard.write_to_bytes().unwrap_or_default();
+    pub fn put_hard_state(&self, batch: &mut Batch) {
+        let bytes = self.hard_state.write_to_bytes().unwrap_or_default();
         batch.put(storage::key(self.group, Tag::HardState, &[]), bytes);
     }
 
@@ -188,10 +192,10 @@ impl Log {
         self.bytes_since_checkpoint = 0;
         self.applied = meta.index;
         self.conf = meta.get_conf_state().clone();
-        self.hard.commit = self.hard.commit.max(meta.index);
+        self.hard_state.commit = self.hard_state.commit.max(meta.index);
         self.prepared = None;
         self.put_truncated(batch);
-        self.put_hard(batch);
+        self.put_hard_state(batch);
     }
 
     fn put_truncated(&self, batch: &mut Batch) {
@@ -216,7 +220,7 @@ impl Log {
             self.prepared = None;
         }
         self.put_truncated(batch);
-        self.put_hard(batch);
+        self.put_hard_state(batch);
         Ok(())
     }
 
@@ -328,7 +332,7 @@ fn read_entry(db: &Database, bytes: &[u8]) -> Result<Entry, StoreError> {
 
 impl Storage for Log {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        Ok(RaftState::new(self.hard.clone(), self.conf.clone()))
+        Ok(RaftState::new(self.hard_state.clone(), self.conf.clone()))
     }
 
     fn entries(
@@ -420,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn conflicting_entries_are_replaced_also_on_disk() {
+    fn conflicting_entries_are_replaced_in_memory_and_on_disk() {
         let (_dir, db, mut log) = open();
         append(&db, &mut log, &[entry(2, 1, 1), entry(3, 1, 1), entry(4, 1, 1)]);
         append(&db, &mut log, &[entry(3, 2, 1)]);
@@ -432,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn old_entries_are_read_from_disk_and_truncation_forgets_them() {
+    fn old_entries_are_read_from_disk_until_truncated() {
         let (_dir, db, mut log) = open();
         let entries: Vec<Entry> = (2..12).map(|i| entry(i, 1, tail::MAX_BYTES / 4)).collect();
         append(&db, &mut log, &entries);

@@ -51,7 +51,7 @@ const ELECTION_TICKS: usize = 10;
 /// Maximum bytes of entries in one message.
 const MESSAGE_BYTES: u64 = 512 << 10;
 /// The maximum number of append messages in flight to one follower.
-const INFLIGHT: usize = 16;
+const MAX_INFLIGHT_MESSAGES: usize = 16;
 /// Maximum bytes of uncommitted entries that a leader accepts.
 const UNCOMMITTED_BYTES: u64 = 32 << 20;
 /// A learner that lacks at most this many entries may become a voter.
@@ -64,7 +64,7 @@ fn config(replica: u64, applied: u64) -> raft::Config {
         heartbeat_tick: HEARTBEAT_TICKS,
         applied,
         max_size_per_msg: MESSAGE_BYTES,
-        max_inflight_msgs: INFLIGHT,
+        max_inflight_msgs: MAX_INFLIGHT_MESSAGES,
         check_quorum: true,
         pre_vote: true,
         // With batching, raft-rs 0.7 adds retransmitted entries to a queued empty message without checking its index.

@@ -107,14 +107,14 @@ mod tests {
     fn reply_from_before_restart_confirms_nothing() {
         let (state, now) = (GroupState::default(), Duration::ZERO);
         let mut before = Reads::starting_after(1 << 40);
-        let late = before.begin(1, true, now);
+        let old_round = before.begin(1, true, now);
         let mut reads = Reads::starting_after(2 << 40);
-        let own = reads.begin(1, true, now);
-        assert_ne!(late, own);
-        reads.confirmed(&late, 5);
+        let current_round = reads.begin(1, true, now);
+        assert_ne!(old_round, current_round);
+        reads.confirmed(&old_round, 5);
         reads.applied(5, &state);
         assert!(reads.is_catching_up() && !state.caught_up());
-        reads.confirmed(&own, 5);
+        reads.confirmed(&current_round, 5);
         reads.applied(5, &state);
         assert!(!reads.is_catching_up() && state.caught_up());
     }

@@ -121,7 +121,7 @@ impl<M: Machine> Driver<M> {
         group_ready.unwritten = !entries.is_empty();
         job.sync |= self.config.sync_entries && ready.must_sync();
         if let Some(hard) = ready.hs() {
-            group_ready.changes_vote = log.set_hard(hard);
+            group_ready.changes_vote = log.set_hard_state(hard);
             // Votes and terms are always synced, because a replica that lost its vote could vote twice.
             job.sync |= group_ready.changes_vote;
             group_ready.unwritten |= group_ready.changes_vote;
@@ -131,7 +131,7 @@ impl<M: Machine> Driver<M> {
         // joint configuration only after the entry that began it is committed. A replica that has stored the entry for
         // leaving must still have that commit index after a crash, or it might campaign among the old voters alone.
         if group_ready.unwritten {
-            log.put_hard(&mut job.batch);
+            log.put_hard_state(&mut job.batch);
             let (group, generation, number) =
                 (replica_key.group, replica_key.generation, ready.number());
             job.items.push(WriteItem::Ready { group, generation, number });
@@ -149,9 +149,9 @@ impl<M: Machine> Driver<M> {
         let log = group.raw.mut_store();
         log.append(&mut batch, ready.entries(), ready.number()).map_err(|e| e.to_string())?;
         if let Some(hard) = ready.hs() {
-            log.set_hard(hard);
+            log.set_hard_state(hard);
         }
-        log.put_hard(&mut batch);
+        log.put_hard_state(&mut batch);
         self.disk.write_through(batch)?;
         group.inflight.mark_written(ready.number());
         Ok(())

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn late_write_does_not_cover_replacement_entries() {
+    fn earlier_write_does_not_mark_replacement_entries_written() {
         let mut tail = Tail::starting_after(1);
         (2..=5).for_each(|index| push(&mut tail, index, 1));
         tail.appended(1);

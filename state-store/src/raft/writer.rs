@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn jobs_that_wait_share_one_sync() {
+    fn queued_jobs_share_one_fsync() {
         let (driver, queue) = sync_channel(16);
         let (_dir, db, metrics, mut disk) = start(driver);
         db.gate.set(Gate::Stalled);

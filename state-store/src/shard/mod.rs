@@ -199,10 +199,15 @@ impl Shard {
             existing.record.owner = owner;
         }
         if let Some(seen) = update.client {
-            merge_half(&mut existing.record.client, &mut existing.client_ms, seen, clock);
+            merge_direction(&mut existing.record.client, &mut existing.client_ms, seen, clock);
         }
         if let Some(seen) = update.backend_seen {
-            merge_half(&mut existing.record.backend_seen, &mut existing.backend_ms, seen, clock);
+            merge_direction(
+                &mut existing.record.backend_seen,
+                &mut existing.backend_ms,
+                seen,
+                clock,
+            );
         }
         self.dirty.insert(update.key);
         let Some(sink) = sink else { return };
@@ -272,10 +277,10 @@ fn to_record(session: &StoredSession, clock_ms: u64) -> SessionRecord {
 fn merge_record(existing: &mut StoredSession, new: &SessionRecord, clock_ms: u64) {
     merge_flags(existing, new.flags, clock_ms);
     existing.record.generation = existing.record.generation.max(new.generation);
-    if merge_half(&mut existing.record.client, &mut existing.client_ms, new.client, clock_ms) {
+    if merge_direction(&mut existing.record.client, &mut existing.client_ms, new.client, clock_ms) {
         existing.record.owner = new.owner;
     }
-    merge_half(
+    merge_direction(
         &mut existing.record.backend_seen,
         &mut existing.backend_ms,
         new.backend_seen,
@@ -296,7 +301,7 @@ fn merge_flags(existing: &mut StoredSession, new: SessionFlags, clock_ms: u64) {
 
 /// Keeps the later of two (last seen, sequence, ack) tuples. They are merged as a unit, because sequence numbers wrap.
 /// The clock advances in steps, so on a tie the tuple that was reported later wins.
-fn merge_half(
+fn merge_direction(
     existing: &mut DirectionState,
     existing_ms: &mut i64,
     new: DirectionState,

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_older_format_does_not_replace_a_newer_one() {
+    fn recorded_format_never_decreases() {
         let folder = tempfile::tempdir().unwrap();
         let recorded = |format| {
             record(folder.path(), format).unwrap();
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn newer_format_is_rejected_naming_both_formats() {
+    fn unsupported_format_error_includes_both_formats() {
         let folder = tempfile::tempdir().unwrap();
         check(folder.path()).unwrap();
         record(folder.path(), Format::NEWEST).unwrap();

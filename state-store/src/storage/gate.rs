@@ -18,11 +18,11 @@ pub enum Gate {
 
 /// The gate that all clones of a database share.
 #[derive(Clone, Default)]
-pub struct Gated {
+pub struct SharedGate {
     inner: Arc<(Mutex<Gate>, Condvar)>,
 }
 
-impl Gated {
+impl SharedGate {
     /// Sets how waiting and future writes are treated.
     pub fn set(&self, gate: Gate) {
         *self.inner.0.lock() = gate;

@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn only_unsynced_machine_crash_is_amnesia() {
+    fn only_unsynced_machine_crash_makes_state_untrusted() {
         for (clean, durable, boot, shutdown) in [
             (false, false, "boot-1", LastShutdown::Crash),
             (false, false, "boot-2", LastShutdown::Amnesia),
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_flag_causes_amnesia_once() {
+    fn damaged_flag_makes_state_untrusted_for_one_start() {
         let mut identity = identity(true, true);
         identity.damaged = true;
         assert_eq!(begin_run(&mut identity, "boot-1", false), LastShutdown::Amnesia);

@@ -71,7 +71,7 @@ pub struct Database {
     spare: Option<Arc<PathBuf>>,
     /// Lets tests stall or fail writes.
     #[cfg(test)]
-    pub gate: gate::Gated,
+    pub gate: gate::SharedGate,
 }
 
 impl Database {
@@ -86,7 +86,7 @@ impl Database {
             backend,
             spare: None,
             #[cfg(test)]
-            gate: gate::Gated::default(),
+            gate: gate::SharedGate::default(),
         }
     }
 
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_do_not_see_each_other() {
+    fn records_of_different_groups_are_isolated() {
         let dir = tempfile::tempdir().unwrap();
         let db = Database::open(dir.path()).unwrap();
         let mut batch = Batch::default();

@@ -35,7 +35,7 @@ mod tests {
     use crate::storage::{Database, identity};
 
     #[test]
-    fn every_write_of_the_identity_reaches_the_copy() {
+    fn identity_write_updates_spare_copy() {
         let folder = tempfile::tempdir().unwrap();
         let db = Database::open(&folder.path().join("control")).unwrap().with_spare(folder.path());
         assert_eq!(read(folder.path()), None);

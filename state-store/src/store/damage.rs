@@ -105,8 +105,8 @@ fn open_and_verify(
             stored.incarnation, spare.incarnation
         )));
     }
-    let place = raft::stored_replica(&db, Address::CONTROL)?
-        .filter(|place| ControlFormation::director(place.replica) == stored.director)
+    let replica_key = raft::stored_replica(&db, Address::CONTROL)?
+        .filter(|replica_key| ControlFormation::director(replica_key.replica) == stored.director)
         .ok_or_else(|| db.corrupt("the control group's replica is missing"))?;
     let config = DriverConfig {
         name: "look",
@@ -115,7 +115,7 @@ fn open_and_verify(
         limits: Limits::default(),
         seed: 0,
     };
-    raft::Group::open(&db, place, &config, |records| {
+    raft::Group::open(&db, replica_key, &config, |records| {
         ControlMachine::load(records, Arc::default())
     })?;
     Ok((db, Some(stored)))

@@ -78,13 +78,13 @@ impl Store {
         let replica = cluster.members.get(&me).map_or(ReplicaId(0), |m| m.replica);
         let sessions = self.empty_sessions()?;
         for (group, form) in (0u16..).zip(&record.shards) {
-            let place = ReplicaKey { group, generation: form.generation, replica: replica.0 };
-            raft::bootstrap(&sessions, place, &Vec::new())?;
+            let replica_key = ReplicaKey { group, generation: form.generation, replica: replica.0 };
+            raft::bootstrap(&sessions, replica_key, &Vec::new())?;
         }
         drop(sessions);
         let (generation, first) = (cluster.control.generation, cluster.control.replica(me));
-        let place = ReplicaKey { group: Address::CONTROL, generation, replica: first };
-        raft::bootstrap(&self.shared.control_db, place, &control_records(record))?;
+        let replica_key = ReplicaKey { group: Address::CONTROL, generation, replica: first };
+        raft::bootstrap(&self.shared.control_db, replica_key, &control_records(record))?;
         let identity = Identity {
             cluster_id: cluster.cluster_id.clone(),
             name: config.name.clone(),

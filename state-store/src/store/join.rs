@@ -29,7 +29,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(300);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The directory in which a joining director keeps its key until it is a member.
-fn key_folder(data_dir: &Path) -> PathBuf {
+fn key_directory(data_dir: &Path) -> PathBuf {
     data_dir.join("joining")
 }
 
@@ -59,7 +59,7 @@ impl Store {
                 token.name, config.name
             )));
         }
-        let folder = key_folder(&config.data_dir);
+        let folder = key_directory(&config.data_dir);
         let key = load_or_create_key(&folder).map_err(|e| StoreError::Join(e.to_string()))?;
         let request = JoinAsk {
             request: new_request(),
@@ -91,8 +91,9 @@ impl Store {
         drop(self.empty_sessions()?);
         let (generation, control_replica) =
             (cluster.control.generation, cluster.control.replica(director));
-        let place = ReplicaKey { group: Address::CONTROL, generation, replica: control_replica };
-        raft::create_empty(&self.shared.control_db, place)?;
+        let replica_key =
+            ReplicaKey { group: Address::CONTROL, generation, replica: control_replica };
+        raft::create_empty(&self.shared.control_db, replica_key)?;
         let identity = Identity {
             cluster_id: cluster.cluster_id.clone(),
             name: config.name.clone(),

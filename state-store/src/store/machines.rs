@@ -353,7 +353,7 @@ mod tests {
     use crate::store::types::Limits;
 
     /// The replica ID after a restart that lost the session data.
-    fn replica_after_amnesia(without_replica_ids: bool) -> u64 {
+    fn replica_after_session_loss(without_replica_ids: bool) -> u64 {
         let records = control_records(&Cluster::of(2).record);
         let mut machine = ControlMachine::load(records, Arc::default()).unwrap();
         if without_replica_ids {
@@ -374,7 +374,7 @@ mod tests {
 
     #[test]
     fn simulation_can_keep_ids_of_wiped_replicas() {
-        assert_eq!((replica_after_amnesia(false), replica_after_amnesia(true)), (3, 2));
+        assert_eq!((replica_after_session_loss(false), replica_after_session_loss(true)), (3, 2));
     }
 
     #[test]

@@ -127,8 +127,8 @@ impl Member {
         transport: Arc<dyn Transport>,
     ) -> Result<Member, StoreError> {
         let me = identity.director;
-        let place = raft::stored_replica(&control_db, Address::CONTROL)?
-            .filter(|place| ControlFormation::director(place.replica) == me)
+        let replica_key = raft::stored_replica(&control_db, Address::CONTROL)?
+            .filter(|replica_key| ControlFormation::director(replica_key.replica) == me)
             .ok_or_else(|| control_db.corrupt("the control group's replica is missing"))?;
         let published = deps.published.clone();
         // Until the log has been replayed, use the peers recorded in the previous run.
@@ -147,7 +147,7 @@ impl Member {
             move |records| ControlMachine::load(records, published)
         };
         let config = deps.driver("hf-control", true);
-        let group = raft::Group::open(&control_db, place, &config, load)?;
+        let group = raft::Group::open(&control_db, replica_key, &config, load)?;
         let shards = identity.generations.len() as u16;
         let inputs = raft::inputs(&deps.metrics);
         let routes = control_routes(&published);
@@ -210,10 +210,10 @@ impl Member {
         let mut groups = Vec::new();
         for (shard, generation) in generations.iter().enumerate() {
             let group = shard as u16;
-            let place = self.open_replica(&db, group, *generation, replica)?;
+            let replica_key = self.open_replica(&db, group, *generation, replica)?;
             let context = context.clone();
             let load = move |records| ShardMachine::load(group, records, context);
-            groups.push(raft::Group::open(&db, place, &config, load)?);
+            groups.push(raft::Group::open(&db, replica_key, &config, load)?);
         }
         let inputs = raft::inputs(&self.deps.metrics);
         let routes = session_routes(&self.deps.published);
@@ -256,11 +256,11 @@ impl Member {
     ) -> Result<ReplicaKey, StoreError> {
         let stored = raft::stored_replica(db, group)?.filter(|p| p.replica == replica.0);
         match stored {
-            Some(place) => Ok(place),
+            Some(replica_key) => Ok(replica_key),
             None => {
-                let place = ReplicaKey { group, generation, replica: replica.0 };
-                raft::create_empty(db, place)?;
-                Ok(place)
+                let replica_key = ReplicaKey { group, generation, replica: replica.0 };
+                raft::create_empty(db, replica_key)?;
+                Ok(replica_key)
             }
         }
     }

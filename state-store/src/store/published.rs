@@ -100,9 +100,10 @@ impl Published {
     pub fn publish(&self, view: View) {
         let mut current = self.view.write();
         let cluster = view.cluster.clone();
-        let older = |now: &Arc<View>| {
-            let now = &now.cluster;
-            cluster.membership_epoch < now.membership_epoch || cluster.revision < now.revision
+        let older = |current_view: &Arc<View>| {
+            let current_cluster = &current_view.cluster;
+            cluster.membership_epoch < current_cluster.membership_epoch
+                || cluster.revision < current_cluster.revision
         };
         if current.as_ref().is_some_and(older) {
             return;
@@ -141,7 +142,7 @@ mod tests {
     use holdfast_schema::cluster::ControlCommand;
 
     #[test]
-    fn a_replayed_log_does_not_bring_removed_members_back() {
+    fn log_replay_does_not_restore_removed_members() {
         let published = Published::default();
         let view = |record: &ControlRecord| View::of(record);
         let mut cluster = Cluster::of(3);

@@ -22,7 +22,7 @@ use crate::pki::{self, DirectorKey, JoinToken, PkiError};
 use crate::transport::{Connector, Receiver, Transport};
 
 /// The size in bytes of one chunk of a snapshot.
-const CHUNK: usize = 256 << 10;
+const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
 
 /// Makes QUIC endpoints.
 pub struct Quic {
@@ -96,7 +96,7 @@ impl Transport for Network {
     ) -> BoxFuture<'static, Result<(), String>> {
         let network = self.clone();
         let chunks = stream::unfold(image, |mut rest| async move {
-            let chunk = rest.split_to(rest.len().min(CHUNK));
+            let chunk = rest.split_to(rest.len().min(SNAPSHOT_CHUNK_BYTES));
             (!chunk.is_empty()).then_some((Ok(chunk), rest))
         });
         Box::pin(async move {
@@ -165,7 +165,7 @@ impl Inbound for Adapter {
         Box::pin(async move {
             let decoded: SnapshotHeader = codec::decode(&header).map_err(|e| e.to_string())?;
             let length = usize::try_from(decoded.length).unwrap_or(usize::MAX);
-            if length > codec::MAX_BODY {
+            if length > codec::MAX_BODY_BYTES {
                 return Err(format!("a snapshot of {length} bytes is too large"));
             }
             // Grow the buffer as data arrives instead of trusting the length in the header.

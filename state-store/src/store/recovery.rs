@@ -69,7 +69,7 @@ impl Store {
         let member = self.member()?;
         let view = self.shared.published.view().ok_or(StoreError::NotMember)?;
         let own = self.recovery_report(recoverer).await?;
-        let survey = Survey { cluster: &view.cluster, me: member.me, own: &own, others };
+        let survey = Survey { cluster: &view.cluster, me: member.me, local_report: &own, others };
         survey.validate(lost).map_err(StoreError::Refused)
     }
 

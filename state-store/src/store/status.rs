@@ -99,8 +99,8 @@ impl Store {
     pub fn shards_led(&self) -> Vec<ShardId> {
         let Some(member) = self.shared.member() else { return Vec::new() };
         let states = member.sessions.get().map(|s| s.states.as_slice()).unwrap_or_default();
-        let led = (0u16..).zip(states).filter(|(_, state)| state.progress().is_leader);
-        led.map(|(shard, _)| ShardId(shard)).collect()
+        let led_shards = (0u16..).zip(states).filter(|(_, state)| state.progress().is_leader);
+        led_shards.map(|(shard, _)| ShardId(shard)).collect()
     }
 
     /// Why a local replica has halted permanently, if any has. The process should then restart, because the other
@@ -120,8 +120,8 @@ impl Store {
     pub fn shards_with_quorum(&self) -> ShardSet {
         let Ok(member) = self.member() else { return ShardSet::NONE };
         let states = member.sessions.get().map(|s| s.states.as_slice()).unwrap_or_default();
-        let led = (0u16..).zip(states).filter(|(_, state)| state.has_leader());
-        led.map(|(shard, _)| ShardId(shard)).collect()
+        let shards_with_leader = (0u16..).zip(states).filter(|(_, state)| state.has_leader());
+        shards_with_leader.map(|(shard, _)| ShardId(shard)).collect()
     }
 
     /// Checks that this director has caught up with every group since it started. The error gives the reason if not.

@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn only_ending_generation_determines_voters() {
+    fn replicas_of_other_generations_do_not_affect_recreation() {
         let cluster = cluster();
         // Replica 9, the only voter of generation 1, was lost. The log of generation 1 is longer than that of
         // generation 2.
@@ -219,7 +219,7 @@ mod tests {
 
     /// A joint configuration needs both halves. Replicas 4 and 5 lose their data and return as 6 and 7.
     #[test]
-    fn a_joint_configuration_is_lost_with_either_half() {
+    fn joint_configuration_is_lost_if_either_half_lacks_majority() {
         let members = |replicas: [u64; 5]| {
             let mut cluster = cluster();
             let first = cluster.members[&DirectorId(1)].clone();

@@ -20,7 +20,7 @@ use super::member::{Groups, Member};
 use super::types::{PeerCalls, StoreConfig};
 use crate::codec::wire::Response;
 use crate::memory::MemoryNetwork;
-use crate::peer::tests::{TIMEOUT, until};
+use crate::peer::tests::{TIMEOUT, wait_until};
 use crate::shard::tests::key;
 
 const SHARDS: u16 = 4;
@@ -127,7 +127,7 @@ async fn sink_receives_all_shards_in_any_startup_order() {
 async fn miss_is_not_denied_until_sink_is_loaded() {
     let (_dir, store) = waiting().await;
     store.init_cluster(SHARDS).await.unwrap();
-    until("caught up", || store.caught_up().is_ok()).await;
+    wait_until("caught up", || store.caught_up().is_ok()).await;
     let (member, key, last) = (store.member().unwrap(), key(1), SHARDS - 1);
     let (sink, installed) = null_sink();
     store.attach_sink(sink);
@@ -142,7 +142,7 @@ async fn miss_is_not_denied_until_sink_is_loaded() {
     let (answer, ()) = future::join(query(), all_but_the_last).await;
     assert_eq!(answer, Response::DontKnow);
     drop(installed);
-    until("loaded the last shard", || store.caught_up().is_ok()).await;
+    wait_until("loaded the last shard", || store.caught_up().is_ok()).await;
     assert!(matches!(query().await, Response::No { as_leader: true, .. }));
     store.shutdown().await;
 }

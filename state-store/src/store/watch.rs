@@ -50,22 +50,22 @@ async fn track_cluster(shared: Weak<Shared>, member: Weak<Member>) {
         let Some((store, me)) = upgrade_both(&shared, &member) else { return };
         updates.mark_unchanged();
         if let Some(view) = store.shared.published.view() {
-            let now = &view.cluster;
+            let current = &view.cluster;
             let moved = before.as_ref().is_none_or(|b| {
-                b.membership_epoch != now.membership_epoch || b.planned != now.planned
+                b.membership_epoch != current.membership_epoch || b.planned != current.planned
             });
             if moved {
                 *me.last_change.lock() = Instant::now();
             }
             let gone = before.iter().flat_map(|b| b.members.values());
-            let gone = gone.filter(|m| !now.members.contains_key(&m.id)).map(PeerInfo::from);
+            let gone = gone.filter(|m| !current.members.contains_key(&m.id)).map(PeerInfo::from);
             leaving.extend(gone.map(|m| (Instant::now() + DISCONNECT_DELAY, m)));
             leaving.retain(|(until, _)| *until > Instant::now());
             me.apply_members(&view, leaving.iter().map(|(_, m)| m.clone()));
             if let Err(e) = me.save_cluster_state(&view) {
                 tracing::error!(%e, "failed to save the member list");
             }
-            if let Some(reason) = eviction_reason(&me, now) {
+            if let Some(reason) = eviction_reason(&me, current) {
                 me.evict(reason);
             }
             before = Some(view.cluster.clone());

@@ -120,7 +120,10 @@ impl Roles {
     ) -> Vec<SessionRecord> {
         let duplicates: Vec<SessionRecord> = {
             let mut witness_store = self.witness_store.lock();
-            records.iter().filter_map(|own| witness_store.duplicate_of(now_ms, own)).collect()
+            records
+                .iter()
+                .filter_map(|local_session| witness_store.duplicate_of(now_ms, local_session))
+                .collect()
         };
         if let Some(table) = table {
             duplicates.iter().for_each(|first| table.duplicate_found(first));
@@ -196,9 +199,9 @@ impl Roles {
         table: Option<&dyn SessionSink>,
     ) -> Vec<(DirectorId, Registration)> {
         let known = |record: &SessionRecord| table?.find(&record.key).session();
-        let own: Vec<Option<SessionRecord>> = batch.records.iter().map(known).collect();
+        let local_sessions: Vec<Option<SessionRecord>> = batch.records.iter().map(known).collect();
         let records = batch.records.clone();
-        let actions = self.witness_store.lock().register(now_ms, from, batch, &own);
+        let actions = self.witness_store.lock().register(now_ms, from, batch, &local_sessions);
         if let Some(table) = table {
             table.registered(&records);
             actions.adopt.iter().for_each(|duplicate| table.duplicate_found(duplicate));

@@ -123,7 +123,7 @@ impl WitnessStore {
         now_ms: u64,
         from: DirectorId,
         batch: Register,
-        own: &[Option<SessionRecord>],
+        local_sessions: &[Option<SessionRecord>],
     ) -> RegisterActions {
         let header = BatchHeader {
             incarnation: batch.incarnation,
@@ -135,17 +135,20 @@ impl WitnessStore {
         let resync = self.sync.on_batch(now_ms, from, &header);
         let mut duplicates = Vec::new();
         self.received += batch.records.len() as u64;
-        let own = own.iter().map(Option::as_ref).chain(std::iter::repeat(None));
-        for (record, own) in batch.records.into_iter().zip(own) {
-            if let Some(own) = own.filter(|own| self.are_duplicates(own, &record)) {
+        let local_sessions =
+            local_sessions.iter().map(Option::as_ref).chain(std::iter::repeat(None));
+        for (record, local_session) in batch.records.into_iter().zip(local_sessions) {
+            if let Some(local_session) =
+                local_session.filter(|local_session| self.are_duplicates(local_session, &record))
+            {
                 self.duplicates_detected += 1;
-                let local_wins = own_session_wins(own, &record);
-                if !local_wins || must_notify_both(own, &record) {
+                let local_wins = own_session_wins(local_session, &record);
+                if !local_wins || must_notify_both(local_session, &record) {
                     actions.adopt.push(record.clone());
                 }
                 if local_wins {
                     self.duplicates.insert(now_ms, &record);
-                    duplicates.push(own.clone());
+                    duplicates.push(local_session.clone());
                     continue;
                 }
             }
@@ -187,11 +190,16 @@ impl WitnessStore {
     /// Returns another director's registered duplicate of `local_session`. A half-open duplicate of an established
     /// session is not returned, because the established session would then be registered again, and this lookup would
     /// repeat.
-    pub fn duplicate_of(&mut self, now_ms: u64, own: &SessionRecord) -> Option<SessionRecord> {
-        let bucket = own.bucket(&self.bucket_key);
-        let known = self.young.find(now_ms, bucket, &own.key).session()?;
-        let relevant = !own.flags.established() || known.flags.established();
-        (relevant && known.key == own.key && self.are_duplicates(&known, own)).then_some(known)
+    pub fn duplicate_of(
+        &mut self,
+        now_ms: u64,
+        local_session: &SessionRecord,
+    ) -> Option<SessionRecord> {
+        let bucket = local_session.bucket(&self.bucket_key);
+        let known = self.young.find(now_ms, bucket, &local_session.key).session()?;
+        let relevant = !local_session.flags.established() || known.flags.established();
+        (relevant && known.key == local_session.key && self.are_duplicates(&known, local_session))
+            .then_some(known)
     }
 
     fn detects_duplicates(&self) -> bool {
@@ -280,10 +288,10 @@ impl WitnessStore {
 }
 
 /// Whether this director's own session wins against a registered duplicate.
-fn own_session_wins(own: &SessionRecord, record: &SessionRecord) -> bool {
-    match record.incarnation.is_duplicate_of(&own.incarnation) {
-        true => !record.supersedes(own),
-        false => own.flags.established() || !record.flags.established(),
+fn own_session_wins(local_session: &SessionRecord, record: &SessionRecord) -> bool {
+    match record.incarnation.is_duplicate_of(&local_session.incarnation) {
+        true => !record.supersedes(local_session),
+        false => local_session.flags.established() || !record.flags.established(),
     }
 }
 
@@ -407,7 +415,7 @@ mod tests {
 
         let cluster = Cluster::of(5).record.cluster;
         let sessions = [answered(2, 200), answered(3, 300), answered(4, 400)];
-        for (order, own) in
+        for (order, local_session) in
             [([0, 1, 2], None), ([2, 1, 0], None), ([1, 2, 0], Some(answered(1, 100)))]
         {
             let mut witness = WitnessStore::new(DirectorId(1), 100);
@@ -415,7 +423,7 @@ mod tests {
             for session in order.map(|n| sessions[n].clone()) {
                 let from = session.owner;
                 let batch = batch(cluster.membership_epoch, 0, Some(0), vec![session]);
-                witness.register(0, from, batch, std::slice::from_ref(&own));
+                witness.register(0, from, batch, std::slice::from_ref(&local_session));
             }
             for newer in &sessions[1..] {
                 let found =
@@ -426,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn no_authority_until_orphan_search_ends() {
+    fn denial_is_not_authoritative_until_orphan_search_ends() {
         let mut cluster = Cluster::of(3).record.cluster;
         let mut witness = WitnessStore::new(DirectorId(1), 100);
         witness.set_membership(&cluster);

@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn authority_needs_all_owners_and_settling_time() {
+    fn denial_is_authoritative_only_after_sync_with_all_owners() {
         let mut witness = SyncTracker::default();
         assert_eq!(witness.on_batch(100, A, &header(0, Some(0))), None);
         assert_eq!(witness.on_batch(100, B, &header(0, None)), None);
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn silent_owner_suspends_authority() {
+    fn denial_is_not_authoritative_while_owner_sends_nothing() {
         let mut witness = SyncTracker::default();
         witness.on_batch(0, A, &header(0, Some(0)));
         assert!(witness.has_authority(MAX_SILENCE_MS, 4, [(A, 1)]));
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn gap_suspends_authority_until_full_resync() {
+    fn missed_batch_prevents_authoritative_denial_until_resync() {
         let mut witness = SyncTracker::default();
         assert_eq!(witness.on_batch(0, A, &header(0, Some(0))), None);
         assert_eq!(witness.on_batch(20, A, &header(1, Some(0))), None);

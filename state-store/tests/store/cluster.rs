@@ -174,7 +174,7 @@ async fn wiped_lone_director_recreates_its_shards() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_draining_director_gives_its_votes_away_and_is_removed() {
+async fn draining_director_transfers_its_votes_and_is_removed() {
     let lab = Lab::new(4).await;
     let director = lab.nodes[lab.leader()].id();
     for state in [MemberState::Draining, MemberState::Drained] {
@@ -394,7 +394,7 @@ async fn director_is_not_caught_up_until_sink_is_loaded() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn miss_is_found_on_any_director_and_denied_only_by_all() {
+async fn query_finds_session_on_any_director_and_denial_needs_all_answers() {
     let mut lab = Lab::new(3).await;
     let _owners = Owner::all(&lab);
     let brief = Duration::from_millis(500);
@@ -429,7 +429,7 @@ async fn miss_is_found_on_any_director_and_denied_only_by_all() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_majority_nothing_is_committed_and_nothing_breaks() {
+async fn cluster_commits_nothing_until_majority_returns() {
     let mut lab = Lab::new(3).await;
     lab.create(0, 1);
     lab.until("replicated to all", || lab.nodes.iter().all(|n| n.sessions() == 1)).await;
@@ -446,7 +446,7 @@ async fn without_a_majority_nothing_is_committed_and_nothing_breaks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tokens_are_single_use_named_and_expiring() {
+async fn join_token_is_bound_to_name_works_once_and_expires() {
     let mut lab = Lab::new(1).await;
     let leader = lab.nodes[0].store.clone();
     let minute = Duration::from_secs(60);
@@ -566,7 +566,7 @@ async fn partitioned_leader_steps_down_and_rejoins() {
 /// A removed director receives its removal through the log like any member, and leaves the Raft group only a moment
 /// later. It must not receive the new CA in between, because it may be in an attacker's hands.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removed_director_does_not_get_the_next_authority() {
+async fn removed_director_does_not_receive_new_ca() {
     for _ in 0..5 {
         let lab = Lab::new(3).await;
         let at = (1..3).find(|at| !lab.nodes[*at].leads_control()).unwrap();

@@ -23,7 +23,7 @@ fn log(database: &Path) -> PathBuf {
 }
 
 /// Corrupts one byte at `percent` of the log's length.
-fn flip(database: &Path, percent: u64) {
+fn corrupt_log_byte(database: &Path, percent: u64) {
     let file = OpenOptions::new().read(true).write(true).open(log(database)).unwrap();
     let at = file.metadata().unwrap().len() * percent / 100;
     let mut byte = [0];
@@ -32,7 +32,7 @@ fn flip(database: &Path, percent: u64) {
 }
 
 /// Truncates the log at the first occurrence of `needle`, like a disk that loses acknowledged writes.
-fn cut(database: &Path, needle: &str) {
+fn truncate_log(database: &Path, needle: &str) {
     let path = log(database);
     let bytes = std::fs::read(&path).unwrap();
     let at = bytes
@@ -73,7 +73,7 @@ async fn stop(lab: &Lab, node: Node) -> StoppedNode {
 }
 
 /// Starts a cluster of three with sessions, waits until all directors have caught up, and stops one follower.
-async fn three_without_one() -> (Lab, StoppedNode) {
+async fn cluster_with_stopped_follower() -> (Lab, StoppedNode) {
     let mut lab = Lab::new(3).await;
     lab.create_all(0, 0..SESSIONS, usize::from(SESSIONS)).await;
     acknowledge_changes(&lab, 1).await;
@@ -95,7 +95,7 @@ fn seat(lab: &Lab, node: &Node) -> u32 {
 
 /// Damages a director's disk, and checks that it votes in all groups again and has all sessions.
 async fn assert_recovers(case: &str, damage: impl Fn(&Path), gives_up_its_vote: bool) {
-    let (mut lab, node) = three_without_one().await;
+    let (mut lab, node) = cluster_with_stopped_follower().await;
     damage(&node.config.data_dir);
     let node = restart(&lab, node).await.unwrap_or_else(|e| panic!("{case}: {e}"));
     lab.nodes.push(node);
@@ -114,7 +114,8 @@ async fn assert_recovers(case: &str, damage: impl Fn(&Path), gives_up_its_vote: 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn director_recovers_from_corrupt_control_log() {
     for percent in [5, 75, 95] {
-        assert_recovers("a byte", |data| flip(&data.join("control"), percent), true).await;
+        assert_recovers("a byte", |data| corrupt_log_byte(&data.join("control"), percent), true)
+            .await;
     }
 }
 
@@ -127,7 +128,7 @@ async fn director_recovers_from_unopenable_control_database() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unreadable_sessions_are_fetched_again() {
     let sessions = |data: &Path| data.join("sessions");
-    assert_recovers("a byte", |data| flip(&sessions(data), 50), false).await;
+    assert_recovers("a byte", |data| corrupt_log_byte(&sessions(data), 50), false).await;
     assert_recovers(
         "an empty CURRENT",
         |d| std::fs::write(sessions(d).join("CURRENT"), "").unwrap(),
@@ -139,8 +140,8 @@ async fn unreadable_sessions_are_fetched_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn director_recovers_from_lost_acknowledged_writes() {
-    let (mut lab, node) = three_without_one().await;
-    cut(&node.config.data_dir.join("control"), "spare-1-4");
+    let (mut lab, node) = cluster_with_stopped_follower().await;
+    truncate_log(&node.config.data_dir.join("control"), "spare-1-4");
     let node = restart(&lab, node).await.unwrap();
     lab.until("noticed", || node.store.failure().is_some()).await;
     let reason = node.store.failure().unwrap();
@@ -155,8 +156,8 @@ async fn director_recovers_from_lost_acknowledged_writes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn vote_is_restored_once_others_have_a_majority() {
-    let (mut lab, node) = three_without_one().await;
-    flip(&node.config.data_dir.join("control"), 50);
+    let (mut lab, node) = cluster_with_stopped_follower().await;
+    corrupt_log_byte(&node.config.data_dir.join("control"), 50);
     let other = lab.nodes.iter().position(|n| !n.leads_control()).unwrap();
     let other = lab.nodes.remove(other);
     let other = stop(&lab, other).await;
@@ -181,14 +182,14 @@ async fn unrecoverable_damage_reports_the_remedy() {
     let mut lab = Lab::new(1).await;
     let alone = lab.nodes.remove(0);
     let alone = stop(&lab, alone).await;
-    flip(&alone.config.data_dir.join("control"), 50);
+    corrupt_log_byte(&alone.config.data_dir.join("control"), 50);
     let refused =
         restart(&lab, alone).await.err().expect("no other director has the cluster state");
     assert!(matches!(refused, StoreError::Lost { .. }), "{refused:?}");
     assert!(refused.to_string().contains("`holdfast cluster init --from BACKUP`"), "{refused}");
 
-    let (lab, node) = three_without_one().await;
-    flip(&node.config.data_dir.join("control"), 50);
+    let (lab, node) = cluster_with_stopped_follower().await;
+    corrupt_log_byte(&node.config.data_dir.join("control"), 50);
     std::fs::remove_file(node.config.data_dir.join("identity")).unwrap();
     let name = node.config.name.clone();
     let refused = restart(&lab, node).await.err().expect("the identity is lost");
@@ -199,13 +200,13 @@ async fn unrecoverable_damage_reports_the_remedy() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn first_damaged_log_survives_second_damage() {
-    let (mut lab, mut node) = three_without_one().await;
+async fn first_damaged_database_is_kept_after_second_corruption() {
+    let (mut lab, mut node) = cluster_with_stopped_follower().await;
     let data = node.config.data_dir.clone();
     let aside = |name: &str| std::fs::read(log(&data.join(name)));
     let mut first = None;
     for _ in 0..2 {
-        flip(&data.join("control"), 50);
+        corrupt_log_byte(&data.join("control"), 50);
         let back = restart(&lab, node).await.unwrap();
         lab.nodes.push(back);
         lab.settled().await;

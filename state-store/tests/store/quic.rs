@@ -63,7 +63,7 @@ fn settled(nodes: &[Node], voters: usize) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_directors_over_quic() {
+async fn quic_cluster_handles_restart_and_removal_of_directors() {
     let first = open("a").await;
     first.store.init_cluster(16).await.unwrap();
     let mut nodes = vec![first];

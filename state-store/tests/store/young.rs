@@ -13,7 +13,7 @@ use holdfast_state_store::{MissVerdict, Store};
 
 use crate::lab::{Lab, Owner, TIMEOUT, key, record};
 
-const BRIEF: Duration = Duration::from_millis(500);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A session that this director has just opened.
 fn opened(n: u16, owner: &Owner) -> SessionRecord {
@@ -23,7 +23,7 @@ fn opened(n: u16, owner: &Owner) -> SessionRecord {
 }
 
 async fn found(store: &Store, key: FlowKey) -> bool {
-    matches!(store.query(key, None, BRIEF).await, MissVerdict::Found(r) if r.key == key || r.reply == key)
+    matches!(store.query(key, None, SHORT_TIMEOUT).await, MissVerdict::Found(r) if r.key == key || r.reply == key)
 }
 
 async fn find(store: &Store, key: FlowKey) {
@@ -94,7 +94,7 @@ async fn duplicate_registration_adopts_the_first_session() {
     lab.until("recognised", has_duplicates).await;
     let own = || lab.nodes[1].table.sessions.lock()[&key(1)].incarnation;
     lab.until("adopted", || own() == first.incarnation).await;
-    let verdict = owners[2].store.query(key(1), None, BRIEF).await;
+    let verdict = owners[2].store.query(key(1), None, SHORT_TIMEOUT).await;
     assert!(matches!(verdict, MissVerdict::Found(r) if r.incarnation == first.incarnation));
 }
 
@@ -116,7 +116,7 @@ async fn third_director_finds_the_duplicate_that_the_client_acknowledges() {
     owners[1].open(newer.clone());
     lab.until("recognised", || owners[2].store.young_stats().unwrap().1.duplicates > 0).await;
     for (ack, expected) in [(200, &newer), (100, &older), (300, &older)] {
-        let verdict = owners[2].store.query_by_ack(key(1), ack, BRIEF).await;
+        let verdict = owners[2].store.query_by_ack(key(1), ack, SHORT_TIMEOUT).await;
         let MissVerdict::Found(found) = verdict else { panic!("{ack}: {verdict:?}") };
         assert_eq!(found.incarnation, expected.incarnation, "{ack}");
     }
@@ -154,14 +154,14 @@ async fn witness_denies_only_when_fully_synced() {
     let owners = Owner::all(&lab);
     lab.until("witnesses are in sync", || owners.iter().all(has_authority)).await;
     let started = std::time::Instant::now();
-    while owners[0].store.query(key(1), None, BRIEF).await != MissVerdict::Denied {
+    while owners[0].store.query(key(1), None, SHORT_TIMEOUT).await != MissVerdict::Denied {
         assert!(started.elapsed() < TIMEOUT, "the denial never became authoritative");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     // A director that has stopped sending registrations may have sessions that no witness has received.
     owners[2].silence();
     lab.until("authority lost", || !owners[..2].iter().any(has_authority)).await;
-    assert_eq!(owners[0].store.query(key(1), None, BRIEF).await, MissVerdict::NotFound);
+    assert_eq!(owners[0].store.query(key(1), None, SHORT_TIMEOUT).await, MissVerdict::NotFound);
     let resumed = Owner::of(&lab.nodes[2]);
     lab.until("authority regained", || owners[..2].iter().all(has_authority)).await;
     // After a membership change, every owner must send all of its young sessions again (a full resync).
@@ -170,7 +170,7 @@ async fn witness_denies_only_when_fully_synced() {
     let draining = ControlCommand::SetState { director, state: MemberState::Draining, force: None };
     lab.control(draining).await;
     lab.until("authority lost", || !owners[..2].iter().any(has_authority)).await;
-    let verdict = owners[0].store.query(key(1), None, BRIEF).await;
+    let verdict = owners[0].store.query(key(1), None, SHORT_TIMEOUT).await;
     assert_eq!(verdict, MissVerdict::NotFound, "the denial must not be authoritative");
 }
 
@@ -213,7 +213,7 @@ async fn full_witness_does_not_deny_sessions() {
     assert!(stats().incomplete_buckets > 0);
     let mut unknown = 0;
     for n in 0..200 {
-        let verdict = owners[1].store.query(key(n), None, BRIEF).await;
+        let verdict = owners[1].store.query(key(n), None, SHORT_TIMEOUT).await;
         unknown += usize::from(verdict == MissVerdict::Unknown);
         assert!(matches!(verdict, MissVerdict::Found(_) | MissVerdict::Unknown), "{verdict:?}");
     }

@@ -32,9 +32,9 @@ struct Options {
 
 fn options() -> Result<Options> {
     let mut options = Options { rounds: 5, seconds: 3, setups: Setup::ALL.to_vec() };
-    let mut words = std::env::args().skip(1);
-    while let Some(option) = words.next() {
-        let value = words.next().with_context(|| format!("{option} needs a value"))?;
+    let mut args = std::env::args().skip(1);
+    while let Some(option) = args.next() {
+        let value = args.next().with_context(|| format!("{option} needs a value"))?;
         let number =
             || value.parse::<u64>().with_context(|| format!("{option}: `{value}` is not a number"));
         match option.as_str() {
@@ -120,9 +120,9 @@ fn print(setups: &[Setup], measured: &[Vec<Results>]) {
         "", "connections/s", "of nat", "bulk, Gbit/s", "of nat", "request us", "of nat"
     );
     for (at, setup) in setups.iter().enumerate() {
-        let column = |of: fn(&Results) -> f64| {
-            let values = median(measured.iter().map(|round| of(&round[at])).collect());
-            let ratios = measured.iter().map(|round| of(&round[at]) / of(&round[nat]));
+        let column = |metric: fn(&Results) -> f64| {
+            let values = median(measured.iter().map(|round| metric(&round[at])).collect());
+            let ratios = measured.iter().map(|round| metric(&round[at]) / metric(&round[nat]));
             (values, median(ratios.collect()))
         };
         let (connections, bulk, request) =

@@ -12,9 +12,9 @@ use crate::balancer::{self, PORTS};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The backend's port for the web page. `STREAM` is its port for the bulk stream.
-const PAGE: u16 = 8081;
-const STREAM: u16 = 5201;
+/// The backend's port for the web page. `STREAM_PORT` is its port for the bulk stream.
+const PAGE_PORT: u16 = 8081;
+const STREAM_PORT: u16 = 5201;
 
 /// How traffic gets from the client to the backend.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -94,8 +94,11 @@ impl Bench {
     pub fn start() -> Result<Bench> {
         let lab = Lab::up(1, 1, 3)?;
         let router = lab.text("/routers/0/netns")?;
-        let machine = |parse: &str| -> Result<(String, String)> {
-            Ok((lab.text(&format!("{parse}/netns"))?, lab.text(&format!("{parse}/name"))?))
+        let machine = |json_pointer: &str| -> Result<(String, String)> {
+            Ok((
+                lab.text(&format!("{json_pointer}/netns"))?,
+                lab.text(&format!("{json_pointer}/name"))?,
+            ))
         };
         let links = ["/clients/0", "/clients/1", "/backends/0", "/clients/2"].map(machine);
         let links = links.into_iter().collect::<Result<Vec<_>>>()?;
@@ -109,7 +112,7 @@ impl Bench {
         std::fs::write(www.join("index.html"), "hello\n")?;
         let endless = "keepalive_requests 1000000000;";
         let mut programs =
-            vec![web::nginx(&lab, &server, &www, &format!("{backend}:{PAGE}"), endless)?];
+            vec![web::nginx(&lab, &server, &www, &format!("{backend}:{PAGE_PORT}"), endless)?];
         // Limit the number of sockets in TIME_WAIT. Without the limit, the client would run out of ports. The ports
         // that one balancer used recently would also affect the next balancer, because the balancers share an address.
         for end in [&server, &links[0].0] {
@@ -120,21 +123,21 @@ impl Bench {
         let settings = ["net.ipv4.ip_forward=1", "net.ipv4.conf.all.send_redirects=0"];
         run(sysctl.arg("-qw").args(settings), TIMEOUT)?.ok()?;
         let mut iperf = lab.command_in(&server, "iperf3");
-        programs.push(Background::start(iperf.args(["-s", "-p", &STREAM.to_string()]))?);
+        programs.push(Background::start(iperf.args(["-s", "-p", &STREAM_PORT.to_string()]))?);
         // Configure these links like a director's, with NAPI and complete checksums, so that results are comparable.
         for (_, name) in [&links[1], &links[3]] {
             let mut ethtool = lab.command_in(&router, "ethtool");
             run(ethtool.args(["-K", name, "tx", "off", "gro", "on"]), TIMEOUT)?.ok()?;
         }
-        programs.extend(balancer::start(&lab, &balancers, backend, [PAGE, STREAM])?);
+        programs.extend(balancer::start(&lab, &balancers, backend, [PAGE_PORT, STREAM_PORT])?);
         listen(&lab, vip, backend)?;
 
         let bench = Bench {
             client: links[0].0.clone(),
             router,
             links,
-            backend: ((backend, PAGE).into(), (backend, STREAM).into()),
-            vip: ((vip, PAGE).into(), (vip, STREAM).into()),
+            backend: ((backend, PAGE_PORT).into(), (backend, STREAM_PORT).into()),
+            vip: ((vip, PAGE_PORT).into(), (vip, STREAM_PORT).into()),
             balancer,
             _programs: programs,
             lab,
@@ -194,8 +197,8 @@ impl Bench {
         let [(client, from), _, (_, to), (hop, _)] = &self.links[..] else {
             bail!("expected four links")
         };
-        let ip = |words: &[&str]| -> Result<()> {
-            run(self.lab.command_in(&self.router, "ip").args(words), TIMEOUT)?.ok().map(|_| ())
+        let ip = |args: &[&str]| -> Result<()> {
+            run(self.lab.command_in(&self.router, "ip").args(args), TIMEOUT)?.ok().map(|_| ())
         };
         let (client, hop) = (address(client)?.to_string(), address(hop)?.to_string());
         let backend = self.backend.0.ip().to_string();
@@ -235,7 +238,7 @@ fn address(netns: &str) -> Result<std::net::IpAddr> {
 fn listen(lab: &Lab, vip: std::net::IpAddr, backend: std::net::IpAddr) -> Result<()> {
     let directors = lab.directors()?;
     let director = directors.first().context("the lab has no director")?;
-    for (name, port) in [("page", PAGE), ("stream", STREAM)] {
+    for (name, port) in [("page", PAGE_PORT), ("stream", STREAM_PORT)] {
         let (vip, port) = (vip.to_string(), port.to_string());
         let address = format!("{backend}:{port}");
         lab.holdfast(director, &["group", "add", name])?.ok()?;

@@ -10,7 +10,7 @@ use crate::segment::Segment;
 use crate::tap::Tap;
 
 /// A packet's source and destination addresses.
-pub type Ends = (SocketAddrV4, SocketAddrV4);
+pub type Endpoints = (SocketAddrV4, SocketAddrV4);
 
 /// The pause between two packets, long enough for the worker to go back to sleep.
 pub const GAP: Duration = Duration::from_millis(2);
@@ -18,15 +18,15 @@ pub const GAP: Duration = Duration::from_millis(2);
 /// A packet, with its addresses before and after the hop. The addresses are unique within one measurement.
 pub struct Probe {
     pub frame: Vec<u8>,
-    pub entry: Ends,
-    pub exit: Ends,
+    pub entry: Endpoints,
+    pub exit: Endpoints,
 }
 
 /// Sends the packets one by one and returns the time (ns) that each took. Packets that do not come back are omitted.
 pub fn measure(tap: &Tap, probes: &[Probe]) -> Result<Vec<u64>> {
     tap.captured()?;
-    let mut entries: HashMap<Ends, i64> = HashMap::new();
-    let mut exits: HashMap<Ends, i64> = HashMap::new();
+    let mut entries: HashMap<Endpoints, i64> = HashMap::new();
+    let mut exits: HashMap<Endpoints, i64> = HashMap::new();
     let mut read_captured = || -> Result<()> {
         for frame in tap.captured()? {
             let Some(segment) = Segment::read(&frame.bytes) else { continue };

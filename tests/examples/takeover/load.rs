@@ -19,12 +19,12 @@ impl Load {
     }
 
     /// The share of all processor time, from 0 to 1, that other work has used since this sample.
-    pub fn others(&self) -> f64 {
+    pub fn other_load(&self) -> f64 {
         let now = Load::now();
-        let others = (now.all - self.all).saturating_sub(now.lab.saturating_sub(self.lab));
+        let other_ticks = (now.all - self.all).saturating_sub(now.lab.saturating_sub(self.lab));
         let cpus = std::thread::available_parallelism().map_or(1, usize::from) as f64;
         // A tick is 10 ms wherever Linux runs (USER_HZ).
-        (others as f64 / 100.0) / (self.at.elapsed().as_secs_f64() * cpus)
+        (other_ticks as f64 / 100.0) / (self.at.elapsed().as_secs_f64() * cpus)
     }
 }
 
@@ -42,8 +42,8 @@ fn lab_ticks() -> u64 {
     let (me, here) = (std::process::id().to_string(), netns("self"));
     let Ok(entries) = fs::read_dir("/proc") else { return 0 };
     let pids = entries.flatten().filter_map(|e| e.file_name().into_string().ok());
-    let ours = pids.filter(|pid| *pid == me || netns(pid).is_some_and(|ns| Some(ns) != here));
-    ours.filter_map(|pid| ticks(&pid)).sum()
+    let lab_pids = pids.filter(|pid| *pid == me || netns(pid).is_some_and(|ns| Some(ns) != here));
+    lab_pids.filter_map(|pid| ticks(&pid)).sum()
 }
 
 fn ticks(pid: &str) -> Option<u64> {

@@ -45,11 +45,11 @@ use tap::Tap;
 /// Number of directors: one that opens a session, the session's two witnesses, and one that does not have the session.
 const DIRECTORS: usize = 4;
 /// Young sessions per batch: few enough that the last one is still young when it is measured.
-const YOUNG: usize = 64;
+const YOUNG_SESSIONS_PER_BATCH: usize = 64;
 /// The minimum age of a young session.
 const YOUNG_AGE: Duration = Duration::from_millis(120);
 /// The minimum age of a replicated session: `replicate-after` (3 s), plus the time for all directors to apply it.
-const LONG_AGE: Duration = Duration::from_secs(6);
+const REPLICATED_AGE: Duration = Duration::from_secs(6);
 /// The latency targets.
 const KNOWN_P50_US: f64 = 50.0;
 const QUERIED_P99_US: f64 = 2_000.0;
@@ -93,7 +93,7 @@ struct Round {
     queried: Times,
     /// Number of `known` packets that nevertheless caused a query.
     unknown: u64,
-    others: f64,
+    other_load: f64,
 }
 
 /// The hardware address of the machine in a namespace.
@@ -168,13 +168,13 @@ impl Bench {
         let load = Load::now();
         let from = number % DIRECTORS;
         let opened = Instant::now();
-        let long = self.opener.open(&self.directors[from].tap, packets)?;
+        let replicated = self.opener.open(&self.directors[from].tap, packets)?;
         let bare = self.bare.measure(packets)?;
         let round_trip = baseline::round_trips(&self.namespaces[0], &self.namespaces[1], packets)?;
         let mut queried = Vec::with_capacity(packets);
         let before = self.queries()?;
         while queried.len() < packets {
-            let young = self.opener.open(&self.directors[from].tap, YOUNG)?;
+            let young = self.opener.open(&self.directors[from].tap, YOUNG_SESSIONS_PER_BATCH)?;
             std::thread::sleep(YOUNG_AGE);
             let times = self.measure_moved(from, &young)?;
             ensure!(!times.is_empty(), "the other directors forwarded no packets");
@@ -186,9 +186,9 @@ impl Bench {
             "only {queries} of {} young sessions caused a query",
             queried.len()
         );
-        std::thread::sleep(LONG_AGE.saturating_sub(opened.elapsed()));
+        std::thread::sleep(REPLICATED_AGE.saturating_sub(opened.elapsed()));
         let before = self.queries()?;
-        let known = self.measure_moved(from, &long)?;
+        let known = self.measure_moved(from, &replicated)?;
         let unknown = self.queries()? - before;
         ensure!(
             known.len() * 100 > packets * 99,
@@ -201,7 +201,7 @@ impl Bench {
             round_trip: Times::sorted(round_trip),
             queried: Times::sorted(queried),
             unknown,
-            others: load.others(),
+            other_load: load.other_load(),
         })
     }
 }
@@ -213,9 +213,9 @@ const QUERIES_METRIC: &str = "holdfast_misses_total{result=\"asked\"}";
 
 fn options() -> Result<(usize, usize)> {
     let (mut rounds, mut packets) = (5, 2_000);
-    let mut words = std::env::args().skip(1);
-    while let Some(option) = words.next() {
-        let value = words.next().with_context(|| format!("{option} needs a value"))?;
+    let mut args = std::env::args().skip(1);
+    while let Some(option) = args.next() {
+        let value = args.next().with_context(|| format!("{option} needs a value"))?;
         let number =
             || value.parse().with_context(|| format!("{option}: `{value}` is not a number"));
         match option.as_str() {
@@ -281,9 +281,9 @@ fn main() -> Result<()> {
         known / median_of(BARE, 0.5),
         queried / median_of(ROUND_TRIP, 0.99),
     );
-    let others = median(done.iter().map(|r| r.others).collect());
-    if others > MAX_OTHER_LOAD {
-        println!("unreliable: other processes used {:.0}% of the CPU time", others * 100.0);
+    let other_load = median(done.iter().map(|r| r.other_load).collect());
+    if other_load > MAX_OTHER_LOAD {
+        println!("unreliable: other processes used {:.0}% of the CPU time", other_load * 100.0);
     }
     bench.lab.down()
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
-use crate::hop::{Ends, Probe};
+use crate::hop::{Endpoints, Probe};
 use crate::segment::{Kind, Segment};
 use crate::tap::Tap;
 
@@ -25,7 +25,7 @@ pub struct Session {
     seq: u32,
     ack: u32,
     /// The session's local address on the director, and its backend's address.
-    backend_side: Ends,
+    backend_side: Endpoints,
 }
 
 impl Session {
@@ -60,7 +60,7 @@ pub struct Opener {
 /// A handshake under way.
 struct Handshake {
     client: SocketAddrV4,
-    backend_side: Option<Ends>,
+    backend_side: Option<Endpoints>,
     backend_isn: Option<u32>,
 }
 

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use super::*;
 
 /// All files below `folder`, except build output and hidden files.
-fn files(folder: &Path) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(folder).unwrap().map(Result::unwrap);
+fn files(dir: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(dir).unwrap().map(Result::unwrap);
     entries
         .filter(|entry| {
             entry.file_name() != "target" && !entry.file_name().to_string_lossy().starts_with('.')
@@ -50,10 +50,10 @@ fn assert_no_page_has(check: impl Fn(&Path) -> Vec<String>) {
 
 #[test]
 fn missing_files_and_headings_are_detected() {
-    let folder = tempfile::tempdir().unwrap();
-    let page = folder.path().join("a.md");
+    let dir = tempfile::tempdir().unwrap();
+    let page = dir.path().join("a.md");
     std::fs::write(
-        folder.path().join("b.md"),
+        dir.path().join("b.md"),
         "# `make test`, twice\n# Same\n# Same\n```\n# Code\n```\n",
     )
     .unwrap();
@@ -63,12 +63,12 @@ fn missing_files_and_headings_are_detected() {
 }
 
 #[test]
-fn links_resolve() {
+fn relative_links_point_to_existing_targets() {
     assert_no_page_has(broken_links);
 }
 
 #[test]
-fn index_links_every_page() {
+fn every_page_is_linked_from_an_index() {
     let docs = repository().join("docs");
     let indexes =
         ["README.md", "ARCHITECTURE.md"].map(|index| Page::read(&docs.join(index)).unwrap());

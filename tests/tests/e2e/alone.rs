@@ -25,7 +25,11 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const REPLACEMENTS: usize = 10;
 
 /// Stops the running daemon and starts the next one.
-fn replace(lab: &Lab, director: &Director, daemon: Option<Background>) -> Result<Background> {
+fn replace_daemon(
+    lab: &Lab,
+    director: &Director,
+    daemon: Option<Background>,
+) -> Result<Background> {
     match daemon {
         Some(mut daemon) => {
             daemon.signal("TERM")?;
@@ -33,10 +37,10 @@ fn replace(lab: &Lab, director: &Director, daemon: Option<Background>) -> Result
         }
         None => director.stop_daemon(TIMEOUT)?,
     }
-    let folder =
+    let dir =
         Path::new(&director.admin_socket).parent().context("the socket path has no parent")?;
     let mut next = lab.command_in(&director.netns, binary("holdfastd"));
-    let next = Background::start(next.arg("--config").arg(folder.join("node.toml")))?;
+    let next = Background::start(next.arg("--config").arg(dir.join("node.toml")))?;
     eventually("the director serves again", TIMEOUT, || {
         let status = lab.query(director, &["status"])?;
         ensure!(
@@ -55,7 +59,7 @@ fn kill(daemon: Background) {
 
 /// If a service manager keeps the routes and the XDP program, connections continue while no daemon runs.
 #[test]
-fn exchange_continues_without_daemon() -> Result<()> {
+fn connection_continues_while_no_daemon_runs() -> Result<()> {
     let lab = Lab::up(1, 1, 1)?;
     let director = lab.directors()?.remove(0);
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
@@ -64,10 +68,10 @@ fn exchange_continues_without_daemon() -> Result<()> {
     listen(&lab, "kept", &vip, "7", &format!("{addr}:7007"))?;
 
     director.stop_daemon(TIMEOUT)?;
-    let folder =
+    let dir =
         Path::new(&director.admin_socket).parent().context("the socket path has no parent")?;
-    let manager = Manager::start(&folder.join("manager.sock"))?;
-    let (program, file) = (binary("holdfastd"), folder.join("node.toml"));
+    let manager = Manager::start(&dir.join("manager.sock"))?;
+    let (program, file) = (binary("holdfastd"), dir.join("node.toml"));
     let args = [&program.display().to_string(), "--config", &file.display().to_string()];
     let start = || -> Result<Background> {
         let daemon = Background::start(&mut manager.command(&director.netns, &args)?)?;
@@ -118,7 +122,7 @@ fn exchange_continues_without_daemon() -> Result<()> {
 /// A daemon of Holdfast's first release passes no state to its successor, so the new daemon must load the sessions from
 /// the store.
 #[test]
-fn upgrade_from_release_without_fast_lane_logs_plain_restart() -> Result<()> {
+fn upgrade_from_first_release_restores_sessions_from_store() -> Result<()> {
     let older = older_release()?;
     let guard = Path::new(&older).join("holdfast-guard");
     let lab = Lab::up_with_guard(1, 1, 1, &["--older-bin-dir", &older], &guard)?;
@@ -137,7 +141,7 @@ fn upgrade_from_release_without_fast_lane_logs_plain_restart() -> Result<()> {
         session_owner(&lab, &exchange.client.to_string())
     })?;
 
-    let mut daemon = replace(&lab, &director, None)?;
+    let mut daemon = replace_daemon(&lab, &director, None)?;
     daemon.wait_for_line(TIMEOUT, |line| line.contains("a plain restart").then_some(()))?;
     eventually("the exchange continues in the fast lane", TIMEOUT, || {
         let fast_lane = &lab.query(&director, &["status"])?["fast_lane"];
@@ -152,7 +156,7 @@ fn upgrade_from_release_without_fast_lane_logs_plain_restart() -> Result<()> {
 /// After a stop, the next daemon can load sessions only from the store. A stopping daemon must therefore write its
 /// young sessions to the store first.
 #[test]
-fn young_sessions_outlive_a_stop_and_a_start() -> Result<()> {
+fn unreplicated_sessions_survive_daemon_restart() -> Result<()> {
     /// The number of UDP flows. It exceeds the number that could reach the store by chance while a daemon stops.
     const FLOWS: u16 = 20_000;
 
@@ -188,7 +192,7 @@ fn young_sessions_outlive_a_stop_and_a_start() -> Result<()> {
     };
     assert_eq!(stored()?, 0, "no session is replicated yet");
 
-    let daemon = replace(&lab, &director, None)?;
+    let daemon = replace_daemon(&lab, &director, None)?;
     let found = stored()?;
     ensure!(found > u64::from(FLOWS), "only {found} sessions are in the store");
     let before = exchange.rounds();
@@ -202,7 +206,7 @@ fn young_sessions_outlive_a_stop_and_a_start() -> Result<()> {
 }
 
 #[test]
-fn a_download_outlives_ten_daemons() -> Result<()> {
+fn download_survives_ten_daemon_restarts() -> Result<()> {
     /// The number of bytes that the client reads at a time. It exceeds the size of the client's socket buffer.
     const CHUNK_BYTES: usize = 256 << 10;
 
@@ -235,7 +239,10 @@ fn a_download_outlives_ten_daemons() -> Result<()> {
     for nth in 1..=REPLACEMENTS {
         let (next, read_during_restart) = std::thread::scope(|scope| {
             let reader = scope.spawn(|| read_slowly(&stream, CHUNK_BYTES));
-            (replace(&lab, &director, daemon.take()), reader.join().expect("the thread panicked"))
+            (
+                replace_daemon(&lab, &director, daemon.take()),
+                reader.join().expect("the thread panicked"),
+            )
         });
         daemon = Some(next?);
         received.extend(

@@ -13,14 +13,14 @@ use holdfast_tests::{Lab, run};
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
-fn certified_backend_can_fetch_facts() -> Result<()> {
+fn fetching_backend_facts_requires_certificate() -> Result<()> {
     let lab = Lab::up(1, 1, 1)?;
     let director = lab.directors()?.into_iter().next().context("the lab has no director")?;
     let backend = lab.text("/backends/0/netns")?;
     let url = format!("https://{}:7443/v1/backend-facts", lab.text("/directors/0/addr")?);
-    let folder = lab.dir().join("certificates");
-    std::fs::create_dir(&folder)?;
-    let path_of = |name: &str| folder.join(name);
+    let dir = lab.dir().join("certificates");
+    std::fs::create_dir(&dir)?;
+    let path_of = |name: &str| dir.join(name);
     let fetch_facts = |certified: bool| -> Command {
         // `--insecure` is needed because the server's certificate names the cluster, not the director's address.
         let mut curl = lab.command_in(&backend, "curl");
@@ -30,8 +30,8 @@ fn certified_backend_can_fetch_facts() -> Result<()> {
         }
         curl
     };
-    let folder_text = folder.to_str().context("the path is not UTF-8")?;
-    let certify = ["cluster", "backend-certificate", "b1", "--folder", folder_text];
+    let dir_text = dir.to_str().context("the path is not UTF-8")?;
+    let certify = ["cluster", "backend-certificate", "b1", "--folder", dir_text];
     lab.holdfast(&director, &certify)?.ok()?;
     let mode = std::fs::metadata(path_of("backend.key"))?.permissions().mode();
     assert_eq!(mode & 0o077, 0, "others can read the key");

@@ -34,14 +34,14 @@ fn fingerprint(lab: &Lab) -> Result<String> {
 fn expect_refusal(
     lab: &Lab,
     case: &str,
-    words: &[&str],
+    expected_texts: &[&str],
     attempt: impl FnOnce() -> Result<CommandOutput>,
 ) -> Result<i32> {
     let before = fingerprint(lab)?;
     let finished = attempt().with_context(|| case.to_owned())?;
     let output = format!("{}{}", finished.stdout, finished.stderr);
     ensure!(finished.code != 0, "{case}: was accepted\n{output}");
-    for word in words {
+    for word in expected_texts {
         ensure!(output.contains(word), "{case}: the error does not contain `{word}`:\n{output}");
     }
     ensure!(fingerprint(lab)? == before, "{case}: something changed");
@@ -133,7 +133,7 @@ fn invalid_configurations_are_refused() -> Result<()> {
     )?;
     // Try backends that do not suit the listener's mode: a backend outside the directors' subnet, a backend on another
     // port, and a backend of the other address family.
-    for (mode, backend, words) in [
+    for (mode, backend, expected_texts) in [
         ("dsr-l2", "192.0.2.77:9", ["not in a subnet of director", "dsr-tunnel"]),
         ("dsr-tunnel", "192.0.2.77:10", ["does not change the port 9", "192.0.2.77:10"]),
         ("dnat", "[2001:db8::77]:9", ["of the other family", "full-nat"]),
@@ -141,7 +141,7 @@ fn invalid_configurations_are_refused() -> Result<()> {
         let listener = listener(&vip, &format!("mode = \"{mode}\""));
         let backend = format!("[[group.backend]]\nname = \"far\"\naddress = \"{backend}\"\n");
         let text = extended_config(first, None, &format!("{listener}{backend}"))?;
-        expect_refusal(&lab, mode, &words, || apply(&lab, first, &text))?;
+        expect_refusal(&lab, mode, &expected_texts, || apply(&lab, first, &text))?;
     }
     // The route to this backend has an MTU too small for a client's packet plus the tunnel header.
     let narrow = "ip route add 192.0.2.77 $(ip route show default | cut -d ' ' -f 2-5) mtu 590";
@@ -149,16 +149,18 @@ fn invalid_configurations_are_refused() -> Result<()> {
     let tunnel_listener = listener(&vip, "mode = \"dsr-tunnel\"");
     let backend = "[[group.backend]]\nname = \"far\"\naddress = \"192.0.2.77:9\"\n";
     let text = extended_config(first, None, &format!("{tunnel_listener}{backend}"))?;
-    let words = ["has MTU 590", "leaves 570", "raise the MTU"];
+    let expected_texts = ["has MTU 590", "leaves 570", "raise the MTU"];
     eventually("the director detects the route's MTU", TIMEOUT, || {
         let file = lab.dir().join("narrow.toml");
         fs::write(&file, &text)?;
         let file = file.to_str().context("the path is not UTF-8")?;
         let dry_run = lab.holdfast(first, &["apply", "--dry-run", "-f", file])?;
-        ensure!(dry_run.stderr.contains(words[0]), "{dry_run:?}");
+        ensure!(dry_run.stderr.contains(expected_texts[0]), "{dry_run:?}");
         Ok(())
     })?;
-    expect_refusal(&lab, "a tunnel that does not fit", &words, || apply(&lab, first, &text))?;
+    expect_refusal(&lab, "a tunnel that does not fit", &expected_texts, || {
+        apply(&lab, first, &text)
+    })?;
     for (key, value, remedy) in [
         ("toa", "true", "client-address"),
         ("proxy-protocol", "\"v2\"", "client-address"),
@@ -262,7 +264,7 @@ fn invalid_joins_and_removals_are_refused() -> Result<()> {
 }
 
 #[test]
-fn the_last_director_is_not_drained() -> Result<()> {
+fn last_director_cannot_be_drained_or_removed() -> Result<()> {
     let lab = Lab::up(1, 1, 1)?;
     let directors = lab.directors()?;
     let only = &directors[0];

@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use holdfast_tests::{Background, Director, Lab, binary, eventually, run};
 
-const DAY: i64 = 86_400;
+const SECONDS_PER_DAY: i64 = 86_400;
 const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A lab whose directors have adjustable clocks, and the daemons that this test has started.
@@ -29,18 +29,19 @@ impl ClockLab {
         Ok(ClockLab { daemons: BTreeMap::new(), directors: lab.directors()?, lab })
     }
 
-    fn folder(&self, director: usize) -> Result<PathBuf> {
+    fn director_dir(&self, director: usize) -> Result<PathBuf> {
         let socket = Path::new(&self.directors[director].admin_socket);
         Ok(socket.parent().context("the socket path has no parent")?.to_owned())
     }
 
     /// Sets the clocks of all directors ahead of real time by the given number of days.
-    fn set_day(&self, set_day: i64) -> Result<()> {
+    fn shift_days(&self, days: i64) -> Result<()> {
         for director in 0..self.directors.len() {
             // Write in place, because the daemons are reading this file.
-            let file =
-                fs::OpenOptions::new().write(true).open(self.folder(director)?.join("clock"))?;
-            file.write_all_at(&(set_day * DAY).to_ne_bytes(), 0)?;
+            let file = fs::OpenOptions::new()
+                .write(true)
+                .open(self.director_dir(director)?.join("clock"))?;
+            file.write_all_at(&(days * SECONDS_PER_DAY).to_ne_bytes(), 0)?;
         }
         Ok(())
     }
@@ -63,13 +64,13 @@ impl ClockLab {
     }
 
     fn start(&mut self, director: usize, token: Option<&str>) -> Result<()> {
-        let folder = self.folder(director)?;
-        let library = folder.with_file_name("clock_shift.so");
+        let dir = self.director_dir(director)?;
+        let library = dir.with_file_name("clock_shift.so");
         ensure!(library.exists(), "{} is missing", library.display());
         let id = self.directors[director].id.clone();
         let mut command = self.lab.command_in(&self.directors[director].netns, binary("holdfastd"));
-        command.arg("--config").arg(folder.join("node.toml"));
-        command.env("LD_PRELOAD", library).env("HOLDFAST_LAB_CLOCK", folder.join("clock"));
+        command.arg("--config").arg(dir.join("node.toml"));
+        command.env("LD_PRELOAD", library).env("HOLDFAST_LAB_CLOCK", dir.join("clock"));
         command.envs(token.map(|token| ("HOLDFAST_JOIN_TOKEN", token)));
         self.daemons.insert(id, Background::start(&mut command)?);
         Ok(())
@@ -92,7 +93,11 @@ impl ClockLab {
                 let left = certificate
                     .and_then(|c| c["ends_in_s"].as_i64())
                     .context("no expiry is reported")?;
-                ensure!(left > 59 * DAY, "{name} has {} days left", left / DAY);
+                ensure!(
+                    left > 59 * SECONDS_PER_DAY,
+                    "{name} has {} days left",
+                    left / SECONDS_PER_DAY
+                );
             }
             ensure!(cluster["groups"][0]["leader"].is_string(), "the control group has no leader");
             Ok(())
@@ -109,18 +114,18 @@ impl ClockLab {
         let force = ["node", "remove", "d3", "--force", "its disk was stolen"];
         self.stop(2)?;
         self.lab.holdfast(&self.directors[0], &force)?.ok()?;
-        fs::remove_dir_all(self.folder(2)?.join("data"))?;
+        fs::remove_dir_all(self.director_dir(2)?.join("data"))?;
         let token = self.token("d3")?;
         self.start(2, Some(&token))
     }
 }
 
 #[test]
-fn a_cluster_outlives_its_certificates() -> Result<()> {
+fn cluster_survives_certificate_expiry_and_ca_rotation() -> Result<()> {
     let mut cluster = ClockLab::up()?;
     cluster.stop(2)?;
     for day in [60, 91, 400] {
-        cluster.set_day(day)?;
+        cluster.shift_days(day)?;
         cluster
             .wait_until_serving(&["d1", "d2"])
             .with_context(|| format!("the directors do not serve on day {day}"))?;
@@ -136,7 +141,7 @@ fn a_cluster_outlives_its_certificates() -> Result<()> {
 
     // Imitate a power cut that stops all directors for another 400 days.
     (0..3).try_for_each(|director| cluster.stop(director))?;
-    cluster.set_day(800)?;
+    cluster.shift_days(800)?;
     (0..3).try_for_each(|director| cluster.start(director, None))?;
     cluster
         .wait_until_serving(&["d1", "d2", "d3"])

@@ -18,10 +18,10 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// The path of a console or dashboard, and one of the queries in that file.
 type Query = (PathBuf, String);
 
-fn files(folder: &str) -> Result<Vec<(PathBuf, String)>> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy").join(folder);
+fn files(dir: &str) -> Result<Vec<(PathBuf, String)>> {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy").join(dir);
     let mut files = Vec::new();
-    for entry in std::fs::read_dir(&folder).with_context(|| folder.display().to_string())? {
+    for entry in std::fs::read_dir(&dir).with_context(|| dir.display().to_string())? {
         let path = entry?.path();
         files.push((path.clone(), std::fs::read_to_string(path)?));
     }
@@ -77,13 +77,10 @@ fn expand_variables(query: &str) -> String {
 
 fn all_queries() -> Result<Vec<Query>> {
     let mut all = Vec::new();
-    for folder in ["prometheus/consoles", "prometheus/console_libraries", "grafana"] {
-        for (path, text) in files(folder)? {
-            let queries = if folder == "grafana" {
-                dashboard_queries(&text)?
-            } else {
-                console_queries(&text)
-            };
+    for dir in ["prometheus/consoles", "prometheus/console_libraries", "grafana"] {
+        for (path, text) in files(dir)? {
+            let queries =
+                if dir == "grafana" { dashboard_queries(&text)? } else { console_queries(&text) };
             ensure!(!queries.is_empty(), "{} has no queries", path.display());
             all.extend(queries.into_iter().map(|query| (path.clone(), query)));
         }
@@ -207,8 +204,8 @@ impl Prometheus {
     }
 }
 
-const UP: &str = "<td>yes</td>";
-const DOWN: &str = "<td class=\"bad\">no</td>";
+const UP_CELL: &str = "<td>yes</td>";
+const DOWN_CELL: &str = "<td class=\"bad\">no</td>";
 /// The number of idle connections that the test opens through the listener `echo`. The chance that one of the two
 /// directors owns all of them is 2 in 2^40.
 const SESSIONS: usize = 40;
@@ -222,7 +219,7 @@ fn ensure_healthy(prometheus: &Prometheus, directors: [&Director; 2]) -> Result<
     ensure!(!page.contains("class=\"bad\"") && !page.contains(" bad\""), "{page}");
     let owned = prometheus.values(panel(&cluster, "Sessions by owner")?)?;
     for director in directors {
-        ensure!(row(&page, &director.id)?.starts_with(UP), "{page}");
+        ensure!(row(&page, &director.id)?.starts_with(UP_CELL), "{page}");
         ensure!(owned.get(&director.id).is_some_and(|sessions| *sessions > 0.0), "{owned:?}");
     }
     let replicated = prometheus
@@ -255,7 +252,10 @@ fn ensure_dead_listener_is_red(prometheus: &Prometheus) -> Result<()> {
     let page = prometheus.console("holdfast.html")?;
     ensure_red(&page, "Listeners down", ">dead<")?;
     ensure_red(&page, "Unhealthy backends", ">1<")?;
-    ensure!(row(&page, "dead")?.starts_with(DOWN) && row(&page, "echo")?.starts_with(UP), "{page}");
+    ensure!(
+        row(&page, "dead")?.starts_with(DOWN_CELL) && row(&page, "echo")?.starts_with(UP_CELL),
+        "{page}"
+    );
     let drops = prometheus.values(panel(&dashboard("director")?, "Drops per second by reason")?)?;
     ensure!(
         drops.contains_key("no_backend") && drops.values().all(|rate| *rate > 0.0),
@@ -287,8 +287,8 @@ fn ensure_dead_director_is_shown(
 
     let page = prometheus.console("holdfast.html")?;
     ensure_red(&page, "Directors down", &format!(">{}<", dead.id))?;
-    ensure!(row(&page, &dead.id)?.starts_with(DOWN), "{page}");
-    ensure!(row(&page, &alive.id)?.starts_with(UP), "{page}");
+    ensure!(row(&page, &dead.id)?.starts_with(DOWN_CELL), "{page}");
+    ensure!(row(&page, &alive.id)?.starts_with(UP_CELL), "{page}");
     let instance = dead.metrics.trim_start_matches("http://").trim_end_matches("/metrics");
     let page = prometheus.console(&format!("holdfast-director.html?instance={instance}"))?;
     ensure!(page.contains(&format!("<h1>Director {}</h1>", dead.id)), "{page}");
@@ -296,7 +296,7 @@ fn ensure_dead_director_is_shown(
 }
 
 #[test]
-fn dashboards_show_dead_listener_and_dead_director() -> Result<()> {
+fn dashboards_highlight_failed_listener_and_director() -> Result<()> {
     let mut empty = all_queries()?;
     let lab = Lab::up_with(2, 1, 1, &["--prometheus"])?;
     let consoles = lab.text("/consoles")?;

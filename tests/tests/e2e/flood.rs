@@ -62,8 +62,8 @@ fn clients_and_drain_succeed_during_syn_flood() -> Result<()> {
     let mut ip = lab.command_in(&router, "ip");
     run(ip.args(["route", "add", "blackhole", &format!("{SPOOFED_BASE}/10")]), TIMEOUT)?.ok()?;
     let connect = || Exchange::tcp(&client, vip.into());
-    let held = eventually("the client connects", TIMEOUT, connect)?;
-    let current_owner = || session_owner(&lab, &held.client.to_string());
+    let long_connection = eventually("the client connects", TIMEOUT, connect)?;
+    let current_owner = || session_owner(&lab, &long_connection.client.to_string());
     let director = eventually("the session is replicated", TIMEOUT, current_owner)?;
 
     let (flooding, stop) = channel();
@@ -80,9 +80,12 @@ fn clients_and_drain_succeed_during_syn_flood() -> Result<()> {
         Ok(())
     })?;
     for thread in ["hf-young", "hf-peers"] {
-        let (own, workers) =
+        let (thread_nice, worker_nice) =
             (nice(director.daemon, thread)?, nice(director.daemon, "hf-worker-0")?);
-        ensure!(own == workers, "busy workers ({workers}) hold up {thread} ({own})");
+        ensure!(
+            thread_nice == worker_nice,
+            "busy workers ({worker_nice}) hold up {thread} ({thread_nice})"
+        );
     }
     let connect_new_clients = || (0..50).try_for_each(|_| connect()?.finish());
     connect_new_clients()?;
@@ -92,7 +95,7 @@ fn clients_and_drain_succeed_during_syn_flood() -> Result<()> {
         ensure!(current_owner()?.id != director.id, "the session has not moved");
         Ok(())
     })?;
-    held.finish()?;
+    long_connection.finish()?;
     drop(flooding);
     flooder.join().expect("the thread panicked")?;
     lab.down()

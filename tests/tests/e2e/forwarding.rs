@@ -29,7 +29,7 @@ const REPLICATE_IMMEDIATELY: [&str; 2] = ["--replicate-after", "0"];
 const PORT: u16 = 9000;
 
 /// The environment variable that makes this test program run as a server.
-const SERVE: &str = "HOLDFAST_TEST_SERVE";
+const SERVE_ENV_VAR: &str = "HOLDFAST_TEST_SERVE";
 
 /// Drains each group's only backend, so that a flow can continue only with its existing session, not with a new one.
 fn drain_backends<'a>(lab: &Lab, groups: impl Iterator<Item = &'a str>) -> Result<()> {
@@ -113,12 +113,14 @@ fn proxy_v2_passes_client_addresses_of_both_families() -> Result<()> {
 fn dnat_preserves_client_address_and_survives_takeover() -> Result<()> {
     let lab = Lab::up_with(3, 1, 1, &["--families", "both"])?;
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
-    let (four, six) = (lab.text("/backends/0/addr")?, lab.text("/backends/0/addr6")?);
-    route_replies_via_directors(&lab, &[&four, &six], PORT)?;
+    let (backend_v4, backend_v6) = (lab.text("/backends/0/addr")?, lab.text("/backends/0/addr6")?);
+    route_replies_via_directors(&lab, &[&backend_v4, &backend_v6], PORT)?;
 
     let mut takeover = Takeover::new(&lab);
     let mut exchanges = Vec::new();
-    for (family, server, vip) in [("four", four, "/spare_vips/0"), ("six", six, "/spare_vips6/0")] {
+    for (family, server, vip) in
+        [("four", backend_v4, "/spare_vips/0"), ("six", backend_v6, "/spare_vips6/0")]
+    {
         let server = SocketAddr::new(server.parse()?, PORT);
         let vip = SocketAddr::new(address(&lab, vip)?, PORT);
         let echo = Echo::start(&backend, server)?;
@@ -148,15 +150,17 @@ fn dnat_preserves_client_address_and_survives_takeover() -> Result<()> {
 /// preserves the client's address.
 #[test]
 fn clients_learn_path_mtu_to_dnat_backend() -> Result<()> {
-    const NARROW: &str = "1400";
+    const REDUCED_MTU: &str = "1400";
     let lab = Lab::up_with(2, 1, 1, &["--families", "both"])?;
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
-    let (four, six) = (lab.text("/backends/0/addr")?, lab.text("/backends/0/addr6")?);
-    route_replies_via_directors(&lab, &[&four, &six], PORT)?;
+    let (backend_v4, backend_v6) = (lab.text("/backends/0/addr")?, lab.text("/backends/0/addr6")?);
+    route_replies_via_directors(&lab, &[&backend_v4, &backend_v6], PORT)?;
     let router = lab.text("/routers/0/netns")?;
-    for (name, server, vip) in [("four", four, "/spare_vips/0"), ("six", six, "/spare_vips6/0")] {
+    for (name, server, vip) in
+        [("four", backend_v4, "/spare_vips/0"), ("six", backend_v6, "/spare_vips6/0")]
+    {
         let family = if name == "six" { "-6" } else { "-4" };
-        let route_args = ["route", "replace", &server, "dev", "b1", "mtu", "lock", NARROW];
+        let route_args = ["route", "replace", &server, "dev", "b1", "mtu", "lock", REDUCED_MTU];
         let narrowed = lab.command_in(&router, "ip").arg(family).args(route_args).status()?;
         ensure!(narrowed.success(), "cannot lower the MTU of the route to {server}");
         let (server, vip) = (SocketAddr::new(server.parse()?, PORT), address(&lab, vip)?);
@@ -177,7 +181,7 @@ fn clients_learn_path_mtu_to_dnat_backend() -> Result<()> {
 }
 
 #[test]
-fn connections_to_a_dead_backend_are_reset_in_time() -> Result<()> {
+fn connections_to_dead_backend_are_reset_after_configured_delay() -> Result<()> {
     let lab = Lab::up(2, 2, 1)?;
     let (client, router) = (lab.text("/clients/0/netns")?, lab.text("/routers/0/netns")?);
     let vip = SocketAddr::new(address(&lab, "/spare_vips/0")?, PORT);
@@ -258,7 +262,7 @@ fn toa_shows_client_address_to_unmodified_server() -> Result<()> {
 #[test]
 #[ignore = "a server for another test, which starts it"]
 fn serve() -> Result<()> {
-    if std::env::var_os(SERVE).is_some() {
+    if std::env::var_os(SERVE_ENV_VAR).is_some() {
         let _echo = Echo::bind((Ipv6Addr::UNSPECIFIED, PORT).into())?;
         println!("ready");
         loop {
@@ -284,7 +288,9 @@ fn check_direct_return(cases: &[(&str, &str, Option<&str>)]) -> Result<()> {
     }
     let agent = Agent::start(&lab, &backend, &services)?;
     let mut server = agent.command(std::env::current_exe()?);
-    server.args(["--exact", "forwarding::serve", "--ignored", "--nocapture"]).env(SERVE, "1");
+    server
+        .args(["--exact", "forwarding::serve", "--ignored", "--nocapture"])
+        .env(SERVE_ENV_VAR, "1");
     let mut server = Background::start(&mut server)?;
     server.wait_for_line(TIMEOUT, |line| line.contains("ready").then_some(()))?;
     let (file, log) = (random_file(&lab)?, access_log(&lab));
@@ -345,7 +351,7 @@ fn check_direct_return(cases: &[(&str, &str, Option<&str>)]) -> Result<()> {
 }
 
 #[test]
-fn tunnels_of_each_kind_outlive_their_director() -> Result<()> {
+fn every_tunnel_type_survives_takeover() -> Result<()> {
     // The last VIP of each family has a backend of the other family.
     check_direct_return(&[
         ("/spare_vips/0", "/backends/0/addr", Some("ipip")),
@@ -362,14 +368,16 @@ fn tunnels_of_each_kind_outlive_their_director() -> Result<()> {
 /// A backend without the agent runs the service and passes its ordinary health check, but does not accept packets for
 /// the VIP.
 #[test]
-fn a_backend_without_its_agent_gets_no_connections() -> Result<()> {
+fn dsr_backend_without_agent_gets_no_connections() -> Result<()> {
     let lab = Lab::up(2, 2, 1)?;
     let (client, vip) = (lab.text("/clients/0/netns")?, address(&lab, "/spare_vips/0")?);
     let port = PORT.to_string();
     let service = json!({ "address": vip, "protocol": "tcp", "port": PORT, "mode": "dsr-tunnel" });
     let agent = Agent::start(&lab, &lab.text("/backends/0/netns")?, &[service])?;
     let mut server = agent.command(std::env::current_exe()?);
-    server.args(["--exact", "forwarding::serve", "--ignored", "--nocapture"]).env(SERVE, "1");
+    server
+        .args(["--exact", "forwarding::serve", "--ignored", "--nocapture"])
+        .env(SERVE_ENV_VAR, "1");
     let mut server = Background::start(&mut server)?;
     server.wait_for_line(TIMEOUT, |line| line.contains("ready").then_some(()))?;
     let other = SocketAddr::new(address(&lab, "/backends/1/addr")?, PORT);

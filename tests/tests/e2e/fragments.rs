@@ -14,7 +14,7 @@ use holdfast_tests::{Lab, eventually, run};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 const PORT: u16 = 9000;
-const DATAGRAM: usize = 4_000;
+const DATAGRAM_BYTES: usize = 4_000;
 
 /// Makes the router send a VIP's first fragments to one director, and later fragments to the other.
 fn split_fragments(lab: &Lab, router: &str, vip: IpAddr) -> Result<()> {
@@ -61,7 +61,7 @@ fn fragments_split_across_directors_are_forwarded() -> Result<()> {
         let (ip, port) = (vip.to_string(), PORT.to_string());
         listen_with(&lab, name, &ip, &port, &server.to_string(), &["--protocol", "udp"])?;
         split_fragments(&lab, &router, vip)?;
-        let exchange = Exchange::datagrams(&client, (vip, PORT).into(), DATAGRAM)?;
+        let exchange = Exchange::datagrams(&client, (vip, PORT).into(), DATAGRAM_BYTES)?;
         eventually("datagrams come back whole", TIMEOUT, || {
             ensure!(exchange.rounds() >= 100, "only {} rounds have completed", exchange.rounds());
             Ok(())

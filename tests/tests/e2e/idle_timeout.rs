@@ -19,14 +19,14 @@ use anyhow::{Context, Result, bail, ensure};
 use holdfast_tests::{Director, Lab, eventually, in_netns, run};
 use nix::sys::socket::{setsockopt, sockopt};
 
-const IDLE: Duration = Duration::from_secs(8);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The longest permitted time from the end of the idle timeout to the reset.
 ///
 /// The owner may report a session's last packet up to a quarter of the timeout late. Eight more seconds cover the
 /// detection of the owner's failure (two seconds), the Raft leader's clock and expiry scan, the period in which an
 /// expiry can be cancelled, and the probes with their retries. The rest is a margin for a shared machine.
-const BOUND: Duration = Duration::from_secs(24);
+const MAX_RESET_DELAY: Duration = Duration::from_secs(24);
 
 /// The number of connections that lose their client in each round. The same number lose their backend.
 const CONNECTIONS: usize = 6;
@@ -106,7 +106,7 @@ impl ActiveConnection {
             while !stop_flag.load(Ordering::Relaxed) {
                 exchange(&mut stream, b'u')?;
                 exchanges += 1;
-                let until = Instant::now() + IDLE / 2;
+                let until = Instant::now() + IDLE_TIMEOUT / 2;
                 while Instant::now() < until && !stop_flag.load(Ordering::Relaxed) {
                     std::thread::sleep(Duration::from_millis(20));
                 }
@@ -124,7 +124,7 @@ impl ActiveConnection {
 }
 
 /// Checks that the `expected` remaining endpoints of a round are reset within `bound`, but not before the idle timeout.
-fn all_reset(ends: &Receiver<ConnectionEnd>, expected: usize, bound: Duration) -> Result<()> {
+fn expect_resets(ends: &Receiver<ConnectionEnd>, expected: usize, bound: Duration) -> Result<()> {
     let until = Instant::now() + bound;
     for n in 0..expected {
         let left = until.saturating_duration_since(Instant::now());
@@ -133,7 +133,7 @@ fn all_reset(ends: &Receiver<ConnectionEnd>, expected: usize, bound: Duration) -
             .with_context(|| format!("only {n} of {expected} connections ended"))?;
         ensure!(end.error == Some(ErrorKind::ConnectionReset), "{end:?}");
         ensure!(
-            end.after >= IDLE - Duration::from_millis(100),
+            end.after >= IDLE_TIMEOUT - Duration::from_millis(100),
             "the reset came too early: {end:?}"
         );
         println!("{} reset after {:.1} s", end.side, end.after.as_secs_f64());
@@ -200,7 +200,7 @@ fn abandoned_connections_are_reset_even_after_takeover() -> Result<()> {
             watch("client", stream, client_ends.clone());
         }
         let expected = 2 * CONNECTIONS + others;
-        let owners = eventually("all sessions are replicated", IDLE, || {
+        let owners = eventually("all sessions are replicated", IDLE_TIMEOUT, || {
             session_owners(&lab, &directors[0], &vip, expected)
         })?;
         leaving.append(&mut backends_leaving.lock().expect("the lock is poisoned"));
@@ -218,13 +218,17 @@ fn abandoned_connections_are_reset_even_after_takeover() -> Result<()> {
         (0..CONNECTIONS).map(|_| idle()).collect::<Result<_>>()?;
     let since = Instant::now();
     abandon_connections(in_use.len() + idle_connections.len())?;
-    all_reset(&at_client, CONNECTIONS, IDLE + BOUND)?;
-    all_reset(&at_backend, CONNECTIONS, BOUND)?;
-    let expiry_time = IDLE + IDLE / 4 + Duration::from_secs(8);
-    eventually("the idle timeout and its margin have passed", IDLE + BOUND, || {
-        ensure!(since.elapsed() > expiry_time, "the expiry time has not passed yet");
-        Ok(())
-    })?;
+    expect_resets(&at_client, CONNECTIONS, IDLE_TIMEOUT + MAX_RESET_DELAY)?;
+    expect_resets(&at_backend, CONNECTIONS, MAX_RESET_DELAY)?;
+    let expiry_time = IDLE_TIMEOUT + IDLE_TIMEOUT / 4 + Duration::from_secs(8);
+    eventually(
+        "the idle timeout and its margin have passed",
+        IDLE_TIMEOUT + MAX_RESET_DELAY,
+        || {
+            ensure!(since.elapsed() > expiry_time, "the expiry time has not passed yet");
+            Ok(())
+        },
+    )?;
     for mut stream in idle_connections {
         exchange(&mut stream, b'u').context("an idle connection with two live ends was broken")?;
     }
@@ -239,8 +243,8 @@ fn abandoned_connections_are_reset_even_after_takeover() -> Result<()> {
     run(Command::new("kill").args(["-KILL", &victim.daemon.to_string()]), Duration::from_secs(5))?
         .ok()?;
     // If a session's owner has failed, the session's idle time counts from that failure.
-    all_reset(&at_client, CONNECTIONS, IDLE + BOUND)?;
-    all_reset(&at_backend, CONNECTIONS, BOUND)?;
+    expect_resets(&at_client, CONNECTIONS, IDLE_TIMEOUT + MAX_RESET_DELAY)?;
+    expect_resets(&at_backend, CONNECTIONS, MAX_RESET_DELAY)?;
 
     for connection in in_use {
         let exchanges = connection.finish()?;

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use holdfast_tests::{binary, run};
 
 #[test]
-fn the_archive_installs_the_programs_that_its_units_start() -> Result<()> {
+fn archive_installs_programs_needed_by_systemd_units() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let call = |command: &mut Command| {
         run(command.current_dir(dir.path()), Duration::from_secs(120))?.ok()

@@ -18,19 +18,19 @@ use serde_json::Value;
 const PORT: u16 = 9000;
 
 #[test]
-fn all_family_combinations_survive_takeover() -> Result<()> {
+fn all_address_family_combinations_survive_takeover() -> Result<()> {
     let lab = Lab::up_with(3, 2, 1, &["--families", "both"])?;
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
     let address = |pointer: &str| -> Result<IpAddr> { Ok(lab.text(pointer)?.parse()?) };
-    let (four, six) = (address("/backends/0/addr")?, address("/backends/0/addr6")?);
-    for address in [four, six] {
+    let (backend_v4, backend_v6) = (address("/backends/0/addr")?, address("/backends/0/addr6")?);
+    for address in [backend_v4, backend_v6] {
         Echo::start(&backend, (address, PORT).into())?;
     }
     let cases = [
-        ("six-six", address("/spare_vips6/0")?, six),
-        ("six-four", address("/spare_vips6/1")?, four),
-        ("four-six", address("/spare_vips/0")?, six),
-        ("four-four", address("/spare_vips/1")?, four),
+        ("six-six", address("/spare_vips6/0")?, backend_v6),
+        ("six-four", address("/spare_vips6/1")?, backend_v4),
+        ("four-six", address("/spare_vips/0")?, backend_v6),
+        ("four-four", address("/spare_vips/1")?, backend_v4),
     ];
     let mut takeover = Takeover::new(&lab);
     let mut exchanges = Vec::new();
@@ -56,7 +56,7 @@ fn all_family_combinations_survive_takeover() -> Result<()> {
 }
 
 #[test]
-fn lab_workload_uses_both_families() -> Result<()> {
+fn lab_workload_uses_ipv4_and_ipv6() -> Result<()> {
     let lab = Lab::up_with(2, 2, 1, &["--families", "both"])?;
     let records = lab.dir().join("records.json");
     run(

@@ -14,10 +14,10 @@ use holdfast_tests::{Lab, in_netns};
 const PORT: u16 = 9000;
 
 /// The UDP payload size at which a datagram, with its IP and UDP headers, exactly fills the MTU.
-const DATAGRAM: usize = 9_000 - 28;
+const DATAGRAM_BYTES: usize = 9_000 - 28;
 
 #[test]
-fn jumbo_frames_outlive_their_director() -> Result<()> {
+fn jumbo_frame_flows_survive_director_crash() -> Result<()> {
     let lab = Lab::up_with(3, 1, 1, &["--mtu", "9000"])?;
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
     let (vip, server) = (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?);
@@ -31,7 +31,8 @@ fn jumbo_frames_outlive_their_director() -> Result<()> {
     }
     let mut takeover = Takeover::new(&lab);
     let stream = takeover.exchange("tcp", || Exchange::tcp(&client, to))?;
-    let datagrams = takeover.exchange("udp", || Exchange::datagrams(&client, to, DATAGRAM))?;
+    let datagrams =
+        takeover.exchange("udp", || Exchange::datagrams(&client, to, DATAGRAM_BYTES))?;
     let killed = takeover.kill()?;
     killed.finish("tcp", stream)?;
     killed.finish("udp", datagrams)?;

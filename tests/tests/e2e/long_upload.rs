@@ -13,15 +13,15 @@ use holdfast_tests::{Lab, eventually, in_netns};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const PORT: u16 = 9000;
-const BLOCK: usize = 1 << 20;
+const BLOCK_BYTES: usize = 1 << 20;
 
 /// The number of blocks in an upload, which makes 4.5 GiB.
-const BLOCKS: u64 = 4_608;
+const BLOCK_COUNT: u64 = 4_608;
 
 /// Writes the block's number at both of its ends, so that a lost, repeated or shifted byte is detected.
 fn stamp(block: &mut [u8], number: u64) {
     block[..8].copy_from_slice(&number.to_be_bytes());
-    block[BLOCK - 8..].copy_from_slice(&(!number).to_be_bytes());
+    block[BLOCK_BYTES - 8..].copy_from_slice(&(!number).to_be_bytes());
 }
 
 /// Reads the PROXY header and verifies the blocks. After the last block, replies with the client's port from the
@@ -32,8 +32,8 @@ fn receive(mut stream: TcpStream) -> Result<()> {
     stream.read_exact(&mut fixed)?;
     let mut addresses = vec![0; fixed[15].into()];
     stream.read_exact(&mut addresses)?;
-    let (mut block, mut expected) = (vec![0; BLOCK], vec![0; BLOCK]);
-    for number in 0..BLOCKS {
+    let (mut block, mut expected) = (vec![0; BLOCK_BYTES], vec![0; BLOCK_BYTES]);
+    for number in 0..BLOCK_COUNT {
         stream.read_exact(&mut block)?;
         stamp(&mut expected, number);
         ensure!(block == expected, "block {number} is damaged");
@@ -45,8 +45,8 @@ fn receive(mut stream: TcpStream) -> Result<()> {
 fn upload(mut stream: TcpStream) -> Result<()> {
     stream.set_write_timeout(Some(TIMEOUT))?;
     stream.set_read_timeout(Some(TIMEOUT))?;
-    let mut block = vec![0; BLOCK];
-    for number in 0..BLOCKS {
+    let mut block = vec![0; BLOCK_BYTES];
+    for number in 0..BLOCK_COUNT {
         stamp(&mut block, number);
         stream
             .write_all(&block)

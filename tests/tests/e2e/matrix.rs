@@ -12,14 +12,14 @@ const DEADLINE: Duration = Duration::from_secs(180);
 
 fn chaos(arguments: &[&str]) -> Result<CommandOutput> {
     let chaos = binary("holdfast-chaos");
-    let folder = chaos.parent().context("the binary's path has no parent")?;
-    run(Command::new(&chaos).args(["chaos", "--bin-dir"]).arg(folder).args(arguments), DEADLINE)
+    let bin_dir = chaos.parent().context("the binary's path has no parent")?;
+    run(Command::new(&chaos).args(["chaos", "--bin-dir"]).arg(bin_dir).args(arguments), DEADLINE)
 }
 
 /// The fault `reshuffle` makes the router send most connections, of any age, to a different director while all
 /// directors are up. A director that receives a packet of an unknown session must then query the other directors.
 #[test]
-fn router_reshuffle_loses_no_connection() -> Result<()> {
+fn connections_survive_router_rehash() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let path = dir.path().join("matrix.json");
     let file = path.display().to_string();

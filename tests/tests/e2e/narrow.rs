@@ -20,8 +20,8 @@ const TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The forwarding modes, each with the port of its listener.
 const MODES: [(&str, u16); 4] =
-    [("full-nat", 9000), ("dnat", DNAT), ("dsr-l2", 9002), ("dsr-tunnel", 9003)];
-const DNAT: u16 = 9001;
+    [("full-nat", 9000), ("dnat", DNAT_PORT), ("dsr-l2", 9002), ("dsr-tunnel", 9003)];
+const DNAT_PORT: u16 = 9001;
 
 struct Service {
     name: String,
@@ -78,8 +78,8 @@ fn every_mode_survives_shrinking_mtu_and_takeover() -> Result<()> {
     let lab = Lab::up_with(3, 1, 1, &["--families", "both", "--mtu", "9000"])?;
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
     let (router, services) = (lab.text("/routers/0/netns")?, services(&lab)?);
-    let (four, six) = (lab.text("/backends/0/addr")?, lab.text("/backends/0/addr6")?);
-    route_replies_via_directors(&lab, &[&four, &six], DNAT)?;
+    let (backend_v4, backend_v6) = (lab.text("/backends/0/addr")?, lab.text("/backends/0/addr6")?);
+    route_replies_via_directors(&lab, &[&backend_v4, &backend_v6], DNAT_PORT)?;
     let direct = || services.iter().filter(|service| service.mode.starts_with("dsr"));
     let facts = direct().map(|Service { vip, mode, .. }| {
         json!({ "address": vip.ip(), "protocol": "tcp", "port": vip.port(), "mode": mode })

@@ -5,31 +5,34 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use holdfast_tests::traces::Traces;
+use holdfast_tests::traces::ResourceSnapshot;
 use holdfast_tests::{Background, Lab, binary, eventually, run, script, temp_dir};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn expect_no_leftovers(before: &Traces) -> Result<()> {
+fn expect_no_leftovers(before: &ResourceSnapshot) -> Result<()> {
     eventually("everything is gone", Duration::from_secs(15), || {
-        let left = Traces::snapshot()?.since(before);
-        ensure!(left.is_empty(), "left behind:\n{}", left.join("\n"));
+        let leftovers = ResourceSnapshot::snapshot()?.since(before);
+        ensure!(leftovers.is_empty(), "left behind:\n{}", leftovers.join("\n"));
         Ok(())
     })
 }
 
 #[test]
-fn lab_down_leaves_nothing() -> Result<()> {
-    let before = Traces::snapshot()?;
+fn lab_down_removes_all_resources() -> Result<()> {
+    let before = ResourceSnapshot::snapshot()?;
     let lab = Lab::up(2, 1, 1)?;
-    ensure!(!Traces::snapshot()?.since(&before).is_empty(), "a running lab was not detected");
+    ensure!(
+        !ResourceSnapshot::snapshot()?.since(&before).is_empty(),
+        "a running lab was not detected"
+    );
     lab.down()?;
     expect_no_leftovers(&before)
 }
 
 #[test]
-fn ctrl_c_leaves_nothing() -> Result<()> {
-    let before = Traces::snapshot()?;
+fn interrupted_run_removes_all_resources() -> Result<()> {
+    let before = ResourceSnapshot::snapshot()?;
     let chaos = binary("holdfast-chaos");
     let dir = tempfile::tempdir()?;
     let mut command = Command::new(&chaos);
@@ -40,8 +43,8 @@ fn ctrl_c_leaves_nothing() -> Result<()> {
         .arg(dir.path().join("report.json"));
     let mut demo = Background::start(&mut command)?;
     eventually("the lab is starting", Duration::from_secs(60), || {
-        let now = Traces::snapshot()?.since(&before);
-        ensure!(now.iter().any(|t| t.starts_with("process: holdfastd")), "no daemon yet");
+        let leftovers = ResourceSnapshot::snapshot()?.since(&before);
+        ensure!(leftovers.iter().any(|t| t.starts_with("process: holdfastd")), "no daemon yet");
         Ok(())
     })?;
     demo.signal("INT")?;
@@ -53,8 +56,8 @@ fn ctrl_c_leaves_nothing() -> Result<()> {
 }
 
 #[test]
-fn failed_run_leaves_nothing() -> Result<()> {
-    let before = Traces::snapshot()?;
+fn failed_run_removes_all_resources() -> Result<()> {
+    let before = ResourceSnapshot::snapshot()?;
     let broken = temp_dir()?;
     for name in ["holdfastd", "holdfast-guard", "holdfast"] {
         std::os::unix::fs::symlink(binary(name), broken.path().join(name))?;
@@ -88,8 +91,8 @@ fn failed_run_leaves_nothing() -> Result<()> {
 }
 
 #[test]
-fn run_that_cannot_start_leaves_nothing() -> Result<()> {
-    let before = Traces::snapshot()?;
+fn run_without_binaries_leaves_no_resources() -> Result<()> {
+    let before = ResourceSnapshot::snapshot()?;
     let empty = temp_dir()?;
     let path = empty.path().join("report.json");
     std::fs::write(&path, "an old report")?;
@@ -108,8 +111,8 @@ fn run_that_cannot_start_leaves_nothing() -> Result<()> {
 }
 
 #[test]
-fn stale_lab_of_killed_test_is_removed() -> Result<()> {
-    let before = Traces::snapshot()?;
+fn stale_lab_is_removed_after_its_owner_dies() -> Result<()> {
+    let before = ResourceSnapshot::snapshot()?;
     let dir = temp_dir()?;
     let chaos = binary("holdfast-chaos");
     let mut owner = Background::start(Command::new("sleep").arg("600"))?;
@@ -123,7 +126,7 @@ fn stale_lab_of_killed_test_is_removed() -> Result<()> {
     stale()?;
     let namespace = |t: &String| t.starts_with("namespace: hf-x");
     ensure!(
-        Traces::snapshot()?.since(&before).iter().any(namespace),
+        ResourceSnapshot::snapshot()?.since(&before).iter().any(namespace),
         "the lab was removed while its owner was alive"
     );
     owner.signal("KILL")?;

@@ -42,7 +42,7 @@ fn repeat(netns: &str, pause_ms: u64, action: impl Fn() + Send + 'static) -> Sen
 }
 
 /// Sends a datagram from a new port.
-fn datagram(to: SocketAddr) {
+fn send_datagram(to: SocketAddr) {
     UdpSocket::bind("0.0.0.0:0").and_then(|socket| socket.send_to(b"log line", to)).ok();
 }
 
@@ -74,15 +74,15 @@ impl Network {
     /// Loads the router's correct BIRD configuration after applying `mistakes`, which are pairs of correct and wrong
     /// text.
     fn configure_router(&self, mistakes: &[(&str, &str)]) -> Result<()> {
-        let (folder, mut text) = self.bird.clone();
+        let (dir, mut text) = self.bird.clone();
         for (right, wrong) in mistakes {
             ensure!(text.contains(right), "the router's configuration has no {right:?}");
             text = text.replace(right, wrong);
         }
-        fs::write(folder.join("bird.conf"), text)?;
+        fs::write(dir.join("bird.conf"), text)?;
         let mut birdc = Command::new("birdc");
         let reply =
-            run(birdc.arg("-s").arg(folder.join("bird.ctl")).arg("configure"), TIMEOUT)?.ok()?;
+            run(birdc.arg("-s").arg(dir.join("bird.ctl")).arg("configure"), TIMEOUT)?.ok()?;
         ensure!(reply.contains("Reconfig"), "{reply}");
         Ok(())
     }
@@ -114,7 +114,7 @@ impl Network {
     /// Waits until every director reports the expected outages and no outage of another kind. Each entry of `expected`
     /// is a kind of outage and a text that its report must contain.
     fn expect(&self, expected: &[(&str, &str)]) -> Result<()> {
-        let (began, kinds) = (Instant::now(), BTreeSet::from_iter(expected.iter().map(|e| e.0)));
+        let (started, kinds) = (Instant::now(), BTreeSet::from_iter(expected.iter().map(|e| e.0)));
         eventually(&format!("{kinds:?} is reported"), REPORT_DEADLINE, || {
             self.directors.iter().try_for_each(|director| {
                 let outages = self.outages(director)?;
@@ -128,7 +128,7 @@ impl Network {
             })
         })?;
         let check = self.lab.holdfast(&self.directors[0], &["status", "--check-services"])?;
-        println!("{kinds:?} after {:.1?}: {}", began.elapsed(), check.stderr);
+        println!("{kinds:?} after {:.1?}: {}", started.elapsed(), check.stderr);
         ensure!(check.code == 5, "--check-services exits with {}", check.code);
         for (kind, text) in expected {
             ensure!(check.stderr.contains(text), "no {text:?} in {}", check.stderr);
@@ -188,20 +188,20 @@ fn network_faults_are_reported_with_cause_and_remedy() -> Result<()> {
     // Accept the connections of the health checks. Unaccepted connections would fill the backlog and fail later checks.
     std::thread::spawn(move || checks.incoming().for_each(drop));
     listen_with(&lab, "syslog", &vip, "514", &back.to_string(), &["--protocol", "udp"])?;
-    clients.push(repeat(&client, 200, move || datagram(front)));
+    clients.push(repeat(&client, 200, move || send_datagram(front)));
 
     let (directors, router) = (lab.directors()?, lab.text("/routers/0/netns")?);
-    let folder = Path::new(&directors[0].admin_socket).ancestors().nth(2);
-    let folder = folder.context("cannot find the lab's folder")?.join("r1");
-    let bird = (folder.clone(), fs::read_to_string(folder.join("bird.conf"))?);
+    let dir = Path::new(&directors[0].admin_socket).ancestors().nth(2);
+    let dir = dir.context("cannot find the lab's folder")?.join("r1");
+    let bird = (dir.clone(), fs::read_to_string(dir.join("bird.conf"))?);
     let net = Network { lab, directors, router, backend, bird };
 
     net.run_planned_change("drain")?;
     net.run_planned_change("undrain")?;
-    unrouted_lips_and_one_small_mtu(&net)?;
-    lost_replies_and_small_mtus_without_bfd(&net)?;
-    rejected_routes(&net, &vip)?;
-    wrong_as_number(&net)?;
+    check_unrouted_lips_and_mtu_mismatch(&net)?;
+    check_bfd_down_lost_replies_and_small_mtus(&net)?;
+    check_rejected_routes(&net, &vip)?;
+    check_wrong_as_number(&net)?;
     let closed = socket_address(&vip, 9)?;
     // Send up to 5,000 packets a second in a single flow, so that one director receives all of them.
     let socket = in_netns(&client, || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
@@ -210,15 +210,15 @@ fn network_faults_are_reported_with_cause_and_remedy() -> Result<()> {
             socket.send_to(b"flood", closed).ok();
         }
     });
-    drops_in_a_network_without_icmp(&net)?;
+    check_flood_with_icmp_filtered(&net)?;
     drop(flood);
     net.wait_for_recovery()?;
-    services_without_a_leader(&net)?;
+    check_services_without_leader(&net)?;
     drop(clients);
     net.lab.down()
 }
 
-fn unrouted_lips_and_one_small_mtu(net: &Network) -> Result<()> {
+fn check_unrouted_lips_and_mtu_mismatch(net: &Network) -> Result<()> {
     net.filter(&net.router, "forward", &format!("ip daddr {LIP_POOL} drop"))?;
     net.set_mtu(&net.directors[1..2], 1400)?;
     net.expect(&[
@@ -237,7 +237,7 @@ fn unrouted_lips_and_one_small_mtu(net: &Network) -> Result<()> {
 }
 
 /// Injects faults that are detected neither by health checks nor by the directors' probes of VIPs and LIPs.
-fn lost_replies_and_small_mtus_without_bfd(net: &Network) -> Result<()> {
+fn check_bfd_down_lost_replies_and_small_mtus(net: &Network) -> Result<()> {
     net.configure_router(&[("bfd on;", "bfd off;")])?;
     net.expect(&[("bfd_down", "d1: BFD to 10.71.1.1 is configured but not up")])?;
     ensure!(net.metric(&net.directors[0], "holdfast_bfd_sessions{state=\"down\"}")? == 1);
@@ -263,7 +263,7 @@ fn lost_replies_and_small_mtus_without_bfd(net: &Network) -> Result<()> {
 }
 
 /// Makes the router's import policy reject all routes, while BGP stays up and BIRD still announces them.
-fn rejected_routes(net: &Network, vip: &str) -> Result<()> {
+fn check_rejected_routes(net: &Network, vip: &str) -> Result<()> {
     net.configure_router(&[("import filter from_directors;", "import none;")])?;
     eventually("the router has no route", TIMEOUT, || {
         ensure!(
@@ -291,7 +291,7 @@ fn rejected_routes(net: &Network, vip: &str) -> Result<()> {
     net.wait_for_recovery()
 }
 
-fn wrong_as_number(net: &Network) -> Result<()> {
+fn check_wrong_as_number(net: &Network) -> Result<()> {
     net.configure_router(&[("10.71.3.2 as 65100", "10.71.3.2 as 65199")])?;
     net.expect(&[
         ("bgp_down", "d3: BGP session router1 is down"),
@@ -301,7 +301,7 @@ fn wrong_as_number(net: &Network) -> Result<()> {
     net.wait_for_recovery()
 }
 
-fn drops_in_a_network_without_icmp(net: &Network) -> Result<()> {
+fn check_flood_with_icmp_filtered(net: &Network) -> Result<()> {
     net.filter(&net.router, "forward", "meta l4proto { icmp, icmpv6 } drop")?;
     eventually("the filter is noticed", REPORT_DEADLINE, || {
         let warnings = net.lab.query(&net.directors[0], &["status"])?["warnings"].to_string();
@@ -318,7 +318,7 @@ fn drops_in_a_network_without_icmp(net: &Network) -> Result<()> {
 }
 
 /// Checks that the last running director still serves, although the cluster has lost its majority.
-fn services_without_a_leader(net: &Network) -> Result<()> {
+fn check_services_without_leader(net: &Network) -> Result<()> {
     for director in &net.directors[1..] {
         run(Command::new("kill").args(["-9", &director.daemon.to_string()]), TIMEOUT)?.ok()?;
     }

@@ -23,8 +23,12 @@ fn check_client_address(lab: &Lab, netns: &str, vip: &str, port: &str) -> Result
         let mut curl = lab.command_in(netns, "curl");
         curl.args(["-sS", "--fail", "--max-time", "2", "-w", "|%{local_ip} %{local_port}"]);
         let output = run(curl.arg(format!("http://{vip}:{port}/")), TIMEOUT)?.ok()?;
-        let (seen, own) = output.split_once('|').context("curl printed no local address")?;
-        ensure!(seen == own, "HAProxy sees {seen} instead of {own}");
+        let (reported_address, client_address) =
+            output.split_once('|').context("curl printed no local address")?;
+        ensure!(
+            reported_address == client_address,
+            "HAProxy sees {reported_address} instead of {client_address}"
+        );
         Ok(())
     })
 }

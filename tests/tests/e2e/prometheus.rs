@@ -22,7 +22,7 @@ fn query_value(lab: &Lab, netns: &str, expression: &str) -> Result<f64> {
 }
 
 #[test]
-fn counters_agree_with_the_clients() -> Result<()> {
+fn scraped_counters_match_client_traffic() -> Result<()> {
     let lab = Lab::up(3, 1, 1)?;
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
     let (vip, addr) = (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?);

@@ -25,7 +25,7 @@ impl Drop for LabFile<'_> {
 }
 
 #[test]
-fn commands_succeed_and_print_what_the_page_shows() -> Result<()> {
+fn quickstart_commands_print_documented_output() -> Result<()> {
     let page = Page::read(&repository().join("docs/quickstart.md"))?;
     let mut script = String::new();
     // For each block of commands, the lines that the page shows as its output.

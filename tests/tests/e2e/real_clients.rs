@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use holdfast_tests::service::{client_of, listen, session_owner};
+use holdfast_tests::service::{client_address, listen, session_owner};
 use holdfast_tests::{Background, Lab, eventually, run, web};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -75,7 +75,7 @@ fn shell_pid(line: &str, word: &str) -> Option<u32> {
 }
 
 #[test]
-fn ssh_curl_and_iperf3_outlive_their_director() -> Result<()> {
+fn ssh_curl_and_iperf3_survive_director_crash() -> Result<()> {
     let lab = Lab::up(3, 2, 1)?;
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
     let (vip, addr) = (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?);
@@ -128,11 +128,11 @@ fn ssh_curl_and_iperf3_outlive_their_director() -> Result<()> {
         "--forceflush",
     ]))?;
 
-    let port = client_of(&lab, &client, &vip, 22)?;
+    let port = client_address(&lab, &client, &vip, 22)?;
     let victim = eventually("the session is replicated", TIMEOUT, || session_owner(&lab, &port))?;
     eventually("downloads and streams are old enough", TIMEOUT, || {
         for service in [8081, 5201] {
-            session_owner(&lab, &client_of(&lab, &client, &vip, service)?)?;
+            session_owner(&lab, &client_address(&lab, &client, &vip, service)?)?;
         }
         Ok(())
     })?;

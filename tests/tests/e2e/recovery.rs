@@ -51,13 +51,13 @@ fn kill(pid: u32) -> Result<()> {
     run(Command::new("kill").args(["-KILL", &pid.to_string()]), TIMEOUT)?.ok().map(|_| ())
 }
 
-fn folder(director: &Director) -> Result<&Path> {
+fn director_dir(director: &Director) -> Result<&Path> {
     Path::new(&director.admin_socket).parent().context("the socket path has no parent")
 }
 
 fn daemon(lab: &Lab, director: &Director) -> Result<Command> {
     let mut command = lab.command_in(&director.netns, binary("holdfastd"));
-    command.arg("--config").arg(folder(director)?.join("node.toml"));
+    command.arg("--config").arg(director_dir(director)?.join("node.toml"));
     Ok(command)
 }
 
@@ -67,7 +67,7 @@ fn start_with_empty_disk(
     director: &Director,
     token: Option<&str>,
 ) -> Result<Background> {
-    std::fs::remove_dir_all(folder(director)?.join("data"))?;
+    std::fs::remove_dir_all(director_dir(director)?.join("data"))?;
     std::fs::remove_file(&director.admin_socket).ok();
     let mut command = daemon(lab, director)?;
     if let Some(token) = token {
@@ -137,10 +137,11 @@ fn cluster_recovers_from_majority_and_total_loss() -> Result<()> {
         Ok(())
     })?;
 
-    let early = lab.holdfast(third, &["cluster", "recover", "--lost", &first.id])?;
+    let premature_recovery = lab.holdfast(third, &["cluster", "recover", "--lost", &first.id])?;
     ensure!(
-        early.code == 6 && combined_output(&early).contains("the control group is working"),
-        "{early:?}"
+        premature_recovery.code == 6
+            && combined_output(&premature_recovery).contains("the control group is working"),
+        "{premature_recovery:?}"
     );
     kill(first.daemon)?;
     kill(second.daemon)?;
@@ -150,11 +151,8 @@ fn cluster_recovers_from_majority_and_total_loss() -> Result<()> {
         Ok(plan["command"].as_str().context("the recovery plan has no command")?.to_owned())
     })?;
     ensure!(command == "holdfast cluster recover --lost d1 --lost d2", "{command}");
-    let words: Vec<&str> = command.split(' ').skip(1).collect();
-    println!(
-        "{}",
-        lab.query(third, &[&words[..], &["--force", "burnt down"]].concat())?["message"]
-    );
+    let args: Vec<&str> = command.split(' ').skip(1).collect();
+    println!("{}", lab.query(third, &[&args[..], &["--force", "burnt down"]].concat())?["message"]);
     for stream in &mut open {
         exchange(stream).context("a connection did not survive the recovery")?;
     }

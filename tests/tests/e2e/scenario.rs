@@ -15,10 +15,10 @@ use serde_json::Value;
 const DEADLINE: Duration = Duration::from_secs(300);
 
 fn scenario(report: &Path, extra: &[&str]) -> Result<CommandOutput> {
-    one_step("kill-daemon", report, extra)
+    run_step("kill-daemon", report, extra)
 }
 
-fn one_step(step: &str, report: &Path, extra: &[&str]) -> Result<CommandOutput> {
+fn run_step(step: &str, report: &Path, extra: &[&str]) -> Result<CommandOutput> {
     let chaos = binary("holdfast-chaos");
     run(
         Command::new(&chaos)
@@ -45,7 +45,7 @@ fn sum(step: &Value, field: &str) -> u64 {
 }
 
 #[test]
-fn connections_survive_the_death_of_their_director() -> Result<()> {
+fn connections_survive_director_crash() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let path = dir.path().join("report.json");
     let finished = scenario(&path, &["--seed", "11"])?;
@@ -69,7 +69,7 @@ fn connections_survive_the_death_of_their_director() -> Result<()> {
 fn director_with_damaged_log_rejoins_without_loss() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let path = dir.path().join("report.json");
-    let finished = one_step("damage-log", &path, &["--seed", "14"])?;
+    let finished = run_step("damage-log", &path, &["--seed", "14"])?;
     let report = report(&path)?;
     assert_eq!(finished.code, 0, "{report:#}\n{}", finished.stderr);
     let step = &report["steps"][0];
@@ -80,9 +80,9 @@ fn director_with_damaged_log_rejoins_without_loss() -> Result<()> {
 
 /// Runs the two control runs in parallel, each in its own test cluster. Their verdicts do not depend on timing.
 #[test]
-fn controls_report_fail_and_unknown() -> Result<()> {
+fn control_runs_yield_fail_and_unknown_verdicts() -> Result<()> {
     std::thread::scope(|scope| {
-        let lossy = scope.spawn(without_replication_connections_are_lost);
+        let lossy = scope.spawn(verdict_is_fail_without_replication);
         let faultless = scope.spawn(verdict_is_unknown_without_fault);
         for control in [lossy, faultless] {
             control.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
@@ -91,7 +91,7 @@ fn controls_report_fail_and_unknown() -> Result<()> {
     })
 }
 
-fn without_replication_connections_are_lost() -> Result<()> {
+fn verdict_is_fail_without_replication() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let path = dir.path().join("report.json");
     let finished = scenario(&path, &["--seed", "12", "--control", "never"])?;

@@ -23,8 +23,8 @@ fn address(lab: &Lab, pointer: &str) -> Result<IpAddr> {
 
 /// Runs a command in a namespace.
 fn run_in(lab: &Lab, netns: &str, command: &str) -> Result<String> {
-    let (program, words) = command.split_once(' ').context("the command has no arguments")?;
-    run(lab.command_in(netns, program).args(words.split(' ')), TIMEOUT)?.ok()
+    let (program, args) = command.split_once(' ').context("the command has no arguments")?;
+    run(lab.command_in(netns, program).args(args.split(' ')), TIMEOUT)?.ok()
 }
 
 fn holdfast(lab: &Lab, command: &str) -> Result<String> {
@@ -33,7 +33,7 @@ fn holdfast(lab: &Lab, command: &str) -> Result<String> {
 
 /// Adds a listener with one backend. The backend has no health check, because a check would make the kernel resolve the
 /// backend's MAC address before the first connection does.
-fn serve(lab: &Lab, name: &str, vip: IpAddr, backend: IpAddr) -> Result<SocketAddr> {
+fn add_service(lab: &Lab, name: &str, vip: IpAddr, backend: IpAddr) -> Result<SocketAddr> {
     holdfast(lab, &format!("group add {name} --health none"))?;
     holdfast(lab, &format!("backend add {name} b1 {}", SocketAddr::new(backend, PORT)))?;
     let options = format!("--vip {vip} --port {PORT} --group {name} --replicate-after 0");
@@ -60,7 +60,7 @@ fn wait_for_progress(description: &str, exchanges: &[Exchange]) -> Result<()> {
 }
 
 /// Waits until the fast lane has forwarded more packets.
-fn fast_lane_forwards(lab: &Lab) -> Result<()> {
+fn wait_for_fast_lane_traffic(lab: &Lab) -> Result<()> {
     let packets = || -> Result<u64> {
         let mut sum = 0;
         for director in lab.directors()? {
@@ -77,7 +77,7 @@ fn fast_lane_forwards(lab: &Lab) -> Result<()> {
 }
 
 #[test]
-fn neighbours_and_local_backends_survive_changes_and_takeover() -> Result<()> {
+fn shared_subnet_connections_survive_mac_changes_and_takeover() -> Result<()> {
     let lab = Lab::up_with(3, 1, 1, &["--bridge", "--families", "both"])?;
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
     let (router, directors) = (lab.text("/routers/0/netns")?, lab.directors()?);
@@ -90,10 +90,10 @@ fn neighbours_and_local_backends_survive_changes_and_takeover() -> Result<()> {
         ("near4", "/spare_vips/0", "/backends/0/lan/0"),
         ("near6", "/spare_vips6/0", "/backends/0/lan/1"),
     ] {
-        services.push(serve(&lab, name, address(&lab, vip)?, address(&lab, server)?)?);
+        services.push(add_service(&lab, name, address(&lab, vip)?, address(&lab, server)?)?);
     }
-    let known = run_in(&lab, &directors[0].netns, "ip neigh show to 10.72.0.0/16")?;
-    ensure!(known.is_empty(), "the client is known already: {known}");
+    let neighbours = run_in(&lab, &directors[0].netns, "ip neigh show to 10.72.0.0/16")?;
+    ensure!(neighbours.is_empty(), "the client is known already: {neighbours}");
     let mut takeover = Takeover::new(&lab);
     let mut exchanges = Vec::new();
     for service in &services {
@@ -109,13 +109,13 @@ fn neighbours_and_local_backends_survive_changes_and_takeover() -> Result<()> {
     let chain = "chain forward { type filter hook forward priority 0; oifname c1 drop; }";
     run_in(&lab, &router, &format!("nft table inet direct {{ {chain}; }}"))?;
     wait_for_progress("the client is served directly", &exchanges)?;
-    fast_lane_forwards(&lab)?;
+    wait_for_fast_lane_traffic(&lab)?;
 
     // Change the MAC addresses of the client and the backend. Neither machine announces its new address.
     run_in(&lab, &client, "ip link set data0 address 02:00:00:00:00:c1")?;
     run_in(&lab, &backend, "ip link set data0 address 02:00:00:00:00:b1")?;
     wait_for_progress("directors follow the new MAC addresses", &exchanges)?;
-    fast_lane_forwards(&lab)?;
+    wait_for_fast_lane_traffic(&lab)?;
 
     // Find the director that will be killed, and start a backend on each of the two others (the survivors). A
     // connection to such a backend may then be taken over by the director on the same machine.
@@ -126,9 +126,10 @@ fn neighbours_and_local_backends_survive_changes_and_takeover() -> Result<()> {
     for (vip_index, number) in (1..).zip(&survivors) {
         Echo::start(&directors[*number].netns, wildcard)?;
         for (vips, key) in [("spare_vips", "addr"), ("spare_vips6", "addr6")] {
-            let own = address(&lab, &format!("/directors/{number}/{key}"))?;
+            let director_address = address(&lab, &format!("/directors/{number}/{key}"))?;
             let vip = address(&lab, &format!("/{vips}/{vip_index}"))?;
-            let service = serve(&lab, &format!("local{vip_index}-{key}"), vip, own)?;
+            let service =
+                add_service(&lab, &format!("local{vip_index}-{key}"), vip, director_address)?;
             exchanges.push(takeover.exchange("TCP", || Exchange::tcp(&client, service))?);
         }
     }

@@ -16,7 +16,7 @@ use holdfast_tests::{Background, Lab, binary, eventually, run};
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
-fn clients_and_backends_are_behind_different_interfaces() -> Result<()> {
+fn director_forwards_between_two_interfaces() -> Result<()> {
     let lab = Lab::up(1, 1, 1)?;
     let director = lab.directors()?.remove(0);
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
@@ -39,18 +39,18 @@ fn clients_and_backends_are_behind_different_interfaces() -> Result<()> {
     ip(&format!("-n {backend} route add 198.51.100.0/26 via 10.80.0.1"))?;
 
     director.stop_daemon(TIMEOUT)?;
-    let folder =
+    let dir =
         Path::new(&director.admin_socket).parent().context("the socket path has no parent")?;
-    let file = folder.join("node.toml");
+    let file = dir.join("node.toml");
     let text = fs::read_to_string(&file)?;
     fs::write(
         &file,
         text.replace("\n\n[announce]", "\nsecond-interface = \"inside\"\n\n[announce]"),
     )?;
     let program = binary("holdfastd");
-    let daemon = |more: &[&str]| {
+    let daemon = |extra_args: &[&str]| {
         let mut command = lab.command_in(&director.netns, &program);
-        command.arg("--config").arg(&file).args(more);
+        command.arg("--config").arg(&file).args(extra_args);
         command
     };
     let output = run(&mut daemon(&["--install-rules"]), TIMEOUT)?.ok()?;

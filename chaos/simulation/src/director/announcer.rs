@@ -43,7 +43,7 @@ pub struct Inputs<'a> {
 /// The announcer of one process.
 pub struct Announcer {
     machine: Machine,
-    view: InputBuilder,
+    input_builder: InputBuilder,
     /// The routes that BIRD announces.
     announced: DesiredLevels,
     desired_routes: DesiredLevels,
@@ -55,7 +55,7 @@ impl Announcer {
         let desired_routes = DesiredLevels::default();
         Announcer {
             machine: Machine::new(now_ms),
-            view: InputBuilder::default(),
+            input_builder: InputBuilder::default(),
             announced: desired_routes,
             desired_routes,
         }
@@ -95,7 +95,7 @@ impl Announcer {
             });
             others.collect()
         };
-        let inputs = self.view.inputs(view::Observations {
+        let inputs = self.input_builder.inputs(view::Observations {
             now_ms: provided.now_ms,
             me: Some(me),
             cluster: Some(cluster),

@@ -20,13 +20,16 @@ impl WriteBatches {
     }
 
     /// The time (us) at which a job completes. `takes_us` is its duration on an idle disk.
-    pub fn done_at(&mut self, now_us: u64, takes_us: u64) -> u64 {
+    pub fn done_at(&mut self, now_us: u64, duration_us: u64) -> u64 {
         if self.ends_us <= now_us {
-            return now_us + takes_us;
+            return now_us + duration_us;
         }
         if self.begins_us <= now_us || self.jobs == MAX_JOBS {
-            *self =
-                WriteBatches { begins_us: self.ends_us, ends_us: self.ends_us + takes_us, jobs: 0 };
+            *self = WriteBatches {
+                begins_us: self.ends_us,
+                ends_us: self.ends_us + duration_us,
+                jobs: 0,
+            };
         }
         self.jobs += 1;
         self.ends_us

@@ -9,7 +9,7 @@ use crate::plan::forwarding::{self, canonical_socket};
 use crate::rng::mix;
 
 /// Bytes of an Ethernet header.
-pub const HEADER: usize = 14;
+pub const HEADER_LEN: usize = 14;
 
 /// The router's MAC address.
 pub const ROUTER_MAC: [u8; 6] = [2, 0, 0, 0, 0xff, 1];
@@ -27,7 +27,7 @@ pub fn backend_mac(backend: u32) -> [u8; 6] {
 /// Wraps an IP packet in a frame from the router to a director.
 pub fn wrap(director: u32, packet: &[u8]) -> Vec<u8> {
     let kind = if is_ipv6(packet) { [0x86, 0xdd] } else { [8, 0] };
-    let mut frame = Vec::with_capacity(HEADER + packet.len() + 128);
+    let mut frame = Vec::with_capacity(HEADER_LEN + packet.len() + 128);
     frame.extend_from_slice(&mac(director));
     frame.extend_from_slice(&ROUTER_MAC);
     frame.extend_from_slice(&kind);
@@ -62,7 +62,9 @@ fn decapsulate(packet: &[u8]) -> Option<&[u8]> {
 /// Returns the IP packet in a frame that leaves a director, and the number of the destination backend, if any. The
 /// frame may reach that backend through a tunnel, by MAC address, or through a router.
 pub fn parse_outgoing(frame: &[u8]) -> (Option<Vec<u8>>, Option<u32>) {
-    let Some((mac, packet)) = frame.get(..6).zip(frame.get(HEADER..)) else { return (None, None) };
+    let Some((mac, packet)) = frame.get(..6).zip(frame.get(HEADER_LEN..)) else {
+        return (None, None);
+    };
     let routed = tuple(packet).and_then(|(_, dst, _)| cluster::backend_at(*dst.ip()));
     let backend = match mac {
         [2, 0, 0, 0, 1, backend] => Some(u32::from(*backend)),

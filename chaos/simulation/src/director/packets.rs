@@ -16,14 +16,14 @@ use holdfast_director::tables::ForwardingTables;
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{SessionLookup, SessionRecord, SessionSink};
 
-use super::frame::{self, HEADER};
+use super::frame::{self, HEADER_LEN};
 use crate::rng::mix;
 
 /// Capacity of a receive queue in frames. Further frames are lost.
-const QUEUE: usize = 256;
+const QUEUE_FRAMES: usize = 256;
 
 /// Tailroom of a frame, so that a reply can be built in place.
-const TAIL: usize = 128;
+const TAILROOM_BYTES: usize = 128;
 
 /// Capacity of a director's session table.
 pub const MAX_SESSIONS: u32 = 1_024;
@@ -141,9 +141,9 @@ impl PacketPath {
         &mut self,
         now_ms: u64,
         mut frame: Vec<u8>,
-        sent: impl FnOnce(PacketOutcome),
+        on_outcome: impl FnOnce(PacketOutcome),
     ) -> bool {
-        let packet = frame.get(HEADER..).unwrap_or(&[]);
+        let packet = frame.get(HEADER_LEN..).unwrap_or(&[]);
         if self.is_refused(packet) {
             return false;
         }
@@ -154,7 +154,7 @@ impl PacketPath {
             XdpOutcome::Forwarded => {
                 let (packet, backend) = frame::parse_outgoing(&frame);
                 let (original, was_parked) = (Some(original), false);
-                sent(PacketOutcome {
+                on_outcome(PacketOutcome {
                     original,
                     was_parked,
                     record: None,
@@ -167,12 +167,12 @@ impl PacketPath {
             XdpOutcome::ToWorker(ticket) => ticket,
         };
         let worker = &mut self.workers[number as usize];
-        let room = worker.queue.len() < QUEUE;
-        if room {
+        let has_room = worker.queue.len() < QUEUE_FRAMES;
+        if has_room {
             worker.queue.push_back(frame);
             worker.ticket = ticket.or(worker.ticket);
         }
-        room
+        has_room
     }
 
     /// Lets every worker process its receive queue.
@@ -180,7 +180,7 @@ impl PacketPath {
         &mut self,
         tables: &ForwardingTables,
         now_ns: u64,
-        mut sent: impl FnMut(PacketOutcome),
+        mut on_outcome: impl FnMut(PacketOutcome),
     ) {
         let table = &self.table;
         for (number, worker) in (0..).zip(&mut self.workers) {
@@ -190,20 +190,20 @@ impl PacketPath {
             let chunks = &mut self.chunks;
             chunks.clear();
             chunks.extend(worker.queue.drain(..));
-            let originals: Vec<Vec<u8>> = chunks.iter().map(|f| f[HEADER..].to_vec()).collect();
+            let originals: Vec<Vec<u8>> = chunks.iter().map(|f| f[HEADER_LEN..].to_vec()).collect();
             let mut frames: Vec<Frame<'_>> = chunks
                 .iter_mut()
                 .map(|chunk| {
                     let len = chunk.len();
                     chunk.splice(0..0, [0; HEADROOM]);
-                    chunk.resize(HEADROOM + len + TAIL, 0);
+                    chunk.resize(HEADROOM + len + TAILROOM_BYTES, 0);
                     Frame::new(chunk, HEADROOM, len)
                 })
                 .collect();
             let mut verdicts = vec![Verdict::Parked; frames.len()];
             worker.core.process(tables, now_ns, &mut frames, &mut verdicts);
             for ((original, frame), verdict) in originals.into_iter().zip(&frames).zip(verdicts) {
-                sent(outcome(table, Some(original), frame, verdict));
+                on_outcome(outcome(table, Some(original), frame, verdict));
             }
             if let Some(ticket) = worker.ticket.take() {
                 self.fast_lane.report_done(number, ticket, worker.core.parked() > 0);
@@ -218,13 +218,14 @@ impl PacketPath {
         tables: &ForwardingTables,
         now_ns: u64,
         answer: &MissAnswer,
-        mut sent: impl FnMut(PacketOutcome),
+        mut on_outcome: impl FnMut(PacketOutcome),
     ) {
         let table = &self.table;
         if let Some(worker) = self.workers.get_mut(worker) {
-            let release =
-                &mut |frame: &mut Frame<'_>, verdict| sent(outcome(table, None, frame, verdict));
-            worker.core.answer(tables, now_ns, answer, release);
+            let on_frame = &mut |frame: &mut Frame<'_>, verdict| {
+                on_outcome(outcome(table, None, frame, verdict))
+            };
+            worker.core.answer(tables, now_ns, answer, on_frame);
         }
     }
 
@@ -234,15 +235,15 @@ impl PacketPath {
         tables: &ForwardingTables,
         now_ns: u64,
         probe: &Probe,
-        mut sent: impl FnMut(PacketOutcome),
+        mut on_outcome: impl FnMut(PacketOutcome),
     ) {
         let table = &self.table;
         let workers = self.workers.len().max(1);
         if let Some(worker) = self.workers.get_mut(probe.slot().index() as usize % workers) {
-            let release = &mut |frame: &mut Frame<'_>, verdict| {
-                sent(generated_outcome(table, frame, verdict))
+            let on_frame = &mut |frame: &mut Frame<'_>, verdict| {
+                on_outcome(generated_outcome(table, frame, verdict))
             };
-            worker.core.probe(tables, now_ns, probe, release);
+            worker.core.probe(tables, now_ns, probe, on_frame);
         }
     }
 
@@ -251,18 +252,19 @@ impl PacketPath {
         &mut self,
         tables: &ForwardingTables,
         now_ns: u64,
-        mut sent: impl FnMut(PacketOutcome),
+        mut on_outcome: impl FnMut(PacketOutcome),
         mut send_query: impl FnMut(usize, MissQuery),
     ) {
         let table = &self.table;
         for (n, worker) in self.workers.iter_mut().enumerate() {
-            let release =
-                &mut |frame: &mut Frame<'_>, verdict| sent(outcome(table, None, frame, verdict));
-            worker.core.poll(tables, now_ns, release);
-            let release = &mut |frame: &mut Frame<'_>, verdict| {
-                sent(generated_outcome(table, frame, verdict))
+            let on_frame = &mut |frame: &mut Frame<'_>, verdict| {
+                on_outcome(outcome(table, None, frame, verdict))
             };
-            worker.core.reset_half_open(tables, now_ns, release);
+            worker.core.poll(tables, now_ns, on_frame);
+            let on_frame = &mut |frame: &mut Frame<'_>, verdict| {
+                on_outcome(generated_outcome(table, frame, verdict))
+            };
+            worker.core.reset_half_open(tables, now_ns, on_frame);
             if worker.core.parked() > 0 {
                 worker.core.take_queries(now_ns, &mut self.queries);
                 self.queries.drain(..).for_each(|query| send_query(n, query));
@@ -319,7 +321,7 @@ fn outcome(
     frame: &Frame<'_>,
     verdict: Verdict,
 ) -> PacketOutcome {
-    let content = || frame.packet().get(HEADER..).map(<[u8]>::to_vec);
+    let content = || frame.packet().get(HEADER_LEN..).map(<[u8]>::to_vec);
     let ((packet, backend), dropped) = match verdict {
         Verdict::Transmit => (frame::parse_outgoing(frame.packet()), None),
         Verdict::Drop(reason) => ((None, None), Some(reason)),

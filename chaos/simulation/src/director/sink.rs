@@ -60,13 +60,13 @@ impl CountingSink {
     /// Whether `records` lacks a live, replicated session of this shard.
     fn lacks(&self, shard: ShardId, records: &[SessionRecord]) -> bool {
         let mut lacks = false;
-        self.table.for_each(0, |held, acknowledged| {
+        self.table.for_each(0, |table_record, acknowledged| {
             let same = |record: &SessionRecord| {
-                record.key == held.key && record.incarnation == held.incarnation
+                record.key == table_record.key && record.incarnation == table_record.incarnation
             };
             lacks |= acknowledged
-                && !held.flags.closing()
-                && self.shards.shard(held.bucket(&self.key)) == shard
+                && !table_record.flags.closing()
+                && self.shards.shard(table_record.bucket(&self.key)) == shard
                 && !records.iter().any(same);
         });
         lacks
@@ -203,17 +203,17 @@ mod tests {
     fn snapshot_counts_missing_sessions_of_own_shard_only() {
         let sink = sink();
         let live = record(1_000, 5, open());
-        let own = sink.shards.shard(live.bucket(&sink.key));
-        let other = ShardId(1 - own.0);
+        let own_shard = sink.shards.shard(live.bucket(&sink.key));
+        let other = ShardId(1 - own_shard.0);
         let events = || (load(&sink.events.snapshots), load(&sink.events.missing_live));
-        [own, other].into_iter().for_each(|shard| sink.installed(shard, &[]));
+        [own_shard, other].into_iter().for_each(|shard| sink.installed(shard, &[]));
         assert_eq!(events(), (0, 0), "the initial load does not count");
         sink.created(&live);
         sink.installed(other, &[]);
         assert_eq!(events(), (1, 0), "the snapshot is of another shard");
-        sink.installed(own, std::slice::from_ref(&live));
+        sink.installed(own_shard, std::slice::from_ref(&live));
         assert_eq!(events(), (2, 0), "the snapshot contains the session");
-        sink.installed(own, &[]);
+        sink.installed(own_shard, &[]);
         assert_eq!(events(), (3, 1));
     }
 }

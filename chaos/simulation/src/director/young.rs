@@ -28,7 +28,7 @@ const MAX_STORED: usize = 512;
 const MAX_PENDING: usize = 256;
 
 /// Slots examined in one step of a walk over all sessions.
-const SLOTS: usize = 256;
+const SLOTS_PER_STEP: usize = 256;
 
 /// A director's registrar and witness store.
 pub struct YoungSessions {
@@ -48,15 +48,15 @@ impl YoungSessions {
         cluster: &ClusterState,
         without: Option<Without>,
     ) -> YoungSessions {
-        let off = witness::DisabledMechanisms {
+        let disabled = witness::DisabledMechanisms {
             registration: without == Some(Without::Witnesses),
             duplicates: without == Some(Without::DuplicateDetection),
             authority: without == Some(Without::Authority),
         };
         let (mut registrar, mut witness_store) =
             (Registrar::new(me, incarnation, MAX_PENDING), WitnessStore::new(me, MAX_STORED));
-        registrar.disable(off);
-        witness_store.disable(off);
+        registrar.disable(disabled);
+        witness_store.disable(disabled);
         YoungSessions {
             table: table.clone(),
             state: Roles::new(registrar, witness_store, Some(cluster)),
@@ -102,7 +102,7 @@ impl YoungSessions {
         if let (Some(walk), Some(room)) = (&mut self.walk, self.state.walk_capacity()) {
             let mut records = Vec::new();
             let visit = |record| records.push(record);
-            let complete = walk.step(&self.table, now_ms, SLOTS, room, visit);
+            let complete = walk.step(&self.table, now_ms, SLOTS_PER_STEP, room, visit);
             self.state.on_walked(now_ms, &records, complete);
             if complete {
                 self.walk = None;
@@ -214,7 +214,7 @@ impl YoungSessions {
 
     /// Whether this witness may recently have refused live young sessions for lack of room. It then cannot answer
     /// authoritatively that a session does not exist.
-    pub fn is_unsure(&self, now_ms: u64) -> bool {
+    pub fn may_lack_sessions(&self, now_ms: u64) -> bool {
         self.state.witness_store().lock().stats(now_ms).incomplete_buckets > 0
     }
 

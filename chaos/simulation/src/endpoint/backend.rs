@@ -65,7 +65,7 @@ impl Connection {
             return false;
         }
         match dialogue.ending {
-            Ending::Vanish => !self.service.last_may_be_sent(),
+            Ending::Vanish => !self.service.may_have_sent_last_request(),
             Ending::Reset | Ending::ResetInResponse => !self.service.all_received(),
             _ => !(self.service.all_answered() && self.tcp.all_acknowledged()),
         }
@@ -193,7 +193,7 @@ impl Backend {
             return;
         };
         let half_open = connection.tcp.state() == State::SynReceived;
-        let was_living = connection.has_outstanding_work();
+        let had_outstanding_work = connection.has_outstanding_work();
         let brings_data =
             !segment.payload.is_empty() && segment.seq == connection.tcp.sequence_expected();
         connection.tcp.receive(now_us, segment, out);
@@ -201,7 +201,7 @@ impl Backend {
         if self.config.expects_address && (completes || brings_data) {
             self.check_address(now_us, segment);
         }
-        self.process(now_us, sockets, was_living, out);
+        self.process(now_us, sockets, had_outstanding_work, out);
     }
 
     fn accept(&mut self, now_us: u64, syn: &Segment<'_>, out: &mut Vec<Vec<u8>>) {
@@ -248,8 +248,8 @@ impl Backend {
 
     /// Sets whether new connections may start with sequence numbers that wrap soon. Directors distinguish connections
     /// by sequence numbers, so only one of the connections to be distinguished may start near 2^32.
-    pub fn set_may_wrap(&mut self, may: bool) {
-        self.may_wrap = may;
+    pub fn set_may_wrap(&mut self, may_wrap: bool) {
+        self.may_wrap = may_wrap;
     }
 
     /// Sets whether the backend keeps state for new connections or answers with a SYN cookie (RFC 4987 section 3.6).
@@ -328,9 +328,9 @@ impl Backend {
             .collect();
         for sockets in due {
             let Some(connection) = self.connections.get_mut(&sockets) else { continue };
-            let was_living = connection.has_outstanding_work();
+            let had_outstanding_work = connection.has_outstanding_work();
             connection.tcp.tick(now_us, out);
-            self.process(now_us, sockets, was_living, out);
+            self.process(now_us, sockets, had_outstanding_work, out);
         }
         self.next_us()
     }
@@ -344,7 +344,13 @@ impl Backend {
 
     /// Handles a connection's TCP signals and continues to serve the connection. `had_outstanding_work` is the result
     /// of `Connection::has_outstanding_work` before the current event.
-    fn process(&mut self, now_us: u64, sockets: Sockets, living: bool, out: &mut Vec<Vec<u8>>) {
+    fn process(
+        &mut self,
+        now_us: u64,
+        sockets: Sockets,
+        had_outstanding_work: bool,
+        out: &mut Vec<Vec<u8>>,
+    ) {
         let Some(connection) = self.connections.get_mut(&sockets) else { return };
         let (log, summary) = (&mut self.log, &mut self.summary);
         let known = connection.id();
@@ -412,17 +418,25 @@ impl Backend {
                 Signal::Reset | Signal::Refused => {
                     note(match id.is_none() {
                         true => EventKind::HalfOpenEnded,
-                        false => EventKind::Reset { living },
+                        false => EventKind::Reset { living: had_outstanding_work },
                     });
-                    Some(if living { &mut summary.reset } else { &mut summary.intended })
+                    Some(if had_outstanding_work {
+                        &mut summary.reset
+                    } else {
+                        &mut summary.intended
+                    })
                 }
                 Signal::TimedOut(State::SynReceived) => {
                     note(EventKind::HalfOpenEnded);
                     Some(&mut summary.intended)
                 }
                 Signal::TimedOut(_) => {
-                    note(EventKind::TimedOut { living });
-                    Some(if living { &mut summary.timed_out } else { &mut summary.intended })
+                    note(EventKind::TimedOut { living: had_outstanding_work });
+                    Some(if had_outstanding_work {
+                        &mut summary.timed_out
+                    } else {
+                        &mut summary.intended
+                    })
                 }
                 Signal::ResetIgnored => {
                     note(EventKind::ResetIgnored);
@@ -438,7 +452,8 @@ impl Backend {
                 }
                 Signal::SynOnLiving(seq) => {
                     // This may be a delayed SYN of the previous connection.
-                    let living = living && !self.history.is_previous_syn(&sockets, seq);
+                    let living =
+                        had_outstanding_work && !self.history.is_previous_syn(&sockets, seq);
                     note(EventKind::SynOnLiving { living });
                     None
                 }

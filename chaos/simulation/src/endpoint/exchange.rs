@@ -15,7 +15,7 @@ pub(super) struct Exchange {
     /// Number of complete responses received.
     answered: u32,
     /// The stream offset at which the current response begins. `offset` is that of the next expected byte.
-    begin: u64,
+    response_offset: u64,
     offset: u64,
     head: Vec<u8>,
     backend: Option<u32>,
@@ -29,7 +29,7 @@ impl Exchange {
             sent: 0,
             sent_bytes: 0,
             answered: 0,
-            begin: 0,
+            response_offset: 0,
             offset: 0,
             head: Vec::new(),
             backend: None,
@@ -55,7 +55,7 @@ impl Exchange {
     pub(super) fn is_in_last_response(&self) -> bool {
         let last = self.answered + 1 == self.requests() && self.all_sent();
         let half = self.dialogue.response_len(self.answered) as u64 / 2;
-        self.complete() || last && self.offset - self.begin >= half
+        self.complete() || last && self.offset - self.response_offset >= half
     }
 
     /// Number of complete responses received.
@@ -78,19 +78,20 @@ impl Exchange {
                 self.corrupt(bytes, note); // no request is outstanding
                 break;
             }
-            let have = (self.offset - self.begin) as usize;
+            let received_len = (self.offset - self.response_offset) as usize;
             let len = self.dialogue.response_len(self.answered);
-            let needed = if have < HEAD_LEN { HEAD_LEN - have } else { len - have };
-            let (now, rest) = bytes.split_at(needed.min(bytes.len()));
-            if have < HEAD_LEN {
-                self.head.extend_from_slice(now);
+            let needed =
+                if received_len < HEAD_LEN { HEAD_LEN - received_len } else { len - received_len };
+            let (chunk, rest) = bytes.split_at(needed.min(bytes.len()));
+            if received_len < HEAD_LEN {
+                self.head.extend_from_slice(chunk);
                 if let Ok(head) = <[u8; HEAD_LEN]>::try_from(self.head.as_slice()) {
-                    self.check_head(&Head::parse(&head), now, note);
+                    self.check_head(&Head::parse(&head), chunk, note);
                 }
             } else if let Err(offset) =
-                payload::verify(self.dialogue.id.0, Direction::Down, self.offset, now)
+                payload::verify(self.dialogue.id.0, Direction::Down, self.offset, chunk)
             {
-                let wrong = &now[(offset - self.offset) as usize..];
+                let wrong = &chunk[(offset - self.offset) as usize..];
                 self.offset = offset;
                 self.corrupt(wrong, note);
             }
@@ -98,11 +99,11 @@ impl Exchange {
             if self.broken {
                 break;
             }
-            self.offset += now.len() as u64;
-            if self.offset - self.begin == len as u64 {
+            self.offset += chunk.len() as u64;
+            if self.offset - self.response_offset == len as u64 {
                 note(EventKind::Delivered { number: self.answered, bytes: len as u64 });
                 self.answered += 1;
-                self.begin = self.offset;
+                self.response_offset = self.offset;
                 self.head.clear();
             }
         }
@@ -152,7 +153,7 @@ mod tests {
     }
 
     /// An exchange that has sent two requests, and the backend's two responses.
-    fn sent() -> (Exchange, Vec<u8>, Vec<u8>) {
+    fn exchange_with_two_requests() -> (Exchange, Vec<u8>, Vec<u8>) {
         let mut exchange = Exchange::new(dialogue(1));
         exchange.next_request();
         exchange.next_request();
@@ -174,7 +175,7 @@ mod tests {
     #[test]
     fn responses_are_delivered_for_any_segmentation() {
         for cut in [1, 3, 16, 17, 100, 5_000] {
-            let (mut exchange, first, second) = sent();
+            let (mut exchange, first, second) = exchange_with_two_requests();
             let mut got = Vec::new();
             for chunk in [first.as_slice(), &second].concat().chunks(cut) {
                 got.extend(kinds(&mut exchange, chunk));
@@ -186,7 +187,7 @@ mod tests {
 
     #[test]
     fn backend_change_within_stream_is_reported() {
-        let (mut exchange, first, _) = sent();
+        let (mut exchange, first, _) = exchange_with_two_requests();
         let second = dialogue(1).response(1, first.len() as u64, 8);
         kinds(&mut exchange, &first);
         let got = kinds(&mut exchange, &second);
@@ -195,7 +196,7 @@ mod tests {
 
     #[test]
     fn response_of_another_connection_is_cross_talk() {
-        let (mut exchange, ..) = sent();
+        let (mut exchange, ..) = exchange_with_two_requests();
         let of = ConnectionId(2);
         let got = kinds(&mut exchange, &dialogue(2).response(0, 0, 7));
         assert_eq!(got, [EventKind::CrossTalk { of }]);
@@ -203,16 +204,16 @@ mod tests {
 
     #[test]
     fn duplicate_early_or_damaged_response_is_corrupt() {
-        let (mut exchange, first, second) = sent();
+        let (mut exchange, first, second) = exchange_with_two_requests();
         kinds(&mut exchange, &first);
         let got = kinds(&mut exchange, &first);
         assert!(matches!(got[..], [EventKind::Corrupt { .. }]), "{got:?}");
 
-        let (mut exchange, ..) = sent();
+        let (mut exchange, ..) = exchange_with_two_requests();
         let got = kinds(&mut exchange, &second);
         assert!(matches!(got[..], [EventKind::Corrupt { offset: 0, .. }]), "{got:?}");
 
-        let (mut exchange, first, _) = sent();
+        let (mut exchange, first, _) = exchange_with_two_requests();
         let mut damaged = first;
         let last = damaged.len() - 1;
         damaged[last] ^= 1;
@@ -221,7 +222,7 @@ mod tests {
         assert_eq!(kinds(&mut exchange, &second), []);
 
         // A third response arrives although only two requests were sent.
-        let (mut exchange, first, second) = sent();
+        let (mut exchange, first, second) = exchange_with_two_requests();
         let third = dialogue(1).response(2, (first.len() + second.len()) as u64, 7);
         kinds(&mut exchange, &[first, second].concat());
         let got = kinds(&mut exchange, &third);
@@ -229,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn the_backend_verifies_requests_and_answers_each_once() {
+    fn backend_verifies_requests_and_answers_each_once() {
         for cut in [1, 47, 48, 49, 9_000] {
             let (mut exchange, mut service) = (Exchange::new(dialogue(1)), Service::new(7));
             let mut notes = 0;

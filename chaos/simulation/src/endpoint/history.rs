@@ -13,10 +13,10 @@ pub(super) type Sockets = (SocketAddr, SocketAddr);
 
 /// The largest distance of a late segment from its connection's last sequence numbers: a window in each direction,
 /// plus data that was written but never sent.
-const NEAR: u32 = 1 << 18;
+const MAX_LATE_DISTANCE: u32 = 1 << 18;
 
 #[derive(Clone, Copy, Debug)]
-struct Ended {
+struct EndedConnection {
     id: Option<ConnectionId>,
     expected: u32,
     sent: u32,
@@ -26,13 +26,13 @@ struct Ended {
 /// The last ended connection of each socket pair.
 #[derive(Clone, Default, Debug)]
 pub(super) struct ConnectionHistory {
-    ended: BTreeMap<Sockets, Ended>,
+    ended: BTreeMap<Sockets, EndedConnection>,
 }
 
 impl ConnectionHistory {
     pub(super) fn add(&mut self, id: Option<ConnectionId>, tcp: &Tcp) {
         let (expected, sent) = (tcp.sequence_expected(), tcp.sequence_end());
-        let ended = Ended { id, expected, sent, peer_isn: tcp.peer_isn() };
+        let ended = EndedConnection { id, expected, sent, peer_isn: tcp.peer_isn() };
         self.ended.insert(tcp.sockets(), ended);
     }
 
@@ -48,7 +48,9 @@ impl ConnectionHistory {
 
     /// Whether a segment's sequence or acknowledgement number fits the previous connection.
     pub(super) fn is_near(&self, sockets: &Sockets, stray: &Stray) -> bool {
-        let near = |a: u32, b: u32| a.wrapping_sub(b).wrapping_add(NEAR) <= 2 * NEAR;
+        let near = |a: u32, b: u32| {
+            a.wrapping_sub(b).wrapping_add(MAX_LATE_DISTANCE) <= 2 * MAX_LATE_DISTANCE
+        };
         self.ended.get(sockets).is_some_and(|ended| {
             near(stray.seq, ended.expected)
                 || stray.flags.has(Flags::ACK) && near(stray.ack, ended.sent)

@@ -13,7 +13,7 @@ pub enum Direction {
 }
 
 /// How far, in bytes to each side, `belongs_to` searches for the correct offset.
-const SEARCH: u64 = 1 << 17;
+const SEARCH_BYTES: u64 = 1 << 17;
 
 fn word(id: u64, direction: Direction, index: u64) -> [u8; 8] {
     let salt = match direction {
@@ -64,7 +64,7 @@ pub fn verify(id: u64, direction: Direction, offset: u64, bytes: &[u8]) -> Resul
 #[must_use]
 pub fn belongs_to(id: u64, direction: Direction, offset: u64, bytes: &[u8]) -> Option<u64> {
     let bytes = bytes.get(..8)?;
-    let range = offset.saturating_sub(SEARCH)..offset + SEARCH;
+    let range = offset.saturating_sub(SEARCH_BYTES)..offset + SEARCH_BYTES;
     range.into_iter().find(|at| verify(id, direction, *at, bytes).is_ok())
 }
 
@@ -89,7 +89,7 @@ mod tests {
         }
 
         #[test]
-        fn one_flipped_bit_is_found(id: u64, len in 1_usize..100, at: usize, bit in 0_u32..8) {
+        fn flipped_bit_is_reported_at_its_offset(id: u64, len in 1_usize..100, at: usize, bit in 0_u32..8) {
             let mut bytes = Vec::new();
             append(id, Direction::Down, 5, len, &mut bytes);
             bytes[at % len] ^= 1 << bit;

@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn no_targets_no_connections() {
+    fn plan_without_targets_has_no_connections() {
         let params = PlanParams { targets: Vec::new(), ..params() };
         assert!(ClientPlan::draw(&params, 1).connections.is_empty());
     }

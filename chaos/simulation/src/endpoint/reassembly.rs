@@ -81,9 +81,9 @@ mod tests {
     proptest! {
         /// Segments in any order, overlapping and repeated, yield the stream exactly once.
         #[test]
-        fn any_order_gives_the_stream(
+        fn segments_in_any_order_reassemble_correctly(
             len in 1_usize..300,
-            pieces in proptest::collection::vec((0_usize..300, 1_usize..80), 0..40),
+            segments in proptest::collection::vec((0_usize..300, 1_usize..80), 0..40),
         ) {
             let stream: Vec<u8> = (0..len).map(|i| (i * 7 + i / 256) as u8).collect();
             let mut reassembly = Reassembly::new();
@@ -94,7 +94,7 @@ mod tests {
                 got.extend(reassembly.read());
                 reassembly.next()
             };
-            for (from, count) in pieces {
+            for (from, count) in segments {
                 send(from, from + count);
             }
             let mut at = 0;

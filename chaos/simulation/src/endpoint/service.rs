@@ -41,7 +41,7 @@ impl Service {
     }
 
     /// Whether the client may have sent its last request.
-    pub(super) fn last_may_be_sent(&self) -> bool {
+    pub(super) fn may_have_sent_last_request(&self) -> bool {
         self.dialogue.is_some_and(|dialogue| self.received + 1 >= u32::from(dialogue.requests))
     }
 
@@ -80,9 +80,9 @@ impl Service {
     ) -> bool {
         if self.dialogue.is_none() && !self.broken {
             let needed = PREAMBLE_LEN - self.preamble.len();
-            let (now, rest) = bytes.split_at(needed.min(bytes.len()));
-            self.preamble.extend_from_slice(now);
-            self.offset += now.len() as u64;
+            let (chunk, rest) = bytes.split_at(needed.min(bytes.len()));
+            self.preamble.extend_from_slice(chunk);
+            self.offset += chunk.len() as u64;
             bytes = rest;
             if let Ok(preamble) = <[u8; PREAMBLE_LEN]>::try_from(self.preamble.as_slice()) {
                 self.dialogue = Dialogue::parse(&preamble);
@@ -101,8 +101,8 @@ impl Service {
                 true => 0,
                 false => self.begin + dialogue.request_len(self.received) as u64 - self.offset,
             };
-            let (now, rest) = bytes.split_at((left as usize).min(bytes.len()));
-            let wrong = match payload::verify(dialogue.id.0, Direction::Up, self.offset, now) {
+            let (chunk, rest) = bytes.split_at((left as usize).min(bytes.len()));
+            let wrong = match payload::verify(dialogue.id.0, Direction::Up, self.offset, chunk) {
                 _ if left == 0 => Some(self.offset), // data after the last request
                 verdict => verdict.err(),
             };
@@ -114,7 +114,7 @@ impl Service {
                 self.broken = true;
                 break;
             }
-            self.offset += now.len() as u64;
+            self.offset += chunk.len() as u64;
             bytes = rest;
             self.finish_request(now_us, note);
         }

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn backs_off_and_gives_up() {
+    fn timer_doubles_its_interval_until_it_gives_up() {
         let mut timer = Retransmission::new(100, 500, 2_000);
         timer.start(1_000);
         timer.start(1_050); // runs already

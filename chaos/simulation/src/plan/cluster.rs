@@ -87,9 +87,9 @@ pub fn spec(plan: &Plan, draining: &[u32]) -> ClusterSpec {
 }
 
 /// The subnet in `family` that corresponds to an IPv4 address and prefix length.
-fn subnet(family: Family, name: Ipv4Addr, length: u8) -> Prefix {
+fn subnet(family: Family, canonical_address: Ipv4Addr, length: u8) -> Prefix {
     let length = if family == Family::V6 { 96 + length } else { length };
-    Prefix::new(family.address(name), length).expect("valid prefix")
+    Prefix::new(family.address(canonical_address), length).expect("valid prefix")
 }
 
 /// The directors' directly connected subnets.

@@ -19,11 +19,11 @@ use crate::rng::Rng;
 
 /// Sequence numbers this close to a connection's initial sequence number could be valid by chance. The attacker avoids
 /// them, because such a segment would be a correct guess.
-const NEAR: u32 = 1 << 20;
+const MIN_FORGED_DISTANCE: u32 = 1 << 20;
 
 /// After a connection has been established for this long (us), its sequence numbers are stable even if early packets
 /// were lost.
-const QUIET_US: u64 = 1_000_000;
+const MIN_ESTABLISHED_US: u64 = 1_000_000;
 
 /// The state of all attackers.
 pub(super) struct Attackers {
@@ -88,8 +88,8 @@ impl World {
 
     fn flood(&mut self) -> Vec<u8> {
         let rng = &mut self.attackers.rng;
-        let name = Ipv4Addr::from_bits(100 << 24 | rng.below(1 << 24) as u32);
-        let address = self.plan.forwarding.clients.address(name);
+        let canonical_address = Ipv4Addr::from_bits(100 << 24 | rng.below(1 << 24) as u32);
+        let address = self.plan.forwarding.clients.address(canonical_address);
         let src = SocketAddr::from((address, rng.between(1_024, 65_535) as u16));
         let seq = rng.draw() as u32;
         let syn = Segment::bare(src, self.plan.forwarding.tcp(), Flags::SYN);
@@ -104,9 +104,10 @@ impl World {
         seen_us.retain(|id, _| open.iter().any(|(open_id, _)| open_id == id));
         let since_us = |(id, _): &(ConnectionId, _)| *seen_us.entry(*id).or_insert(now_us);
         let since_us: Vec<u64> = open.iter().map(since_us).collect();
-        let long = since_us.iter().zip(open).filter(|(since, _)| now_us >= *since + QUIET_US);
-        let quiet: Vec<SocketAddr> = long.map(|(_, (_, at))| at).collect();
-        let client = *rng.pick(&quiet)?;
+        let long =
+            since_us.iter().zip(open).filter(|(since, _)| now_us >= *since + MIN_ESTABLISHED_US);
+        let candidates: Vec<SocketAddr> = long.map(|(_, (_, at))| at).collect();
+        let client = *rng.pick(&candidates)?;
         let (seq, ack) = (rng.draw() as u32, rng.draw() as u32);
         let kinds: [(Flags, &[u8]); 4] = [
             (Flags::ACK.with(Flags::PSH), b"anything"),
@@ -116,7 +117,7 @@ impl World {
         ];
         let (flags, payload) = *rng.pick(&kinds)?;
         let first = self.oracle.latest(forwarding::encode_socket(client))?;
-        if seq.wrapping_sub(first).wrapping_add(NEAR) < 2 * NEAR {
+        if seq.wrapping_sub(first).wrapping_add(MIN_FORGED_DISTANCE) < 2 * MIN_FORGED_DISTANCE {
             return None;
         }
         self.attackers.forged.insert((seq, ack));
@@ -128,11 +129,11 @@ impl World {
     /// other directors' sessions until they are replicated.
     pub(super) fn witnesses_are_flooded(&self) -> bool {
         let now_us = self.queue.now_us();
-        let unsure = |d: &Director| {
+        let may_lack_sessions = |d: &Director| {
             let local_ms = d.clock.local_us(now_us) / 1_000;
-            d.process.as_deref().is_some_and(|p| p.young.is_unsure(local_ms))
+            d.process.as_deref().is_some_and(|p| p.young.may_lack_sessions(local_ms))
         };
-        self.attackers.flooded && self.directors.iter().any(unsure)
+        self.attackers.flooded && self.directors.iter().any(may_lack_sessions)
     }
 
     /// Records that a client has connected.

@@ -18,13 +18,13 @@ use crate::director::process::Process;
 use crate::plan::{Fault, PlannedFault, Without, cluster, forwarding};
 
 /// The longest time (us) that the guard takes to withdraw the routes of a dead daemon.
-const GUARD_US: u64 = 20_000;
+const GUARD_WITHDRAWAL_US: u64 = 20_000;
 
 /// How long (us) the guard waits for a heartbeat.
 const GUARD_TIMEOUT_US: u64 = 50_000;
 
 /// How long (us) until BFD notices that a machine is gone.
-const BFD_US: u64 = 300_000;
+const BFD_DETECTION_US: u64 = 300_000;
 
 /// The time (us), including an election, after which a silent director is declared down.
 const DECLARED_DOWN_US: u64 = 3_000_000;
@@ -215,8 +215,8 @@ impl World {
         }
         self.peers.disconnect(id);
         let notice_us = match machine {
-            true => BFD_US,
-            false => self.net.between(1_000, GUARD_US),
+            true => BFD_DETECTION_US,
+            false => self.net.between(1_000, GUARD_WITHDRAWAL_US),
         };
         self.queue.after(notice_us, Event::Withdrawn(id, boot_count));
     }
@@ -254,8 +254,8 @@ impl World {
         let director = self.director(id);
         director.frozen_since = None;
         let local_us = director.clock.local_us(now_us);
-        let released = std::mem::take(&mut director.routes_withdrawn);
-        if released && let Some(process) = &mut director.process {
+        let was_withdrawn = std::mem::take(&mut director.routes_withdrawn);
+        if was_withdrawn && let Some(process) = &mut director.process {
             process.on_routes_withdrawn(local_us);
         }
         self.turn_at(id, now_us);

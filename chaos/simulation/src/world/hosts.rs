@@ -64,7 +64,7 @@ impl Hosts {
         let mut rng = Rng::new(plan.seed, "hosts");
         let clients = (0..CLIENTS).map(|n| {
             let each = plan.connections / CLIENTS;
-            let setting = PlanParams {
+            let params = PlanParams {
                 address: plan.forwarding.client(n),
                 targets: targets.clone(),
                 connections: each,
@@ -73,7 +73,7 @@ impl Hosts {
                 tcp,
                 stall_timeout_us: plan.stall_timeout_us(),
             };
-            let mut drawn = ClientPlan::draw(&setting, rng.draw());
+            let mut drawn = ClientPlan::draw(&params, rng.draw());
             drawn.connections.retain(|connection| plan.reuses_ports || connection.after.is_none());
             if plan.huge_transfers {
                 let volume = [Volume::HugeUp, Volume::HugeDown, Volume::HugeBoth][n as usize];
@@ -304,7 +304,7 @@ impl World {
         if !event.kind.is_fault() {
             return;
         }
-        if let (Some(flow), Some(loss)) = (flow, Loss::of(&event.kind))
+        if let (Some(flow), Some(loss)) = (flow, Loss::from_event(&event.kind))
             && self.permits_loss(location, flow, event.connection, loss)
         {
             return;

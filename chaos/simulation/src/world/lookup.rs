@@ -13,9 +13,9 @@ impl World {
     pub(super) fn has_lingering_session(&self, flow: FlowId) -> bool {
         let mut processes = self.directors.iter().filter_map(|d| d.process.as_deref());
         processes.any(|process| {
-            let mut has_lingering_session = false;
-            process.table.for_each(0, |record, _| has_lingering_session |= client(record) == flow);
-            has_lingering_session
+            let mut found = false;
+            process.table.for_each(0, |record, _| found |= client(record) == flow);
+            found
         })
     }
 

@@ -34,7 +34,7 @@ const CATCH_UP_US: u64 = 3_000_000;
 const RETRY_US: u64 = 3_000_000;
 
 /// Interval (us) between searches for sessions that only one director has.
-const SCAN_US: u64 = 100_000;
+const SCAN_INTERVAL_US: u64 = 100_000;
 
 /// The reason why a loss is permitted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -65,7 +65,7 @@ pub enum Loss {
 
 impl Loss {
     /// The kind of loss that an event reports. `None` for other events, including worse faults.
-    pub fn of(kind: &EventKind) -> Option<Loss> {
+    pub fn from_event(kind: &EventKind) -> Option<Loss> {
         match kind {
             EventKind::Reset { .. } | EventKind::Refused => Some(Loss::Reset),
             EventKind::TimedOut { .. } => Some(Loss::TimedOut),
@@ -86,7 +86,11 @@ impl LossCounts {
 
     /// How often a loss had this cause.
     pub fn total(&self, cause: Cause) -> u64 {
-        self.0.iter().filter(|((of, _), _)| *of == cause).map(|(_, times)| times).sum()
+        self.0
+            .iter()
+            .filter(|((counted_cause, _), _)| *counted_cause == cause)
+            .map(|(_, times)| times)
+            .sum()
     }
 
     /// Iterates over the count of each cause and kind.
@@ -329,7 +333,9 @@ impl World {
         let scanned_us = self.losses.scanned_us.get(&id).copied().unwrap_or(0);
         let since_us = self.isolated_since(director).unwrap_or(now_us);
         let frozen = director.frozen_since.is_some();
-        if now_us < since_us + DECLARED_DOWN_US || (now_us < scanned_us + SCAN_US && !frozen) {
+        if now_us < since_us + DECLARED_DOWN_US
+            || (now_us < scanned_us + SCAN_INTERVAL_US && !frozen)
+        {
             return;
         }
         let Some(process) = director.process.as_deref() else { return };
@@ -439,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn backend_may_lose_earlier_connection_only_after_client() {
+    fn backend_may_lose_earlier_connection_only_if_client_lost_it() {
         let mut tracker = LossTracker::default();
         let (first, second) = (ConnectionId(1), ConnectionId(2));
         tracker.begin(7, Some(first));
@@ -464,9 +470,9 @@ mod tests {
     #[test]
     fn corruption_and_backend_change_are_not_losses() {
         let fault = EventKind::Corrupt { offset: 0, belongs_to: None };
-        assert_eq!(Loss::of(&fault), None);
-        assert_eq!(Loss::of(&EventKind::BackendChanged { from: 1, to: 2 }), None);
-        assert_eq!(Loss::of(&EventKind::Stalled), Some(Loss::Stalled));
+        assert_eq!(Loss::from_event(&fault), None);
+        assert_eq!(Loss::from_event(&EventKind::BackendChanged { from: 1, to: 2 }), None);
+        assert_eq!(Loss::from_event(&EventKind::Stalled), Some(Loss::Stalled));
     }
 
     #[test]
@@ -499,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn grant_first_keeps_existing_cause() {
+    fn permit_if_first_keeps_existing_cause() {
         let mut tracker = LossTracker::default();
         assert!(tracker.permit_if_first(7, Cause::Unserved) && tracker.is_permitted(7));
         tracker.permit(7, Cause::Orphaned);

@@ -260,7 +260,7 @@ impl World {
     }
 
     fn is_data_link_down(&self, id: u32) -> bool {
-        self.data_links_down.values().any(|data_links_down| *data_links_down == id)
+        self.data_links_down.values().any(|director_id| *director_id == id)
     }
 
     /// Starts a director's process.
@@ -362,7 +362,7 @@ impl World {
     /// Runs a director's periodic work.
     fn turn(&mut self, id: u32, at_us: u64) {
         let now_us = self.queue.now_us();
-        let quiet = self.healed && self.hosts.all_closed();
+        let is_idle = self.healed && self.hosts.all_closed();
         let cut = !self.healed && self.director(id).cut_since.is_some();
         let director = self.director(id);
         if director.turn_us != at_us {
@@ -376,7 +376,7 @@ impl World {
         let Some(process) = &mut director.process else { return };
         let mut effects = Effects::default();
         process.turn(local_us, &mut effects);
-        let max_us = if quiet { 5 * TURN_US } else { TURN_US };
+        let max_us = if is_idle { 5 * TURN_US } else { TURN_US };
         let next_us = process.next_in_us(local_us, max_us);
         self.apply_effects(id, effects);
         self.note_quorum();

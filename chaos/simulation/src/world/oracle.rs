@@ -38,13 +38,13 @@ struct Opening {
     accepted: BTreeSet<u32>,
     /// The sequence number of the accepted SYN-ACK. `backend_sides` holds the director sockets that it was sent to.
     answer: Option<u32>,
-    locals: BTreeSet<u64>,
+    backend_sides: BTreeSet<u64>,
 }
 
 impl Opening {
     fn new(isn: u32) -> Opening {
-        let (tried, accepted, locals) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
-        Opening { isn, tried, accepted, answer: None, locals }
+        let (tried, accepted, backend_sides) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        Opening { isn, tried, accepted, answer: None, backend_sides }
     }
 }
 
@@ -110,7 +110,9 @@ impl Oracle {
         let latest = self.openings.get(&flow).and_then(|openings| openings.last());
         let backend_side = forwarding::backend_side_id(record);
         self.is_latest_connection(flow, record)
-            && latest.is_none_or(|o| o.locals.is_empty() || o.locals.contains(&backend_side))
+            && latest.is_none_or(|o| {
+                o.backend_sides.is_empty() || o.backend_sides.contains(&backend_side)
+            })
     }
 
     /// Whether a SYN with this number was sent to this backend.
@@ -130,7 +132,7 @@ impl Oracle {
         let openings = self.openings.get_mut(&flow).into_iter().flatten();
         for opening in openings.filter(|o| o.isn == client_isn) {
             opening.accepted = from.iter().map(|(backend, _)| *backend).collect();
-            opening.locals = from.iter().map(|(_, local)| *local).collect();
+            opening.backend_sides = from.iter().map(|(_, local)| *local).collect();
             opening.answer = Some(isn);
         }
     }
@@ -161,11 +163,11 @@ impl Oracle {
             return later.then_some(RecordRelation::EarlierUse);
         }
         let beyond = |answer: u32| (2..SEQUENCE_RANGE).contains(&ack.wrapping_sub(answer));
-        match opening.locals.contains(&forwarding::backend_side_id(known)) {
+        match opening.backend_sides.contains(&forwarding::backend_side_id(known)) {
             true => {
                 Some(RecordRelation::Own { past_handshake: opening.answer.is_some_and(beyond) })
             }
-            false => (!opening.locals.is_empty()).then_some(RecordRelation::Duplicate),
+            false => (!opening.backend_sides.is_empty()).then_some(RecordRelation::Duplicate),
         }
     }
 
@@ -269,9 +271,10 @@ impl World {
 
     /// Checks a director's handling of a packet. Returns the original packet if it had been parked.
     pub(super) fn check_outcome(&mut self, id: u32, sent: &PacketOutcome) -> Option<Vec<u8>> {
-        let now = sent.packet.as_deref().or(sent.original.as_deref());
+        let current_packet = sent.packet.as_deref().or(sent.original.as_deref());
         let waited = match sent.was_parked {
-            true => now.and_then(|now| self.oracle.parked.release(id, now)),
+            true => current_packet
+                .and_then(|current_packet| self.oracle.parked.release(id, current_packet)),
             false => None,
         };
         if let (true, None, Some(packet)) = (sent.was_parked, &waited, &sent.packet)
@@ -344,8 +347,8 @@ impl World {
         let same = match fingerprint(before) {
             Fingerprint::Segment(seq, ack, flags, _) => {
                 let seq = if from_client { seq } else { ack };
-                let of = self.oracle.opening(flow, seq).map(|(_, opening)| opening);
-                let is_same = of.is_some_and(|o| {
+                let matched_opening = self.oracle.opening(flow, seq).map(|(_, opening)| opening);
+                let is_same = matched_opening.is_some_and(|o| {
                     o.isn == known.incarnation.isn && o.accepted.contains(&backend)
                 });
                 is_same && !Flags(flags).has(Flags::SYN) && !Flags(flags).has(Flags::RST)

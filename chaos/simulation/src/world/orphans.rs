@@ -216,7 +216,7 @@ mod tests {
     use crate::plan::Plan;
 
     /// Runs three directors without faults. Returns the world and the clients whose sessions are replicated.
-    fn stored() -> (World, Vec<u64>) {
+    fn world_with_replicated_sessions() -> (World, Vec<u64>) {
         let seed = (1..)
             .find(|seed| Plan::fault_free(*seed).founding == 3)
             .expect("some seed has three directors");
@@ -235,7 +235,7 @@ mod tests {
     }
 
     fn permitted_losses(deaths: [Death; 3]) -> usize {
-        let (mut world, flows) = stored();
+        let (mut world, flows) = world_with_replicated_sessions();
         for (id, death) in (1..).zip(deaths) {
             world.kill(id, death);
         }

@@ -26,17 +26,17 @@ pub(super) struct ParkedPackets {
 }
 
 /// Whether `rewritten` is what a director made of the packet `before`.
-fn is_rewrite_of(before: &[u8], now: &[u8], header: Option<u32>) -> bool {
-    let (before, now) = (fingerprint(before), fingerprint(now));
+fn is_rewrite_of(before: &[u8], rewritten: &[u8], header: Option<u32>) -> bool {
+    let (before, rewritten) = (fingerprint(before), fingerprint(rewritten));
     let (
         Fingerprint::Segment(seq, ack, flags, data),
         Fingerprint::Segment(new_seq, new_ack, new_flags, new_data),
-    ) = (&before, &now)
+    ) = (&before, &rewritten)
     else {
-        return before == now;
+        return before == rewritten;
     };
     let Some(header) = header.filter(|_| !Flags(*flags).has(Flags::SYN)) else {
-        return before == now;
+        return before == rewritten;
     };
     let longer = (new_data.len() - new_data.len().min(data.len())) as u32;
     flags == new_flags
@@ -81,11 +81,11 @@ impl ParkedPackets {
     }
 
     /// Removes and returns the parked packet from which the director produced `rewritten`.
-    pub(super) fn release(&mut self, id: u32, now: &[u8]) -> Option<Vec<u8>> {
+    pub(super) fn release(&mut self, id: u32, rewritten: &[u8]) -> Option<Vec<u8>> {
         let header = self.header;
         let waiting = self.at.get_mut(&id)?;
         // Prefer an unanswered copy: the packet may have arrived again after the first copy was answered.
-        let same = |(before, _): &(Vec<u8>, bool)| is_rewrite_of(before, now, header);
+        let same = |(before, _): &(Vec<u8>, bool)| is_rewrite_of(before, rewritten, header);
         let open = waiting.iter().position(|waits| !waits.1 && same(waits));
         let at = open.or_else(|| waiting.iter().position(same))?;
         waiting.remove(at).map(|(before, _)| before)

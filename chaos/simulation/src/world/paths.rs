@@ -60,8 +60,8 @@ fn key_of(packet: &[u8]) -> Option<FlowKey> {
 
 /// Whether this director created the record before its last restart.
 fn is_from_previous_start(record: &SessionRecord, id: u32, process: &Process) -> bool {
-    let made = record.incarnation;
-    made.creator == DirectorId(id) && made.counter >> 32 < process.incarnation
+    let incarnation = record.incarnation;
+    incarnation.creator == DirectorId(id) && incarnation.counter >> 32 < process.incarnation
 }
 
 impl World {
@@ -120,10 +120,12 @@ impl World {
         let known = key_of(before).and_then(|key| process.table.find(&key).session());
         let Some(known) = known else { return };
         let earlier = self.oracle.is_in_order(flow, (known.incarnation.isn, seq));
-        let made = known.incarnation.counter >> 32 == process.incarnation
+        let created_by_this_process = known.incarnation.counter >> 32 == process.incarnation
             && known.incarnation.creator == DirectorId(id);
-        let unrecorded =
-            made && !earlier && director.boot_count > 1 && !process.store.is_start_recorded();
+        let unrecorded = created_by_this_process
+            && !earlier
+            && director.boot_count > 1
+            && !process.store.is_start_recorded();
         self.coverage.reach(CoveragePoint::SynViaStaleRecord, u64::from(earlier));
         self.coverage.reach(CoveragePoint::OpenedBeforeStartRecorded, u64::from(unrecorded));
     }
@@ -171,7 +173,8 @@ impl World {
             return;
         }
         let Some(relation) = self.oracle.classify(flow, known, seq, ack) else { return };
-        let (own, closed) = (is_from_previous_start(known, id, process), known.flags.closing());
+        let (from_previous_start, closed) =
+            (is_from_previous_start(known, id, process), known.flags.closing());
         let parked = sent.dropped.is_none();
         let refused = sent.dropped.is_some_and(super::oracle::is_unknown_session);
         let half_open = !known.flags.established();
@@ -189,7 +192,7 @@ impl World {
                     CoveragePoint::RecentlyHalfClosedRecord,
                     half_closed && parked && known.idle_ms() < RECENT_MS,
                 );
-                reach(CoveragePoint::RecordFromPreviousStart, parked && own);
+                reach(CoveragePoint::RecordFromPreviousStart, parked && from_previous_start);
                 reach(CoveragePoint::StaleRecordRejected, refused);
             }
             RecordRelation::Duplicate => {
@@ -205,16 +208,18 @@ impl World {
     /// Records the sessions whose latest activity a director had not yet reported when it died.
     pub(super) fn note_unreported_activity(&mut self, id: u32, known: &[(SessionRecord, bool)]) {
         let now_us = self.queue.now_us();
-        let mut own: BTreeMap<FlowKey, (&SessionRecord, Option<u32>)> = BTreeMap::new();
+        let mut owned_sessions: BTreeMap<FlowKey, (&SessionRecord, Option<u32>)> = BTreeMap::new();
         for (record, acknowledged) in known {
             if *acknowledged && record.owner == DirectorId(id) && record.flags.established() {
-                own.insert(record.key, (record, None));
+                owned_sessions.insert(record.key, (record, None));
             }
         }
         for other in self.directors.iter().filter(|d| d.id != id) {
             let Some(process) = other.process.as_deref() else { continue };
             process.table.for_each(other.clock.local_us(now_us) / 1_000, |same, _| {
-                let Some((record, peer_idle_ms)) = own.get_mut(&same.key) else { return };
+                let Some((record, peer_idle_ms)) = owned_sessions.get_mut(&same.key) else {
+                    return;
+                };
                 if same.incarnation == record.incarnation {
                     let idle_ms = same.idle_ms();
                     *peer_idle_ms =
@@ -222,7 +227,7 @@ impl World {
                 }
             });
         }
-        for (record, peer_idle_ms) in own.into_values() {
+        for (record, peer_idle_ms) in owned_sessions.into_values() {
             // The other directors have the session, but not its latest activity.
             let Some(idle_ms) = peer_idle_ms.filter(|idle| *idle > record.idle_ms()) else {
                 continue;

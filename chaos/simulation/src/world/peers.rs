@@ -66,7 +66,7 @@ pub struct Peers {
     cuts: BTreeMap<u64, BTreeSet<(u32, u32)>>,
     links: BTreeMap<(u32, u32, u8), Link>,
     /// The random stream for degradations. `degradations` holds the active degradations by fault number.
-    bad: Rng,
+    degradation_rng: Rng,
     degradations: BTreeMap<u64, Degradation>,
     /// Stalled streams by fault number. `waiting` holds their queued messages.
     stalled_streams: BTreeMap<u64, (u32, u32, Stream)>,
@@ -87,7 +87,7 @@ impl Peers {
             delay_us,
             cuts: BTreeMap::new(),
             links: BTreeMap::new(),
-            bad: Rng::new(seed, "bad weather between peers"),
+            degradation_rng: Rng::new(seed, "bad weather between peers"),
             degradations: BTreeMap::new(),
             stalled_streams: BTreeMap::new(),
             waiting: BTreeMap::new(),
@@ -106,9 +106,9 @@ impl Peers {
     pub fn restore(&mut self, fault: u64, now_us: u64) -> Vec<InFlight> {
         self.cuts.remove(&fault);
         let mut freed = Vec::new();
-        let whole: Vec<(u32, u32, u8)> =
+        let intact_links: Vec<(u32, u32, u8)> =
             self.links.keys().copied().filter(|(a, b, _)| self.is_connected(*a, *b)).collect();
-        for (from, to, connection) in whole {
+        for (from, to, connection) in intact_links {
             let link = self.links.get_mut(&(from, to, connection));
             let stalled = link.and_then(|link| link.stalled.take());
             let Some((since_us, messages)) = stalled else { continue };
@@ -204,11 +204,11 @@ impl Peers {
         let all: Vec<Degradation> = self.between(from, to).copied().collect();
         let mut late_us = 0;
         for degradation in all {
-            if heartbeat && self.bad.chance(degradation.lost.into(), MILLION) {
+            if heartbeat && self.degradation_rng.chance(degradation.lost.into(), MILLION) {
                 return None;
             }
-            if self.bad.chance(degradation.late.into(), MILLION) {
-                late_us += self.bad.between(0, degradation.late_us);
+            if self.degradation_rng.chance(degradation.late.into(), MILLION) {
+                late_us += self.degradation_rng.between(0, degradation.late_us);
             }
         }
         Some(late_us)
@@ -225,7 +225,7 @@ impl Peers {
     /// Sends a message. Returns it with its arrival time, unless it is queued or lost.
     pub fn send(&mut self, now_us: u64, from: u32, to: u32, message: Message) -> Option<InFlight> {
         let delay = self.rng.between(self.delay_us.0, self.delay_us.1);
-        let bad = self.between(from, to).next().is_some();
+        let is_degraded = self.between(from, to).next().is_some();
         if message.is_unordered() {
             let late_us = self.extra_delay_us(from, to, true)?;
             let at_us = now_us + delay + late_us;
@@ -252,7 +252,7 @@ impl Peers {
         }
         let late_us = self.extra_delay_us(from, to, false)?;
         let at_us = now_us + delay + late_us;
-        if bad && message.stream().is_none() {
+        if is_degraded && message.stream().is_none() {
             return Some(self.send_unordered(at_us, from, to, message));
         }
         let link = self.links.entry((from, to, message.connection())).or_default();
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn order_is_kept_and_a_short_cut_only_delays() {
+    fn short_link_cut_delays_messages_and_long_cut_loses_them() {
         let mut peers = peers();
         let send = |peers: &mut Peers, now| peers.send(now, 1, 2, Message::GetApplied);
         let arrivals: Vec<u64> =
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn heartbeats_pass_one_way() {
+    fn one_way_cut_blocks_heartbeats_in_one_direction() {
         let mut peers = peers();
         peers.cut(1, [(2, 1)].into());
         assert!(peers.send(0, 1, 2, heartbeat(1)).is_some());
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn degraded_network_reorders_only_unstreamed_messages() {
+    fn degraded_network_reorders_only_heartbeats_and_requests() {
         let mut peers = peers();
         peers
             .degrade(3, Degradation { of: Some(2), lost: 300_000, late: 500_000, late_us: 80_000 });

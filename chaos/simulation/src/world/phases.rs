@@ -15,7 +15,7 @@ use crate::director::process::Process;
 const S: u64 = 1_000_000;
 
 /// Interval (us) between checks for the end of a phase.
-const CHECK_US: u64 = 500_000;
+const CHECK_INTERVAL_US: u64 = 500_000;
 
 /// The time (us) that all directors may take to return to service.
 const CONVERGE_US: u64 = 30 * S;
@@ -52,7 +52,7 @@ impl World {
     /// Runs until `done` returns true, a rule is broken, or `until_us` is reached. Returns false in the last case.
     fn run_until(&mut self, until_us: u64, mut done: impl FnMut(&mut World) -> bool) -> bool {
         loop {
-            let next_us = (self.queue.now_us() + CHECK_US).min(until_us);
+            let next_us = (self.queue.now_us() + CHECK_INTERVAL_US).min(until_us);
             while self.violations.is_empty() && self.step(next_us) {}
             self.revoke_permitted_losses();
             if !self.violations.is_empty() || done(self) {

@@ -117,7 +117,7 @@ mod tests {
     use holdfast_node::announce::desired::METRIC_WORSE;
 
     #[test]
-    fn director_may_attract_only_after_flush_and_lips() {
+    fn director_may_attract_traffic_only_in_vip_and_serving_stages() {
         assert!(attracts(Some(METRIC_BEST)) && !attracts(Some(METRIC_WORSE)) && !attracts(None));
         for stage in [Stage::Down, Stage::Planning, Stage::Flushing(1), Stage::Lips(1)] {
             assert!(!may_attract(&stage), "{stage:?}");

@@ -111,10 +111,10 @@ mod tests {
             let (mut router, flows) = (router(resilient, &[100; 4]), 0..400);
             let before: Vec<_> = flows.clone().map(|flow| router.path(VIP, mix(flow))).collect();
             router.forget(2);
-            let stayed = flows.zip(before).filter(|(flow, before)| {
+            let needlessly_moved = flows.zip(before).filter(|(flow, before)| {
                 *before != Some(2) && router.path(VIP, mix(*flow)) != *before
             });
-            stayed.count()
+            needlessly_moved.count()
         };
         assert_eq!(moved(true), 0);
         assert!(moved(false) > 50);

@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lost_acknowledged_entry_panic_maps_to_rule_3() {
+    fn panic_about_lost_entries_violates_the_acknowledged_rule() {
         let lost = "the disk has lost synced writes: this replica has acknowledged entry 37, but its log \
                     ends at 0";
         assert_eq!(Rule::from_panic(lost), Rule::Acknowledged);

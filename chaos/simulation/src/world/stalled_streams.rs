@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn director_with_unconfirmed_start_is_not_a_witness() {
+    fn director_with_unrecorded_start_is_not_a_witness() {
         let restart = (12 * S, 13 * S, Fault::Kill(2));
         let stall = (12 * S, 20 * S, Fault::StallStream(1, 2, Stream::Log));
         assert!(unregistered(&[restart.clone(), stall], 18 * S) > 0);
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn only_leader_log_stall_delays_start_record() {
+    fn start_is_unrecorded_only_if_the_leaders_log_stream_stalls() {
         assert!(!unrecorded(true, 14 * S), "the follower is not declared down yet");
         assert!(unrecorded(true, 17 * S - S / 2));
         assert!(unrecorded(true, 17 * S + S / 4), "the entry has only just arrived");

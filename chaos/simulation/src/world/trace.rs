@@ -128,10 +128,10 @@ impl<N: Note> Trace<N> {
 
     /// Formats the last events of a flow, merged with the global events.
     pub fn format(&self, flow: Option<FlowId>) -> String {
-        let own = flow.and_then(|flow| self.flows.get(&flow)).into_iter().flatten();
-        let from_us = own.clone().next().map_or(0, |(at, _)| *at);
+        let flow_events = flow.and_then(|flow| self.flows.get(&flow)).into_iter().flatten();
+        let from_us = flow_events.clone().next().map_or(0, |(at, _)| *at);
         let mut events: Vec<_> =
-            own.chain(self.global.iter().filter(|(at, _)| *at >= from_us)).collect();
+            flow_events.chain(self.global.iter().filter(|(at, _)| *at >= from_us)).collect();
         events.sort_by_key(|(at, _)| *at);
         let mut text = String::new();
         for (at_us, note) in events {

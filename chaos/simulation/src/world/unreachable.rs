@@ -21,7 +21,7 @@ use crate::endpoint::packet::{TCP, UDP};
 
 /// What happened to a connection's packets since a director last received one of them.
 #[derive(Clone, Copy)]
-struct Silence {
+struct DeliveryGap {
     since_us: u64,
     /// Whether the router had no director for a packet.
     unserved: bool,
@@ -31,14 +31,14 @@ struct Silence {
 
 /// For each connection, the gap since a director last received one of its packets.
 #[derive(Default)]
-pub(super) struct Outages(BTreeMap<FlowId, Silence>);
+pub(super) struct Outages(BTreeMap<FlowId, DeliveryGap>);
 
 impl Outages {
     /// Records that a director received a packet of a connection with the idle timeout `idle_us`. Returns whether the
     /// router dropped all packets since the previously received packet, for at least the whole timeout.
     pub(super) fn received(&mut self, flow: FlowId, now_us: u64, idle_us: u64) -> bool {
-        let now = Silence { since_us: now_us, unserved: false, lost_elsewhere: false };
-        let before = self.0.insert(flow, now);
+        let new_gap = DeliveryGap { since_us: now_us, unserved: false, lost_elsewhere: false };
+        let before = self.0.insert(flow, new_gap);
         before.is_some_and(|b| {
             b.unserved && !b.lost_elsewhere && now_us.saturating_sub(b.since_us) >= idle_us
         })
@@ -46,12 +46,12 @@ impl Outages {
 
     /// Records that the router had no director for a packet.
     pub(super) fn unserved(&mut self, flow: FlowId) {
-        self.0.entry(flow).and_modify(|silence| silence.unserved = true);
+        self.0.entry(flow).and_modify(|gap| gap.unserved = true);
     }
 
     /// Records that a packet was lost on its way to the router or to a director.
     pub(super) fn lost_elsewhere(&mut self, flow: FlowId) {
-        self.0.entry(flow).and_modify(|silence| silence.lost_elsewhere = true);
+        self.0.entry(flow).and_modify(|gap| gap.lost_elsewhere = true);
     }
 
     /// Resets the state of a client socket on which a new connection begins.
@@ -155,7 +155,7 @@ mod tests {
     const IDLE_US: u64 = 4_000_000;
 
     #[test]
-    fn expiry_needs_full_timeout_of_router_drops() {
+    fn session_may_expire_only_if_router_drops_packets_for_whole_timeout() {
         let at = |us, happens: fn(&mut Outages)| {
             let mut outages = Outages::default();
             assert!(!outages.received(7, 1_000_000, IDLE_US), "the first packet");

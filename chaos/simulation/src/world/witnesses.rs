@@ -22,9 +22,9 @@ pub(super) fn same_opening(a: &SessionRecord, b: &SessionRecord) -> bool {
 
 /// The time (ms) that a witness had to hand a session over after the owner ended at `ended_us`. `contact_periods` lists
 /// the witness's periods of contact with the quorum.
-fn handover_ms(ended_us: u64, contact: &[(u64, u64)]) -> u64 {
+fn handover_ms(ended_us: u64, contact_periods: &[(u64, u64)]) -> u64 {
     let overlap_us = |(from, until): &(u64, u64)| until.saturating_sub(ended_us.max(*from));
-    contact.iter().map(overlap_us).sum::<u64>() / 1_000
+    contact_periods.iter().map(overlap_us).sum::<u64>() / 1_000
 }
 
 impl World {
@@ -38,7 +38,7 @@ impl World {
         let used = self.hosts.sockets();
         let quorum_ms = u64::from(self.quorum_for_ms());
         // The director is dead, so its last period of contact has ended too.
-        let contact = self.directors[id as usize - 1].contact_periods.clone();
+        let contact_periods = self.directors[id as usize - 1].contact_periods.clone();
         for (record, (owner, boot_count)) in witnessed {
             // If the owner still runs, it dropped the session itself: the session was displaced or had ended.
             let owner = self.directors.iter().find(|d| d.id == owner.0);
@@ -56,7 +56,7 @@ impl World {
                 continue;
             }
             self.coverage.reach(CoveragePoint::LastWitnessDied, 1);
-            let handover_ms = handover_ms(ended_us, &contact);
+            let handover_ms = handover_ms(ended_us, &contact_periods);
             if handover_ms <= PROMOTION_MS.into() {
                 self.losses.permit(flow, Cause::Orphaned);
             } else if record.flags.established() && quorum_ms > PROMOTION_MS.into() {
@@ -92,14 +92,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn handover_time_needs_quorum_and_dead_owner() {
-        let contact = |periods: &[(u64, u64)]| {
+    fn handover_time_counts_only_quorum_contact_after_owner_died() {
+        let contact_periods = |periods: &[(u64, u64)]| {
             let us = |(from, until): &(u64, u64)| (from * 1_000_000, until * 1_000_000);
             handover_ms(5_000_000, &periods.iter().map(us).collect::<Vec<_>>())
         };
-        assert_eq!(contact(&[(1, 9)]), 4_000, "counted from the owner's death");
-        assert_eq!(contact(&[(8, 9)]), 1_000, "counted from contact with the quorum");
-        assert_eq!(contact(&[(1, 4)]), 0, "contact ended before the owner died");
-        assert_eq!(contact(&[(1, 8), (9, 10), (14, 16)]), 6_000, "periods of contact add up");
+        assert_eq!(contact_periods(&[(1, 9)]), 4_000, "counted from the owner's death");
+        assert_eq!(contact_periods(&[(8, 9)]), 1_000, "counted from contact with the quorum");
+        assert_eq!(contact_periods(&[(1, 4)]), 0, "contact ended before the owner died");
+        assert_eq!(
+            contact_periods(&[(1, 8), (9, 10), (14, 16)]),
+            6_000,
+            "periods of contact add up"
+        );
     }
 }

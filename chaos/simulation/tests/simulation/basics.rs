@@ -55,8 +55,8 @@ fn director_rejoins_after_full_or_failed_disk() {
         (Fault::FailedWrite(1), CoveragePoint::WriteFailed, CoveragePoint::DiskFull),
     ] {
         // Use at least three directors, because the remaining director of a pair would have no majority.
-        let fair = (1..).map(Plan::fault_free).filter(|plan| plan.directors > 2);
-        for plan in fair.take(3) {
+        let fault_free_plans = (1..).map(Plan::fault_free).filter(|plan| plan.directors > 2);
+        for plan in fault_free_plans.take(3) {
             let faults = vec![PlannedFault { at_us, until_us, fault: fault.clone() }];
             let outcome = run::plan(Plan { faults, ..plan });
             assert!(outcome.violation.is_none(), "{}", outcome.report());
@@ -90,9 +90,9 @@ fn assert_no_loss(
     point: Option<CoveragePoint>,
     faults: impl Fn(&Plan) -> Vec<Fault>,
 ) {
-    let fair = (1..).map(Plan::fault_free).filter(|plan| plan.directors > 2);
+    let fault_free_plans = (1..).map(Plan::fault_free).filter(|plan| plan.directors > 2);
     let mut reached = 0;
-    for plan in fair.take(4) {
+    for plan in fault_free_plans.take(4) {
         let planned = |fault| PlannedFault { at_us: 12 * S, until_us: 12 * S + duration_us, fault };
         let faults = faults(&plan).into_iter().map(planned).collect();
         let outcome = run::plan(Plan { faults, ..plan });
@@ -103,12 +103,12 @@ fn assert_no_loss(
 }
 
 #[test]
-fn cut_pair_is_not_declared_down() {
+fn directors_are_not_declared_down_when_only_their_link_is_cut() {
     assert_no_loss(10 * S, Some(CoveragePoint::CutPairStayedUp), |_| vec![Fault::CutLink(1, 2)]);
 }
 
 #[test]
-fn partitioned_groups_reunite() {
+fn partition_into_two_groups_loses_no_connection() {
     assert_no_loss(10 * S, Some(CoveragePoint::WitnessChange), |plan| {
         vec![Fault::Partition((1..=plan.directors / 2).collect())]
     });

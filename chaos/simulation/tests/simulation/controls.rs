@@ -56,7 +56,7 @@ fn without_flush_a_returning_director_lacks_sessions() {
 /// Director 2 forwards packets but cannot report that activity to the store's leaders, so the store expires live
 /// sessions.
 #[test]
-fn without_veto_live_connections_are_reset() {
+fn without_expiry_cancellation_live_connections_are_reset() {
     control(Without::ExpiryCancellation, 50, &[Rule::NoReset], |seed| {
         let plan = Plan::scheduled(seed, 2, 150, 2_000..16_000);
         Plan { idle_timeout_ms: 4_000, ..plan.during(4_000..15_000, Fault::OneWay(2, 1)) }
@@ -88,7 +88,7 @@ fn lossy_network_with_frequent_rehashing_loses_no_connection() {
 /// Without incarnations, which distinguish successive sessions with the same key, updates for a client's next
 /// connection from the same port are applied to the previous connection.
 #[test]
-fn without_incarnations_a_reused_port_is_mistaken_for_its_last_use() {
+fn without_incarnations_port_reuse_breaks_connections() {
     control(Without::Incarnations, 25, &[Rule::NoReset, Rule::WithoutLeader], |seed| {
         Plan::scheduled(seed, 3, 300, 13_000..18_000).rehashing(13_000..18_000, 250)
     });
@@ -125,7 +125,7 @@ fn without_format_check_older_members_receive_unreadable_frames() {
 /// The fast lane's check of sequence numbers would hide most of this fault, so that check is disabled both with and
 /// without the protection. With only that check disabled, no seed may fail.
 #[test]
-fn session_that_stays_in_the_fast_lane_takes_its_successors_packets() {
+fn without_fast_lane_removal_old_session_captures_next_connection() {
     let plan = |seed| Plan::scheduled(seed, 3, 150, 2_000..8_000);
     assert_none_fails(SEEDS, |seed| Plan { without: Some(Without::SequenceCheck), ..plan(seed) });
     let rules = [Rule::WithoutLeader, Rule::NoReset, Rule::OneBackend];
@@ -144,7 +144,7 @@ fn without_eviction_a_syn_flood_keeps_clients_out() {
 
 /// The only director that has a session is partitioned, and the router moves the client to another director.
 #[test]
-fn without_authority_an_uninformed_denial_resets_clients() {
+fn without_authority_check_false_denials_reset_clients() {
     control(Without::Authority, 50, &[Rule::NoReset], |seed| {
         let plan = Plan::scheduled(seed, 3, 150, 2_000..12_000)
             .during(4_000..11_000, Fault::Partition(vec![1]))

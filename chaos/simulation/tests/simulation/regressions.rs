@@ -80,7 +80,7 @@ fn replay(draw: fn(u64) -> Plan, seeds: &[u64]) -> Passed {
 /// The record of a closed connection captured the packets of the next connection from the same port, after that
 /// connection's director had died.
 #[test]
-fn reused_port_survives_the_death_of_its_director() {
+fn connection_on_reused_port_survives_director_failure() {
     schedule(|seed| {
         Plan::scheduled(seed, 3, 450, 2_000..10_000).repeating(
             4_000..10_000,
@@ -95,7 +95,7 @@ fn reused_port_survives_the_death_of_its_director() {
 /// forward the SYN, SYN-ACK or data of the next connection from the same port. The new connection was reset or got no
 /// record of its own.
 #[test]
-fn stale_record_does_not_take_the_next_connection_of_its_port() {
+fn stale_record_does_not_capture_new_connection_on_same_port() {
     let plan = |directors| {
         move |seed| {
             Plan::scheduled(seed, directors, 450, 13_000..17_000)
@@ -204,7 +204,7 @@ fn expired_connection_ends_only_when_both_ends_are_idle() {
 
 /// A director died before it had reported a session's last packet, and the store expired the session too early.
 #[test]
-fn packets_seen_just_before_a_death_keep_the_session_alive() {
+fn unreported_activity_of_failed_director_keeps_session_alive() {
     schedule(|seed| {
         let plan = Plan::scheduled(seed, 3, 450, 2_000..10_000).repeating(
             4_000..10_000,
@@ -229,7 +229,7 @@ fn quickly_restarted_director_waits_for_its_own_flush() {
 
 /// A director that restarted without a quorum reused local ports of connections that its backends still had.
 #[test]
-fn unrecorded_start_avoids_the_ports_of_the_previous_start() {
+fn director_restarted_without_quorum_avoids_its_previous_ports() {
     schedule(|seed| {
         Plan::scheduled(seed, 2, 150, 2_000..20_000)
             .during(4_000..19_000, Kill(1))
@@ -302,7 +302,7 @@ fn session_may_die_with_its_last_witness() {
 
 /// The only voter opened sessions while partitioned, and then its disk failed. The simulation counted them as stored.
 #[test]
-fn sessions_on_a_failed_disk_alone_may_be_lost() {
+fn sessions_stored_only_on_a_failed_disk_may_be_lost() {
     schedule(|seed| {
         Plan::scheduled(seed, 2, 150, 2_000..12_000)
             .during(5_000..11_000, Partition(vec![1]))
@@ -365,7 +365,7 @@ fn session_may_expire_while_no_director_serves() {
 /// A backend reset a connection that its client had abandoned. The simulation wrongly attributed the reset to the next
 /// connection from the same port.
 #[test]
-fn permitted_loss_may_reach_the_backend_late() {
+fn backend_may_lose_connection_after_client_reused_the_port() {
     replay(Plan::mild, &[3220, 6241, 6780]).reach(&[CoveragePoint::LateBackendLoss]);
 }
 

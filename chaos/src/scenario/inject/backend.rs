@@ -12,7 +12,7 @@ use holdfast_schema::admin::{SessionCount, Status};
 use super::{Effect, other_director};
 use crate::admin;
 use crate::clock::now_ms;
-use crate::lab::plan::{Plan, Site, backend};
+use crate::lab::plan::{Machine, Plan, backend};
 use crate::lab::{backends, cluster, down, links};
 use crate::scenario::run::Run;
 use crate::scenario::wait::{until, until_every};
@@ -27,35 +27,35 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(45);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The backend to remove, which is added after the lab's initial backends.
-fn added_backend(plan: &Plan) -> Site {
+fn added_backend(plan: &Plan) -> Machine {
     backend(plan.backends + 1)
 }
 
 /// The backend that is only drained: the last of the lab's initial backends.
-fn drained(plan: &Plan) -> Site {
+fn drained(plan: &Plan) -> Machine {
     backend(plan.backends)
 }
 
-async fn run_cli(run: &Run, words: &[&str]) -> Result<String> {
-    cluster::holdfast(&run.plan, other_director(run, &[]), words).await
+async fn run_cli(run: &Run, args: &[&str]) -> Result<String> {
+    cluster::holdfast(&run.plan, other_director(run, &[]), args).await
 }
 
 /// Adds a backend to remove later. The existing backends cannot be removed, as they have long-lived connections.
 pub async fn add(run: &mut Run) -> Result<()> {
-    let site = added_backend(&run.plan);
-    let name = site.name();
-    if !down::netns_exists(&run.plan.netns(site)) {
-        links::attach(&run.plan, site).await?;
-        backends::serve(&run.plan, site).await?;
+    let machine = added_backend(&run.plan);
+    let name = machine.name();
+    if !down::netns_exists(&run.plan.netns(machine)) {
+        links::attach(&run.plan, machine).await?;
+        backends::serve(&run.plan, machine).await?;
     }
-    let address =
-        SocketAddr::new(run.plan.families.backend_address(site), backends::ECHO_PORT).to_string();
+    let address = SocketAddr::new(run.plan.families.backend_address(machine), backends::ECHO_PORT)
+        .to_string();
     run_cli(run, &["backend", "add", GROUP, &name, &address]).await?;
     until("every director uses the new backend", JOIN_TIMEOUT, async || {
         let mut hashes = Vec::new();
         for director in run.plan.directors() {
             let status = admin::status(&run.plan.admin_socket(director)).await?;
-            hashes.push(hash_with(&status, &name)?);
+            hashes.push(table_hash_with_backend(&status, &name)?);
         }
         hashes.dedup();
         ensure!(hashes.len() == 1, "the directors' tables differ");
@@ -65,7 +65,7 @@ pub async fn add(run: &mut Run) -> Result<()> {
 }
 
 /// The hash of a director's tables. Fails until they have the newest revision and the backend is healthy.
-fn hash_with(status: &Status, name: &str) -> Result<u64> {
+fn table_hash_with_backend(status: &Status, name: &str) -> Result<u64> {
     let cluster = status.cluster.as_ref().context("the director is not in a cluster")?;
     let known = cluster.backends.iter().find(|b| b.group == GROUP && b.name == name);
     let healthy = known.with_context(|| format!("{name} is not known"))?.healthy;
@@ -97,8 +97,8 @@ pub async fn reshuffle(run: &mut Run) -> Result<Effect> {
 
 /// Counts the backend's sessions that are neither closed nor reset.
 async fn count(run: &Run, name: &str) -> Result<u64> {
-    let of = format!("{GROUP}/{name}");
-    let output = run_cli(run, &["session", "count", "--backend", &of]).await?;
+    let backend_id = format!("{GROUP}/{name}");
+    let output = run_cli(run, &["session", "count", "--backend", &backend_id]).await?;
     let count: SessionCount = serde_json::from_str(&output)
         .with_context(|| format!("invalid session count: {output}"))?;
     let open = count.by_state.iter().filter(|(state, _)| state != "closed" && state != "reset");

@@ -11,8 +11,8 @@ use nix::sys::signal::Signal;
 
 use super::{EFFECT_TIMEOUT, Effect, OngoingFault, Recovery, cluster_status};
 use crate::admin;
-use crate::clock::{monotonic_of, now_ms, unix_ms};
-use crate::lab::plan::Site;
+use crate::clock::{now_ms, unix_ms, unix_to_monotonic};
+use crate::lab::plan::Machine;
 use crate::lab::{bird, cluster, disks, fd_store, links, spawn};
 use crate::router::bfd;
 use crate::scenario::run::Run;
@@ -20,23 +20,23 @@ use crate::scenario::steps::StepName;
 use crate::scenario::wait::{until, until_every};
 
 /// Chooses the director that leads the most shards and a random other director. The random one comes first.
-pub async fn choose_with_leader(run: &Run, serving: &[Site]) -> Result<Vec<Site>> {
+pub async fn choose_with_leader(run: &Run, serving: &[Machine]) -> Result<Vec<Machine>> {
     let mut leads: BTreeMap<String, usize> = BTreeMap::new();
     for group in cluster_status(run, &[]).await?.groups {
         if let Some(leader) = group.leader.filter(|_| group.name != "control") {
             *leads.entry(leader).or_default() += 1;
         }
     }
-    let led = |site: &Site| leads.get(&site.name()).copied().unwrap_or(0);
-    let leader = *serving.iter().max_by_key(|s| led(s)).context("no director is serving")?;
-    ensure!(led(&leader) > 0, "no serving director leads a shard");
-    let others: Vec<Site> = serving.iter().copied().filter(|s| *s != leader).collect();
+    let shards_led = |machine: &Machine| leads.get(&machine.name()).copied().unwrap_or(0);
+    let leader = *serving.iter().max_by_key(|s| shards_led(s)).context("no director is serving")?;
+    ensure!(shards_led(&leader) > 0, "no serving director leads a shard");
+    let others: Vec<Machine> = serving.iter().copied().filter(|s| *s != leader).collect();
     let others = run.draw(StepName::KillWithLeader, others);
     Ok(vec![*others.first().context("a second director is needed")?, leader])
 }
 
 /// Waits for a crash to take effect, which is when the router has dropped every route through the targets.
-pub async fn wait_for_withdrawal(run: &Run, targets: &[Site], effect: &mut Effect) {
+pub async fn wait_for_withdrawal(run: &Run, targets: &[Machine], effect: &mut Effect) {
     effect.failed = targets.to_vec();
     effect.done_ms = effect.begin_ms;
     for target in targets {
@@ -66,7 +66,7 @@ pub async fn wait_for_withdrawal(run: &Run, targets: &[Site], effect: &mut Effec
 }
 
 /// Kills the targets' daemons with SIGKILL and waits until the router has dropped their routes.
-pub async fn kill(run: &mut Run, targets: &[Site]) -> Result<Effect> {
+pub async fn kill(run: &mut Run, targets: &[Machine]) -> Result<Effect> {
     let pids = run.victims.daemons.clone();
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
     for pid in &pids {
@@ -86,14 +86,14 @@ pub async fn kill(run: &mut Run, targets: &[Site]) -> Result<Effect> {
 }
 
 /// Kills the daemon with SIGKILL and corrupts one byte of its control log.
-pub async fn kill_and_damage(run: &mut Run, target: Site) -> Result<Effect> {
+pub async fn kill_and_damage(run: &mut Run, target: Machine) -> Result<Effect> {
     let effect = kill(run, &[target]).await?;
     disks::damage_log(&run.plan, target)?;
     Ok(effect)
 }
 
 /// Verifies that the director detected the damage and recovered from it.
-pub async fn verify_log_recovery(run: &Run, target: Site, effect: &mut Effect) -> Result<()> {
+pub async fn verify_log_recovery(run: &Run, target: Machine, effect: &mut Effect) -> Result<()> {
     let status = admin::status(&run.plan.admin_socket(target)).await?;
     if !status.warnings.iter().any(|w| w.contains("control log of this director was damaged")) {
         effect.problems.push(format!("{} did not detect that its log is damaged", target.name()));
@@ -107,7 +107,7 @@ pub async fn verify_log_recovery(run: &Run, target: Site, effect: &mut Effect) -
 }
 
 /// Stops the target's daemon with SIGSTOP for `for_ms`.
-pub async fn freeze(run: &mut Run, target: Site, for_ms: u64) -> Result<Effect> {
+pub async fn freeze(run: &mut Run, target: Machine, for_ms: u64) -> Result<Effect> {
     let pid = *run.victims.daemons.first().context("no daemon was looked up")?;
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
     spawn::signal(pid, Signal::SIGSTOP)?;
@@ -121,7 +121,7 @@ pub async fn freeze(run: &mut Run, target: Site, for_ms: u64) -> Result<Effect> 
 }
 
 /// Cuts the machine's link and stops all its processes.
-pub async fn lose_machine(run: &mut Run, target: Site) -> Result<Effect> {
+pub async fn lose_machine(run: &mut Run, target: Machine) -> Result<Effect> {
     let begin_unix_ms = unix_ms();
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
     links::cut(&run.plan, target).await?;
@@ -136,14 +136,14 @@ pub async fn lose_machine(run: &mut Run, target: Site) -> Result<Effect> {
             .context("no BFD loss in the router's log")
     });
     match lost.await {
-        Ok(unix) => effect.bfd_ms = Some(monotonic_of(unix).saturating_sub(effect.begin_ms)),
+        Ok(unix) => effect.bfd_ms = Some(unix_to_monotonic(unix).saturating_sub(effect.begin_ms)),
         Err(_) => effect.problems.push("the router logged no BFD loss".into()),
     }
     Ok(effect)
 }
 
 /// Brings the machine back with the same disk and empty memory.
-pub async fn replace_machine(run: &mut Run, target: Site) -> Result<()> {
+pub async fn replace_machine(run: &mut Run, target: Machine) -> Result<()> {
     run.progress.println(&format!("{} is restarted with the same disk", target.name()));
     spawn::kill_all(&run.plan.netns(target)).await?;
     fd_store::clear(&run.plan.notify_socket(target));

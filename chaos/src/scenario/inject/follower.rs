@@ -12,7 +12,7 @@ use holdfast_schema::admin::ClusterStatus;
 
 use super::{Effect, cluster_status, crash};
 use crate::admin;
-use crate::lab::plan::Site;
+use crate::lab::plan::Machine;
 use crate::scenario::run::Run;
 use crate::scenario::steps::StepName;
 use crate::scenario::wait::until;
@@ -32,7 +32,7 @@ const CONTROL: &str = "control";
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RaftRoles {
     /// The session groups that the director leads.
-    led: Vec<String>,
+    led_groups: Vec<String>,
     /// The term of every group.
     terms: BTreeMap<String, u64>,
     /// The number of groups in which the director is a voter.
@@ -40,11 +40,11 @@ pub struct RaftRoles {
 }
 
 impl RaftRoles {
-    fn of(name: &str, cluster: &ClusterStatus) -> RaftRoles {
+    fn from_status(name: &str, cluster: &ClusterStatus) -> RaftRoles {
         let leads = |leader: &Option<String>| leader.as_deref() == Some(name);
-        let led = cluster.groups.iter().filter(|g| g.name != CONTROL && leads(&g.leader));
+        let led_groups = cluster.groups.iter().filter(|g| g.name != CONTROL && leads(&g.leader));
         RaftRoles {
-            led: led.map(|g| g.name.clone()).collect(),
+            led_groups: led_groups.map(|g| g.name.clone()).collect(),
             terms: cluster.groups.iter().map(|g| (g.name.clone(), g.term)).collect(),
             votes: cluster.nodes.iter().find(|n| n.name == name).map_or(0, |n| n.votes),
         }
@@ -54,30 +54,34 @@ impl RaftRoles {
 /// A frozen director and its roles before the freeze.
 #[derive(Clone, Debug)]
 pub struct FrozenFollower {
-    site: Site,
+    machine: Machine,
     before: RaftRoles,
     /// The director's roles just before it resumes.
     last: Option<RaftRoles>,
 }
 
 /// Chooses the serving director that leads the most session groups, excluding the control group's leader.
-pub async fn choose(run: &Run, serving: &[Site]) -> Result<Vec<Site>> {
+pub async fn choose(run: &Run, serving: &[Machine]) -> Result<Vec<Machine>> {
     let status = cluster_status(run, &[]).await?;
     let leader = status.leader.as_deref().context("the control group has no leader")?;
-    let led = |site: &Site| RaftRoles::of(&site.name(), &status).led.len();
-    let followers: Vec<Site> = serving.iter().copied().filter(|s| s.name() != leader).collect();
-    let most =
-        followers.iter().map(led).max().context("the control group has no serving follower")?;
-    let followers: Vec<Site> = followers.into_iter().filter(|s| led(s) == most).collect();
+    let led_groups =
+        |machine: &Machine| RaftRoles::from_status(&machine.name(), &status).led_groups.len();
+    let followers: Vec<Machine> = serving.iter().copied().filter(|s| s.name() != leader).collect();
+    let most = followers
+        .iter()
+        .map(led_groups)
+        .max()
+        .context("the control group has no serving follower")?;
+    let followers: Vec<Machine> = followers.into_iter().filter(|s| led_groups(s) == most).collect();
     let followers = run.draw(StepName::FreezeFollower, followers);
     Ok(vec![*followers.first().context("no follower was selected")?])
 }
 
 /// Sends SIGSTOP and waits until the other directors have declared the target down and lead its groups.
-pub async fn freeze(run: &mut Run, target: Site) -> Result<Effect> {
+pub async fn freeze(run: &mut Run, target: Machine) -> Result<Effect> {
     let (name, only) = (target.name(), [target]);
-    let before = RaftRoles::of(&name, &cluster_status(run, &only).await?);
-    run.frozen = Some(FrozenFollower { site: target, before: before.clone(), last: None });
+    let before = RaftRoles::from_status(&name, &cluster_status(run, &only).await?);
+    run.frozen = Some(FrozenFollower { machine: target, before: before.clone(), last: None });
     let mut effect = crash::freeze(run, target, DURATION_MS).await?;
     let down = until("the director is declared down", DOWN_TIMEOUT, async || {
         let status = cluster_status(run, &only).await?;
@@ -100,11 +104,12 @@ pub async fn freeze(run: &mut Run, target: Site) -> Result<Effect> {
 
 /// Checks that every group that the director led has a different leader in a later term.
 fn check_new_leaders(name: &str, before: &RaftRoles, now: &ClusterStatus) -> Result<()> {
-    for led in &before.led {
-        let group = now.groups.iter().find(|g| g.name == *led).context("a group is gone")?;
-        let leader = group.leader.as_deref().with_context(|| format!("{led} has no leader"))?;
-        ensure!(leader != name, "{name} still leads {led}");
-        ensure!(Some(&group.term) > before.terms.get(led), "{led} has no later term");
+    for group_name in &before.led_groups {
+        let group = now.groups.iter().find(|g| g.name == *group_name).context("a group is gone")?;
+        let leader =
+            group.leader.as_deref().with_context(|| format!("{group_name} has no leader"))?;
+        ensure!(leader != name, "{name} still leads {group_name}");
+        ensure!(Some(&group.term) > before.terms.get(group_name), "{group_name} has no later term");
     }
     Ok(())
 }
@@ -112,19 +117,21 @@ fn check_new_leaders(name: &str, before: &RaftRoles, now: &ClusterStatus) -> Res
 /// Records the roles of the frozen director, if any, just before it resumes.
 pub async fn record_final_roles(run: &mut Run) {
     let Some(mut frozen) = run.frozen.take() else { return };
-    let name = frozen.site.name();
-    frozen.last =
-        cluster_status(run, &[frozen.site]).await.ok().map(|now| RaftRoles::of(&name, &now));
+    let name = frozen.machine.name();
+    frozen.last = cluster_status(run, &[frozen.machine])
+        .await
+        .ok()
+        .map(|now| RaftRoles::from_status(&name, &now));
     run.frozen = Some(frozen);
 }
 
 /// Reports the frozen director's roles after the cluster has settled.
 pub async fn report_roles(run: &mut Run, effect: &mut Effect) -> Result<()> {
-    let Some(FrozenFollower { site, before, last }) = run.frozen.take() else { return Ok(()) };
-    let status = admin::status(&run.plan.admin_socket(site)).await?;
+    let Some(FrozenFollower { machine, before, last }) = run.frozen.take() else { return Ok(()) };
+    let status = admin::status(&run.plan.admin_socket(machine)).await?;
     let cluster = status.cluster.context("the director is no longer in a cluster")?;
-    let resumed = RaftRoles::of(&site.name(), &cluster);
-    effect.notes.push(describe_roles(&site.name(), &before, last.as_ref(), &resumed));
+    let resumed = RaftRoles::from_status(&machine.name(), &cluster);
+    effect.notes.push(describe_roles(&machine.name(), &before, last.as_ref(), &resumed));
     Ok(())
 }
 
@@ -135,7 +142,7 @@ fn describe_roles(
     last: Option<&RaftRoles>,
     resumed: &RaftRoles,
 ) -> String {
-    let led = match before.led.len() {
+    let led_groups = match before.led_groups.len() {
         0 => format!("{name} led no session group"),
         n => format!("{name} led {n} session groups, which got other leaders"),
     };
@@ -152,7 +159,7 @@ fn describe_roles(
         groups.filter(later).partition(|group| *group == CONTROL);
     let control = if control.is_empty() { "the same term" } else { "a later term" };
     format!(
-        "{led}; {votes}; after resuming, it saw {control} in the control group and later terms in {} session groups",
+        "{led_groups}; {votes}; after resuming, it saw {control} in the control group and later terms in {} session groups",
         session.len()
     )
 }
@@ -177,13 +184,13 @@ mod tests {
     }
 
     #[test]
-    fn led_groups_need_new_leaders_in_later_terms() {
+    fn groups_of_frozen_director_need_new_leader_and_term() {
         let before = cluster(
             &[("control", Some("d1"), 2), ("shard-0", Some("d3"), 4), ("shard-1", Some("d1"), 4)],
             3,
         );
-        let before = RaftRoles::of("d3", &before);
-        assert_eq!((before.led.as_slice(), before.votes), (&["shard-0".to_owned()][..], 3));
+        let before = RaftRoles::from_status("d3", &before);
+        assert_eq!((before.led_groups.as_slice(), before.votes), (&["shard-0".to_owned()][..], 3));
         for (leader, term, expected) in [
             (None, 5, "shard-0 has no leader"),
             (Some("d3"), 4, "d3 still leads shard-0"),
@@ -202,18 +209,20 @@ mod tests {
 
     #[test]
     fn description_matches_observed_roles() {
-        let of = |terms: [u64; 2], leader, votes| {
+        let from_status = |terms: [u64; 2], leader, votes| {
             let [control, shard] = terms;
             let groups = [("control", Some("d1"), control), ("shard-0", leader, shard)];
-            RaftRoles::of("d3", &cluster(&groups, votes))
+            RaftRoles::from_status("d3", &cluster(&groups, votes))
         };
-        let (before, resumed) = (of([2, 4], Some("d3"), 2), of([2, 5], Some("d2"), 2));
+        let (before, resumed) =
+            (from_status([2, 4], Some("d3"), 2), from_status([2, 5], Some("d2"), 2));
         assert_eq!(
             describe_roles("d3", &before, Some(&resumed), &resumed),
             "d3 led 1 session groups, which got other leaders; it kept its 2 votes; after resuming, it saw \
              the same term in the control group and later terms in 1 session groups"
         );
-        let (before, resumed) = (of([2, 4], Some("d1"), 2), of([3, 4], Some("d1"), 1));
+        let (before, resumed) =
+            (from_status([2, 4], Some("d1"), 2), from_status([3, 4], Some("d1"), 1));
         let text = describe_roles("d3", &before, Some(&resumed), &resumed);
         assert!(text.starts_with("d3 led no session group; it kept 1 of its 2 votes"), "{text}");
         assert!(

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 
 use super::{Effect, OngoingFault, Recovery, crash, planned};
 use crate::clock::{now_ms, parse_utc, unix_ms};
-use crate::lab::plan::{Site, director};
+use crate::lab::plan::{Machine, director};
 use crate::lab::{clocks, cluster, disks, links, spawn};
 use crate::scenario::run::Run;
 use crate::scenario::wait::until;
@@ -19,16 +19,16 @@ const DURATION_MS: u64 = 12_000;
 /// in the last seconds would otherwise fail unnoticed.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(DURATION_MS);
 /// How far the clocks of two directors jump (s).
-const JUMPS: [i64; 2] = [-300, 420];
+const CLOCK_JUMPS_S: [i64; 2] = [-300, 420];
 
 /// The director that has a disk of its own.
-pub fn with_own_disk(run: &Run) -> Result<Vec<Site>> {
+pub fn with_own_disk(run: &Run) -> Result<Vec<Machine>> {
     let number = run.plan.own_disk.context("no director of this lab has a disk of its own")?;
     Ok(vec![director(number)])
 }
 
 /// Fills the director's disk completely.
-pub async fn disk_full(run: &mut Run, target: Site) -> Result<Effect> {
+pub async fn disk_full(run: &mut Run, target: Machine) -> Result<Effect> {
     let pid = cluster::daemon_pid(&run.plan, target).await?;
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
     let bytes = disks::fill(&run.plan, target)?;
@@ -62,14 +62,14 @@ pub async fn disk_full(run: &mut Run, target: Site) -> Result<Effect> {
 }
 
 /// Whether a daemon's log reports a full disk.
-fn logged_no_space(run: &Run, site: Site) -> bool {
-    let log = std::fs::read_to_string(run.plan.file(&site.name(), "holdfastd.log"));
+fn logged_no_space(run: &Run, machine: Machine) -> bool {
+    let log = std::fs::read_to_string(run.plan.file(&machine.name(), "holdfastd.log"));
     log.is_ok_and(|text| text.contains("No space left"))
 }
 
 /// Blocks all writes to the director's disk. The router also switches to other hash fields, so most connections
 /// change director during the stall.
-pub async fn disk_stall(run: &mut Run, target: Site) -> Result<Effect> {
+pub async fn disk_stall(run: &mut Run, target: Machine) -> Result<Effect> {
     let pid = cluster::daemon_pid(&run.plan, target).await?;
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
     disks::freeze(&run.plan, target).await?;
@@ -90,7 +90,7 @@ pub async fn disk_stall(run: &mut Run, target: Site) -> Result<Effect> {
 }
 
 /// Restarts the daemon if it exited while the disk was full, as a service manager would.
-pub async fn restart_if_exited(run: &mut Run, target: Site) -> Result<()> {
+pub async fn restart_if_exited(run: &mut Run, target: Machine) -> Result<()> {
     if cluster::daemon_pid(&run.plan, target).await.is_err() {
         run.progress.println(&format!("{} is being restarted", target.name()));
         cluster::start(&run.plan, target, None).await?;
@@ -100,10 +100,10 @@ pub async fn restart_if_exited(run: &mut Run, target: Site) -> Result<()> {
 }
 
 /// Shifts two directors' clocks and restarts one of them, so that it timestamps its sessions with the shifted clock.
-pub async fn clock_jump(run: &mut Run, targets: &[Site]) -> Result<Effect> {
+pub async fn clock_jump(run: &mut Run, targets: &[Machine]) -> Result<Effect> {
     let [first, _] = targets else { bail!("two directors are needed") };
     let begin_ms = now_ms();
-    for (target, seconds) in targets.iter().zip(JUMPS) {
+    for (target, seconds) in targets.iter().zip(CLOCK_JUMPS_S) {
         clocks::check_library_loaded(&run.plan, cluster::daemon_pid(&run.plan, *target).await?)?;
         clocks::set(&run.plan, *target, seconds)?;
     }
@@ -111,21 +111,21 @@ pub async fn clock_jump(run: &mut Run, targets: &[Site]) -> Result<Effect> {
     run.restarted.push(*first);
     effect.begin_ms = begin_ms;
     match log_clock_offset(run, *first) {
-        Ok(off) if (off - JUMPS[0]).abs() < 120 => {}
-        Ok(off) => {
-            effect.problems.push(format!("the log's clock offset is {off} s, not {} s", JUMPS[0]))
-        }
+        Ok(offset) if (offset - CLOCK_JUMPS_S[0]).abs() < 120 => {}
+        Ok(offset) => effect
+            .problems
+            .push(format!("the log's clock offset is {offset} s, not {} s", CLOCK_JUMPS_S[0])),
         Err(error) => effect.problems.push(format!("the log has no timestamp: {error:#}")),
     }
-    for (target, seconds) in targets.iter().zip(JUMPS) {
+    for (target, seconds) in targets.iter().zip(CLOCK_JUMPS_S) {
         effect.notes.push(format!("the clock of {} jumped by {seconds} s", target.name()));
     }
     Ok(effect)
 }
 
 /// The offset of the last timestamp in a daemon's log from the real time (s).
-fn log_clock_offset(run: &Run, site: Site) -> Result<i64> {
-    let text = std::fs::read_to_string(run.plan.file(&site.name(), "holdfastd.log"))?;
+fn log_clock_offset(run: &Run, machine: Machine) -> Result<i64> {
+    let text = std::fs::read_to_string(run.plan.file(&machine.name(), "holdfastd.log"))?;
     let stamp = text.lines().rev().find_map(stamp).context("no line begins with a time")?;
     Ok((stamp - unix_ms()) / 1000)
 }
@@ -137,7 +137,7 @@ fn stamp(line: &str) -> Option<i64> {
 }
 
 /// Restores the clocks.
-pub fn reset_clocks(run: &Run, targets: &[Site]) -> Result<()> {
+pub fn reset_clocks(run: &Run, targets: &[Machine]) -> Result<()> {
     targets.iter().try_for_each(|target| clocks::set(&run.plan, *target, 0))
 }
 

@@ -22,7 +22,7 @@ use super::wait::until;
 use crate::admin;
 use crate::clock::now_ms;
 use crate::lab::cluster::{self, SETTLE_TIMEOUT};
-use crate::lab::plan::{Site, director};
+use crate::lab::plan::{Machine, director};
 use crate::lab::{Plan, disks, links, spawn};
 use crate::router::monitor::History;
 
@@ -45,7 +45,7 @@ pub struct Effect {
     /// How long the router's BFD took to declare the director down.
     pub bfd_ms: Option<u64>,
     /// The directors that failed or were restarted. No connection stays on them.
-    pub failed: Vec<Site>,
+    pub failed: Vec<Machine>,
 }
 
 /// An ongoing fault, with its end time and the action that ends it.
@@ -64,9 +64,9 @@ enum Recovery {
     /// Remove the relay that impairs the network. The value is its PID.
     BypassRelay(u32),
     /// Free the space on a disk.
-    FreeDisk(Site),
+    FreeDisk(Machine),
     /// Unfreeze a disk.
-    Unfreeze(Site),
+    Unfreeze(Machine),
 }
 
 /// The processes that a crash targets. They are looked up in advance because the injection is time-critical.
@@ -80,7 +80,7 @@ pub struct Victims {
 
 /// Prepares a step: creates machines for new directors, adds the backend that will be removed, or looks up the
 /// processes to crash.
-pub async fn prepare(run: &mut Run, step: StepName, targets: &[Site]) -> Result<()> {
+pub async fn prepare(run: &mut Run, step: StepName, targets: &[Machine]) -> Result<()> {
     if step.added_directors() > 0 {
         planned::create_machines(run, targets).await?;
     }
@@ -97,8 +97,8 @@ pub async fn prepare(run: &mut Run, step: StepName, targets: &[Site]) -> Result<
 }
 
 /// Chooses the directors that a step targets.
-pub async fn choose(run: &Run, step: StepName) -> Result<Vec<Site>> {
-    let serving: Vec<Site> = run.serving().collect();
+pub async fn choose(run: &Run, step: StepName) -> Result<Vec<Machine>> {
+    let serving: Vec<Machine> = run.serving().collect();
     let count = match step {
         StepName::AddNode | StepName::AddThree => {
             let last = run.plan.directors.iter().max().copied().unwrap_or(0);
@@ -125,7 +125,7 @@ pub async fn choose(run: &Run, step: StepName) -> Result<Vec<Site>> {
 }
 
 /// Injects the step. An error means that the lab failed. A step that had no effect is reported in the `Effect`.
-pub async fn inject(run: &mut Run, step: StepName, targets: &[Site]) -> Result<Effect> {
+pub async fn inject(run: &mut Run, step: StepName, targets: &[Machine]) -> Result<Effect> {
     match step {
         StepName::AddNode | StepName::AddThree => planned::add(run, targets).await,
         StepName::DrainNode | StepName::DrainTwo => planned::drain(run, targets).await,
@@ -152,7 +152,7 @@ pub async fn inject(run: &mut Run, step: StepName, targets: &[Site]) -> Result<E
     }
 }
 
-fn first(targets: &[Site]) -> Result<Site> {
+fn first(targets: &[Machine]) -> Result<Machine> {
     targets.first().copied().context("this step needs a target director")
 }
 
@@ -178,12 +178,12 @@ pub async fn end_ongoing_fault(run: &mut Run) -> Result<()> {
             network::bypass_relay(run, pid).await?;
             run.progress.println("the network between the directors is restored");
         }
-        Recovery::FreeDisk(site) => {
-            disks::free_space(&run.plan, site)?;
+        Recovery::FreeDisk(machine) => {
+            disks::free_space(&run.plan, machine)?;
             run.progress.println("the disk has free space again");
         }
-        Recovery::Unfreeze(site) => {
-            disks::thaw(&run.plan, site).await?;
+        Recovery::Unfreeze(machine) => {
+            disks::thaw(&run.plan, machine).await?;
             run.progress.println("the disk accepts writes again");
         }
     }
@@ -194,7 +194,7 @@ pub async fn end_ongoing_fault(run: &mut Run) -> Result<()> {
 pub async fn repair(
     run: &mut Run,
     step: StepName,
-    targets: &[Site],
+    targets: &[Machine],
     effect: &mut Effect,
 ) -> Result<()> {
     match step {
@@ -225,11 +225,11 @@ pub async fn repair(
 }
 
 /// Starts the daemons concurrently and waits until each one responds.
-async fn start_all(plan: &Plan, sites: &[Site]) -> Result<()> {
+async fn start_all(plan: &Plan, machines: &[Machine]) -> Result<()> {
     let mut starting = tokio::task::JoinSet::new();
-    for site in sites.iter().copied() {
+    for machine in machines.iter().copied() {
         let plan = plan.clone();
-        starting.spawn_local(async move { cluster::start(&plan, site, None).await });
+        starting.spawn_local(async move { cluster::start(&plan, machine, None).await });
     }
     while let Some(started) = starting.join_next().await {
         started.context("starting a daemon")??;
@@ -238,13 +238,13 @@ async fn start_all(plan: &Plan, sites: &[Site]) -> Result<()> {
 }
 
 /// Joins machine names for a message, for example `d1 and d2`.
-pub fn names(sites: &[Site]) -> String {
-    let names: Vec<String> = sites.iter().map(|s| s.name()).collect();
+pub fn names(machines: &[Machine]) -> String {
+    let names: Vec<String> = machines.iter().map(|s| s.name()).collect();
     names.join(" and ")
 }
 
-fn names_with_verb(sites: &[Site]) -> String {
-    format!("{} {}", names(sites), if sites.len() == 1 { "is" } else { "are" })
+fn names_with_verb(machines: &[Machine]) -> String {
+    format!("{} {}", names(machines), if machines.len() == 1 { "is" } else { "are" })
 }
 
 /// Waits until the router sends every VIP to every director that should be serving.
@@ -253,12 +253,12 @@ async fn wait_for_expected_routes(run: &Run) -> Result<()> {
         let now = run.monitor.history().now();
         for vip in run.plan.vips() {
             let devices = now.get(&vip.to_string()).context("the router has no route to a VIP")?;
-            for site in run.plan.directors() {
-                let should_serve = !run.drained.contains(&site);
+            for machine in run.plan.directors() {
+                let should_serve = !run.drained.contains(&machine);
                 ensure!(
-                    devices.contains(&site.name()) == should_serve,
+                    devices.contains(&machine.name()) == should_serve,
                     "{vip} is routed through {devices:?}, {} {} serve",
-                    site.name(),
+                    machine.name(),
                     if should_serve { "should" } else { "should not" }
                 );
             }
@@ -273,7 +273,7 @@ fn vips(run: &Run) -> Vec<String> {
 }
 
 /// A director other than `targets` that can be queried during the step.
-fn other_director(run: &Run, targets: &[Site]) -> Site {
+fn other_director(run: &Run, targets: &[Machine]) -> Machine {
     let others = run.serving().find(|d| !targets.contains(d));
     others.or(run.plan.directors().find(|d| !targets.contains(d))).unwrap_or(director(1))
 }
@@ -281,13 +281,13 @@ fn other_director(run: &Run, targets: &[Site]) -> Site {
 /// The cluster status as reported by a director other than `targets`.
 async fn cluster_status(
     run: &Run,
-    targets: &[Site],
+    targets: &[Machine],
 ) -> Result<holdfast_schema::admin::ClusterStatus> {
     let status = admin::status(&run.plan.admin_socket(other_director(run, targets))).await?;
     status.cluster.context("the director is not in a cluster")
 }
 
-fn span(history: &History, targets: &[Site], since_ms: u64) -> Option<u64> {
+fn span(history: &History, targets: &[Machine], since_ms: u64) -> Option<u64> {
     let spans: Vec<(u64, u64)> =
         targets.iter().filter_map(|t| history.span(&t.name(), since_ms)).collect();
     let first = spans.iter().map(|(first, _)| *first).min()?;
@@ -295,7 +295,7 @@ fn span(history: &History, targets: &[Site], since_ms: u64) -> Option<u64> {
 }
 
 /// How long after a fault the router changed the last of these directors' routes.
-fn moved_after(history: &History, targets: &[Site], begin_ms: u64) -> Option<u64> {
+fn moved_after(history: &History, targets: &[Machine], begin_ms: u64) -> Option<u64> {
     let spans = targets.iter().filter_map(|t| history.span(&t.name(), begin_ms));
     spans.map(|(_, last)| last.saturating_sub(begin_ms)).max()
 }
@@ -303,7 +303,7 @@ fn moved_after(history: &History, targets: &[Site], begin_ms: u64) -> Option<u64
 /// Waits until the router sends VIP traffic to `targets` if `serves` is set, or has stopped doing so otherwise.
 async fn wait_for_router(
     run: &Run,
-    targets: &[Site],
+    targets: &[Machine],
     serves: bool,
     within: Duration,
     effect: &mut Effect,

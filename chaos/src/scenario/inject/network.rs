@@ -12,7 +12,7 @@ use nix::sys::signal::Signal;
 use super::{Effect, OngoingFault, Recovery, moved_after, wait_for_router};
 use crate::clock::now_ms;
 use crate::command::{DEFAULT_TIMEOUT, run_in};
-use crate::lab::plan::{PEER_PORT, Site};
+use crate::lab::plan::{Machine, PEER_PORT};
 use crate::lab::spawn::{Priority, signal, spawn};
 use crate::lab::{links, relay};
 use crate::scenario::run::Run;
@@ -21,12 +21,12 @@ use crate::scenario::wait::until;
 /// The duration of a network fault (ms). It exceeds the time needed to declare a director down or cut off.
 const DURATION_MS: u64 = 12_000;
 /// The time within which directors exchange at least one packet, so that a fault's effect must be visible.
-const HEARTBEAT: Duration = Duration::from_secs(5);
+const PEER_TRAFFIC_TIMEOUT: Duration = Duration::from_secs(5);
 /// The deadline for an isolated director to lower the preference of its routes, which it does after 4 s.
 const DEPREFERENCE_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Drops peer traffic from the first target to the second.
-pub async fn one_way(run: &mut Run, targets: &[Site]) -> Result<Effect> {
+pub async fn one_way(run: &mut Run, targets: &[Machine]) -> Result<Effect> {
     let [from, to] = targets else { bail!("two directors are needed") };
     let rule = format!("ip saddr {} ip daddr {} udp dport {PEER_PORT}", from.addr(), to.addr());
     let mut effect = start_dropping(run, &[rule]).await?;
@@ -35,7 +35,7 @@ pub async fn one_way(run: &mut Run, targets: &[Site]) -> Result<Effect> {
 }
 
 /// Drops all traffic between the director and its peers.
-pub async fn cut_off(run: &mut Run, target: Site) -> Result<Effect> {
+pub async fn cut_off(run: &mut Run, target: Machine) -> Result<Effect> {
     let addr = target.addr();
     let rules = ["saddr", "daddr"].map(|side| format!("ip {side} {addr} udp dport {PEER_PORT}"));
     let mut effect = start_dropping(run, &rules).await?;
@@ -55,7 +55,7 @@ async fn start_dropping(run: &mut Run, rules: &[String]) -> Result<Effect> {
 
 /// Verifies from the router's counters that packets were actually dropped.
 async fn verify_drops(run: &Run, effect: &mut Effect) {
-    let dropped = until("the router drops packets", HEARTBEAT, async || {
+    let dropped = until("the router drops packets", PEER_TRAFFIC_TIMEOUT, async || {
         let dropped = links::blocked_counts(&run.plan).await?;
         ensure!(!dropped.is_empty() && dropped.iter().all(|n| *n > 0), "{dropped:?}");
         Ok(())
@@ -89,7 +89,7 @@ pub async fn bad_links(run: &mut Run) -> Result<Effect> {
         until_ms: effect.begin_ms + DURATION_MS,
         recovery: Recovery::BypassRelay(pid),
     });
-    let used = until("the relay is used", HEARTBEAT, async || {
+    let used = until("the relay is used", PEER_TRAFFIC_TIMEOUT, async || {
         let output = run_in(&router, &["nft", "list", "table", "ip", "relay"]).await?;
         let flows = links::counters(&output);
         ensure!(!flows.is_empty() && flows.iter().all(|n| *n > 0), "{flows:?}");

@@ -9,7 +9,7 @@ use nix::sys::signal::Signal;
 use super::{Effect, other_director, wait_for_router};
 use crate::clock::now_ms;
 use crate::lab::cluster;
-use crate::lab::plan::{Plan, Site};
+use crate::lab::plan::{Machine, Plan};
 use crate::lab::{bird, lan, links, spawn};
 use crate::scenario::run::Run;
 use crate::scenario::wait::until;
@@ -22,47 +22,47 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Creates the machines for new directors.
-pub async fn create_machines(run: &mut Run, newcomers: &[Site]) -> Result<()> {
-    for site in newcomers {
-        run.plan.directors.push(site.number);
+pub async fn create_machines(run: &mut Run, new_directors: &[Machine]) -> Result<()> {
+    for machine in new_directors {
+        run.plan.directors.push(machine.number);
         run.plan.save()?;
-        links::attach(&run.plan, *site).await?;
-        lan::join(&run.plan, *site).await?;
-        bird::start_director(&run.plan, *site).await?;
+        links::attach(&run.plan, *machine).await?;
+        lan::join(&run.plan, *machine).await?;
+        bird::start_director(&run.plan, *machine).await?;
     }
     bird::reconfigure_router(&run.plan).await
 }
 
 /// Joins the new directors concurrently.
-pub async fn add(run: &mut Run, newcomers: &[Site]) -> Result<Effect> {
+pub async fn add(run: &mut Run, new_directors: &[Machine]) -> Result<Effect> {
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
-    let at = other_director(run, newcomers);
+    let at = other_director(run, new_directors);
     let mut starting = tokio::task::JoinSet::new();
-    for site in newcomers.iter().copied() {
-        let token = cluster::token(&run.plan, at, site).await?;
+    for machine in new_directors.iter().copied() {
+        let token = cluster::token(&run.plan, at, machine).await?;
         let plan = run.plan.clone();
-        starting.spawn_local(async move { cluster::start(&plan, site, Some(&token)).await });
+        starting.spawn_local(async move { cluster::start(&plan, machine, Some(&token)).await });
     }
     while let Some(started) = starting.join_next().await {
         started.context("starting a daemon")??;
     }
-    let within = JOIN_TIMEOUT * newcomers.len() as u32;
-    wait_for_router(run, newcomers, true, within, &mut effect).await;
+    let within = JOIN_TIMEOUT * new_directors.len() as u32;
+    wait_for_router(run, new_directors, true, within, &mut effect).await;
     Ok(effect)
 }
 
 /// Drains the targets concurrently.
-pub async fn drain(run: &mut Run, targets: &[Site]) -> Result<Effect> {
+pub async fn drain(run: &mut Run, targets: &[Machine]) -> Result<Effect> {
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
     let at = other_director(run, targets);
     let mut draining = tokio::task::JoinSet::new();
-    for site in targets {
-        let (plan, name) = (run.plan.clone(), site.name());
+    for machine in targets {
+        let (plan, name) = (run.plan.clone(), machine.name());
         let within = DRAIN_TIMEOUT * targets.len() as u32;
         draining.spawn_local(async move {
             cluster::holdfast_within(&plan, at, &["node", "drain", &name], within).await
         });
-        run.drained.insert(*site);
+        run.drained.insert(*machine);
     }
     while let Some(result) = draining.join_next().await {
         if let Err(error) = result.context("draining")? {
@@ -74,17 +74,17 @@ pub async fn drain(run: &mut Run, targets: &[Site]) -> Result<Effect> {
 }
 
 /// Undrains the targets.
-pub async fn undrain(run: &mut Run, targets: &[Site]) -> Result<Effect> {
+pub async fn undrain(run: &mut Run, targets: &[Machine]) -> Result<Effect> {
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
-    for site in targets {
-        if !run.drained.remove(site) {
+    for machine in targets {
+        if !run.drained.remove(machine) {
             effect.done_ms = effect.begin_ms;
-            effect.problems.push(format!("{} was not drained before", site.name()));
+            effect.problems.push(format!("{} was not drained before", machine.name()));
             return Ok(effect);
         }
-        let name = site.name();
-        let words = ["node", "undrain", &name];
-        cluster::holdfast(&run.plan, other_director(run, targets), &words).await?;
+        let name = machine.name();
+        let args = ["node", "undrain", &name];
+        cluster::holdfast(&run.plan, other_director(run, targets), &args).await?;
     }
     wait_for_router(run, targets, true, JOIN_TIMEOUT * targets.len() as u32, &mut effect).await;
     Ok(effect)
@@ -92,11 +92,11 @@ pub async fn undrain(run: &mut Run, targets: &[Site]) -> Result<Effect> {
 
 /// Follows the documented procedure (drain, stop, start, undrain) without pausing between directors. A drain that
 /// is refused because no other director would serve yet is retried at once.
-pub async fn rolling_restart(run: &mut Run, targets: &[Site]) -> Result<Effect> {
+pub async fn rolling_restart(run: &mut Run, targets: &[Machine]) -> Result<Effect> {
     let failed = targets.to_vec();
     let mut effect = Effect { begin_ms: now_ms(), failed, ..Effect::default() };
-    for site in targets {
-        restart(run, *site, &mut effect, |_| ()).await?;
+    for machine in targets {
+        restart(run, *machine, &mut effect, |_| ()).await?;
     }
     wait_for_router(run, targets, true, JOIN_TIMEOUT, &mut effect).await;
     Ok(effect)
@@ -106,17 +106,17 @@ pub async fn rolling_restart(run: &mut Run, targets: &[Site]) -> Result<Effect> 
 /// director.
 pub async fn restart(
     run: &mut Run,
-    site: Site,
+    machine: Machine,
     effect: &mut Effect,
     change: impl FnOnce(&mut Plan),
 ) -> Result<()> {
-    let (name, only) = (site.name(), [site]);
+    let (name, only) = (machine.name(), [machine]);
     run.progress.println(&format!("{name} is drained, restarted and undrained"));
-    let refused = drain_with_retries(run, site).await?;
+    let refused = drain_with_retries(run, machine).await?;
     if refused > 0 {
         effect.notes.push(format!("the drain of {name} was refused {refused} times at first"));
     }
-    let pid = cluster::daemon_pid(&run.plan, site).await?;
+    let pid = cluster::daemon_pid(&run.plan, machine).await?;
     spawn::signal(pid, Signal::SIGTERM)?;
     until("the daemon exits", STOP_TIMEOUT, async || {
         ensure!(!spawn::alive(pid), "{name} is still running");
@@ -125,14 +125,14 @@ pub async fn restart(
     .await?;
     change(&mut run.plan);
     run.plan.save()?;
-    cluster::start(&run.plan, site, None).await?;
+    cluster::start(&run.plan, machine, None).await?;
     let undrain = ["node", "undrain", name.as_str()];
     cluster::holdfast(&run.plan, other_director(run, &only), &undrain).await?;
     Ok(())
 }
 
 /// Sends SIGTERM without draining first. The step has taken effect when the daemon has exited.
-pub async fn terminate(run: &mut Run, target: Site) -> Result<Effect> {
+pub async fn terminate(run: &mut Run, target: Machine) -> Result<Effect> {
     let pid = cluster::daemon_pid(&run.plan, target).await?;
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
     spawn::signal(pid, Signal::SIGTERM)?;
@@ -151,8 +151,8 @@ pub async fn terminate(run: &mut Run, target: Site) -> Result<Effect> {
 }
 
 /// Retries the drain until it is accepted. Returns the number of refusals.
-async fn drain_with_retries(run: &Run, site: Site) -> Result<u32> {
-    let (at, name) = (other_director(run, &[site]), site.name());
+async fn drain_with_retries(run: &Run, machine: Machine) -> Result<u32> {
+    let (at, name) = (other_director(run, &[machine]), machine.name());
     let mut refused = 0;
     until("the drain is accepted", DRAIN_TIMEOUT, async || {
         let drain = ["node", "drain", name.as_str()];

@@ -7,46 +7,46 @@ use super::planned::{JOIN_TIMEOUT, restart};
 use super::{Effect, other_director, wait_for_router};
 use crate::clock::now_ms;
 use crate::lab::cluster;
-use crate::lab::plan::Site;
+use crate::lab::plan::Machine;
 use crate::scenario::run::Run;
 
 /// Upgrades the directors to this release. After the first upgrade, the cluster's data format is held at its current
 /// version, so that a downgrade remains possible.
-pub async fn upgrade(run: &mut Run, targets: &[Site]) -> Result<Effect> {
+pub async fn upgrade(run: &mut Run, targets: &[Machine]) -> Result<Effect> {
     let mut effect = begin(targets);
     let before = configuration(run).await?;
-    for (n, site) in targets.iter().enumerate() {
-        restart(run, *site, &mut effect, |plan| {
-            plan.older.remove(&site.number);
+    for (n, machine) in targets.iter().enumerate() {
+        restart(run, *machine, &mut effect, |plan| {
+            plan.older.remove(&machine.number);
         })
         .await?;
         if n == 0 {
-            cluster::holdfast(&run.plan, *site, &["cluster", "hold-format"]).await?;
+            cluster::holdfast(&run.plan, *machine, &["cluster", "hold-format"]).await?;
         }
     }
     finish(run, targets, &before, effect).await
 }
 
 /// Downgrades to the older release.
-pub async fn downgrade(run: &mut Run, targets: &[Site]) -> Result<Effect> {
+pub async fn downgrade(run: &mut Run, targets: &[Machine]) -> Result<Effect> {
     let mut effect = begin(targets);
     let before = configuration(run).await?;
-    for site in targets {
-        restart(run, *site, &mut effect, |plan| {
-            plan.older.insert(site.number);
+    for machine in targets {
+        restart(run, *machine, &mut effect, |plan| {
+            plan.older.insert(machine.number);
         })
         .await?;
     }
     finish(run, targets, &before, effect).await
 }
 
-fn begin(targets: &[Site]) -> Effect {
+fn begin(targets: &[Machine]) -> Effect {
     Effect { begin_ms: now_ms(), failed: targets.to_vec(), ..Effect::default() }
 }
 
 async fn finish(
     run: &Run,
-    targets: &[Site],
+    targets: &[Machine],
     before: &ConfigDocument,
     mut effect: Effect,
 ) -> Result<Effect> {

@@ -15,7 +15,7 @@ mod timeline;
 
 pub use environment::Environment;
 pub use lost::{LossCause, LostConnection};
-pub use modes::{ModeReport, Modes};
+pub use modes::{ModeCounts, ModeReport};
 pub use queries::QueryReport;
 use serde::{Deserialize, Serialize};
 pub use stalls::{Distribution, Phase, StallPhases, StepStalls};
@@ -430,7 +430,7 @@ pub struct Stalls {
 
 impl Stalls {
     /// Percentiles by the nearest-rank method.
-    pub fn of(mut all: Vec<u64>) -> Stalls {
+    pub fn from_values(mut all: Vec<u64>) -> Stalls {
         all.sort_unstable();
         let rank = |percent: usize| {
             let rank = (all.len() * percent).div_ceil(100);
@@ -446,11 +446,11 @@ mod tests {
 
     #[test]
     fn percentiles_are_nearest_ranks() {
-        assert_eq!(Stalls::of(Vec::new()), Stalls::default());
-        assert_eq!(Stalls::of(vec![7]), Stalls { p50: 7, p99: 7, max: 7 });
+        assert_eq!(Stalls::from_values(Vec::new()), Stalls::default());
+        assert_eq!(Stalls::from_values(vec![7]), Stalls { p50: 7, p99: 7, max: 7 });
         let hundred = (1..=100).rev().collect();
-        assert_eq!(Stalls::of(hundred), Stalls { p50: 50, p99: 99, max: 100 });
-        assert_eq!(Stalls::of(vec![0, 0, 0, 900]), Stalls { p50: 0, p99: 900, max: 900 });
+        assert_eq!(Stalls::from_values(hundred), Stalls { p50: 50, p99: 99, max: 100 });
+        assert_eq!(Stalls::from_values(vec![0, 0, 0, 900]), Stalls { p50: 0, p99: 900, max: 900 });
     }
 
     #[test]

@@ -20,18 +20,18 @@ pub struct ModeReport {
 
 /// Counts connections by mode. Nothing is reported if all connections use full NAT.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Modes(Vec<ModeReport>);
+pub struct ModeCounts(Vec<ModeReport>);
 
-impl Default for Modes {
-    fn default() -> Modes {
-        let all = std::iter::once(FULL_NAT).chain(MODE_VARIANTS.iter().map(|way| way.name));
+impl Default for ModeCounts {
+    fn default() -> ModeCounts {
+        let all = std::iter::once(FULL_NAT).chain(MODE_VARIANTS.iter().map(|variant| variant.name));
         let none =
             |name: &str| ModeReport { mode: name.to_owned(), eligible: 0, taken_over: 0, lost: 0 };
-        Modes(all.map(none).collect())
+        ModeCounts(all.map(none).collect())
     }
 }
 
-impl Modes {
+impl ModeCounts {
     /// Adds an eligible connection.
     pub fn count(&mut self, record: &Record, taken_over: bool, lost: bool) {
         let (mode, eligible) = (modes::name_for_vip(record.remote.ip()).to_owned(), 1);
@@ -52,7 +52,7 @@ impl Modes {
 
     /// Returns the counts of each mode, full NAT first. Empty if all connections used full NAT.
     pub fn into_reports(self) -> Vec<ModeReport> {
-        match self.0.iter().any(|of| of.mode != FULL_NAT && of.eligible > 0) {
+        match self.0.iter().any(|report| report.mode != FULL_NAT && report.eligible > 0) {
             true => self.0,
             false => Vec::new(),
         }
@@ -70,20 +70,20 @@ mod tests {
 
     #[test]
     fn connections_are_counted_by_vip_mode() {
-        let mut modes = Modes::default();
+        let mut modes = ModeCounts::default();
         modes.count(&record("203.0.113.10:7001"), true, false);
         assert!(modes.clone().into_reports().is_empty(), "all connections use full NAT");
         modes.count(&record("203.0.113.13:7001"), true, true);
         modes.count(&record("203.0.113.13:7004"), false, false);
         let reports = modes.into_reports();
-        let of = |mode| {
-            let of = reports.iter().find(|of| of.mode == mode).unwrap();
-            (of.eligible, of.taken_over, of.lost)
+        let report = |mode| {
+            let report = reports.iter().find(|report| report.mode == mode).unwrap();
+            (report.eligible, report.taken_over, report.lost)
         };
-        assert_eq!(of(FULL_NAT), (1, 1, 0));
-        assert_eq!(of("dsr-l2"), (2, 1, 1));
-        assert_eq!(of("dnat"), (0, 0, 0));
-        let mut sum = Modes::default();
+        assert_eq!(report(FULL_NAT), (1, 1, 0));
+        assert_eq!(report("dsr-l2"), (2, 1, 1));
+        assert_eq!(report("dnat"), (0, 0, 0));
+        let mut sum = ModeCounts::default();
         sum.add(&reports);
         sum.add(&reports);
         assert_eq!(sum.into_reports()[0].eligible, 2);

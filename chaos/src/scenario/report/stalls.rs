@@ -58,7 +58,7 @@ const MAX_MS: u64 = 86_400_000;
 
 impl Distribution {
     /// Builds the distribution of `values`.
-    pub fn of(values: impl IntoIterator<Item = u64>) -> Distribution {
+    pub fn from_values(values: impl IntoIterator<Item = u64>) -> Distribution {
         let mut histogram = Histogram::<u64>::new_with_bounds(1, MAX_MS, 2)
             .expect("the histogram bounds are valid");
         let mut max_ms = 0;
@@ -94,10 +94,10 @@ mod tests {
 
     #[test]
     fn buckets_are_exact_or_within_one_percent() {
-        let all = Distribution::of([0, 0, 7, 9_999]);
+        let all = Distribution::from_values([0, 0, 7, 9_999]);
         assert_eq!((all.count, all.max_ms), (4, 9_999));
         assert_eq!(all.buckets, [(0, 2), (7, 1), (9_999, 1)]);
-        let many = Distribution::of(0..=10_000);
+        let many = Distribution::from_values(0..=10_000);
         assert_eq!(many.buckets.iter().map(|(_, count)| count).sum::<u64>(), 10_001);
         assert!(many.buckets.len() < 1_200, "{}", many.buckets.len());
         for share in [0.25, 0.5, 0.99] {
@@ -109,8 +109,8 @@ mod tests {
 
     #[test]
     fn quantiles_are_nearest_ranks() {
-        assert_eq!(Distribution::of([]).quantile(0.5), 0);
-        let few = Distribution::of([1, 2, 3, 200]);
+        assert_eq!(Distribution::from_values([]).quantile(0.5), 0);
+        let few = Distribution::from_values([1, 2, 3, 200]);
         assert_eq!([0.0, 0.5, 0.75, 0.76, 1.0].map(|q| few.quantile(q)), [1, 2, 3, 200, 200]);
     }
 }

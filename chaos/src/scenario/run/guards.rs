@@ -8,9 +8,9 @@ use std::net::SocketAddr;
 use anyhow::{Context, Result};
 
 use super::Run;
-use crate::admin::sum_of;
+use crate::admin::sum_metric;
 use crate::command::{in_netns, run as tool};
-use crate::lab::plan::{METRICS_PORT, Site};
+use crate::lab::plan::{METRICS_PORT, Machine};
 use crate::scenario::inject::Effect;
 use crate::scenario::releases::{Reading, ReleaseDelta};
 use crate::scenario::steps::StepName;
@@ -20,19 +20,19 @@ impl Run {
     /// next to the logs, in a file named after `moment`.
     pub(super) async fn read_releases(&self, moment: &str) -> Reading {
         let mut all = Reading::new();
-        for site in self.plan.directors() {
-            all.insert(site, self.releases_of(site, moment).await.ok());
+        for machine in self.plan.directors() {
+            all.insert(machine, self.releases_of(machine, moment).await.ok());
         }
         all
     }
 
-    async fn releases_of(&self, site: Site, moment: &str) -> Result<u64> {
+    async fn releases_of(&self, machine: Machine, moment: &str) -> Result<u64> {
         let exe = std::env::current_exe()?.display().to_string();
-        let address = SocketAddr::from((site.addr(), METRICS_PORT)).to_string();
+        let address = SocketAddr::from((machine.addr(), METRICS_PORT)).to_string();
         let argv = in_netns(&self.plan.router(), &[&exe, "fetch", &address, "/metrics"]);
         let text = tool(&argv).await?;
-        std::fs::write(self.plan.file(&site.name(), &format!("{moment}.prom")), &text)?;
-        let sum = sum_of(&text, "holdfast_guard_releases_total", Some("reason=\"command\""));
+        std::fs::write(self.plan.file(&machine.name(), &format!("{moment}.prom")), &text)?;
+        let sum = sum_metric(&text, "holdfast_guard_releases_total", Some("reason=\"command\""));
         Ok(sum.context("no such metric")? as u64)
     }
 
@@ -41,7 +41,7 @@ impl Run {
     pub(super) async fn count_unexpected_releases(&mut self, moment: &str) {
         let mut reading = self.read_releases(moment).await;
         // Skip a new director whose daemon has not been started yet.
-        reading.retain(|site, now| now.is_some() || self.releases.has_reading(*site));
+        reading.retain(|machine, count| count.is_some() || self.releases.has_reading(*machine));
         let ReleaseDelta { count, anomalies } = self.releases.update(&reading, &[]);
         let unexpected = count.values().sum::<u64>();
         match self.facts.last_mut() {
@@ -62,7 +62,7 @@ impl Run {
     pub(super) async fn releases_in_step(
         &mut self,
         step: StepName,
-        targets: &[Site],
+        targets: &[Machine],
         effect: &mut Effect,
     ) -> (u64, u64) {
         let mut restarted = std::mem::take(&mut self.restarted);

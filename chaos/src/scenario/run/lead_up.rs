@@ -14,7 +14,7 @@ use anyhow::Result;
 use super::Run;
 use crate::clock::now_ms;
 use crate::lab::backends::ECHO_PORT;
-use crate::lab::plan::Site;
+use crate::lab::plan::Machine;
 use crate::router::paths::Paths;
 use crate::router::trace::Trace;
 use crate::scenario::burst::{self, BEFORE_MS, BurstSize, DURATION_MS};
@@ -57,7 +57,7 @@ impl PathsBefore {
 
 impl Run {
     /// Opens a burst of young connections and returns when it is time for the fault.
-    pub async fn burst(&mut self, size: BurstSize, targets: &[Site]) -> Result<PathsBefore> {
+    pub async fn burst(&mut self, size: BurstSize, targets: &[Machine]) -> Result<PathsBefore> {
         let router = self.plan.router();
         let serving: BTreeSet<String> = self.serving().map(|d| d.name()).collect();
         let hit: BTreeSet<String> =
@@ -92,7 +92,7 @@ impl Run {
     /// Queries the paths of newly opened connections, so that a later move can be detected.
     pub(super) async fn trace_new_flows(&mut self, trace: &mut Trace) -> Result<()> {
         let flows = self.clients.flows(now_ms()).await?;
-        trace.set_flows(self.clients.incoming(&flows));
+        trace.set_flows(self.clients.flows_by_interface(&flows));
         trace.query_new_flows().await
     }
 }

@@ -24,14 +24,14 @@ use super::faults::description;
 use super::inject::follower::FrozenFollower;
 use super::inject::{self, Effect, OngoingFault, Victims, names};
 use super::progress::Progress;
-use super::releases::Releases;
+use super::releases::GuardReleaseTracker;
 use super::report::{Age, CpuUsage, DirectorHistory, StepReport};
 use super::sampler::Sampler;
 use super::series::Baseline;
 use super::steps::StepName;
 use super::verdict::{MARGIN_MS, RunParams, evaluate_step, silence_limits};
 use crate::clock::now_ms;
-use crate::lab::plan::{Plan, Site};
+use crate::lab::plan::{Machine, Plan};
 use crate::lab::{backends, describe, prometheus};
 use crate::router::monitor::Monitor;
 use crate::router::paths;
@@ -83,7 +83,7 @@ pub struct Run {
     /// Watches the router's routes.
     pub monitor: Monitor,
     /// The directors that are drained.
-    pub drained: BTreeSet<Site>,
+    pub drained: BTreeSet<Machine>,
     /// A fault that goes on for a while.
     pub ongoing_fault: Option<OngoingFault>,
     /// The follower that is frozen for a long time.
@@ -91,16 +91,16 @@ pub struct Run {
     /// The processes that the next crash targets.
     pub victims: Victims,
     /// Directors whose daemons were restarted by a step that does not always restart them.
-    pub restarted: Vec<Site>,
+    pub restarted: Vec<Machine>,
     settings: Settings,
     clients: Clients,
     began_ms: u64,
     facts: Vec<StepFacts>,
-    releases: Releases,
+    releases: GuardReleaseTracker,
     /// The number of guard releases before the first step.
     releases_before: u64,
     /// How long a connection's data may currently be overdue before the connection counts as lost.
-    patience_ms: u64,
+    silence_limit_ms: u64,
     sampler: Sampler,
     baseline: Baseline,
     sends_queries: bool,
@@ -150,9 +150,9 @@ impl Run {
             clients,
             began_ms,
             facts: Vec::new(),
-            releases: Releases::default(),
+            releases: GuardReleaseTracker::default(),
             releases_before: 0,
-            patience_ms: LOST_AFTER_MS,
+            silence_limit_ms: LOST_AFTER_MS,
             sampler,
             baseline: Baseline::default(),
             sends_queries: false,
@@ -165,12 +165,12 @@ impl Run {
     }
 
     /// The directors that are not drained.
-    pub fn serving(&self) -> impl Iterator<Item = Site> + '_ {
+    pub fn serving(&self) -> impl Iterator<Item = Machine> + '_ {
         self.plan.directors().filter(|d| !self.drained.contains(d))
     }
 
     /// Sorts `candidates` into the order in which the step targets them. The seed determines the order.
-    pub fn draw(&self, step: StepName, candidates: Vec<Site>) -> Vec<Site> {
+    pub fn draw(&self, step: StepName, candidates: Vec<Machine>) -> Vec<Machine> {
         let before = self.facts.iter().filter(|f| f.name == step).count();
         Draw { seed: self.settings.seed, step, nth: before as u64 }.order(candidates)
     }
@@ -187,7 +187,7 @@ impl Run {
         for (cohort, count) in COHORTS {
             self.clients.open(cohort, count, RAMP_MS, None).await?;
         }
-        self.clients.young(self.settings.young.per_second).await?;
+        self.clients.set_young_rate(self.settings.young.per_second).await?;
         let deadline = opened_ms + RAMP_MS + TRAFFIC_TIMEOUT_MS;
         loop {
             let counts = self.counts(0, 0).await?;
@@ -258,14 +258,14 @@ impl Run {
         }
         self.begin_downloads().await?;
         self.count_unexpected_releases(&format!("{name}-before")).await;
-        self.patience_ms = patience_ms(step);
+        self.silence_limit_ms = silence_limit_ms(step);
 
         let young = self.settings.young;
         let size = if step.is_crash() { young.burst } else { young.planned };
         let mut before = self.burst(size, &targets).await?;
         let vips: Vec<String> = self.plan.vips().iter().map(ToString::to_string).collect();
         let mut trace = Trace::new(self.plan.router());
-        trace.set_flows(self.clients.incoming(&before.flows));
+        trace.set_flows(self.clients.flows_by_interface(&before.flows));
         trace.record_paths(&before.paths, before.queried_ms);
         // Do not trace during a crash, to leave the CPU to the directors that take the connections over.
         if !step.is_crash() {
@@ -275,7 +275,7 @@ impl Run {
         let routes = self.monitor.watcher();
         let flows = self.clients.flows(before.queried_ms).await?;
         let after = self.clients.paths(&self.plan.router(), &flows).await?;
-        trace.set_flows(self.clients.incoming(&flows));
+        trace.set_flows(self.clients.flows_by_interface(&flows));
         before.add(flows);
         trace.record_paths(&before.paths, effect.begin_ms);
         trace.record_paths(&after, effect.done_ms);
@@ -307,7 +307,7 @@ impl Run {
             after,
             moves: Moves::new(),
             routes_changed: 0,
-            patience_ms: self.patience_ms,
+            silence_limit_ms: self.silence_limit_ms,
             guard_releases: 0,
             guard_releases_injected: 0,
         };
@@ -354,7 +354,7 @@ impl Run {
         }
     }
 
-    async fn inject_if_enabled(&mut self, step: StepName, targets: &[Site]) -> Result<Effect> {
+    async fn inject_if_enabled(&mut self, step: StepName, targets: &[Machine]) -> Result<Effect> {
         if self.settings.inject {
             return inject::inject(self, step, targets).await;
         }
@@ -368,7 +368,7 @@ impl Run {
         since_ms: u64,
         connected_before_ms: u64,
     ) -> Result<ConnectionCounts> {
-        self.clients.counts(since_ms, connected_before_ms, self.patience_ms).await
+        self.clients.counts(since_ms, connected_before_ms, self.silence_limit_ms).await
     }
 
     /// Watches the traffic for a while.
@@ -415,7 +415,7 @@ impl Run {
     /// Waits until downloads and young connections have ended and all other connections have exchanged data again.
     pub async fn wind_down(&mut self) -> Result<()> {
         self.progress.println("finishing: waiting for the last downloads to end");
-        self.clients.young(0).await?;
+        self.clients.set_young_rate(0).await?;
         let now = now_ms();
         self.wait_for_exchanges(now, now, true).await?;
         let deadline = now_ms() + 90_000;
@@ -489,7 +489,7 @@ impl Run {
 }
 
 /// How long a connection's data may be overdue in a step before the connection counts as lost.
-fn patience_ms(step: StepName) -> u64 {
+fn silence_limit_ms(step: StepName) -> u64 {
     match step {
         StepName::KillAll => KILL_ALL_SILENCE_LIMIT_MS,
         _ => LOST_AFTER_MS,

@@ -29,22 +29,22 @@ impl Run {
                 "listener add {name} --vip {vip} --port {PORT} --protocol udp --group {group} \
                  --idle-timeout 1s --replicate-after never"
             );
-            let words: Vec<&str> = command.split(' ').collect();
-            cluster::holdfast(&self.plan, director, &words).await?;
+            let args: Vec<&str> = command.split(' ').collect();
+            cluster::holdfast(&self.plan, director, &args).await?;
         }
         let status = admin::status(&self.plan.admin_socket(director)).await?;
         let revision = status.cluster.context("the director is not in a cluster")?.revision;
         until("every director has the DNS listeners", SETTLE_TIMEOUT, async || {
-            for site in self.plan.directors() {
-                let tables = admin::status(&self.plan.admin_socket(site)).await?.tables;
+            for machine in self.plan.directors() {
+                let tables = admin::status(&self.plan.admin_socket(machine)).await?.tables;
                 let current = tables.is_some_and(|tables| tables.revision >= revision);
-                ensure!(current, "{} has older tables", site.name());
+                ensure!(current, "{} has older tables", machine.name());
             }
             Ok(())
         })
         .await?;
         let targets: Vec<SocketAddr> = vips.iter().map(|vip| SocketAddr::new(*vip, PORT)).collect();
-        self.clients.queries(PER_SECOND, &targets).await?;
+        self.clients.set_query_rate(PER_SECOND, &targets).await?;
         self.sends_queries = true;
         Ok(())
     }

@@ -18,7 +18,8 @@ use super::facts::StepFacts;
 use super::faults::{LossRule, connect_failure_rule, rule};
 use super::loss_totals::LossTotals;
 use super::report::{
-    Age, CohortReport, LossCause, Modes, Report, Seconds, Stalls, StepReport, Verdict, YoungCounts,
+    Age, CohortReport, LossCause, ModeCounts, Report, Seconds, Stalls, StepReport, Verdict,
+    YoungCounts,
 };
 use crate::workload::record::{Cohort, Record, SilenceLimits, Transport};
 
@@ -56,7 +57,7 @@ pub fn silence_limits(facts: &[StepFacts]) -> SilenceLimits {
     let mut limits = SilenceLimits::default();
     for (i, step) in facts.iter().enumerate() {
         let until = facts.get(i + 1).map_or(u64::MAX, |next| next.begin_ms);
-        limits.set_between(step.begin_ms.saturating_sub(PENDING_MS), until, step.patience_ms);
+        limits.set_between(step.begin_ms.saturating_sub(PENDING_MS), until, step.silence_limit_ms);
     }
     limits
 }
@@ -180,7 +181,7 @@ pub fn evaluate_step(
     let mut tallies: BTreeMap<Cohort, Tally> = BTreeMap::new();
     let mut young = YoungCounts::default();
     let mut losses = Vec::new();
-    let (mut taken_over, mut modes) = (0, Modes::default());
+    let (mut taken_over, mut modes) = (0, ModeCounts::default());
     let mut downloads = Vec::new();
     let mut slowest_opening_ms: Option<u64> = None;
     for record in records {
@@ -264,12 +265,12 @@ pub fn evaluate_step(
                 survived: t.eligible - t.lost,
                 moved_backend: t.moved,
                 corrupt: t.corrupt,
-                stall_ms: Stalls::of(t.stalls),
+                stall_ms: Stalls::from_values(t.stalls),
             })
             .collect(),
         modes: modes.into_reports(),
         queries: None,
-        stall_ms: Stalls::of(all),
+        stall_ms: Stalls::from_values(all),
         slowest_opening_ms,
         losses,
         ages,
@@ -300,8 +301,8 @@ fn evaluate_ages(
                 LossRule::Unavoidable(_) if cohort.not_covered > 0 => {
                     format!(", {} of them not covered by the rule", cohort.not_covered)
                 }
-                LossRule::Unavoidable(excuse) => {
-                    format!(", {} more than permitted", lost - excuse.limit(cohort))
+                LossRule::Unavoidable(permitted) => {
+                    format!(", {} more than permitted", lost - permitted.limit(cohort))
                 }
                 _ if cohort.moved > 0 => {
                     format!(", {} of {} that changed director", cohort.moved_lost, cohort.moved)
@@ -317,11 +318,12 @@ fn evaluate_ages(
     if refused > 0 {
         let reason = connect_failure_rule(step.name).reason();
         let all: u64 = step.ages.iter().map(|a| a.unconnected).sum();
-        let of = match all - refused {
+        let permitted_suffix = match all - refused {
             0 => String::new(),
             n => format!(", and {n} more, which is permitted ({reason})"),
         };
-        failures.push(format!("in {name} {refused} connections could not be opened{of}"));
+        failures
+            .push(format!("in {name} {refused} connections could not be opened{permitted_suffix}"));
     }
     if let Some(moved) = young_moved(step).filter(|moved| step.happened && *moved < needed) {
         inconclusive.push(format!(

@@ -7,7 +7,7 @@
 use serde_json::{Value, json};
 
 /// The number of intervals in the timeline.
-const COUNT: u64 = 120;
+const INTERVAL_COUNT: u64 = 120;
 
 fn stalls(p50: u64, p99: u64, max: u64) -> Value {
     json!({"p50": p50, "p99": p99, "max": max})
@@ -21,7 +21,7 @@ fn cohort(name: &str, eligible: u64, survived: u64) -> Value {
 fn age(age: &str, rule: &str, [eligible, moved, lost, moved_lost, reset]: [u64; 5]) -> Value {
     json!({"age": age, "rule": rule, "eligible": eligible, "moved": moved, "survived": eligible - lost,
         "lost": lost, "moved_lost": moved_lost, "reset": reset, "silent_reset": 0, "not_spared": 0,
-        "excess": if rule == NONE { lost } else { 0 }, "refused": 0, "wrong_backend": 0, "corrupt": 0,
+        "excess": if rule == NO_LOSS_RULE { lost } else { 0 }, "refused": 0, "wrong_backend": 0, "corrupt": 0,
         "unconnected": u64::from(age == "newborn"), "bound": null, "moved_bound": null})
 }
 
@@ -47,17 +47,22 @@ fn lost(age: &str, cause: &str, error: &str, permitted: bool) -> Value {
         "director_after": "d2", "excused": permitted})
 }
 
-const NONE: &str = "none may be lost";
-const UNAVOIDABLE: &str = "any may be lost: their sessions may not be registered yet";
+const NO_LOSS_RULE: &str = "none may be lost";
+const UNAVOIDABLE_RULE: &str = "any may be lost: their sessions may not be registered yet";
 
 fn add_node() -> Value {
-    let ages = [age("long", NONE, [1_000, 300, 0, 0, 0]), age("young", NONE, [0, 0, 0, 0, 0])];
+    let ages = [
+        age("long", NO_LOSS_RULE, [1_000, 300, 0, 0, 0]),
+        age("young", NO_LOSS_RULE, [0, 0, 0, 0, 0]),
+    ];
     step("add-node", "d2", 300, &[cohort("echo", 1_000, 1_000)], &ages, &[])
 }
 
 fn kill_daemon() -> Value {
-    let ages =
-        [age("long", NONE, [400, 109, 2, 2, 1]), age("newborn", UNAVOIDABLE, [60, 20, 1, 1, 0])];
+    let ages = [
+        age("long", NO_LOSS_RULE, [400, 109, 2, 2, 1]),
+        age("newborn", UNAVOIDABLE_RULE, [60, 20, 1, 1, 0]),
+    ];
     let lost = [
         lost("long", "reset", "connection reset by peer", false),
         lost("long", "silence", "no progress for 10 s beyond its gap", false),
@@ -134,8 +139,8 @@ pub fn matrix() -> Value {
         "command": "make chaos SEEDS=2",
         "took_ms": 64_000,
         "faults": [
-            fault("add-node", &[age("long", NONE, [2_000, 600, 0, 0, 0])], 2_000, 0),
-            fault("kill-daemon", &[age("long", NONE, [800, 218, 4, 4, 2])], 800, 4),
+            fault("add-node", &[age("long", NO_LOSS_RULE, [2_000, 600, 0, 0, 0])], 2_000, 0),
+            fault("kill-daemon", &[age("long", NO_LOSS_RULE, [800, 218, 4, 4, 2])], 800, 4),
         ],
         "runs": [run(7, "fail"), run(8, "pass")],
     })
@@ -167,7 +172,7 @@ pub fn many_lost() -> Value {
             all.push(one);
         }
     }
-    let mut young = age("young", UNAVOIDABLE, [2_000, 1_900, 1_800, 1_800, 900]);
+    let mut young = age("young", UNAVOIDABLE_RULE, [2_000, 1_900, 1_800, 1_800, 900]);
     young["silent_reset"] = 300.into();
     young["not_spared"] = 1.into();
     young["excess"] = 1.into();
@@ -210,12 +215,12 @@ fn status(
     announcement: &str,
     leader: &str,
     term: u64,
-    led: u32,
+    shards_led: u32,
     revision: u64,
     hash: u64,
 ) -> Value {
     json!({"state": state, "ready": announcement == "announced", "announcement": announcement, "leader": leader,
-        "term": term, "shards_led": led, "shard_terms": term * 16, "revision": revision,
+        "term": term, "shards_led": shards_led, "shard_terms": term * 16, "revision": revision,
         "health_version": 3, "table_hash": hash, "planned": []})
 }
 
@@ -254,7 +259,8 @@ fn directors() -> Value {
 
 /// The report.
 pub fn report() -> Value {
-    let series = |of: &dyn Fn(u64) -> u64| (0..COUNT).map(of).collect::<Vec<u64>>();
+    let series =
+        |value_at: &dyn Fn(u64) -> u64| (0..INTERVAL_COUNT).map(value_at).collect::<Vec<u64>>();
     let fault = |at: u64| (34..40).contains(&at);
     json!({
         "verdict": "fail",

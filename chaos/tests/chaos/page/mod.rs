@@ -200,7 +200,7 @@ fn assert_rows(inspection: &Inspection, table: &str, rows: fixture::Rows) {
 }
 
 #[test]
-fn a_browser_shows_every_plot_and_the_numbers_of_the_report() {
+fn browser_shows_all_plots_and_report_numbers() {
     let dir = tempfile::tempdir().unwrap();
     let page = page_of(&fixture::report(), dir.path());
     let inspection = open(&page, dir.path(), 1280);
@@ -231,14 +231,14 @@ fn a_browser_shows_every_plot_and_the_numbers_of_the_report() {
 }
 
 #[test]
-fn a_narrow_window_shows_the_same() {
+fn narrow_window_shows_all_plots() {
     let dir = tempfile::tempdir().unwrap();
     let inspection = open(&page_of(&fixture::report(), dir.path()), dir.path(), 800);
     assert_plots_complete(&inspection, &[2], EVERYTHING);
 }
 
 #[test]
-fn a_matrix_has_all_its_runs_and_their_sum() {
+fn matrix_page_shows_each_run_and_totals() {
     let dir = tempfile::tempdir().unwrap();
     let page = page_of(&fixture::matrix(), dir.path());
     let inspection = open(&expanded(&page), dir.path(), 1280);
@@ -333,7 +333,7 @@ fn two_thousand_losses_are_listed_in_collapsed_groups() {
 }
 
 #[test]
-fn hostile_text_stays_text() {
+fn markup_in_report_is_shown_literally() {
     let dir = tempfile::tempdir().unwrap();
     let mut report = fixture::report();
     let bad = "</script></style><img src=x onerror=console.error(1)><script>console.error(2)</script>\"'&";

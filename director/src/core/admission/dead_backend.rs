@@ -22,13 +22,13 @@ use crate::session::{Side, Slot};
 
 /// How long (ms) a dead backend must have sent no packets before its sessions move. Health checks can be wrong, and
 /// some backends fail them on purpose before they shut down.
-const SILENT_MS: u64 = 1_000;
+const MIN_BACKEND_IDLE_MS: u64 = 1_000;
 
 /// How long (ms) a new connection's SYN must have gone unanswered. Clients retransmit a SYN after one second.
-const UNANSWERED_MS: u64 = 900;
+const MIN_UNANSWERED_SYN_MS: u64 = 900;
 
 /// The precision (ms) with which a session records the time of an unanswered SYN.
-const PRECISION_MS: u64 = 128;
+const SYN_TIME_PRECISION_MS: u64 = 128;
 
 impl Core {
     /// Whether a client's datagram or SYN should replace its session, because the session's backend is dead and
@@ -55,7 +55,7 @@ impl Core {
         let silent_ms = session.cluster_idle_ms(Side::Backend, ctx.now_ms);
         match key.protocol {
             Protocol::Udp => {
-                silent_ms >= SILENT_MS
+                silent_ms >= MIN_BACKEND_IDLE_MS
                     && silent_ms > session.cluster_idle_ms(Side::Client, ctx.now_ms)
             }
             Protocol::Tcp if segment.seq == session.incarnation().isn => {
@@ -63,7 +63,7 @@ impl Core {
             }
             // The SYN may be forged. A live backend answers it and keeps its connection.
             Protocol::Tcp => session.foreign_syn_age_ms(ctx.now_ms).is_some_and(|since_ms| {
-                since_ms >= UNANSWERED_MS && silent_ms > since_ms + PRECISION_MS
+                since_ms >= MIN_UNANSWERED_SYN_MS && silent_ms > since_ms + SYN_TIME_PRECISION_MS
             }),
         }
     }

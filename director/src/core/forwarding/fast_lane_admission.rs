@@ -65,7 +65,7 @@ impl Core {
             return;
         }
         // If the session were added now, its later packets would overtake those that are waiting.
-        let waits = self.room.len() > 0 && (self.room.holds(&key) || self.room.holds(&reply));
+        let waits = self.room.len() > 0 && (self.room.contains(&key) || self.room.contains(&reply));
         if waits || self.waited_since_ns.is_some() {
             return;
         }

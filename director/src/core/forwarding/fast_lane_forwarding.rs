@@ -38,7 +38,7 @@ impl Core {
             for ((headers, frame), index) in parsed.iter().zip(frames).zip(first..) {
                 let Some(headers) = headers else { continue };
                 // Packets that wait must not be overtaken.
-                if has_waiting && self.room.holds(&headers.key())
+                if has_waiting && self.room.contains(&headers.key())
                     || closing != 0 && closing & headers.flow_bit() != 0
                 {
                     continue;

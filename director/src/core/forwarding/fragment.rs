@@ -188,7 +188,7 @@ impl Core {
                 self.counters.add(Count::FragmentsForgotten, 1);
             }
             let _ = rewrite_first_id(frame, parsed);
-            if self.room.holds(&parsed.key) {
+            if self.room.contains(&parsed.key) {
                 self.next_check_ns = 0;
             }
         }
@@ -303,7 +303,7 @@ impl Core {
         if !to_vip && !tables.is_lip(&parsed.dst) && !is_dnat_reply() {
             return self.drop(DropReason::NotOurs);
         }
-        if !self.room.holds(&parsed.key)
+        if !self.room.contains(&parsed.key)
             && self.fragment_budget.take(to_vip.then_some(src), ctx.now_ns).is_err()
         {
             return self.drop(DropReason::FragmentBudget);

@@ -19,14 +19,14 @@ use crate::session::{Side, Slot};
 use crate::wire::{Ip, checksum, ethernet, ipv4};
 
 /// The length of the Ethernet and IPv4 headers that each fragment has.
-const HEADERS: usize = ethernet::HEADER_LEN + ipv4::HEADER_LEN;
+const HEADERS_LEN: usize = ethernet::HEADER_LEN + ipv4::HEADER_LEN;
 
 /// The smallest fragment payload. No real path requires smaller fragments. (RFC 791 guarantees only 68 bytes, but the
 /// transport header must not be split.)
-const MIN_PAYLOAD: usize = 128;
+const MIN_PAYLOAD_LEN: usize = 128;
 
 /// The maximum payload of an unfragmented IPv4 packet.
-const MAX_PAYLOAD: usize = 65_535 - ipv4::HEADER_LEN;
+const MAX_PAYLOAD_LEN: usize = 65_535 - ipv4::HEADER_LEN;
 
 /// Turns the header of a packet or fragment into the header of one of its fragments.
 fn write_fragment_header(
@@ -58,22 +58,25 @@ impl Core {
         let payload = ip.payload().len();
         let first_len = max_len.saturating_sub(ipv4::HEADER_LEN) & !7;
         // No packet is this long (RFC 791), so the fragment is forged.
-        if ip.fragment_offset() + payload > MAX_PAYLOAD {
+        if ip.fragment_offset() + payload > MAX_PAYLOAD_LEN {
             return Err(DropReason::TooBig);
         }
         // Packets with options are not fragmented: they are rare, and some options belong in the first fragment only.
-        if ip.header_len() != ipv4::HEADER_LEN || first_len < MIN_PAYLOAD || first_len >= payload {
+        if ip.header_len() != ipv4::HEADER_LEN
+            || first_len < MIN_PAYLOAD_LEN
+            || first_len >= payload
+        {
             return Err(DropReason::TooBig);
         }
         let (src, dst) = (Addr::from_v4_octets(ip.src()), Addr::from_v4_octets(ip.dst()));
         let protocol = Protocol::from_number(ip.protocol()).ok_or(DropReason::TooBig)?;
         let key = FlowKey::of_fragment(src, dst, protocol, ip.identification().into());
-        frame.resize(HEADERS + payload).then_some(()).ok_or(DropReason::Internal)?;
+        frame.resize(HEADERS_LEN + payload).then_some(()).ok_or(DropReason::Internal)?;
         // Temporarily overwrite the end of the first fragment with the remainder's headers, to copy it in one piece.
         let bytes = frame.packet_mut();
-        let headers: [u8; HEADERS] = *bytes.first_chunk().ok_or(DropReason::Internal)?;
+        let headers: [u8; HEADERS_LEN] = *bytes.first_chunk().ok_or(DropReason::Internal)?;
         let rest = bytes.get_mut(first_len..).ok_or(DropReason::Internal)?;
-        let overlap: &mut [u8; HEADERS] = rest.first_chunk_mut().ok_or(DropReason::Internal)?;
+        let overlap: &mut [u8; HEADERS_LEN] = rest.first_chunk_mut().ok_or(DropReason::Internal)?;
         let saved = std::mem::replace(overlap, headers);
         let header = overlap.last_chunk_mut().ok_or(DropReason::Internal)?;
         write_fragment_header(header, payload - first_len, first_len, false);
@@ -89,7 +92,7 @@ impl Core {
             0,
             true,
         );
-        frame.resize(HEADERS + first_len).then_some(()).ok_or(DropReason::Internal)?;
+        frame.resize(HEADERS_LEN + first_len).then_some(()).ok_or(DropReason::Internal)?;
         self.counters.add(Count::Parked, 1);
         self.counters.add(Count::PacketsDivided, 1);
         Ok(())

@@ -220,7 +220,8 @@ impl Core {
         if method == ClientAddress::ProxyV2 {
             let offset = Ip::quoted(meta.is_v6, quote).ok()?.header_len() + tcp_edit::SEQUENCE;
             let field: &mut [u8; 4] = quote.get_mut(offset..)?.first_chunk_mut()?;
-            let new = proxy_header::Shift::of(&session).for_client(u32::from_be_bytes(*field));
+            let new =
+                proxy_header::Shift::from_session(&session).for_client(u32::from_be_bytes(*field));
             change = change.quad(std::mem::replace(field, new.to_be_bytes()), new.to_be_bytes());
         }
         let checksum = change.apply(u16::from_be_bytes([header[2], header[3]]));

@@ -105,7 +105,7 @@ pub(in crate::core) fn check_segment(
     if is_fragment(frame.packet()) {
         return Err(Obstacle::Drop(DropReason::FragmentGrows));
     }
-    let shift = Shift::of(session);
+    let shift = Shift::from_session(session);
     if shift.precedes_stream(segment.seq) {
         // A keep-alive looks like this if the header's acknowledgement was lost, and needs an answer.
         return Err(Obstacle::Probe);

@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frame_stays_inside_its_chunk() {
+    fn frame_cannot_grow_beyond_its_chunk() {
         let mut chunk = [0u8; 10];
         let mut frame = Frame::new(&mut chunk, 4, 100);
         assert_eq!(frame.len(), 6);

@@ -12,8 +12,8 @@ use crate::wire::{Delta, Ip, Ipv4, Tcp, TcpFlags, checksum, ethernet, icmp, ipv4
 /// The maximum length of an ICMP error, including its IP header (RFC 1812 section 4.3.2.3).
 const MAX_ERROR_LEN: usize = 576;
 
-const IP: usize = ethernet::HEADER_LEN;
-const ERROR_HEADERS: usize = ipv4::HEADER_LEN + icmp::HEADER_LEN;
+const IP_OFFSET: usize = ethernet::HEADER_LEN;
+const ERROR_HEADERS_LEN: usize = ipv4::HEADER_LEN + icmp::HEADER_LEN;
 
 /// The ICMP errors that the core sends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -31,7 +31,7 @@ pub(in crate::core) fn echo(frame: &mut Frame<'_>, hop: &NextHop) -> Option<()> 
         let headers = ip.header_len();
         return echo_v6(frame, headers, hop);
     }
-    let view = Ipv4::parse(frame.packet().get(IP..)?).ok()?;
+    let view = Ipv4::parse(frame.packet().get(IP_OFFSET..)?).ok()?;
     let (header_len, src, dst) = (view.header_len() as u8, view.src(), view.dst());
     let length = view.payload().len();
     let (mac, ip, message) = split_mut(frame.packet_mut(), header_len)?;
@@ -82,7 +82,7 @@ fn icmp_error_v6(frame: &mut Frame<'_>, error: IcmpError, hop: &NextHop) -> Opti
     let quoted = usize::from(ip.total_len()).min(icmp_errors::max_quote_len(&to.dst));
     let mut quote = [0; ipv6::MIN_MTU as usize];
     let quote = quote.get_mut(..quoted)?;
-    quote.copy_from_slice(frame.packet().get(IP..IP + quoted)?);
+    quote.copy_from_slice(frame.packet().get(IP_OFFSET..IP_OFFSET + quoted)?);
     icmp_errors::write_error(frame, report, quote, &to, hop)
 }
 
@@ -136,17 +136,17 @@ pub(in crate::core) fn icmp_error(
     if let Ip::V6(_) = Ip::in_frame(frame.packet()).ok()? {
         return icmp_error_v6(frame, error, hop);
     }
-    let ip = Ipv4::parse(frame.packet().get(IP..)?).ok()?;
+    let ip = Ipv4::parse(frame.packet().get(IP_OFFSET..)?).ok()?;
     let (local, sender) = (ip.dst(), ip.src());
-    let quoted = usize::from(ip.total_len()).min(MAX_ERROR_LEN - ERROR_HEADERS);
-    let total = ERROR_HEADERS + quoted;
-    frame.resize(IP + total).then_some(())?;
+    let quoted = usize::from(ip.total_len()).min(MAX_ERROR_LEN - ERROR_HEADERS_LEN);
+    let total = ERROR_HEADERS_LEN + quoted;
+    frame.resize(IP_OFFSET + total).then_some(())?;
     let bytes = frame.packet_mut();
     // Move the quoted packet to make room for the error's headers.
-    if IP + quoted > bytes.len() || IP + ERROR_HEADERS + quoted > bytes.len() {
+    if IP_OFFSET + quoted > bytes.len() || IP_OFFSET + ERROR_HEADERS_LEN + quoted > bytes.len() {
         return None;
     }
-    bytes.copy_within(IP..IP + quoted, IP + ERROR_HEADERS);
+    bytes.copy_within(IP_OFFSET..IP_OFFSET + quoted, IP_OFFSET + ERROR_HEADERS_LEN);
     let (mac, ip, rest) = split_mut(bytes, ipv4::HEADER_LEN as u8)?;
     let (header, quote) = rest.split_first_chunk_mut()?;
     let (icmp_type, code, mtu) = match error {

@@ -25,17 +25,17 @@ use crate::wire::TcpFlags;
 const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
 
 /// The length of the header for an IPv6 client.
-const MAX_HEADER: usize = 52;
+const MAX_HEADER_LEN: usize = 52;
 
 /// The kind of the selective acknowledgement option (RFC 2018).
 const SACK: u8 = 5;
 
 /// The largest distance between two sequence numbers that are in use at the same time.
-const NEAR: u32 = 1 << 24;
+const MAX_SEQ_DISTANCE: u32 = 1 << 24;
 
 /// The length of the header for this client: signature, four fixed bytes, addresses and ports.
 pub(in crate::core) fn header_len(key: &FlowKey) -> u32 {
-    if key.src.is_v4() { PROXY_HEADER_LEN } else { MAX_HEADER as u32 }
+    if key.src.is_v4() { PROXY_HEADER_LEN } else { MAX_HEADER_LEN as u32 }
 }
 
 /// The bytes of an address: 4 for IPv4, and 16 for IPv6.
@@ -43,10 +43,10 @@ pub(in crate::core) fn address_bytes(addr: &Addr) -> &[u8] {
     if addr.is_v4() { &addr.0[12..] } else { &addr.0 }
 }
 
-/// Whether `number` is at most `NEAR` before `other`. Numbers farther back count as later ones, because sequence
+/// Whether `number` is at most `MAX_SEQ_DISTANCE` before `other`. Numbers farther back count as later ones, because sequence
 /// numbers wrap every 4 GiB.
 pub(in crate::core) fn is_just_before(number: u32, other: u32) -> bool {
-    (1..=NEAR).contains(&other.wrapping_sub(number))
+    (1..=MAX_SEQ_DISTANCE).contains(&other.wrapping_sub(number))
 }
 
 /// The relation between the client's sequence numbers and those that its backend sees.
@@ -62,7 +62,7 @@ pub(in crate::core) struct Shift {
 }
 
 impl Shift {
-    pub(in crate::core) fn of(session: &Session<'_>) -> Shift {
+    pub(in crate::core) fn from_session(session: &Session<'_>) -> Shift {
         let flags = session.flags();
         Shift {
             first: session.incarnation().isn.wrapping_add(1),
@@ -104,8 +104,8 @@ impl Shift {
     }
 }
 
-fn header(key: &FlowKey) -> [u8; MAX_HEADER] {
-    let mut header = [0; MAX_HEADER];
+fn header(key: &FlowKey) -> [u8; MAX_HEADER_LEN] {
+    let mut header = [0; MAX_HEADER_LEN];
     let family = if key.src.is_v4() { 0x11 } else { 0x21 };
     let fixed = [0x21, family, 0, header_len(key) as u8 - 16];
     let ([a, b], [c, d]) = (key.src_port.to_be_bytes(), key.dst_port.to_be_bytes());
@@ -122,7 +122,7 @@ pub(in crate::core) fn edit_for_backend(
     segment: &Segment,
     session: &Session<'_>,
 ) -> Option<Meta> {
-    let shift = Shift::of(session);
+    let shift = Shift::from_session(session);
     let starts = shift.carries_header(segment.seq);
     if segment.flags.has(TcpFlags::RST) && (starts || shift.precedes_stream(segment.seq)) {
         // The segment answers an acknowledgement that was not translated either.
@@ -141,7 +141,7 @@ pub(in crate::core) fn edit_for_client(
     meta: &Meta,
     session: &Session<'_>,
 ) -> Option<Meta> {
-    let shift = Shift::of(session);
+    let shift = Shift::from_session(session);
     map_acknowledgements(segment_of(frame, meta)?, |number| shift.for_client(number))?;
     Some(*meta)
 }
@@ -184,10 +184,10 @@ pub(in crate::core) fn in_client_numbering(meta: &Meta, session: &Session<'_>) -
     if !segment.flags.has(TcpFlags::ACK) || segment.flags.has(TcpFlags::SYN) {
         return *meta;
     }
-    let shift = Shift::of(session);
+    let shift = Shift::from_session(session);
     let ack = shift.for_client(segment.ack);
     let sent = session.seq_numbers(Side::Client).map_or(ack, |(end, _)| end);
-    let plausible = ack.wrapping_sub(sent).wrapping_add(NEAR) <= 2 * NEAR;
+    let plausible = ack.wrapping_sub(sent).wrapping_add(MAX_SEQ_DISTANCE) <= 2 * MAX_SEQ_DISTANCE;
     let answered = session.flags().has(SessionFlags::BACKEND_ANSWERED);
     if shift.covers_header(segment.ack) && plausible && answered {
         session.set_flags(SessionFlags::PROXY_HEADER_ACKED);
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn partly_acknowledged_header_acknowledges_no_client_data() {
+    fn partial_ack_of_proxy_header_covers_no_client_data() {
         for (offset, expected) in [(0, 0), (27, 0), (28, 0), (128, 100)] {
             assert_eq!(translated(false, false, offset), expected);
             assert_eq!(translated(true, false, offset), expected);

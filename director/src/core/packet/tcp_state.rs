@@ -109,18 +109,18 @@ pub(in crate::core) fn flags_after_direct(
 ) -> SessionFlags {
     type F = SessionFlags;
     let open = flags.with(F::CLIENT_OPENED).with(F::BACKEND_ANSWERED).with(F::ESTABLISHED);
-    let is = |bits| segment.flags.has(bits);
+    let has_flags = |bits| segment.flags.has(bits);
     match protocol {
         // A single request and reply need no established session. A later datagram establishes the session.
         Protocol::Udp if age_ms == 0 => flags.with(F::CLIENT_OPENED),
         Protocol::Udp => open,
-        Protocol::Tcp if is(TcpFlags::RST) => flags.with(F::RESET),
-        Protocol::Tcp if is(TcpFlags::SYN) => flags.with(F::CLIENT_OPENED),
+        Protocol::Tcp if has_flags(TcpFlags::RST) => flags.with(F::RESET),
+        Protocol::Tcp if has_flags(TcpFlags::SYN) => flags.with(F::CLIENT_OPENED),
         // The backend's FIN is never seen. The session stays for as long as the client keeps sending.
-        Protocol::Tcp if is(TcpFlags::FIN) => {
+        Protocol::Tcp if has_flags(TcpFlags::FIN) => {
             open.with(F::CLIENT_FIN).with(F::BACKEND_FIN).with(F::BACKEND_CLOSED_FIRST)
         }
-        Protocol::Tcp if is(TcpFlags::ACK) => open,
+        Protocol::Tcp if has_flags(TcpFlags::ACK) => open,
         Protocol::Tcp => flags,
     }
 }
@@ -131,23 +131,23 @@ fn flags_after_client(
     segment: &Segment,
     completes: impl FnOnce() -> bool,
 ) -> SessionFlags {
-    let is = |bits| segment.flags.has(bits);
-    if is(TcpFlags::RST) {
+    let has_flags = |bits| segment.flags.has(bits);
+    if has_flags(TcpFlags::RST) {
         return flags.with(SessionFlags::RESET);
     }
-    if is(TcpFlags::SYN) {
+    if has_flags(TcpFlags::SYN) {
         return flags.with(SessionFlags::CLIENT_OPENED);
     }
     let mut updated = flags;
     // An attacker can forge a SYN and an ACK, but only the receiver of the SYN-ACK has its sequence number.
     if !flags.established()
-        && is(TcpFlags::ACK)
+        && has_flags(TcpFlags::ACK)
         && flags.has(SessionFlags::BACKEND_ANSWERED)
         && completes()
     {
         updated = updated.with(SessionFlags::ESTABLISHED);
     }
-    if is(TcpFlags::FIN) {
+    if has_flags(TcpFlags::FIN) {
         updated = updated.with(SessionFlags::CLIENT_FIN);
     }
     updated
@@ -155,16 +155,16 @@ fn flags_after_client(
 
 #[inline]
 fn flags_after_backend(flags: SessionFlags, segment: &Segment, isn: u32) -> SessionFlags {
-    let is = |bits| segment.flags.has(bits);
-    if is(TcpFlags::RST) {
+    let has_flags = |bits| segment.flags.has(bits);
+    if has_flags(TcpFlags::RST) {
         return flags.with(SessionFlags::RESET);
     }
-    if is(TcpFlags::SYN) {
-        let answered = is(TcpFlags::ACK);
+    if has_flags(TcpFlags::SYN) {
+        let answered = has_flags(TcpFlags::ACK);
         return if answered { flags.with(SessionFlags::BACKEND_ANSWERED) } else { flags };
     }
     let mut updated = flags;
-    if !flags.established() && is(TcpFlags::ACK) {
+    if !flags.established() && has_flags(TcpFlags::ACK) {
         // A bare ACK of nothing but the SYN proves nothing: it may be the challenge ACK of a
         // TIME_WAIT or half-open port. Data, a FIN, or an ACK of the client's data prove that the connection is
         // established.
@@ -172,11 +172,11 @@ fn flags_after_backend(flags: SessionFlags, segment: &Segment, isn: u32) -> Sess
         let acks_data = flags.has(SessionFlags::BACKEND_ANSWERED)
             && acknowledged != 0
             && acknowledged < 1 << 31;
-        if segment.has_data || is(TcpFlags::FIN) || acks_data {
+        if segment.has_data || has_flags(TcpFlags::FIN) || acks_data {
             updated = updated.with(SessionFlags::BACKEND_ANSWERED).with(SessionFlags::ESTABLISHED);
         }
     }
-    if is(TcpFlags::FIN) && !flags.has(SessionFlags::BACKEND_FIN) {
+    if has_flags(TcpFlags::FIN) && !flags.has(SessionFlags::BACKEND_FIN) {
         updated = updated.with(SessionFlags::BACKEND_FIN);
         if !flags.has(SessionFlags::CLIENT_FIN) {
             updated = updated.with(SessionFlags::BACKEND_CLOSED_FIRST);
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn tcp_states() {
+    fn session_flags_follow_tcp_segments() {
         use Side::{Backend as B, Client as C};
         let opened = (C, SYN, false, 0);
         let answered = (B, SYN | ACK, false, 1);
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn dsr_state_is_inferred_from_the_client() {
+    fn dsr_state_is_inferred_from_client_packets() {
         let tcp = |flags, bits| {
             let segment = Segment { flags: TcpFlags(bits), ..Segment::default() };
             flags_after_direct(flags, Protocol::Tcp, &segment, 5)
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn udp_is_established_by_an_answer() {
+    fn backend_reply_establishes_udp_session() {
         let none = Segment::default();
         let opened = flags_after(F::default(), Protocol::Udp, Side::Client, &none, 0, || false);
         assert_eq!(opened.0, F::CLIENT_OPENED.0);

@@ -23,7 +23,7 @@ const TIMESTAMPS: u8 = 8;
 /// A segment within this distance of the backend's last acknowledgement belongs to the same connection, and not to a
 /// later one (initial sequence numbers take 64 ms or more to advance by 2^20). A wrong guess only adds a needless
 /// option.
-const NEAR: u32 = 1 << 20;
+const MAX_SEQ_DISTANCE: u32 = 1 << 20;
 
 /// The length of the option for this client.
 pub(in crate::core) fn option_len(key: &FlowKey) -> u16 {
@@ -80,5 +80,5 @@ pub(in crate::core) fn is_needed(session: &Session<'_>, segment: &Segment) -> bo
     let acked = session.seq_numbers(Side::Backend).map_or(segment.seq, |(_, ack)| ack);
     handshake_may_be_open(session)
         || session.had_foreign_syn()
-        || segment.seq.wrapping_sub(acked).wrapping_add(NEAR) > 2 * NEAR
+        || segment.seq.wrapping_sub(acked).wrapping_add(MAX_SEQ_DISTANCE) > 2 * MAX_SEQ_DISTANCE
 }

@@ -138,7 +138,7 @@ impl Core {
             // Such a duplicate is adopted only when the query has found nothing, or cannot be sent.
             let last_resort = match self.waited_since_ns {
                 Some(since_ns) => self.has_timed_out(ctx.now_ns, since_ns),
-                None => !self.room.holds(key) && !self.budget.is_half_full(ctx.now_ns),
+                None => !self.room.contains(key) && !self.budget.is_half_full(ctx.now_ns),
             };
             let excluded = known && !near_local && last_resort;
             match self.table.resolve_duplicate(slot, ctx.now_ms, excluded, segment.ack) {
@@ -164,7 +164,7 @@ impl Core {
                 return verdict;
             }
             // Leave half of the query budget to packets whose session is entirely unknown.
-            None if !self.room.holds(key) && !self.budget.is_half_full(ctx.now_ns) => {
+            None if !self.room.contains(key) && !self.budget.is_half_full(ctx.now_ns) => {
                 if !may_belong {
                     return self.drop(DropReason::AskBudget);
                 }

@@ -91,7 +91,7 @@ const REFUSAL_TTL_NS: u64 = 150_000_000_000;
 
 /// How far the sequence and acknowledgement numbers of two unanswered segments from one client may differ. The client
 /// retransmits at most one window, and its acknowledgement barely advances.
-const NEAR: (u32, u32) = (1 << 24, 1 << 20);
+const MAX_RETRY_DISTANCE: (u32, u32) = (1 << 24, 1 << 20);
 
 /// A cached denial.
 #[derive(Clone, Copy, Debug)]
@@ -118,8 +118,8 @@ impl Refusal {
             one.wrapping_sub(other).wrapping_add(distance) <= 2 * distance
         };
         now_ns.saturating_sub(self.at_ns) < REFUSAL_TTL_NS
-            && near(seq, self.seq, NEAR.0)
-            && near(ack, self.ack, NEAR.1)
+            && near(seq, self.seq, MAX_RETRY_DISTANCE.0)
+            && near(ack, self.ack, MAX_RETRY_DISTANCE.1)
     }
 }
 
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn denial_is_cached_until_forgotten() {
+    fn denial_is_cached_until_removed() {
         let mut denials = denials();
         denials.insert(&key(1), 60);
         assert_eq!((denials.last_ns(&key(1)), denials.last_ns(&key(2))), (Some(60), None));
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn later_denial_confirms_the_first() {
+    fn second_denial_after_delay_confirms_first_denial() {
         let mut denials = denials();
         let (key, numbers) = (key(1), (100, 200));
         assert!(!denials.confirm(&key, numbers, 0, AFTER_NS), "not denied yet");
@@ -247,7 +247,7 @@ mod tests {
 
     /// Both clients are eventually reset. A third client evicts the one with the oldest denial.
     #[test]
-    fn two_colliding_denials_are_both_kept() {
+    fn two_denials_with_same_hash_are_both_cached() {
         let mut denials = denials();
         let first = denials.set_range(&key(1));
         let mut same = (2..).map(key).filter(|key| denials.set_range(key) == first);
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn old_or_unrelated_refusal_confirms_nothing() {
+    fn expired_or_unrelated_refusal_does_not_confirm_denial() {
         let (key, numbers) = (key(1), (100, 200));
         let refused = || {
             let mut denials = denials();
@@ -277,9 +277,9 @@ mod tests {
         for (next, at_ns, confirmed) in [
             (numbers, 9 + REFUSAL_TTL_NS, true),
             (numbers, 10 + REFUSAL_TTL_NS, false),
-            ((100 + NEAR.0, 200 + NEAR.1), 500, true),
-            ((101 + NEAR.0, 200), 500, false),
-            ((100, 201 + NEAR.1), 500, false),
+            ((100 + MAX_RETRY_DISTANCE.0, 200 + MAX_RETRY_DISTANCE.1), 500, true),
+            ((101 + MAX_RETRY_DISTANCE.0, 200), 500, false),
+            ((100, 201 + MAX_RETRY_DISTANCE.1), 500, false),
         ] {
             let mut denials = refused();
             denials.insert(&key, at_ns);

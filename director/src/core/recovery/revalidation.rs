@@ -42,11 +42,11 @@ use holdfast_schema::flow::FlowKey;
 
 /// How long (ms) a direction must have been idle at this director before its record counts as remotely learned. A
 /// connection's own closing segments arrive sooner than this, or can wait for a query.
-const UNSEEN_MS: u64 = 200;
+const REMOTELY_LEARNED_AFTER_MS: u64 = 200;
 
 /// How far a segment's sequence numbers may be from the known ones. This exceeds the data in flight on nearly all
 /// connections, and a number of another connection is this close only once in 128 times.
-const NEAR: u32 = 1 << 24;
+const MAX_SEQ_DISTANCE: u32 = 1 << 24;
 
 /// The possibly stale record that is used for a flow's packets unless a query finds a newer one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -55,7 +55,7 @@ pub(in crate::core) struct StaleRecord {
     pub(in crate::core) incarnation: Incarnation,
 }
 
-/// The tolerance for one of a segment's two numbers when the other is beyond `NEAR`. It allows for the little data
+/// The tolerance for one of a segment's two numbers when the other is beyond `MAX_SEQ_DISTANCE`. It allows for the little data
 /// that a bulk transfer sends in the reverse direction.
 const REVERSE_TOLERANCE: u32 = 1 << 20;
 
@@ -67,7 +67,7 @@ fn is_beyond(distance: u32, number: u32, known: [Option<u32>; 2]) -> bool {
 }
 
 /// Whether a segment most likely belongs to another connection than the session's. One of its numbers must be beyond
-/// `NEAR` and the other beyond `REVERSE_TOLERANCE`. A far sequence number also suffices if the acknowledgement went
+/// `MAX_SEQ_DISTANCE` and the other beyond `REVERSE_TOLERANCE`. A far sequence number also suffices if the acknowledgement went
 /// backwards.
 pub(in crate::core) fn contradicts_record(
     session: &Session<'_>,
@@ -81,10 +81,10 @@ pub(in crate::core) fn contradicts_record(
             is_beyond(distance, segment.ack, known.expected),
         )
     };
-    let ((far_seq, far_ack), (seq, ack)) = (apart(NEAR), apart(REVERSE_TOLERANCE));
+    let ((far_seq, far_ack), (seq, ack)) = (apart(MAX_SEQ_DISTANCE), apart(REVERSE_TOLERANCE));
     let [_, acked] = known.expected;
-    let went_back = acked.is_some_and(|acked| segment.ack.wrapping_sub(acked) > 1 << 31);
-    far_seq && (ack || went_back) || far_ack && seq
+    let ack_decreased = acked.is_some_and(|acked| segment.ack.wrapping_sub(acked) > 1 << 31);
+    far_seq && (ack || ack_decreased) || far_ack && seq
 }
 
 /// How far a client's acknowledgement may advance in one step when the backend's numbers are unknown: one window,
@@ -125,8 +125,8 @@ fn is_mismatch(session: &Session<'_>, side: Side, segment: &Segment) -> bool {
     }
     let known = idle_numbers(session, side);
     segment.flags.has(TcpFlags::ACK)
-        && (is_beyond(NEAR, segment.seq, known.next)
-            || is_beyond(NEAR, segment.ack, known.expected))
+        && (is_beyond(MAX_SEQ_DISTANCE, segment.seq, known.next)
+            || is_beyond(MAX_SEQ_DISTANCE, segment.ack, known.expected))
 }
 
 impl Core {
@@ -137,7 +137,7 @@ impl Core {
         now_ms: u64,
         (slot, side): (Slot, Side),
     ) -> bool {
-        self.table.session(slot).local_idle_ms(side, now_ms) >= UNSEEN_MS
+        self.table.session(slot).local_idle_ms(side, now_ms) >= REMOTELY_LEARNED_AFTER_MS
     }
 
     /// Whether a record may describe an earlier connection on the same key. It may if it is remotely learned, or if an
@@ -232,7 +232,7 @@ impl Core {
             return verdict;
         }
         // Leave half of the query budget to packets whose session is entirely unknown.
-        let may_query = self.room.holds(key) || self.budget.is_half_full(ctx.now_ns);
+        let may_query = self.room.contains(key) || self.budget.is_half_full(ctx.now_ns);
         if !may_query || self.charge_query(ctx, key).is_err() {
             return self.handle_mismatch(ctx, frame, key, meta, found, DropReason::AskBudget);
         }
@@ -244,7 +244,7 @@ impl Core {
                 Verdict::Parked
             }
             // Forwarding this packet would overtake those of its flow that are waiting.
-            Err(reason) if self.room.holds(key) => self.drop(reason),
+            Err(reason) if self.room.contains(key) => self.drop(reason),
             Err(reason) => self.handle_mismatch(ctx, frame, key, meta, found, reason),
         }
     }
@@ -275,20 +275,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn distance_check_is_symmetric_and_wraps() {
+    fn sequence_distance_is_symmetric_and_handles_wraparound() {
         for (number, known, expected) in [
             (5, [None, None], false),
             (5, [Some(5), None], false),
-            (NEAR, [Some(0), None], false),
-            (NEAR + 1, [Some(0), None], true),
-            (NEAR + 1, [Some(0), Some(1)], false),
-            (0, [None, Some(NEAR)], false),
-            (0, [None, Some(NEAR + 1)], true),
+            (MAX_SEQ_DISTANCE, [Some(0), None], false),
+            (MAX_SEQ_DISTANCE + 1, [Some(0), None], true),
+            (MAX_SEQ_DISTANCE + 1, [Some(0), Some(1)], false),
+            (0, [None, Some(MAX_SEQ_DISTANCE)], false),
+            (0, [None, Some(MAX_SEQ_DISTANCE + 1)], true),
             (3, [Some(u32::MAX), None], false),
             (u32::MAX, [Some(3), None], false),
-            (1 << 31, [Some(0), Some(NEAR)], true),
+            (1 << 31, [Some(0), Some(MAX_SEQ_DISTANCE)], true),
         ] {
-            assert_eq!(is_beyond(NEAR, number, known), expected, "{number} {known:?}");
+            assert_eq!(is_beyond(MAX_SEQ_DISTANCE, number, known), expected, "{number} {known:?}");
         }
     }
 }

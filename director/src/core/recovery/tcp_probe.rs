@@ -273,7 +273,7 @@ impl Core {
     ) -> Verdict {
         let stale = StaleRecord { slot, incarnation: self.table.session(slot).incarnation() };
         // Leave half of the query budget to packets whose session is entirely unknown.
-        let may_query = self.room.holds(key) || self.budget.is_half_full(ctx.now_ns);
+        let may_query = self.room.contains(key) || self.budget.is_half_full(ctx.now_ns);
         let parked = may_query
             && self.charge_query(ctx, key).is_ok()
             && self.try_park(ctx, frame, key, meta, WaitFor::Answer).is_ok();

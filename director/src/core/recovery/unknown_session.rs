@@ -74,9 +74,10 @@ impl Core {
                 }
                 (Content::Transport(_), Protocol::Udp) => {
                     // Sessions that are never replicated are not reported to other directors either.
-                    let cautious =
+                    let query_after_cluster_change =
                         self.query_udp && listener.replicate_after != ReplicateAfter::Never;
-                    let should_query = cautious || listener.new_udp == NewUdp::Ask;
+                    let should_query =
+                        query_after_cluster_change || listener.new_udp == NewUdp::Ask;
                     if denied || !should_query {
                         self.open_udp(ctx, frame, key, meta, listener)
                     } else {
@@ -183,14 +184,14 @@ impl Core {
         meta: &Meta,
         listener: &ListenerEntry,
     ) -> Verdict {
-        let worthwhile = listener.new_udp == NewUdp::Ask
-            || self.room.holds(key)
+        let query_allowed = listener.new_udp == NewUdp::Ask
+            || self.room.contains(key)
             || self.udp_budget.allows(listener.id, ctx.now_ns);
-        if worthwhile && self.charge_query(ctx, key).is_ok() {
+        if query_allowed && self.charge_query(ctx, key).is_ok() {
             match self.try_park(ctx, frame, key, meta, WaitFor::Answer) {
                 Ok(()) => return Verdict::Parked,
                 // A query for this flow is pending, so opening a session now might create a second one.
-                Err(reason) if self.room.holds(key) => return self.drop(reason),
+                Err(reason) if self.room.contains(key) => return self.drop(reason),
                 Err(_) => {}
             }
         }
@@ -203,7 +204,7 @@ impl Core {
         ctx: &BatchContext<'_>,
         key: &FlowKey,
     ) -> Result<(), BudgetError> {
-        if self.room.holds(key) {
+        if self.room.contains(key) {
             return Ok(()); // a query is already pending
         }
         let client = ctx.tables.is_vip(&key.dst).then_some(&key.src);

@@ -232,7 +232,7 @@ impl Core {
                     && flow.wait_for == WaitFor::Answer
                     && let Some(listener) = udp_listener(&ctx, &flow.key)
                 {
-                    if self.room.holds(&flow.key) {
+                    if self.room.contains(&flow.key) {
                         self.udp_budget.record(listener, false, now_ns);
                         self.counters.add(Count::UdpScheduledUnasked, 1);
                         self.release(&ctx, &flow.key, true, release);

@@ -10,7 +10,7 @@ static PROGRAM: &[u8] =
     aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/fast_lane_bench.bpf.o"));
 
 /// The number of repetitions averaged for one measurement.
-const TIMES: u32 = 2_000_000;
+const REPETITIONS: u32 = 2_000_000;
 
 /// An arbitrary hash key.
 const KEY: [u32; 4] = [0x9e37_79b9, 0x7f4a_7c15, 0x85eb_ca6b, 0xc2b2_ae35];
@@ -79,11 +79,13 @@ fn ns_per_packet() {
         let (made, forwarded) = (load(&mut ebpf, "made"), load(&mut ebpf, "forwarded"));
         let packet = frame(&packet_key(0, 0), &mut rng, (7, 9));
         let mut rounds: Vec<[u32; 2]> = (0..5)
-            .map(|_| [&made, &forwarded].map(|program| run(program.as_fd(), &packet, TIMES).ns))
+            .map(|_| {
+                [&made, &forwarded].map(|program| run(program.as_fd(), &packet, REPETITIONS).ns)
+            })
             .collect();
         let before =
             fast_lane.forwarded().to_backend_packets + fast_lane.forwarded().to_client_packets;
-        assert!(before > u64::from(TIMES) * 5 / 100 * 99, "{before} packets were forwarded");
+        assert!(before > u64::from(REPETITIONS) * 5 / 100 * 99, "{before} packets were forwarded");
         rounds.sort_by_key(|[made, forwarded]| forwarded.saturating_sub(*made));
         let [made, forwarded] = rounds[2];
         println!(

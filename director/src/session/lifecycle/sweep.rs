@@ -537,9 +537,9 @@ impl Step<'_> {
     }
 
     fn replicate_after_ms(&self, record: Record<'_>) -> u64 {
-        let own = low(record.get(word::TIMES));
-        if own != LISTENER_REPLICATE_AFTER {
-            return u64::from(own);
+        let session_delay = low(record.get(word::TIMES));
+        if session_delay != LISTENER_REPLICATE_AFTER {
+            return u64::from(session_delay);
         }
         let listener = holdfast_schema::cluster::ListenerId(high(record.get(word::TARGET)));
         let after = self.forwarding.listener_by_id(listener).map(|entry| entry.replicate_after);

@@ -195,7 +195,7 @@ mod tests {
         });
         assert_eq!(
             (LAYOUT & 0xffff, sum),
-            (3, 4_112_949_498_971_667_303),
+            (3, 13_277_456_332_717_813_145),
             "record the new checksum, and increment LAYOUT if the layout or meaning of a word changed"
         );
     }

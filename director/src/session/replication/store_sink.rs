@@ -56,11 +56,12 @@ impl SessionSink for SessionTable {
             }
             self.note_stored_flags(record, update.flags);
             let halves = [(word::CLIENT, &update.client), (word::BACKEND, &update.backend_seen)];
-            for (first, seen) in halves {
+            for (first, last_packet_time) in halves {
                 // Ignore this director's own report, unless it has restarted and lost the local observation.
-                let own = update.from == self.me && record.get(first + half::LOCAL) != 0;
-                if let Some(seen) = seen.as_ref().filter(|_| !own) {
-                    record.store_report(first, seen, now);
+                let is_own_report = update.from == self.me && record.get(first + half::LOCAL) != 0;
+                if let Some(last_packet_time) = last_packet_time.as_ref().filter(|_| !is_own_report)
+                {
+                    record.store_report(first, last_packet_time, now);
                 }
             }
             if let Some(owner) = update.new_owner().filter(|owner| *owner != record.owner()) {
@@ -179,8 +180,8 @@ impl SessionTable {
         }
         let limit = record.flags().idle_limit_ms(high(record.get(word::TIMES)));
         self.collect_activity(record);
-        let seen = record.last_local_packet();
-        seen != 0 && age(now, seen) < limit
+        let last_packet_time = record.last_local_packet();
+        last_packet_time != 0 && age(now, last_packet_time) < limit
     }
 
     /// Ends an acknowledged session that the store no longer has, unless it is active at this director. With

@@ -229,14 +229,14 @@ mod tests {
     fn locked_shard_returns_busy_to_workers() {
         let (slab, index) = (Slab::new(4), Index::new(4, RandomState::new()));
         let key = PackedKey([1; 5]);
-        let held = index.hold_write_lock(&key);
+        let lock_guard = index.hold_write_lock(&key);
         assert!(index.get(&slab, &key, Wait::No).is_err());
-        drop(held);
+        drop(lock_guard);
         assert!(index.get(&slab, &key, Wait::No).is_ok());
     }
 
     #[test]
-    fn churn_at_the_limit_does_not_make_it_grow() {
+    fn index_does_not_grow_under_churn_at_capacity() {
         const MAX: u32 = 20_000;
         let (slab, index) = (Slab::new(MAX), Index::new(MAX, RandomState::new()));
         let before = index.size();

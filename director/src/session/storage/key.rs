@@ -71,7 +71,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn unpacking_is_the_inverse(src: [u8; 16], dst: [u8; 16], src_port: u16, dst_port: u16, udp: bool) {
+        fn packed_key_round_trips(src: [u8; 16], dst: [u8; 16], src_port: u16, dst_port: u16, udp: bool) {
             let protocol = if udp { Protocol::Udp } else { Protocol::Tcp };
             let key = FlowKey { src: Addr(src), dst: Addr(dst), src_port, dst_port, protocol };
             let packed = PackedKey::new(&key);

@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn epoch_passes_once_all_are_quiescent_or_offline() {
+    fn epoch_passes_when_all_workers_are_quiescent_or_offline() {
         let epochs = Arc::new(Epochs::default());
         let (a, b) = (epochs.register(), epochs.register());
         let first = epochs.advance();

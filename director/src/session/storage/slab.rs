@@ -222,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_lie_on_cache_lines() {
+    fn records_are_aligned_to_cache_lines() {
         let slab = Slab::new(3);
         for i in 0..3 {
             assert_eq!(std::ptr::from_ref(slab.record(Slot(i)).0) as usize % 64, 0);

@@ -12,7 +12,7 @@ use crate::session::storage::key::PackedKey;
 use crate::tables::CLASS_PORTS;
 
 #[test]
-fn both_directions_lead_to_the_session() {
+fn lookup_finds_session_by_either_key() {
     let (table, _handle) = table(4);
     let slot = table.open(new_session(1, 1, OPENED), 50).unwrap();
     assert_eq!(lookup_slot(&table, &key(1)), Some((slot, Side::Client)));
@@ -55,7 +55,7 @@ fn open_with_taken_key_fails_cleanly() {
 }
 
 #[test]
-fn the_local_port_is_free_when_its_session_is_gone() {
+fn freeing_session_releases_its_local_port() {
     let (table, _handle) = table(8);
     let slot = table.open(new_session(1, 1, OPENED), 0).unwrap();
     assert!(!table.remove(slot, &key(2)), "another key");
@@ -66,7 +66,7 @@ fn the_local_port_is_free_when_its_session_is_gone() {
 }
 
 #[test]
-fn full_table_accepts_again_after_quiescence() {
+fn full_table_reuses_freed_slot_after_quiescence() {
     let (table, handle) = table(2);
     let slot = table.open(new_session(1, 1, established()), 0).unwrap();
     table.open(new_session(2, 2, established()), 0).unwrap();
@@ -87,7 +87,7 @@ fn full_table_accepts_again_after_quiescence() {
 }
 
 #[test]
-fn half_open_sessions_have_a_pool_of_their_own() {
+fn half_open_sessions_use_a_separate_pool() {
     let table = std::sync::Arc::new(SessionTable::new(100, 3, ME, 1));
     let _handle = table.register_worker();
     let slots: Vec<_> = (0..3).map(|n| table.open(new_session(n, n, OPENED), 0).unwrap()).collect();
@@ -240,7 +240,7 @@ fn flow_cache_drops_entries_of_freed_sessions() {
 }
 
 #[test]
-fn operators_can_list_and_remove() {
+fn sessions_can_be_listed_and_removed() {
     let (table, _handle) = table(8);
     for n in 0..4 {
         table.open(new_session(n, n, established()), 0).unwrap();

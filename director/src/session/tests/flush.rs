@@ -98,7 +98,7 @@ fn unstored_handshake_is_registered_with_witnesses() {
 /// The backend denies a connection by resetting it. After the owner has died, that reset may reach a director that
 /// neither sees the client nor opened the session.
 #[test]
-fn any_director_registers_a_backend_denial() {
+fn backend_denial_is_registered_even_by_non_owner() {
     let bench = Bench::new();
     let table = bench.table.clone();
     let remote = record(1, 1, 1_000, OPENED);

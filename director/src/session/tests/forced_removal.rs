@@ -11,7 +11,7 @@ use crate::tables::{ConfiguredIds, fixture};
 fn configured(change: impl FnOnce(&mut ClusterState)) -> Arc<ConfiguredIds> {
     let mut cluster = fixture::cluster(&[1, 1, 1]);
     change(&mut cluster);
-    Arc::new(ConfiguredIds::of(&cluster))
+    Arc::new(ConfiguredIds::from_cluster(&cluster))
 }
 
 fn without_backend_2() -> Arc<ConfiguredIds> {
@@ -126,13 +126,13 @@ fn open_with_outdated_tables_is_rejected() {
 }
 
 #[test]
-fn a_worker_does_not_wait_for_a_removal() {
+fn worker_does_not_block_during_forced_removal() {
     let (table, _handle) = table(8);
-    let held = table.configured.write();
+    let lock_guard = table.configured.write();
     assert_eq!(open(&table, 1, 1), Err(OpenError::Contended));
     let remote = record(2, 2, 1_000, established());
     assert_eq!(table.install(&remote, 0), Err(OpenError::Contended));
-    drop(held);
+    drop(lock_guard);
     let stats = table.stats();
     assert_eq!((stats.sessions, stats.half_open, table.class_used(&reply(1))), (0, 0, 0));
     assert!(open(&table, 1, 1).is_ok() && table.install(&remote, 0).is_ok());

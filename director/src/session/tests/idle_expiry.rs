@@ -39,7 +39,7 @@ impl Bench {
 }
 
 #[test]
-fn silent_ends_are_probed_thrice_then_dropped() {
+fn session_is_freed_after_three_unanswered_probes() {
     let mut bench = Bench::new();
     bench.expired(1);
     let table = bench.table.clone();
@@ -66,7 +66,7 @@ fn silent_ends_are_probed_thrice_then_dropped() {
 }
 
 #[test]
-fn reset_end_is_not_probed_again() {
+fn endpoint_is_not_probed_after_being_reset() {
     let mut bench = Bench::new();
     let slot = bench.expired(1);
     let table = bench.table.clone();
@@ -223,7 +223,7 @@ fn query_returns_expiring_session_after_delay() {
 }
 
 #[test]
-fn expiring_answer_spares_live_copy_and_crowded_table() {
+fn expiring_record_is_ignored_if_session_exists_or_table_is_crowded() {
     let mut bench = Bench::new();
     bench.expired(1);
     bench.table.tick(END + 1_000);
@@ -292,7 +292,7 @@ fn create_from_another_director_cancels_expiry() {
 }
 
 #[test]
-fn idle_end_waits_for_peer_or_second_probe() {
+fn idle_reply_is_undecided_until_peer_replies_or_probe_repeats() {
     for (side, other) in [(Side::Client, Side::Backend), (Side::Backend, Side::Client)] {
         let mut bench = Bench::new();
         let first = bench.expired(1);

@@ -30,7 +30,7 @@ fn half_open_sessions_time_out() {
 }
 
 #[test]
-fn unreplicated_session_awaits_quorum_while_room_remains() {
+fn unreplicated_session_waits_for_quorum_while_table_has_room() {
     let mut bench = Bench::new();
     bench.open(1, established(), 0);
     // Without a quorum the session cannot be proposed, and another director may have taken it over unnoticed.
@@ -84,7 +84,7 @@ fn closed_sessions_are_evicted_for_new_ones() {
 
 /// After an unclean shutdown, new sessions may use only half of the ports.
 #[test]
-fn confined_ports_evict_closed_sessions_sooner() {
+fn closed_sessions_are_evicted_sooner_with_half_the_ports() {
     let closed = established()
         .with(SessionFlags::CLIENT_FIN)
         .with(SessionFlags::BACKEND_FIN)
@@ -223,7 +223,7 @@ fn stored_half_open_session_waits_for_quorum() {
 }
 
 #[test]
-fn sessions_awaiting_quorum_yield_to_new_ones() {
+fn sessions_awaiting_quorum_are_evicted_for_new_sessions() {
     let end = |bench: &mut Bench, n| {
         let slot = bench.replicated(n);
         bench.table.session(slot).set_flags(SessionFlags::RESET);
@@ -332,7 +332,7 @@ fn assert_only_other_is_proposed(
 }
 
 #[test]
-fn full_shard_does_not_delay_other_shards() {
+fn full_proposal_queue_does_not_delay_other_shards() {
     let mut bench = Bench::new();
     let (shard, other) = shard_and_other_session(&bench);
     let full = SweepPolicy { full: ShardSet::NONE.with(shard), ..STEADY };

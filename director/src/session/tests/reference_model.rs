@@ -46,7 +46,7 @@ struct Entry {
     local: u32,
     incarnation: Incarnation,
     flags: SessionFlags,
-    own: bool,
+    is_local: bool,
     acked: bool,
     expiring: bool,
 }
@@ -125,7 +125,7 @@ impl Model {
             detached_at.map(|at| self.detached.remove(at));
         }
         let (incarnation, flags) = (remote.incarnation, remote.flags);
-        let entry = Entry { local, incarnation, flags, own: false, acked, expiring: false };
+        let entry = Entry { local, incarnation, flags, is_local: false, acked, expiring: false };
         self.sessions.insert(n, entry);
     }
 }
@@ -162,8 +162,9 @@ fn apply(table: &SessionTable, model: &mut Model, op: &Op) {
                     assert!(incarnation > older.incarnation);
                 }
                 model.supersede(n);
-                let (flags, own) = (flags(open), true);
-                let entry = Entry { local, incarnation, flags, own, acked: false, expiring: false };
+                let (flags, is_local) = (flags(open), true);
+                let entry =
+                    Entry { local, incarnation, flags, is_local, acked: false, expiring: false };
                 model.sessions.insert(n, entry);
             }
         }
@@ -202,8 +203,8 @@ fn apply(table: &SessionTable, model: &mut Model, op: &Op) {
                 table.expired(&key(n), &entry.incarnation);
                 // Local sessions saw a packet at time 0, which is now, so their expiry is cancelled.
                 // Other open sessions stay until their ends have been probed.
-                if entry.own || entry.open() {
-                    (entry.acked, entry.expiring) = (false, !entry.own);
+                if entry.is_local || entry.open() {
+                    (entry.acked, entry.expiring) = (false, !entry.is_local);
                 } else {
                     model.sessions.remove(&n);
                 }
@@ -242,7 +243,8 @@ fn check(table: &SessionTable, model: &Model) {
         all.clone().filter(|e| !e.acked && !e.expiring && !e.flags.closing()).count();
     assert_eq!(table.unreplicated(), unreplicated as u64, "unreplicated");
     assert_eq!(table.sessions() as usize, model.sessions.len() + model.detached.len(), "sessions");
-    let half_open = all.chain(&model.detached).filter(|e| e.own && !e.flags.established()).count();
+    let half_open =
+        all.chain(&model.detached).filter(|e| e.is_local && !e.flags.established()).count();
     assert_eq!(table.stats().half_open as usize, half_open);
 }
 

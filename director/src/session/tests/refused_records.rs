@@ -105,7 +105,7 @@ fn refused_duplicates_keep_the_established_session() {
 }
 
 #[test]
-fn record_with_taken_port_is_answered_unsure() {
+fn query_for_record_with_taken_port_is_inconclusive() {
     let (table, _handle) = table(8);
     table.tick(10_000);
     table.open(new_session(1, 1, established()), 10_000).unwrap();
@@ -121,7 +121,7 @@ fn record_with_taken_port_is_answered_unsure() {
 }
 
 #[test]
-fn overflow_suspends_denials_until_resync() {
+fn too_many_refused_records_suspend_denials_until_resync() {
     let (table, handle) = full_table(8);
     let shard_0 = |n: u32| record(n, n * 2, 1, established());
     let refused: Vec<_> = (100..110).map(shard_0).collect();

@@ -35,7 +35,7 @@ fn restart(
 }
 
 #[test]
-fn young_sessions_outlive_their_process() {
+fn unreplicated_sessions_are_recovered_after_restart() {
     let table = start_process(ME, 1_000);
     let young = table.open(new_session(1, 1, OPENED), 1_000).unwrap();
     table.session(young).touch(Side::Backend, 1_010, 500, 8);
@@ -78,7 +78,7 @@ fn ended_or_half_written_sessions_are_skipped() {
 }
 
 #[test]
-fn foreign_memory_is_rejected() {
+fn memory_of_another_director_is_rejected() {
     let table = start_process(OTHER, 1_000);
     table.open(new_session(1, 1, OPENED), 1_000).unwrap();
     assert!(matches!(restart(&table, 1_000).1, Err(RecoveryError::Foreign)));

@@ -22,7 +22,7 @@ fn update(remote: &SessionRecord, from: DirectorId) -> SessionUpdate {
 }
 
 #[test]
-fn a_created_session_is_there_in_both_directions() {
+fn session_from_store_is_found_by_either_key() {
     let (table, _handle) = table(8);
     table.tick(10_000);
     let remote = record(1, 1, 1_000, established());
@@ -56,7 +56,7 @@ fn listing_separates_local_from_remote_packets() {
 }
 
 #[test]
-fn store_create_acknowledges_and_merges() {
+fn store_create_acknowledges_and_updates_local_session() {
     let (table, _handle) = table(8);
     table.tick(5_000);
     let slot = table.open(new_session(1, 1, established()), 0).unwrap();
@@ -105,12 +105,12 @@ fn own_update_from_before_restart_is_applied() {
 #[test]
 fn the_newer_incarnation_wins() {
     let (table, _handle) = table(8);
-    let own = table.open(new_session(1, 1, established()), 0).unwrap();
+    let local_slot = table.open(new_session(1, 1, established()), 0).unwrap();
     let older = record(1, 5, 999, established());
     table.created(&older);
-    assert_eq!(lookup_slot(&table, &key(1)), Some((own, Side::Client)));
+    assert_eq!(lookup_slot(&table, &key(1)), Some((local_slot, Side::Client)));
     assert_eq!(lookup_slot(&table, &reply(5)), None);
-    assert_eq!(table.install(&older, 0), Err(OpenError::Exists(own)));
+    assert_eq!(table.install(&older, 0), Err(OpenError::Exists(local_slot)));
     let newer = record(1, 5, 1_001, established());
     table.created(&newer);
     assert_eq!(table.find(&key(1)).session().unwrap().incarnation, newer.incarnation);
@@ -175,7 +175,7 @@ fn unseen_backend_has_no_sequence_numbers() {
 }
 
 #[test]
-fn a_reply_key_goes_to_the_better_claim() {
+fn reply_key_conflict_favours_established_then_newer_session() {
     let (table, _handle) = table(8);
     table.open(new_session(1, 1, OPENED), 0).unwrap();
     table.created(&record(2, 1, 500, established()));
@@ -202,7 +202,7 @@ fn query_answer_is_installed_as_unreplicated() {
 }
 
 #[test]
-fn updates_merge_by_recency_and_move_the_owner() {
+fn updates_keep_newest_values_and_change_owner() {
     let (table, _handle) = table(8);
     table.tick(20_000);
     let remote = record(1, 1, 1_000, established());
@@ -232,7 +232,7 @@ fn updates_merge_by_recency_and_move_the_owner() {
 }
 
 #[test]
-fn an_expiry_frees_its_incarnation_only() {
+fn expiry_frees_only_the_matching_incarnation() {
     let (table, _handle) = table(8);
     let remote = record(1, 1, 1_000, established().with(SessionFlags::RESET));
     table.tick(2_000_000);
@@ -300,7 +300,7 @@ fn snapshot_is_applied_as_a_diff() {
 }
 
 #[test]
-fn sessions_of_listeners_that_never_replicate_are_private() {
+fn never_replicated_sessions_are_not_reported() {
     let (table, _handle) = table(8);
     let never = NewSession { replicate_after: ReplicateAfter::Never, ..new_session(1, 1, OPENED) };
     table.open(never, 0).unwrap();

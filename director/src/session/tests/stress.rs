@@ -60,7 +60,7 @@ fn worker(shared: &Shared, seed: u64) {
         let keys: Vec<FlowKey> = flows.iter().map(|n| key(*n)).collect();
         let mut out = vec![None; keys.len()];
         cache.lookup_batch(table, &keys, &mut out);
-        let mut held = Vec::new();
+        let mut held_slots = Vec::new();
         let new = |n: u32, local: u32, replaces| {
             let stamp = shared.stamps.fetch_add(1, Ordering::Relaxed);
             let (backend, idle_timeout_ms) = (backend_of(n, stamp), idle(stamp));
@@ -70,24 +70,24 @@ fn worker(shared: &Shared, seed: u64) {
         };
         for (n, found) in flows.iter().zip(out) {
             if let Some((slot, _)) = found {
-                held.push((slot, *n, check(table, slot, *n)));
+                held_slots.push((slot, *n, check(table, slot, *n)));
                 shared.hits.fetch_add(1, Ordering::Relaxed);
             } else if let Lookup::Found(slot, side) = table.lookup(&key(*n)) {
-                held.push((slot, *n, check(table, slot, *n)));
+                held_slots.push((slot, *n, check(table, slot, *n)));
                 cache.insert(&key(*n), slot, side);
                 if rng.random_ratio(1, 3)
                     && let Ok(newer) = new(*n, rng.random_range(0..4), Some(slot))
                 {
                     let newer = (newer, *n, check(table, newer, *n));
                     assert!(newer.2 > check(table, slot, *n));
-                    held.push(newer);
+                    held_slots.push(newer);
                     shared.replaced.fetch_add(1, Ordering::Relaxed);
                 }
             } else if let Ok(slot) = new(*n, rng.random_range(0..4), None) {
-                held.push((slot, *n, check(table, slot, *n)));
+                held_slots.push((slot, *n, check(table, slot, *n)));
                 shared.opened.fetch_add(1, Ordering::Relaxed);
             }
-            if let Some((slot, n, _)) = held.last()
+            if let Some((slot, n, _)) = held_slots.last()
                 && rng.random_ratio(1, 3)
             {
                 table.session(*slot).touch(Side::Client, 2, *n, *n);
@@ -98,7 +98,7 @@ fn worker(shared: &Shared, seed: u64) {
             std::thread::yield_now();
         }
         // Other threads have freed some of these slots meanwhile, but must not have reused them.
-        for (slot, n, incarnation) in held {
+        for (slot, n, incarnation) in held_slots {
             assert_eq!(check(table, slot, n), incarnation, "a held session changed");
         }
     }
@@ -109,20 +109,23 @@ fn store(shared: &Shared, seed: u64) {
     while !shared.stop.load(Ordering::Relaxed) {
         let n = rng.random_range(0..FLOWS);
         let stamp = shared.stamps.fetch_add(1, Ordering::Relaxed);
-        let said = SessionRecord {
+        let reported = SessionRecord {
             backend: backend_of(n, stamp),
             idle_timeout_ms: idle(stamp),
             ..record(n, n + FLOWS * rng.random_range(0..4), stamp, established())
         };
-        shared.table.created(&said);
+        shared.table.created(&reported);
         if let Some(found) = shared.table.find(&key(n)).session() {
             assert_eq!(found.backend, backend_of(n, found.incarnation.stamp));
             assert_eq!(found.idle_timeout_ms, idle(found.incarnation.stamp));
             shared.table.expired(&found.key, &found.incarnation);
         }
-        shared.table.for_each(1, |said, _| {
-            assert_eq!(said.idle_timeout_ms, idle(said.incarnation.stamp));
-            assert_eq!(u32::from(said.reply.dst_port - 1_024) % FLOWS, said.key.src.0[15].into());
+        shared.table.for_each(1, |reported, _| {
+            assert_eq!(reported.idle_timeout_ms, idle(reported.incarnation.stamp));
+            assert_eq!(
+                u32::from(reported.reply.dst_port - 1_024) % FLOWS,
+                reported.key.src.0[15].into()
+            );
         });
     }
 }
@@ -137,7 +140,7 @@ fn remover(shared: &Shared, seed: u64) {
 }
 
 #[test]
-fn a_slot_never_changes_its_session_under_a_worker() {
+fn slot_is_not_reused_while_a_worker_holds_it() {
     let table = Arc::new(SessionTable::new(SLOTS, SLOTS, ME, 1));
     let shared = Shared {
         table,

@@ -85,7 +85,7 @@ impl Bench {
 }
 
 #[test]
-fn a_session_is_promoted_when_established_and_old_enough() {
+fn session_is_proposed_when_established_and_old_enough() {
     let mut bench = Bench::new();
     let slot = bench.open(1, OPENED, 0);
     assert_eq!(bench.pass(5_000, STEADY), [], "half-open");
@@ -116,7 +116,7 @@ fn a_create_is_repeated_until_it_is_confirmed() {
 }
 
 #[test]
-fn replicate_after_is_the_sessions_own_or_its_listeners() {
+fn replicate_after_falls_back_to_listener_setting() {
     let mut bench = Bench::new();
     let at_once = NewSession {
         replicate_after: ReplicateAfter::Millis(0),
@@ -132,7 +132,7 @@ fn replicate_after_is_the_sessions_own_or_its_listeners() {
 }
 
 #[test]
-fn replicate_never_is_not_proposed_by_flush() {
+fn flush_skips_never_replicated_sessions() {
     let mut bench = Bench::new();
     let never = NewSession {
         replicate_after: ReplicateAfter::Never,
@@ -227,7 +227,7 @@ fn refresh_is_sent_every_quarter_timeout() {
 }
 
 #[test]
-fn refreshes_are_spread() {
+fn refreshes_are_spread_over_time() {
     let mut bench = Bench::new();
     for n in 0..200 {
         bench.open(n, established(), 0);
@@ -249,7 +249,7 @@ fn refreshes_are_spread() {
 }
 
 #[test]
-fn serving_owner_keeps_session_until_silent() {
+fn session_is_adopted_only_after_serving_owner_stops_reporting() {
     let mut bench = Bench::new();
     let remote = record(1, 1, 1_000, established());
     bench.table.tick(1_000);
@@ -316,7 +316,7 @@ fn session_seen_by_two_directors_keeps_owner() {
 }
 
 #[test]
-fn client_packet_adopts_session_of_departed_owner() {
+fn session_of_departed_owner_is_adopted_on_client_packet() {
     let mut bench = Bench::new();
     bench.table.tick(1_000);
     bench.table.created(&record(1, 1, 1_000, established()));
@@ -488,7 +488,7 @@ fn next_access_finishes_a_deferred_unlink() {
 }
 
 #[test]
-fn steps_cover_the_slab_within_their_budget() {
+fn sweep_steps_scan_all_records_within_budget() {
     let mut bench = Bench::new();
     for n in 0..200 {
         bench.open(n, established(), 0);

@@ -133,8 +133,8 @@ fn frame_is_sent_from_its_receive_chunk() {
     assert!(!queue_pair.flush(unexpected_kick), "the kernel consumed the whole ring");
     kernel.complete(sent[0].address);
     queue_pair.recycle();
-    let now = counters.snapshot();
-    assert_eq!((now.received, now.transmitted, now.bad_descriptor), (2, 1, 0));
+    let snapshot = counters.snapshot();
+    assert_eq!((snapshot.received, snapshot.transmitted, snapshot.bad_descriptor), (2, 1, 0));
     assert_eq!(queue_pair.free_chunks() + kernel.fill.waiting() as usize, CHUNKS as usize);
 }
 
@@ -148,17 +148,17 @@ fn full_transmit_ring_counts_drops_and_leaks_no_chunk() {
         queue_pair.forward(0, &mut core, None);
         queue_pair.recycle();
     }
-    let now = counters.snapshot();
-    assert_eq!(now.transmitted, u64::from(CHUNKS / 2));
-    assert_eq!(now.tx_ring_full, now.received - now.transmitted);
-    assert!(now.tx_ring_full > 0);
-    assert_eq!(core.unsent, now.tx_ring_full, "the core counts it as a drop");
+    let snapshot = counters.snapshot();
+    assert_eq!(snapshot.transmitted, u64::from(CHUNKS / 2));
+    assert_eq!(snapshot.tx_ring_full, snapshot.received - snapshot.transmitted);
+    assert!(snapshot.tx_ring_full > 0);
+    assert_eq!(core.unsent, snapshot.tx_ring_full, "the core counts it as a drop");
     let lent = kernel.fill.waiting() as usize + CHUNKS as usize / 2;
     assert_eq!(queue_pair.free_chunks() + lent, CHUNKS as usize);
 }
 
 #[test]
-fn copies_are_sent_or_counted() {
+fn copied_packet_is_sent_or_counted_as_dropped() {
     let (mut queue_pair, mut kernel, counters) = queue_pair(0);
     assert_eq!(queue_pair.send_copy(&[0; CHUNK_BYTES as usize + 1]), Err(DropReason::BadLength));
     assert_eq!(queue_pair.send_copy(&[]), Err(DropReason::BadLength));
@@ -248,7 +248,7 @@ fn invalid_descriptor_is_counted() {
 }
 
 #[test]
-fn kicking_stops_when_the_kernel_makes_no_progress() {
+fn transmit_wakeups_stop_when_kernel_makes_no_progress() {
     let (mut queue_pair, mut kernel, counters) = queue_pair(0);
     for _ in 0..4 {
         let _ = queue_pair.send_copy(&[0; 60]);
@@ -302,9 +302,9 @@ proptest! {
             kernel.complete(address);
         }
         queue_pair.recycle();
-        let now = counters.snapshot();
-        prop_assert_eq!(now.received, delivered);
-        prop_assert_eq!(now.bad_descriptor, 0);
+        let snapshot = counters.snapshot();
+        prop_assert_eq!(snapshot.received, delivered);
+        prop_assert_eq!(snapshot.bad_descriptor, 0);
         let mut chunk_indexes = BTreeSet::new();
         while let Some(address) = kernel.fill.pop() {
             chunk_indexes.insert(address / u64::from(CHUNK_BYTES));

@@ -61,7 +61,7 @@ fn ack_for_unknown_backend_isn_triggers_a_probe() {
 /// After two probes, the backend would have retransmitted its SYN-ACK if the client had not answered it, so its packets
 /// most likely pass through another director. But a backend that denies the connection never gets the client's data.
 #[test]
-fn twice_probed_backend_is_accepted_unless_it_denies() {
+fn backend_is_accepted_after_two_probes_unless_it_resets() {
     for (early, late) in [
         ("nothing", "nothing"),
         ("earlier", "nothing"),
@@ -97,7 +97,7 @@ fn twice_probed_backend_is_accepted_unless_it_denies() {
 
 /// The client has retransmitted its data from the start, at growing intervals, so no further time may be lost.
 #[test]
-fn backend_probed_from_the_start_is_accepted_without_extra_delay() {
+fn repeatedly_probed_backend_is_accepted_without_extra_delay() {
     let mut second = SecondDirector::new(46_026);
     let data = second.ack(FIRST_ISN).payload(b"data");
     for pause in [200, 400, 800, 1_600, 3_200] {
@@ -111,7 +111,7 @@ fn backend_probed_from_the_start_is_accepted_without_extra_delay() {
 
 /// The client sent a burst. Tests the segments that follow the one that triggered the probe.
 #[test]
-fn data_waits_until_backend_had_time_to_deny() {
+fn data_is_held_until_backend_could_answer_probe() {
     let mut second = SecondDirector::new(46_022);
     second.lab.advance_ms(7_500);
     let data = [b"more", b"data"].map(|bytes| second.ack(FIRST_ISN).payload(bytes));
@@ -135,7 +135,7 @@ fn data_waits_until_backend_had_time_to_deny() {
 
 /// The backend that denies the connection has already been sent data, because it did not reply for too long.
 #[test]
-fn a_denial_never_reaches_the_client() {
+fn backend_denial_is_not_forwarded_to_client() {
     let mut second = SecondDirector::new(46_023);
     let data = second.ack(FIRST_ISN).payload(b"data");
     second.lab.advance_ms(7_500);

@@ -147,7 +147,7 @@ impl SecondDirector {
 }
 
 #[test]
-fn unanswered_session_yields_to_older_duplicate_at_once() {
+fn older_duplicate_replaces_unanswered_session_at_once() {
     let mut second = SecondDirector::new(46_000);
     second.lab.table.duplicate_found(&second.first.record);
     assert_eq!(second.record().incarnation, second.first.record.incarnation);
@@ -176,18 +176,18 @@ fn unanswered_session_yields_to_older_duplicate_at_once() {
 #[test]
 fn expired_duplicate_does_not_replace_the_session() {
     let mut second = SecondDirector::new(46_020);
-    let own = second.record().incarnation;
+    let local_incarnation = second.record().incarnation;
     let mut expired = second.first.record.clone();
     expired.client.age_ms = expired.idle_limit_ms();
     expired.backend_seen.age_ms = expired.idle_limit_ms();
     second.lab.table.duplicate_found(&expired);
     second.lab.table.learn(&expired, second.lab.now_ns / 1_000_000);
-    assert_eq!(second.record().incarnation, own);
+    assert_eq!(second.record().incarnation, local_incarnation);
     assert!(second.resets().is_empty());
     // A duplicate that is about to expire does not replace it either.
     expired.client.age_ms -= 1_000;
     second.lab.table.duplicate_found(&expired);
-    assert_eq!(second.record().incarnation, own);
+    assert_eq!(second.record().incarnation, local_incarnation);
     // Expiry is measured by the half-open limit, from the latest packet of either side.
     expired.client.age_ms -= 1;
     second.lab.table.duplicate_found(&expired);
@@ -199,7 +199,7 @@ fn expired_duplicate_does_not_replace_the_session() {
 #[test]
 fn expired_duplicate_is_not_a_candidate() {
     let mut second = SecondDirector::answered(46_021);
-    let own = second.record().incarnation;
+    let local_incarnation = second.record().incarnation;
     let mut expired = second.first.record.clone();
     expired.client.age_ms = expired.idle_limit_ms();
     expired.backend_seen.age_ms = expired.idle_limit_ms();
@@ -207,13 +207,13 @@ fn expired_duplicate_is_not_a_candidate() {
     let ack = second.ack(OWN_ISN);
     let to = second.to_own(&ack);
     assert_eq!(vec![(Verdict::Transmit, second.lab.sent(&ack.bytes()))], to);
-    assert_eq!(second.record().incarnation, own);
+    assert_eq!(second.record().incarnation, local_incarnation);
     assert_eq!((second.lab.table.stats().duplicates_rejected, second.reregisters()), (0, false));
 }
 
 #[test]
 fn client_ack_decides_when_both_backends_answered() {
-    for own in [true, false] {
+    for local_incarnation in [true, false] {
         let mut second = SecondDirector::answered(46_001);
         let before = second.record().incarnation;
         second.lab.table.duplicate_found(&second.first_answered());
@@ -222,9 +222,9 @@ fn client_ack_decides_when_both_backends_answered() {
         let syn = Packet::tcp(second.first.client, second.first.vip, SYN, 100, 0);
         let to = syn.forwarded(second.local, second.backend);
         assert_eq!(second.lab.sent(&syn.bytes()), to.bytes());
-        let ack = second.ack(if own { OWN_ISN } else { FIRST_ISN });
+        let ack = second.ack(if local_incarnation { OWN_ISN } else { FIRST_ISN });
         let sent = second.lab.sent(&ack.bytes());
-        if own {
+        if local_incarnation {
             assert_eq!(sent, ack.forwarded(second.local, second.backend).bytes());
             assert!(second.record().flags.has(SessionFlags::ESTABLISHED));
             assert!(second.reregisters(), "other directors still prefer the first session");
@@ -238,7 +238,7 @@ fn client_ack_decides_when_both_backends_answered() {
         let stats = second.lab.table.stats();
         assert_eq!(
             (stats.duplicates_rejected, stats.duplicates_adopted),
-            (u64::from(own), u64::from(!own))
+            (u64::from(local_incarnation), u64::from(!local_incarnation))
         );
     }
 }
@@ -248,14 +248,14 @@ fn client_ack_decides_when_both_backends_answered() {
 #[test]
 fn denied_duplicate_is_not_chosen_by_elimination() {
     let mut second = SecondDirector::answered(46_028);
-    let own = second.record().incarnation;
+    let local_incarnation = second.record().incarnation;
     let mut denied = second.first.record.clone();
     denied.flags = denied.flags.with(SessionFlags::DENIED);
     second.lab.table.duplicate_found(&denied);
     let ack = second.ack(FIRST_ISN);
     let dropped = vec![(Verdict::Drop(DropReason::OtherBackend), ack.bytes())];
     assert_eq!(second.process_without_answer(&ack), dropped);
-    assert_eq!(second.record().incarnation, own);
+    assert_eq!(second.record().incarnation, local_incarnation);
     let ack = second.ack(OWN_ISN);
     assert_eq!(second.lab.sent(&ack.bytes()), second.to_own(&ack)[0].1);
     second.lab.check_counters();
@@ -328,17 +328,19 @@ fn ack_for_another_backend_waits_for_its_session() {
 }
 
 #[test]
-fn ack_for_another_backend_never_reaches_the_local_one() {
+fn ack_for_another_backend_is_not_sent_to_local_backend() {
     for answer in ["own", "no", "unknown", "nothing"] {
         let mut second = SecondDirector::answered(46_007);
         let ack = second.ack(FIRST_ISN);
-        let (own, id) = (second.record(), second.assert_queried(&ack).id);
+        let (local_incarnation, id) = (second.record(), second.assert_queried(&ack).id);
         let mut released = Vec::new();
         let mut queries_sent = 0;
         for _ in 0..20 {
             released.extend(match (answer, queries_sent) {
                 (_, 1..) | ("nothing", _) => vec![],
-                ("own", _) => second.lab.answer(MissAnswer::Found { id, record: own.clone() }),
+                ("own", _) => {
+                    second.lab.answer(MissAnswer::Found { id, record: local_incarnation.clone() })
+                }
                 ("no", _) => second.lab.answer(MissAnswer::Denied { id }),
                 _ => second.lab.answer(MissAnswer::Unknown { id }),
             });
@@ -353,7 +355,7 @@ fn ack_for_another_backend_never_reaches_the_local_one() {
             "{answer}: repeated at most every 5 ms: {queries_sent}"
         );
         assert_eq!(second.lab.core.parked(), 0);
-        assert_eq!(second.record().incarnation, own.incarnation);
+        assert_eq!(second.record().incarnation, local_incarnation.incarnation);
         // A segment that matches the local session is forwarded.
         let ack = second.ack(OWN_ISN);
         assert_eq!(second.lab.sent(&ack.bytes()), second.to_own(&ack)[0].1);
@@ -370,7 +372,9 @@ fn backend_segment(second: &SecondDirector, bits: u8, seq: u32, ack: u32) -> Pac
 #[test]
 fn slightly_advanced_ack_matches_local_session_without_duplicate() {
     const SENT: u32 = 100_000;
-    for (isn, own) in [(OWN_ISN + SENT, true), (OWN_ISN - 1, false), (OWN_ISN + (1 << 21), false)] {
+    for (isn, local_incarnation) in
+        [(OWN_ISN + SENT, true), (OWN_ISN - 1, false), (OWN_ISN + (1 << 21), false)]
+    {
         let mut second = SecondDirector::answered(46_014);
         let ack = second.ack(isn);
         let id = second.assert_queried(&ack).id;
@@ -378,7 +382,7 @@ fn slightly_advanced_ack_matches_local_session_without_duplicate() {
         let mut released = second.lab.answer(MissAnswer::Found { id, record });
         second.lab.advance_ms(20);
         released.extend(second.lab.poll());
-        if own {
+        if local_incarnation {
             assert_eq!(released, second.to_own(&ack));
             assert!(
                 second.record().flags.has(SessionFlags::ESTABLISHED),
@@ -395,7 +399,7 @@ fn slightly_advanced_ack_matches_local_session_without_duplicate() {
 
 /// A single blind segment must not decide which of two connections survives.
 #[test]
-fn segment_matching_neither_duplicate_decides_nothing() {
+fn segment_matching_neither_duplicate_selects_neither() {
     let mut second = SecondDirector::answered(46_015);
     let local_incarnation = second.record().incarnation;
     second.lab.table.duplicate_found(&second.first_answered());
@@ -502,7 +506,7 @@ fn third_director_queries_again_with_the_ack_number() {
 
 /// Three directors opened a session. The known duplicate has no SYN-ACK, and the client chose the third one.
 #[test]
-fn unanswered_duplicate_is_not_guessed_while_the_query_runs() {
+fn unanswered_duplicate_is_not_selected_during_query() {
     let mut second = SecondDirector::answered(46_031);
     let mut unanswered = second.first.record.clone();
     unanswered.incarnation.stamp -= 1_000;

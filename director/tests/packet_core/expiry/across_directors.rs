@@ -117,7 +117,7 @@ fn remote_and_local_probe_answers_are_combined() {
 
 /// A director that missed the expiry has to query, and then treats the packet as the other directors would.
 #[test]
-fn queried_expiring_session_classifies_parked_packets() {
+fn parked_packets_are_checked_against_queried_expiring_session() {
     for active in [true, false] {
         let mut case = Case::new((100, 5_000));
         case.expire();

@@ -229,7 +229,7 @@ fn connection_is_kept_when_both_endpoints_answer() {
 /// One endpoint answers as idle before the other shows a sign of life. The other has sent data that was lost, is still
 /// in flight, or passed through a director that this one did not know about.
 #[test]
-fn first_responder_is_not_reset_before_its_peer_answers() {
+fn endpoint_that_answers_first_is_not_reset_early() {
     for backend_first in [true, false] {
         let mut case = Case::new((100, 5_000));
         assert_eq!(case.expire_and_probe().len(), 2);
@@ -293,7 +293,7 @@ fn endpoint_with_silent_peer_is_reset_at_second_answer() {
 
 /// An endpoint's earlier answer does not count when the session expires again.
 #[test]
-fn answers_before_a_sign_of_life_are_forgotten() {
+fn cancelled_expiry_discards_earlier_probe_answers() {
     let mut case = Case::new((100, 5_000));
     case.expire_and_probe();
     let [from_client, from_backend] = case.answers();
@@ -323,7 +323,7 @@ type SignOfLife = fn(&Case) -> Packet;
 /// A packet is a sign of life if the endpoint sent it unprompted, or if it shows traffic since the last packet seen
 /// here. That traffic may have passed through a partitioned director.
 #[test]
-fn sign_of_life_is_forwarded_and_cancels_expiry() {
+fn packet_from_active_endpoint_is_forwarded_and_cancels_expiry() {
     for isns in [(100, 5_000), (u32::MAX - 20, u32::MAX - 500)] {
         let signs: [(&str, SignOfLife); 8] = [
             ("the client sent something since", |case| {

@@ -198,12 +198,12 @@ fn streams_start_with_the_header(cookies: bool) {
 }
 
 #[test]
-fn backend_stream_starts_with_directors_header() {
+fn backend_stream_always_starts_with_genuine_proxy_header() {
     streams_start_with_the_header(false);
 }
 
 #[test]
-fn syn_cookies_do_not_let_clients_write_the_header() {
+fn client_cannot_forge_proxy_header_with_syn_cookies() {
     streams_start_with_the_header(true);
 }
 

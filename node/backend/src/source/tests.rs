@@ -74,7 +74,7 @@ async fn start_director(
 const FACTS: &str = "HTTP/1.1 200 OK\r\ncontent-length: 14\r\n\r\n{\"revision\":9}";
 
 #[tokio::test]
-async fn facts_come_from_first_valid_director() {
+async fn fetch_skips_invalid_directors() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str, text: &str| {
         let path = folder.path().join(name);

@@ -26,7 +26,7 @@ fn assert_check(world: &World, expected_code: i32, fragment: &str) {
 }
 
 #[test]
-fn earlier_programs_are_overtaken_or_reported() {
+fn agent_attaches_first_or_reports_earlier_programs() {
     let mut world = World::new();
     world.write_config("tcx = false");
     world.start();
@@ -64,7 +64,7 @@ fn earlier_programs_are_overtaken_or_reported() {
 }
 
 #[test]
-fn ingress_qdisc_works_with_tcx_or_is_refused() {
+fn ingress_qdisc_requires_tcx() {
     let mut world = World::new();
     world.shell(&format!(
         "tc qdisc add dev b0 ingress && tc filter add dev b0 ingress {ACCEPT_ALL}"

@@ -12,7 +12,7 @@ use serde_json::json;
 const TOA: [u8; 8] = [254, 8, 0x30, 0x3a, 198, 51, 100, 7];
 
 #[test]
-fn restart_keeps_clients_and_uninstall_reverts_everything() {
+fn restart_keeps_client_addresses_and_uninstall_reverts_changes() {
     let mut world = World::new();
     // One VIP and one setting are already in place. The agent did not make these changes and must not revert them.
     world.shell(&format!(

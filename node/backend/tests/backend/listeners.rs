@@ -16,7 +16,7 @@ fn listener(vip: &str, port: u16, mode: &str, group: &str) -> Value {
     json!({ "address": vip, "protocol": "tcp", "port": port, "mode": mode, "group": group })
 }
 
-fn with(mut listener: Value, key: &str, value: impl Into<Value>) -> Value {
+fn with_field(mut listener: Value, key: &str, value: impl Into<Value>) -> Value {
     listener[key] = value.into();
     listener
 }
@@ -33,7 +33,7 @@ fn wait_for_status(world: &World, key: &str, expected: &Value) {
 }
 
 #[test]
-fn check_names_a_foreign_source_address_for_dnat() {
+fn check_reports_wrong_dnat_source_address() {
     let world = World::new();
     write_facts(&world, &[listener(VIP4, 80, "dnat", "here")]);
     let route = |source: &str| {
@@ -66,11 +66,11 @@ fn backend_holds_only_vips_of_its_groups() {
 }
 
 #[test]
-fn connections_outlive_change_of_mode_or_group() {
+fn connections_survive_change_of_mode_or_group() {
     let mut world = World::new();
     let facts = |world: &World, [first, second]: [(&str, &str); 2], timeout_ms: u32| {
         let listeners = [(VIP4, first), (VIP6, second)].map(|(vip, (mode, group))| {
-            with(listener(vip, DUAL_PORT, mode, group), "idle-timeout-ms", timeout_ms)
+            with_field(listener(vip, DUAL_PORT, mode, group), "idle-timeout-ms", timeout_ms)
         });
         write_facts(world, &listeners);
     };
@@ -110,7 +110,8 @@ fn connections_outlive_change_of_mode_or_group() {
 #[test]
 fn syn_ack_obeys_listener_mss() {
     let mut world = World::new();
-    let limited = |vip, port, mode, mss: u16| with(listener(vip, port, mode, "here"), "mss", mss);
+    let limited =
+        |vip, port, mode, mss: u16| with_field(listener(vip, port, mode, "here"), "mss", mss);
     write_facts(
         &world,
         &[
@@ -148,7 +149,7 @@ fn full_nat_listener_at_gue_port_turns_gue_off() {
     world.serve();
     write_facts(
         &world,
-        &[tunnelled, with(listener(VIP6, 53, "full-nat", "gue-port"), "protocol", "udp")],
+        &[tunnelled, with_field(listener(VIP6, 53, "full-nat", "gue-port"), "protocol", "udp")],
     );
     wait_for_status(&world, "tunnels", &json!(["ipip", "gre"]));
     let (code, output, _) = world.run_command(&["check"]);

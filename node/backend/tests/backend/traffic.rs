@@ -31,7 +31,7 @@ fn server_view(port: &mut Port, from: SocketAddr, to: SocketAddr, options: &[u8]
 }
 
 #[test]
-fn servers_see_their_clients() {
+fn full_nat_server_sees_client_address() {
     let mut world = World::new();
     // Use only full-NAT listeners.
     world.write_facts("full-nat");
@@ -117,7 +117,7 @@ fn toa_is_trusted_only_from_lips() {
 }
 
 #[test]
-fn toa_counts_only_in_a_full_nat_handshake() {
+fn toa_is_ignored_outside_full_nat_handshake() {
     let mut world = World::new();
     world.start();
     world.serve();
@@ -198,7 +198,7 @@ fn tunnels_of_every_kind_and_family_are_decapsulated() {
 }
 
 #[test]
-fn only_directors_packets_for_vips_are_decapsulated() {
+fn decapsulation_requires_director_source_and_vip_destination() {
     let mut world = World::new();
     world.write_config("tunnels = [\"gre\", \"gue\"]");
     world.start();
@@ -268,7 +268,7 @@ fn outer_congestion_mark_is_copied_to_inner_header() {
         let inner = |class| {
             [header(client.0, server.0, IpNumber::UDP, class, body.len()), body.to_vec()].concat()
         };
-        let is_reply = |is_reply: &Reply| is_reply.tcp.is_none() && is_reply.to == client.into();
+        let is_reply = |reply: &Reply| reply.tcp.is_none() && reply.to == client.into();
 
         port.send(&wrap(Kind::Gre, from, to, 3, &inner(2)));
         assert!(port.receive(Duration::from_secs(5), is_reply).is_some(), "{from} {vip}");
@@ -284,7 +284,7 @@ fn outer_congestion_mark_is_copied_to_inner_header() {
 /// The verifier already keeps the programs within a packet's bounds. This test shows that they also interpret the right
 /// bytes.
 #[test]
-fn only_complete_toa_among_random_options_counts() {
+fn toa_among_random_options_is_used_only_if_complete() {
     let mut world = World::new();
     world.start();
     world.serve();

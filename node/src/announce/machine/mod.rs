@@ -17,7 +17,7 @@ use super::steps::{Drain, DrainStep};
 pub const SETTLE_MS: u64 = 10_000;
 
 /// How long a director waits for a leader before it announces its last known configuration at lowered preference.
-const LEADERLESS_MS: u64 = 10_000;
+const LEADER_WAIT_MS: u64 = 10_000;
 
 /// How long the quorum must be lost before this director counts as cut off. An election takes 1.5 s and must not
 /// move traffic.
@@ -27,7 +27,7 @@ const CUT_OFF_MS: u64 = 4_000;
 const RECONNECTED_MS: u64 = 1_000;
 
 /// How long to wait for a proposed command to take effect before proposing it again.
-const REPEAT_MS: u64 = 1_000;
+const COMMAND_RETRY_MS: u64 = 1_000;
 
 /// The inputs of one step.
 #[derive(Clone, Debug)]
@@ -150,7 +150,7 @@ pub struct Machine {
     recent_requests: Vec<(ClusterRequest, u64)>,
     /// The ID of the latest planned change that existed before this join or undrain began. That change must not be
     /// reused, because its flush is out of date.
-    stale: Option<u64>,
+    stale_change_id: Option<u64>,
     not_ready_reasons: Vec<String>,
 }
 
@@ -168,7 +168,7 @@ impl Machine {
             cut_off: false,
             last_desired: DesiredLevels::default(),
             recent_requests: Vec::new(),
-            stale: None,
+            stale_change_id: None,
             not_ready_reasons: vec!["just started".to_owned()],
         }
     }
@@ -250,39 +250,39 @@ impl Machine {
     }
 
     fn track_quorum(&mut self, inputs: &Inputs) {
-        let now = inputs.now_ms;
+        let now_ms = inputs.now_ms;
         if inputs.quorum {
             self.quorum_lost_ms = None;
-            let since = *self.quorum_since_ms.get_or_insert(now);
-            self.cut_off &= now < since + RECONNECTED_MS;
+            let since = *self.quorum_since_ms.get_or_insert(now_ms);
+            self.cut_off &= now_ms < since + RECONNECTED_MS;
         } else {
             self.quorum_since_ms = None;
-            let lost = *self.quorum_lost_ms.get_or_insert(now);
-            self.cut_off |= now >= lost + CUT_OFF_MS;
+            let lost = *self.quorum_lost_ms.get_or_insert(now_ms);
+            self.cut_off |= now_ms >= lost + CUT_OFF_MS;
         }
     }
 
     /// Adjusts the stage to the member state that the operator has set.
     fn follow_state(&mut self, inputs: &Inputs, state: MemberState) {
-        let now = inputs.now_ms;
+        let now_ms = inputs.now_ms;
         match (state, &self.stage) {
             (MemberState::Drained, Stage::Drained) => {}
             (MemberState::Drained, _) => {
                 self.base = DesiredLevels::default();
-                self.enter(Stage::Drained, now);
+                self.enter(Stage::Drained, now_ms);
             }
             (MemberState::Draining, Stage::Draining(_)) => {}
             // The drain starts from the current announcement. That may be nothing (after a restart in the middle
             // of the drain), or the reduced announcement of a director that has not caught up.
             (MemberState::Draining, _) => {
-                let drain = Drain::new(self.last_desired, now);
-                self.enter(Stage::Draining(drain), now);
+                let drain = Drain::new(self.last_desired, now_ms);
+                self.enter(Stage::Draining(drain), now_ms);
             }
             (_, Stage::Drained | Stage::Draining(_)) => {
                 self.base = self.last_desired;
                 self.kind = PlannedKind::Undrain;
                 self.not_ready_reasons = vec!["returning from a drain".to_owned()];
-                self.enter(Stage::Down, now);
+                self.enter(Stage::Down, now_ms);
             }
             _ => {}
         }
@@ -299,11 +299,11 @@ impl Machine {
             self.not_ready_reasons.push(reason.clone());
         }
         if self.not_ready_reasons.is_empty() {
-            self.stale = inputs.planned.iter().map(|p| p.id).max();
+            self.stale_change_id = inputs.planned.iter().map(|p| p.id).max();
             self.enter(Stage::Planning, inputs.now_ms);
         } else if let Some(lost) = self.quorum_lost_ms
             && inputs.local_problems.is_empty()
-            && inputs.now_ms >= lost.max(self.since_ms) + LEADERLESS_MS
+            && inputs.now_ms >= lost.max(self.since_ms) + LEADER_WAIT_MS
         {
             // All directors may be waiting for each other, so serve with the last configuration.
             self.base = DesiredLevels { vips: Level::Worse, lips: Level::Worse };
@@ -332,7 +332,9 @@ impl Machine {
         self.not_ready_reasons =
             vec!["waiting for the cluster to begin the planned change".to_owned()];
         match self.planned(inputs, self.kind) {
-            Some(id) if self.stale.is_some_and(|stale| id <= stale) => {
+            Some(id)
+                if self.stale_change_id.is_some_and(|stale_change_id| id <= stale_change_id) =>
+            {
                 out.requests.push(ClusterRequest::End(id))
             }
             Some(id) => self.enter(Stage::Flushing(id), inputs.now_ms),
@@ -426,23 +428,28 @@ impl Machine {
     }
 
     fn finish(&mut self, inputs: &Inputs, mut out: Outputs, desired: DesiredLevels) -> Outputs {
-        let now = inputs.now_ms;
+        let now_ms = inputs.now_ms;
         if desired != self.last_desired {
-            self.changed_ms = now;
+            self.changed_ms = now_ms;
             self.last_desired = desired;
         }
         if self.stage == Stage::Drained {
-            let over = !self.changed_within(now, SETTLE_MS);
-            out.requests
-                .extend(inputs.planned.iter().filter(|_| over).map(|p| ClusterRequest::End(p.id)));
+            let settle_time_elapsed = !self.changed_within(now_ms, SETTLE_MS);
+            out.requests.extend(
+                inputs
+                    .planned
+                    .iter()
+                    .filter(|_| settle_time_elapsed)
+                    .map(|p| ClusterRequest::End(p.id)),
+            );
         }
         out.desired = desired;
         out.guard |= desired.any();
         // Propose each command once, then repeat it periodically until it takes effect.
-        self.recent_requests.retain(|(_, at)| now < at + REPEAT_MS);
+        self.recent_requests.retain(|(_, at)| now_ms < at + COMMAND_RETRY_MS);
         out.requests
             .retain(|request| !self.recent_requests.iter().any(|(sent, _)| sent == request));
-        self.recent_requests.extend(out.requests.iter().map(|request| (*request, now)));
+        self.recent_requests.extend(out.requests.iter().map(|request| (*request, now_ms)));
         out
     }
 }

@@ -14,7 +14,7 @@ struct World {
     machine: Machine,
     inputs: Inputs,
     /// Whether the routers stop sending as soon as the VIPs are announced as the last resort.
-    obedient_routers: bool,
+    routers_honour_preference: bool,
     requests: Vec<ClusterRequest>,
     level_history: Vec<DesiredLevels>,
 }
@@ -41,12 +41,19 @@ impl World {
             others_serve: Ok(()),
         };
         let machine = Machine::new(1_000);
-        World { machine, inputs, obedient_routers: true, requests: vec![], level_history: vec![] }
+        World {
+            machine,
+            inputs,
+            routers_honour_preference: true,
+            requests: vec![],
+            level_history: vec![],
+        }
     }
 
     fn tick(&mut self) -> Outputs {
         self.inputs.now_ms += 20;
-        let quiet = self.obedient_routers && self.machine.last_desired.vips <= Level::Draining;
+        let quiet =
+            self.routers_honour_preference && self.machine.last_desired.vips <= Level::Draining;
         for quiet_ms in [
             &mut self.inputs.quiet_clients_ms,
             &mut self.inputs.quiet_new_ms,
@@ -95,7 +102,7 @@ impl World {
 }
 
 #[test]
-fn a_joiner_announces_lips_then_vips_and_ends_its_planned_change() {
+fn join_announces_lips_then_vips_then_ends_planned_change() {
     let mut world = World::new(MemberState::Joining);
     world.run(1_000);
     assert!(world.machine.ready());
@@ -110,7 +117,7 @@ fn a_joiner_announces_lips_then_vips_and_ends_its_planned_change() {
 }
 
 #[test]
-fn nothing_is_announced_before_everything_is_in_place() {
+fn unmet_precondition_prevents_announcement() {
     type Fault = fn(&mut Inputs);
     let faults: [(&str, Fault); 5] = [
         ("quorum", |i| i.quorum = false),
@@ -155,7 +162,7 @@ fn flush_of_earlier_join_is_not_reused() {
 }
 
 #[test]
-fn leaderless_start_announces_worse_then_joins_without_gap() {
+fn leaderless_start_announces_low_preference_until_quorum_returns() {
     let mut world = World::new(MemberState::Active);
     world.inputs.quorum = false;
     world.run(9_000);
@@ -176,7 +183,7 @@ fn leaderless_start_announces_worse_then_joins_without_gap() {
 }
 
 #[test]
-fn partition_announces_worse_but_election_does_not() {
+fn only_long_quorum_loss_lowers_vip_preference() {
     let mut world = World::serving();
     world.inputs.quorum = false;
     world.run(3_000);
@@ -203,7 +210,7 @@ fn a_local_fault_while_serving_does_not_withdraw() {
 }
 
 #[test]
-fn director_rejoins_after_guard_release() {
+fn director_rejoins_after_guard_withdraws_routes() {
     let mut world = World::serving();
     world.requests.clear();
     world.inputs.planned.clear();
@@ -242,9 +249,9 @@ fn drain_withdraws_in_steps_and_undrain_restores() {
 }
 
 #[test]
-fn drain_withdraws_vips_if_routers_ignore_signal() {
+fn drain_withdraws_vips_if_routers_ignore_lowered_preference() {
     let mut world = World::serving();
-    world.obedient_routers = false;
+    world.routers_honour_preference = false;
     world.inputs.state = Some(MemberState::Draining);
     world.run(4_000);
     assert_eq!(
@@ -255,13 +262,13 @@ fn drain_withdraws_vips_if_routers_ignore_signal() {
         panic!("{:?}", world.machine.stage())
     };
     assert!(drain.notes().iter().any(|n| n.contains("ignores")));
-    world.obedient_routers = true;
+    world.routers_honour_preference = true;
     world.run(6_000);
     assert_eq!(world.machine.stage(), &Stage::Drained);
 }
 
 #[test]
-fn a_drain_waits_for_an_earlier_one_and_for_unreplicated_sessions() {
+fn drain_waits_for_earlier_drain_and_unreplicated_sessions() {
     let mut world = World::serving();
     world.inputs.state = Some(MemberState::Draining);
     world.inputs.others_drain_first = true;
@@ -280,7 +287,7 @@ fn a_drain_waits_for_an_earlier_one_and_for_unreplicated_sessions() {
 }
 
 #[test]
-fn drain_waits_for_votes_only_if_movable() {
+fn drain_waits_for_voter_replacement_only_if_possible() {
     let mut world = World::serving();
     world.inputs.votes = 17;
     world.inputs.state = Some(MemberState::Draining);
@@ -300,7 +307,7 @@ fn a_drain_interrupted_by_a_restart_ends_without_announcing() {
 }
 
 #[test]
-fn guard_release_during_drain_does_not_reannounce() {
+fn routes_lost_during_drain_are_not_announced_again() {
     let mut world = World::serving();
     world.inputs.state = Some(MemberState::Draining);
     world.run(500);
@@ -335,31 +342,31 @@ fn drain_of(world: &World) -> (DrainStep, String) {
 const LAST_RESORT: DesiredLevels = DesiredLevels { vips: Level::Draining, lips: Level::Normal };
 
 #[test]
-fn drain_stays_last_resort_while_no_other_serves() {
+fn drain_keeps_routes_while_no_other_director_serves() {
     let mut world = World::serving();
     world.inputs.state = Some(MemberState::Draining);
     world.run(200);
     assert_eq!(drain_of(&world).0, DrainStep::VipsWorse);
     // The only other director dies, so the router sends its traffic here.
     world.inputs.others_serve = Err("d2 is down".to_owned());
-    world.obedient_routers = false;
+    world.routers_honour_preference = false;
     world.run(60_000);
     assert_eq!(world.level_history.last(), Some(&LAST_RESORT));
     let (step, notes) = drain_of(&world);
     assert_eq!(step, DrainStep::VipsWorse);
     assert!(notes.contains("d2 is down") && !notes.contains("ignores"), "{notes}");
     world.inputs.others_serve = Ok(());
-    world.obedient_routers = true;
+    world.routers_honour_preference = true;
     world.run(6_000);
     assert_eq!(world.machine.stage(), &Stage::Drained);
 }
 
 #[test]
-fn withdrawn_drain_reannounces_when_other_directors_die() {
+fn draining_director_announces_again_when_other_directors_die() {
     let final_levels = DesiredLevels { vips: Level::Draining, lips: Level::Draining };
     for withdrawn in [false, true] {
         let mut world = World::serving();
-        world.obedient_routers = !withdrawn;
+        world.routers_honour_preference = !withdrawn;
         world.inputs.state = Some(MemberState::Draining);
         let expected_step = if withdrawn { DrainStep::VipsWorse } else { DrainStep::Quiet };
         for _ in 0..1_000 {
@@ -375,7 +382,7 @@ fn withdrawn_drain_reannounces_when_other_directors_die() {
         let desired = world.level_history.last();
         assert_eq!(desired, Some(if withdrawn { &LAST_RESORT } else { &final_levels }));
         world.inputs.others_serve = Ok(());
-        world.obedient_routers = true;
+        world.routers_honour_preference = true;
         world.run(8_000);
         assert_eq!(world.machine.stage(), &Stage::Drained);
     }
@@ -425,7 +432,7 @@ fn drain_blocks_on_unreplicated_sessions() {
 #[test]
 fn drain_finishes_despite_continuous_new_sessions() {
     let mut world = World::serving();
-    world.obedient_routers = false;
+    world.routers_honour_preference = false;
     world.inputs.state = Some(MemberState::Draining);
     world.inputs.unreplicated = 1;
     world.run(40_000);
@@ -433,7 +440,7 @@ fn drain_finishes_despite_continuous_new_sessions() {
 }
 
 #[test]
-fn drain_from_worse_level_never_raises_it() {
+fn drain_never_raises_lowered_preference() {
     let mut world = World::new(MemberState::Active);
     world.inputs.quorum = false;
     world.run(12_000);
@@ -522,7 +529,7 @@ mod any_order {
                     Event::Others(true) => world.inputs.others_serve = Ok(()),
                     Event::Others(false) => world.inputs.others_serve = Err("down".to_owned()),
                     Event::Unreplicated(u) => world.inputs.unreplicated = u64::from(u),
-                    Event::Obedient(o) => world.obedient_routers = o,
+                    Event::Obedient(o) => world.routers_honour_preference = o,
                     Event::Wait(ms) => {
                         for _ in 0..ms / 20 {
                             tick_and_check_drain(&mut world)?;
@@ -540,7 +547,7 @@ mod any_order {
             world.inputs.local_problems.clear();
             world.inputs.others_serve = Ok(());
             world.inputs.unreplicated = 0;
-            world.obedient_routers = true;
+            world.routers_honour_preference = true;
             if world.inputs.state.is_none() {
                 world.inputs.state = Some(MemberState::Active);
             }

@@ -70,8 +70,8 @@ impl Names<'_> {
 
 /// The sessions of all live directors.
 pub async fn list(node: &Arc<Node>, query: SessionQuery) -> SessionList {
-    let (own, filter) = (node.clone(), query.clone());
-    let local = tokio::task::spawn_blocking(move || query::held(&own, &filter));
+    let (task_node, filter) = (node.clone(), query.clone());
+    let local = tokio::task::spawn_blocking(move || query::list(&task_node, &filter));
     let take = |response| match response {
         Response::Sessions(held) => Some(held),
         _ => None,
@@ -143,13 +143,13 @@ fn merge(names: &Names<'_>, answers: Vec<(DirectorId, HeldSessions)>, limit: usi
 impl Merged {
     /// Returns the sort key of a record; the lowest key is best. The best record is that of the director which most
     /// recently received a packet from the client. In a tie, the most recently adopted record is best.
-    fn distance(&self) -> (u32, Reverse<u32>, u32) {
+    fn rank(&self) -> (u32, Reverse<u32>, u32) {
         let SessionRecord { generation, client, .. } = &self.record;
         (self.seen_ms.unwrap_or(u32::MAX), Reverse(*generation), client.age_ms)
     }
 
     fn merge_from(&mut self, other: Merged) {
-        let nearer = other.distance() < self.distance();
+        let is_better = other.rank() < self.rank();
         self.holders.extend(other.holders);
         self.holders.sort();
         self.replicated |= other.replicated;
@@ -159,7 +159,7 @@ impl Merged {
             true => other.record.backend_seen,
             false => self.record.backend_seen,
         };
-        if nearer {
+        if is_better {
             (self.forwarder, self.seen_ms) = (other.forwarder, other.seen_ms);
             self.record = other.record;
         }
@@ -170,15 +170,15 @@ impl Merged {
 
 /// Counts the matching sessions across all live directors.
 pub async fn count(node: &Arc<Node>, query: SessionQuery) -> SessionCount {
-    let (own, filter) = (node.clone(), query.clone());
-    let local = tokio::task::spawn_blocking(move || query::count(&own, &filter));
+    let (task_node, filter) = (node.clone(), query.clone());
+    let local = tokio::task::spawn_blocking(move || query::count(&task_node, &filter));
     total(node, local, Request::Count(query)).await
 }
 
 /// Counts the open sessions that use any of these resources, across all live directors.
 pub async fn live(node: &Arc<Node>, uses: ResourceSet) -> SessionCount {
-    let (own, filter) = (node.clone(), uses.clone());
-    let local = tokio::task::spawn_blocking(move || query::live(&own, &filter));
+    let (task_node, filter) = (node.clone(), uses.clone());
+    let local = tokio::task::spawn_blocking(move || query::live(&task_node, &filter));
     total(node, local, Request::Live(uses)).await
 }
 

@@ -33,12 +33,12 @@ pub fn record(client_port: u16, owner: u32, client_age_ms: u32) -> SessionRecord
 }
 
 /// A response from an older release, which does not report when it last received the clients' packets itself.
-fn held(sessions: Vec<(SessionRecord, bool)>) -> HeldSessions {
+fn legacy_response(sessions: Vec<(SessionRecord, bool)>) -> HeldSessions {
     HeldSessions { sessions, ..HeldSessions::default() }
 }
 
 /// A response with one session, whose client's last packet reached the sender `seen_ms` ago (`None`: never).
-fn held_with_age(record: SessionRecord, seen_ms: Option<u32>) -> HeldSessions {
+fn response_with_age(record: SessionRecord, seen_ms: Option<u32>) -> HeldSessions {
     let sessions = vec![(record, true)];
     HeldSessions { sessions, client_seen_ms: Some(vec![seen_ms]), truncated: false }
 }
@@ -50,9 +50,9 @@ fn idle_session_is_listed_at_its_owner() {
     let listed_at = |seen: [Option<u32>; 3]| {
         let [a, b] = replicas.clone();
         let answers = vec![
-            (DirectorId(1), held_with_age(a, seen[0])),
-            (DirectorId(3), held_with_age(owner.clone(), seen[2])),
-            (DirectorId(2), held_with_age(b, seen[1])),
+            (DirectorId(1), response_with_age(a, seen[0])),
+            (DirectorId(3), response_with_age(owner.clone(), seen[2])),
+            (DirectorId(2), response_with_age(b, seen[1])),
         ];
         merge(&Names(None), answers, 10).sessions.remove(0).director
     };
@@ -63,20 +63,20 @@ fn idle_session_is_listed_at_its_owner() {
     // The result is the same with older software releases, which do not report which packets they received themselves.
     let [a, b] = replicas.clone();
     let answers = vec![
-        (DirectorId(1), held(vec![(a, true)])),
-        (DirectorId(2), held(vec![(b, true)])),
-        (DirectorId(3), held(vec![(owner, true)])),
+        (DirectorId(1), legacy_response(vec![(a, true)])),
+        (DirectorId(2), legacy_response(vec![(b, true)])),
+        (DirectorId(3), legacy_response(vec![(owner, true)])),
     ];
     assert_eq!(merge(&Names(None), answers, 10).sessions[0].director, "director 3");
 }
 
 #[test]
-fn latest_adoption_wins_without_client_packets() {
+fn session_without_client_packets_is_listed_at_newest_owner() {
     let mut adopted = record(1, 2, 900);
     adopted.generation = 1;
     let answers = vec![
-        (DirectorId(3), held_with_age(record(1, 1, 800), None)),
-        (DirectorId(4), held_with_age(adopted, None)),
+        (DirectorId(3), response_with_age(record(1, 1, 800), None)),
+        (DirectorId(4), response_with_age(adopted, None)),
     ];
     assert_eq!(merge(&Names(None), answers, 10).sessions[0].director, "director 2");
 }
@@ -86,8 +86,11 @@ fn session_is_listed_once_at_latest_forwarder() {
     let mut moved = record(1, 2, 20);
     moved.flags = moved.flags.with(SessionFlags::BACKEND_ANSWERED).with(SessionFlags::ESTABLISHED);
     let answers = vec![
-        (DirectorId(1), held(vec![(record(1, 1, 5_000), false), (record(2, 1, 0), false)])),
-        (DirectorId(2), held(vec![(moved, true)])),
+        (
+            DirectorId(1),
+            legacy_response(vec![(record(1, 1, 5_000), false), (record(2, 1, 0), false)]),
+        ),
+        (DirectorId(2), legacy_response(vec![(moved, true)])),
     ];
     let list = merge(&Names(None), answers, 10);
     assert_eq!(list.sessions.len(), 2);
@@ -99,12 +102,12 @@ fn session_is_listed_once_at_latest_forwarder() {
 }
 
 #[test]
-fn newer_incarnation_hides_older_one() {
+fn port_reuse_lists_only_newer_session() {
     let mut newer = record(1, 2, 0);
     newer.incarnation.stamp = 2;
     let answers = vec![
-        (DirectorId(2), held(vec![(newer.clone(), false)])),
-        (DirectorId(1), held(vec![(record(1, 1, 0), true)])),
+        (DirectorId(2), legacy_response(vec![(newer.clone(), false)])),
+        (DirectorId(1), legacy_response(vec![(record(1, 1, 0), true)])),
     ];
     let list = merge(&Names(None), answers, 10);
     assert_eq!(list.sessions.len(), 1);
@@ -115,8 +118,8 @@ fn newer_incarnation_hides_older_one() {
 #[test]
 fn list_over_limit_is_marked_truncated() {
     let answers = vec![
-        (DirectorId(1), held(vec![(record(1, 1, 0), false)])),
-        (DirectorId(2), held(vec![(record(2, 2, 0), false)])),
+        (DirectorId(1), legacy_response(vec![(record(1, 1, 0), false)])),
+        (DirectorId(2), legacy_response(vec![(record(2, 2, 0), false)])),
     ];
     let list = merge(&Names(None), answers, 1);
     assert_eq!((list.sessions.len(), list.truncated), (1, true));

@@ -77,7 +77,7 @@ impl Endpoint {
     }
 }
 
-/// The error for a text that is neither an address nor `ADDRESS:PORT`.
+/// The error for a text that is neither an address nor `CONSOLES_URL_FILE:PORT`.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("`{0}` is neither ADDRESS nor ADDRESS:PORT")]
 pub struct EndpointError(String);
@@ -136,7 +136,7 @@ mod tests {
     use crate::session::SessionFlags;
 
     #[test]
-    fn endpoints_with_and_without_port() {
+    fn endpoint_parses_and_matches_with_optional_port() {
         for text in ["192.0.2.1", "192.0.2.1:40000", "2001:db8::1", "[2001:db8::1]:40000"] {
             let endpoint: Endpoint = text.parse().unwrap();
             assert_eq!(endpoint.to_string(), text);

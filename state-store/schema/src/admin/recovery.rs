@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_and_files_do_not_show_in_logs() {
+    fn debug_output_hides_secrets_and_file_contents() {
         let request =
             RestoreRequest { file: Blob(vec![1, 2, 255]), passphrase: Secret("hidden".into()) };
         let json = serde_json::to_string(&request).unwrap();

@@ -56,8 +56,8 @@ struct Reader {
     spec: ClusterSpec,
     spans: HashMap<Location, Range<usize>>,
     revision: Option<u64>,
-    unnamed_group: bool,
-    unread_pool: bool,
+    has_unnamed_group: bool,
+    pool_has_errors: bool,
 }
 
 impl Reader {
@@ -68,8 +68,8 @@ impl Reader {
     /// Whether a rule is violated only because of a parse error that has already been reported.
     fn is_follow_up_error(&self, error: &SpecError) -> bool {
         match error.location {
-            Location::Listener(_, "group") => self.unnamed_group,
-            Location::Cluster("lip-pool") => self.unread_pool,
+            Location::Listener(_, "group") => self.has_unnamed_group,
+            Location::Cluster("lip-pool") => self.pool_has_errors,
             _ => false,
         }
     }
@@ -82,7 +82,7 @@ impl Reader {
             self.spans.insert(Location::LipPool(self.spec.lip_pool.len()), span);
             self.spec.lip_pool.push(prefix);
         }
-        self.unread_pool = top.report.count() > before;
+        self.pool_has_errors = top.report.count() > before;
         self.spans.insert(Location::Cluster("lip-pool"), top.span_of("lip-pool"));
         let lips = top.integer("lips-per-director").and_then(|n| u16::try_from(n).ok());
         self.spec.lips_per_director = lips.unwrap_or(self.spec.lips_per_director);
@@ -145,7 +145,7 @@ impl Reader {
                 health: health.unwrap_or_default(),
                 backends,
             }),
-            None => self.unnamed_group = true,
+            None => self.has_unnamed_group = true,
         }
     }
 }

@@ -102,7 +102,7 @@ mod tests {
         }
 
         #[test]
-        fn never_panics(text in "\\PC{0,12}") {
+        fn parser_never_panics_on_arbitrary_text(text in "\\PC{0,12}") {
             let _ = parse_millis(&text);
         }
     }

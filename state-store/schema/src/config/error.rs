@@ -68,7 +68,7 @@ const MAX_QUOTED_LINE_BYTES: usize = 160;
 
 /// The block size in bytes. The characters of each block are counted in advance, so that a column in a long line is
 /// cheap to find.
-const BLOCK: usize = 256;
+const BLOCK_BYTES: usize = 256;
 
 /// Counts the characters that start in these bytes of UTF-8.
 fn characters(bytes: &[u8]) -> usize {
@@ -87,7 +87,7 @@ pub(super) struct Source<'t> {
 impl<'t> Source<'t> {
     pub(super) fn new(file: &'t str, text: &'t str) -> Source<'t> {
         let newlines = text.bytes().enumerate().filter(|(_, b)| *b == b'\n').map(|(at, _)| at + 1);
-        let totals = text.as_bytes().chunks(BLOCK).scan(0, |total, block| {
+        let totals = text.as_bytes().chunks(BLOCK_BYTES).scan(0, |total, block| {
             *total += characters(block);
             Some(*total)
         });
@@ -101,8 +101,8 @@ impl<'t> Source<'t> {
 
     /// The number of characters before a byte offset within the text.
     fn characters_before(&self, offset: usize) -> usize {
-        let block = offset / BLOCK;
-        self.before_block[block] + characters(&self.text.as_bytes()[block * BLOCK..offset])
+        let block = offset / BLOCK_BYTES;
+        self.before_block[block] + characters(&self.text.as_bytes()[block * BLOCK_BYTES..offset])
     }
 
     /// The line (from 0) that a byte offset lies on.
@@ -170,10 +170,10 @@ mod tests {
     }
 
     #[test]
-    fn columns_count_characters_across_blocks() {
-        let text = format!("a = 1\r\n{}x\r\n", "\u{20ac}".repeat(BLOCK));
+    fn column_is_correct_in_long_multibyte_line() {
+        let text = format!("a = 1\r\n{}x\r\n", "\u{20ac}".repeat(BLOCK_BYTES));
         let at = text.find('x').unwrap();
         let error = Source::new("f", &text).error(&(at..text.len()), "bad".into(), String::new());
-        assert_eq!((error.line, error.column, error.width), (2, BLOCK + 1, 1));
+        assert_eq!((error.line, error.column, error.width), (2, BLOCK_BYTES + 1, 1));
     }
 }

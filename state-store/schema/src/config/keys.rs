@@ -53,7 +53,7 @@ pub enum Kind {
     OneOf(&'static [&'static str], &'static [Unsupported]),
     /// An IP address.
     Address,
-    /// `ADDRESS:PORT`.
+    /// `CONSOLES_URL_FILE:PORT`.
     Socket,
     /// A list of prefixes.
     Prefixes,

@@ -8,7 +8,7 @@ use super::keys::{
     ANNOUNCE, BACKEND, CLUSTER, GROUP, HEALTH, Key, Kind, LISTENER, NODE, Presence, Section,
 };
 
-const HEAD: &str = "\
+const PAGE_HEADER: &str = "\
 # Configuration
 
 <!-- Generated from the key table of `schema::config`. Do not edit; regenerate it with
@@ -25,7 +25,7 @@ Names have 1 to 63 letters, digits, `.`, `_` or `-` and begin with a letter or d
 
 /// The text of docs/configuration.md.
 pub fn markdown() -> String {
-    let mut out = String::from(HEAD);
+    let mut out = String::from(PAGE_HEADER);
     out.push_str("\n## The node file\n\n```toml\n");
     out.push_str(EXAMPLE_NODE);
     out.push_str("```\n");

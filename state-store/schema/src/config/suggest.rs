@@ -4,13 +4,13 @@
 ///
 /// Similarity is measured by the optimal string alignment distance (insertions, deletions, substitutions and swaps of
 /// adjacent characters), which may be at most a third of the longer word's length. Case is ignored, and `_` equals `-`.
-pub fn closest<'c>(given: &str, candidates: impl IntoIterator<Item = &'c str>) -> Option<&'c str> {
-    let given = normalize(given);
+pub fn closest<'c>(input: &str, candidates: impl IntoIterator<Item = &'c str>) -> Option<&'c str> {
+    let input = normalize(input);
     candidates
         .into_iter()
-        .map(|candidate| (strsim::osa_distance(&given, &normalize(candidate)), candidate))
+        .map(|candidate| (strsim::osa_distance(&input, &normalize(candidate)), candidate))
         .filter(|(distance, candidate)| {
-            *distance * 3 <= given.chars().count().max(candidate.chars().count()).max(3)
+            *distance * 3 <= input.chars().count().max(candidate.chars().count()).max(3)
         })
         .min_by_key(|(distance, _)| *distance)
         .map(|(_, candidate)| candidate)
@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn typos_suggest_the_closest_key() {
+    fn closest_key_is_suggested_for_typo() {
         let keys = ["replicate-after", "idle-timeout", "port", "vip", "group"];
         assert_eq!(closest("replicate_after", keys), Some("replicate-after"));
         assert_eq!(closest("idle-tiemout", keys), Some("idle-timeout"));

@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_encodings_are_reported() {
+    fn non_utf8_files_are_rejected() {
         let wide = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
         for bytes in [wide("\u{feff}kind"), wide("kind"), vec![0xfe, 0xff, 0, b'k'], vec![0, b'k']]
         {

@@ -119,7 +119,7 @@ fn bracketed(text: &str) -> String {
     )
 }
 
-/// Parses `ADDRESS:PORT`. The error includes a hint.
+/// Parses `CONSOLES_URL_FILE:PORT`. The error includes a hint.
 pub fn parse_socket(text: &str) -> Result<SocketAddr, ValueError> {
     let read: SocketAddr = text.parse().map_err(|_| {
         let hint = match text.parse::<IpAddr>() {

@@ -51,7 +51,7 @@ fn routes() -> BTreeSet<String> {
 }
 
 #[test]
-fn promised_names_still_exist() {
+fn public_names_of_earlier_releases_still_exist() {
     let mut existing = routes();
     // Compare flags without their value names, and metrics with their types and labels.
     let bare = |row: String| match row.split_once(": --") {
@@ -71,9 +71,9 @@ fn promised_names_still_exist() {
     existing.extend(commands.into_iter().map(bare));
     existing.extend(rows("configuration.md", 1));
     existing.extend(rows("metrics.md", 3));
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/promised");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/promised");
     let mut releases = 0;
-    for file in std::fs::read_dir(folder).unwrap() {
+    for file in std::fs::read_dir(dir).unwrap() {
         let promised = std::fs::read_to_string(file.unwrap().path()).unwrap();
         assert!(promised.lines().count() > 250, "the list of promised names is incomplete");
         let missing: Vec<&str> =

@@ -108,7 +108,7 @@ c.toml:20:10: `weight` in [[group.backend]] "b 1" in [[group]] "web" must be a w
 }
 
 #[test]
-fn cross_key_errors_are_reported_with_value_errors() {
+fn validation_and_parse_errors_are_reported_together() {
     let text = r#"kind = "cluster"
 lip-pool = ["198.51.100.0/28", "198.51.100.8/29"]
 [[listener]]
@@ -158,7 +158,7 @@ address = "198.51.100.3:80"
 
 /// If a backend does not suit its listener's mode, the error points to the backend and includes a remedy.
 #[test]
-fn modes_that_do_not_fit_their_backends_are_refused() {
+fn incompatible_mode_settings_are_refused() {
     let six = |line: &str| listener_with(line).replace("203.0.113.10", "2001:db8::10");
     assert_eq!(parse_cluster(&six(""), "c.toml").map(|_| ()), Ok(()), "full NAT allows any family");
     assert!(parse_cluster(&six("mode = \"dsr-tunnel\""), "c.toml").is_ok());
@@ -225,7 +225,7 @@ fn syntax_errors_are_reported_by_line() {
 }
 
 #[test]
-fn error_causes_no_follow_up_errors() {
+fn single_mistake_yields_no_follow_up_errors() {
     // The syntax error hides the group's definition, which must not cause a second error about a missing group.
     let cut = listener_with("").replace("[[group]]\nname = \"web\"", "[[group]]\nname = \"we");
     let errors = parse_cluster(&cut, "c.toml").unwrap_err();
@@ -277,7 +277,7 @@ fn node_and_cluster_files_are_distinguished() {
 }
 
 #[test]
-fn node_files_have_defaults_and_bounds() {
+fn node_file_gets_defaults_and_range_checks() {
     let node = parse_node(reference::EXAMPLE_NODE, "n.toml").unwrap();
     assert_eq!(node.data_dir.to_str(), Some("/var/lib/holdfast"));
     assert_eq!(node.admin_socket.to_str(), Some(DEFAULT_ADMIN_SOCKET));
@@ -355,7 +355,7 @@ device = "hf 0"
 }
 
 #[test]
-fn policies_of_the_other_protocol_are_refused() {
+fn options_for_wrong_protocol_are_refused() {
     assert!(
         cluster_errors(&listener_with("new-udp = \"ask\""))
             .contains("has no effect with protocol = \"tcp\"")
@@ -367,7 +367,7 @@ fn policies_of_the_other_protocol_are_refused() {
 }
 
 #[test]
-fn health_checks_that_cannot_work_are_refused() {
+fn invalid_health_checks_are_refused() {
     let with = |listener: &str, health: &str| {
         listener_with(listener).replace("[[group]]\n", &format!("[[group]]\nhealth = {health}\n"))
     };
@@ -413,7 +413,7 @@ fn file_with_warnings_is_accepted() {
 }
 
 #[test]
-fn sizes_are_limited() {
+fn oversized_configurations_are_refused() {
     let mut text = String::from("kind = \"cluster\"\nlip-pool = [\"10.0.0.0/8\"]\n");
     for i in 0..=limits::LISTENERS {
         let port = i + 1;
@@ -465,7 +465,7 @@ fn thread_ticks() -> u64 {
 }
 
 #[test]
-fn files_full_of_errors_are_checked_about_as_fast_as_others() {
+fn checking_time_stays_linear_with_many_errors() {
     const COUNT: usize = 30_000;
     let many = |each: &dyn Fn(usize) -> String| (0..COUNT).map(each).collect::<String>();
     let check = |body: String| {

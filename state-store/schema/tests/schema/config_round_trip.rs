@@ -110,7 +110,7 @@ prop_compose! {
 }
 
 /// All existing keys and some TOML tokens, for generating nearly valid files.
-fn words() -> Vec<&'static str> {
+fn toml_tokens() -> Vec<&'static str> {
     let sections = [
         &keys::NODE,
         &keys::ANNOUNCE,
@@ -120,20 +120,29 @@ fn words() -> Vec<&'static str> {
         &keys::HEALTH,
         &keys::BACKEND,
     ];
-    let mut words: Vec<&str> =
+    let mut toml_tokens: Vec<&str> =
         sections.iter().flat_map(|s| s.keys.iter().map(|k| k.name)).collect();
-    words.extend([
+    toml_tokens.extend([
         "[[listener]]",
         "[[group]]",
         "[[group.backend]]",
         "[announce]",
         "[group.health]",
     ]);
-    words.extend([
+    toml_tokens.extend([
         " = ", "\n", "\"", "'", "{", "}", "[", "]", ",", ".", "#", "0", "-1", "1e3", "3s",
     ]);
-    words.extend(["\"tcp\"", "\"cluster\"", "\"node\"", "true", "é", "\t", "\u{7f}", "\"\"\""]);
-    words
+    toml_tokens.extend([
+        "\"tcp\"",
+        "\"cluster\"",
+        "\"node\"",
+        "true",
+        "é",
+        "\t",
+        "\u{7f}",
+        "\"\"\"",
+    ]);
+    toml_tokens
 }
 
 proptest! {
@@ -149,7 +158,7 @@ proptest! {
 
     #[test]
     fn parsers_never_panic(
-        picks in vec(proptest::sample::select(words()), 0..40),
+        picks in vec(proptest::sample::select(toml_tokens()), 0..40),
         cut in 0usize..700,
         insert in "\\PC{0,4}",
     ) {

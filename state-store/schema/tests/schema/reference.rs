@@ -6,7 +6,7 @@ use std::path::Path;
 use holdfast_schema::config::{FileKind, kind_of, parse_cluster, parse_node, reference};
 
 #[test]
-fn the_reference_has_not_drifted() {
+fn configuration_reference_is_up_to_date() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/configuration.md");
     let expected = reference::markdown();
     if std::env::var_os("HOLDFAST_WRITE_DOCS").is_some() {
@@ -22,7 +22,7 @@ fn the_reference_has_not_drifted() {
 
 /// Examples that users copy from the documentation must work.
 #[test]
-fn the_examples_are_valid() {
+fn documented_examples_are_valid() {
     for page in ["README.md", "docs/install.md", "docs/listeners.md"] {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(page);
         let text = std::fs::read_to_string(path).expect("cannot read the page");

@@ -30,7 +30,7 @@ pub(crate) struct Frame {
 }
 
 impl Frame {
-    fn of<T: Value>(name: &'static str, value: T) -> Frame {
+    fn new<T: Value>(name: &'static str, value: T) -> Frame {
         let bytes = encode(&value);
         let verify = move |stored: &[u8]| match decode::<T>(stored) {
             Ok(read) if read == value => None,
@@ -93,14 +93,15 @@ fn frames_match_fixtures_of_every_format() {
     for format in 1..=Format::NEWEST.0 {
         for kind in Samples(format).kinds() {
             let frames = Samples(format).frames(kind);
-            let (older, own): (Vec<_>, Vec<_>) =
+            let (older, current): (Vec<_>, Vec<_>) =
                 frames.iter().partition(|frame| layout(&frame.bytes) < Some(format));
             if format == Format::NEWEST.0 && std::env::var_os("HOLDFAST_WRITE_FRAMES").is_some() {
-                let own = own.iter().map(|frame| (frame.name.to_owned(), frame.bytes.clone()));
-                write(format, kind, &own.collect());
+                let current =
+                    current.iter().map(|frame| (frame.name.to_owned(), frame.bytes.clone()));
+                write(format, kind, &current.collect());
             }
             let mut stored = read(format, kind);
-            for frame in own {
+            for frame in current {
                 let problem = match stored.remove(frame.name) {
                     None => Some("has no fixture in this format".to_owned()),
                     Some(bytes) if bytes != frame.bytes => {

@@ -177,7 +177,7 @@ fn each_director_gets_lips_of_each_family_in_the_pool() {
 }
 
 #[test]
-fn small_pool_refusal_shows_the_calculation() {
+fn refusal_of_small_lip_pool_states_required_size() {
     assert_eq!(
         invalid(|s| s.lip_pool = pool("10.99.0.0/30")),
         "the LIP pool is too small: 3 directors x 2 LIPs = 6, but it has 4 addresses, 0 of them in \
@@ -191,7 +191,7 @@ fn small_pool_refusal_shows_the_calculation() {
 }
 
 #[test]
-fn lips_are_stable_and_leave_through_quarantine() {
+fn lips_keep_their_owner_and_are_quarantined_before_reuse() {
     let mut cluster = Cluster::of(2);
     cluster.configure(spec()).unwrap();
     let lips = |c: &Cluster, n: u32| -> Vec<String> {

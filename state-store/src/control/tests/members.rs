@@ -43,7 +43,7 @@ fn join_token_works_only_once() {
 }
 
 #[test]
-fn slots_that_expired_make_room() {
+fn expired_join_slots_do_not_count_towards_limit() {
     let mut cluster = Cluster::new();
     let issue = |n: u32, now_s: u64| ControlCommand::IssueToken {
         name: format!("x{n}"),
@@ -119,7 +119,7 @@ fn join_with_conflicting_address_key_or_subnet_is_refused() {
 }
 
 #[test]
-fn restart_is_recorded_and_amnesia_gets_new_replica_id() {
+fn restart_is_recorded_and_session_loss_assigns_new_replica_id() {
     let mut cluster = Cluster::of(3);
     cluster.set_down(2);
     assert_eq!(
@@ -209,7 +209,7 @@ fn last_serving_director_cannot_drain() {
 }
 
 #[test]
-fn states_follow_their_order() {
+fn member_state_changes_must_follow_allowed_order() {
     let mut cluster = Cluster::of(3);
     let text = cluster.expect_refused(RefusalCode::Precondition, state(2, MemberState::Drained));
     assert_eq!(text, "director d2 cannot go from active to drained");
@@ -222,7 +222,7 @@ fn states_follow_their_order() {
 
 /// A slow network repeats a director's earlier command after the operator's command.
 #[test]
-fn late_proceed_does_not_undo_a_drain() {
+fn delayed_proceed_command_does_not_undo_drain() {
     let mut cluster = Cluster::of(3);
     let director = DirectorId(2);
     let proceed = |from, to| ControlCommand::Proceed { director, from, to };
@@ -244,7 +244,7 @@ fn late_proceed_does_not_undo_a_drain() {
 }
 
 #[test]
-fn removal_needs_drain_and_spares_last_member() {
+fn removal_of_undrained_or_last_member_is_refused() {
     let mut lone = Cluster::new();
     let text = lone.expect_refused(RefusalCode::Precondition, remove(1));
     assert!(text.contains("removing it would leave no voter"), "{text}");

@@ -36,13 +36,14 @@ fn check(
 ) -> Result<Vec<DirectorId>, String> {
     let cluster = Cluster::of(5).record.cluster;
     let others: BTreeMap<_, _> = fifth.into_iter().map(|s| (DirectorId(5), s)).collect();
-    let survey = Survey { cluster: &cluster, me: DirectorId(4), own: &own, others: &others };
+    let survey =
+        Survey { cluster: &cluster, me: DirectorId(4), local_report: &own, others: &others };
     let lost: Vec<String> = lost.iter().map(|name| (*name).to_owned()).collect();
     survey.validate(&lost).map_err(|r| format!("{} ({})", r.message, r.hint))
 }
 
 #[test]
-fn recovery_needs_lost_silent_and_others_responding() {
+fn recovery_requires_that_only_lost_directors_are_unreachable() {
     let own = || report(4, &FIVE, 9, &[5]);
     let fifth = || Some(report(5, &FIVE, 9, &[4]));
     let dead = ["d1", "d2", "d3"];
@@ -67,9 +68,9 @@ fn recovery_needs_lost_silent_and_others_responding() {
     );
     let mut empty = report(4, &FIVE, 9, &[5]);
     empty.voters.clear();
-    let survey_of = |own: &RecoveryReport| {
+    let survey_of = |local_report: &RecoveryReport| {
         let (cluster, others) = (Cluster::of(5).record.cluster, BTreeMap::new());
-        Survey { cluster: &cluster, me: DirectorId(4), own, others: &others }
+        Survey { cluster: &cluster, me: DirectorId(4), local_report, others: &others }
             .directors_without_log()
     };
     assert_eq!((survey_of(&empty), survey_of(&own())), (vec!["d4".to_owned()], vec![]));

@@ -17,7 +17,7 @@ fn repeated_request_returns_first_outcome() {
 }
 
 #[test]
-fn the_list_of_requests_is_bounded() {
+fn number_of_remembered_requests_is_bounded() {
     let mut cluster = Cluster::new();
     for n in 0..(MAX_REQUESTS as u128 + 50) {
         cluster.apply_with_id(1_000 + n, ControlCommand::EndPlanned { id: 1 });
@@ -43,7 +43,7 @@ fn shard_is_recreated_once_per_generation() {
 }
 
 #[test]
-fn the_state_survives_its_encoding() {
+fn control_state_is_unchanged_by_encoding_and_decoding() {
     let mut cluster = Cluster::of(3);
     cluster.configure(spec()).unwrap();
     let bytes = codec::encode(&cluster.record);

@@ -14,12 +14,12 @@ fn pair(first: Identity, second: Identity) -> (Node, Node) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pinned_key_is_accepted_despite_expiry_or_issuer() {
+async fn pinned_key_is_accepted_with_expired_or_old_ca_certificate() {
     let (ca, other_ca) = (TestCa::new(), TestCa::new());
     // One certificate has expired, and another is from the cluster's previous CA.
     let year = Duration::from_secs(365 * 24 * 60 * 60);
     let expired = ca.identity_issued_at(1, SystemTime::now() - year);
-    let former = TestCa::of(ca.authority.cluster()).identity(2);
+    let former = TestCa::for_cluster(ca.authority.cluster()).identity(2);
     let nodes = [Node::start(expired), Node::start(former), Node::start(ca.identity(3))];
     let all: Vec<&Node> = nodes.iter().collect();
     introduce(&all);
@@ -28,7 +28,7 @@ async fn pinned_key_is_accepted_despite_expiry_or_issuer() {
     // A certificate of another cluster is refused even if its key is pinned.
     let foreign = Node::start(other_ca.identity(4));
     introduce(&[&nodes[2], &foreign]);
-    until("the error message", || foreign.error_to(3).contains("is for cluster")).await;
+    wait_until("the error message", || foreign.error_to(3).contains("is for cluster")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -40,7 +40,7 @@ async fn forged_certificate_is_refused() {
     honest.network.set_members(&[honest.info.clone(), info]);
     // Both forged certificates have the right name. The second is even signed by the cluster's CA, as an attacker with
     // the CA's key could do.
-    for forger in [TestCa::of(ca.authority.cluster()).identity(2), ca.identity(2)] {
+    for forger in [TestCa::for_cluster(ca.authority.cluster()).identity(2), ca.identity(2)] {
         let connection = dial(&raw_endpoint(Some(&forger), &ca), &honest, &ca).await;
         let reason = connection.closed().await.to_string();
         assert!(reason.contains("not the one pinned for director 2"), "{reason}");
@@ -57,7 +57,7 @@ async fn forged_certificate_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_key_that_is_not_pinned_is_refused_by_both_sides() {
+async fn unpinned_key_is_refused_in_both_directions() {
     let ca = TestCa::new();
     let (honest, other) = pair(ca.identity(1), ca.identity(2));
     // The member list pins a different key for the second director, although its certificate is valid.
@@ -66,10 +66,11 @@ async fn a_key_that_is_not_pinned_is_refused_by_both_sides() {
     honest.network.set_members(&[honest.info.clone(), listed]);
     other.network.set_members(&[honest.info.clone(), other.info.clone()]);
     // The failure is counted on both the outgoing and the incoming connections.
-    until("refusals", || honest.failures(HandshakeFailure::KeyNotPinned) >= 4).await;
-    until("the refusal to reach the dialer", || other.error_to(1).contains("pinned")).await;
-    until("the error message", || honest.error_to(2).contains("not the one pinned for d2")).await;
-    until("the failure counter", || other.failures(HandshakeFailure::Refused) > 0).await;
+    wait_until("refusals", || honest.failures(HandshakeFailure::KeyNotPinned) >= 4).await;
+    wait_until("the refusal to reach the dialer", || other.error_to(1).contains("pinned")).await;
+    wait_until("the error message", || honest.error_to(2).contains("not the one pinned for d2"))
+        .await;
+    wait_until("the failure counter", || other.failures(HandshakeFailure::Refused) > 0).await;
     assert!(!honest.connected_to(2) && !other.connected_to(1));
     // With a corrected member list, they connect.
     introduce(&[&honest, &other]);
@@ -81,14 +82,15 @@ async fn non_member_is_refused_until_added() {
     let ca = TestCa::new();
     let (first, second) = pair(ca.identity(1), ca.identity(2));
     second.network.set_members(&[first.info.clone(), second.info.clone()]);
-    until("refusals", || first.failures(HandshakeFailure::NotAMember) > 0).await;
-    until("the refusal to reach the dialer", || second.error_to(1).contains("member list")).await;
+    wait_until("refusals", || first.failures(HandshakeFailure::NotAMember) > 0).await;
+    wait_until("the refusal to reach the dialer", || second.error_to(1).contains("member list"))
+        .await;
     introduce(&[&first, &second]);
     all_connected(&[&first, &second]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificate_for_another_cluster_or_director_is_refused() {
+async fn certificate_for_other_cluster_or_director_is_refused() {
     let ca = TestCa::new();
     let node = Node::start(ca.identity(1));
     let member = ca.identity(2);
@@ -102,7 +104,7 @@ async fn a_certificate_for_another_cluster_or_director_is_refused() {
     let connection = dial(&foreign, &node, &ca).await;
     let reason = connection.closed().await.to_string();
     assert!(reason.contains("cluster"), "{reason}");
-    until("the failure counter", || node.failures(HandshakeFailure::WrongName) == 1).await;
+    wait_until("the failure counter", || node.failures(HandshakeFailure::WrongName) == 1).await;
     // This member's hello contains another director's ID.
     let impostor = raw_endpoint(Some(&member), &ca);
     let connection = dial(&impostor, &node, &ca).await;
@@ -124,7 +126,7 @@ async fn peer_connection_without_certificate_is_refused() {
     let connection = dial(&endpoint, &node, &ca).await;
     let reason = connection.closed().await.to_string();
     assert!(reason.contains("no certificate"), "{reason}");
-    until("the failure counter", || node.failures(HandshakeFailure::NoCertificate) == 1).await;
+    wait_until("the failure counter", || node.failures(HandshakeFailure::NoCertificate) == 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -169,7 +171,7 @@ async fn protocol_violation_closes_the_connection() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_member_is_disconnected_at_once() {
     let (_ca, nodes) = connected(3).await;
-    until("accepted connections", || {
+    wait_until("accepted connections", || {
         nodes[0].network.metrics().accepted.load(Ordering::Relaxed) >= 4
     })
     .await;
@@ -178,14 +180,16 @@ async fn removed_member_is_disconnected_at_once() {
     assert!(nodes[0].network.metrics().revoked.load(Ordering::Relaxed) >= 2);
     assert!(!nodes[0].connected_to(3));
     // The removed member is notified and cannot reconnect.
-    until("the removed member to disconnect", || !nodes[2].connected_to(1)).await;
-    until("the removed member to be refused", || nodes[2].error_to(1).contains("member list"))
+    wait_until("the removed member to disconnect", || !nodes[2].connected_to(1)).await;
+    wait_until("the removed member to be refused", || nodes[2].error_to(1).contains("member list"))
         .await;
-    let other_ca = nodes[0].recorder.messages.lock().len();
+    let received_before = nodes[0].recorder.messages.lock().len();
     nodes[2].network.send(id(1), TrafficClass::Control, "still there?".into());
     nodes[1].network.send(id(1), TrafficClass::Control, "I am".into());
-    until("the remaining member's message", || nodes[0].recorder.messages.lock().len() > other_ca)
-        .await;
+    wait_until("the remaining member's message", || {
+        nodes[0].recorder.messages.lock().len() > received_before
+    })
+    .await;
     assert!(nodes[0].recorder.messages.lock().iter().all(|(from, ..)| *from != id(3)));
     // The other connections are unaffected.
     assert!(nodes[0].connected_to(2) && nodes[1].connected_to(3));
@@ -223,7 +227,7 @@ async fn dial(endpoint: &quinn::Endpoint, to: &Node, ca: &TestCa) -> quinn::Conn
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn successor_at_peer_address_reports_removal() {
+async fn new_director_at_peer_address_reports_removal() {
     let ca = TestCa::new();
     let (successor, old) = pair(ca.identity(9), ca.identity(2));
     successor.network.set_members(std::slice::from_ref(&successor.info));
@@ -235,11 +239,12 @@ async fn successor_at_peer_address_reports_removal() {
     old.network.set_members(&known);
     // The old director ignores the removal report at first, because it has no record of the allocated IDs. It then
     // still ignores the report while the reporter's ID is not newer than its own view.
-    until("refusals", || old.failures(HandshakeFailure::KeyNotPinned) > 1).await;
+    wait_until("refusals", || old.failures(HandshakeFailure::KeyNotPinned) > 1).await;
     old.network.set_next_director_id(id(10));
     let refused = old.failures(HandshakeFailure::KeyNotPinned);
-    until("more refusals", || old.failures(HandshakeFailure::KeyNotPinned) > refused + 1).await;
+    wait_until("more refusals", || old.failures(HandshakeFailure::KeyNotPinned) > refused + 1)
+        .await;
     assert_eq!(*old.recorder.removed.lock(), []);
     old.network.set_next_director_id(id(3));
-    until("the removal report", || *old.recorder.removed.lock() == [id(9)]).await;
+    wait_until("the removal report", || *old.recorder.removed.lock() == [id(9)]).await;
 }

@@ -16,7 +16,7 @@ async fn messages_arrive_in_order_on_both_connections() {
         nodes[2].network.send(id(2), class, n.to_be_bytes().to_vec().into());
     }
     let received = &nodes[1].recorder.messages;
-    until("2000 messages", || received.lock().len() == 2_000).await;
+    wait_until("2000 messages", || received.lock().len() == 2_000).await;
     let received = received.lock();
     for from in [1, 3] {
         for (class, expected) in [(TrafficClass::Control, 334), (TrafficClass::Log, 666)] {
@@ -117,7 +117,7 @@ async fn full_queue_drops_and_counts_oldest_messages() {
     // Stale messages were dropped as well. The remaining messages are the newest, and arrive in order.
     node.network.send(id(2), TrafficClass::Log, vec![15].into());
     let received = &other.recorder.messages;
-    until("the last message", || received.lock().iter().any(|(_, _, m)| m[0] == 15)).await;
+    wait_until("the last message", || received.lock().iter().any(|(_, _, m)| m[0] == 15)).await;
     // The 16th message causes one more drop if the log connection came up later than the control connection.
     let full = log.dropped_full.load(Ordering::Relaxed);
     let stale = log.dropped_stale.load(Ordering::Relaxed);
@@ -134,10 +134,10 @@ async fn heartbeats_carry_payload_and_incarnation() {
     nodes[0].network.set_incarnation(4);
     let received = &nodes[1].recorder.heartbeats;
     let first = (id(1), 4, Bytes::from("first"));
-    until("a heartbeat", || received.lock().contains(&first)).await;
+    wait_until("a heartbeat", || received.lock().contains(&first)).await;
     let long = Bytes::from(vec![1; 40_000]);
     nodes[0].network.set_heartbeat_payload(long.clone()).unwrap();
-    until("a long heartbeat", || received.lock().contains(&(id(1), 4, long.clone()))).await;
+    wait_until("a long heartbeat", || received.lock().contains(&(id(1), 4, long.clone()))).await;
     assert!(nodes[0].network.set_heartbeat_payload(vec![0; 70_000].into()).is_err());
     let seen = &nodes[1].network.liveness()[0];
     assert_eq!((seen.id, seen.incarnation, seen.connected), (id(1), 4, true));

@@ -12,7 +12,7 @@ pub(super) fn token(ca: &TestCa, addresses: &[SocketAddr]) -> JoinToken {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_joiner_is_answered_by_the_right_cluster() {
+async fn join_request_with_valid_token_is_answered() {
     let ca = TestCa::new();
     let node = Node::start(ca.identity(1));
     let token = token(&ca, &[node.info.address]);
@@ -42,7 +42,7 @@ async fn joiner_trusts_only_the_cluster_in_its_token() {
     let error = try_token(&wrong).await;
     assert!(error.contains("certificate"), "{error}");
     // This server presents the right CA certificate, but that CA did not sign the server's certificate.
-    let forged = TestCa::of(ca.authority.cluster());
+    let forged = TestCa::for_cluster(ca.authority.cluster());
     let key = DirectorKey::generate().unwrap();
     let issued = forged.authority.sign(&key.request().unwrap(), id(1), SystemTime::now()).unwrap();
     let end = issued.chain_pem.find("-----END CERTIFICATE-----").unwrap() + 26;
@@ -76,7 +76,7 @@ async fn each_address_is_tried_and_failures_are_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn joiners_are_limited_in_rate() {
+async fn join_requests_are_rate_limited() {
     let ca = TestCa::new();
     let node = Node::start_with(ca.identity(1), LOOPBACK, Recorder::new(), |config| {
         config.limits.joins_per_s = 1;

@@ -17,18 +17,18 @@ async fn peers_reconnect_after_a_restart_on_the_same_port() {
     all_connected(&[&first, &second]).await;
     let address = second.info.address;
     second.network.shutdown().await;
-    until("the disconnection", || !first.connected_to(2)).await;
+    wait_until("the disconnection", || !first.connected_to(2)).await;
     let restarted = Node::start_with(identity(), address, Recorder::new(), |config| {
         config.incarnation = 2;
     });
     introduce(&[&first, &restarted]);
     all_connected(&[&first, &restarted]).await;
-    until("heartbeats of the second incarnation", || {
+    wait_until("heartbeats of the second incarnation", || {
         first.recorder.heartbeats.lock().iter().any(|(from, inc, _)| (*from, *inc) == (id(2), 2))
     })
     .await;
     first.network.send(id(2), TrafficClass::Log, "welcome back".into());
-    until("a message", || !restarted.recorder.messages.lock().is_empty()).await;
+    wait_until("a message", || !restarted.recorder.messages.lock().is_empty()).await;
     assert!(first.network.metrics().reconnects.load(Ordering::Relaxed) > 0);
 }
 
@@ -81,7 +81,7 @@ async fn quick_restart_is_detected_by_stateless_reset() {
             });
         }
     });
-    until("the connection", || first.connected_to(2)).await;
+    wait_until("the connection", || first.connected_to(2)).await;
     crashing.shutdown_background();
     // The runtime drops the socket when its tasks have gone.
     let since = Instant::now();
@@ -94,7 +94,7 @@ async fn quick_restart_is_detected_by_stateless_reset() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     };
     let mut errors = Vec::new();
-    until("the reset", || {
+    wait_until("the reset", || {
         errors.push(first.error_to(2));
         restarted.metrics().accepted.load(Ordering::Relaxed) > 0
             || errors.iter().any(|error| error.contains("restarted"))
@@ -115,7 +115,7 @@ impl RunInContext for tokio::runtime::Runtime {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stopped_director_is_declared_down_then_up_on_return() {
+async fn director_is_declared_down_after_stop_and_up_after_restart() {
     let ca = TestCa::new();
     let first = Node::start(ca.identity(1));
     let second = Node::start(ca.identity(2));
@@ -125,7 +125,7 @@ async fn stopped_director_is_declared_down_then_up_on_return() {
     let third = Node::start(identity());
     introduce(&[&first, &second, &third]);
     all_connected(&[&first, &second, &third]).await;
-    until("all heartbeats", || {
+    wait_until("all heartbeats", || {
         first.heartbeats_from(2) > 2
             && first.heartbeats_from(3) > 2
             && second.heartbeats_from(3) > 2
@@ -135,14 +135,14 @@ async fn stopped_director_is_declared_down_then_up_on_return() {
     let address = third.info.address;
     let since = Instant::now();
     third.network.shutdown().await;
-    let mut judgements = Vec::new();
-    until("the down verdict", || {
-        judgements.extend(first.network.evaluate_liveness());
-        !judgements.is_empty()
+    let mut decisions = Vec::new();
+    wait_until("the down verdict", || {
+        decisions.extend(first.network.evaluate_liveness());
+        !decisions.is_empty()
     })
     .await;
     assert!(since.elapsed() > Duration::from_millis(800), "{:?}", since.elapsed());
-    assert_eq!((judgements[0].director, judgements[0].verdict), (id(3), Verdict::Down));
+    assert_eq!((decisions[0].director, decisions[0].verdict), (id(3), Verdict::Down));
     let mut down = third.info.clone();
     down.down = true;
     let members = [first.info.clone(), second.info.clone(), down.clone()];
@@ -151,13 +151,13 @@ async fn stopped_director_is_declared_down_then_up_on_return() {
 
     let restarted = Node::start_with(identity(), address, Recorder::new(), |_| {});
     restarted.network.set_members(&members);
-    let mut judgements = Vec::new();
-    until("the up verdict", || {
-        judgements.extend(first.network.evaluate_liveness());
-        !judgements.is_empty()
+    let mut decisions = Vec::new();
+    wait_until("the up verdict", || {
+        decisions.extend(first.network.evaluate_liveness());
+        !decisions.is_empty()
     })
     .await;
-    assert_eq!((judgements[0].director, judgements[0].verdict), (id(3), Verdict::Up));
+    assert_eq!((decisions[0].director, decisions[0].verdict), (id(3), Verdict::Up));
 }
 
 /// A handler that blocks its whole runtime when it receives a message.
@@ -226,12 +226,13 @@ async fn heartbeats_continue_while_the_handler_blocks() {
     let members = [first.info.clone(), info];
     first.network.set_members(&members);
     second.set_members(&members);
-    until("both connections", || first.connected_to(2) && second.liveness()[0].connected).await;
+    wait_until("both connections", || first.connected_to(2) && second.liveness()[0].connected)
+        .await;
     first.network.send(id(2), TrafficClass::Log, "hang".into());
-    until("the hang", || blocker.blocked.load(Ordering::SeqCst)).await;
+    wait_until("the hang", || blocker.blocked.load(Ordering::SeqCst)).await;
     let before = first.heartbeats_from(2);
     // Fifteen heartbeat intervals are longer than it takes to be declared down.
-    until("heartbeats", || first.heartbeats_from(2) >= before + 15).await;
+    wait_until("heartbeats", || first.heartbeats_from(2) >= before + 15).await;
     assert_eq!(first.network.evaluate_liveness(), []);
     *blocker.released.lock() = true;
     blocker.release.notify_all();
@@ -240,7 +241,7 @@ async fn heartbeats_continue_while_the_handler_blocks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_port_is_free_after_a_shutdown_and_after_a_drop() {
+async fn shutdown_and_drop_free_the_port() {
     let ca = TestCa::new();
     let node = Node::start(ca.identity(1));
     let address = node.info.address;
@@ -248,11 +249,11 @@ async fn the_port_is_free_after_a_shutdown_and_after_a_drop() {
     let restarted = Node::start_with(ca.identity(1), address, Recorder::new(), |_| {});
     assert_eq!(restarted.info.address, address);
     drop(restarted);
-    until("the port", || std::net::UdpSocket::bind(address).is_ok()).await;
+    wait_until("the port", || std::net::UdpSocket::bind(address).is_ok()).await;
 }
 
 #[tokio::test]
-async fn bind_error_names_the_address_in_use() {
+async fn bind_error_includes_address() {
     let taken = std::net::UdpSocket::bind(LOOPBACK).unwrap();
     let config = NetworkConfig::new(taken.local_addr().unwrap(), TestCa::new().identity(1));
     let error =

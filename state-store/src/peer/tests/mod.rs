@@ -26,7 +26,7 @@ const LOOPBACK: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCA
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Waits until `done` returns true.
-pub(crate) async fn until(description: &str, mut done: impl FnMut() -> bool) {
+pub(crate) async fn wait_until(description: &str, mut done: impl FnMut() -> bool) {
     let since = Instant::now();
     while !done() {
         assert!(since.elapsed() < TIMEOUT, "timed out waiting for {description}");
@@ -45,10 +45,10 @@ struct TestCa {
 
 impl TestCa {
     fn new() -> TestCa {
-        TestCa::of(ClusterId::random())
+        TestCa::for_cluster(ClusterId::random())
     }
 
-    fn of(cluster: ClusterId) -> TestCa {
+    fn for_cluster(cluster: ClusterId) -> TestCa {
         TestCa { authority: Authority::create(cluster, SystemTime::now()).unwrap() }
     }
 
@@ -233,7 +233,7 @@ async fn connected(count: u32) -> (TestCa, Vec<Node>) {
 }
 
 async fn all_connected(nodes: &[&Node]) {
-    until("all connections", || {
+    wait_until("all connections", || {
         nodes.iter().all(|node| {
             nodes.iter().all(|to| to.info.id == node.info.id || node.connected_to(to.info.id.0))
         })

@@ -66,13 +66,13 @@ async fn source_failure_is_an_error_on_both_sides() {
     let metrics = nodes[1].network.metrics();
     let failure = stream::once(async move {
         let counters = metrics.classes().find(|(name, _)| *name == "snapshot").unwrap().1;
-        until("a chunk", || counters.messages_in.load(Ordering::Relaxed) > 0).await;
+        wait_until("a chunk", || counters.messages_in.load(Ordering::Relaxed) > 0).await;
         Err("disk is gone".to_owned())
     });
     let chunks = chunked(&pattern(50_000), 10_000).chain(failure);
     let error = nodes[0].network.send_snapshot(id(2), "h".into(), chunks).await.unwrap_err();
     assert!(matches!(&error, NetError::Source(cause) if cause == "disk is gone"), "{error}");
-    until("the receiver to notice", || !nodes[1].recorder.snapshots.lock().is_empty()).await;
+    wait_until("the receiver to notice", || !nodes[1].recorder.snapshots.lock().is_empty()).await;
     let (_, _, received) = nodes[1].recorder.snapshots.lock().pop().unwrap();
     assert!(received.is_err());
     assert_eq!(nodes[0].network.metrics().snapshots_failed.load(Ordering::Relaxed), 1);
@@ -98,7 +98,7 @@ async fn refusal_reason_reaches_the_sender() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_removal_ends_a_snapshot_on_both_sides() {
+async fn removing_peer_aborts_snapshot_on_both_sides() {
     let (_ca, nodes) = connected(2).await;
     // A source that never ends.
     let endless = stream::unfold((), |()| async {
@@ -111,12 +111,12 @@ async fn a_removal_ends_a_snapshot_on_both_sides() {
     };
     let metrics = nodes[1].network.metrics();
     let counters = metrics.classes().find(|(name, _)| *name == "snapshot").unwrap().1;
-    until("chunks", || counters.messages_in.load(Ordering::Relaxed) > 3).await;
+    wait_until("chunks", || counters.messages_in.load(Ordering::Relaxed) > 3).await;
     nodes[0].network.set_members(&[nodes[0].info.clone()]);
     let sent = tokio::time::timeout(TIMEOUT, sending).await;
     let error = sent.expect("the removal must end the transfer").unwrap().unwrap_err();
     assert!(matches!(error, NetError::Broken { .. }), "{error}");
-    until("the receiver to notice", || !nodes[1].recorder.snapshots.lock().is_empty()).await;
+    wait_until("the receiver to notice", || !nodes[1].recorder.snapshots.lock().is_empty()).await;
     assert!(nodes[1].recorder.snapshots.lock()[0].2.is_err());
 }
 

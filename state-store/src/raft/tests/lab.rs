@@ -132,7 +132,7 @@ impl Net {
         rand::random_range(0..100) < self.loss.load(Ordering::Relaxed)
     }
 
-    fn watch(&self, m: &Message) {
+    fn check_election_safety(&self, m: &Message) {
         let (is_vote, to) = match m.get_msg_type() {
             MessageType::MsgRequestVote => (true, m.from),
             MessageType::MsgRequestVoteResponse if !m.reject => (true, m.to),
@@ -149,19 +149,19 @@ impl Net {
     }
 }
 
-struct LabTransport {
+struct TestTransport {
     me: DirectorId,
     net: Weak<Net>,
 }
 
-impl Transport for LabTransport {
+impl Transport for TestTransport {
     fn send(&self, to: DirectorId, _: TrafficClass, message: Bytes) {
         let Some(net) = self.net.upgrade() else { return };
         let mut batch: RaftBatch = codec::decode(&message).unwrap();
         for envelope in &batch.messages {
             let mut m = Message::default();
             m.merge_from_bytes(&envelope.message).unwrap();
-            net.watch(&m);
+            net.check_election_safety(&m);
         }
         batch.messages.retain(|_| !net.drops_message());
         if let Some(handle) = net.nodes.lock().get(&to) {
@@ -227,7 +227,7 @@ pub struct Node {
     pub running: DriverThread,
 }
 
-pub struct Lab {
+pub struct TestCluster {
     pub net: Arc<Net>,
     pub nodes: Vec<Node>,
     /// How many entries have been proposed.
@@ -240,12 +240,12 @@ pub struct Lab {
     runtime: tokio::runtime::Runtime,
 }
 
-impl Lab {
+impl TestCluster {
     /// Creates a lab with this many members, and starts none of them.
-    pub fn idle(replicas: u64) -> Lab {
+    pub fn idle(replicas: u64) -> TestCluster {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
-        let lab = Lab {
+        let lab = TestCluster {
             net: Arc::default(),
             nodes: Vec::new(),
             proposed: 0,
@@ -259,8 +259,8 @@ impl Lab {
     }
 
     /// Creates a lab with this many running voters.
-    pub fn voters(replicas: u64) -> Lab {
-        let mut lab = Lab::idle(replicas);
+    pub fn voters(replicas: u64) -> TestCluster {
+        let mut lab = TestCluster::idle(replicas);
         (1..=replicas).for_each(|replica| lab.start(replica));
         lab.wait_for_voters();
         lab
@@ -274,7 +274,7 @@ impl Lab {
 
     /// Waits until all replicas are voters.
     pub fn wait_for_voters(&self) {
-        self.until("all are voters", |lab| {
+        self.wait_until("all are voters", |lab| {
             lab.nodes.iter().all(|n| {
                 let conf = n.running.states[0].conf();
                 conf.voters.len() == lab.dirs.len() && conf.voters_outgoing.is_empty()
@@ -317,7 +317,7 @@ impl Lab {
         let config = config(metrics.clone());
         let group = Group::open(&db, replica_key, &config, load).unwrap();
         let me = DirectorId(replica as u32);
-        let transport = Arc::new(LabTransport { me, net: Arc::downgrade(&self.net) });
+        let transport = Arc::new(TestTransport { me, net: Arc::downgrade(&self.net) });
         let runtime = self.runtime.handle().clone();
         let environment = Environment { db: db.clone(), transport, runtime };
         let running = start(config, vec![group], environment, routes, None, inputs).unwrap();
@@ -334,7 +334,7 @@ impl Lab {
         node.db.gate.set(Gate::Broken);
     }
 
-    pub fn until(&self, description: &str, done: impl Fn(&Lab) -> bool) {
+    pub fn wait_until(&self, description: &str, done: impl Fn(&TestCluster) -> bool) {
         let started = Instant::now();
         while !done(self) {
             assert!(started.elapsed() < TIMEOUT, "timed out waiting for: {description}");
@@ -359,13 +359,13 @@ impl Lab {
 
     /// Waits until all replicas agree on a leader, and returns it.
     pub fn leader(&self) -> u64 {
-        let known = |lab: &Lab| {
+        let known = |lab: &TestCluster| {
             let leader = lab.nodes[0].running.states[0].progress().leader;
             let same = |n: &Node| n.running.states[0].progress().leader == leader;
             (lab.nodes.iter().all(same) && lab.nodes.iter().any(|n| n.replica == leader))
                 .then_some(leader)
         };
-        self.until("a leader", |lab| known(lab).is_some_and(|l| lab.is_leader(l)));
+        self.wait_until("a leader", |lab| known(lab).is_some_and(|l| lab.is_leader(l)));
         known(self).unwrap_or_else(|| self.leader())
     }
 
@@ -389,7 +389,7 @@ impl Lab {
             self.propose(leader, 1);
             let (last, tried) = (self.proposed, Instant::now());
             while tried.elapsed() < Duration::from_secs(2) {
-                if self.nodes.iter().all(|n| Lab::has_applied(n, last)) {
+                if self.nodes.iter().all(|n| TestCluster::has_applied(n, last)) {
                     return;
                 }
                 std::thread::sleep(Duration::from_millis(2));

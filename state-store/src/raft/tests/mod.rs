@@ -23,15 +23,15 @@ use super::{bootstrap, create_empty, inputs};
 use crate::codec::disk::GroupMeta;
 use crate::storage::gate::Gate;
 use crate::storage::{self, Batch, Database, Tag};
-use lab::{GROUP, Lab, MemoryMachine};
+use lab::{GROUP, MemoryMachine, TestCluster};
 
 /// The number of rounds in the test with random faults.
 const ROUNDS: u32 = 100;
 
 /// Stalls one disk for two seconds while entries are proposed. Checks that the other replicas make progress, that there
 /// is no election, and that no entry is lost.
-fn stall(of_leader: bool) {
-    let mut lab = Lab::voters(3);
+fn check_disk_stall(of_leader: bool) {
+    let mut lab = TestCluster::voters(3);
     let leader = lab.leader();
     let stalled = if of_leader { leader } else { leader % 3 + 1 };
     let terms = lab.terms();
@@ -41,17 +41,20 @@ fn stall(of_leader: bool) {
     while started.elapsed() < Duration::from_secs(2) {
         lab.propose(leader, 1);
         let last = lab.proposed;
-        lab.until("applied by the others", |lab| {
-            lab.nodes.iter().filter(|n| n.replica != stalled).all(|n| Lab::has_applied(n, last))
+        lab.wait_until("applied by the others", |lab| {
+            lab.nodes
+                .iter()
+                .filter(|n| n.replica != stalled)
+                .all(|n| TestCluster::has_applied(n, last))
         });
         std::thread::sleep(Duration::from_millis(5));
         assert_eq!(lab.terms(), terms, "no election may take place");
     }
     let last = lab.proposed;
-    assert!(!Lab::has_applied(lab.node(stalled), last), "not applied before it is written");
+    assert!(!TestCluster::has_applied(lab.node(stalled), last), "not applied before it is written");
     lab.node(stalled).db.gate.set(Gate::Open);
-    lab.until("applied by all", |lab| {
-        lab.nodes.iter().all(|n| (1..=last).all(|number| Lab::has_applied(n, number)))
+    lab.wait_until("applied by all", |lab| {
+        lab.nodes.iter().all(|n| (1..=last).all(|number| TestCluster::has_applied(n, number)))
     });
     assert_eq!((lab.terms(), lab.leader()), (terms, leader));
     let slow = lab.metrics(stalled).slow_writes.load(Ordering::Relaxed);
@@ -60,16 +63,16 @@ fn stall(of_leader: bool) {
 
 #[test]
 fn stalled_leader_disk_causes_no_election() {
-    stall(true);
+    check_disk_stall(true);
 }
 
 #[test]
 fn stalled_follower_disk_causes_no_election() {
-    stall(false);
+    check_disk_stall(false);
 }
 
 /// Collects the entries that any replica has applied. They count as acknowledged and must never be lost or changed.
-fn collect_acknowledged(lab: &Lab, acknowledged: &mut BTreeMap<u64, Vec<u8>>) {
+fn collect_acknowledged(lab: &TestCluster, acknowledged: &mut BTreeMap<u64, Vec<u8>>) {
     for node in &lab.nodes {
         for (index, data) in node.applied.lock().iter() {
             let first = acknowledged.entry(*index).or_insert_with(|| data.clone());
@@ -80,7 +83,7 @@ fn collect_acknowledged(lab: &Lab, acknowledged: &mut BTreeMap<u64, Vec<u8>>) {
 
 #[test]
 fn crash_loses_no_acknowledged_entry_or_vote() {
-    let mut lab = Lab::voters(3);
+    let mut lab = TestCluster::voters(3);
     let mut acknowledged = BTreeMap::new();
     for round in 0..6 {
         let leader = lab.leader();
@@ -91,23 +94,25 @@ fn crash_loses_no_acknowledged_entry_or_vote() {
         };
         lab.propose(leader, 50);
         let last = lab.proposed;
-        lab.until("applied", |lab| lab.nodes.iter().any(|n| Lab::has_applied(n, last)));
+        lab.wait_until("applied", |lab| {
+            lab.nodes.iter().any(|n| TestCluster::has_applied(n, last))
+        });
         victims.iter().for_each(|v| lab.node(*v).db.gate.set(Gate::Stalled));
         lab.propose(leader, 50);
         let last = lab.proposed;
         if victims.len() == 1 {
-            lab.until("applied by the others", |lab| {
+            lab.wait_until("applied by the others", |lab| {
                 lab.nodes
                     .iter()
                     .filter(|n| n.replica != victims[0])
-                    .all(|n| Lab::has_applied(n, last))
+                    .all(|n| TestCluster::has_applied(n, last))
             });
         }
         collect_acknowledged(&lab, &mut acknowledged);
         victims.iter().for_each(|v| lab.crash(*v));
         victims.into_iter().for_each(|v| lab.start(v));
         lab.wait_for_progress();
-        lab.until("all applied", |lab| {
+        lab.wait_until("all applied", |lab| {
             lab.nodes.iter().all(|n| {
                 let applied = n.applied.lock();
                 acknowledged.keys().all(|i| applied.contains_key(i))
@@ -140,59 +145,67 @@ fn replica_missing_acknowledged_entries_halts() {
 }
 
 #[test]
-fn sole_voter_is_silent_until_vote_is_written() {
-    let mut lab = Lab::idle(3);
+fn sole_voter_sends_nothing_until_vote_is_written() {
+    let mut lab = TestCluster::idle(3);
     lab.start(1);
     // The replica campaigns only at a later tick, so the disk stalls before the election.
     lab.node(1).db.gate.set(Gate::Stalled);
-    lab.until("the replica is elected", |lab| lab.is_leader(1));
+    lab.wait_until("the replica is elected", |lab| lab.is_leader(1));
     let started = Instant::now();
     lab.propose(1, 1);
     while started.elapsed() < Duration::from_millis(300) {
         assert!(lab.net.leaders.lock().is_empty(), "the leader must not send messages yet");
-        assert!(!Lab::has_applied(lab.node(1), 1), "nothing is applied before the vote is written");
+        assert!(
+            !TestCluster::has_applied(lab.node(1), 1),
+            "nothing is applied before the vote is written"
+        );
         std::thread::sleep(Duration::from_millis(5));
     }
     lab.node(1).db.gate.set(Gate::Open);
-    lab.until("the entry is applied", |lab| Lab::has_applied(lab.node(1), 1));
+    lab.wait_until("the entry is applied", |lab| TestCluster::has_applied(lab.node(1), 1));
     let syncs = lab.metrics(1).synced_writes.load(Ordering::Relaxed);
     assert!(syncs > 0, "the vote must be synced even though entries are not");
     (2..=3).for_each(|replica| lab.start(replica));
-    lab.until("all replicas have the entry", |lab| {
-        lab.nodes.iter().all(|n| Lab::has_applied(n, 1))
+    lab.wait_until("all replicas have the entry", |lab| {
+        lab.nodes.iter().all(|n| TestCluster::has_applied(n, 1))
     });
 }
 
 #[test]
 fn leader_with_hung_disk_transfers_leadership() {
-    let mut lab = Lab::voters(3);
+    let mut lab = TestCluster::voters(3);
     let leader = lab.leader();
     lab.node(leader).db.gate.set(Gate::Stalled);
     lab.propose(leader, 10);
-    lab.until("another replica leads", |lab| (1..=3).any(|r| r != leader && lab.is_leader(r)));
+    lab.wait_until("another replica leads", |lab| (1..=3).any(|r| r != leader && lab.is_leader(r)));
     let successor = (1..=3).find(|r| *r != leader && lab.is_leader(*r)).unwrap();
     lab.propose(successor, 1);
     let last = lab.proposed;
-    let others = |lab: &Lab, number| {
-        lab.nodes.iter().filter(|n| n.replica != leader).all(|n| Lab::has_applied(n, number))
+    let others = |lab: &TestCluster, number| {
+        lab.nodes
+            .iter()
+            .filter(|n| n.replica != leader)
+            .all(|n| TestCluster::has_applied(n, number))
     };
-    lab.until("the other replicas apply the entry", |lab| others(lab, last));
+    lab.wait_until("the other replicas apply the entry", |lab| others(lab, last));
     assert!((1..=last).all(|number| others(&lab, number)), "the old leader's entries must survive");
     lab.node(leader).db.gate.set(Gate::Open);
-    lab.until("all replicas have all entries", |lab| {
-        lab.nodes.iter().all(|n| (1..=last).all(|number| Lab::has_applied(n, number)))
+    lab.wait_until("all replicas have all entries", |lab| {
+        lab.nodes.iter().all(|n| (1..=last).all(|number| TestCluster::has_applied(n, number)))
     });
 }
 
 #[test]
 fn commit_index_is_written_with_each_entry() {
-    let mut lab = Lab::voters(3);
+    let mut lab = TestCluster::voters(3);
     let leader = lab.leader();
     let follower = leader % 3 + 1;
     for _ in 0..5 {
         lab.propose(leader, 1);
         let last = lab.proposed;
-        lab.until("applied by all", |lab| lab.nodes.iter().all(|n| Lab::has_applied(n, last)));
+        lab.wait_until("applied by all", |lab| {
+            lab.nodes.iter().all(|n| TestCluster::has_applied(n, last))
+        });
     }
     let node = lab.node(follower);
     let indexes: Vec<u64> = node.applied.lock().keys().copied().collect();
@@ -227,9 +240,9 @@ fn checkpoint_never_restores_an_older_vote() {
         let mut batch = Batch::default();
         log.truncate(&mut batch, 2 * round).unwrap();
         disk.submit(Job { batch, ..Job::default() }).unwrap();
-        log.set_hard(&HardState { term: round + 1, vote: round, ..HardState::default() });
+        log.set_hard_state(&HardState { term: round + 1, vote: round, ..HardState::default() });
         let mut batch = Batch::default();
-        log.put_hard(&mut batch);
+        log.put_hard_state(&mut batch);
         disk.submit(Job { batch, sync: true, ..Job::default() }).unwrap();
     }
     db.gate.set(Gate::Open);
@@ -240,7 +253,7 @@ fn checkpoint_never_restores_an_older_vote() {
 
 #[test]
 fn updates_bypass_a_full_input_queue() {
-    let mut lab = Lab::idle(2);
+    let mut lab = TestCluster::idle(2);
     let attached = Arc::new(AtomicBool::new(false));
     let (handle, queue) = inputs(lab.metrics(1));
     while handle.send(Input::FeedReady) {}
@@ -248,8 +261,8 @@ fn updates_bypass_a_full_input_queue() {
     handle.set_members(|| Routes::from([(2, DirectorId(2))]));
     // The driver starts without routes, so it can send only if the membership update reaches it.
     lab.start_with(1, Routes::new(), (handle, queue), attached.clone());
-    lab.until("a message to the other replica", |lab| !lab.net.leaders.lock().is_empty());
-    lab.until("the sink is attached", |_| attached.load(Ordering::Relaxed));
+    lab.wait_until("a message to the other replica", |lab| !lab.net.leaders.lock().is_empty());
+    lab.wait_until("the sink is attached", |_| attached.load(Ordering::Relaxed));
 }
 
 #[test]
@@ -304,7 +317,7 @@ fn replicas_agree_under_random_faults() {
     let seed = rand::random();
     println!("seed {seed}");
     let mut random = SmallRng::seed_from_u64(seed);
-    let mut lab = Lab::voters(5);
+    let mut lab = TestCluster::voters(5);
     let mut acknowledged = BTreeMap::new();
     lab.net.loss.store(5, Ordering::Relaxed);
     for round in 1..=ROUNDS {

@@ -107,7 +107,7 @@ fn becomes_leader(driver: &mut Driver<ControlMachine>, disk: &SimulatedDisk) -> 
 }
 
 #[test]
-fn a_crash_leaves_the_old_generation_or_the_new_one() {
+fn crash_during_recovery_leaves_old_or_new_generation() {
     let disk = disk();
     let (mut driver, _) = start(&disk);
     assert!(!becomes_leader(&mut driver, &disk), "the other voters are gone");
@@ -145,7 +145,7 @@ fn a_crash_leaves_the_old_generation_or_the_new_one() {
 }
 
 #[test]
-fn a_replica_follows_members_to_newer_generations_only() {
+fn replica_joins_only_newer_generation_announced_by_member() {
     let disk = disk();
     let (mut driver, _) = start(&disk);
     let mut deliver = |director: u32, generation, to| {

@@ -37,7 +37,7 @@ struct TestPeers {
     outgoing: Mutex<Vec<Input>>,
     last_heartbeats: Mutex<BTreeMap<(u16, u64), u64>>,
     /// The longest gap between two heartbeats of a leader (ms).
-    silence: AtomicU64,
+    max_heartbeat_gap: AtomicU64,
     from: u32,
     congested: AtomicBool,
     /// The number of batches of changes that were forwarded to a leader.
@@ -56,7 +56,8 @@ impl Peers for TestPeers {
             m.merge_from_bytes(&envelope.message).unwrap();
             if m.get_msg_type() == MessageType::MsgHeartbeat {
                 let last = self.last_heartbeats.lock().insert((envelope.address.group, m.to), now);
-                self.silence.fetch_max(last.map_or(0, |last| now - last), Ordering::Relaxed);
+                self.max_heartbeat_gap
+                    .fetch_max(last.map_or(0, |last| now - last), Ordering::Relaxed);
             }
         }
         self.outgoing.lock().push(Input::Raft(DirectorId(self.from), batch.messages));
@@ -178,9 +179,13 @@ impl Pair {
 
     /// Asserts that every gap between the leader's heartbeats was shorter than an election timeout.
     fn assert_heartbeats_continued(&self) {
-        let silence =
-            Duration::from_millis(self.directors[0].peers.silence.load(Ordering::Relaxed));
-        assert!(silence < TICK * ELECTION_TICKS as u32, "silent for {silence:?}");
+        let max_heartbeat_gap = Duration::from_millis(
+            self.directors[0].peers.max_heartbeat_gap.load(Ordering::Relaxed),
+        );
+        assert!(
+            max_heartbeat_gap < TICK * ELECTION_TICKS as u32,
+            "silent for {max_heartbeat_gap:?}"
+        );
     }
 }
 
@@ -205,7 +210,7 @@ fn heartbeats_continue_while_sink_is_synced() {
 }
 
 #[test]
-fn sink_is_complete_only_after_its_groups_turn() {
+fn sink_is_incomplete_until_group_has_synced_it() {
     let mut pair = Pair::new();
     let synced = |pair: &Pair| -> Vec<bool> {
         pair.directors[0].driver.states().iter().map(|state| state.is_sink_synced()).collect()

@@ -192,7 +192,7 @@ fn older_half_open_duplicate_wins_in_any_order() {
 }
 
 #[test]
-fn a_late_create_does_not_bring_a_closed_session_back() {
+fn late_create_does_not_restore_closed_session() {
     let mut shard = shard();
     let late = || SessionChange::Create(record(1, 5, 0));
     let close = SessionChange::Update(update(1, 5, 1, 0, SessionFlags::RESET));
@@ -243,7 +243,7 @@ fn tombstones_expire() {
 }
 
 #[test]
-fn later_report_of_a_direction_wins_as_a_unit() {
+fn later_report_replaces_whole_direction_state() {
     let mut shard = shard();
     shard.apply(&entry(1_000, vec![SessionChange::Create(record(1, 5, 100))]), None).unwrap();
     let older = SessionChange::Update(update(1, 5, 1, 200, SessionFlags::CLIENT_FIN));
@@ -314,7 +314,7 @@ fn idle_sessions_are_found() {
 }
 
 #[test]
-fn half_open_grace_is_a_quarter_of_its_linger() {
+fn half_open_session_expires_after_linger_plus_grace_period() {
     let mut shard = shard();
     let mut half_open = record(1, 5, 0);
     half_open.flags = SessionFlags::CLIENT_OPENED;
@@ -349,7 +349,7 @@ fn session_does_not_expire_before_owner_death_is_detected() {
 
 /// The owner may have seen unreported packets until its death.
 #[test]
-fn dead_owners_sessions_are_idle_from_its_death() {
+fn idle_time_counts_from_owner_failure() {
     let mut shard = shard();
     shard.apply(&entry(0, vec![SessionChange::Create(record(1, 5, 0))]), None).unwrap();
     let mut expiry = Expiry::default();
@@ -372,7 +372,7 @@ fn dead_owners_sessions_are_idle_from_its_death() {
 /// Another director may have taken the session over, received the client's packets and died before reporting them. A
 /// backend that replies directly cannot be probed.
 #[test]
-fn dsr_sessions_are_idle_from_any_directors_death() {
+fn dsr_idle_time_counts_from_last_failure_of_any_director() {
     for (mode, kept) in [(ForwardingMode::FullNat, 0), (ForwardingMode::DsrTunnel, 1)] {
         let (mut shard, mut expiry) = (shard(), Expiry::default());
         let session = SessionRecord { mode, ..record(1, 5, 0) };
@@ -394,7 +394,7 @@ fn dsr_sessions_are_idle_from_any_directors_death() {
 
 /// An owner may restart before it is declared down. It has then lost its unreported activity all the same.
 #[test]
-fn restarted_owners_sessions_are_idle_from_the_restart() {
+fn idle_time_counts_from_owner_restart() {
     let mut shard = shard();
     shard.apply(&entry(0, vec![SessionChange::Create(record(1, 5, 0))]), None).unwrap();
     let mut expiry = Expiry::default();
@@ -438,7 +438,7 @@ fn linger_begins_when_both_fins_are_applied() {
 }
 
 #[test]
-fn the_clock_moves_by_the_leaders_time_in_capped_steps() {
+fn shard_clock_follows_leader_clock_in_capped_steps() {
     let mut expiry = Expiry::default();
     assert_eq!(expiry.elapsed(5_000), 0, "a new leader continues from the last value");
     assert_eq!(expiry.elapsed(5_300), 300);
@@ -447,7 +447,7 @@ fn the_clock_moves_by_the_leaders_time_in_capped_steps() {
 }
 
 #[test]
-fn a_full_shard_drops_creates_and_counts_them() {
+fn full_shard_drops_and_counts_new_sessions() {
     let mut shard = Shard { max_sessions: 1, ..shard() };
     let changes =
         vec![SessionChange::Create(record(1, 5, 0)), SessionChange::Create(record(2, 5, 0))];
@@ -492,7 +492,7 @@ proptest! {
     /// Whatever directors propose, in whatever order and however often, two replicas that apply the
     /// same log agree; and a replica made from a snapshot and the rest of the log agrees with them.
     #[test]
-    fn replicas_agree(log in prop::collection::vec((0..300u32, prop::collection::vec(any_change(), 0..6)), 1..20), cut in 0..20usize) {
+    fn replicas_with_same_log_reach_same_state(log in prop::collection::vec((0..300u32, prop::collection::vec(any_change(), 0..6)), 1..20), cut in 0..20usize) {
         let (mut one, mut two) = (shard(), shard());
         let cut = cut.min(log.len());
         let mut late = None;
@@ -532,7 +532,7 @@ proptest! {
 
     /// Applying a change twice has the same effect as applying it once, except for the session's `generation`.
     #[test]
-    fn repetition_changes_nothing(change in any_change(), before in prop::collection::vec(any_change(), 0..8)) {
+    fn applying_change_twice_equals_applying_it_once(change in any_change(), before in prop::collection::vec(any_change(), 0..8)) {
         let (mut once, mut twice) = (shard(), shard());
         for shard in [&mut once, &mut twice] {
             shard.apply(&entry(1_000, before.clone()), None).unwrap();

@@ -80,7 +80,7 @@ struct World {
     number: u64,
     directors: Vec<Director>,
     members: Arc<Mutex<Vec<MemberView>>>,
-    form: Arc<Mutex<Option<(u32, u64)>>>,
+    target_generation: Arc<Mutex<Option<(u32, u64)>>>,
     next_replica: u64,
     cut: BTreeSet<(DirectorId, DirectorId)>,
     /// The number of messages per thousand that are lost.
@@ -113,7 +113,7 @@ impl World {
             number: 0,
             directors: (1..=DIRECTORS).map(director).collect(),
             members: Arc::default(),
-            form: Arc::default(),
+            target_generation: Arc::default(),
             next_replica: u64::from(DIRECTORS) + 1,
             cut: BTreeSet::new(),
             loss: 0,
@@ -137,16 +137,16 @@ impl World {
         self.directors.iter().map(|d| (d.replica, d.id)).collect()
     }
 
-    fn schedule(&mut self, delay_us: u64, schedule: usize, event: Event) {
+    fn schedule(&mut self, delay_us: u64, director: usize, event: Event) {
         self.number += 1;
         let when = self.now + Duration::from_micros(delay_us);
-        let boot_count = self.directors[schedule].boot_count;
-        self.events.insert((when, self.number), (schedule, boot_count, event));
+        let boot_count = self.directors[director].boot_count;
+        self.events.insert((when, self.number), (director, boot_count, event));
     }
 
     fn start(&mut self, at: usize) {
         let (seed, now, routes) = (self.random.random(), self.now, self.routes());
-        let (members, target_generation) = (self.members.clone(), self.form.clone());
+        let (members, target_generation) = (self.members.clone(), self.target_generation.clone());
         let director = &mut self.directors[at];
         let db = director.disk.database();
         let replica_key = ReplicaKey { group: GROUP, generation: 1, replica: director.replica };
@@ -301,7 +301,7 @@ impl World {
     }
 
     fn record_applied(&mut self, at: usize) {
-        if self.form.lock().is_some() {
+        if self.target_generation.lock().is_some() {
             // A new generation restarts its entry indexes.
             return;
         }
@@ -525,7 +525,7 @@ fn group_without_majority_is_recreated_from_survivor() {
     }
     world.run_for(Duration::from_millis(1_100));
     assert_eq!(world.leader(), None, "one of three voters cannot elect a leader");
-    *world.form.lock() = Some((2, world.directors[2].replica));
+    *world.target_generation.lock() = Some((2, world.directors[2].replica));
     world.broadcast_members();
     let have_converged = |world: &World| {
         let new = |d: &Director| {

@@ -204,10 +204,10 @@ impl Query {
     }
 
     /// Records a director's answer.
-    pub fn on_answer(&mut self, now_us: u64, from: DirectorId, on_answer: Answer) {
-        let answer = match self.is_own_stale_copy(from, &on_answer) {
+    pub fn on_answer(&mut self, now_us: u64, from: DirectorId, answer: Answer) {
+        let answer = match self.is_own_stale_copy(from, &answer) {
             true => Answer::Unknown,
-            false => on_answer,
+            false => answer,
         };
         let first = match &answer {
             Answer::Found(record) => {

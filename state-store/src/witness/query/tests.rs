@@ -122,7 +122,7 @@ fn authoritative_denial_needs_witnesses_leader_and_stable_cluster() {
 }
 
 #[test]
-fn newest_syn_wins_then_established_duplicate() {
+fn answers_are_ranked_by_newest_syn_then_established_state() {
     let established = record(1, 5, 0);
     let mut duplicate = record(1, 6, 0);
     duplicate.flags = SessionFlags::CLIENT_OPENED;

@@ -39,7 +39,7 @@ pub const TRANSITION_MS: u64 = 10_000;
 pub const REPEAT_MS: u64 = 10_000;
 
 /// Delay (ms) of the full resync after an overflow. Without the delay, the queue would overflow again at once.
-const RECOVERY_MS: u64 = 500;
+const RESYNC_DELAY_MS: u64 = 500;
 
 /// The current assignment of witnesses and, shortly after a change, the previous one.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -254,7 +254,7 @@ impl Registrar {
                 continue;
             }
             self.dropped += 1;
-            queue.resync = ResyncState::Needed(now_ms + RECOVERY_MS);
+            queue.resync = ResyncState::Needed(now_ms + RESYNC_DELAY_MS);
             queue.walking = false;
         }
     }
@@ -263,7 +263,7 @@ impl Registrar {
     pub fn on_sessions_dropped(&mut self, now_ms: u64) {
         for queue in self.queues.values_mut() {
             if !matches!(queue.resync, ResyncState::Needed(_)) {
-                queue.resync = ResyncState::Needed(now_ms + RECOVERY_MS);
+                queue.resync = ResyncState::Needed(now_ms + RESYNC_DELAY_MS);
                 queue.walking = false;
             }
         }
@@ -282,7 +282,7 @@ impl Registrar {
             self.pauses += u64::from(queue.paused && !was_paused);
             if queue.paused && queue.walking {
                 // A walk advances at the pace of its slowest witness, so this witness gets a separate walk later.
-                queue.resync = ResyncState::Needed(now_ms + RECOVERY_MS);
+                queue.resync = ResyncState::Needed(now_ms + RESYNC_DELAY_MS);
                 queue.walking = false;
             }
         }

@@ -160,11 +160,11 @@ fn overflow_is_counted_and_triggers_delayed_resync() {
     assert_eq!((stats.dropped, stats.queued, stats.limit), (5, MAX_BATCH as u64, MAX_BATCH as u64));
     assert_eq!(registrar.tick(2)[0].1.synced_from, None, "the witness must lose its authority");
     assert!(!registrar.is_walk_due(2), "the resync is delayed after an overflow");
-    assert!(registrar.is_walk_due(1 + RECOVERY_MS));
-    resync_all(&mut registrar, 1 + RECOVERY_MS);
+    assert!(registrar.is_walk_due(1 + RESYNC_DELAY_MS));
+    resync_all(&mut registrar, 1 + RESYNC_DELAY_MS);
     // Sessions that were dropped before they reached the registrar also trigger a delayed resync.
     registrar.on_sessions_dropped(2_000);
-    assert!(!registrar.is_walk_due(2_000) && registrar.is_walk_due(2_000 + RECOVERY_MS));
+    assert!(!registrar.is_walk_due(2_000) && registrar.is_walk_due(2_000 + RESYNC_DELAY_MS));
 }
 
 #[test]
@@ -289,7 +289,7 @@ fn congested_witness_does_not_delay_others() {
         (b, 1, None),
         "B may have missed the walk"
     );
-    assert!(registrar.is_walk_due(now + RECOVERY_MS));
+    assert!(registrar.is_walk_due(now + RESYNC_DELAY_MS));
 }
 
 #[test]

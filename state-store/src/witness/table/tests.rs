@@ -304,7 +304,7 @@ fn reused_key_or_local_port_replaces_record() {
 }
 
 #[test]
-fn dead_owners_record_stays_until_idle_timeout() {
+fn record_of_dead_owner_is_kept_until_idle_timeout() {
     let mut table = YoungTable::new(10);
     table.set_live(&alive());
     let session = record(1, 1, 1, 1);

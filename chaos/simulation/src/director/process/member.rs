@@ -16,11 +16,11 @@ use crate::director::announcer;
 use crate::director::message::Message;
 use crate::plan::Without;
 
-const HEARTBEAT_US: u64 = 100_000;
-const SUMMARY_US: u64 = 500_000;
-const PLANNED_US: u64 = 1_000_000;
-const FORMAT_US: u64 = 1_000_000;
-const ANNOUNCE_US: u64 = 20_000;
+const HEARTBEAT_INTERVAL_US: u64 = 100_000;
+const SUMMARY_INTERVAL_US: u64 = 500_000;
+const PLANNED_CHECK_INTERVAL_US: u64 = 1_000_000;
+const FORMAT_CHECK_INTERVAL_US: u64 = 1_000_000;
+const ANNOUNCE_INTERVAL_US: u64 = 20_000;
 
 impl Process {
     /// Applies the current membership. Returns whether the witnesses of a young session stored here have changed. A
@@ -40,7 +40,7 @@ impl Process {
         let now_ms = now_us / 1_000;
         let others = || self.cluster.members.keys().copied().filter(|id| *id != self.me);
         if now_us >= self.due.heartbeat_us && self.store.is_start_recorded() {
-            self.due.heartbeat_us = now_us + HEARTBEAT_US;
+            self.due.heartbeat_us = now_us + HEARTBEAT_INTERVAL_US;
             self.liveness.advance(now_ms);
             self.sequence += 1;
             let (incarnation, sequence) = (self.incarnation, self.sequence);
@@ -49,7 +49,7 @@ impl Process {
             out.messages.extend(others().map(|to| (to, heartbeat.clone())));
         }
         if now_us >= self.due.summary_us {
-            self.due.summary_us = now_us + SUMMARY_US;
+            self.due.summary_us = now_us + SUMMARY_INTERVAL_US;
             let (revision, hash) = (self.tables.revision, self.tables.hash);
             let summary = self.announcer.summary(self.incarnation, revision, hash);
             let summary = Arc::new(Summary { reads: self.max_format, ..summary });
@@ -61,7 +61,7 @@ impl Process {
     pub(super) fn run_leader_duties(&mut self, now_us: u64) {
         let now_ms = now_us / 1_000;
         if now_us >= self.due.planned_us {
-            self.due.planned_us = now_us + PLANNED_US;
+            self.due.planned_us = now_us + PLANNED_CHECK_INTERVAL_US;
             let overdue = self.planned.overdue(&self.cluster, now_ms);
             if self.store.leads_control() {
                 for id in overdue {
@@ -70,7 +70,7 @@ impl Process {
             }
         }
         if now_us >= self.due.format_us && self.max_format > Format::FIRST {
-            self.due.format_us = now_us + FORMAT_US;
+            self.due.format_us = now_us + FORMAT_CHECK_INTERVAL_US;
             self.raise_format(now_us);
         }
         if !self.store.leads_control() {
@@ -111,7 +111,7 @@ impl Process {
         if now_us < self.due.announce_us {
             return;
         }
-        self.due.announce_us = now_us + ANNOUNCE_US;
+        self.due.announce_us = now_us + ANNOUNCE_INTERVAL_US;
         let behind = self.tables.revision != self.cluster.revision;
         let counters = self.packets.counters();
         let summaries = |id: DirectorId| {
@@ -140,18 +140,18 @@ impl Process {
             applied: &self.store.applied(),
             barrier: self.store.barrier(),
         };
-        let ask = |to, query| {
+        let send_flush_query = |to, query| {
             let message = match query {
                 FlushQuery::Flushed(planned) => Message::Flush(planned),
                 FlushQuery::Applied => Message::GetApplied,
             };
             out.messages.push((to, message));
         };
-        if self.flush.step(&context, ask) {
+        if self.flush.step(&context, send_flush_query) {
             self.store.begin_barrier();
         }
-        for ask in outputs.requests {
-            self.store.submit_command(now_us, view::command(self.me, ask));
+        for request in outputs.requests {
+            self.store.submit_command(now_us, view::command(self.me, request));
         }
         if outputs.desired != before {
             self.changed_ms = now_ms;

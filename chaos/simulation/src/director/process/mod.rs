@@ -47,14 +47,14 @@ use crate::plan::{Without, cluster};
 pub const TURN_US: u64 = 10_000;
 
 /// Interval (us) between turns while work with a deadline of milliseconds is pending.
-pub const BUSY_US: u64 = 1_000;
+pub const BUSY_TURN_US: u64 = 1_000;
 
 /// A gap (us) between two turns that is longer than this counts as a stall, during which the other directors have taken
 /// over.
 const STALL_US: u64 = 300_000;
 
 /// For how long (ms) after a cluster change every UDP miss causes a query.
-const UDP_ASK_MS: u64 = 10_000;
+const UDP_QUERY_PERIOD_MS: u64 = 10_000;
 
 /// How long (ms) all members must have been able to read a newer format. A tenth of the daemon's value, because a
 /// run is short.
@@ -127,7 +127,7 @@ pub struct StartParams {
 
 /// The next due time of each periodic task.
 #[derive(Default)]
-struct Due {
+struct DueTimes {
     sweep_us: u64,
     heartbeat_us: u64,
     summary_us: u64,
@@ -159,7 +159,7 @@ pub struct Process {
     /// Registrar and witness store for young sessions.
     pub young: YoungSessions,
     /// Number of jobs in flight on each disk.
-    writing: [usize; 2],
+    jobs_in_flight: [usize; 2],
     liveness: Liveness,
     sequence: u64,
     /// Decides which routes to announce.
@@ -170,11 +170,11 @@ pub struct Process {
     format_upgrade: FormatSwitch,
     summaries: BTreeMap<DirectorId, (u64, Arc<Summary>)>,
     cluster: Arc<ClusterState>,
-    seen: Option<(u64, Vec<u64>)>,
+    last_membership: Option<(u64, Vec<u64>)>,
     changed_ms: u64,
     started_ms: u64,
     last_turn_us: u64,
-    due: Due,
+    due: DueTimes,
     stage: &'static str,
 }
 
@@ -229,9 +229,9 @@ impl Process {
         let taken_over =
             previous.map_or(0, |previous| table.recover_from(&previous, now_ms).unwrap_or(0));
         let young = YoungSessions::new(me, incarnation, &table, &cluster, params.without);
-        let watched = CountingSink::new(&table, tables.cluster_keys());
-        let seen = watched.events.clone();
-        let sink = (Arc::new(watched) as Arc<dyn SessionSink>, young.witness_store());
+        let counting_sink = CountingSink::new(&table, tables.cluster_keys());
+        let event_counters = counting_sink.events.clone();
+        let sink = (Arc::new(counting_sink) as Arc<dyn SessionSink>, young.witness_store());
         let StartParams { disks, seed, unclean, without, .. } = params;
         let store = SimStore::start(me, disks, sink, seed, unclean, without, now_us);
         let mut packets =
@@ -256,7 +256,7 @@ impl Process {
             store,
             queries: PendingQueries::default(),
             young,
-            writing: [0; 2],
+            jobs_in_flight: [0; 2],
             liveness: Liveness::new(me, Timing::default(), now_ms),
             sequence: 0,
             announcer: Announcer::new(now_ms),
@@ -265,16 +265,16 @@ impl Process {
             max_format: params.max_format,
             format_upgrade: FormatSwitch::with_delay(FORMAT_DELAY_MS),
             summaries: BTreeMap::new(),
-            seen: None,
+            last_membership: None,
             changed_ms: now_ms,
             started_ms: now_ms,
             last_turn_us: now_us,
-            due: Due::default(),
+            due: DueTimes::default(),
             stage: "down",
             tables: Arc::new(tables),
             cluster,
             table,
-            store_events: seen,
+            store_events: event_counters,
         };
         process.apply_membership(now_ms);
         process
@@ -317,10 +317,10 @@ impl Process {
 
     /// The delay (us) until the next turn, at most `max_us`.
     pub fn next_in_us(&self, now_us: u64, max_us: u64) -> u64 {
-        let store = self.store.next_us().saturating_sub(now_us).max(BUSY_US / 4);
+        let store = self.store.next_us().saturating_sub(now_us).max(BUSY_TURN_US / 4);
         let query_us = self.queries.wake_us().map(|at| at.saturating_sub(now_us).max(100));
-        let parked = (self.packets.parked() > 0).then_some(BUSY_US);
-        let young = self.young.has_pending().then_some(2 * BUSY_US);
+        let parked = (self.packets.parked() > 0).then_some(BUSY_TURN_US);
+        let young = self.young.has_pending().then_some(2 * BUSY_TURN_US);
         [query_us, parked, young].into_iter().flatten().fold(max_us.min(store), u64::min)
     }
 
@@ -346,7 +346,7 @@ impl Process {
                 self.young.handle_register(now_ms, from, batch, &mut out.messages);
             }
             Message::Registration(answer) => self.young.handle_reply(now_ms, from, &answer),
-            Message::Store(mail) => self.store.handle_message(now_us, from, mail),
+            Message::Store(store_message) => self.store.handle_message(now_us, from, store_message),
             Message::Flush(planned) => {
                 let done = self.has_flushed(planned);
                 out.messages.push((from, Message::Flushed(planned, done)));
@@ -363,8 +363,8 @@ impl Process {
 
     /// Completes the next job of a disk.
     pub fn complete_write(&mut self, now_us: u64, kind: DriverKind, out: &mut Effects) {
-        let writing = &mut self.writing[kind as usize];
-        *writing = writing.saturating_sub(1);
+        let jobs_in_flight = &mut self.jobs_in_flight[kind as usize];
+        *jobs_in_flight = jobs_in_flight.saturating_sub(1);
         self.store.complete_write(kind, now_us);
         self.collect_outputs(now_us, out);
     }
@@ -375,11 +375,11 @@ impl Process {
         self.store.drain_outbox(now_us, &mut out.messages);
         for kind in [DriverKind::Control, DriverKind::Sessions] {
             let outstanding = self.store.outstanding(kind);
-            let writing = &mut self.writing[kind as usize];
-            for _ in *writing..outstanding {
+            let jobs_in_flight = &mut self.jobs_in_flight[kind as usize];
+            for _ in *jobs_in_flight..outstanding {
                 out.writes.push(kind);
             }
-            *writing = outstanding.max(*writing);
+            *jobs_in_flight = outstanding.max(*jobs_in_flight);
         }
     }
 
@@ -419,12 +419,12 @@ impl Process {
     fn apply_cluster_state(&mut self, now_us: u64, out: &mut Effects) {
         let now_ms = now_us / 1_000;
         let cluster = self.store.cluster().clone();
-        let seen = (cluster.membership_epoch, cluster.planned.iter().map(|p| p.id).collect());
-        if self.seen.as_ref() != Some(&seen) {
+        let membership = (cluster.membership_epoch, cluster.planned.iter().map(|p| p.id).collect());
+        if self.last_membership.as_ref() != Some(&membership) {
             self.changed_ms = now_ms;
-            self.seen = Some(seen);
+            self.last_membership = Some(membership);
         }
-        self.packets.set_udp_ask(self.stable_for_ms(now_ms) < UDP_ASK_MS);
+        self.packets.set_udp_ask(self.stable_for_ms(now_ms) < UDP_QUERY_PERIOD_MS);
         let up_ms = now_ms - self.started_ms;
         let confined = is_confined(&cluster, self.me, self.incarnation, up_ms);
         self.tables.ports().set_confined(confined);
@@ -432,7 +432,8 @@ impl Process {
         if Arc::ptr_eq(&cluster, &self.cluster) {
             return;
         }
-        let has_ended = |p: &PlannedChange| !cluster.planned.iter().any(|now| now.id == p.id);
+        let has_ended =
+            |p: &PlannedChange| !cluster.planned.iter().any(|current| current.id == p.id);
         out.planned_ended = self.cluster.planned.iter().any(has_ended);
         self.cluster = cluster;
         out.witnesses_changed = self.apply_membership(now_ms);

@@ -27,7 +27,7 @@ pub(super) struct Barriers {
     shards: usize,
     indexes: BTreeMap<u16, u64>,
     requested_us: u64,
-    own: Vec<(u16, oneshot::Receiver<u64>)>,
+    own_noops: Vec<(u16, oneshot::Receiver<u64>)>,
     remote: Vec<RemoteRequest>,
 }
 
@@ -36,7 +36,7 @@ impl Barriers {
         self.round += 1;
         self.shards = shards;
         self.indexes.clear();
-        self.own.clear();
+        self.own_noops.clear();
         self.requested_us = 0;
     }
 
@@ -46,7 +46,7 @@ impl Barriers {
 
     /// Whether this director is waiting for a no-op to commit.
     pub(super) fn is_waiting(&self) -> bool {
-        !self.own.is_empty() || !self.remote.is_empty()
+        !self.own_noops.is_empty() || !self.remote.is_empty()
     }
 
     pub(super) fn indexes_if_complete(&self) -> Option<Vec<u64>> {
@@ -66,7 +66,7 @@ impl Barriers {
     /// Returns the input that commits a no-op for this director's barrier.
     pub(super) fn commit(&mut self, shard: u16) -> Input {
         let (reply, index) = oneshot::channel();
-        self.own.push((shard, index));
+        self.own_noops.push((shard, index));
         Input::Barrier(shard, reply)
     }
 
@@ -86,20 +86,20 @@ impl Barriers {
 
     /// Collects the indexes of committed no-ops.
     pub(super) fn collect_committed(&mut self, out: &Outbox) {
-        let waits = |index: &mut oneshot::Receiver<u64>| match index.try_recv() {
+        let poll_index = |index: &mut oneshot::Receiver<u64>| match index.try_recv() {
             Ok(index) => Err(Some(index)),
             Err(oneshot::error::TryRecvError::Empty) => Ok(()),
             Err(oneshot::error::TryRecvError::Closed) => Err(None),
         };
         let indexes = &mut self.indexes;
-        self.own.retain_mut(|(shard, index)| match waits(index) {
+        self.own_noops.retain_mut(|(shard, index)| match poll_index(index) {
             Ok(()) => true,
             Err(index) => {
                 indexes.extend(index.map(|index| (*shard, index)));
                 false
             }
         });
-        self.remote.retain_mut(|remote| match waits(&mut remote.index) {
+        self.remote.retain_mut(|remote| match poll_index(&mut remote.index) {
             Ok(()) => true,
             Err(index) => {
                 if let Some(index) = index {

@@ -52,20 +52,20 @@ impl Disks {
     pub fn new(me: DirectorId, record: &ControlRecord) -> Disks {
         let (control, sessions) = (SimulatedDisk::new(), SimulatedDisk::new());
         let is_founder = me.0 == 1;
-        let place = |group, replica| ReplicaKey { group, generation: 1, replica };
-        let initialize = |disk: &SimulatedDisk, place, records: &Records| match is_founder {
-            true => bootstrap(&disk.database(), place, records),
-            false => create_empty(&disk.database(), place),
+        let replica_key = |group, replica| ReplicaKey { group, generation: 1, replica };
+        let initialize = |disk: &SimulatedDisk, replica_key, records: &Records| match is_founder {
+            true => bootstrap(&disk.database(), replica_key, records),
+            false => create_empty(&disk.database(), replica_key),
         };
         let replica = record.cluster.members[&me].replica.0;
         let written = initialize(
             &control,
-            place(Address::CONTROL, u64::from(me.0)),
+            replica_key(Address::CONTROL, u64::from(me.0)),
             &control_records(record),
         );
         written.expect("writing to an empty disk succeeds");
         for shard in 0..record.cluster.shard_count {
-            initialize(&sessions, place(shard, replica), &Records::new())
+            initialize(&sessions, replica_key(shard, replica), &Records::new())
                 .expect("writing to an empty disk succeeds");
         }
         let identity = Identity {
@@ -85,7 +85,7 @@ impl Disks {
     }
 
     /// Selects one of the two disks.
-    pub fn of(&self, kind: DriverKind) -> &SimulatedDisk {
+    pub fn disk(&self, kind: DriverKind) -> &SimulatedDisk {
         match kind {
             DriverKind::Control => &self.control,
             DriverKind::Sessions => &self.sessions,

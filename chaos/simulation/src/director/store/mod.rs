@@ -46,10 +46,10 @@ use survey::SurveyState;
 
 /// Log size in bytes at which a session group writes a checkpoint and truncates its log. It is small, so that
 /// followers need snapshots after an absence.
-const LOG_BYTES: u64 = 24_000;
+const MAX_LOG_BYTES: u64 = 24_000;
 
 /// Timeout (us) for the transfer of a snapshot.
-const SNAPSHOT_US: u64 = 5_000_000;
+const SNAPSHOT_TIMEOUT_US: u64 = 5_000_000;
 
 /// Selects one of the two Raft drivers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -94,7 +94,7 @@ pub struct SimStore {
 }
 
 fn limits() -> Limits {
-    Limits { log_bytes: LOG_BYTES, ..Limits::default() }
+    Limits { log_bytes: MAX_LOG_BYTES, ..Limits::default() }
 }
 
 fn to_duration(now_us: u64) -> Duration {
@@ -116,22 +116,23 @@ impl SimStore {
         let metrics = Arc::new(Metrics::default());
         let identity = disks.identity.borrow().clone();
         let cluster = identity.cluster.clone().expect("a member has a saved cluster state");
-        let form = |generation: &u32| ShardGeneration {
+        let shard_generation = |generation: &u32| ShardGeneration {
             generation: *generation,
             first_voter: ReplicaId(0),
         };
         published.publish(View {
             cluster: cluster.clone(),
-            shards: identity.generations.iter().map(form).collect(),
+            shards: identity.generations.iter().map(shard_generation).collect(),
             ca_key: String::new(),
         });
-        let place = ReplicaKey { group: Address::CONTROL, generation: 1, replica: u64::from(me.0) };
+        let replica_key =
+            ReplicaKey { group: Address::CONTROL, generation: 1, replica: u64::from(me.0) };
         let config = config("control", true, &metrics, seed);
         let load = {
             let published = published.clone();
             move |records| ControlMachine::load(records, published)
         };
-        let group = Group::open(&disks.control.database(), place, &config, load);
+        let group = Group::open(&disks.control.database(), replica_key, &config, load);
         let group = group.expect("the control group's replica is on the disk");
         let out = Arc::new(Outbox::default());
         let control = Driver::new(
@@ -211,17 +212,17 @@ impl SimStore {
             if stored.is_none() {
                 create_empty(&db, new)?;
             }
-            let place = stored.unwrap_or(new);
+            let replica_key = stored.unwrap_or(new);
             let context = context.clone();
-            let mixed = self.without == Some(Without::Incarnations);
+            let ignores_incarnations = self.without == Some(Without::Incarnations);
             let load = move |records| {
                 let mut machine = ShardMachine::load(group, records, context)?;
-                if mixed {
+                if ignores_incarnations {
                     machine.set_without_incarnations();
                 }
                 Ok(machine)
             };
-            groups.push(Group::open(&db, place, &config, load)?);
+            groups.push(Group::open(&db, replica_key, &config, load)?);
         }
         let driver = Driver::new(
             config,
@@ -264,12 +265,12 @@ impl SimStore {
 
     /// Number of jobs that this driver's disk has not written yet.
     pub fn outstanding(&self, kind: DriverKind) -> usize {
-        self.disks.of(kind).outstanding()
+        self.disks.disk(kind).outstanding()
     }
 
     /// Completes the next job of a disk.
     pub fn complete_write(&mut self, kind: DriverKind, now_us: u64) {
-        if self.disks.of(kind).write_next() {
+        if self.disks.disk(kind).write_next() {
             self.handle_input(kind, Input::Written, now_us);
             self.poll(kind, now_us);
         }
@@ -277,12 +278,12 @@ impl SimStore {
 
     fn handle_input(&mut self, kind: DriverKind, input: Input, now_us: u64) {
         let Some(input) = self.stalls.admit(kind, input) else { return };
-        let taken = match (kind, &mut self.sessions) {
+        let result = match (kind, &mut self.sessions) {
             (DriverKind::Control, _) => self.control.handle_input(input, to_duration(now_us)),
             (DriverKind::Sessions, Some(driver)) => driver.handle_input(input, to_duration(now_us)),
             (DriverKind::Sessions, None) => Ok(true),
         };
-        if let Err(reason) = taken {
+        if let Err(reason) = result {
             self.failed.get_or_insert((kind, reason));
         }
         self.stalls.update(kind, &self.disks);
@@ -372,7 +373,7 @@ impl SimStore {
 
     fn snapshot_sent(&mut self, now_us: u64, address: Address, ok: bool) {
         let before = self.snapshots_in_flight.len();
-        self.snapshots_in_flight.retain(|(_, of)| *of != address);
+        self.snapshots_in_flight.retain(|(_, in_flight)| *in_flight != address);
         if before == self.snapshots_in_flight.len() {
             return;
         }
@@ -417,7 +418,7 @@ impl SimStore {
         }
         self.poll_barriers(now_us);
         self.survey(now_us);
-        let late = |(at, _): &&(u64, Address)| *at + SNAPSHOT_US <= now_us;
+        let late = |(at, _): &&(u64, Address)| *at + SNAPSHOT_TIMEOUT_US <= now_us;
         let late: Vec<Address> =
             self.snapshots_in_flight.iter().filter(late).map(|(_, a)| *a).collect();
         for address in late {
@@ -447,7 +448,8 @@ impl SimStore {
         {
             let mut identity = self.disks.identity.borrow_mut();
             identity.cluster = Some(view.cluster.clone());
-            identity.generations = view.shards.iter().map(|form| form.generation).collect();
+            identity.generations =
+                view.shards.iter().map(|shard_generation| shard_generation.generation).collect();
         }
         self.view = Some(view);
         let control = Input::Members(Arc::new(control_routes(&self.published)));

@@ -14,7 +14,7 @@ pub(super) struct Stalls {
     /// The queued inputs of each blocked driver.
     queued: [Option<Vec<Input>>; 2],
     /// For each Raft group, whether this director was its leader at the last check.
-    led: Vec<bool>,
+    was_leader: Vec<bool>,
     /// Number of groups whose leadership was transferred because the disk did not respond.
     leadership_transfers: u64,
 }
@@ -38,7 +38,7 @@ impl Stalls {
 
     /// Marks a driver as blocked if it has waited for a stalled disk.
     pub(super) fn update(&mut self, kind: DriverKind, disks: &Disks) {
-        let waits = disks.of(kind).waits();
+        let waits = disks.disk(kind).waits();
         let waited = std::mem::replace(&mut self.waits[kind as usize], waits) != waits;
         if waited && disks.stalled.get() {
             self.queued[kind as usize] = Some(Vec::new());
@@ -71,10 +71,11 @@ impl SimStore {
             _ => self.sessions.as_ref().is_some_and(Driver::disk_is_overdue),
         };
         let leads: Vec<bool> = self.states.iter().map(|state| state.progress().is_leader).collect();
-        let transferred =
-            |(n, led): &(usize, &bool)| **led && !leads.get(*n).is_some_and(|l| *l) && overdue(*n);
+        let transferred = |(n, was_leader): &(usize, &bool)| {
+            **was_leader && !leads.get(*n).is_some_and(|l| *l) && overdue(*n)
+        };
         self.stalls.leadership_transfers +=
-            self.stalls.led.iter().enumerate().filter(transferred).count() as u64;
-        self.stalls.led = leads;
+            self.stalls.was_leader.iter().enumerate().filter(transferred).count() as u64;
+        self.stalls.was_leader = leads;
     }
 }

@@ -33,8 +33,8 @@ impl SimStore {
             return ShardSet::NONE;
         }
         // Skip the first state, which belongs to the control group.
-        let led = (0u16..).zip(&self.states[1..]).filter(|(_, state)| state.has_leader());
-        led.map(|(shard, _)| ShardId(shard)).collect()
+        let with_leader = (0u16..).zip(&self.states[1..]).filter(|(_, state)| state.has_leader());
+        with_leader.map(|(shard, _)| ShardId(shard)).collect()
     }
 
     /// Whether this director leads the control group.
@@ -79,10 +79,10 @@ impl SimStore {
 
     /// The shards that this director leads.
     pub fn shards_led(&self) -> Vec<ShardId> {
-        let led = |(n, state): (usize, &Arc<GroupState>)| {
+        let shard_if_led = |(n, state): (usize, &Arc<GroupState>)| {
             state.progress().is_leader.then_some(ShardId(n as u16))
         };
-        self.states.iter().skip(1).enumerate().filter_map(led).collect()
+        self.states.iter().skip(1).enumerate().filter_map(shard_if_led).collect()
     }
 
     /// The applied log index of each shard on this director.

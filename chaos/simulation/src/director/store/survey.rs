@@ -48,8 +48,10 @@ impl SimStore {
     /// Checks whether a shard must be re-created.
     pub(super) fn survey(&mut self, now_us: u64) {
         let shards = self.cluster.shard_count;
-        let led: Vec<bool> = self.states.iter().skip(1).map(|s| s.progress().leader != 0).collect();
-        let leaderless = |shard: u16| !led.get(usize::from(shard)).is_some_and(|led| *led);
+        let has_leader: Vec<bool> =
+            self.states.iter().skip(1).map(|s| s.progress().leader != 0).collect();
+        let leaderless =
+            |shard: u16| !has_leader.get(usize::from(shard)).is_some_and(|has_leader| *has_leader);
         if !self.leads_control() || !(0..shards).any(leaderless) {
             self.survey_state.survey.reset();
             self.survey_state.requested_us = None;

@@ -115,7 +115,7 @@ pub enum Signal {
 }
 
 /// The most segments in flight.
-const IN_FLIGHT: i64 = 16;
+const MAX_SEGMENTS_IN_FLIGHT: i64 = 16;
 
 /// One connection.
 #[derive(Clone, Debug)]
@@ -220,8 +220,8 @@ impl Tcp {
 
     /// Makes both ends skip bytes of sequence space before their messages ([`STRIDE`](super::dialogue::STRIDE)). The
     /// peer must be given the same two values in reverse order. Each message has to fit into one segment.
-    pub fn set_strides(&mut self, own: u32, peers: u32) {
-        self.strides = (own.into(), peers.into());
+    pub fn set_strides(&mut self, local_stride: u32, peer_stride: u32) {
+        self.strides = (local_stride.into(), peer_stride.into());
     }
 
     /// The bytes sent and the bytes received so far, omitted ones included.
@@ -332,7 +332,7 @@ impl Tcp {
             self.flush_ack(out);
             return;
         }
-        let window = self.peer_window.min(IN_FLIGHT * self.mss as i64);
+        let window = self.peer_window.min(MAX_SEGMENTS_IN_FLIGHT * self.mss as i64);
         let data_end = self.unacked.max(1) + self.buffer.len() as i64;
         loop {
             let room = self.unacked + window - self.unsent;

@@ -27,8 +27,8 @@ impl Tcp {
         self.peer_isn = syn.seq;
         self.received = Reassembly::new();
         self.peer_window = i64::from(syn.window);
-        let own = self.config.mtu - self.header_len();
-        self.mss = usize::from(syn.mss.unwrap_or(536).min(own).max(64));
+        let local_mss = self.config.mtu - self.header_len();
+        self.mss = usize::from(syn.mss.unwrap_or(536).min(local_mss).max(64));
     }
 
     fn receive_syn_ack(&mut self, now_us: u64, segment: &Segment<'_>, out: &mut Vec<Vec<u8>>) {

@@ -8,7 +8,7 @@ use crate::endpoint::segment::{Flags, Segment};
 const OTHER: &str = "198.51.100.2";
 
 /// Counts the client's data segments and applies `modify` to those whose count satisfies `selects`.
-fn change(
+fn modify_segments(
     selects: impl Fn(u32) -> bool + 'static,
     modify: impl Fn(&mut Segment<'_>) -> Vec<u8> + 'static,
 ) -> OnPath {
@@ -42,7 +42,7 @@ fn clean_connection_reports_no_fault() {
         Ending::ResetInResponse,
         Ending::Vanish,
     ] {
-        let mut network = simple(vec![connection(5, 3, ending)]);
+        let mut network = lossless_network(vec![connection(5, 3, ending)]);
         network.run(HOUR_US);
         assert_eq!(network.faults(), [""; 0], "{ending:?}:\n{}", network.trace());
         let (client, backend) =
@@ -56,9 +56,9 @@ fn clean_connection_reports_no_fault() {
 
 #[test]
 fn misrouted_segment_is_detected() {
-    let mut network = simple(vec![connection(5, 6, Ending::ClientCloses)]);
+    let mut network = lossless_network(vec![connection(5, 6, Ending::ClientCloses)]);
     network.add_backend(backend_config(2, OTHER), 2);
-    network.on_path = change(|count| count == 4, redirect);
+    network.on_path = modify_segments(|count| count == 4, redirect);
     network.run(HOUR_US);
     let misrouted = network.events.iter().find(|e| matches!(e.kind, EventKind::Misrouted(_)));
     let event = misrouted.unwrap_or_else(|| panic!("{}", network.trace()));
@@ -69,10 +69,10 @@ fn misrouted_segment_is_detected() {
 
 #[test]
 fn connection_moved_to_other_backend_is_reset() {
-    let mut network = simple(vec![connection(5, 6, Ending::ClientCloses)]);
+    let mut network = lossless_network(vec![connection(5, 6, Ending::ClientCloses)]);
     network.add_backend(backend_config(2, OTHER), 2);
     // Act as a load balancer: make the second backend's replies appear to come from the first backend.
-    let mut to_other = change(|count| count >= 4, redirect);
+    let mut to_other = modify_segments(|count| count >= 4, redirect);
     network.on_path = Box::new(move |now_us, bytes| {
         let mut packets = to_other(now_us, bytes);
         let ip = Packet::parse(&packets[0]).unwrap();
@@ -96,8 +96,8 @@ fn flipped_bit_is_detected_with_valid_or_invalid_checksum() {
         (false, EventKind::Damaged(Damage::TcpChecksum)),
         (true, EventKind::Corrupt { offset: 0, belongs_to: None }),
     ] {
-        let mut network = simple(vec![connection(5, 6, Ending::ClientCloses)]);
-        network.on_path = change(
+        let mut network = lossless_network(vec![connection(5, 6, Ending::ClientCloses)]);
+        network.on_path = modify_segments(
             |count| count == 3,
             move |segment| {
                 let mut data = segment.payload.to_vec();
@@ -122,11 +122,11 @@ fn flipped_bit_is_detected_with_valid_or_invalid_checksum() {
 
 #[test]
 fn displaced_data_is_reported_with_its_offset() {
-    let mut network = simple(vec![connection(5, 6, Ending::ClientCloses)]);
+    let mut network = lossless_network(vec![connection(5, 6, Ending::ClientCloses)]);
     let dialogue = connection(5, 6, Ending::ClientCloses).dialogue;
     let second = dialogue.request(1, dialogue.request_len(0) as u64);
     // The third request carries the bytes of the second.
-    network.on_path = change(
+    network.on_path = modify_segments(
         |count| count == 3,
         move |segment| {
             let len = segment.payload.len();
@@ -146,7 +146,7 @@ fn both_ends_detect_udp_backend_change() {
     let mut plan = connection(9, 8, Ending::ClientCloses);
     plan.kind = Kind::Udp;
     plan.target.set_port(53);
-    let mut network = simple(vec![plan]);
+    let mut network = lossless_network(vec![plan]);
     network.add_backend(backend_config(2, OTHER), 2);
     let mut count = 0;
     network.on_path = Box::new(move |_, bytes| {
@@ -171,7 +171,7 @@ fn both_ends_detect_udp_backend_change() {
 
 #[test]
 fn forged_in_window_reset_is_ignored() {
-    let mut network = simple(vec![connection(5, 50, Ending::ClientCloses)]);
+    let mut network = lossless_network(vec![connection(5, 50, Ending::ClientCloses)]);
     network.on_path = Box::new(|_, bytes| {
         let ip = Packet::parse(&bytes).unwrap();
         let segment = Segment::parse(&ip).unwrap();
@@ -196,7 +196,7 @@ fn port_is_reused_during_time_wait() {
         second.after = Some(ConnectionId(5));
         second.start_us = 10_000;
         second.isn = isn;
-        let mut network = simple(vec![first, second]);
+        let mut network = lossless_network(vec![first, second]);
         network.run(20_000_000);
         assert_eq!(network.faults(), [""; 0], "{}", network.trace());
         assert_eq!(network.has(|kind| *kind == EventKind::TimeWaitReused), ahead);
@@ -210,7 +210,7 @@ fn port_is_reused_during_time_wait() {
 fn restarted_backend_resets_old_connections() {
     let mut plan = connection(5, 50, Ending::ClientCloses);
     plan.pause_us = (100_000, 100_000);
-    let mut network = simple(vec![plan]);
+    let mut network = lossless_network(vec![plan]);
     network.run(1_000_000);
     network.backend(BACKEND).shut_down();
     network.run(1_500_000);
@@ -225,7 +225,7 @@ fn restarted_backend_resets_old_connections() {
 
 #[test]
 fn unanswered_client_times_out() {
-    let mut network = simple(vec![connection(5, 2, Ending::ClientCloses)]);
+    let mut network = lossless_network(vec![connection(5, 2, Ending::ClientCloses)]);
     network.backend(BACKEND).shut_down();
     network.run(HOUR_US);
     assert!(network.has(|kind| *kind == EventKind::TimedOut { living: true }));
@@ -233,7 +233,7 @@ fn unanswered_client_times_out() {
 
     let mut plan = connection(5, 50, Ending::ClientCloses);
     plan.pause_us = (100_000, 100_000);
-    let mut network = simple(vec![plan]);
+    let mut network = lossless_network(vec![plan]);
     network.run(1_000_000);
     network.loss = 1_000;
     network.run(HOUR_US);
@@ -243,7 +243,7 @@ fn unanswered_client_times_out() {
 
 #[test]
 fn packet_for_another_host_is_reported() {
-    let mut network = simple(vec![]);
+    let mut network = lossless_network(vec![]);
     let (from, to) = ("192.0.2.9:5".parse().unwrap(), "192.0.2.77:80".parse().unwrap());
     let foreign = Segment::bare(from, to, Flags::SYN).encode(&[]);
     network.client(CLIENT).packet(0, &foreign, &mut Vec::new());

@@ -64,7 +64,7 @@ proptest! {
     }
 
     #[test]
-    fn etherparse_segments_parse_and_bit_flips_are_detected(
+    fn parser_accepts_etherparse_segments_and_rejects_bit_flips(
         v6: bool, seq: u32, ack: u32, mss: u16,
         data in proptest::collection::vec(any::<u8>(), 0..60), at: usize, bit in 0_u8..8,
     ) {
@@ -94,12 +94,12 @@ proptest! {
     ) {
         let (src, dst) = addresses(v6);
         let datagram = Datagram { src: (src, 5).into(), dst: (dst, 53).into(), payload: &data };
-        let mut there = Vec::new();
-        builder(v6).udp(5, 53).write(&mut there, &data).unwrap();
+        let mut expected_bytes = Vec::new();
+        builder(v6).udp(5, 53).write(&mut expected_bytes, &data).unwrap();
         let mut bytes = datagram.encode();
         let offset = if v6 { 40 } else { 20 };
-        prop_assert_eq!(&bytes[offset..], &there[offset..]);
-        prop_assert_eq!(Datagram::parse(&Packet::parse(&there).unwrap()).unwrap(), datagram);
+        prop_assert_eq!(&bytes[offset..], &expected_bytes[offset..]);
+        prop_assert_eq!(Datagram::parse(&Packet::parse(&expected_bytes).unwrap()).unwrap(), datagram);
         let at = offset + at % (bytes.len() - offset);
         bytes[at] ^= 1 << bit;
         prop_assert!(Datagram::parse(&Packet::parse(&bytes).unwrap()).is_err());

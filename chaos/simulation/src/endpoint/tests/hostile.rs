@@ -7,10 +7,10 @@ use crate::endpoint::segment::{Flags, Segment};
 use crate::endpoint::tcp::Tcp;
 
 /// A client and a backend in the middle of a long connection.
-fn midway() -> Network {
+fn network_with_open_connection() -> Network {
     let mut plan = connection(1, 1_000, Ending::ClientCloses);
     plan.pause_us = (1_000, 5_000);
-    let mut network = simple(vec![plan]);
+    let mut network = lossless_network(vec![plan]);
     network.run(200_000);
     network
 }
@@ -20,7 +20,7 @@ proptest! {
 
     #[test]
     fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..120), version: bool) {
-        let mut network = midway();
+        let mut network = network_with_open_connection();
         let mut bytes = bytes;
         if let (Some(first), true) = (bytes.first_mut(), version) {
             *first = 0x45;

@@ -17,7 +17,7 @@ fn world(seed: u64) -> (Network, Vec<u16>) {
         false => (CLIENT, BACKEND, "198.51.100.2"),
     };
     let mut network = Network::lossy(seed);
-    let setting = PlanParams {
+    let params = PlanParams {
         address: client.parse().unwrap(),
         targets: vec![
             target(first, 80, Transport::Tcp),
@@ -30,7 +30,7 @@ fn world(seed: u64) -> (Network, Vec<u16>) {
         tcp: TcpConfig { retransmit_max_us: 5_000_000, ..TcpConfig::default() },
         stall_timeout_us: 300_000_000,
     };
-    let plan = ClientPlan::draw(&setting, seed);
+    let plan = ClientPlan::draw(&params, seed);
     let ports = plan.connections.iter().filter_map(|plan| {
         let ending = plan.dialogue.ending;
         let gives_up = ending.client_resets() || ending == Ending::Vanish;
@@ -45,7 +45,7 @@ fn world(seed: u64) -> (Network, Vec<u16>) {
 }
 
 #[test]
-fn all_data_arrive_and_every_connection_ends() {
+fn lossy_network_delivers_all_data_and_ends_every_connection() {
     let mut counts: BTreeMap<String, u64> = BTreeMap::new();
     for seed in 0..200 {
         let (mut network, abandoned) = world(seed);
@@ -128,7 +128,7 @@ fn same_seed_gives_same_events() {
 }
 
 #[test]
-fn leaving_client_finishes_open_connections() {
+fn client_completes_open_connections_after_finish() {
     let (mut network, abandoned) = world(6);
     network.run(2_000_000);
     let now_us = network.now_us;

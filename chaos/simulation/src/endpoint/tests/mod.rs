@@ -201,7 +201,7 @@ fn client_plan(connections: Vec<ConnectionPlan>) -> ClientPlan {
 }
 
 /// Creates a lossless network with one backend and one client that opens these connections.
-fn simple(connections: Vec<ConnectionPlan>) -> Network {
+fn lossless_network(connections: Vec<ConnectionPlan>) -> Network {
     let mut network = Network::new(1);
     network.add_client(client_plan(connections), 1);
     network.add_backend(backend_config(1, BACKEND), 1);

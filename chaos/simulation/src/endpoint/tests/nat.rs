@@ -67,7 +67,7 @@ fn world(seed: u64, mode: AddressMode, expects_address: bool) -> Network {
         transport,
         idle_timeout_us: 2_000_000,
     };
-    let setting = PlanParams {
+    let params = PlanParams {
         address: CLIENT.parse().unwrap(),
         targets: vec![target(80, Transport::Tcp), target(53, Transport::Udp)],
         connections: 20,
@@ -77,7 +77,7 @@ fn world(seed: u64, mode: AddressMode, expects_address: bool) -> Network {
         stall_timeout_us: 300_000_000,
     };
     let mut network = Network::lossy(seed);
-    network.add_client(ClientPlan::draw(&setting, seed), seed);
+    network.add_client(ClientPlan::draw(&params, seed), seed);
     for (identity, address) in (1..).zip(BACKENDS) {
         let config = BackendConfig { expects_address, ..backend_config(identity, address) };
         network.add_backend(config, seed);
@@ -99,7 +99,7 @@ fn full_nat_causes_no_faults() {
 }
 
 #[test]
-fn missing_wrong_and_forged_addresses_are_noticed() {
+fn backend_detects_missing_wrong_and_forged_addresses() {
     let missing = |kind: &EventKind| *kind == EventKind::AddressMissing;
     let wrong = |kind: &EventKind| matches!(kind, EventKind::AddressWrong { .. });
     let mut network = world(1, AddressMode::Nothing, true);
@@ -118,7 +118,7 @@ fn missing_wrong_and_forged_addresses_are_noticed() {
 }
 
 #[test]
-fn segments_that_became_too_long_are_noticed() {
+fn segment_enlarged_beyond_mtu_is_detected() {
     let too_big = EventKind::Damaged(packet::Damage::TooBig);
     let noticed = (0..10).any(|seed| {
         let mut network = world(seed, AddressMode::AddressWithoutMssClamp, true);

@@ -78,11 +78,11 @@ fn inject(to: &mut Tcp, flags: Flags, seq_off: i32, ack_off: i32) -> Packets {
 }
 
 /// Asserts that the only reply is a bare ACK with the current sequence and acknowledgement numbers.
-fn assert_exact(of: &Tcp, answers: &Packets) {
+fn assert_bare_ack(tcp: &Tcp, answers: &Packets) {
     let [answer] = answers.as_slice() else { panic!("{} answers", answers.len()) };
     let answer = parse(answer);
     assert_eq!((answer.flags, answer.payload.len()), (Flags::ACK, 0));
-    assert_eq!((answer.seq, answer.ack), (of.sequence_end(), of.sequence_expected()));
+    assert_eq!((answer.seq, answer.ack), (tcp.sequence_end(), tcp.sequence_expected()));
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn reset_needs_exact_sequence_number() {
         let answers = inject(&mut a, Flags::RST, offset, 0);
         assert_eq!(signals(&mut a), [Signal::ResetIgnored], "{offset}");
         if challenged {
-            assert_exact(&a, &answers);
+            assert_bare_ack(&a, &answers);
         } else {
             assert_eq!(answers, Packets::new(), "{offset}");
         }
@@ -118,18 +118,18 @@ fn challenges_are_rate_limited() {
 }
 
 #[test]
-fn a_syn_is_challenged_and_an_old_bare_ack_answered_exactly() {
+fn unexpected_syn_and_old_ack_get_a_challenge_ack() {
     let (mut a, mut b) = pair();
     a.write(&[7; 5_000]);
     let packets = flush(&mut a);
     exchange(&mut a, &mut b, packets);
     let answers = inject(&mut b, Flags::SYN, 500, 0);
-    assert_exact(&b, &answers);
+    assert_bare_ack(&b, &answers);
     assert_eq!(signals(&mut b).len(), 1);
     assert_eq!(b.state(), State::Established);
     let (mut a, _) = pair();
     let answers = inject(&mut a, Flags::ACK, -1, 0);
-    assert_exact(&a, &answers);
+    assert_bare_ack(&a, &answers);
     assert_eq!(signals(&mut a), []);
 }
 
@@ -138,7 +138,7 @@ fn ack_of_unsent_data_is_challenged() {
     for ack_off in [1, 5_000, -70_000] {
         let (mut a, _) = pair();
         let answers = inject(&mut a, Flags::ACK, 0, ack_off);
-        assert_exact(&a, &answers);
+        assert_bare_ack(&a, &answers);
     }
 }
 
@@ -157,7 +157,7 @@ fn segment_without_connection_gets_standard_reset() {
 }
 
 #[test]
-fn a_half_closed_connection_still_carries_data() {
+fn half_closed_connection_still_carries_data() {
     let (mut a, mut b) = pair();
     a.close();
     let packets = flush(&mut a);
@@ -177,7 +177,7 @@ fn a_half_closed_connection_still_carries_data() {
 }
 
 #[test]
-fn both_may_close_at_once() {
+fn simultaneous_close_puts_both_ends_in_time_wait() {
     let (mut a, mut b) = pair();
     a.close();
     b.close();
@@ -210,11 +210,11 @@ fn time_wait_reopens_only_for_higher_sequence_number() {
     assert!(!b.reopens(&parse(&forged(&b, Flags::SYN.with(Flags::ACK), 5, 0))));
     signals(&mut b);
     let answers = inject(&mut b, Flags::SYN, -1, 0);
-    assert_exact(&b, &answers);
+    assert_bare_ack(&b, &answers);
     assert_eq!(signals(&mut b), []);
     // The client retransmits its FIN because the ACK was lost.
     let answers = inject(&mut b, Flags::FIN.with(Flags::ACK), -1, 0);
-    assert_exact(&b, &answers);
+    assert_bare_ack(&b, &answers);
 }
 
 #[test]
@@ -239,7 +239,7 @@ fn new_syn_clears_stale_backend_connection() {
     let mut syn = Vec::new();
     let mut a = Tcp::connect(&TcpConfig::default(), sockets(), 77_777, 0, &mut syn);
     let challenge = deliver(&mut b, &syn);
-    assert_exact(&b, &challenge);
+    assert_bare_ack(&b, &challenge);
     let reset = deliver(&mut a, &challenge);
     assert!(parse(&reset[0]).flags.has(Flags::RST));
     assert_eq!(a.state(), State::SynSent);

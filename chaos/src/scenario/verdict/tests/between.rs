@@ -49,12 +49,12 @@ fn failing(mut record: Record, at: u64, errno: Option<i32>) -> Record {
 }
 
 #[test]
-fn no_harm_is_permitted_outside_steps() {
+fn loss_or_corruption_outside_steps_fails_run() {
     for name in StepName::value_variants() {
         // The steps are evaluated at 22,000 ms and 52,000 ms.
         let steps = [facts(*name, 10_000), facts(StepName::KillDaemon, 40_000)];
         for (number, harm) in HARM.iter().enumerate() {
-            for (opened, of) in
+            for (opened, step_index) in
                 [(5_000, None), (22_001, Some(0)), (38_000, Some(0)), (52_001, Some(1))]
             {
                 let mut records = fifty_connections(1_000);
@@ -62,15 +62,19 @@ fn no_harm_is_permitted_outside_steps() {
                 let report = evaluate(&records, &steps, &PARAMS);
                 let case = format!("{} {number} {opened}: {}", name.name(), report.reason);
                 assert_eq!(report.verdict, Verdict::Fail, "{case}");
-                let words = match of {
+                let expected = match step_index {
                     None => "before the first step",
                     Some(0) => name.name(),
                     _ => "kill-daemon",
                 };
-                assert!(report.reason.contains(words), "{case}");
+                assert!(report.reason.contains(expected), "{case}");
                 let ages = report.steps.iter().flat_map(|s| &s.ages);
                 let count = ages.map(|a| a.lost + a.unconnected + a.wrong_backend + a.corrupt);
-                assert_eq!(count.sum::<u64>(), u64::from(of.is_some()), "it counts once: {case}");
+                assert_eq!(
+                    count.sum::<u64>(),
+                    u64::from(step_index.is_some()),
+                    "it counts once: {case}"
+                );
             }
         }
     }
@@ -91,7 +95,7 @@ fn healthy_connections_between_steps_are_not_counted() {
 }
 
 #[test]
-fn no_harm_is_permitted_before_first_step() {
+fn loss_or_corruption_before_first_step_fails_run() {
     let steps = [facts(StepName::KillDaemon, 10_000)];
     let failed = |change: fn(&mut Record), reason: &str| {
         let mut records = fifty_connections(1_000);

@@ -90,7 +90,7 @@ fn failed_connect_is_permitted_during_outage() {
 }
 
 #[test]
-fn sole_director_crash_permits_failed_connects_until_repair() {
+fn connects_may_fail_until_only_director_is_repaired() {
     let verdict = |no_survivor, opened| {
         let facts = StepFacts { no_survivor, ..facts(StepName::KillDaemon, 10_000) };
         evaluate(&with_unopened(opened, NO_ROUTE), &[facts], &PARAMS).verdict
@@ -117,14 +117,14 @@ fn slowest_connect_of_step_is_reported() {
 
 /// The first two SYNs were sent before the fault and lost. The third is sent three seconds after the first.
 #[test]
-fn connect_pending_at_kill_all_may_await_restart() {
+fn connect_started_just_before_kill_all_gets_longer_limit() {
     let verdict = |opened, earlier: &[StepFacts]| {
         let mut records = fifty_connections(1_000);
         let mut one = Record::new(60, Cohort::Young, Transport::Tcp, records[0].remote, opened);
         one.connected(opened + 31_000);
         one.finished(opened + 31_100);
         records.push(one);
-        let all = StepFacts { patience_ms: 40_000, ..facts(StepName::KillAll, 40_000) };
+        let all = StepFacts { silence_limit_ms: 40_000, ..facts(StepName::KillAll, 40_000) };
         let report = evaluate(&records, &[earlier, &[all]].concat(), &PARAMS);
         (report.verdict, report.reason)
     };

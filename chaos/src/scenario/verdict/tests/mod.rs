@@ -59,7 +59,7 @@ fn fifty_connections(opened: u64) -> Vec<Record> {
 }
 
 #[test]
-fn nothing_lost_and_enough_taken_over_is_a_pass() {
+fn run_without_losses_and_with_enough_takeovers_passes() {
     let report =
         evaluate(&fifty_connections(1_000), &[facts(StepName::KillDaemon, 10_000)], &PARAMS);
     assert_eq!(report.verdict, Verdict::Pass, "{}", report.reason);
@@ -95,7 +95,7 @@ fn crash_eligibility_starts_one_second_after_replicate_after() {
 }
 
 #[test]
-fn one_error_is_a_failure_with_its_reason() {
+fn single_connection_error_fails_run_and_is_reported() {
     let mut records = fifty_connections(1_000);
     records[3].ended = None;
     records[3].failed(10_400, "connection reset by peer", None);
@@ -120,7 +120,7 @@ fn silence_counts_against_step_where_it_began() {
 }
 
 #[test]
-fn a_loss_while_the_repair_goes_on_counts() {
+fn loss_during_repair_fails_run() {
     let mut records = fifty_connections(1_000);
     records[0].failed(21_900, "closed", None);
     let report = evaluate(&records, &[facts(StepName::KillDaemon, 10_000)], &PARAMS);
@@ -128,7 +128,7 @@ fn a_loss_while_the_repair_goes_on_counts() {
 }
 
 #[test]
-fn another_backend_and_damage_are_failures() {
+fn backend_change_or_corruption_fails_run() {
     let mut records = fifty_connections(1_000);
     records[0].answered_by("b2", 10_300);
     let report = evaluate(&records, &[facts(StepName::KillDaemon, 10_000)], &PARAMS);
@@ -146,7 +146,7 @@ fn another_backend_and_damage_are_failures() {
 }
 
 #[test]
-fn a_connection_that_moves_or_is_damaged_counts_once() {
+fn backend_change_and_corruption_count_once_per_connection() {
     for name in [StepName::DrainNode, StepName::KillDaemon, StepName::OneWay] {
         let mut records = fifty_connections(1_000);
         let mut young = active_connection(60, Cohort::Young, 9_000, 11_000);
@@ -258,7 +258,7 @@ fn young_burst(lost: usize, errno: Option<i32>) -> (Vec<Record>, StepFacts) {
 }
 
 #[test]
-fn young_losses_are_limited_when_terms_require() {
+fn young_losses_above_one_in_thousand_fail_run() {
     let params = RunParams { young_needed: 1_000, ..PARAMS };
     let evaluate_with = |lost, params: &RunParams| {
         let (records, facts) = young_burst(lost, TIMED_OUT);
@@ -291,9 +291,9 @@ fn too_few_young_connections_are_always_reported() {
     assert_eq!(evaluate_with(demo), (Verdict::Unknown, unknown.into()));
     let (verdict, reason) = evaluate_with(YoungLoad::for_demo(420).needed);
     assert_eq!(verdict, Verdict::Pass);
-    let words = "; only 999 young connections changed director in kill-daemon (fewer than 1000), so the \
+    let expected = "; only 999 young connections changed director in kill-daemon (fewer than 1000), so the \
                  run does not show that at most one in a thousand is lost";
-    assert!(reason.ends_with(words), "{reason}");
+    assert!(reason.ends_with(expected), "{reason}");
 }
 
 /// Evaluates fifty old connections and one that is opened at `opened` on `director` and lost through `lose`.
@@ -329,17 +329,17 @@ fn newborn_loss_is_permitted_only_on_affected_director() {
     assert_eq!(later(11_100).0, Verdict::Pass, "it may have used the killed director");
     let (verdict, reason) = later(11_101);
     assert_eq!(verdict, Verdict::Fail);
-    let words = "kill-daemon lost 1 of 1 later connections, 1 of them not covered by the rule (at most 1 in";
-    assert!(reason.contains(words), "{reason}");
+    let expected = "kill-daemon lost 1 of 1 later connections, 1 of them not covered by the rule (at most 1 in";
+    assert!(reason.contains(expected), "{reason}");
 }
 
 #[test]
-fn reset_of_live_connection_fails() {
+fn reset_of_live_connection_fails_run() {
     let (records, facts) = young_burst(1, RESET);
     let share = evaluate(&records, &[facts], &PARAMS);
     assert_eq!(share.verdict, Verdict::Fail, "one in a thousand, but not by a reset");
-    let words = "kill-daemon lost 1 of 1000 young connections";
-    assert!(share.reason.starts_with(words), "{}", share.reason);
+    let expected = "kill-daemon lost 1 of 1000 young connections";
+    assert!(share.reason.starts_with(expected), "{}", share.reason);
     let reset: fn(&mut Record) = |r| r.failed(10_400, "reset", RESET);
     let newborn = |name, director| evaluate_with_one_loss(name, 9_970, director, reset).0;
     for name in [StepName::KillDaemon, StepName::CutOff, StepName::BlockedLinks] {
@@ -376,7 +376,7 @@ fn kill_all_tolerates_longer_silence() {
     }
     let crash = facts(StepName::KillAll, 10_000);
     assert_eq!(evaluate(&records, std::slice::from_ref(&crash), &PARAMS).verdict, Verdict::Fail);
-    let patient = StepFacts { patience_ms: 60_000, ..crash };
+    let patient = StepFacts { silence_limit_ms: 60_000, ..crash };
     let report = evaluate(&records, &[patient], &PARAMS);
     assert_eq!(report.verdict, Verdict::Pass, "{}", report.reason);
 }

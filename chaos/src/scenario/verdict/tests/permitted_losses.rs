@@ -32,13 +32,13 @@ fn opened_at(name: StepName, opened: u64, all: u64, lost: u64) -> Report {
 fn assert_limit(name: StepName, opened: u64, all: u64, limit: u64) {
     let (passed, failed) =
         (opened_at(name, opened, all, limit), opened_at(name, opened, all, limit + 1));
-    let words = format!("{} of {all}: {} / {}", name.name(), passed.reason, failed.reason);
-    assert_eq!((passed.verdict, failed.verdict), (Verdict::Pass, Verdict::Fail), "{words}");
+    let message = format!("{} of {all}: {} / {}", name.name(), passed.reason, failed.reason);
+    assert_eq!((passed.verdict, failed.verdict), (Verdict::Pass, Verdict::Fail), "{message}");
     assert!(
         passed.reason.contains(&format!("; {limit} more were lost, which is permitted")),
-        "{words}"
+        "{message}"
     );
-    assert!(failed.reason.contains(", 1 more than permitted (at most 1 in"), "{words}");
+    assert!(failed.reason.contains(", 1 more than permitted (at most 1 in"), "{message}");
 }
 
 const NEWBORN: u64 = 9_970;
@@ -68,9 +68,10 @@ fn kill_all_permits_one_percent_young_losses() {
         evaluate(&records, &[all], &RunParams { young_needed: 1_001, ..PARAMS })
     };
     let passed = evaluate_with(10);
-    let words = "; 10 more were lost, which is permitted: 10 in kill-all (all daemons were killed";
+    let message =
+        "; 10 more were lost, which is permitted: 10 in kill-all (all daemons were killed";
     assert_eq!(passed.verdict, Verdict::Pass, "{}", passed.reason);
-    assert!(passed.reason.contains(words), "{}", passed.reason);
+    assert!(passed.reason.contains(message), "{}", passed.reason);
     let step = &passed.steps[0];
     assert_eq!((step.ages[1].lost, step.ages[1].reset), (10, 10));
     assert!(step.lost.iter().all(|l| l.permitted));

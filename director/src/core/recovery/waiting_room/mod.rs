@@ -200,7 +200,7 @@ impl WaitingRoom {
     }
 
     /// Whether packets of this flow wait.
-    pub(in crate::core) fn holds(&self, key: &FlowKey) -> bool {
+    pub(in crate::core) fn contains(&self, key: &FlowKey) -> bool {
         self.used_flows > 0 && self.position(key).is_some()
     }
 
@@ -215,10 +215,10 @@ impl WaitingRoom {
     }
 
     /// Records the possibly stale record that a waiting flow uses unless its query finds a newer one.
-    pub(in crate::core) fn set_stale(&mut self, key: &FlowKey, set_stale: StaleRecord) {
+    pub(in crate::core) fn set_stale(&mut self, key: &FlowKey, stale: StaleRecord) {
         if let Some(flow) = self.position(key).and_then(|index| self.flows.get_mut(index as usize))
         {
-            flow.stale = Some(set_stale);
+            flow.stale = Some(stale);
         }
     }
 

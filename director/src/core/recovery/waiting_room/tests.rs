@@ -18,7 +18,7 @@ fn park(room: &mut WaitingRoom, n: u16, now: u64, byte: u8) -> Result<(), DropRe
 }
 
 #[test]
-fn each_limit_has_its_drop_reason() {
+fn each_exceeded_limit_returns_its_own_drop_reason() {
     let mut room = room(3, 2, 2);
     assert_eq!(park(&mut room, 1, 0, 0), Ok(()));
     assert_eq!(park(&mut room, 1, 0, 0), Ok(()));
@@ -32,7 +32,7 @@ fn each_limit_has_its_drop_reason() {
 }
 
 #[test]
-fn queries_repeat_until_their_flow_leaves() {
+fn query_repeats_until_flow_leaves_waiting_room() {
     let mut room = room(3, 2, 2);
     park(&mut room, 1, 0, 0).unwrap();
     let due_queries = |room: &mut WaitingRoom, now| {
@@ -67,7 +67,7 @@ fn step() -> impl Strategy<Value = Step> {
 proptest! {
     /// Compares the room with a map of queues: the same packets come out in the same order, and nothing leaks.
     #[test]
-    fn behaves_like_a_map_of_queues(steps in proptest::collection::vec(step(), 1..400)) {
+    fn waiting_room_behaves_like_a_map_of_queues(steps in proptest::collection::vec(step(), 1..400)) {
         let mut room = room(16, 8, 4);
         let mut model: BTreeMap<u16, VecDeque<u8>> = BTreeMap::new();
         let mut order: Vec<u16> = Vec::new();
@@ -108,7 +108,7 @@ proptest! {
             prop_assert_eq!(room.len() as usize, model.values().map(VecDeque::len).sum::<usize>());
             prop_assert_eq!(room.flows() as usize, model.len());
             for n in 0..12 {
-                prop_assert_eq!(room.holds(&key(n)), model.contains_key(&n));
+                prop_assert_eq!(room.contains(&key(n)), model.contains_key(&n));
             }
             let mut keys = Vec::with_capacity(8);
             room.list(&mut keys);

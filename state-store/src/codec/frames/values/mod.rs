@@ -92,10 +92,10 @@ impl Samples {
     /// The sample frames of one kind.
     pub fn frames(&self, kind: Kind) -> Vec<Frame> {
         fn one<T: super::Value>(value: T) -> Vec<Frame> {
-            vec![Frame::of("all", value)]
+            vec![Frame::new("all", value)]
         }
         fn all<T: super::Value>(named: Vec<(&'static str, T)>) -> Vec<Frame> {
-            named.into_iter().map(|(name, value)| Frame::of(name, value)).collect()
+            named.into_iter().map(|(name, value)| Frame::new(name, value)).collect()
         }
         match kind {
             Kind::RaftBatch => {
@@ -131,7 +131,7 @@ impl Samples {
                 let mut frames: Vec<_> = commands
                     .map(|(name, command)| {
                         let proposal = Box::new(self.proposal(command));
-                        Frame::of(name, ControlEntry::Command(proposal))
+                        Frame::new(name, ControlEntry::Command(proposal))
                     })
                     .collect();
                 frames.extend(all(self.entries()));
