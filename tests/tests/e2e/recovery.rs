@@ -110,6 +110,31 @@ fn expect_rejected(lab: &Lab, director: &Director) -> Result<()> {
     Ok(())
 }
 
+/// Like [`expect_rejected`], for the only voter of the old cluster. It can record its start without its peers, so the
+/// notice of its removal may arrive after startup. The daemon then keeps running, but must not serve.
+fn expect_sole_voter_rejected(lab: &Lab, director: &Director) -> Result<()> {
+    let is_notice = |text: &str| {
+        text.contains("was removed from the cluster") && text.contains("empty its data directory")
+    };
+    let mut daemon = Background::start(&mut daemon(lab, director)?)?;
+    daemon.wait_for_line(TIMEOUT, |line| is_notice(line).then_some(()))?;
+    let exit_code = eventually("the daemon exits or reports its removal", TIMEOUT, || {
+        if let Ok(code) = daemon.wait(Duration::ZERO) {
+            return Ok(Some(code));
+        }
+        let status: Value = serde_json::from_str(&lab.holdfast(director, &["status"])?.stdout)?;
+        let not_ready = status["not_ready"].to_string();
+        ensure!(not_ready.contains("was removed from the cluster"), "{not_ready}");
+        Ok(None)
+    })?;
+    ensure!(exit_code != Some(0), "a rejected daemon exited without an error");
+    if exit_code.is_none() {
+        daemon.signal("TERM")?;
+        daemon.wait(TIMEOUT)?;
+    }
+    Ok(())
+}
+
 #[test]
 fn cluster_recovers_from_majority_and_total_loss() -> Result<()> {
     let lab = Lab::up(3, 1, 1)?;
@@ -184,7 +209,7 @@ fn cluster_recovers_from_majority_and_total_loss() -> Result<()> {
     ensure!(restored["removed"].to_string().contains("d3"), "{restored}");
     ensure!(combined_output(&lab.holdfast(first, &init)?).contains("already belongs to cluster"));
     eventually("the listener is served again", SETTLE_TIMEOUT, || connect(&client, to))?;
-    expect_rejected(&lab, third)?;
+    expect_sole_voter_rejected(&lab, third)?;
     daemons.push(join_cluster(&lab, first, third)?);
     lab.wait_until_settled(first, SETTLE_TIMEOUT)?;
     drop(daemons);
