@@ -1,9 +1,9 @@
 //! Limits the number of permitted losses over many seeds. A permitted loss is a lost connection that an injected fault
 //! explains and that therefore does not fail the run.
 //!
-//! A rule that permits too many losses hides real bugs, and only their number reveals such a rule. Each combination of
-//! cause and kind of loss therefore has a budget: twice the measured rate. An exceeded budget means that there is a new
-//! bug, or that `BUDGETS` must be measured again.
+//! A rule that permits too many losses hides real bugs, and only the number of losses reveals such a rule. Each
+//! combination of cause and kind of loss therefore has a budget: twice the measured rate. An exceeded budget means that
+//! there is a new bug, or that the rates in `BUDGETS` must be measured again.
 
 use std::collections::BTreeMap;
 
@@ -14,9 +14,9 @@ use crate::world::losses::{Cause, Loss, LossCounts};
 struct Budget {
     cause: Cause,
     loss: Loss,
-    /// Losses in ten thousand seeds.
+    /// The number of losses per ten thousand seeds.
     losses: u64,
-    /// The most losses in a single seed.
+    /// The highest number of losses in a single seed.
     max_per_seed: u64,
 }
 
@@ -24,7 +24,7 @@ const fn budget(cause: Cause, loss: Loss, losses: u64, max_per_seed: u64) -> Bud
     Budget { cause, loss, losses, max_per_seed }
 }
 
-/// The rates that were measured over three thousand seeds. The last three entries occur in hardly one seed in a
+/// The rates that were measured over three thousand seeds. The last three entries occur in barely one seed in a
 /// thousand, so their `max_per_seed` is a guess.
 const BUDGETS: &[Budget] = &[
     budget(Cause::Orphaned, Loss::TimedOut, 790, 12),
@@ -41,8 +41,8 @@ const BUDGETS: &[Budget] = &[
 const UNLISTED: (u64, u64) = (0, 1);
 
 impl Budget {
-    /// The most losses permitted in `seeds` seeds. Losses cluster in a few seeds, so the limit always leaves room for
-    /// two worst-case seeds.
+    /// The maximum number of losses permitted in `seeds` seeds. Losses cluster in a few seeds, so the limit always
+    /// leaves room for two worst-case seeds.
     fn limit(cause: Cause, loss: Loss, seeds: u64) -> u64 {
         let found = BUDGETS.iter().find(|budget| (budget.cause, budget.loss) == (cause, loss));
         let (losses, max_per_seed) =
@@ -57,7 +57,7 @@ struct LossTotals {
     losses: u64,
     /// Number of seeds with at least one loss.
     seeds: u64,
-    /// The most losses in a single seed, and that seed.
+    /// The highest number of losses in a single seed, and the seed that had them.
     worst_seed: (u64, u64),
 }
 

@@ -1,11 +1,11 @@
 //! Simulates a whole cluster deterministically: on one thread, without a real clock, and with every choice drawn from a
 //! seed.
 //!
-//! The cores (the decision-making parts, without I/O) of the crates director, state-store and node run together as they
-//! do in the daemon. Their surroundings are simulated: clients and backends ([`endpoint`]), router, network and
-//! machines ([`world`]), and the I/O between the cores ([`director`]). A seed determines the whole run ([`plan`]).
-//! [`run`] runs one seed and reports violated rules, [`soak`] runs many seeds, and [`budget`] limits how many
-//! connections the injected faults may cost.
+//! The simulation runs the decision-making code of the crates director, state-store and node, without its I/O, and
+//! connects that code as the daemon does. Everything else is simulated: clients and backends ([`endpoint`]); router,
+//! network and machines ([`world`]); and each director's I/O ([`director`]). A seed determines the whole run
+//! ([`plan`]). [`run`] runs one seed and reports violated rules, [`soak`] runs many seeds, and [`budget`] limits the
+//! number of connections that may be lost to injected faults.
 #![forbid(unsafe_code)]
 
 pub mod budget;

@@ -11,8 +11,8 @@ pub fn mix(number: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// A stream of random numbers (SplitMix64). Each user has its own stream, so that an extra draw in one place changes
-/// nothing elsewhere.
+/// A stream of random numbers (SplitMix64). Each part of the simulation has its own stream, so that drawing an extra
+/// number in one part does not change the numbers in any other part.
 #[derive(Clone, Debug)]
 pub struct Rng {
     state: u64,

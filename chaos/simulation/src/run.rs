@@ -22,7 +22,7 @@ use crate::world::rules::Violation;
 pub struct Outcome {
     /// The seed.
     pub seed: u64,
-    /// Whether the plan was drawn without the harsher faults.
+    /// Whether the plan omits the harsher faults, such as a degraded network between directors or a stalled disk.
     pub mild: bool,
     /// The first rule that was broken.
     pub violation: Option<Violation>,
@@ -30,11 +30,11 @@ pub struct Outcome {
     pub coverage: Coverage,
     /// The permitted losses.
     pub permitted_losses: LossCounts,
-    /// The hash of all events, and their number.
+    /// The hash of all events, and the number of events.
     pub hash: (u64, u64),
-    /// The numbers of started and of established connections.
+    /// The number of connections that were started, and the number that were established.
     pub connections: (u64, u64),
-    /// Simulated time (us).
+    /// The simulated duration of the run, in microseconds.
     pub world_us: u64,
     /// Real time that the run took.
     pub elapsed: Duration,
@@ -68,13 +68,14 @@ pub fn plan(plan: Plan) -> Outcome {
     run(plan, World::run)
 }
 
-/// Runs a plan until its last client has left. This is faster than a full run, and checks every rule except
-/// conservation (no session state remains in the end).
+/// Runs a plan until its last client has left. This is faster than a full run. It checks every rule except the rule
+/// that no session state remains at the end.
 pub fn until_clients_leave(plan: Plan) -> Outcome {
     run(plan, World::run_while_clients_remain)
 }
 
-/// Runs the world of a plan with `drive`. If the run panics, the trace up to the panic is kept.
+/// Creates the simulated world for a plan and calls `drive` to run it. If the run panics, the trace up to the panic is
+/// kept.
 fn run(plan: Plan, drive: impl FnOnce(&mut World)) -> Outcome {
     let (seed, mild) = (plan.seed, plan.mild);
     let started = Instant::now();
@@ -111,8 +112,8 @@ pub fn commit() -> String {
     text.or_else(found).unwrap_or_else(|| "unknown".to_owned())
 }
 
-/// The commit that is checked out at `dir`, with a `-dirty` suffix if anything differs from it. Untracked files count,
-/// because they may have been compiled too.
+/// The commit that is checked out at `dir`, with a `-dirty` suffix if the working tree differs from that commit.
+/// Untracked files count as a difference, because they may have been compiled too.
 fn checked_out(dir: &Path) -> Option<String> {
     let git = |args: &[&str]| {
         let output = Command::new("git").arg("-C").arg(dir).args(args).output().ok()?;
@@ -184,7 +185,7 @@ mod tests {
         assert_eq!(
             checked_out(&dir).unwrap(),
             format!("{clean}-dirty"),
-            "an untracked file counts"
+            "an untracked file makes the working tree dirty"
         );
         std::fs::remove_dir_all(&dir).unwrap();
         assert_eq!(checked_out(&dir), None);

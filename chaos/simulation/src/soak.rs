@@ -28,9 +28,9 @@ pub struct Soak {
     pub seeds: u64,
     /// Number of threads.
     pub jobs: usize,
-    /// The mechanism that is disabled, if any.
+    /// The protection mechanism that the runs disable on purpose, if any.
     pub without: Option<Without>,
-    /// Whether to omit the harsher faults.
+    /// Whether to omit the harsher faults, such as a degraded network between directors or a stalled disk.
     pub mild: bool,
     /// Whether to stop at the first failure.
     pub stop: bool,
@@ -49,13 +49,13 @@ pub struct Tally {
     pub nondeterministic: Vec<u64>,
     /// The coverage points that were reached.
     pub coverage: Coverage,
-    /// For each requested coverage point, the seeds that reached it and how often.
+    /// For each requested coverage point, the seeds that reached the point and the number of times that each did.
     pub reaching: BTreeMap<CoveragePoint, BTreeMap<u64, u64>>,
     /// The permitted losses.
     pub permitted_losses: LossReport,
     /// Number of started connections.
     pub connections: u64,
-    /// Total simulated time (us).
+    /// The total simulated time, in microseconds.
     pub world_us: u64,
     /// Total real time of all runs.
     pub elapsed: Duration,

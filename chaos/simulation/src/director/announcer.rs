@@ -1,8 +1,8 @@
 //! Decides which routes a simulated director announces. It runs the daemon's own state machine and input builder on the
 //! inputs that the daemon would provide.
 //!
-//! Before a planned change (a join, drain or undrain) moves traffic, all directors flush: they replicate all their
-//! sessions at once.
+//! Before a planned change (a join, drain or undrain) moves traffic, all directors flush, which means that they
+//! immediately replicate all their sessions.
 
 use std::sync::Arc;
 
@@ -16,19 +16,19 @@ use holdfast_schema::cluster::{ClusterState, DirectorId};
 
 /// The inputs that the daemon provides to the state machine.
 pub struct Inputs<'a> {
-    /// The current time (ms) on this director's clock.
+    /// The current time on this director's clock, in milliseconds.
     pub now_ms: u64,
     /// This director.
     pub me: DirectorId,
     /// The cluster state that this director has applied.
     pub cluster: &'a Arc<ClusterState>,
-    /// Whether this director is in contact with a leader of every group.
+    /// Whether this director is in contact with the leader of every Raft group.
     pub quorum: bool,
-    /// Whether the replicas have caught up.
+    /// `Ok` if this director's Raft replicas have caught up. Otherwise the error gives the reason.
     pub caught_up: Result<(), String>,
-    /// Local reasons against announcing.
+    /// Problems on this director that prevent it from announcing routes.
     pub local_reasons: Vec<String>,
-    /// The planned change for which all directors have flushed.
+    /// The ID of the planned change for which all directors have flushed.
     pub flushed: Option<u64>,
     /// Number of Raft groups in which this director votes.
     pub votes: u32,
@@ -36,7 +36,7 @@ pub struct Inputs<'a> {
     pub counters: &'a Counters,
     /// Number of sessions that only this director has.
     pub unreplicated: u64,
-    /// Returns the latest summary of another director, if it is fresh.
+    /// Returns the latest status summary that another director has sent, unless the summary is too old.
     pub summaries: &'a dyn Fn(DirectorId) -> Option<Arc<Summary>>,
 }
 
@@ -44,7 +44,7 @@ pub struct Inputs<'a> {
 pub struct Announcer {
     machine: Machine,
     input_builder: InputBuilder,
-    /// The routes that BIRD announces.
+    /// The routes that BIRD, the routing daemon, currently announces.
     announced: DesiredLevels,
     desired_routes: DesiredLevels,
 }
@@ -76,7 +76,8 @@ impl Announcer {
         self.announced = announced;
     }
 
-    /// Records that the routes were withdrawn. The director returns to service like a joining one.
+    /// Records that the routes were withdrawn. The director then returns to service through the same steps as a
+    /// joining director.
     pub fn on_withdrawn(&mut self, now_ms: u64, reason: &str) {
         self.machine.on_routes_lost(now_ms, reason);
         self.announced = DesiredLevels::default();

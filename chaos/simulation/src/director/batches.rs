@@ -2,7 +2,7 @@
 //! sync, whose duration is fixed when it begins. Jobs that queue behind a slow disk therefore complete quickly once
 //! the disk is fast again.
 
-/// The most jobs that share a sync, as in the store's `raft/writer.rs`.
+/// The maximum number of jobs that share one sync, as in the store's `raft/writer.rs`.
 const MAX_JOBS: u32 = 64;
 
 /// The state of the batch that was started or scheduled last.
@@ -19,7 +19,8 @@ impl WriteBatches {
         *self = WriteBatches { begins_us: now_us, ends_us: now_us + 1, jobs: 0 };
     }
 
-    /// The time (us) at which a job completes. `takes_us` is its duration on an idle disk.
+    /// Returns the time at which a job submitted now completes, in microseconds. `duration_us` is the time that the job
+    /// would take on an idle disk.
     pub fn done_at(&mut self, now_us: u64, duration_us: u64) -> u64 {
         if self.ends_us <= now_us {
             return now_us + duration_us;

@@ -3,15 +3,15 @@
 /// A machine's monotonic clock and wall clock.
 #[derive(Clone, Debug)]
 pub struct Clock {
-    /// Monotonic time (us) at the start of the simulation.
+    /// The value of the monotonic clock at the start of the simulation, in microseconds.
     start_us: u64,
     /// Drift of the monotonic clock in parts per million.
     drift_ppm: i64,
-    /// Unix time (ms) when the monotonic clock was 0.
+    /// The Unix time at which the monotonic clock was 0, in milliseconds.
     unix_ms_at_zero: u64,
 }
 
-/// Unix time (ms) at which every simulation starts.
+/// The Unix time at which every simulation starts, in milliseconds.
 const EPOCH_MS: u64 = 1_700_000_000_000;
 
 impl Clock {
@@ -20,18 +20,18 @@ impl Clock {
         Clock { start_us, drift_ppm, unix_ms_at_zero: EPOCH_MS - start_us / 1_000 }
     }
 
-    /// Converts simulation time to local monotonic time (us).
+    /// Converts simulation time to the time on this machine's monotonic clock. Both are in microseconds.
     pub fn local_us(&self, world_us: u64) -> u64 {
         let drift = world_us as i64 / 1_000 * self.drift_ppm / 1_000;
         (self.start_us + world_us).saturating_add_signed(drift)
     }
 
-    /// The wall-clock time (Unix ms) at which the monotonic clock was 0.
+    /// The Unix time at which the monotonic clock was 0, in milliseconds.
     pub fn unix_ms_at_zero(&self) -> u64 {
         self.unix_ms_at_zero
     }
 
-    /// Steps the wall clock.
+    /// Moves the wall clock forwards or backwards by `by_ms`.
     pub fn jump(&mut self, by_ms: i64) {
         self.unix_ms_at_zero = self.unix_ms_at_zero.saturating_add_signed(by_ms);
     }

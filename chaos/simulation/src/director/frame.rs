@@ -8,7 +8,7 @@ use crate::plan::cluster;
 use crate::plan::forwarding::{self, canonical_socket};
 use crate::rng::mix;
 
-/// Bytes of an Ethernet header.
+/// The length of an Ethernet header in bytes.
 pub const HEADER_LEN: usize = 14;
 
 /// The router's MAC address.
@@ -39,7 +39,8 @@ fn is_ipv6(packet: &[u8]) -> bool {
     packet.first().is_some_and(|first| first >> 4 == 6)
 }
 
-/// The transport protocol of an IP packet and the offset of its header. No simulated host sends extension headers.
+/// The transport protocol of an IP packet and the offset of the transport header. No simulated host sends IPv6
+/// extension headers.
 pub fn transport(packet: &[u8]) -> Option<(u8, usize)> {
     match is_ipv6(packet) {
         true => Some((*packet.get(6)?, 40)),
@@ -74,7 +75,7 @@ pub fn parse_outgoing(frame: &[u8]) -> (Option<Vec<u8>>, Option<u32>) {
     (Some(inner.unwrap_or(packet).to_vec()), backend)
 }
 
-/// Addresses and ports of an IP packet, and its protocol; ports are 0 where it has none.
+/// The source, destination and protocol of an IP packet. The ports are 0 if the protocol is neither TCP nor UDP.
 pub fn sockets(packet: &[u8]) -> Option<(SocketAddr, SocketAddr, u8)> {
     let (protocol, offset) = transport(packet)?;
     let (src, dst): (IpAddr, IpAddr) = match is_ipv6(packet) {
@@ -94,7 +95,7 @@ pub fn sockets(packet: &[u8]) -> Option<(SocketAddr, SocketAddr, u8)> {
     Some((SocketAddr::new(src, port(offset)), SocketAddr::new(dst, port(offset + 2)), protocol))
 }
 
-/// Like `sockets`, but identifies each host by its canonical address, which is its IPv4 address even in an IPv6 packet.
+/// Like `sockets`, but identifies each simulated host by its IPv4 address, even in an IPv6 packet.
 pub fn tuple(packet: &[u8]) -> Option<(SocketAddrV4, SocketAddrV4, u8)> {
     let (src, dst, protocol) = sockets(packet)?;
     Some((canonical_socket(src), canonical_socket(dst), protocol))

@@ -19,23 +19,23 @@ use holdfast_state_store::witness::{AckTag, Answer};
 use super::store::StoreMessage;
 use crate::plan::Stream;
 
-/// A message.
+/// A message from one director to another.
 #[derive(Clone, Debug)]
 pub enum Message {
     /// Shows that the sender is alive, and reports the peers from which it receives heartbeats.
     Heartbeat {
-        /// The sender's incarnation.
+        /// The sender's incarnation, a number that increases each time the sender starts.
         incarnation: u64,
-        /// Orders the sender's heartbeats.
+        /// A sequence number that orders the sender's heartbeats.
         sequence: u64,
         /// The sender's view of its peers' liveness.
         views: Vec<View>,
     },
-    /// A query for a session.
+    /// Asks the recipient for the record of a session.
     Query {
         /// Identifies the query.
         id: u64,
-        /// The flow key of either direction.
+        /// The flow key of either direction of the session.
         key: FlowKey,
         /// A tag derived from the client's acknowledgement number. It selects among the duplicate sessions that a
         /// retransmitted SYN can open on several directors. Older software releases ignore it.
@@ -52,14 +52,14 @@ pub enum Message {
     Register(Register),
     /// A witness's reply to a registration.
     Registration(Registration),
-    /// A message of the store.
+    /// A message between the replicated stores of two directors.
     Store(StoreMessage),
     /// Asks whether the recipient has replicated all its sessions for the planned change (a join, drain or undrain)
     /// with this ID.
     Flush(u64),
     /// The reply to `Flush`.
     Flushed(u64, bool),
-    /// Asks for the applied index of every shard.
+    /// Asks for the log index that the recipient has applied in each shard.
     GetApplied,
     /// The reply to `GetApplied`.
     AppliedIndexes(Vec<u64>),
@@ -73,7 +73,8 @@ impl Message {
         matches!(self, Message::Heartbeat { .. })
     }
 
-    /// The connection between the two directors that carries the message. Without faults, each connection keeps order.
+    /// Identifies which of the connections between two directors carries the message. Unless a fault is injected, each
+    /// connection delivers its messages in order.
     pub fn connection(&self) -> u8 {
         match self {
             Message::Store(StoreMessage::Message(..)) => 1,
@@ -82,8 +83,8 @@ impl Message {
         }
     }
 
-    /// The shared stream that carries the message, if any. A heartbeat, a request, its answer and a snapshot each
-    /// travel separately and wait for no other message.
+    /// The stream that this message shares with other messages, if any. Heartbeats, requests, answers and snapshots use
+    /// no shared stream, so they never wait for another message.
     pub fn stream(&self) -> Option<Stream> {
         match self {
             Message::Store(StoreMessage::Message(TrafficClass::Log, _)) => Some(Stream::Log),

@@ -32,7 +32,7 @@ pub struct Director {
     pub clock: Clock,
     /// The machine's disks.
     pub disks: Disks,
-    /// The longest time (us) that a disk job takes.
+    /// The maximum duration of a disk job, in microseconds.
     pub disk_us: u64,
     /// Whether the disk is full.
     pub disk_full: bool,
@@ -44,13 +44,14 @@ pub struct Director {
     pub disk_batches: WriteBatches,
     /// The running process, if any.
     pub process: Option<Box<Process>>,
-    /// When (us) the process was frozen, if it is frozen.
+    /// The time at which the process was frozen, in microseconds. `None` if the process is not frozen.
     pub frozen_since: Option<u64>,
-    /// Since when (us) the process has been out of contact with the leader of some group.
+    /// The time at which the process lost contact with the leader of some Raft group, in microseconds. `None` while the
+    /// process is in contact with all leaders.
     pub cut_since: Option<u64>,
-    /// Start (us) of the current or latest period of contact with the leaders of all groups.
+    /// The start of the current or latest period of contact with the leaders of all Raft groups, in microseconds.
     pub contact_since: u64,
-    /// Start and end (us) of this process's earlier periods of contact.
+    /// The start and end of each of this process's earlier periods of contact, in microseconds.
     pub contact_periods: Vec<(u64, u64)>,
     /// Whether the guard has withdrawn the routes of the frozen process. The guard is the process that withdraws a
     /// director's routes when its daemon crashes or hangs.
@@ -61,17 +62,18 @@ pub struct Director {
     pub max_format: Format,
     /// The boot count, used to recognise events that belong to an earlier process.
     pub boot_count: u32,
-    /// When (us) each earlier process ended, keyed by its incarnation (the number that identifies its start).
+    /// The time at which each earlier process ended, in microseconds. The key is the process's incarnation, a number
+    /// that increases with each start.
     pub ended_us: BTreeMap<u64, u64>,
-    /// Sessions that the previous process knew to be replicated. While no process runs, they are on the disk.
+    /// Sessions that the previous process knew to be replicated. While no process runs, these sessions are on the disk.
     pub stored: Vec<(FlowKey, Incarnation)>,
     /// The shared memory of the dead process, if it was preserved.
     pub memory: Option<OwnedFd>,
-    /// When (us) the director's process started.
+    /// The time at which the director's process started, in microseconds.
     pub started_us: u64,
-    /// When (us) the process learned that the control group has recorded its start.
+    /// The time at which the process learned that its start was recorded in the cluster's membership, in microseconds.
     pub recorded_us: Option<u64>,
-    /// The time (us) of the next turn, in which the process runs its periodic work.
+    /// The next time at which the process runs its periodic work, in microseconds.
     pub turn_us: u64,
 }
 
@@ -89,7 +91,7 @@ impl Director {
         self.process.is_none() && self.stored.iter().any(same)
     }
 
-    /// Records whether the process is in contact with a leader of every group.
+    /// Records whether the process is in contact with the leader of every Raft group.
     pub fn set_in_contact(&mut self, in_contact: bool, now_us: u64) {
         match (in_contact, self.cut_since) {
             (true, Some(_)) => {

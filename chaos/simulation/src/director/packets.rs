@@ -30,12 +30,11 @@ pub const MAX_SESSIONS: u32 = 1_024;
 
 /// The outcome of processing a packet.
 pub struct PacketOutcome {
-    /// The received IP packet. For a previously parked packet, this is the packet's content if it was dropped, and
-    /// `None` otherwise.
+    /// The received IP packet. If the packet had been parked, this field is set only when the packet was then dropped.
     pub original: Option<Vec<u8>>,
     /// Whether the packet had been parked.
     pub was_parked: bool,
-    /// The director's record of the session when it dropped or parked the packet.
+    /// The director's record of the session at the time when the director dropped or parked the packet.
     pub record: Option<Box<SessionRecord>>,
     /// The transmitted packet.
     pub packet: Option<Vec<u8>>,
@@ -48,8 +47,8 @@ pub struct PacketOutcome {
 struct Worker {
     core: Core,
     queue: VecDeque<Vec<u8>>,
-    /// The latest ticket that the XDP program issued for a queued frame. The worker reports it to the fast lane after
-    /// processing the queue.
+    /// The latest ticket that the XDP program issued for a queued frame. A ticket is a number that identifies a frame
+    /// passed to the worker. After processing the queue, the worker reports the ticket to the fast lane as done.
     ticket: Option<u32>,
 }
 
@@ -61,7 +60,7 @@ pub struct PacketPath {
     seed: u64,
     queries: Vec<MissQuery>,
     chunks: Vec<Vec<u8>>,
-    /// Whether new connections are refused while the pool of half-open sessions is full.
+    /// Whether new connections are refused while the number of half-open sessions is at its limit.
     refuses_when_full: bool,
 }
 
@@ -110,7 +109,7 @@ impl PacketPath {
         }
     }
 
-    /// Disables the eviction of half-open sessions in favour of new connections.
+    /// If `off` is true, half-open sessions are not evicted to make room for new connections.
     pub fn set_without_eviction(&mut self, off: bool) {
         self.refuses_when_full = off;
     }
@@ -135,8 +134,8 @@ impl PacketPath {
         &self.fast_lane
     }
 
-    /// Receives a frame. The XDP program forwards it or passes it to its worker. Returns false if the worker's queue
-    /// is full.
+    /// Receives a frame. The XDP program either forwards the frame or passes it to a worker. Returns false if the
+    /// worker's queue is full.
     pub fn receive(
         &mut self,
         now_ms: u64,
@@ -211,7 +210,7 @@ impl PacketPath {
         }
     }
 
-    /// Delivers the answer to a query to a worker.
+    /// Delivers the result of a session query to the worker that asked.
     pub fn answer(
         &mut self,
         worker: usize,
@@ -229,7 +228,7 @@ impl PacketPath {
         }
     }
 
-    /// Probes the endpoints of an expired session.
+    /// Sends probe packets to the endpoints of an expired session, to check whether the connection still exists.
     pub fn probe(
         &mut self,
         tables: &ForwardingTables,
@@ -304,7 +303,7 @@ impl PacketPath {
         all
     }
 
-    /// Sets whether unknown UDP flows always cause a query.
+    /// Sets whether a packet of an unknown UDP flow always causes a query to the other directors.
     pub fn set_udp_ask(&mut self, send_query: bool) {
         self.workers.iter_mut().for_each(|worker| worker.core.set_query_udp(send_query));
     }

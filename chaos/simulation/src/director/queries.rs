@@ -8,7 +8,7 @@ use holdfast_schema::cluster::DirectorId;
 use holdfast_state_store::MissVerdict;
 use holdfast_state_store::witness::{Answer, Query, Recipients};
 
-/// Deadline (us) for the answers of the other directors.
+/// The time limit for the other directors to answer a query, in microseconds.
 const DEADLINE_US: u64 = 18_000;
 
 struct Pending {
@@ -25,7 +25,7 @@ pub struct PendingQueries {
 }
 
 impl PendingQueries {
-    /// Starts a query for a worker of `me`, unless the same query is already pending.
+    /// Starts a query on behalf of a worker of director `me`, unless the same query is already pending.
     pub fn start(
         &mut self,
         now_us: u64,
@@ -55,7 +55,7 @@ impl PendingQueries {
         sends
     }
 
-    /// Records an answer.
+    /// Records a director's answer to the query with this ID.
     pub fn answer(&mut self, now_us: u64, from: DirectorId, id: u64, answer: Answer) {
         if let Some(pending) = self.pending.get_mut(&id) {
             pending.state.on_answer(now_us, from, answer);
@@ -72,7 +72,7 @@ impl PendingQueries {
         self.pending.values().map(|pending| pending.state.wake_us()).min()
     }
 
-    /// Removes and returns the decided queries, each with the worker that asked.
+    /// Removes and returns the queries that have a result, each with the worker that asked.
     pub fn take_decided(&mut self, now_us: u64) -> Vec<(usize, MissQuery, MissVerdict)> {
         let mut decided = Vec::new();
         self.pending.retain(|_, pending| match pending.state.verdict(now_us) {

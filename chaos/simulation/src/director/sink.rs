@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 /// Counters of rare events.
 #[derive(Default)]
 pub struct StoreEvents {
-    /// Sessions that the store expired while they were still open here. Closing sessions do not count.
+    /// Sessions that the store expired while they were still open on this director. Closing sessions do not count.
     pub expired: AtomicU64,
     /// Expiries of an old incarnation that arrived when the table already held a newer incarnation of the same key.
     pub late: AtomicU64,
@@ -57,7 +57,7 @@ impl CountingSink {
         }
     }
 
-    /// Whether `records` lacks a live, replicated session of this shard.
+    /// Whether the table has a live, replicated session of this shard that is missing from `records`.
     fn lacks(&self, shard: ShardId, records: &[SessionRecord]) -> bool {
         let mut lacks = false;
         self.table.for_each(0, |table_record, acknowledged| {
@@ -191,16 +191,24 @@ mod tests {
         assert_eq!(
             expire(record(1_000, 6, open())),
             (0, 0),
-            "the incarnation is newer than the table's"
+            "the incarnation is newer than the one in the table"
         );
         assert_eq!(expire(record(1_000, 4, open())), (0, 1));
-        assert_eq!(expire(record(1_001, 5, closed)), (0, 1), "the session was closed");
-        assert_eq!(expire(record(1_002, 5, open())), (0, 1), "the session is unknown");
+        assert_eq!(
+            expire(record(1_001, 5, closed)),
+            (0, 1),
+            "the expiry of a closed session is not counted"
+        );
+        assert_eq!(
+            expire(record(1_002, 5, open())),
+            (0, 1),
+            "the expiry of an unknown session is not counted"
+        );
         assert_eq!(expire(record(1_000, 5, open())), (1, 1));
     }
 
     #[test]
-    fn snapshot_counts_missing_sessions_of_own_shard_only() {
+    fn session_counts_as_missing_only_from_snapshot_of_its_shard() {
         let sink = sink();
         let live = record(1_000, 5, open());
         let own_shard = sink.shards.shard(live.bucket(&sink.key));

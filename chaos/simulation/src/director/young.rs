@@ -3,8 +3,8 @@
 //! memory until then. A bucket is a hash value of the client's address, port and protocol; it selects a session's
 //! witnesses.
 //!
-//! The product's own cores are connected here in the same way as by the store's I/O layer and the daemon's `hf-young`
-//! thread.
+//! This module connects the product's I/O-free logic in the same way as the real store's I/O layer and the daemon's
+//! `hf-young` thread do.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,19 +23,21 @@ use parking_lot::Mutex;
 use super::message::Message;
 use crate::plan::Without;
 
-/// The most young sessions that a witness stores. `MAX_PENDING` limits the pending registrations for one witness.
+/// The maximum number of young sessions that a witness stores. `MAX_PENDING` is the maximum number of registrations
+/// that may wait to be sent to one witness.
 const MAX_STORED: usize = 512;
 const MAX_PENDING: usize = 256;
 
-/// Slots examined in one step of a walk over all sessions.
+/// The number of session table slots that are examined in one step of a walk over all sessions.
 const SLOTS_PER_STEP: usize = 256;
 
-/// A director's registrar and witness store.
+/// A director's two roles: the registrar sends the director's own young sessions to witnesses, and the witness store
+/// holds the young sessions for which the director is a witness.
 pub struct YoungSessions {
     table: Arc<SessionTable>,
     state: Roles,
     walk: Option<YoungScan>,
-    /// Number of sessions opened here whose duplicate (another session from the same SYN) had already expired.
+    /// Number of sessions that this director opened after another session from the same SYN had already expired.
     pub expired_duplicates: u64,
 }
 
@@ -65,12 +67,13 @@ impl YoungSessions {
         }
     }
 
-    /// The witness store. The replicated store notifies it of applied changes.
+    /// The witness store. The replicated store reports each change that it applies to the witness store.
     pub fn witness_store(&self) -> Arc<Mutex<WitnessStore>> {
         self.state.witness_store().clone()
     }
 
-    /// Applies the last committed membership. Returns whether the witnesses changed for a bucket with sessions here.
+    /// Applies the last committed membership. Returns whether the witnesses changed for any bucket of which this
+    /// director's witness store holds sessions.
     pub fn apply_membership(&mut self, now_ms: u64, cluster: &ClusterState) -> bool {
         let stored: BTreeSet<_> =
             self.records(now_ms).iter().map(|(r, _)| r.bucket(&cluster.bucket_key)).collect();
@@ -82,7 +85,7 @@ impl YoungSessions {
         before != witnesses()
     }
 
-    /// Registers a session that was opened here.
+    /// Registers a session that this director has opened.
     pub fn register_opened(&mut self, now_ms: u64, slot: Slot) {
         let Some(record) = self.table.young_record(slot, now_ms) else { return };
         for first in self.state.on_opened(now_ms, &[record], Some(&*self.table)) {
@@ -90,8 +93,8 @@ impl YoungSessions {
         }
     }
 
-    /// Continues any full resync, which registers all young sessions with a witness again, and sends pending
-    /// registrations.
+    /// Sends pending registrations and continues any full resync. A full resync registers all young sessions with a
+    /// witness again.
     pub fn turn(&mut self, now_ms: u64, out: &mut Vec<(DirectorId, Message)>) {
         while let Some(slot) = self.table.next_reregistration() {
             self.register_opened(now_ms, slot);
@@ -212,8 +215,8 @@ impl YoungSessions {
         self.state.witness_store().lock().records(now_ms)
     }
 
-    /// Whether this witness may recently have refused live young sessions for lack of room. It then cannot answer
-    /// authoritatively that a session does not exist.
+    /// Whether this witness may recently have refused live young sessions for lack of room. If so, the witness cannot
+    /// answer authoritatively that a session does not exist.
     pub fn may_lack_sessions(&self, now_ms: u64) -> bool {
         self.state.witness_store().lock().stats(now_ms).incomplete_buckets > 0
     }

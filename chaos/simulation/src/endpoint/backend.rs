@@ -55,7 +55,7 @@ impl Connection {
         self.service.dialogue().map(|dialogue| dialogue.id)
     }
 
-    /// Whether the connection has outstanding work that the client's plan does not abandon.
+    /// Whether the connection still has work to do, not counting work that the client plans to abandon.
     fn has_outstanding_work(&self) -> bool {
         // Before the preamble arrives, the backend cannot know the client's plan.
         let Some(dialogue) = self.service.dialogue() else { return false };
@@ -78,7 +78,7 @@ impl Connection {
 }
 
 /// Moves the bytes of a PROXY header (version 2, TCP) from `bytes` to `header`. Returns the client's address once the
-/// header is complete. Without the signature no address is returned, and the stream fails validation.
+/// header is complete. If the bytes lack the PROXY signature, no address is returned and the stream fails validation.
 fn take_header(header: &mut Vec<u8>, bytes: &mut Vec<u8>) -> Option<SocketAddr> {
     const START: &[u8] = b"\r\n\r\n\0\r\nQUIT\n\x21";
     // The address family determines the header's length.
@@ -229,8 +229,9 @@ impl Backend {
         self.log.note(now_us, None, sockets, EventKind::Opened);
     }
 
-    /// Draws an initial sequence number. If wrapping is allowed, it is usually close enough to 2^32 to wrap.
-    /// Otherwise it resembles the hash of the addresses that real stacks use (RFC 6528).
+    /// Draws an initial sequence number. If `may_wrap` is set, the number is usually so close to 2^32 that the
+    /// connection's sequence numbers wrap. Otherwise it resembles the hash of the addresses that real stacks use
+    /// (RFC 6528).
     fn draw_isn(&mut self, syn: &Segment<'_>) -> u32 {
         let host_index = |address: SocketAddr| match address.ip() {
             IpAddr::V4(ip) => u32::from(ip.octets()[3]),
@@ -239,7 +240,8 @@ impl Backend {
         let (host_index, drawn) =
             (host_index(syn.dst) % 8 + 8 * host_index(syn.src), draw_isn(&mut self.rng));
         if self.may_wrap {
-            // If both next sequence numbers were 0, they would look as if neither direction had been seen.
+            // Avoid a next sequence number of 0 in both directions, which would look to a director as if it had seen
+            // neither direction.
             return if (syn.seq, drawn) == (u32::MAX, u32::MAX) { drawn - 1 } else { drawn };
         }
         let opening_hash = syn.seq.wrapping_add(host_index.wrapping_mul(0x51ed_270b));
@@ -247,20 +249,20 @@ impl Backend {
     }
 
     /// Sets whether new connections may start with sequence numbers that wrap soon. Directors distinguish connections
-    /// by sequence numbers, so only one of the connections to be distinguished may start near 2^32.
+    /// by their sequence numbers, so if two connections must be distinguished, only one of them may start near 2^32.
     pub fn set_may_wrap(&mut self, may_wrap: bool) {
         self.may_wrap = may_wrap;
     }
 
     /// Sets whether the backend keeps state for new connections or answers with a SYN cookie (RFC 4987 section 3.6).
-    /// Cookies are only for senders that never complete the handshake, because this TCP cannot validate them.
+    /// Use cookies only for senders that never complete the handshake, because this TCP cannot validate a cookie.
     pub fn set_keeps_state(&mut self, keeps_state: bool) {
         self.keeps_state = keeps_state;
     }
 
     /// Checks that the client's address is present in the segment that completes the handshake and in the first data
-    /// segment. The address may be absent from later segments that overtake these two, and from retransmissions of data
-    /// that has already arrived.
+    /// segment. The address may be absent from later segments, even if they arrive before those two segments. It may
+    /// also be absent from retransmissions of data that has already arrived.
     fn check_address(&mut self, now_us: u64, segment: &Segment<'_>) {
         let sockets = (segment.dst, segment.src);
         let Some(connection) = self.connections.get_mut(&sockets) else { return };
@@ -414,7 +416,7 @@ impl Backend {
                     note(EventKind::Closed);
                     Some(&mut summary.closed)
                 }
-                Signal::Reset | Signal::Refused if counted => None, // TIME_WAIT
+                Signal::Reset | Signal::Refused if counted => None, // The connection was in TIME_WAIT.
                 Signal::Reset | Signal::Refused => {
                     note(match id.is_none() {
                         true => EventKind::HalfOpenEnded,
@@ -522,8 +524,8 @@ impl Backend {
         self.summary
     }
 
-    /// The open connections. Excludes connections in TIME_WAIT. Also excludes UDP flows, because a backend never sees
-    /// their end.
+    /// The open connections. Excludes connections in TIME_WAIT. Also excludes UDP flows, because a backend cannot tell
+    /// when a flow has ended.
     #[must_use]
     pub fn open(&self) -> Vec<OpenConnection> {
         let open = self.connections.iter().filter(|(_, connection)| !connection.ended);

@@ -22,11 +22,11 @@ struct Connection {
     plan: ConnectionPlan,
     tcp: Tcp,
     exchange: Exchange,
-    /// When the next request is sent.
+    /// The time at which the next request will be sent.
     request_at_us: Option<u64>,
-    /// When the client sends its FIN, if a timer decides that.
+    /// The time at which the client will send its FIN, if the close is scheduled.
     close_at_us: Option<u64>,
-    /// When the connection counts as stalled.
+    /// The time at which the connection counts as stalled unless it makes progress.
     deadline_us: u64,
     ended: bool,
     silent: bool,
@@ -137,7 +137,7 @@ impl Client {
     fn datagram(&mut self, now_us: u64, datagram: &Datagram<'_>) {
         let sockets = (datagram.dst, datagram.src);
         let Some(flow) = self.flows.get_mut(&sockets) else {
-            // Ended flows stay in the map, so this flow never existed here.
+            // Ended flows stay in the map, so this client never had this flow.
             self.log.note(now_us, None, sockets, EventKind::NotMine);
             return;
         };
@@ -326,7 +326,7 @@ impl Client {
                     note(EventKind::Refused);
                     end = Some(End::Reset);
                 }
-                Signal::Reset if connection.ended => {} // TIME_WAIT
+                Signal::Reset if connection.ended => {} // The connection was in TIME_WAIT.
                 Signal::Reset => {
                     note(EventKind::Reset { living: !complete });
                     end = Some(if complete { End::Closed } else { End::Reset });
@@ -336,7 +336,7 @@ impl Client {
                     end = Some(End::TimedOut);
                 }
                 Signal::ResetIgnored => note(EventKind::ResetIgnored),
-                Signal::WrongAck(..) => {} // A client has no SYN-RECEIVED.
+                Signal::WrongAck(..) => {} // A client is never in the state SYN-RECEIVED.
                 Signal::SynOnLiving(_) => note(EventKind::SynOnLiving { living: !complete }),
             }
         }
@@ -351,7 +351,7 @@ impl Client {
                 note(EventKind::Aborted);
                 end = Some(End::Intended);
             } else if peer_closed && !complete {
-                note(EventKind::Stalled); // closed before the last response
+                note(EventKind::Stalled); // The backend closed before its last response.
                 connection.tcp.abort(out);
                 end = Some(End::TimedOut);
             } else if peer_closed || answered && complete && !dialogue.ending.backend_closes() {

@@ -8,7 +8,7 @@ use super::event::ConnectionId;
 use super::payload::{self, Direction};
 use crate::rng::mix;
 
-/// Bytes of the preamble, which is at the beginning of the first request.
+/// The length of the preamble in bytes. The preamble is at the beginning of the first request.
 pub const PREAMBLE_LEN: usize = 48;
 
 /// The length in bytes of every response's header.
@@ -19,7 +19,7 @@ const MAGIC: [u8; 4] = *b"hfS1";
 /// The amount of data in a dialogue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Volume {
-    /// Requests and responses of some hundred bytes, which fit into datagrams.
+    /// Requests and responses of a few hundred bytes, so that each fits into one datagram.
     Small,
     /// Large requests, small responses.
     Up,
@@ -27,20 +27,22 @@ pub enum Volume {
     Down,
     /// Small messages, but the client skips [`STRIDE`] bytes of sequence space before each request except the first.
     HugeUp,
-    /// Like `HugeUp`, but for responses.
+    /// Like `HugeUp`, but the backend skips sequence space before its responses.
     HugeDown,
     /// Like `HugeUp`, but for both requests and responses.
     HugeBoth,
 }
 
-/// The number of bytes of sequence space that a huge transfer skips before each message.
+/// The number of bytes of sequence space that a huge transfer skips before each message. A huge transfer is a dialogue
+/// whose sequence numbers advance by more than 4 GiB.
 ///
 /// Sending 4 GiB would take minutes, so only the last segment of each window of about 1 MiB is sent. Directors see
-/// sequence numbers advance as if all other segments had taken another path. A larger step would look forged to them.
+/// sequence numbers advance as if all other segments had taken another path. With a larger step, directors would treat
+/// the segments as forged.
 pub const STRIDE: u32 = (1 << 20) - 4_096;
 
 impl Volume {
-    /// The bytes omitted before each request and before each response.
+    /// The number of bytes of sequence space that are skipped before each request and before each response.
     #[must_use]
     pub fn strides(self) -> (u32, u32) {
         match self {
@@ -61,7 +63,7 @@ pub enum Ending {
     BackendCloses,
     /// The client closes after its last request and receives the responses on the half-closed connection.
     HalfClose,
-    /// Both close at about the same time, the client a moment after its last request.
+    /// Both ends close at about the same time. The client closes a moment after its last request.
     Simultaneous,
     /// The client resets when it has the last response.
     Reset,
@@ -158,7 +160,7 @@ impl Dialogue {
         bytes
     }
 
-    /// Builds the response of the backend `identity` that begins at `offset` in the backend's stream.
+    /// Builds the response that begins at `offset` in the backend's stream. `identity` is the backend's ID.
     #[must_use]
     pub fn response(&self, number: u32, offset: u64, identity: u32) -> Vec<u8> {
         let len = self.response_len(number);
@@ -217,7 +219,7 @@ fn check(bytes: &[u8]) -> [u8; 8] {
 pub struct Head {
     /// The connection's ID.
     pub id: ConnectionId,
-    /// The identity of the responding backend.
+    /// The ID of the responding backend.
     pub identity: u32,
     /// The number of the request.
     pub number: u32,

@@ -19,9 +19,9 @@ impl fmt::Display for ConnectionId {
 /// An event that an endpoint recorded.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Event {
-    /// The time of the event (us).
+    /// The time of the event, in microseconds.
     pub at_us: u64,
-    /// The connection. `None` if the backend has not read its ID.
+    /// The connection's ID. `None` if the backend has not yet read the ID from the payload.
     pub connection: Option<ConnectionId>,
     /// The endpoint's own socket.
     pub local: SocketAddr,
@@ -54,7 +54,8 @@ pub struct Stray {
     pub data: u32,
 }
 
-/// Kinds of events. Those for which [`EventKind::is_fault`] is true are errors unless a rule permits the loss.
+/// The kinds of events. An event for which [`EventKind::is_fault`] is true fails the run, unless an injected fault
+/// explains the event.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum EventKind {
     /// The client sent its first SYN, or the backend received a SYN.
@@ -62,7 +63,7 @@ pub enum EventKind {
     /// The handshake is done.
     Connected,
     /// A complete and correct request (at a backend) or response (at a client) arrived. Data that TCP delivers twice
-    /// or at the wrong offset is [`EventKind::Corrupt`].
+    /// or at the wrong offset is reported as [`EventKind::Corrupt`] instead.
     Delivered {
         /// The index of the message in its connection.
         number: u32,
@@ -79,16 +80,16 @@ pub enum EventKind {
     Refused,
     /// The other end reset the connection.
     Reset {
-        /// The connection had outstanding work, so neither end intended the reset.
+        /// True if the connection had outstanding work, which means that neither end intended the reset.
         living: bool,
     },
     /// A segment or datagram got no answer despite all retransmissions.
     TimedOut {
-        /// The timeout is unexpected: the other end did not stop responding on purpose.
+        /// True if the timeout is unexpected, that is, the other end did not plan to stop responding.
         living: bool,
     },
-    /// A backend's connection timed out or was reset while half-open or before the client's first bytes (the preamble)
-    /// arrived.
+    /// A backend's connection timed out or was reset before the client's first bytes arrived, either during or after
+    /// the handshake.
     HalfOpenEnded,
     /// All sent data was acknowledged, but the expected data did not arrive.
     Stalled,
@@ -96,7 +97,7 @@ pub enum EventKind {
     Corrupt {
         /// The byte's offset in the stream.
         offset: u64,
-        /// The offset at which the bytes belong, if they are this connection's but duplicated or out of order.
+        /// The correct offset of the bytes, if they belong to this connection but were duplicated or reordered.
         belongs_to: Option<u64>,
     },
     /// The header of a response belongs to another connection or request.
@@ -104,22 +105,22 @@ pub enum EventKind {
         /// The connection that the header identifies.
         of: ConnectionId,
     },
-    /// The connection's responses come from another backend than before.
+    /// A response came from a different backend than the connection's earlier responses.
     BackendChanged {
-        /// The identity of the earlier backend.
+        /// The ID of the earlier backend.
         from: u32,
-        /// The identity of the later backend.
+        /// The ID of the later backend.
         to: u32,
     },
-    /// The host received a segment from the middle of a connection that it has not had since it started, or a datagram
-    /// of a flow that another backend serves. It answers such a segment with a reset (RFC 9293).
+    /// The host received a mid-connection segment of a connection that it has never had since it started, or a datagram
+    /// of a flow that another backend serves. The host answers such a segment with a reset (RFC 9293).
     Misrouted(Stray),
-    /// The host received a segment of a connection that has already ended here, or that may have ended before the host
-    /// rebooted.
+    /// The host received a segment of a connection that has already ended on this host, or that may have ended before
+    /// the host rebooted.
     Late(Stray),
-    /// A SYN arrived for an existing connection. It belongs to another connection or is forged.
+    /// A SYN arrived for an existing connection. The SYN belongs to another connection or is forged.
     SynOnLiving {
-        /// The connection had outstanding work.
+        /// True if the existing connection had outstanding work.
         living: bool,
     },
     /// A SYN opened a connection in place of one in TIME_WAIT.
@@ -188,10 +189,10 @@ impl EventKind {
     }
 }
 
-/// A connection that a host has not ended.
+/// A connection that is still open on a host.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OpenConnection {
-    /// The connection's ID, if the host has it.
+    /// The connection's ID, if the host knows it.
     pub id: Option<ConnectionId>,
     /// The host's own socket.
     pub local: SocketAddr,
@@ -220,7 +221,8 @@ pub struct Summary {
     pub forgotten: u64,
     /// Requests (backend) or responses (client) that arrived whole.
     pub delivered: u64,
-    /// Directions of a client's connections that advanced past 4 GiB and then closed cleanly.
+    /// The number of streams that advanced past 4 GiB on a client's connections that then closed cleanly. Each
+    /// direction counts separately.
     pub past_4_gib: u64,
 }
 

@@ -14,7 +14,7 @@ pub(super) struct Exchange {
     sent_bytes: u64,
     /// Number of complete responses received.
     answered: u32,
-    /// The stream offset at which the current response begins. `offset` is that of the next expected byte.
+    /// The stream offset at which the current response begins. `offset` is the offset of the next expected byte.
     response_offset: u64,
     offset: u64,
     head: Vec<u8>,
@@ -51,7 +51,7 @@ impl Exchange {
         self.sent == self.requests()
     }
 
-    /// Whether half of the last response has arrived.
+    /// Whether at least half of the last response has arrived.
     pub(super) fn is_in_last_response(&self) -> bool {
         let last = self.answered + 1 == self.requests() && self.all_sent();
         let half = self.dialogue.response_len(self.answered) as u64 / 2;
@@ -152,7 +152,7 @@ mod tests {
         }
     }
 
-    /// An exchange that has sent two requests, and the backend's two responses.
+    /// Returns a client that has sent two requests, and the two responses that the backend would send.
     fn exchange_with_two_requests() -> (Exchange, Vec<u8>, Vec<u8>) {
         let mut exchange = Exchange::new(dialogue(1));
         exchange.next_request();
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn response_of_another_connection_is_cross_talk() {
+    fn response_of_another_connection_is_reported_as_cross_talk() {
         let (mut exchange, ..) = exchange_with_two_requests();
         let of = ConnectionId(2);
         let got = kinds(&mut exchange, &dialogue(2).response(0, 0, 7));
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn duplicate_early_or_damaged_response_is_corrupt() {
+    fn repeated_or_premature_or_damaged_response_is_reported_as_corrupt() {
         let (mut exchange, first, second) = exchange_with_two_requests();
         kinds(&mut exchange, &first);
         let got = kinds(&mut exchange, &first);

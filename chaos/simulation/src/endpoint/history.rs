@@ -1,5 +1,5 @@
-//! Records a host's ended connections, so that the host can distinguish their late segments from segments that were
-//! sent to the wrong host.
+//! Records a host's ended connections, so that the host can distinguish late segments of those connections from
+//! segments that were sent to the wrong host.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,8 +11,8 @@ use super::tcp::Tcp;
 /// The local and the remote socket address.
 pub(super) type Sockets = (SocketAddr, SocketAddr);
 
-/// The largest distance of a late segment from its connection's last sequence numbers: a window in each direction,
-/// plus data that was written but never sent.
+/// The maximum distance between a late segment's sequence numbers and the last ones of its connection. The distance
+/// allows for one window in each direction, plus data that was written but never sent.
 const MAX_LATE_DISTANCE: u32 = 1 << 18;
 
 #[derive(Clone, Copy, Debug)]
@@ -36,7 +36,7 @@ impl ConnectionHistory {
         self.ended.insert(tcp.sockets(), ended);
     }
 
-    /// Whether a SYN with this sequence number opened the previous connection.
+    /// Whether a SYN with this sequence number opened the previous connection on this socket pair.
     pub(super) fn is_previous_syn(&self, sockets: &Sockets, seq: u32) -> bool {
         self.ended.get(sockets).is_some_and(|ended| ended.peer_isn == seq)
     }
@@ -46,7 +46,8 @@ impl ConnectionHistory {
         self.ended.get(sockets).map(|ended| ended.sent)
     }
 
-    /// Whether a segment's sequence or acknowledgement number fits the previous connection.
+    /// Whether a segment's sequence or acknowledgement number is close to the last ones of the previous connection on
+    /// this socket pair.
     pub(super) fn is_near(&self, sockets: &Sockets, stray: &Stray) -> bool {
         let near = |a: u32, b: u32| {
             a.wrapping_sub(b).wrapping_add(MAX_LATE_DISTANCE) <= 2 * MAX_LATE_DISTANCE
@@ -68,7 +69,7 @@ impl ConnectionHistory {
         let sockets = (segment.dst, segment.src);
         match self.ended.get(&sockets) {
             Some(ended) if self.is_near(&sockets, &stray) => (ended.id, EventKind::Late(stray)),
-            // A reset for a connection that no longer exists here is no evidence of misrouting.
+            // A reset for a connection that this host no longer has is no evidence of misrouting.
             _ if segment.flags.has(Flags::RST) => (None, EventKind::Late(stray)),
             _ => (None, EventKind::Misrouted(stray)),
         }

@@ -2,7 +2,8 @@
 //! no threads, and draw every choice from a seed.
 //!
 //! [`Client`] and [`Backend`] take packets and the current time. They return packets, their next wake-up time, and
-//! [`Event`]s. They verify the checksums of every received packet, and every byte of every stream (`payload`).
+//! [`Event`]s. They verify the checksums of every received packet and, with the `payload` module, every byte of every
+//! stream.
 
 mod backend;
 mod client;

@@ -12,7 +12,7 @@ pub enum Direction {
     Down,
 }
 
-/// How far, in bytes to each side, `belongs_to` searches for the correct offset.
+/// The number of bytes that `belongs_to` searches on each side of the given offset.
 const SEARCH_BYTES: u64 = 1 << 17;
 
 fn word(id: u64, direction: Direction, index: u64) -> [u8; 8] {
@@ -60,7 +60,8 @@ pub fn verify(id: u64, direction: Direction, offset: u64, bytes: &[u8]) -> Resul
     Ok(())
 }
 
-/// Searches near `offset` for the position in this stream at which `bytes` belong. Needs at least eight bytes.
+/// Searches near `offset` for the position in this stream at which `bytes` belong. Returns `None` if `bytes` is shorter
+/// than eight bytes.
 #[must_use]
 pub fn belongs_to(id: u64, direction: Direction, offset: u64, bytes: &[u8]) -> Option<u64> {
     let bytes = bytes.get(..8)?;
@@ -98,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn displaced_bytes_are_located() {
+    fn correct_offset_of_displaced_bytes_is_found() {
         let mut bytes = Vec::new();
         append(9, Direction::Down, 1_000, 100, &mut bytes);
         assert_eq!(belongs_to(9, Direction::Down, 2_448, &bytes), Some(1_000));

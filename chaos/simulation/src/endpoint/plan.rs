@@ -1,4 +1,5 @@
-//! Draws a client host's plan from a seed. The plan lists the connections that the host opens during a run.
+//! Generates a client host's plan randomly from a seed. The plan lists the connections that the host opens during a
+//! run.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -19,7 +20,7 @@ pub enum Transport {
 /// A listener that clients connect to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Target {
-    /// Address and port, of the clients' family.
+    /// The listener's address and port. The address has the same IP version as the clients' addresses.
     pub address: SocketAddr,
     /// The listener's protocol.
     pub transport: Transport,
@@ -41,14 +42,14 @@ pub enum Kind {
     HalfOpen,
     /// A few large requests or responses.
     Bulk,
-    /// A UDP flow: numbered requests, sent again until they are answered.
+    /// A UDP flow of numbered requests. Each request is sent again until it is answered.
     Udp,
 }
 
 /// One connection, or UDP flow.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ConnectionPlan {
-    /// The kind of connection, for reports. The other fields determine its behaviour.
+    /// The kind of connection, for use in reports. The other fields determine the connection's behaviour.
     pub kind: Kind,
     /// The data that is exchanged, and how the connection ends.
     pub dialogue: Dialogue,
@@ -105,7 +106,8 @@ pub struct ClientPlan {
 /// The first local port.
 const FIRST_PORT: u64 = 20_000;
 
-/// How far a huge transfer advances: past 4 GiB, where its sequence numbers repeat.
+/// The number of bytes by which the sequence numbers of a huge transfer (see `add_huge`) advance. It exceeds 4 GiB, so
+/// that sequence numbers repeat.
 const HUGE_BYTES: u64 = (4 << 30) + (64 << 20);
 
 impl ClientPlan {
@@ -155,7 +157,7 @@ impl ClientPlan {
             let mut plan =
                 draw_connection(params, &target, client, params.first_id + number, &mut rng);
             number += 1;
-            // Successors reuse the port shortly after the connection ends.
+            // Some connections get successors, which reuse the port shortly after the previous connection ends.
             let mut successors = 0;
             let reuses = plan.kind != Kind::Udp
                 && plan.kind != Kind::HalfOpen
@@ -172,8 +174,9 @@ impl ClientPlan {
                 plan.after = Some(plan.dialogue.id);
                 plan.start_us = rng.below(300_000);
                 plan.dialogue.id = ConnectionId(params.first_id + number);
-                // The initial sequence number (ISN) is usually ahead of the last sequence number by a few seconds of
-                // the ISN clock (RFC 6528; Linux ticks every 64 ns). Sometimes it is behind that number, or arbitrary.
+                // The initial sequence number (ISN) is usually ahead of the predecessor's last sequence number by a few
+                // seconds of the ISN clock (RFC 6528; Linux ticks every 64 ns). Sometimes the ISN is behind that
+                // sequence number, and sometimes it is arbitrary.
                 plan.isn = match rng.below(4) {
                     0 => 0_u32.wrapping_sub(rng.between(1 << 25, 1 << 30) as u32),
                     1 => rng.between(1 << 25, (1 << 32) - (1 << 25)) as u32,
@@ -299,7 +302,7 @@ mod tests {
                 covered.insert(format!("{:?}", connection.dialogue.volume));
                 match connection.after {
                     None => assert!((5..=9_000).contains(&connection.start_us)),
-                    // The predecessor is on the same port, and will end.
+                    // The predecessor must use the same port and must not be planned to go silent.
                     Some(before) => {
                         let before = (before.0 - 1_000) as usize;
                         let before = &plan.connections[before];

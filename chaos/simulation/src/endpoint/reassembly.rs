@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-/// Puts segments into order. Positions count from the SYN, which is 0, so the first byte is 1.
+/// Puts segments into order. The SYN has position 0 in the stream, so the first data byte has position 1.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Reassembly {
     next: i64,
@@ -79,7 +79,7 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        /// Segments in any order, overlapping and repeated, yield the stream exactly once.
+        /// The stream is delivered exactly once, even if its segments are reordered, overlap or are repeated.
         #[test]
         fn segments_in_any_order_reassemble_correctly(
             len in 1_usize..300,

@@ -20,7 +20,7 @@ impl Flags {
     /// The acknowledgement number is valid.
     pub const ACK: Flags = Flags(16);
 
-    /// Whether one of these bits is set.
+    /// Whether any of these bits is set.
     #[must_use]
     pub const fn has(self, bits: Flags) -> bool {
         self.0 & bits.0 != 0
@@ -153,7 +153,8 @@ impl<'a> Segment<'a> {
         Packet { src, dst, protocol: packet::TCP, payload: &bytes }.encode()
     }
 
-    /// The reset that answers this segment if it matches no connection (RFC 9293 section 3.10.7.1). `None` for a reset.
+    /// The reset that answers this segment if the segment matches no connection (RFC 9293 section 3.10.7.1). `None` if
+    /// this segment is itself a reset.
     #[must_use]
     pub fn reset_reply(&self) -> Option<Segment<'static>> {
         if self.flags.has(Flags::RST) {
@@ -170,7 +171,7 @@ impl<'a> Segment<'a> {
     }
 }
 
-/// Writes port and address in the layout of the TOA kernel modules for backends.
+/// Writes the port and address in the layout that the TOA kernel modules on backends expect.
 fn write_toa(options: &mut Vec<u8>, toa: &SocketAddr) {
     let len = match toa {
         SocketAddr::V4(_) => 8,

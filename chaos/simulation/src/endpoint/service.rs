@@ -55,7 +55,7 @@ impl Service {
         self.due.is_empty()
     }
 
-    /// When the next response is due.
+    /// The time at which the next response is due.
     pub(super) fn next_us(&self) -> Option<u64> {
         self.due.front().map(|(due_us, _)| *due_us)
     }

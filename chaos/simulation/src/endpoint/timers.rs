@@ -61,7 +61,7 @@ impl Retransmission {
             return Expiry::GiveUp;
         }
         self.interval_us = (self.interval_us * 2).min(self.max_us);
-        // The last interval ends at the give-up time.
+        // Shorten the last interval so that it ends when the timer gives up.
         let bound_us = self.since_us + self.give_up_us;
         self.deadline_us = Some((now_us + self.interval_us).min(bound_us));
         Expiry::Retransmit
@@ -76,7 +76,7 @@ mod tests {
     fn timer_doubles_its_interval_until_it_gives_up() {
         let mut timer = Retransmission::new(100, 500, 2_000);
         timer.start(1_000);
-        timer.start(1_050); // runs already
+        timer.start(1_050); // This call has no effect, because the timer is already running.
         let mut sent = Vec::new();
         let mut now = 1_000;
         loop {

@@ -11,11 +11,11 @@ use super::timers::{Expiry, Retransmission};
 /// The distance between the payload offsets of consecutive datagrams in a flow.
 const STRIDE: u64 = 4_096;
 
-/// Longest interval between two tries.
+/// The maximum interval between two transmissions of a request.
 const RETRY_MAX_US: u64 = 5_000_000;
 
-/// A request as the backend parses it. On the wire it consists of the preamble (which describes the flow), the
-/// request's number, the identity of the backend that answered before (0 if none), and the body.
+/// A request as the backend parses it. On the wire it consists of a preamble that describes the flow, the request's
+/// number, the ID of the backend that answered the previous request (0 if there was none), and the body.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Request {
     pub(super) dialogue: Dialogue,
@@ -51,19 +51,19 @@ impl Request {
         Ok(Request { dialogue, number, served_by })
     }
 
-    /// The response of a backend.
+    /// Builds the response that the backend with the ID `identity` sends.
     pub(super) fn response(&self, identity: u32) -> Vec<u8> {
         self.dialogue.response(self.number, u64::from(self.number) * STRIDE, identity)
     }
 }
 
-/// A flow at the client.
+/// The client's state for one UDP flow.
 #[derive(Clone, Debug)]
 pub(super) struct Flow {
     pub(super) plan: ConnectionPlan,
     /// The number of the request that is sent next or is waiting for its response.
     number: u32,
-    /// When the request is first sent. `None` once it has been sent.
+    /// The time at which the next request will be sent. `None` while a request waits for its response.
     send_at_us: Option<u64>,
     timer: Retransmission,
     backend: Option<u32>,
@@ -102,7 +102,7 @@ impl Flow {
         self.backend.is_some()
     }
 
-    /// Ends the current pause.
+    /// Ends the pause before the next request, so that the request is due now.
     pub(super) fn end_pause(&mut self, now_us: u64) {
         self.send_at_us = self.send_at_us.map(|at_us| at_us.min(now_us));
     }
@@ -167,7 +167,7 @@ impl Flow {
         {
             note(EventKind::BackendChanged { from, to: head.identity });
         }
-        // An earlier response can arrive twice, after a repeated request or duplication in the network.
+        // A response can arrive twice if the request was repeated or the network duplicated a packet. Count it once.
         if head.number == self.number && self.send_at_us.is_none() {
             note(EventKind::Delivered { number: head.number, bytes: len as u64 });
             self.timer.progress(now_us, false);

@@ -12,8 +12,8 @@ pub fn draw(plan: &Plan) -> Vec<PlannedFault> {
     let mut faults = Vec::new();
     let rng = &mut Rng::new(plan.seed, "floods");
     if rng.chance(1, ONE_IN) {
-        // A flood has a few thousand SYNs. All directors together can hold about a quarter of them as half-open
-        // sessions.
+        // A flood has a few thousand SYNs. All directors together have room for half-open sessions for about a quarter
+        // of those SYNs.
         let (interval_us, duration_us) = (rng.between(400, 1_200), rng.between(2 * S, 4 * S));
         faults.push(planned(plan, rng, Fault::Flood(interval_us), duration_us));
     }
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn attacks_only_extend_the_base_plan() {
+    fn adding_attacks_leaves_other_faults_of_plan_unchanged() {
         let (mut floods, mut forgers) = (0, 0);
         for seed in 1..=400 {
             let (plan, base) = (Plan::from_seed(seed), Plan::without_attacks(seed));

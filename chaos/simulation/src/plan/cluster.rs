@@ -1,6 +1,7 @@
 //! Builds the cluster's configuration from the commands that operators and directors would submit.
 //!
-//! A local IP (LIP) is an address that directors use as the source of packets to backends. Each LIP has one owner.
+//! A local IP (LIP) is an address that directors use as the source of packets to backends. Each LIP is owned by one
+//! director.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -32,7 +33,7 @@ pub fn is_attacker(addr: Ipv4Addr) -> bool {
     addr.octets()[0] == 100
 }
 
-/// The number of the backend with this address.
+/// The index of the backend that has this address. Backends are numbered from 0.
 pub fn backend_at(addr: Ipv4Addr) -> Option<u32> {
     match addr.octets() {
         [10, 1, 0, n] => u32::from(n).checked_sub(1),
@@ -155,7 +156,7 @@ pub fn lip_owners(record: &ControlRecord) -> BTreeMap<Ipv4Addr, u32> {
     lips.filter_map(|(lip, assignment)| Some((canonical_ip(*lip), assignment.owner?.0))).collect()
 }
 
-/// Returns one LIP of each director. The router uses them as next hops for replies that are addressed to clients.
+/// Returns one LIP of each director. The router uses these LIPs as next hops for replies that are addressed to clients.
 pub fn reply_next_hops(plan: &Plan, record: &ControlRecord) -> Vec<IpAddr> {
     let first: BTreeMap<u32, Ipv4Addr> =
         lip_owners(record).into_iter().rev().map(|(lip, owner)| (owner, lip)).collect();

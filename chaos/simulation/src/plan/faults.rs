@@ -16,7 +16,8 @@ pub enum Fault {
     Partition(Vec<u32>),
     /// No message passes from the first director to the second.
     OneWay(u32, u32),
-    /// This director's packets are lost in both directions, but its messages to and from peers still pass.
+    /// This director's client and backend traffic is lost in both directions, but its messages to and from other
+    /// directors still pass.
     DataLinkDown(u32),
     /// The router rehashes all flows.
     Rehash,
@@ -30,24 +31,24 @@ pub enum Fault {
     WallClock(u32, i64),
     /// A backend gets no new sessions.
     DrainBackend(u32),
-    /// Every job of a director's disk takes this long (us).
+    /// Every job of a director's disk takes this many microseconds.
     SlowDisk(u32, u64),
     /// A director's disk is full and accepts no writes until the fault ends.
     FullDisk(u32),
-    /// A director's next write to its session groups fails with a disk error.
+    /// A director's next write to its session store fails with a disk error.
     FailedWrite(u32),
-    /// No message passes between these two directors. All others still reach both.
+    /// No message passes between these two directors. All other directors can still reach both of them.
     CutLink(u32, u32),
     /// The network between directors is degraded, either for all directors or for one. Connections lose no messages,
     /// but a message may be delayed, which also delays the messages behind it.
     DegradedPeerNetwork {
         /// The affected director, or `None` for all.
         of: Option<u32>,
-        /// Heartbeats per million that are not sent because their connection has no room.
+        /// The number of heartbeats per million that are not sent because their connection has no room for them.
         lost: u32,
-        /// Messages per million that are delayed. Heartbeats and requests can then be reordered.
+        /// The number of messages per million that are delayed. Delays can reorder heartbeats and requests.
         late: u32,
-        /// The longest delay (us).
+        /// The maximum delay, in microseconds.
         late_us: u64,
     },
     /// One stream from the first director to the second stalls, and its messages are queued.
@@ -56,19 +57,21 @@ pub enum Fault {
     StallDisk(u32),
     /// The daemon of the previous software release stops. The current release starts when the fault ends.
     Upgrade(u32),
-    /// An attacker sends a SYN at this interval (us), each from a different address, and nothing else.
+    /// An attacker sends SYNs, each from a different address, and never completes a handshake. The field is the
+    /// interval between SYNs in microseconds.
     Flood(u64),
-    /// An attacker forges a client's segment at this interval (us). The attacker has the addresses and ports of
-    /// connections, but not their sequence numbers.
+    /// An attacker forges segments of clients' connections. The field is the interval between segments in microseconds.
+    /// The attacker knows the addresses and ports of connections, but not their sequence numbers.
     Forge(u64),
 }
 
-/// The streams of messages between two directors. (Each heartbeat and each request has a stream of its own.)
+/// The shared, ordered message streams between two directors. Heartbeats and requests do not use these streams, because
+/// each of them travels on a stream of its own.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Stream {
     /// Carries registrations of new sessions, and Raft messages without log entries.
     Control,
-    /// Raft log entries, and changes that are forwarded to leaders.
+    /// Carries Raft log entries, and session changes that are forwarded to Raft leaders.
     Log,
 }
 
@@ -78,12 +81,12 @@ impl std::fmt::Display for Fault {
     }
 }
 
-/// A fault and its time.
+/// A fault with its start and end time.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct PlannedFault {
-    /// When (us) the fault begins.
+    /// The time at which the fault begins, in microseconds.
     pub at_us: u64,
-    /// When (us) the fault ends, if it has a duration.
+    /// The time at which the fault ends, in microseconds, if the fault has a duration.
     pub until_us: u64,
     /// The fault.
     pub fault: Fault,
@@ -108,8 +111,8 @@ pub fn draw(plan: &Plan, rng: &mut Rng) -> Vec<PlannedFault> {
         let at_us = rng.between(3 * S, plan.heal_us - S);
         let long = rng.between(S / 2, 20 * S);
         let (fault, duration_us) = match rng.pick(&kinds).copied().unwrap_or(0) {
-            // Crash at most one machine, and only with three or more directors: if a majority loses its data, the
-            // operator must recover the cluster.
+            // Crash at most one machine, and only in clusters of three or more directors. Otherwise a majority could
+            // lose its data, and an operator would have to recover the cluster.
             1 if !crashed && plan.directors > 2 => {
                 crashed = true;
                 (Fault::Crash(director), rng.between(S, 15 * S))
@@ -147,7 +150,8 @@ pub fn draw_disks(plan: &Plan, rng: &mut Rng) -> Vec<PlannedFault> {
     let director = rng.between(1, u64::from(plan.directors)) as u32;
     let at_us = rng.between(5 * S, plan.heal_us - S);
     let until_us = (at_us + rng.between(S / 2, 15 * S)).min(plan.heal_us);
-    // A failed write loses a director's sessions, as a crash does, so a plan never has both a failed write and a crash.
+    // Like a crash, a failed write loses a director's sessions. At most one director may lose its sessions, so a plan
+    // never has both faults.
     let crashes = plan.faults.iter().any(|planned| matches!(planned.fault, Fault::Crash(_)));
     let fault = match rng.chance(1, 2) && plan.directors > 2 && !crashes {
         true => Fault::FailedWrite(director),

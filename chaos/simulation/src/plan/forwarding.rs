@@ -1,7 +1,7 @@
 //! Chooses the forwarding mode of the listeners and assigns the addresses of all hosts.
 //!
-//! A host's *canonical address* is its IPv4 address, and its IPv6 address ends in the same 32 bits. The simulation
-//! identifies hosts and connections by canonical address in both families.
+//! Each host has an IPv4 address, called its *canonical address*, and an IPv6 address that ends in the same 32 bits.
+//! The simulation identifies hosts and connections by canonical address, whichever address family a packet uses.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
 
@@ -57,7 +57,8 @@ pub struct Forwarding {
     pub tunnel: Tunnel,
     /// The family of clients and of the VIP.
     pub clients: Family,
-    /// The address family of backends and local IPs (LIPs), from which directors send to backends.
+    /// The address family of backends and of the local IPs (LIPs), which are the source addresses that directors use
+    /// towards backends.
     pub backends: Family,
 }
 
@@ -98,8 +99,9 @@ impl Forwarding {
     }
 }
 
-/// Identifies a session's backend side as an integer. With full NAT this is its LIP and local port. In other modes the
-/// backend sees the client's own socket, so the backend's number distinguishes the sessions of one client.
+/// Returns an integer that identifies the backend side of a session. With full NAT, the integer encodes the session's
+/// LIP and local port. In other modes the backend sees the client's own address and port, so the integer is the
+/// backend's number, which distinguishes the sessions of one client.
 pub fn backend_side_id(record: &SessionRecord) -> u64 {
     match record.mode {
         ForwardingMode::FullNat => encode_socket(record.reply.destination()),
@@ -159,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_mode_is_drawn_with_all_supported_families() {
+    fn seeds_cover_every_mode_with_all_supported_address_families() {
         let mut drawn: BTreeMap<String, u32> = BTreeMap::new();
         for seed in 1..=1_000 {
             let (plan, base) = (Plan::from_seed(seed), Plan::without_attacks(seed));
@@ -179,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_map_to_canonical_form_and_backend_numbers() {
+    fn host_address_yields_canonical_address_and_backend_number() {
         for clients in [Family::V4, Family::V6] {
             let forwarding = Forwarding { clients, backends: clients, ..Forwarding::default() };
             assert_eq!(forwarding.client(1).is_ipv6(), clients == Family::V6);

@@ -1,6 +1,7 @@
-//! Draws the harsher network and disk faults: partitions into groups, cut links between pairs, a degraded peer network,
-//! and stalled disks. A seed's mild plan is its plan without these faults. Each kind of fault has its own random
-//! stream, so a seed that draws none of them behaves exactly like its mild plan.
+//! Draws the harsher network and disk faults: partitions of the cluster into groups, a cut link between two directors,
+//! a degraded network between directors, and stalled disks. A seed's plan without these faults is called its mild plan.
+//! Each kind of fault has its own random stream, so a seed that draws none of these faults behaves exactly like its
+//! mild plan.
 
 use super::faults::{Fault, PlannedFault, Stream};
 use super::{MS, Plan, S};
@@ -9,7 +10,7 @@ use crate::rng::Rng;
 /// Each kind occurs in one seed out of this many.
 const ONE_IN: u64 = 4;
 
-/// Draws one fault and its duration (us).
+/// A function that draws one fault and the fault's duration in microseconds.
 type Kind = fn(&Plan, &mut Rng) -> (Fault, u64);
 
 /// Draws the additional faults of a plan.
@@ -49,7 +50,7 @@ fn pair(plan: &Plan, rng: &mut Rng) -> (u32, u32) {
     (a, b)
 }
 
-/// Partitions a group from the other directors, or cuts the link between a pair that all others still reach.
+/// Either partitions a group of directors from the rest, or cuts only the link between two directors.
 fn cut(plan: &Plan, rng: &mut Rng) -> (Fault, u64) {
     // The fault is either so short that connections only stall, or long enough for the other directors to react.
     let duration_us = match rng.chance(1, 4) {
@@ -69,7 +70,8 @@ fn cut(plan: &Plan, rng: &mut Rng) -> (Fault, u64) {
     (Fault::Partition(group), duration_us)
 }
 
-/// Models a network that loses and delays the packets of peer connections, or a receiver that stops reading a stream.
+/// Draws one of two faults: the network between directors loses and delays packets, or a director stops reading one of
+/// its incoming message streams.
 fn degrade(plan: &Plan, rng: &mut Rng) -> (Fault, u64) {
     if rng.chance(1, 2) {
         let (from, to) = pair(plan, rng);
@@ -129,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn harsh_faults_only_extend_the_mild_plan() {
+    fn adding_harsh_faults_keeps_faults_of_mild_plan() {
         let same = (1..=100)
             .filter(|seed| Plan::without_attacks(*seed).faults == Plan::mild(*seed).faults)
             .count();

@@ -21,7 +21,7 @@ pub use forwarding::Forwarding;
 const MS: u64 = 1_000;
 const S: u64 = 1_000_000;
 
-/// A mechanism to disable in a negative control: a run without that mechanism, which shows that a check can fail.
+/// A protection mechanism that a run can disable, in order to show that the simulation's checks then fail.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Without {
     /// Nothing is ever proposed to the store.
@@ -34,7 +34,8 @@ pub enum Without {
     Authority,
     /// A director cannot cancel the store's expiry of a session, even if it has seen traffic.
     ExpiryCancellation,
-    /// The store's changes apply to any session with the same key, even an earlier or later one (another incarnation).
+    /// A change from the store applies to any session with the same flow key, even to an earlier or later session than
+    /// the intended one.
     Incarnations,
     /// A replica that has lost its data rejoins with its old ID.
     ReplicaIds,
@@ -44,11 +45,12 @@ pub enum Without {
     FormatCheck,
     /// The fast lane forwards segments without checking their sequence numbers.
     SequenceCheck,
-    /// Like `SequenceCheck`, and sessions stay in the fast lane when they are no longer eligible.
+    /// Like `SequenceCheck`, but in addition, sessions stay in the fast lane when they are no longer eligible for it.
     FastLaneRemoval,
-    /// A full pool of half-open sessions refuses new connections instead of evicting old ones.
+    /// When the limit of half-open sessions is reached, a director refuses new connections instead of evicting old
+    /// half-open sessions.
     Eviction,
-    /// Queries do not carry the client's acknowledgement number.
+    /// A director's queries to other directors for an unknown session omit the client's acknowledgement number.
     AckInQuery,
 }
 
@@ -93,9 +95,9 @@ impl Without {
 /// How packets travel between clients, router, directors and backends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PacketConditions {
-    /// Shortest delay (us).
+    /// The shortest delay, in microseconds.
     pub min_us: u64,
-    /// Longest delay (us). Varying delays reorder packets.
+    /// The longest delay, in microseconds. Varying delays reorder packets.
     pub max_us: u64,
     /// Packets lost per million.
     pub lost: u32,
@@ -110,12 +112,13 @@ pub struct Plan {
     pub seed: u64,
     /// The mechanism that is disabled, if any.
     pub without: Option<Without>,
-    /// A client socket to trace in detail, including which directors have its session. Affects only the trace.
+    /// A client socket to trace in detail. The trace then also shows which directors have the client's session. This
+    /// field affects only the trace.
     pub watch: Option<u64>,
     /// Whether the plan was drawn without the harsher faults ([`Plan::mild`]).
     pub mild: bool,
-    /// The cluster's initial format. If this is an older format, the directors run the software release that introduced
-    /// it.
+    /// The cluster's initial format. If the format is not the newest, the directors start with the software release
+    /// that introduced that format.
     pub format: Format,
     /// Number of directors, including those that join later.
     pub directors: u32,
@@ -125,7 +128,7 @@ pub struct Plan {
     pub workers: u16,
     /// Whether the fast lane is enabled.
     pub fast_lane: bool,
-    /// Whether the memory of a process that died is kept for the next one.
+    /// Whether the shared memory of a daemon process that died is kept for the director's next process.
     pub keeps_memory: bool,
     /// Number of session groups, the Raft groups that store sessions.
     pub shards: u16,
@@ -133,25 +136,25 @@ pub struct Plan {
     pub lips: u16,
     /// Number of backends.
     pub backends: u32,
-    /// The age (ms) at which a session is replicated.
+    /// The age at which a session is replicated, in milliseconds.
     pub replicate_after_ms: u32,
     /// Idle timeout of TCP sessions (ms).
     pub idle_timeout_ms: u32,
     /// Idle timeout of UDP sessions (ms).
     pub udp_idle_timeout_ms: u32,
-    /// Whether unknown UDP flows cause a query.
+    /// Whether a director asks the other directors before it creates a session for an unknown UDP flow.
     pub udp_queries: bool,
     /// Whether packets of unknown sessions are answered with a reset instead of being dropped.
     pub resets_unknown: bool,
     /// How the client's address is passed to backends.
     pub client_address: ClientAddress,
-    /// How listeners forward, and over which families.
+    /// The listeners' forwarding mode and address families.
     pub forwarding: Forwarding,
     /// Whether the router uses resilient hashing, which moves only the flows that have to move.
     pub resilient: bool,
     /// Delay, loss and duplication of packets.
     pub conditions: PacketConditions,
-    /// Shortest and longest delay of a message between directors (us).
+    /// The shortest and longest delay of a message between directors, in microseconds.
     pub peer_us: (u64, u64),
     /// The largest drift of a director's clock, in parts per million.
     pub drift_ppm: u32,
@@ -159,12 +162,13 @@ pub struct Plan {
     pub connections: u32,
     /// Whether some clients open another connection from the same port right after a close.
     pub reuses_ports: bool,
-    /// Whether there are also three connections that advance past 4 GiB: up, down, and in both directions.
+    /// Whether the run has three extra connections whose sequence numbers advance past 4 GiB: one from the client to
+    /// the backend, one from the backend to the client, and one in both directions.
     pub huge_transfers: bool,
-    /// The earliest start (us) of a client connection.
+    /// The earliest start time of a client connection, in microseconds.
     pub clients_from_us: u64,
-    /// When (us) all faults heal and clients stop opening connections. This ends the run's first phase, the safety
-    /// phase.
+    /// The time at which all faults heal and clients stop opening connections, in microseconds. The run's first phase,
+    /// called the safety phase, ends at this time.
     pub heal_us: u64,
     /// The faults to inject.
     pub faults: Vec<PlannedFault>,
@@ -224,7 +228,7 @@ impl Plan {
     pub fn with_upgrades(mut self, upgrades: Vec<PlannedFault>) -> Plan {
         if !upgrades.is_empty() {
             self.format = Format::FIRST;
-            // The first format has no field for this option.
+            // The first format cannot store the `client_address` option.
             self.client_address = ClientAddress::None;
             self.faults.extend(upgrades);
         }
@@ -279,7 +283,7 @@ impl Plan {
         }
     }
 
-    /// How long (us) after the faults heal a connection may take to make progress.
+    /// The time within which a connection must make progress after the faults heal, in microseconds.
     pub fn stall_timeout_us(&self) -> u64 {
         30 * S + u64::from(self.idle_timeout_ms) * MS
     }

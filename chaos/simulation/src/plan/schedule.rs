@@ -1,18 +1,19 @@
 //! Builds explicit fault schedules for tests.
 //!
-//! The effect of a randomly drawn plan changes with the code. A schedule lists its faults explicitly, and leaves only
-//! traffic and timing to the seed. All times are in milliseconds.
+//! A randomly drawn plan may stop reaching a situation when the code changes. A schedule therefore lists its faults
+//! explicitly, and leaves only traffic and timing to the seed. All times are in milliseconds.
 
 use std::ops::Range;
 
 use super::{Fault, MS, Plan, PlannedFault};
 
 impl Plan {
-    /// Plans a short run without faults, in which `connections` connections begin within `ms`. The router does not use
-    /// resilient hashing, so most flows move whenever its routes change.
+    /// Plans a short run without faults, in which `connections` connections begin during the period `ms`. The router
+    /// does not use resilient hashing, so most flows move to another director whenever the routes change.
     ///
-    /// The cluster's start counts as a planned change, like a join or drain. Until about 12 s, every session is
-    /// therefore replicated at once, and no query gets an authoritative "no such session".
+    /// Directors treat the start of the cluster like a planned change such as a join or drain. For about the first
+    /// 12 s, they therefore replicate every session immediately and never answer authoritatively that a session does
+    /// not exist.
     pub fn scheduled(seed: u64, directors: u32, connections: u32, ms: Range<u64>) -> Plan {
         Plan {
             directors,
@@ -27,8 +28,8 @@ impl Plan {
 
     /// Plans a run in which a client's SYN, retransmitted SYN and ACK reach different directors. Many first SYNs or
     /// SYN-ACKs are lost, and during the retransmissions the router rehashes every millisecond. Then the rehashing
-    /// stops, and each client stays at its current director. Of the five directors, only three are witnesses of a
-    /// session, that is, keep a copy of it until it is replicated.
+    /// stops, and each client stays at its current director. The cluster has five directors, but only three of them
+    /// keep a copy of any given session before the session is replicated.
     pub fn split_syns(seed: u64) -> Plan {
         let plan = Plan::scheduled(seed, 5, 150, 14_000..14_100)
             .during(14_000..14_100, Fault::Loss(200_000))

@@ -1,8 +1,8 @@
-//! Simulates two attackers. The first floods the listener with SYNs. The second has the addresses and ports of clients'
-//! connections and forges segments for them.
+//! Simulates two attackers. The first floods the listener with SYNs. The second knows the addresses and ports of
+//! clients' connections and forges segments for those connections.
 //!
-//! Replies to a flood reach no host. The simulation's usual rules check that clients are still served and that no
-//! connection is lost. Only one loss is permitted: a flood can evict a half-open session before its client completes
+//! Replies to a flood's SYNs reach no host. The simulation's usual rules check that clients are still served and that
+//! no connection is lost. The only exception is that a flood may evict a half-open session before its client completes
 //! the handshake ([`Cause::Flooded`](super::losses::Cause::Flooded)).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,19 +21,19 @@ use crate::rng::Rng;
 /// them, because such a segment would be a correct guess.
 const MIN_FORGED_DISTANCE: u32 = 1 << 20;
 
-/// After a connection has been established for this long (us), its sequence numbers are stable even if early packets
-/// were lost.
+/// After a connection has been established for this many microseconds, its sequence numbers are stable even if early
+/// packets were lost.
 const MIN_ESTABLISHED_US: u64 = 1_000_000;
 
 /// The state of all attackers.
 pub(super) struct Attackers {
     rng: Rng,
-    /// Number of active floods. `flooded` is whether any flood has started during the run.
+    /// Number of active floods. `flooded` is true if any flood has started during the run.
     floods: u32,
     flooded: bool,
     /// The sequence and acknowledgement numbers of all forged segments.
     forged: BTreeSet<(u32, u32)>,
-    /// When (us) each connection was first seen established at its client.
+    /// The time at which each connection was first seen to be established at its client, in microseconds.
     seen_us: BTreeMap<ConnectionId, u64>,
 }
 
@@ -44,7 +44,7 @@ impl Attackers {
         Attackers { rng, floods: 0, flooded: false, forged, seen_us }
     }
 
-    /// Whether a packet is forged, before or after a director has rewritten it.
+    /// Whether a packet is forged. The packet is recognised even after a director has rewritten it.
     pub(super) fn is_forged(&self, packet: &[u8]) -> bool {
         !self.forged.is_empty()
             && matches!(fingerprint(packet), Fingerprint::Segment(seq, ack, ..) if self.forged.contains(&(seq, ack)))

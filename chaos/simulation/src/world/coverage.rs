@@ -4,7 +4,7 @@
 //! in memory until then. A session's owner is the director that forwards its client's side. A shard, or session group,
 //! is one of the Raft groups that store sessions. A planned change is a director's join, drain or undrain. A director
 //! parks a packet, that is, holds it back, while it queries other directors for the packet's session. A query is
-//! *denied* if the answer is that the session does not exist.
+//! *denied* if the answer is that the session does not exist. A record is one director's copy of a session's state.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,15 +14,15 @@ use crate::director::process::Process;
 /// A rare code path. The seeds of a soak run (a run of many seeds) must together reach each required path.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum CoveragePoint {
-    /// A director did not have a packet's session, and another director returned it.
+    /// A director did not have a packet's session, and another director returned the session in answer to a query.
     MissFound,
     /// A query got an authoritative "no such session" answer.
     MissDenied,
     /// A query ended without an authoritative answer.
     AuthorityWithheld,
-    /// Two directors saw the same SYN, and one of the duplicate sessions yielded.
+    /// Two directors opened a session for the same SYN, and one of the two sessions was given up.
     DuplicateSession,
-    /// A director cancelled the store's expiry of a session that was still active there.
+    /// A director cancelled the store's expiry of a session, because the session was still active on that director.
     ExpiryCancelled,
     /// The deletion of an old session arrived when the table already held a newer session with the same key.
     LateDelete,
@@ -36,7 +36,7 @@ pub enum CoveragePoint {
     SnapshotLacksLiveSession,
     /// A snapshot was installed.
     Snapshot,
-    /// A director was stalled and discarded the packets in its rings.
+    /// A director was stalled and discarded the packets in its receive queues.
     Stalled,
     /// A planned change ended.
     PlannedChange,
@@ -54,14 +54,14 @@ pub enum CoveragePoint {
     Expired,
     /// A director died with an open session whose client had used the same port before.
     DeathAfterReuse,
-    /// A director died with the only record of a connection that had ended.
+    /// A director died while it held the only record of a connection that had already ended.
     RecordOutlived,
     /// A witness died with the only copy of a session whose owner had died before.
     LastWitnessDied,
     /// A backend lost a connection that its client had already abandoned and replaced with a new connection.
     LateBackendLoss,
-    /// In a stable cluster, a query for an unknown session was not denied, because a member that may have had the
-    /// session was down.
+    /// A member that might have had an unknown session was down, so a query for that session was not denied although
+    /// the cluster was otherwise stable.
     DownNotDenied,
     /// A director started while its own planned change was in progress.
     StartInPlannedChange,
@@ -73,9 +73,9 @@ pub enum CoveragePoint {
     WriteFailed,
     /// A shard that had permanently lost the majority of its voters was re-created.
     ShardRecreated,
-    /// The router dropped all of a client's packets for a whole idle timeout, and its session expired.
+    /// The router dropped all of a client's packets for a whole idle timeout, and the client's session expired.
     ExpiredUnserved,
-    /// A director transferred the leadership of a group because its disk did not respond.
+    /// A director transferred its leadership of a Raft group because the director's disk did not respond.
     LeadershipTransferred,
     /// The link between two directors was cut for a long time, but neither was declared down because other directors
     /// reached both.
@@ -84,28 +84,30 @@ pub enum CoveragePoint {
     MessageReordered,
     /// Messages between directors were delayed by a stalled stream and then arrived.
     StreamDelayed,
-    /// A client's segment matched an open record of an earlier use of its port, and caused a query.
+    /// A client's segment matched the still-open record of an earlier connection from the same port, and caused a
+    /// query.
     StaleOpenRecord,
     /// Like `StaleOpenRecord`, but the earlier connection was closed.
     StaleClosedRecord,
-    /// Like `StaleClosedRecord`, and the earlier connection's last packet was seen only milliseconds before.
+    /// Like `StaleClosedRecord`, but the earlier connection's last packet was seen only milliseconds before.
     RecentlyClosedRecord,
     /// Like `StaleOpenRecord`, but the earlier connection was half-closed and was active only milliseconds before.
     RecentlyHalfClosedRecord,
-    /// A client's segment matched a record of an earlier use of its port that the same director had created before it
-    /// restarted.
+    /// A client's segment matched the record of an earlier connection from the same port. The director had created that
+    /// record before it restarted.
     RecordFromPreviousStart,
-    /// A client's segment was dropped instead of being forwarded by the record of an earlier use of its port.
+    /// A client's segment was dropped instead of being forwarded according to the record of an earlier connection from
+    /// the same port.
     StaleRecordRejected,
     /// A client's segment matched a duplicate session instead of the session whose SYN-ACK the client had accepted.
     WrongDuplicate,
     /// A connection was well past its handshake when it reached a director whose record was still half-open.
     HalfOpenRecordBehind,
-    /// A SYN was forwarded to a backend according to the record of an earlier use of its port.
+    /// A SYN was forwarded to a backend according to the record of an earlier connection from the same port.
     SynViaStaleRecord,
-    /// The SYN-ACK of a reused port matched an open record of the previous connection.
+    /// After a port was reused, the new connection's SYN-ACK matched an open record of the previous connection.
     SynAckOnOpenRecord,
-    /// The SYN-ACK of a reused port matched a closed record of the previous connection.
+    /// After a port was reused, the new connection's SYN-ACK matched a closed record of the previous connection.
     SynAckOnClosedRecord,
     /// An owner died before it reported a session's latest activity. When the next packet arrived, the idle timeout had
     /// passed according to the other directors' records.
@@ -117,24 +119,24 @@ pub enum CoveragePoint {
     ExpiredDuplicate,
     /// A restarted director opened a session before the cluster had recorded its start.
     OpenedBeforeStartRecorded,
-    /// One end of an expired connection answered a probe in a way that showed it was idle, but the connection
-    /// continued.
+    /// A director probed the endpoints of an expired session. One endpoint's reply showed that it was idle, but the
+    /// connection later continued.
     ResumedAfterIdleProbe,
     /// A client's packet was dropped because all queried directors denied its session, and the connection continued.
     ResumedAfterDenial,
-    /// A director began to attract clients while it lacked another director's record, but that record's connection had
-    /// ended.
+    /// A director began to attract clients although it lacked a record that another director had. The record belonged
+    /// to a connection that had already ended.
     LackedOnlyEndedSessions,
     /// A backend's parked packet was answered with a reset.
     BackendResetInPlace,
-    /// A young session was lost with its director because a stalled stream kept its registration from reaching the
-    /// witnesses.
+    /// A young session was lost when its director failed, because a stalled message stream had kept the session's copy
+    /// from reaching the witnesses.
     WitnessesStalled,
     /// All directors were upgraded, and then the cluster switched to the newest data format.
     NewFormat,
-    /// The fast lane (the XDP program, without a worker) forwarded a packet.
+    /// The XDP program forwarded a packet inside the kernel, without a worker thread.
     FastLane,
-    /// A process took over sessions that only its predecessor had.
+    /// A restarted daemon took over sessions that only the previous daemon process had.
     InheritedSessions,
     /// A half-open session was evicted in favour of a new connection.
     HalfOpenEvicted,
@@ -144,7 +146,7 @@ pub enum CoveragePoint {
     ForgedSegment,
     /// With direct server return, a client moved to another director in the middle of its connection.
     DirectTakeover,
-    /// With DNAT, a reply passed through a different director than the client's packets.
+    /// With DNAT, a backend's reply passed through a different director than the client's packets did.
     ReplyViaOtherDirector,
     /// One direction of a connection advanced past 4 GiB, and the connection closed cleanly.
     Past4Gib,
@@ -235,7 +237,7 @@ impl CoveragePoint {
         CoveragePoint::ResumedAfterIdleProbe,
     ];
 
-    /// Coverage points that hardly one seed in ten thousand reaches. Regression tests must reach them.
+    /// Coverage points that barely one seed in ten thousand reaches. Regression tests must reach them.
     pub const TEST_ONLY: &[CoveragePoint] = &[
         CoveragePoint::LackedOnlyEndedSessions,
         CoveragePoint::BackendResetInPlace,
@@ -328,7 +330,7 @@ impl Coverage {
         CoveragePoint::required(seeds).filter(|point| self.count(*point) == 0).collect()
     }
 
-    /// Describes whether all coverage points required of `seeds` seeds were reached.
+    /// Describes whether all coverage points were reached that a run of `seeds` seeds must reach.
     pub fn verdict(&self, seeds: u64) -> String {
         let (missed, required) = (self.missed(seeds), CoveragePoint::required(seeds).count());
         let rare = match seeds < RARE_SEEDS {
@@ -352,7 +354,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rare_points_are_required_with_many_seeds() {
+    fn rare_coverage_points_are_required_only_with_many_seeds() {
         let mut coverage = Coverage::default();
         CoveragePoint::required(1).for_each(|point| coverage.reach(point, 1));
         assert!(coverage.missed(RARE_SEEDS - 1).is_empty());

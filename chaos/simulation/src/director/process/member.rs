@@ -1,5 +1,6 @@
-//! Handles the cluster membership of a simulated process: sends heartbeats, detects failures on the control group's
-//! leader, and announces routes. The control group is the Raft group that stores membership and configuration.
+//! Handles the cluster membership of a simulated process: sends heartbeats, announces routes and, if the process leads
+//! the control group, detects failed directors. The control group is the Raft group that stores membership and
+//! configuration.
 
 use std::sync::Arc;
 
@@ -23,9 +24,9 @@ const FORMAT_CHECK_INTERVAL_US: u64 = 1_000_000;
 const ANNOUNCE_INTERVAL_US: u64 = 20_000;
 
 impl Process {
-    /// Applies the current membership. Returns whether the witnesses of a young session stored here have changed. A
-    /// young session is a session that has not been replicated yet, and a witness is a director that keeps a copy of it
-    /// in memory until then.
+    /// Applies the current membership. Returns whether the witnesses have changed for any young session that this
+    /// director stores. A young session is a session that has not been replicated yet, and a witness is a director that
+    /// keeps a copy of the session in memory until then.
     pub(super) fn apply_membership(&mut self, now_ms: u64) -> bool {
         let members = self.cluster.members.values().map(|m| CommittedMember {
             director: m.id,

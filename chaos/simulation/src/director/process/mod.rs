@@ -43,21 +43,21 @@ use crate::director::young::YoungSessions;
 use crate::plan::forwarding::canonical_ip;
 use crate::plan::{Without, cluster};
 
-/// Interval (us) between turns.
+/// The interval between turns, in microseconds.
 pub const TURN_US: u64 = 10_000;
 
-/// Interval (us) between turns while work with a deadline of milliseconds is pending.
+/// The interval between turns while work is pending that is due within milliseconds. The unit is microseconds.
 pub const BUSY_TURN_US: u64 = 1_000;
 
-/// A gap (us) between two turns that is longer than this counts as a stall, during which the other directors have taken
-/// over.
+/// If more than this many microseconds pass between two turns, the process assumes that it was stalled and that the
+/// other directors have taken over its traffic.
 const STALL_US: u64 = 300_000;
 
-/// For how long (ms) after a cluster change every UDP miss causes a query.
+/// For this many milliseconds after a cluster change, every UDP miss causes a query.
 const UDP_QUERY_PERIOD_MS: u64 = 10_000;
 
-/// How long (ms) all members must have been able to read a newer format. A tenth of the daemon's value, because a
-/// run is short.
+/// The format is raised after all members have been able to read the newer format for this many milliseconds. The delay
+/// is a tenth of the real daemon's delay, because a simulation run is short.
 const FORMAT_DELAY_MS: u64 = 6_000;
 
 /// The outputs of a process, which the simulated world acts on.
@@ -69,9 +69,9 @@ pub struct Effects {
     pub messages: Vec<(DirectorId, Message)>,
     /// The new desired routes, if they changed.
     pub desired_routes: Option<DesiredLevels>,
-    /// The new announcement stage, if it changed.
+    /// The new stage of the state machine that announces routes, if the stage changed.
     pub stage: Option<&'static str>,
-    /// Revision, health version and hash of new forwarding tables.
+    /// The revision, health version and hash of the forwarding tables, if the tables were rebuilt.
     pub tables: Option<(u64, u64, u64)>,
     /// The outcomes of misses.
     pub misses: Vec<Miss>,
@@ -82,7 +82,7 @@ pub struct Effects {
     /// Whether the witnesses of a bucket changed while a previous witness stored young sessions of that bucket. A
     /// bucket is a hash value of the client's address, port and protocol; it selects a session's witnesses.
     pub witnesses_changed: bool,
-    /// New write jobs for the disks.
+    /// The disk of each newly submitted write job.
     pub writes: Vec<DriverKind>,
 }
 
@@ -95,7 +95,7 @@ pub enum Miss {
     Denied,
     /// There was no authoritative answer.
     Unknown,
-    /// There was no authoritative answer, only because a member is down.
+    /// There was no authoritative answer, and the only reason was that a member is down.
     MemberDown,
 }
 
@@ -113,7 +113,7 @@ pub struct StartParams {
     pub fast_lane: bool,
     /// The seed for all random choices.
     pub seed: u64,
-    /// Unix time (ms) at which the monotonic clock was 0.
+    /// The Unix time at which the monotonic clock was 0, in milliseconds.
     pub unix_ms_at_zero: u64,
     /// The disks and their contents.
     pub disks: Disks,
@@ -121,7 +121,7 @@ pub struct StartParams {
     pub memory: Option<OwnedFd>,
     /// The newest format that the process's software release can read.
     pub max_format: Format,
-    /// The mechanism that is disabled, if any.
+    /// The protection mechanism that this run disables on purpose, if any.
     pub without: Option<Without>,
 }
 
@@ -156,7 +156,7 @@ pub struct Process {
     /// The local replicas of the store.
     pub store: SimStore,
     queries: PendingQueries,
-    /// Registrar and witness store for young sessions.
+    /// Registers this director's young sessions with witnesses, and stores young sessions as a witness.
     pub young: YoungSessions,
     /// Number of jobs in flight on each disk.
     jobs_in_flight: [usize; 2],
@@ -315,7 +315,7 @@ impl Process {
         self.poll_queries(now_us, out);
     }
 
-    /// The delay (us) until the next turn, at most `max_us`.
+    /// The delay until the next turn in microseconds, at most `max_us`.
     pub fn next_in_us(&self, now_us: u64, max_us: u64) -> u64 {
         let store = self.store.next_us().saturating_sub(now_us).max(BUSY_TURN_US / 4);
         let query_us = self.queries.wake_us().map(|at| at.saturating_sub(now_us).max(100));
@@ -383,7 +383,7 @@ impl Process {
         }
     }
 
-    /// Milliseconds since the last change that moved flows or owners.
+    /// Milliseconds since the last change that could have moved flows or sessions to other directors.
     fn stable_for_ms(&self, now_ms: u64) -> u64 {
         match self.cluster.change_planned() {
             true => 0,

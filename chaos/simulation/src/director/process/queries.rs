@@ -1,4 +1,4 @@
-//! Sends queries for unknown sessions and answers the queries of other directors.
+//! Asks other directors for sessions that this director does not know, and answers such queries from other directors.
 
 use holdfast_director::core::{MissAnswer, MissQuery};
 use holdfast_node::node::NO_DENIAL_MS;
@@ -19,7 +19,7 @@ impl Process {
         self.max_format < Format::NEWEST
     }
 
-    /// Returns a worker's query in the form in which this process sends it.
+    /// Returns a worker's query as this process sends it, which may be without the acknowledgement number.
     pub(super) fn outgoing_query(&self, query: MissQuery) -> MissQuery {
         let omits = self.is_older_release() || self.without == Some(Without::AckInQuery);
         MissQuery { ack: query.ack.filter(|_| !omits), ..query }
@@ -40,7 +40,7 @@ impl Process {
         recipients
     }
 
-    /// Sends the queries that are due and delivers the verdicts to the workers.
+    /// Sends the queries that are due, and delivers the result of each finished query to the worker that asked.
     pub(super) fn poll_queries(&mut self, now_us: u64, out: &mut Effects) {
         let now_ms = now_us / 1_000;
         for (to, id, query) in self.queries.take_due(now_us) {
@@ -78,8 +78,8 @@ impl Process {
     ) {
         if let Some(tag) = tag {
             let known = match self.is_older_release() {
-                // An older release interprets the tag as the number of a shard (session group) that it does not have,
-                // and therefore never answers "no such session".
+                // An older release interprets the tag as the number of a shard (a Raft group that stores sessions). It
+                // has no shard with that number, and therefore never answers "no such session".
                 true => match self.young.lookup(now_us / 1_000, &self.cluster, &key) {
                     Answer::NotFound { .. } => Answer::Unknown,
                     known => known,
@@ -92,7 +92,7 @@ impl Process {
         let shard = self.cluster.shards.shard(bucket_of(&self.cluster, &key));
         let is_negative = matches!(known, Answer::NotFound { .. });
         if is_negative && self.store.confirm_leadership(now_us, from, id, key, shard) {
-            return; // The answer follows with the confirmation.
+            return; // `answer_confirmed` sends the answer once a quorum has responded.
         }
         let known = if is_negative && !self.store.is_shard_caught_up(shard) {
             Answer::Unknown

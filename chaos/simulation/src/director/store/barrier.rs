@@ -1,5 +1,5 @@
-//! Tracks barriers. A barrier commits a no-op entry in every shard and collects the log indexes of those entries, which
-//! are ordered after all earlier proposals. A shard, or session group, is one of the Raft groups that store sessions.
+//! Tracks barriers. A barrier commits a no-op entry in every shard and collects the log indexes of those entries. Each
+//! no-op follows all earlier proposals in its shard's log. A shard is one of the Raft groups that store sessions.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 
 use super::store_message::{Outbox, StoreMessage};
 
-/// Time (us) until a shard that has not answered is asked again.
+/// The time after which a shard that has not answered is asked again, in microseconds.
 const RETRY_US: u64 = 200_000;
 
 /// A no-op that this director commits for another director's barrier.
@@ -63,14 +63,14 @@ impl Barriers {
         (0..self.shards as u16).filter(|shard| !self.indexes.contains_key(shard)).collect()
     }
 
-    /// Returns the input that commits a no-op for this director's barrier.
+    /// Returns the Raft driver input that commits a no-op for this director's barrier.
     pub(super) fn commit(&mut self, shard: u16) -> Input {
         let (reply, index) = oneshot::channel();
         self.own_noops.push((shard, index));
         Input::Barrier(shard, reply)
     }
 
-    /// Returns the input that commits a no-op for another director's barrier.
+    /// Returns the Raft driver input that commits a no-op for another director's barrier.
     pub(super) fn commit_for(&mut self, to: DirectorId, round: u64, shard: u16) -> Option<Input> {
         let (reply, index) = oneshot::channel();
         self.remote.push(RemoteRequest { to, round, shard, index });

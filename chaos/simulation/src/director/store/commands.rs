@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use super::store_message::{Outbox, StoreMessage};
 use crate::rng::Rng;
 
-/// How long (us) a command is retried. `RETRY_US` is the interval between attempts.
+/// The time for which a command is retried, in microseconds. `RETRY_US` is the interval between attempts.
 const DEADLINE_US: u64 = 5_000_000;
 const RETRY_US: u64 = 200_000;
 
@@ -31,7 +31,7 @@ pub(super) struct Commands {
     tries: usize,
 }
 
-/// Returns the input that proposes a command.
+/// Returns the Raft driver input that proposes a command.
 pub(super) fn entry(proposal: Proposal) -> Input {
     let entry = codec::encode(&ControlEntry::Command(Box::new(proposal)));
     let (reply, _) = oneshot::channel();
@@ -83,14 +83,15 @@ impl Commands {
         self.start = Some(Pending { until_us: u64::MAX, ..pending });
     }
 
-    /// Returns the outcome of the start command, only once.
+    /// Returns the outcome of the command from `submit_start` once it has arrived. Later calls return `None`.
     pub(super) fn start_outcome(&mut self) -> Option<ControlOutcome> {
         let outcome = self.start.as_mut()?.outcome.try_recv().ok()?;
         self.start = None;
         Some(outcome)
     }
 
-    /// Resends the commands that have no outcome yet. Returns those that this director must propose itself, as leader.
+    /// Resends the commands that have no outcome yet. If this director is the leader, returns them as Raft driver
+    /// inputs instead.
     pub(super) fn turn(
         &mut self,
         now_us: u64,

@@ -1,5 +1,5 @@
-//! Holds session queries until a quorum has confirmed that this director still leads the session's shard. A shard, or
-//! session group, is one of the Raft groups that store sessions.
+//! Delays the answer to a query for a session until a quorum has confirmed that this director still leads the session's
+//! shard. A shard is one of the Raft groups that store sessions.
 
 use holdfast_schema::bucket::ShardId;
 use holdfast_schema::cluster::DirectorId;
@@ -18,7 +18,7 @@ pub(super) struct PendingConfirmation {
 }
 
 impl SimStore {
-    /// Asks a quorum to confirm that this director leads a shard. Returns false if it is not the leader.
+    /// Asks a quorum to confirm that this director leads a shard. Returns false if this director is not the leader.
     pub fn confirm_leadership(
         &mut self,
         now_us: u64,

@@ -16,7 +16,7 @@ use holdfast_state_store::simulation::{
 
 use super::DriverKind;
 
-/// A director's identity, written through to the disk.
+/// A director's identity: the IDs and saved state that it needs to restart. Changes reach the disk immediately.
 #[derive(Clone, Default)]
 pub struct Identity {
     /// The number of times that the director has started.
@@ -48,7 +48,7 @@ pub struct Disks {
 }
 
 impl Disks {
-    /// Creates the disks of a member that has not started yet. The first director founds the groups.
+    /// Creates the disks of a member that has not started yet. The first director bootstraps the Raft groups.
     pub fn new(me: DirectorId, record: &ControlRecord) -> Disks {
         let (control, sessions) = (SimulatedDisk::new(), SimulatedDisk::new());
         let is_founder = me.0 == 1;
@@ -98,8 +98,8 @@ impl Disks {
         self.sessions.crash_process();
     }
 
-    /// Simulates a crash of the machine. The control disk keeps `surviving` of its unsynced batches. The session data
-    /// can no longer be trusted and is discarded.
+    /// Simulates a crash of the machine. `surviving` is the number of unsynced write batches that the control group's
+    /// disk keeps. The session data can no longer be trusted and is discarded.
     pub fn lose_machine(&self, surviving: usize, new_replica_id: bool) {
         self.control.crash_machine(surviving);
         self.lose_sessions(new_replica_id);

@@ -44,11 +44,11 @@ use store_message::Outbox;
 pub use store_message::StoreMessage;
 use survey::SurveyState;
 
-/// Log size in bytes at which a session group writes a checkpoint and truncates its log. It is small, so that
-/// followers need snapshots after an absence.
+/// The log size in bytes at which a session group writes a checkpoint and truncates its log. The limit is small, so
+/// that a follower that has been away needs a snapshot.
 const MAX_LOG_BYTES: u64 = 24_000;
 
-/// Timeout (us) for the transfer of a snapshot.
+/// The timeout for the transfer of a snapshot, in microseconds.
 const SNAPSHOT_TIMEOUT_US: u64 = 5_000_000;
 
 /// Selects one of the two Raft drivers.
@@ -78,7 +78,7 @@ pub struct SimStore {
     view: Option<Arc<View>>,
     cluster: Arc<ClusterState>,
     commands: Commands,
-    /// The command that records this start in the control group, until it has been submitted.
+    /// The command that records the start of this process in the control group. `None` once it has been submitted.
     start: Option<ControlCommand>,
     start_recorded: bool,
     barriers: Barriers,
@@ -186,7 +186,7 @@ impl SimStore {
         store
     }
 
-    /// Starts the session groups with the replica ID from the identity.
+    /// Starts the session groups with the replica ID that is saved on the disk.
     fn start_sessions(&mut self, now_us: u64) {
         if let Err(reason) = self.open_sessions(now_us) {
             self.failed.get_or_insert((DriverKind::Sessions, reason.to_string()));
@@ -244,7 +244,7 @@ impl SimStore {
         self.commands.submit(now_us, command, 0, &self.published);
     }
 
-    /// Proposes changes. Returns false if the queue is full.
+    /// Proposes session changes to a shard. Returns false if the proposal queue is full.
     pub fn propose(&mut self, now_us: u64, shard: ShardId, changes: Vec<SessionChange>) -> bool {
         match self.feed.push(shard.0, changes) {
             Ok(must_notify) => {
@@ -308,7 +308,7 @@ impl SimStore {
         self.stalls.update(kind, &self.disks);
     }
 
-    /// The time (us) by which the store must be polled again.
+    /// The time by which the store must be polled again, in microseconds.
     pub fn next_us(&self) -> u64 {
         let sessions = self.sessions.as_ref().map(Driver::next_deadline);
         let control = Some(self.control.next_deadline())
@@ -384,12 +384,13 @@ impl SimStore {
         self.handle_input(kind, Input::SnapshotSent(address, ok), now_us);
     }
 
-    /// Starts a barrier: commits a no-op in every shard, whose log index then follows all earlier proposals.
+    /// Starts a barrier, which commits a no-op entry in every shard. Each no-op follows all earlier proposals in its
+    /// shard's log.
     pub fn begin_barrier(&mut self) {
         self.barriers.begin(self.states.len() - 1);
     }
 
-    /// The indexes of the no-ops, once all are committed.
+    /// The log indexes of the barrier's no-op entries. `None` until all of them are committed.
     pub fn barrier(&self) -> Option<Vec<u64>> {
         self.barriers.indexes_if_complete()
     }
@@ -458,7 +459,7 @@ impl SimStore {
         self.handle_input(DriverKind::Sessions, sessions, now_us);
     }
 
-    /// Records this start in the control group and adopts the replica ID that the group assigns.
+    /// Records the start of this process in the control group and adopts the replica ID that the group assigns.
     fn record_start(&mut self, now_us: u64) {
         if let Some(command) = self.start.take() {
             let incarnation = self.disks.identity.borrow().incarnation;

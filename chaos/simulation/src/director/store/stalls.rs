@@ -1,6 +1,6 @@
 //! Simulates the effect of a stalled disk on a Raft driver. A driver that blocks on a stalled disk does no other work
-//! until the stall ends, and its inputs are queued. (On the simulated disk the wait itself returns at once, and the
-//! awaited data counts as written.)
+//! until the stall ends, and its inputs are queued. The simulated disk cannot really block: a wait returns at once and
+//! the awaited data counts as written. This module therefore blocks the driver after the wait has returned.
 
 use holdfast_state_store::simulation::{Driver, Input};
 
@@ -9,7 +9,7 @@ use super::{Disks, DriverKind, SimStore};
 /// The stalls of one process.
 #[derive(Default)]
 pub(super) struct Stalls {
-    /// How often each driver has waited for its disk.
+    /// The number of times that each driver has waited for its disk.
     waits: [u64; 2],
     /// The queued inputs of each blocked driver.
     queued: [Option<Vec<Input>>; 2],

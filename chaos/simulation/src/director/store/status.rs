@@ -17,17 +17,17 @@ impl SimStore {
         &self.cluster
     }
 
-    /// The driver that had a fatal error, if any, and the reason.
+    /// The Raft driver that had a fatal error, if any, and the reason for the error.
     pub fn failed(&self) -> Option<&(DriverKind, String)> {
         self.failed.as_ref()
     }
 
-    /// Whether this director is in contact with a leader of every group.
+    /// Whether this director is in contact with the leader of every Raft group.
     pub fn has_quorum(&self) -> bool {
         self.sessions.is_some() && self.states.iter().all(|s| s.has_leader())
     }
 
-    /// The shards with whose leader this director is in contact.
+    /// The shards in which this director is in contact with the leader.
     pub fn shards_with_quorum(&self) -> ShardSet {
         if self.sessions.is_none() {
             return ShardSet::NONE;
@@ -42,18 +42,19 @@ impl SimStore {
         self.states[0].progress().is_leader
     }
 
-    /// The leader of the control group, as known here.
+    /// The leader of the control group, as far as this director knows.
     pub fn control_leader(&self) -> Option<DirectorId> {
         let leader = self.states[0].progress().leader;
         (leader != 0).then_some(DirectorId(leader as u32))
     }
 
-    /// Whether this start is recorded in the control group.
+    /// Whether the start of this process is recorded in the control group.
     pub fn is_start_recorded(&self) -> bool {
         self.start_recorded
     }
 
-    /// Checks that this director has caught up with every group since it started. The error gives the reason if not.
+    /// Checks that this director has caught up with every Raft group since it started. An error contains the reason
+    /// why the director has not caught up.
     pub fn caught_up(&self) -> Result<(), String> {
         if self.sessions.is_none() {
             return Err("waiting for a new replica ID".to_owned());
@@ -100,7 +101,7 @@ impl SimStore {
         (self.feed.waiting() as u64, self.confirmations.len() as u64)
     }
 
-    /// The leader of a shard, as known here.
+    /// The leader of a shard, as far as this director knows.
     pub fn leader_of(&self, shard: ShardId) -> Option<DirectorId> {
         let state = self.states.get(usize::from(shard.0) + 1)?;
         self.view.as_ref()?.director_of(state.progress().leader)

@@ -10,20 +10,21 @@ use holdfast_state_store::peer::TrafficClass;
 use holdfast_state_store::simulation::Peers;
 use parking_lot::Mutex;
 
-/// A message of the store.
+/// A message from one director's store to another director's store.
 #[derive(Clone, Debug)]
 pub enum StoreMessage {
     /// Raft messages, or session changes that are forwarded to a leader.
     Message(TrafficClass, Bytes),
-    /// A snapshot: replica address, header and image.
+    /// A Raft snapshot. The fields are the replica's address, the snapshot's header and the snapshot's data.
     Snapshot(Address, Bytes, Bytes),
     /// Acknowledges a snapshot.
     SnapshotAck(Address),
     /// A command for the control group's leader.
     Command(Box<Proposal>),
-    /// Asks the recipient to commit a no-op in each of these shards. The first field is the round of the request.
+    /// Asks the recipient to commit a no-op entry in each of these shards. The first field is the round, a number that
+    /// identifies the request.
     Barrier(u64, Vec<u16>),
-    /// The index of one committed no-op: round, shard and index.
+    /// The reply to `Barrier` for one shard. The fields are the round, the shard and the log index of the no-op.
     BarrierAt(u64, u16, u64),
     /// Asks for the configuration of the recipient's replicas.
     GetReplicaConfigs,

@@ -1,6 +1,6 @@
-//! Searches for shards that have permanently lost the majority of their voters, and re-creates them. The control
-//! group's leader runs this search, called a survey, by querying the other directors for their replicas'
-//! configurations.
+//! Searches for shards that have permanently lost the majority of their voters, and re-creates those shards. The search
+//! is called a survey. The control group's leader runs it by asking the other directors for the Raft configuration of
+//! each of their replicas.
 //!
 //! A shard, or session group, is one of the Raft groups that store sessions. The control group is the Raft group that
 //! stores membership and configuration.
@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 
 use super::{DriverKind, SimStore, StoreMessage};
 
-/// Deadline (us) for the answers of the other directors.
+/// The time limit for the other directors to answer, in microseconds.
 const DEADLINE_US: u64 = 500_000;
 
 /// The survey of one process.
@@ -22,7 +22,7 @@ const DEADLINE_US: u64 = 500_000;
 pub(super) struct SurveyState {
     survey: Survey,
     next_us: u64,
-    /// When the other directors were last asked. `answers` holds their replies since then.
+    /// The time at which the other directors were last asked. `answers` holds their replies since then.
     requested_us: Option<u64>,
     answers: Vec<(DirectorId, Vec<ReplicaConfig>)>,
 }

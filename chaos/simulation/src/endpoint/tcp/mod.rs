@@ -1,9 +1,9 @@
 //! Implements a small TCP (RFC 9293) without I/O. Each connection takes incoming segments and returns outgoing
 //! segments.
 //!
-//! Positions in a stream are 64-bit numbers that count from the SYN, which has position 0. They are converted to
-//! sequence numbers, which wrap, only in segments. There is no congestion control: a constant window bounds the data in
-//! flight. SACK, timestamps and delayed acknowledgements are not implemented.
+//! Positions in a stream are 64-bit numbers that count from the SYN, which has position 0. Only segments carry 32-bit
+//! sequence numbers, which wrap. There is no congestion control: a constant window bounds the data in flight. SACK,
+//! timestamps and delayed acknowledgements are not implemented.
 
 mod receive;
 
@@ -27,11 +27,11 @@ pub struct TcpConfig {
     pub retransmit_syn_us: u64,
     /// Longest interval between retransmissions.
     pub retransmit_max_us: u64,
-    /// How long a connection attempt goes on without an answer.
+    /// The time after which an unanswered connection attempt is abandoned.
     pub give_up_syn_us: u64,
-    /// How long unacknowledged data is retransmitted.
+    /// The time after which the retransmission of unacknowledged data is abandoned.
     pub give_up_us: u64,
-    /// How long TIME_WAIT lasts.
+    /// The duration of TIME_WAIT.
     pub time_wait_us: u64,
     /// The minimum interval between a connection's rate-limited ACKs (`tcp_invalid_ratelimit` in Linux). The limit
     /// covers challenge ACKs and ACKs of empty out-of-window segments.
@@ -107,14 +107,14 @@ pub enum Signal {
     TimedOut(State),
     /// A reset or SYN that was challenged or ignored.
     ResetIgnored,
-    /// A SYN of another connection arrived, with this sequence number.
+    /// A SYN that belongs to another connection arrived on this socket pair. The field is the SYN's sequence number.
     SynOnLiving(u32),
-    /// A segment with these sequence and acknowledgement numbers acknowledged a SYN-ACK that was never sent. It was
-    /// answered with a reset.
+    /// A segment acknowledged a SYN-ACK that was never sent, and was answered with a reset. The fields are the
+    /// segment's sequence and acknowledgement numbers.
     WrongAck(u32, u32),
 }
 
-/// The most segments in flight.
+/// The maximum number of segments in flight.
 const MAX_SEGMENTS_IN_FLIGHT: i64 = 16;
 
 /// One connection.
@@ -131,16 +131,16 @@ pub struct Tcp {
     unacked: i64,
     /// The first position that was never sent.
     unsent: i64,
-    /// Data from `unacked` on.
+    /// The written data from position `unacked` onwards.
     buffer: VecDeque<u8>,
     /// The position of the FIN, once this end has closed.
     fin: Option<i64>,
-    /// Bytes omitted before each of this end's messages, and before each of the peer's.
+    /// The bytes of sequence space that are skipped before each message: first by this end, then by the peer.
     strides: (i64, i64),
     peer_window: i64,
     mss: usize,
     duplicate_acks: u32,
-    /// Until this position is acknowledged, every partial acknowledgement retransmits the next segment.
+    /// Until this position is acknowledged, every partial acknowledgement causes the next segment to be retransmitted.
     recover: i64,
     timer: Retransmission,
     peer_isn: u32,
@@ -219,12 +219,13 @@ impl Tcp {
     }
 
     /// Makes both ends skip bytes of sequence space before their messages ([`STRIDE`](super::dialogue::STRIDE)). The
-    /// peer must be given the same two values in reverse order. Each message has to fit into one segment.
+    /// number of skipped bytes is called the stride. The peer must be given the same two values in reverse order. Each
+    /// message has to fit into one segment.
     pub fn set_strides(&mut self, local_stride: u32, peer_stride: u32) {
         self.strides = (local_stride.into(), peer_stride.into());
     }
 
-    /// The bytes sent and the bytes received so far, omitted ones included.
+    /// The number of bytes sent and the number received so far, including skipped sequence space.
     #[must_use]
     pub fn progress(&self) -> (u64, u64) {
         (self.unacked as u64, self.received.next() as u64)
@@ -267,13 +268,13 @@ impl Tcp {
         self.peer_isn
     }
 
-    /// Whether the peer has ended its direction.
+    /// Whether the peer has closed its sending direction.
     #[must_use]
     pub fn peer_closed(&self) -> bool {
         self.received.finished()
     }
 
-    /// Whether all data that were written are acknowledged.
+    /// Whether all written data has been acknowledged.
     #[must_use]
     pub fn all_acknowledged(&self) -> bool {
         self.buffer.is_empty()
@@ -309,7 +310,7 @@ impl Tcp {
         self.state = match self.state {
             State::Established => State::FinWait1,
             State::CloseWait => State::LastAck,
-            other => other, // SynReceived: changes once the connection is established
+            other => other, // In SYN-RECEIVED, the state changes once the connection is established.
         };
     }
 
@@ -410,7 +411,7 @@ impl Tcp {
         if self.local.is_ipv4() { 40 } else { 60 }
     }
 
-    /// Sends `len` bytes from position `at`, with the FIN if it follows them directly.
+    /// Sends `len` bytes from position `at`. Sets the FIN flag if the FIN directly follows those bytes.
     fn send_at(&mut self, at: i64, len: usize, out: &mut Vec<Vec<u8>>) {
         let skip = (at - self.unacked.max(1)) as usize;
         let data: Vec<u8> = self.buffer.range(skip..skip + len).copied().collect();
@@ -437,7 +438,7 @@ impl Tcp {
             segment.ack = self.peer_seq(self.received.next());
         }
         segment.window = self.config.window;
-        // Omit the option from full segments, which would become too long.
+        // Omit the forged address option from full segments, because it would make them too long.
         if payload.len() + 20 <= self.mss && !flags.has(Flags::SYN) {
             segment.toa = self.forged;
         }

@@ -14,8 +14,8 @@ impl Tcp {
         }
     }
 
-    /// Whether this SYN may replace this connection in TIME_WAIT: its sequence number must be beyond everything that
-    /// the peer sent (RFC 1122 section 4.2.2.13).
+    /// Whether this connection is in TIME_WAIT and `syn` may replace it. The SYN's sequence number must be beyond
+    /// everything that the peer sent (RFC 1122 section 4.2.2.13).
     #[must_use]
     pub fn reopens(&self, syn: &Segment<'_>) -> bool {
         let opens = Flags(syn.flags.0 & 0x17) == Flags::SYN;
@@ -65,19 +65,20 @@ impl Tcp {
     fn receive_synchronised(&mut self, now_us: u64, segment: &Segment<'_>, out: &mut Vec<Vec<u8>>) {
         let flags = segment.flags;
         let at = self.peer_position(segment.seq);
-        // In a huge transfer, the peer skips a fixed number of bytes (its stride) before each message. Only that exact
-        // gap is accepted, so a director that shifts the sequence number by one byte stalls the connection.
+        // To simulate a transfer of several GiB, the peer may skip a fixed number of bytes before each message. Only
+        // that exact gap is accepted, so a director that shifts the sequence number by one byte stalls the connection.
         if !segment.payload.is_empty() && at == self.received.next() + self.strides.1 {
             self.received.skip(self.strides.1);
         }
         let next = self.received.next();
         let window = i64::from(self.config.window);
-        // A duplicate SYN: the SYN-ACK was lost, or the network duplicated the SYN.
+        // This is a duplicate SYN. Either the SYN-ACK was lost or the network duplicated the SYN.
         if self.state == State::SynReceived && flags.has(Flags::SYN) && at == 0 {
             self.send_syn(out);
             return;
         }
-        // Like Linux, check for a wrong acknowledgement first. The half-open connection keeps waiting.
+        // Like Linux, check for a wrong acknowledgement first. Such a segment gets a reset, but the half-open
+        // connection keeps waiting for the correct acknowledgement.
         if self.state == State::SynReceived
             && flags.has(Flags::ACK)
             && !flags.has(Flags::RST)
@@ -103,8 +104,8 @@ impl Tcp {
             return;
         }
         if flags.has(Flags::SYN) {
-            // Do not report a duplicate of the peer's own SYN, or a new connection's SYN while this connection is
-            // ending.
+            // Two kinds of SYN are not reported: a duplicate of the peer's own SYN, and a new connection's SYN that
+            // arrives while this connection is ending.
             if at != 0 && !matches!(self.state, State::TimeWait | State::LastAck) {
                 self.signals.push_back(Signal::SynOnLiving(segment.seq));
             }
@@ -112,7 +113,7 @@ impl Tcp {
             return;
         }
         if !acceptable {
-            // A segment with data is a retransmission and is always answered. Other replies are rate limited.
+            // A segment with data or a FIN is a retransmission and is always answered. Other replies are rate limited.
             if segment.payload.is_empty() && !flags.has(Flags::FIN) {
                 self.challenge(now_us, out);
             } else {

@@ -7,7 +7,7 @@ use crate::endpoint::segment::{Flags, Segment};
 
 const OTHER: &str = "198.51.100.2";
 
-/// Counts the client's data segments and applies `modify` to those whose count satisfies `selects`.
+/// Numbers the client's data segments from 1 and applies `modify` to each segment whose number satisfies `selects`.
 fn modify_segments(
     selects: impl Fn(u32) -> bool + 'static,
     modify: impl Fn(&mut Segment<'_>) -> Vec<u8> + 'static,
@@ -87,7 +87,7 @@ fn connection_moved_to_other_backend_is_reset() {
     assert!(network.has(|kind| matches!(kind, EventKind::Misrouted(_))));
     assert!(network.has(|kind| *kind == EventKind::Reset { living: true }), "{}", network.trace());
     assert_eq!(network.client(CLIENT).summary().reset, 1);
-    assert_eq!(network.backend(BACKEND).open().len(), 1); // it received no reset
+    assert_eq!(network.backend(BACKEND).open().len(), 1); // The first backend received no reset.
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn flipped_bit_is_detected_with_valid_or_invalid_checksum() {
 }
 
 #[test]
-fn displaced_data_is_reported_with_its_offset() {
+fn displaced_data_is_reported_with_offset_where_it_belongs() {
     let mut network = lossless_network(vec![connection(5, 6, Ending::ClientCloses)]);
     let dialogue = connection(5, 6, Ending::ClientCloses).dialogue;
     let second = dialogue.request(1, dialogue.request_len(0) as u64);
@@ -142,7 +142,7 @@ fn displaced_data_is_reported_with_its_offset() {
 }
 
 #[test]
-fn both_ends_detect_udp_backend_change() {
+fn both_ends_detect_that_udp_flow_moved_to_another_backend() {
     let mut plan = connection(9, 8, Ending::ClientCloses);
     plan.kind = Kind::Udp;
     plan.target.set_port(53);
@@ -188,8 +188,9 @@ fn forged_in_window_reset_is_ignored() {
 }
 
 #[test]
-fn port_is_reused_during_time_wait() {
-    // Try one initial sequence number ahead of the previous connection's numbers, and one behind them.
+fn port_reuse_during_time_wait_succeeds() {
+    // Try an initial sequence number that is ahead of the previous connection's sequence numbers, and another that is
+    // behind them.
     for (ahead, isn) in [(true, 100_000), (false, 0_u32.wrapping_sub(2_000_000))] {
         let first = connection(5, 2, Ending::BackendCloses);
         let mut second = connection(6, 2, Ending::BackendCloses);
@@ -224,7 +225,7 @@ fn restarted_backend_resets_old_connections() {
 }
 
 #[test]
-fn unanswered_client_times_out() {
+fn client_times_out_when_backend_does_not_answer() {
     let mut network = lossless_network(vec![connection(5, 2, Ending::ClientCloses)]);
     network.backend(BACKEND).shut_down();
     network.run(HOUR_US);

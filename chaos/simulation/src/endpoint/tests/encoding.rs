@@ -89,7 +89,7 @@ proptest! {
     }
 
     #[test]
-    fn datagrams_match_etherparse(
+    fn udp_encoding_matches_etherparse_and_bit_flips_are_rejected(
         v6: bool, data in proptest::collection::vec(any::<u8>(), 0..60), at: usize, bit in 0_u8..8,
     ) {
         let (src, dst) = addresses(v6);
@@ -132,7 +132,7 @@ fn malformed_options_are_rejected() {
         let read = Segment::parse(&Packet::parse(&bytes).unwrap()).map(|_| ());
         assert_eq!(read, Err(Damage::TcpOptions), "{options:?}");
     }
-    let bytes = segment.encode(&[0, 0, 7, 99]); // after the end-of-list option
+    let bytes = segment.encode(&[0, 0, 7, 99]); // Bytes after the end-of-list option are ignored.
     assert!(Segment::parse(&Packet::parse(&bytes).unwrap()).is_ok());
     assert_eq!(packet::TCP, 6);
 }

@@ -8,8 +8,9 @@ fn target(address: &str, port: u16, transport: Transport) -> Target {
     Target { address, transport, idle_timeout_us: 5_000_000 }
 }
 
-/// Returns the network, and the ports of the connections whose client ends them with a reset or stops responding. If
-/// the reset is lost or overtakes the last request, the backend waits forever (in a cluster, until the idle timeout).
+/// Returns the network, and the client ports of the connections that the client abandons by resetting them or by going
+/// silent. Such a connection can stay open on the backend forever, for example if the reset is lost or overtakes the
+/// last request. In a cluster, the wait would end at the idle timeout.
 fn world(seed: u64) -> (Network, Vec<u16>) {
     let v6 = seed % 2 == 1;
     let (client, first, second) = match v6 {
@@ -128,7 +129,7 @@ fn same_seed_gives_same_events() {
 }
 
 #[test]
-fn client_completes_open_connections_after_finish() {
+fn client_told_to_finish_completes_its_open_connections() {
     let (mut network, abandoned) = world(6);
     network.run(2_000_000);
     let now_us = network.now_us;

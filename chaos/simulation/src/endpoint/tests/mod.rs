@@ -133,7 +133,10 @@ impl Network {
                         (backend.tick(next_us, &mut out), backend.drain_events())
                     }
                 };
-                assert!(next.is_none_or(|at| at > next_us), "due work was left undone");
+                assert!(
+                    next.is_none_or(|at| at > next_us),
+                    "a host did not run a timer that was due"
+                );
                 self.events.extend(events);
             }
             self.send(out);

@@ -11,17 +11,18 @@ const VIP: &str = "203.0.113.1";
 const LIP: &str = "10.0.0.1";
 const BACKENDS: [&str; 2] = ["198.51.100.1", "198.51.100.2"];
 
-/// How the translator passes on the client's address.
+/// How the load balancer passes the client's address to the backend.
 #[derive(Clone, Copy, PartialEq)]
 enum AddressMode {
     Nothing,
     Address,
     WrongAddress,
-    /// Like [`AddressMode::Address`], but does not reduce the MSS to make room for the option.
+    /// Like [`AddressMode::Address`], but does not reduce the MSS to make room for the TCP option with the address.
     AddressWithoutMssClamp,
 }
 
-/// Full NAT. The local port is the client's port, so replies can be translated without a table.
+/// Returns a hook that performs full NAT: it rewrites both source and destination. The load balancer uses the client's
+/// port as its own source port, so replies can be translated without a table.
 fn translate(mode: AddressMode) -> OnPath {
     let (vip, lip): (IpAddr, IpAddr) = (VIP.parse().unwrap(), LIP.parse().unwrap());
     let map = move |src: SocketAddr, dst: SocketAddr| {
@@ -108,7 +109,7 @@ fn backend_detects_missing_wrong_and_forged_addresses() {
     let mut network = world(1, AddressMode::WrongAddress, true);
     network.run(HOUR_US);
     assert!(network.has(wrong) && !network.has(missing), "{}", network.trace());
-    // Some clients forge an address, which reaches the backend unless the translator removes it.
+    // Some clients forge an address, which reaches the backend unless the load balancer removes it.
     let forged = (0..10).any(|seed| {
         let mut network = world(seed, AddressMode::Nothing, true);
         network.run(HOUR_US);

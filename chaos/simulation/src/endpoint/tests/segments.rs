@@ -60,8 +60,8 @@ fn pair() -> (Tcp, Tcp) {
     (a, b)
 }
 
-/// Builds a segment for `to` that has these flags. Its sequence and acknowledgement numbers differ from the expected
-/// values by the given offsets.
+/// Builds a segment with these flags that is addressed to `to`. The segment's sequence and acknowledgement numbers
+/// differ from the expected values by the given offsets.
 fn forged(to: &Tcp, flags: Flags, seq_off: i32, ack_off: i32) -> Vec<u8> {
     let (local, remote) = to.sockets();
     let mut segment = Segment::bare(remote, local, flags);
@@ -103,7 +103,7 @@ fn reset_needs_exact_sequence_number() {
 }
 
 #[test]
-fn challenges_are_rate_limited() {
+fn challenge_acks_are_rate_limited() {
     let (mut a, _) = pair();
     let mut answered = Vec::new();
     for at_ms in (0..1_600).step_by(100) {
@@ -134,7 +134,7 @@ fn unexpected_syn_and_old_ack_get_a_challenge_ack() {
 }
 
 #[test]
-fn ack_of_unsent_data_is_challenged() {
+fn ack_of_unsent_data_gets_a_challenge_ack() {
     for ack_off in [1, 5_000, -70_000] {
         let (mut a, _) = pair();
         let answers = inject(&mut a, Flags::ACK, 0, ack_off);
@@ -196,7 +196,7 @@ fn simultaneous_close_puts_both_ends_in_time_wait() {
 }
 
 #[test]
-fn time_wait_reopens_only_for_higher_sequence_number() {
+fn only_syn_with_higher_sequence_number_reopens_time_wait_connection() {
     let (mut a, mut b) = pair();
     b.close();
     let packets = flush(&mut b);
