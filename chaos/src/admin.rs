@@ -49,7 +49,8 @@ async fn get(socket: &Path, path: &str) -> Result<Bytes> {
     }
 }
 
-/// Fetches a page over HTTP/1.0 from the current namespace, blocking. The `fetch` command runs this in a namespace.
+/// Fetches a page over HTTP/1.0 and blocks until it has arrived. The request is sent from the current network
+/// namespace, so the `fetch` subcommand can be run in another namespace to reach a server there.
 pub fn fetch(address: SocketAddr, path: &str) -> Result<String> {
     let mut stream = std::net::TcpStream::connect_timeout(&address, REQUEST_TIMEOUT)?;
     stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;

@@ -1,8 +1,9 @@
 //! Defines the command line of `holdfast-chaos`.
 //!
-//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
-//! namespaces on one host. A step is one injected fault or planned change. A young connection is one that is too new
-//! for its session to have been replicated. The fast lane is the forwarding of established sessions in the XDP program.
+//! A *lab* is a test network of clients, a router, directors (load balancer machines) and backends, built from network
+//! namespaces on one host. A *step* is one injected fault or one operator action. The *matrix* is the full set of
+//! faults that the `chaos` command runs. A *young* connection is too new for its session to have been replicated. The
+//! *fast lane* is the forwarding of established sessions in the XDP program.
 
 use std::ffi::OsString;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -217,9 +218,10 @@ pub struct LabDown {
     pub stale: bool,
 }
 
-/// The default burst size. It ensures that well over a thousand young connections are open at the time of the fault.
+/// The default number of young connections that are opened just before a fault. It ensures that well over a thousand
+/// young connections are open at the time of the fault.
 pub const DEFAULT_YOUNG: u32 = 1_920;
-/// The maximum burst size, which is limited by a client's port range.
+/// The maximum number of young connections that are opened before a fault. It is limited by a client's port range.
 const MAX_YOUNG: i64 = 8_000;
 
 /// `demo`.
@@ -302,7 +304,8 @@ pub struct Chaos {
 }
 
 impl Chaos {
-    /// The options of the matrix's labs. Each lab overrides the number of directors and the topology.
+    /// Returns the options for the labs in which the matrix runs. Each lab overrides the number of directors and the
+    /// topology.
     pub fn lab_options(&self) -> LabOptions {
         LabOptions {
             directors: 3,

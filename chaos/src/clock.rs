@@ -1,15 +1,15 @@
-//! Reads the monotonic clock and the wall clock, and converts between them. All evaluation uses the monotonic clock,
-//! but BIRD and `ip monitor` write wall-clock timestamps.
+//! Reads the monotonic clock and the wall clock, and converts between them. Test runs are evaluated on the monotonic
+//! clock, but the BGP daemon BIRD and `ip monitor` write wall-clock timestamps.
 
 use nix::time::{ClockId, clock_gettime};
 
 fn read_ms(clock: ClockId) -> i64 {
-    // Both clocks exist on every Linux.
+    // Both clocks exist on every Linux system.
     let now = clock_gettime(clock).expect("the clock can be read");
     now.tv_sec() * 1000 + now.tv_nsec() / 1_000_000
 }
 
-/// Milliseconds of `CLOCK_MONOTONIC`. The same in all network namespaces of a machine.
+/// Returns `CLOCK_MONOTONIC` in milliseconds. This clock is the same in all network namespaces of a machine.
 pub fn now_ms() -> u64 {
     read_ms(ClockId::CLOCK_MONOTONIC) as u64
 }
@@ -24,7 +24,7 @@ pub fn unix_to_monotonic(unix: i64) -> u64 {
     (now_ms() as i64 - (unix_ms() - unix)).max(0) as u64
 }
 
-/// Reads `YYYY-MM-DD?HH:MM:SS.frac` (UTC; `?` is a space or a T) as Unix milliseconds.
+/// Parses a UTC time of the form `YYYY-MM-DD HH:MM:SS.frac` into Unix milliseconds. A `T` may replace the space.
 pub fn parse_utc(text: &str) -> Option<i64> {
     let field = |range: std::ops::Range<usize>| text.get(range)?.parse::<i64>().ok();
     let separators: Vec<u8> =
@@ -51,7 +51,7 @@ pub fn parse_utc(text: &str) -> Option<i64> {
 
 /// Days from 1970-01-01 to a date of the Gregorian calendar.
 fn days_since_epoch(year: i64, month: i64, day: i64) -> i64 {
-    // Years begin in March here, so that the leap day is the last of its year.
+    // This calculation starts each year in March, so that the leap day is the last day of its year.
     let year = if month <= 2 { year - 1 } else { year };
     let era = year.div_euclid(400);
     let year_of_era = year.rem_euclid(400);
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bird_and_ip_timestamps_are_parsed() {
+    fn timestamps_from_bird_and_ip_monitor_are_parsed() {
         assert_eq!(parse_utc("1970-01-01 00:00:00.001"), Some(1));
         assert_eq!(parse_utc("2026-08-02T12:34:56.789012"), Some(1_785_674_096_789));
         assert_eq!(parse_utc("2024-02-29 23:59:59"), Some(1_709_251_199_000));

@@ -11,7 +11,7 @@ use tokio::process::Command;
 /// The default timeout of a tool.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// PATH plus Debian's directories for administration tools, which not every user has on their PATH.
+/// Returns `PATH` with Debian's `sbin` directories appended, because not every user has them on the `PATH`.
 pub fn search_path() -> String {
     let path = std::env::var("PATH").unwrap_or_default();
     format!("{path}:/usr/local/sbin:/usr/sbin:/sbin")
@@ -30,12 +30,12 @@ pub fn command<S: AsRef<OsStr>>(argv: &[S]) -> Command {
     command
 }
 
-/// The arguments that run `argv` in a network namespace.
+/// Returns the command line that runs `argv` in a network namespace.
 pub fn in_netns(netns: &str, argv: &[&str]) -> Vec<String> {
     ["ip", "netns", "exec", netns].iter().chain(argv).map(|s| (*s).to_owned()).collect()
 }
 
-/// How a command ended.
+/// The exit code and output of a command that has ended.
 #[derive(Debug)]
 pub struct CommandOutput {
     /// The exit code, or -1 if a signal ended the command.
@@ -46,7 +46,7 @@ pub struct CommandOutput {
     pub stderr: String,
 }
 
-/// Runs a command to completion, regardless of its exit code. Kills it if it takes longer than `deadline`.
+/// Runs a command to completion, and accepts any exit code. Kills the command if it takes longer than `deadline`.
 pub async fn run_unchecked<S: AsRef<OsStr>>(
     argv: &[S],
     stdin: Option<&str>,
@@ -63,7 +63,7 @@ pub async fn run_unchecked<S: AsRef<OsStr>>(
     let to = child.stdin.take();
     let feed = async {
         if let (Some(mut to), Some(text)) = (to, stdin) {
-            // A tool that exits early closes the pipe. Its exit code reports the cause.
+            // Ignore a write error. It means that the tool exited early, and the tool's exit code reports the cause.
             to.write_all(text.as_bytes()).await.ok();
         }
     };
@@ -98,7 +98,8 @@ pub async fn run<S: AsRef<OsStr>>(argv: &[S]) -> Result<String> {
     run_within(argv, None, DEFAULT_TIMEOUT).await
 }
 
-/// Runs `lines` with `ip -batch`, in `netns` or else in the current namespace. Stops at the first line that fails.
+/// Runs `lines` with `ip -batch` in the namespace `netns`, or in the current namespace if `netns` is `None`. Stops at
+/// the first line that fails.
 pub async fn ip_batch(netns: Option<&str>, lines: &str) -> Result<String> {
     let mut argv = vec!["ip"];
     if let Some(netns) = netns {

@@ -86,10 +86,11 @@ fn netns_names() -> [String; 2] {
     ["a", "b"].map(|end| format!("hf-doctor-{pid}-{end}"))
 }
 
-/// Removes the namespaces of a check, even an interrupted one. `mounted` indicates whether the namespace directory was
-/// a mount point beforehand. This function is idempotent.
+/// Removes the network namespaces that the requirements check created, even if the check was interrupted. `mounted` is
+/// true if the namespace directory was already a mount point before the check. This function is idempotent.
 pub async fn clean_up(mounted: bool) {
-    // Repeat, because an `ip` command that was running at the interruption may still add a namespace.
+    // Try several times, because an `ip` command that was running when the check was interrupted may still add a
+    // namespace.
     for round in 0..3 {
         if round > 0 {
             tokio::time::sleep(Duration::from_millis(20)).await;

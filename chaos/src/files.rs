@@ -38,7 +38,7 @@ pub fn saved_logs_dir() -> Option<std::path::PathBuf> {
     build.join("CACHEDIR.TAG").is_file().then(|| build.join("chaos-logs"))
 }
 
-/// Copies the logs and configuration files, but not the data, from a run's directory to `to`.
+/// Copies the logs and configuration files from a run's directory to `to`. The directors' stored data is not copied.
 pub fn copy_logs(from: &Path, to: &Path) -> Result<()> {
     for machine in std::fs::read_dir(from)?.flatten() {
         let Ok(files) = std::fs::read_dir(machine.path()) else { continue };

@@ -12,8 +12,8 @@ pub enum Outcome<T> {
     Interrupted(u8),
 }
 
-/// Runs `work` until it completes or a signal arrives. The signals no longer terminate the process afterwards, so a
-/// second Ctrl-C does not interrupt the cleanup.
+/// Runs `work` until it completes or a termination signal arrives. The signal handlers stay installed after this
+/// function returns, so a second Ctrl-C does not interrupt the cleanup.
 pub async fn run_interruptible<T: 'static>(
     work: impl Future<Output = Result<T>> + 'static,
 ) -> Result<Outcome<T>> {

@@ -9,7 +9,8 @@ use crate::scenario::report::Fault;
 /// The number of rows available for fault labels.
 const LABEL_ROWS: usize = 3;
 
-/// Returns each fault's label row, and whether the full label fits. If it does not, only the fault's number is shown.
+/// Returns the row of each fault's label, and whether the full label fits. If the full label does not fit, only the
+/// fault's number is shown.
 pub fn label_rows(faults: &[Fault], x: &Linear) -> Vec<(usize, bool)> {
     let mut row_ends = [f64::MIN; LABEL_ROWS];
     let mut rows = Vec::new();
@@ -42,8 +43,8 @@ pub fn fault_name(index: usize, fault: &Fault) -> String {
     format!("{} {} {}", index + 1, fault.kind, fault.target)
 }
 
-/// Assigns each planned change the first free row. Concurrent changes get separate rows, and a short change reserves
-/// room for its label beside it.
+/// Assigns each planned change (a director's join, drain or undrain) to the first free row. Concurrent changes get
+/// separate rows. Each change also reserves room for its label to the right of its bar.
 pub fn planned_change_rows(planned: &[Span<String>], x: &Linear) -> Vec<usize> {
     let mut row_ends: Vec<f64> = Vec::new();
     let mut rows = Vec::new();
@@ -70,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn overlapping_labels_get_separate_rows_or_numbers() {
+    fn overlapping_labels_get_separate_rows_or_are_shortened() {
         let x = Linear::new((0.0, 100_000.0), (LEFT, RIGHT));
         let rows = |begins: &[u64]| {
             let faults: Vec<Fault> = begins.iter().map(|at| fault(*at)).collect();
@@ -78,7 +79,10 @@ mod tests {
         };
         assert_eq!(rows(&[1_000, 60_000]), [(0, true), (0, true)]);
         assert_eq!(rows(&[1_000, 2_000, 3_000]), [(0, true), (1, true), (2, true)]);
-        assert!(!rows(&[1_000, 2_000, 3_000, 4_000])[3].1, "there is room for its number only");
+        assert!(
+            !rows(&[1_000, 2_000, 3_000, 4_000])[3].1,
+            "only the number of the fourth fault fits"
+        );
         let (from, until) = label_extent(RIGHT, "kill-daemon");
         assert!(from < RIGHT && until <= RIGHT);
     }

@@ -1,8 +1,8 @@
 //! Renders the report's section about lost connections. The connections are grouped by cause, and each group can be
 //! expanded into a list.
 //!
-//! A step is one injected fault or planned change. A connection is lost by silence if its data is overdue for longer
-//! than a limit.
+//! A *step* is one injected fault or one operator action, such as a drain. The cause *silence* means that a
+//! connection's data was overdue for longer than a limit.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -11,7 +11,7 @@ use super::text::{escape, number};
 use crate::scenario::faults::{connect_failure_rule, excess};
 use crate::scenario::report::{LossCause, LostConnection, Report, StepReport};
 
-/// A group that counts against the run is expanded by default if it has at most this many connections.
+/// A group of losses that fail the run is expanded by default if it has at most this many connections.
 const MAX_EXPANDED: usize = 50;
 
 /// Whether the rules permit a loss.
@@ -19,10 +19,10 @@ const MAX_EXPANDED: usize = 50;
 enum LossClass {
     /// The loss is not permitted.
     NotPermitted,
-    /// The connection's age group has more losses than permitted, and the excess cannot be attributed to particular
-    /// connections.
+    /// Some losses are permitted among connections of this age, but there were too many. It is not possible to tell
+    /// which of the connections exceeded the limit.
     TooMany,
-    /// The loss is within the permitted share.
+    /// The loss is within the share of connections that may be lost.
     WithinShare,
     /// The loss was unavoidable.
     Unavoidable,
@@ -96,7 +96,7 @@ fn classification(step: &StepReport, lost: &LostConnection) -> LossClass {
         return LossClass::NotPermitted;
     };
     if lost.cause == LossCause::NotOpened {
-        // In reports from older versions, a failed connect never counted against the run.
+        // In reports from older versions, a connection that failed to open never failed the run.
         return if age.refused > 0 { LossClass::NotPermitted } else { LossClass::WithinShare };
     }
     let comparable =
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn partly_permitted_group_is_classified_as_too_many() {
+    fn group_is_classified_by_how_many_losses_exceed_the_limit() {
         let two = [(); 2]
             .map(|()| lost(Age::Young, LossCause::Silence, "no data was received in time", false));
         let classification = |excess| groups(step(Age::Young, excess, &two))[0].0.clone();

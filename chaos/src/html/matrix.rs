@@ -1,4 +1,5 @@
-//! Renders the HTML report of a fault matrix: each fault's totals over all seeds, each lab's verdict, and each run.
+//! Renders the HTML report of a fault matrix. The report shows each fault's totals over all seeds, each lab's verdict,
+//! and the details of each run.
 //!
 //! The fault matrix runs every fault, for one or more random seeds, in several labs (test networks built from network
 //! namespaces).
@@ -12,7 +13,7 @@ use super::{Head, queries, run, section, tables, verdict_label};
 use crate::scenario::loss_totals::LossTotals;
 use crate::scenario::report::{MatrixReport, Report, Verdict};
 
-/// The page header.
+/// Builds the page header.
 pub fn head(report: &MatrixReport) -> Head {
     let seeds: BTreeSet<u64> = report.runs.iter().map(|r| r.seed).collect();
     let seeds: Vec<String> = seeds.iter().map(u64::to_string).collect();
@@ -42,7 +43,7 @@ pub fn head(report: &MatrixReport) -> Head {
     }
 }
 
-/// The rest of the page.
+/// Renders everything below the page header.
 pub fn body(report: &MatrixReport) -> String {
     let mut html = section("Results by fault, over all seeds", AGES_NOTE, &tables::faults(report));
     let modes = tables::modes(report);
@@ -85,7 +86,8 @@ fn verdict(report: &Report) -> String {
     format!("<span class=\"verdict small {}\">{word}</span>", word.to_lowercase())
 }
 
-/// The command that repeats only this lab. Older versions stored the command of the whole matrix for each lab.
+/// Returns the command that repeats only this lab. Returns `None` for a report from an older version, which stored the
+/// command of the whole matrix instead.
 fn repro_command(report: &Report) -> Option<&str> {
     Some(report.environment.command.as_str()).filter(|command| command.starts_with("make "))
 }

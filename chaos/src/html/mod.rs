@@ -1,5 +1,8 @@
-//! Renders the report as a self-contained HTML page. The plots are drawn here, so they look the same everywhere. The
-//! page's small script only displays the values under the pointer and switches the colours.
+//! Renders the report of a chaos test as a self-contained HTML page. A report covers either one run or a *matrix*,
+//! which runs every fault in several test networks.
+//!
+//! This program draws the plots itself, so they look the same in every browser. The page's small script only displays
+//! the values under the pointer and switches between light and dark colours.
 
 mod labels;
 mod lost;
@@ -45,13 +48,13 @@ pub fn default_path(report: &Path) -> PathBuf {
     report.with_extension("html")
 }
 
-/// The page of one run.
+/// Renders the page of one run.
 pub fn render_run(report: &Report) -> String {
     let head = run::head(report);
     page(report.verdict, &head, &format!("{}{}", run::body(report), run::environment(report)))
 }
 
-/// The page of a matrix.
+/// Renders the page of a matrix.
 pub fn render_matrix(report: &MatrixReport) -> String {
     page(report.verdict, &matrix::head(report), &matrix::body(report))
 }
@@ -62,7 +65,7 @@ struct Head {
     subtitle: String,
     /// A one-sentence summary of the result.
     headline: String,
-    /// The reason of the verdict.
+    /// The reason for the verdict.
     reason: String,
 }
 

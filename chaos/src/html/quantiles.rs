@@ -1,7 +1,7 @@
 //! Plots the percentiles of connection stalls before, during and after one step.
 //!
-//! A step is one injected fault or planned change. A stall is the time by which a connection's data arrives later than
-//! expected.
+//! A *step* is one injected fault or one operator action, such as a drain. A *stall* is the time by which a
+//! connection's data arrives later than expected.
 
 use super::scale::{LogMillis, TailScale};
 use super::svg::{Anchor, Svg};
@@ -24,12 +24,12 @@ pub const PHASES: [(&str, &str); 5] = [
     ("q-after", "after"),
 ];
 
-/// The distributions around a step, in the order of [`PHASES`].
+/// Returns the stall distribution of each phase of a step, in the order of [`PHASES`].
 pub fn phases<'a>(all: &'a StallPhases, step: &'a StepStalls) -> [&'a Distribution; 5] {
     [&all.baseline, &step.before, &step.during, &step.moved, &step.after].map(|phase| &phase.stalls)
 }
 
-/// The longest stall in any phase. It is used to draw every step on the same scale.
+/// Returns the longest stall in any phase of any step, so that all steps can be drawn on the same scale.
 pub fn longest(all: &StallPhases) -> u64 {
     let steps = all.steps.iter().flat_map(|step| phases(all, step));
     steps.map(|d| d.max_ms).max().unwrap_or(0).max(all.baseline.stalls.max_ms)

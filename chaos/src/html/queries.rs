@@ -1,6 +1,6 @@
 //! Renders the report's section about DNS-like queries, which are single UDP requests that are never retried.
 //!
-//! A step is one injected fault or planned change.
+//! A *step* is one injected fault or one operator action, such as a drain.
 
 use std::fmt::Write as _;
 
@@ -13,7 +13,7 @@ const NOTE: &str = "Each query is a new UDP flow and is sent once. <b>In outage<
     that were sent while the router still used a failed director. The <b>limit</b> applies to the other unanswered \
     queries of each run; <b class=\"bad\">red</b> means that a run exceeded it. Partitions have no limit.";
 
-/// The queries of these steps, summed by fault; empty if none were sent.
+/// Renders the query counts of these steps, summed by fault. Returns an empty string if no queries were sent.
 pub fn render<'a>(steps: impl IntoIterator<Item = &'a StepReport>) -> String {
     let faults = by_fault(steps);
     if faults.is_empty() {

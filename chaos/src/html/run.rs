@@ -1,7 +1,8 @@
 //! Renders the sections of the HTML report for one run.
 //!
-//! A step is one injected fault or planned change. A stall is the time by which a connection's data arrives later than
-//! expected. A young connection is one that is too new for its session to have been replicated.
+//! A *step* is one injected fault or one operator action, such as a drain. A *stall* is the time by which a
+//! connection's data arrives later than expected. A *young* connection is too new for its session to have been
+//! replicated.
 
 use std::fmt::Write as _;
 
@@ -23,7 +24,7 @@ pub const AGES_NOTE: &str = "Connections are grouped by their age at the time of
     got an error because the router still sent them to a failed director. A share with &lt; is an upper bound: none \
     of <i>n</i> connections was lost, so the true share is below 3/<i>n</i> with 95 % confidence.";
 
-/// The page header.
+/// Builds the page header.
 pub fn head(report: &Report) -> Head {
     let e = &report.environment;
     let mut totals = LossTotals::default();
@@ -49,7 +50,7 @@ fn headline(report: &Report, totals: &LossTotals) -> String {
     summarize_losses(totals, report.verdict, report.steps.len() as u64)
 }
 
-/// Summarizes the losses in sentences, which precede the verdict's reason.
+/// Summarizes the losses in a few sentences. The page shows them before the reason for the verdict.
 pub fn summarize_losses(totals: &LossTotals, verdict: Verdict, faults: u64) -> String {
     let each = if faults == 1 { "" } else { " (counted once per fault)" };
     let faults = match faults {
@@ -86,7 +87,7 @@ pub fn summarize_losses(totals: &LossTotals, verdict: Verdict, faults: u64) -> S
     }
 }
 
-/// All sections except the environment.
+/// Renders all sections except the one about the environment.
 pub fn body(report: &Report) -> String {
     let mut html = String::new();
     if !report.steps.is_empty() {
@@ -106,14 +107,14 @@ pub fn body(report: &Report) -> String {
     html + &stalls(report)
 }
 
-/// The section on the environment and on how to reproduce the run.
+/// Renders the section that describes the environment and how to reproduce the run.
 pub fn environment(report: &Report) -> String {
     let repro_html = repro_html(&report.environment.commit, &report.environment.command);
     let content = format!("{}{repro_html}", tables::environment(report));
     section("Environment and reproduction", "", &content)
 }
 
-/// Renders the repeat command and the checkout in which to run it.
+/// Renders the command that repeats the run, and names the checkout in which to run that command.
 pub fn repro_html(commit: &str, command: &str) -> String {
     let (checkout, command) = (escape(&describe_checkout(commit)), escape(command));
     format!(
@@ -204,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn passing_header_lists_permitted_losses() {
+    fn header_of_passing_run_lists_permitted_losses() {
         let none = AgeReport::new(Age::Young, String::new());
         let young = AgeReport { eligible: 1_700, lost: 1_664, excess: Some(0), ..none };
         let step =

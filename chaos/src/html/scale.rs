@@ -8,7 +8,7 @@ pub struct Linear {
 }
 
 impl Linear {
-    /// Maps `values` (the smaller first) to `coordinates`.
+    /// Creates a scale that maps the range `values`, given as (minimum, maximum), to the range `coordinates`.
     pub fn new(values: (f64, f64), coordinates: (f64, f64)) -> Linear {
         Linear { values, coordinates }
     }
@@ -39,7 +39,8 @@ fn round_up(step: f64) -> f64 {
     digit.unwrap_or(10.0) * power
 }
 
-/// A logarithmic scale of milliseconds. Values below [`FLOOR_MS`], which are not recorded, map to its lower end.
+/// A logarithmic scale of milliseconds. Durations below [`FLOOR_MS`] are not recorded, and map to the scale's lower
+/// end.
 #[derive(Clone, Copy, Debug)]
 pub struct LogMillis(Linear);
 
@@ -47,7 +48,7 @@ pub struct LogMillis(Linear);
 pub const FLOOR_MS: u64 = 5;
 
 impl LogMillis {
-    /// Creates a scale that ends slightly above `max_ms`, or above one second if that is larger.
+    /// Creates a scale that ends slightly above `max_ms` or one second, whichever is larger.
     pub fn new(max_ms: u64, coordinates: (f64, f64)) -> LogMillis {
         let top = (max_ms.max(1_000) as f64 * 1.1).log10();
         LogMillis(Linear::new(((FLOOR_MS as f64).log10(), top), coordinates))
@@ -76,7 +77,7 @@ impl LogMillis {
 pub struct TailScale(Linear);
 
 impl TailScale {
-    /// The length of the scale in decades. Higher quantiles are clamped to the edge.
+    /// The length of the scale in powers of ten. Quantiles beyond the end of the scale are clamped to its edge.
     const DECADES: f64 = 3.4;
 
     /// Creates a scale that maps onto `coordinates`.

@@ -1,8 +1,8 @@
 //! Converts the directors' status history into time spans for the timeline chart. The spans show each director's state,
 //! the Raft leaders and the forwarding tables in use.
 //!
-//! A session group (shard) is one of the Raft groups that store sessions; the control group stores membership and
-//! configuration.
+//! A *session group* is one of the Raft groups that store sessions. The *control group* is the Raft group that stores
+//! membership and configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use crate::scenario::report::{DirectorHistory, DirectorStatus};
 /// A time span during which a value was constant.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Span<T> {
-    /// The start of the span (ms since the run began).
+    /// The start of the span, in milliseconds since the run began.
     pub from: u64,
     /// The end of the span.
     pub until: u64,
@@ -28,7 +28,7 @@ pub enum DirectorState {
     Unresponsive,
     /// The director replied but announced no routes, because it was joining, draining or not ready.
     Withdrawn,
-    /// The director announced less preferred routes.
+    /// The director announced its routes with lowered preference.
     Worse,
     /// The director announced its routes with normal preference.
     Announced,
@@ -43,7 +43,7 @@ pub struct LabelledState {
     pub label: String,
 }
 
-/// A director's states from its first sample to the end of the run.
+/// Returns a director's states from its first status sample to the end of the run.
 pub fn state_spans(history: &DirectorHistory, end: u64) -> Vec<Span<LabelledState>> {
     let first = history.changes.iter().position(|c| c.status.is_some());
     let first_ms = first.map_or(0, |first| history.changes[first].at_ms);
@@ -66,7 +66,7 @@ pub fn state_spans(history: &DirectorHistory, end: u64) -> Vec<Span<LabelledStat
             _ => DirectorState::Withdrawn,
         };
         let ready = if status.ready { "" } else { ", not ready" };
-        // The administrative state is more informative than the announcement, unless it is the usual `active`.
+        // Show the administrative state before the announcement, but omit the usual state `active`.
         let label = if state == "active" {
             format!("{announcement}{ready}")
         } else {
@@ -81,15 +81,15 @@ pub fn state_spans(history: &DirectorHistory, end: u64) -> Vec<Span<LabelledStat
 pub struct Tables {
     /// Configuration revision.
     pub revision: u64,
-    /// Health version.
+    /// The version of the backends' health state.
     pub health_version: u64,
     /// The hash of the tables.
     pub hash: u64,
-    /// Another director had a different hash for the same revision and health version.
+    /// Whether another director had a different hash for the same revision and health version.
     pub differs: bool,
 }
 
-/// The tables of each director over time. `None` means unknown.
+/// Returns the forwarding tables of each director over time. A value of `None` means that the tables are unknown.
 pub fn tables(histories: &[DirectorHistory], end: u64) -> Vec<Vec<Span<Option<Tables>>>> {
     let extract = |status: &DirectorStatus| {
         Some((status.revision?, status.health_version?, status.table_hash?))
@@ -119,7 +119,7 @@ pub fn leaders(histories: &[DirectorHistory], end: u64) -> Vec<Span<Leader>> {
     })
 }
 
-/// How many session groups each director reported leading, in the order of `histories`.
+/// Returns the number of session groups that each director led over time, in the order of `histories`.
 pub fn groups_led(histories: &[DirectorHistory], end: u64) -> Vec<Span<Vec<u32>>> {
     combined_spans(histories, end, |status| {
         let mut groups_led = vec![0; histories.len()];
@@ -147,7 +147,8 @@ pub fn elections(histories: &[DirectorHistory], end: u64) -> Vec<u64> {
     rises
 }
 
-/// The planned changes as spans, as reported by the directors with the newest term.
+/// Returns the planned changes (joins, drains and undrains) as spans. At each point in time, the status of the director
+/// with the highest Raft term is used.
 pub fn planned(histories: &[DirectorHistory], end: u64) -> Vec<Span<String>> {
     let all = combined_spans(histories, end, |status| {
         let newest = status.max_by_key(|(_, s)| (s.term, s.revision));
@@ -292,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn differing_tables_of_one_revision_are_flagged() {
+    fn different_tables_for_same_revision_are_flagged() {
         let same =
             [history("d1", &[(0, sample("d1", 1, 7))]), history("d2", &[(10, sample("d1", 1, 7))])];
         let extract = |histories: &[DirectorHistory]| -> Vec<Vec<bool>> {
@@ -308,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_after_the_end_are_ignored() {
+    fn status_changes_after_end_of_run_are_ignored() {
         let late = history("d1", &[(0, None), (150, sample("d1", 1, 7))]);
         assert_eq!(plain(&state_spans(&late, 100)).len(), 1);
         assert!(leaders(&[late], 100).iter().all(|s| s.until <= 100));

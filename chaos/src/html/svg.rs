@@ -1,4 +1,4 @@
-//! A minimal SVG writer. It emits only coordinates and classes, and the style sheet defines the appearance.
+//! A minimal SVG writer. It emits only coordinates and CSS classes, and the page's style sheet defines the appearance.
 
 use std::fmt::Write as _;
 
@@ -23,7 +23,7 @@ pub enum Anchor {
     End,
 }
 
-/// The approximate width of a text at the style sheet's font size, for checking whether it fits.
+/// Estimates the width of a text at the style sheet's font size, so that callers can check whether the text fits.
 pub fn text_width(text: &str) -> f64 {
     text.chars().count() as f64 * 6.9
 }
@@ -102,8 +102,8 @@ impl Svg {
         for (ms, name) in scale.ticks() {
             let position = scale.at(ms);
             self.line("grid", &[(left, position), (right, position)]);
-            // Skip a label that would overlap the previous one. The scale's lower end is close to the first power of
-            // ten.
+            // Skip a label that would overlap the previous label. That can happen because the scale's lower end is
+            // close to the first power of ten.
             if last - position > 14.0 {
                 self.text("tick", (left - 6.0, position + 4.0), Anchor::End, &name);
                 last = position;

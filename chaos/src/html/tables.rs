@@ -1,7 +1,7 @@
 //! Renders the tables of the HTML report.
 //!
-//! A step is one injected fault or planned change. A cohort is a set of connections with the same traffic pattern. A
-//! stall is the time by which a connection's data arrives later than expected.
+//! A *step* is one injected fault or one operator action, such as a drain. A *cohort* is a set of connections with the
+//! same traffic pattern. A *stall* is the time by which a connection's data arrives later than expected.
 
 use std::fmt::Write as _;
 
@@ -13,7 +13,7 @@ use crate::scenario::report::{
 };
 use crate::scenario::steps::StepName;
 
-/// The results of each step by connection age, and by cohort in a collapsible table.
+/// Renders two tables of each step's results: one by connection age, and a collapsible one by cohort.
 pub fn results_by_step(report: &Report) -> String {
     let mut ages = String::from(AGES_HEAD);
     for (index, step) in report.steps.iter().enumerate() {
@@ -67,7 +67,7 @@ pub fn faults(report: &MatrixReport) -> String {
     html + "</table></div>"
 }
 
-/// Every fault by forwarding mode. Empty if all connections used full NAT.
+/// Renders the results of every fault by forwarding mode. Returns an empty string if all connections used full NAT.
 pub fn modes(report: &MatrixReport) -> String {
     let with_modes: Vec<_> = report.faults.iter().filter(|entry| !entry.modes.is_empty()).collect();
     let Some(first) = with_modes.first() else { return String::new() };
@@ -116,7 +116,7 @@ fn age_rows(
         write!(html, "<tr>{}<td colspan=\"11\" class=\"note\">no connections</tr>", first(1)).ok();
     }
     for (index, age) in nonempty.iter().enumerate() {
-        // The rule's text is shown, in a row of its own, only if connections were lost.
+        // If an age group lost connections, an extra row shows the text of the rule that applies to those losses.
         let rows = nonempty.len() + nonempty.iter().filter(|a| a.lost > 0).count();
         let first = if index == 0 { first(rows) } else { String::new() };
         let allowed = rule(step, age.age);
@@ -128,7 +128,8 @@ fn age_rows(
         };
         let class = |n: u64| if n > 0 { lost } else { "n" };
         let name = age.age.name();
-        // Older versions also counted connections that were reset after they had been lost by silence.
+        // In reports from older versions, the reset count is only an upper bound. It includes connections that were
+        // reset after they had already timed out.
         let at_most = if age.silent_reset.is_none() && age.reset > 0 { "≤ " } else { "" };
         write!(
             html,
@@ -177,7 +178,7 @@ fn fault(index: usize, step: &StepReport, rows: usize) -> String {
                 write!(html, "routes moved within {}", duration(ms)).ok()
             }
             (Some(ms), _) => write!(html, "routes moved after {}", duration(ms)).ok(),
-            // The step did not wait for route changes, but some directors shed their traffic temporarily.
+            // The step did not wait for route changes, but some directors temporarily gave up their traffic.
             (None, Some(n)) if n > 0 => write!(html, "routes moved {n} times").ok(),
             (None, _) => write!(html, "no route had to move").ok(),
         };
@@ -216,7 +217,8 @@ fn kind_row(html: &mut String, fault: &str, cohort: &CohortReport, first: &str) 
     .ok();
 }
 
-/// The loss rate: the upper bound 3/n (rule of three) if none of `n` was lost, otherwise the measured share.
+/// Formats the share of `n` connections that were lost. If none was lost, shows the statistical upper bound 3/n instead
+/// (the rule of three).
 fn format_loss_rate(n: u64, lost: u64) -> String {
     match (n, lost) {
         (0, _) => "–".to_owned(),
@@ -291,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn route_change_count_is_shown_if_no_move_time_exists() {
+    fn number_of_route_changes_is_shown_if_their_time_is_unknown() {
         let render = |routes_moved_ms, routes_changed| {
             let step = StepReport { routes_moved_ms, routes_changed, ..StepReport::test_crash() };
             fault(0, &step, 1)

@@ -1,6 +1,6 @@
 //! Escapes text and formats numbers, durations and dates for the HTML report.
 
-/// Escapes text for HTML, also within attributes in double quotes.
+/// Escapes text for HTML. The result is also safe inside an attribute value in double quotes.
 pub fn escape(text: &str) -> String {
     let mut safe = String::with_capacity(text.len());
     for c in text.chars() {
@@ -18,7 +18,7 @@ pub fn escape(text: &str) -> String {
     safe
 }
 
-/// A whole number with commas: `12,345`.
+/// Formats a whole number with commas: `12,345`.
 pub fn number(n: u64) -> String {
     let digits = n.to_string();
     let mut text = String::new();
@@ -31,7 +31,7 @@ pub fn number(n: u64) -> String {
     text
 }
 
-/// A share as a percentage with two significant digits: `0.75 %`, `12 %`.
+/// Formats a fraction as a percentage with two significant digits: `0.75 %`, `12 %`.
 pub fn percent(share: f64) -> String {
     let percent = share * 100.0;
     if percent == 0.0 || percent >= 10.0 {
@@ -58,11 +58,11 @@ pub fn duration(ms: u64) -> String {
     }
 }
 
-/// Unix time as `2026-08-02 12:34 UTC`.
+/// Formats a Unix time, given in milliseconds, as `2026-08-02 12:34 UTC`.
 pub fn date(unix_ms: i64) -> String {
     let minutes = unix_ms.div_euclid(60_000);
     let (days, minute) = (minutes.div_euclid(1_440), minutes.rem_euclid(1_440));
-    // Years begin in March here, so that the leap day is the last of its year.
+    // This calculation starts each year in March, so that the leap day is the last day of its year.
     let shifted = days + 719_468;
     let era = shifted.div_euclid(146_097);
     let day_of_era = shifted.rem_euclid(146_097);

@@ -1,8 +1,8 @@
 //! Draws the timeline chart of the HTML report. Its panels show the number of live connections, their silence (how long
 //! their data was overdue), the directors' status and the CPU load. Each fault is shaded across all panels.
 //!
-//! A session group (shard) is one of the Raft groups that store sessions; the control group stores membership and
-//! configuration.
+//! A *session group* is one of the Raft groups that store sessions. The *control group* is the Raft group that stores
+//! membership and configuration.
 
 use super::labels::{fault_name, label_extent, label_rows, planned_change_rows};
 use super::scale::{Linear, LogMillis};
@@ -58,7 +58,7 @@ pub fn draw(timeline: &Timeline) -> String {
     drawing.svg.end("timeline", &label, &attributes)
 }
 
-/// The values that the crosshair displays, as JSON.
+/// Returns, as JSON, the values that the page displays when the pointer hovers over the chart.
 pub fn series(timeline: &Timeline) -> serde_json::Value {
     serde_json::json!({
         "from": timeline.from_ms,
@@ -85,7 +85,7 @@ const TABLE_ROW_HEIGHT: f64 = 16.0;
 const PLANNED_ROW_HEIGHT: f64 = 16.0;
 const GROUPS_PANEL_HEIGHT: f64 = 46.0;
 const CPU_PANEL_HEIGHT: f64 = 40.0;
-/// The maximum number of rows drawn for directors, and for concurrent planned changes.
+/// The maximum number of rows that are drawn for directors, and also for concurrent joins, drains and undrains.
 pub(super) const MAX_ROWS: usize = 16;
 
 impl Drawing<'_> {
@@ -109,7 +109,7 @@ impl Drawing<'_> {
         panels.iter().fold(top, |y, height| y + PANEL_GAP + TITLE_HEIGHT + height)
     }
 
-    /// Starts a panel by drawing its title. Returns its top and bottom coordinates.
+    /// Starts a panel by drawing its title. Returns the panel's top and bottom coordinates.
     fn start_panel(&mut self, title: &str, height: f64) -> (f64, f64) {
         let top = self.y + PANEL_GAP + TITLE_HEIGHT;
         self.svg.text("title", (LEFT, top - 6.0), Anchor::Start, title);
@@ -187,12 +187,12 @@ impl Drawing<'_> {
         self.draw_legend(top, &names);
     }
 
-    /// Converts one coordinate per interval into the points of a step line.
+    /// Converts a series with one vertical position per sampling interval into the points of a staircase line.
     fn step_points(&self, positions: &[f64]) -> Vec<(f64, f64)> {
         let mut points = Vec::new();
         for (index, position) in positions.iter().enumerate() {
             let same = |other: Option<&f64>| other == Some(position);
-            // Skip points inside a horizontal segment, because its two ends define it.
+            // Skip points inside a horizontal segment, because the segment's two ends are enough to draw it.
             if index > 0 && same(positions.get(index - 1)) && same(positions.get(index + 1)) {
                 continue;
             }
@@ -266,7 +266,7 @@ impl Drawing<'_> {
         self.svg.text("tick", (LEFT - 6.0, y + height / 2.0 + 3.5), Anchor::End, name);
     }
 
-    /// Draws a span as a bar, with its label inside if it fits.
+    /// Draws a span as a bar. The label is drawn inside the bar if there is room.
     fn draw_bar<T>(
         &mut self,
         class: &str,
@@ -440,7 +440,7 @@ impl Drawing<'_> {
                 String::clone,
             );
             let (from, until) = (self.x_at(change.from), self.x_at(change.until));
-            // Most bars are too short for their label, so it is drawn beside them.
+            // Most bars are too short for their label, so each label is drawn beside its bar.
             if text_width(&change.value) + 10.0 >= until - from {
                 let (beside, anchor) = match until + 4.0 + text_width(&change.value) < RIGHT {
                     true => (until + 4.0, Anchor::Start),

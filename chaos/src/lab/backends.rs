@@ -1,5 +1,5 @@
-//! Starts the servers on a lab's backends: this program's test services, and nginx for downloads. Also generates the
-//! cluster configuration for these services.
+//! Starts the servers on a lab's backends. The servers are this program's own test services and nginx, which serves
+//! downloads. This module also generates the cluster configuration for these services.
 //!
 //! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
 //! namespaces on one host. The drip service sends one byte every two seconds.
@@ -19,21 +19,21 @@ use super::spawn::{Priority, spawn};
 use crate::command::{DEFAULT_TIMEOUT, in_netns, run};
 use crate::scenario::wait::until;
 
-/// Port of the echo service (TCP), on VIP and backends.
+/// The port of the TCP echo service, both on the virtual IP (VIP) and on the backends.
 pub const ECHO_PORT: u16 = 7001;
-/// Port of the drip service (TCP), on VIP and backends.
+/// The port of the TCP drip service, both on the VIP and on the backends.
 pub const DRIP_PORT: u16 = 7002;
-/// Port of the echo service whose clients begin with a PROXY protocol header, on backends only.
+/// The port of the echo service that expects a PROXY protocol header. This port is used only on the backends.
 pub const PROXIED_PORT: u16 = 7003;
-/// Port of the UDP service, on VIP and backends.
+/// The port of the UDP service, both on the VIP and on the backends.
 pub const UDP_PORT: u16 = 7004;
 /// Port of nginx on the VIP.
 pub const BULK_PORT: u16 = 80;
 /// Port of nginx on the backends.
 const NGINX_PORT: u16 = 8080;
-/// The rate limit of a download (bytes per second).
+/// The rate limit of a download, in bytes per second.
 pub const BULK_RATE: u64 = 64 << 10;
-/// Size of a download: it takes 44 seconds, which outlasts a step.
+/// The size of a download, in bytes. A download takes 44 seconds, which is longer than the test of one fault.
 pub const BULK_SIZE: usize = 44 * BULK_RATE as usize;
 /// Path of the download.
 pub const BULK_PATH: &str = "/bulk.bin";
@@ -85,7 +85,7 @@ async fn start_lab_servers(plan: &Plan, machine: Machine) -> Result<()> {
         .to_string();
     let (name, netns) = (machine.name(), plan.netns(machine));
     let mut addresses: Vec<IpAddr> = vec![machine.addr().into(), machine.addr6().into()];
-    // A backend that joins later serves only full NAT.
+    // A backend that is added after the lab has started serves only the full-NAT forwarding mode.
     if plan.modes && plan.backends().any(|b| b == machine) {
         addresses.extend(modes::addresses(machine));
     }
@@ -101,8 +101,7 @@ async fn start_nginx(plan: &Plan, machine: Machine, www: &str) -> Result<()> {
     let dir = plan.dir().join(&name).join("nginx");
     std::fs::create_dir_all(&dir)?;
     let here = dir.display();
-    // Debian's nginx defaults to temporary directories in /var/lib. It does not create them if the configuration
-    // names other ones.
+    // By default, Debian's nginx creates its temporary directories in /var/lib. Name other directories to prevent that.
     let temp: String = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .iter()
         .map(|kind| format!("  {kind}_temp_path {here}/{kind};\n"))
@@ -187,7 +186,8 @@ fn group(
     protocol: &str,
     address: impl Fn(Machine) -> SocketAddr,
 ) -> String {
-    // UDP has no handshake to check; the same process serves TCP on another port.
+    // A UDP port has no handshake that a health check could test. Check the TCP echo port instead, which the same
+    // process serves.
     let port = if protocol == "udp" { format!("port = {ECHO_PORT}, ") } else { String::new() };
     let mut text = format!(
         "\n[[group]]\nname = \"{name}\"\n\

@@ -111,9 +111,11 @@ async fn start(plan: &Plan, machine: &str, netns: &str) -> Result<()> {
     })
 }
 
-/// Substitutes the template's `@WORDS@`. A placeholder without a value is an error.
+/// Replaces each placeholder of the form `@NAME@` in the template with its value. A placeholder without a value is an
+/// error.
 fn fill(template: &str, args: &[(&str, String)]) -> Result<String> {
-    // Drop the comments, which mention the placeholders and would be substituted too. The lab does not need them.
+    // Drop the template's comments, because they mention placeholders, which would be replaced too. The lab does not
+    // need the comments.
     let mut text: String = template
         .lines()
         .filter(|line| !line.trim_start().starts_with('#'))

@@ -1,5 +1,5 @@
-//! Injects full, failing and stalled disks. A process whose store has failed exits. Its restart is retried until the
-//! disk accepts the first write.
+//! Injects full, failing and stalled disks. A director's process exits when its store (its Raft replicas) has failed.
+//! The restart of the process is retried until the disk accepts writes again.
 
 use super::coverage::CoveragePoint;
 use super::orphans::Death;
@@ -8,10 +8,10 @@ use super::{Event, World};
 use crate::director::store::DriverKind;
 use crate::plan::Without;
 
-/// Interval (us) at which a daemon checks whether its store has failed.
+/// The interval, in microseconds, at which a daemon checks whether its store has failed.
 pub(super) const STORE_CHECK_US: u64 = 200_000;
 
-/// The delay (us) after which the service manager restarts a daemon.
+/// The delay, in microseconds, after which the service manager restarts a daemon.
 const RESTART_US: u64 = 1_000_000;
 
 impl World {
@@ -45,7 +45,7 @@ impl World {
         if stalls {
             return;
         }
-        // Write the backlog now, ahead of new jobs.
+        // Schedule the writes that were queued during the stall now, so that they complete before any new write.
         director.disk_batches.resume(now_us);
         let (backlog, max_us) = (std::mem::take(&mut director.disk_backlog), director.disk_us);
         for (boot_count, kind) in backlog {
@@ -77,7 +77,7 @@ impl World {
         if loses_sessions {
             self.coverage.reach(CoveragePoint::WriteFailed, 1);
             self.fail_writes(id, false);
-            // The director has recorded that its session data is incomplete, and discards it.
+            // The director has recorded that its session data is incomplete, so it discards that data.
             let new_replica_id = self.plan.without != Some(Without::ReplicaIds);
             self.director(id).disks.lose_sessions(new_replica_id);
         }
@@ -129,7 +129,7 @@ mod tests {
         let leads = |d: &&crate::director::Director| {
             d.process.as_deref().is_some_and(|p| !p.store.shards_led().is_empty())
         };
-        let leader = world.directors.iter().find(leads).expect("a shard has a leader").id;
+        let leader = world.directors.iter().find(leads).expect("a session group has a leader").id;
         (world, leader)
     }
 
@@ -199,7 +199,7 @@ mod tests {
         assert_eq!(
             world.coverage.count(CoveragePoint::StartOnFullDisk),
             0,
-            "only a full disk counts"
+            "a stalled disk must not be counted as a full disk"
         );
     }
 }

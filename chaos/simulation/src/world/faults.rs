@@ -17,16 +17,16 @@ use super::{DISK_US, Event, World};
 use crate::director::process::Process;
 use crate::plan::{Fault, PlannedFault, Without, cluster, forwarding};
 
-/// The longest time (us) that the guard takes to withdraw the routes of a dead daemon.
+/// The maximum time, in microseconds, that the guard takes to withdraw the routes of a dead daemon.
 const GUARD_WITHDRAWAL_US: u64 = 20_000;
 
-/// How long (us) the guard waits for a heartbeat.
+/// The time, in microseconds, for which the guard waits for a heartbeat from the daemon.
 const GUARD_TIMEOUT_US: u64 = 50_000;
 
-/// How long (us) until BFD notices that a machine is gone.
+/// The time, in microseconds, that BFD takes to detect that a machine is gone.
 const BFD_DETECTION_US: u64 = 300_000;
 
-/// The time (us), including an election, after which a silent director is declared down.
+/// The time, in microseconds, after which a silent director is declared down. It includes a leader election.
 const DECLARED_DOWN_US: u64 = 3_000_000;
 
 impl World {
@@ -89,7 +89,7 @@ impl World {
         self.queue.at(planned.until_us, Event::FaultEnds(n));
     }
 
-    /// Records the time of a fault that may have kept messages from some directors.
+    /// Records the current time if `fault` is of a kind that keeps messages from reaching some directors.
     fn note_change(&mut self, fault: &Fault) {
         use Fault::{CutLink, Freeze, OneWay, Partition};
         if matches!(fault, Partition(_) | OneWay(..) | CutLink(..) | Freeze(_)) {
@@ -138,8 +138,9 @@ impl World {
         }
     }
 
-    /// Records a coverage point if a cut link lasted long enough for a director to be declared down, but both ends
-    /// stayed up because other directors received their heartbeats. Call it before the link is restored.
+    /// Records a coverage point if a link was cut for long enough for a director to be declared down, but the directors
+    /// at both ends stayed up because other directors received their heartbeats. Call this method before the link is
+    /// restored.
     fn note_cut_pair(&mut self, planned: &PlannedFault) {
         let Fault::CutLink(a, b) = planned.fault else { return };
         let long = planned.until_us > planned.at_us + DECLARED_DOWN_US;
@@ -232,7 +233,7 @@ impl World {
         self.queue.after(GUARD_TIMEOUT_US, Event::GuardCheck(id, boot_count));
     }
 
-    /// Withdraws the routes of a frozen process whose guard has missed its heartbeats.
+    /// Withdraws the routes of a frozen process once the guard has waited too long for the process's heartbeat.
     pub(super) fn check_guard(&mut self, id: u32, boot_count: u32) {
         let now_us = self.queue.now_us();
         let director = self.director(id);

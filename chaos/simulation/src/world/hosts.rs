@@ -1,4 +1,5 @@
-//! Drives the simulated client and backend hosts, and checks their events against the simulation's rules.
+//! Drives the simulated client and backend hosts, and checks their events against the simulation's rules. A *flow*
+//! is identified by its client's socket address.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -30,7 +31,7 @@ struct Host<H> {
     wake_us: Option<u64>,
 }
 
-/// All hosts.
+/// All client and backend hosts of a run.
 pub(super) struct Hosts {
     clients: Vec<Host<Client>>,
     backends: Vec<Host<Backend>>,
@@ -38,7 +39,7 @@ pub(super) struct Hosts {
     pub(super) wraps: Wraps,
 }
 
-/// The client's socket, if the event is from a client.
+/// Returns the client's socket if the event is from a client.
 fn client_socket(location: Location, event: &endpoint::Event) -> Option<SocketAddr> {
     matches!(location, Location::Client(_)).then_some(event.local)
 }
@@ -112,7 +113,7 @@ impl Hosts {
         open.map(|connection| connection.local).collect()
     }
 
-    /// The TCP connections that are established at their clients, with their sockets.
+    /// Returns the ID and client socket of each TCP connection that its client considers established.
     pub(super) fn established(&self) -> Vec<(ConnectionId, SocketAddr)> {
         let open = self.clients.iter().flat_map(|client| client.host.open());
         let established = open.filter(|connection| connection.state == "ESTABLISHED");
@@ -125,12 +126,12 @@ impl Hosts {
         open.map(|c| (c.local, format!("{} to {} is {}", c.local, c.remote, c.state))).collect()
     }
 
-    /// Number of connection directions that advanced past 4 GiB and then closed cleanly.
+    /// Counts the data streams (one per direction of a connection) that advanced past 4 GiB and then closed cleanly.
     pub(super) fn past_4_gib(&self) -> u64 {
         self.clients.iter().map(|client| client.host.summary().past_4_gib).sum()
     }
 
-    /// The numbers of started and of established connections.
+    /// Returns the number of connections that were started and the number that were established.
     pub(super) fn counts(&self) -> (u64, u64) {
         self.clients
             .iter()
@@ -147,7 +148,7 @@ impl World {
         }
     }
 
-    /// Makes all clients finish their dialogues and close.
+    /// Makes all clients finish their exchanges with the backends and close their connections.
     pub(super) fn finish_clients(&mut self) {
         let now_us = self.queue.now_us();
         for n in 0..self.hosts.clients.len() {
@@ -240,8 +241,8 @@ impl World {
     fn check_host_event(&mut self, location: Location, event: endpoint::Event) {
         let flow = match client_socket(location, &event) {
             Some(client) => Some(forwarding::encode_socket(client)),
-            // A director reuses the sockets of its local IPs (LIPs), so such a socket identifies only the latest
-            // client. Prefer the connection ID that the backend has read.
+            // The backend may see a director's local IP (LIP) and port as its peer. Directors reuse these sockets, so
+            // such a socket identifies only its latest client. Prefer the connection ID that the backend has read.
             None => event.connection.and_then(|id| self.losses.flow_of(id)).or_else(|| {
                 let (remote, local) = (
                     forwarding::encode_socket(event.remote),
@@ -260,8 +261,8 @@ impl World {
             return;
         }
         // A SYN on an existing connection is harmless and has two possible causes. If two directors saw the client's
-        // SYN, two backends answer and the client keeps the first answer. If a backend missed the end of an earlier
-        // connection, it sends a challenge ACK.
+        // SYN, two backends send a SYN-ACK and the client keeps the first one. If a backend missed the end of an
+        // earlier connection, the backend replies to the new SYN with a challenge ACK.
         if matches!(event.kind, EventKind::SynOnLiving { .. }) {
             return;
         }
@@ -277,13 +278,13 @@ impl World {
             }
         }
         // A late segment of this socket's earlier connection reached an endpoint of the next connection. TCP tolerates
-        // that, and any harm shows up as another event.
+        // such segments. If the segment does harm, the endpoint reports the harm as another event.
         let reused = flow.is_some_and(|flow| self.sockets_reused.contains(&flow));
         if reused && matches!(event.kind, EventKind::Misrouted(_)) {
             return;
         }
-        // A director probed a backend for its sequence number, but the backend has no such connection because the SYN
-        // was lost.
+        // A director sent a bare ACK to learn a backend's sequence number, but the backend has no such connection
+        // because the SYN was lost.
         if let (EventKind::Misrouted(stray), Some(flow)) = (&event.kind, flow)
             && (stray.flags, stray.data) == (Flags::ACK, 0)
             && let Location::Backend(backend) = location
@@ -291,8 +292,8 @@ impl World {
         {
             return;
         }
-        // No director had this flow's session, so the flow was scheduled again and went to the backend that new flows
-        // now get.
+        // A UDP flow may change its backend if no director had its session. The flow is then treated as new and is
+        // assigned a backend again.
         let moves = match event.kind {
             EventKind::BackendChanged { .. } => true,
             EventKind::Misrouted(stray) => stray.flags.0 == 0,

@@ -24,7 +24,8 @@ impl World {
         self.directors.iter().any(|director| self.is_known_at(director, flow, is_open))
     }
 
-    /// Whether this director has a session of the socket's latest connection that satisfies `predicate`.
+    /// Whether `director` has a session that belongs to the latest connection of the client socket `flow` and satisfies
+    /// `predicate`.
     pub(super) fn is_known_at(
         &self,
         director: &Director,

@@ -2,9 +2,9 @@
 //! connection that an injected fault explains and that therefore does not fail the run.
 //!
 //! A connection may be lost if only one director has or had its session and could not pass the session on. The
-//! permission lasts only while that remains true. It covers only the loss of the connection: never a wrong backend,
-//! corrupt data, or a reset while some director has the session. (A session that has expired everywhere stays lost even
-//! if a director later learns it from an old log.)
+//! permission ends when other directors can obtain the session again. It covers only the loss of the connection. It
+//! never covers a wrong backend, corrupt data, or a reset while some director has the session. As an exception, a
+//! session that has expired on every director stays lost even if a director later learns it from an old Raft log.
 //!
 //! A witness is a director that keeps a copy of another director's session until the session is replicated. A client is
 //! *unserved* while the router has no director for its packets.
@@ -22,18 +22,18 @@ use crate::director::Director;
 use crate::endpoint::{ConnectionId, EventKind};
 use crate::plan::forwarding;
 
-/// After this time (us) without contact, the other directors may have declared a director down.
+/// After this many microseconds without contact, the other directors may have declared a director down.
 const DECLARED_DOWN_US: u64 = 900_000;
 
-/// The time (us) that a session may take to reach a witness. `CATCH_UP_US` is the time that a previously unreachable
-/// witness may take to catch up through a full resync.
+/// The time, in microseconds, that a session may take to reach a witness. `CATCH_UP_US` is the time that a previously
+/// unreachable witness may take to catch up through a full resync.
 const REGISTRATION_US: u64 = 500_000;
 const CATCH_UP_US: u64 = 3_000_000;
 
-/// The time (us) that a client may take to retry once its session is reachable again.
+/// The time, in microseconds, that a client may take to retry once its session is reachable again.
 const RETRY_US: u64 = 3_000_000;
 
-/// Interval (us) between searches for sessions that only one director has.
+/// The interval, in microseconds, between searches for sessions that only one director has.
 const SCAN_INTERVAL_US: u64 = 100_000;
 
 /// The reason why a loss is permitted.
@@ -41,14 +41,15 @@ const SCAN_INTERVAL_US: u64 = 100_000;
 pub enum Cause {
     /// The last director that had the session died before it could pass the session on.
     Orphaned,
-    /// The only director that has the session is partitioned or frozen, and could not pass it on.
+    /// The only director that has the session is partitioned or frozen, and could not pass the session on.
     Stranded,
-    /// No director announced the address. Either that was recent, or it lasted so long that the session expired.
+    /// No director announced the destination address. Either the outage was recent, or it lasted so long that the
+    /// session expired.
     Unserved,
-    /// A flood evicted the half-open session of a TCP connection before its client completed the handshake.
+    /// A SYN flood evicted the half-open session of a TCP connection before its client completed the handshake.
     Flooded,
-    /// Until the session expired, its packets reached only directors that lacked it and were cut off from all directors
-    /// that had it.
+    /// Until the session expired, its packets reached only directors that did not have the session. Those directors
+    /// were cut off from every director that had the session.
     Unreachable,
 }
 
@@ -64,7 +65,8 @@ pub enum Loss {
 }
 
 impl Loss {
-    /// The kind of loss that an event reports. `None` for other events, including worse faults.
+    /// Returns the kind of loss that an event reports. Returns `None` for all other events, including worse faults such
+    /// as corrupt data.
     pub fn from_event(kind: &EventKind) -> Option<Loss> {
         match kind {
             EventKind::Reset { .. } | EventKind::Refused => Some(Loss::Reset),
@@ -84,7 +86,7 @@ impl LossCounts {
         *self.0.entry((cause, loss)).or_default() += 1;
     }
 
-    /// How often a loss had this cause.
+    /// Returns the number of losses that had this cause.
     pub fn total(&self, cause: Cause) -> u64 {
         self.0
             .iter()
@@ -109,13 +111,14 @@ impl LossCounts {
 #[derive(Default)]
 pub(super) struct LossTracker {
     causes: BTreeMap<FlowId, Cause>,
-    /// When (us) a client's packet last found no director.
+    /// For each client, the last time at which the router had no director for one of its packets, in microseconds.
     unserved: BTreeMap<FlowId, u64>,
-    /// Tracks for how long all packets of a connection have found no director.
+    /// Tracks how long the router has had no director for any packet of a connection.
     outages: Outages,
     /// Tracks for how long a connection's packets have reached only directors that could not find its session.
     unreachable: UnreachableSessions,
-    /// When (us) a segment was last dropped as unknown during a flood.
+    /// For each client, the last time at which a director dropped one of its segments during a SYN flood because the
+    /// session was unknown. The time is in microseconds.
     unanswered: BTreeMap<FlowId, (u64, Cause)>,
     /// Connections with a permitted loss at one end, and the cause of that loss. The other end may then lose the
     /// connection too.
@@ -126,9 +129,9 @@ pub(super) struct LossTracker {
     /// Connections whose client has reported a permitted loss. The backend may lose them at any later time, even after
     /// the client has reused the socket.
     lost_at_client: BTreeSet<ConnectionId>,
-    /// Since when (us) each pair of directors has been connected without interruption.
+    /// For each pair of connected directors, the time at which their connection last came up, in microseconds.
     reachable_since_us: BTreeMap<(u32, u32), u64>,
-    /// When (us) each director was last searched for sessions that only it has.
+    /// For each director, the time of the last search for sessions that only this director has, in microseconds.
     scanned_us: BTreeMap<u32, u64>,
     /// The permitted losses that have occurred.
     pub(super) counts: LossCounts,
@@ -140,7 +143,7 @@ impl LossTracker {
         self.causes.insert(flow, cause);
     }
 
-    /// Like `permit`, but keeps an earlier cause. Returns whether there was none.
+    /// Permits the loss of this connection unless it is already permitted. Returns whether `cause` is the first cause.
     pub(super) fn permit_if_first(&mut self, flow: FlowId, cause: Cause) -> bool {
         let first = !self.causes.contains_key(&flow);
         if first {
@@ -166,7 +169,8 @@ impl LossTracker {
         self.outages.received(flow, now_us, idle_us)
     }
 
-    /// Records that a packet reached a director that does not have its session. `idle_us` is the idle timeout.
+    /// Records that a packet reached a director that does not have the packet's session. `idle_us` is the session's
+    /// idle timeout.
     pub(super) fn unreachable(
         &mut self,
         flow: FlowId,
@@ -182,7 +186,8 @@ impl LossTracker {
         self.unreachable.forwarded(flow);
     }
 
-    /// Records that a segment of this flow was dropped as unknown while a flood had filled the witnesses.
+    /// Records that a segment of this flow was dropped because its session was unknown, at a time when a SYN flood had
+    /// filled the witnesses' session storage.
     pub(super) fn flooded(&mut self, flow: FlowId, now_us: u64) {
         self.unanswered.insert(flow, (now_us, Cause::Flooded));
     }
@@ -223,8 +228,8 @@ impl LossTracker {
         self.causes.contains_key(&flow) || self.lost.contains_key(&flow)
     }
 
-    /// Decides whether a loss is permitted, and counts it if so. `known` is whether any director has the session, and
-    /// `idle_us` is its idle timeout.
+    /// Decides whether a loss is permitted, and counts the loss if so. `known` is true if any director has the session,
+    /// and `idle_us` is the session's idle timeout.
     fn check_loss(
         &mut self,
         now_us: u64,
@@ -237,7 +242,8 @@ impl LossTracker {
             return true;
         }
         let since_us = self.unserved.get(&flow).map(|at| now_us - at);
-        // A session expires while it is unserved. If service resumes earlier, the connection continues.
+        // A session expires if its client is unserved for the idle timeout. If service resumes before then, the
+        // connection continues.
         let min_us = if loss == Loss::Reset { idle_us } else { 0 };
         let unserved = since_us.filter(|since| *since < min_us + 2 * RETRY_US);
         let recent = |(at, _): &&(u64, Cause)| now_us - at < 2 * RETRY_US && loss != Loss::Reset;
@@ -256,7 +262,7 @@ impl LossTracker {
     }
 }
 
-/// The client's socket.
+/// Returns the socket of the session's client.
 pub(super) fn client(record: &SessionRecord) -> FlowId {
     forwarding::encode_socket(record.key.source())
 }
@@ -267,7 +273,7 @@ pub(super) fn is_open(record: &SessionRecord) -> bool {
 }
 
 impl World {
-    /// Updates which directors can reach each other. Call it after any event that may change that.
+    /// Updates the record of which directors can reach each other. Call this after any event that may affect a link.
     pub(super) fn update_links(&mut self) {
         let now_us = self.queue.now_us();
         for a in 1..=self.plan.directors {
@@ -281,12 +287,13 @@ impl World {
         }
     }
 
-    /// Since when (us) a director has been frozen or cut off from the quorum, if it is.
+    /// Returns the time, in microseconds, at which a director was frozen or cut off from the quorum. Returns `None` if
+    /// the director is neither frozen nor cut off.
     fn isolated_since(&self, director: &Director) -> Option<u64> {
         [director.frozen_since, director.cut_since].into_iter().flatten().min()
     }
 
-    /// Whether a director has been able to reach a witness of its session for long enough to register it.
+    /// Whether a witness of the session has been reachable for long enough for director `id` to send it the session.
     fn could_register(&self, id: u32, record: &SessionRecord) -> bool {
         let now_us = self.queue.now_us();
         let director = &self.directors[id as usize - 1];
@@ -308,7 +315,7 @@ impl World {
             .any(|witness| was_reachable(witness.0))
     }
 
-    /// Whether another director that can be queried has the session.
+    /// Whether the session is held by another director that is alive and has not been isolated for long.
     fn known_by_others(&self, id: u32, record: &SessionRecord) -> bool {
         let now_us = self.queue.now_us();
         let is_isolated =
@@ -323,10 +330,10 @@ impl World {
         })
     }
 
-    /// Permits the loss of stranded sessions. A session is stranded if only this director has it, the director could
-    /// reach none of its witnesses, and the director has been frozen or cut off from the majority for so long that the
-    /// others continue without it. Such a session works while the router sends its packets here, but is unknown on
-    /// every other director.
+    /// Permits the loss of the stranded sessions of director `id`. A session is stranded if three conditions hold: only
+    /// this director has the session, the director could reach none of the session's witnesses, and the director has
+    /// been frozen or cut off from the majority for so long that the others continue without it. Such a session works
+    /// while the router sends its packets to this director, but is unknown on every other director.
     pub(super) fn permit_stranded(&mut self, id: u32) {
         let now_us = self.queue.now_us();
         let director = &self.directors[id as usize - 1];
@@ -355,8 +362,8 @@ impl World {
         }
     }
 
-    /// Revokes the permission to lose a session once a director that has the session is reachable again. The other
-    /// directors must have been able to reach that director for long enough to catch up and for the client to retry.
+    /// Revokes the permission to lose a session once a director that has the session is reachable again. That director
+    /// must have been reachable for long enough that the other directors have caught up and the client has retried.
     pub(super) fn revoke_permitted_losses(&mut self) {
         if self.losses.causes.is_empty() {
             return;
@@ -386,8 +393,8 @@ impl World {
         self.losses.causes.retain(|flow, _| !known.contains(flow));
     }
 
-    /// Whether the loss of a connection is permitted. A reset by a director that lacks the session is not permitted
-    /// while another director has it.
+    /// Whether the loss of a connection is permitted. A director that lacks the session must not reset the connection
+    /// while another director has the session.
     pub(super) fn permits_loss(
         &mut self,
         location: Location,
@@ -468,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn corruption_and_backend_change_are_not_losses() {
+    fn corruption_and_backend_change_do_not_count_as_losses() {
         let fault = EventKind::Corrupt { offset: 0, belongs_to: None };
         assert_eq!(Loss::from_event(&fault), None);
         assert_eq!(Loss::from_event(&EventKind::BackendChanged { from: 1, to: 2 }), None);
@@ -476,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn recent_drop_in_a_flood_permits_a_timeout() {
+    fn timeout_is_permitted_after_recent_drop_during_flood() {
         let mut tracker = LossTracker::default();
         tracker.flooded(7, 13_000_000);
         assert!(!check_loss(&mut tracker, Loss::TimedOut, false), "the client had time to retry");
@@ -487,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn unreachable_expired_session_stays_lost_when_relearned() {
+    fn session_that_expired_while_unreachable_stays_lost() {
         let mut tracker = LossTracker::default();
         tracker.unreachable(7, 1_000_000, IDLE_US, Holders::CutOff);
         assert!(
@@ -524,7 +531,10 @@ mod tests {
         let mut tracker = LossTracker::default();
         tracker.unserved(7, 13_000_000);
         assert!(!check_loss(&mut tracker, Loss::TimedOut, false), "the client had time to retry");
-        assert!(check_loss(&mut tracker, Loss::Reset, false), "the session expired while unserved");
+        assert!(
+            check_loss(&mut tracker, Loss::Reset, false),
+            "the session expired during the outage"
+        );
         let mut tracker = LossTracker::default();
         tracker.unserved(7, 19_000_000);
         assert!(check_loss(&mut tracker, Loss::TimedOut, true));

@@ -59,7 +59,7 @@ use rules::{Rule, Violation};
 use trace::{FlowId, Trace};
 use trace_event::TraceEvent;
 
-/// The longest time (us) that a healthy disk takes for a job.
+/// The maximum time, in microseconds, that a healthy disk takes for a write.
 const DISK_US: u64 = 3_000;
 
 /// A scheduled event.
@@ -76,13 +76,13 @@ enum Event {
     WakeClient(u32, u64),
     WakeBackend(u32, u64),
     Message(u32, u32, Message),
-    /// A disk has written the next job of a process.
+    /// A disk has completed the next write of a process.
     Written(u32, u32, DriverKind),
-    /// The router learns what a process announces.
+    /// The router learns the routes that a process announces.
     Routes(u32, u32, holdfast_node::announce::desired::DesiredLevels),
     /// The router notices that a process is gone.
     Withdrawn(u32, u32),
-    /// BIRD's routes now match a process's desired routes.
+    /// BIRD, the director's BGP daemon, now announces the routes that the process asked for.
     Announced(u32, u32, holdfast_node::announce::desired::DesiredLevels),
     /// The guard of a process checks for heartbeats.
     GuardCheck(u32, u32),
@@ -114,7 +114,7 @@ pub struct World {
     hosts: Hosts,
     /// Directors for which a `Work` event is scheduled.
     working: BTreeSet<u32>,
-    /// Directors whose packets are lost.
+    /// The directors whose data link is down, so that their packets are lost. The key is the index of the fault.
     data_links_down: BTreeMap<usize, u32>,
     /// The client socket of each connection to a backend, keyed by that connection's two socket addresses.
     replies: BTreeMap<(u64, u64), FlowId>,
@@ -122,10 +122,10 @@ pub struct World {
     owners: BTreeMap<Ipv4Addr, u32>,
     /// One LIP of each director. The router uses them as next hops for replies that are addressed to clients.
     reply_next_hops: Vec<IpAddr>,
-    /// When (us) each director began to wait for a flush, in which all directors replicate their sessions before a
-    /// planned change moves traffic.
+    /// For each director, the time at which it began to wait for a flush, in microseconds. In a flush, all directors
+    /// replicate their sessions before a planned change (a join, drain or undrain) moves traffic.
     flushing_us: BTreeMap<u32, u64>,
-    /// Table hashes by revision and health version.
+    /// The hash of the forwarding tables for each pair of configuration revision and backend health version.
     hashes: BTreeMap<(u64, u64), u64>,
     /// Backends that are draining.
     draining: Vec<u32>,
@@ -136,16 +136,17 @@ pub struct World {
     oracle: Oracle,
     /// State for coverage points that span several events.
     paths: Paths,
-    /// The attackers.
+    /// The simulated hosts that send SYN floods and forged segments.
     attackers: Attackers,
     /// The client sockets that have had a connection. `sockets_reused` holds those that have had several.
     sockets_used: BTreeSet<FlowId>,
     sockets_reused: BTreeSet<FlowId>,
-    /// When (us) a link between directors was last cut or restored, or a process frozen or resumed.
+    /// The last time at which a link between directors was cut or restored, or a process was frozen or resumed, in
+    /// microseconds.
     changed_us: u64,
-    /// Each director's last seen record of the watched session.
+    /// For each director, its most recent record of the session that the user asked to trace.
     watched: BTreeMap<u32, String>,
-    /// Since when (us) there has been a quorum, if there is one.
+    /// The time at which the current quorum formed, in microseconds. `None` if there is no quorum.
     quorum_since_us: Option<u64>,
 }
 
@@ -220,7 +221,7 @@ impl World {
         world
     }
 
-    /// Starts the founding directors and the hosts, and schedules the faults.
+    /// Starts the directors that form the initial cluster, starts the hosts, and schedules the faults.
     fn begin(&mut self) {
         for id in 1..=self.plan.founding {
             self.start(id);
@@ -235,12 +236,12 @@ impl World {
         self.trace.note(self.queue.now_us(), flow, trace_event);
     }
 
-    /// The current simulated time (us).
+    /// The current simulated time, in microseconds.
     pub fn now_us(&self) -> u64 {
         self.queue.now_us()
     }
 
-    /// The hash of all events, and their number.
+    /// Returns the hash of all events so far and the number of those events.
     pub fn hash(&self) -> (u64, u64) {
         self.trace.hash()
     }
@@ -314,7 +315,7 @@ impl World {
         self.turn_at(id, now_us);
     }
 
-    /// Processes one event. Returns false if there is none before `until_us`.
+    /// Processes one event. Returns false if no event is due before `until_us`.
     fn step(&mut self, until_us: u64) -> bool {
         let Some(event) = self.queue.next(until_us) else { return false };
         match event {
@@ -350,7 +351,7 @@ impl World {
         true
     }
 
-    /// Schedules a director's turn at `at_us`, unless an earlier one is scheduled.
+    /// Schedules a director's turn at `at_us`, unless an earlier turn is already scheduled.
     fn turn_at(&mut self, id: u32, at_us: u64) {
         let director = self.director(id);
         if at_us < director.turn_us {
@@ -428,7 +429,7 @@ impl World {
         self.advance_turn(to);
     }
 
-    /// Completes the next disk job of a process.
+    /// Completes the next disk write of a process.
     fn complete_write(&mut self, id: u32, boot_count: u32, kind: DriverKind) {
         let now_us = self.queue.now_us();
         let director = self.director(id);
@@ -451,7 +452,7 @@ impl World {
         self.advance_turn(id);
     }
 
-    /// Applies the outputs of a process.
+    /// Carries out the outputs of a process, such as packets, messages, disk writes and route changes.
     fn apply_effects(&mut self, id: u32, effects: Effects) {
         let now_us = self.queue.now_us();
         for sent in effects.sent {
@@ -535,7 +536,8 @@ impl World {
         self.record_event(None, TraceEvent::Announces(id, metric));
     }
 
-    /// Removes a director's routes from the router, because its process has died or its guard has withdrawn them.
+    /// Removes a director's routes from the router, because the director's process has died or its guard has withdrawn
+    /// the routes.
     fn withdraw_routes(&mut self, id: u32, boot_count: u32) {
         let director = self.director(id);
         if director.boot_count != boot_count {

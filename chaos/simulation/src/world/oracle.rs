@@ -1,10 +1,10 @@
 //! Checks the destination of every packet as it leaves a director, whether or not an endpoint would notice an error.
 //!
-//! An *opening* is a client's connection attempt, identified by its socket and initial sequence number. For each
-//! opening, the oracle (the simulation's record of where packets must go) stores which backends received the SYN and
-//! whose SYN-ACK the client accepted. It also stores the backend of every UDP flow, and the packets that are parked at
-//! directors ([`ParkedPackets`]). A director parks a packet, that is, holds it back, while it queries other directors
-//! for the packet's session.
+//! The *oracle* is the simulation's record of where packets must go. An *opening* is a client's connection attempt,
+//! identified by its socket and initial sequence number. For each opening, the oracle stores which backends received
+//! the SYN, and which backend sent the SYN-ACK that the client accepted. The oracle also stores the backend of every
+//! UDP flow, and the packets that are parked at directors ([`ParkedPackets`]). A director *parks* (holds back) a packet
+//! while it queries other directors for the packet's session.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +36,8 @@ struct Opening {
     /// The backend whose SYN-ACK the client accepted. The set holds several backends if their SYN-ACKs had the same
     /// sequence number.
     accepted: BTreeSet<u32>,
-    /// The sequence number of the accepted SYN-ACK. `backend_sides` holds the director sockets that it was sent to.
+    /// The sequence number of the accepted SYN-ACK. `backend_sides` holds the director sockets to which that SYN-ACK
+    /// was sent.
     answer: Option<u32>,
     backend_sides: BTreeSet<u64>,
 }
@@ -52,7 +53,8 @@ impl Opening {
 #[derive(Default)]
 pub(super) struct Oracle {
     openings: BTreeMap<FlowId, Vec<Opening>>,
-    /// For each opening and SYN-ACK sequence number, the backends that sent it and the director sockets it was sent to.
+    /// The SYN-ACKs that backends have sent. The key is the client socket, the client's initial sequence number and the
+    /// SYN-ACK's sequence number. Each value is a sending backend and the director socket to which it sent the SYN-ACK.
     answers: BTreeMap<(FlowId, u32, u32), BTreeSet<(u32, u64)>>,
     /// The backend of each UDP flow. `moved` holds the flows that changed their backend legitimately.
     flows: BTreeMap<FlowId, u32>,
@@ -115,7 +117,7 @@ impl Oracle {
             })
     }
 
-    /// Whether a SYN with this number was sent to this backend.
+    /// Whether this client's SYN with the sequence number `isn` was sent to this backend.
     pub(super) fn was_offered(&self, flow: FlowId, backend: u32, isn: u32) -> bool {
         let is_match = |opening: &Opening| opening.isn == isn && opening.tried.contains(&backend);
         self.openings.get(&flow).is_some_and(|openings| openings.iter().any(is_match))
@@ -148,8 +150,8 @@ impl Oracle {
         at(first).zip(at(second)).is_some_and(|(first, second)| first < second)
     }
 
-    /// Classifies how a client's segment relates to a director's record. Returns `None` if no relation can be
-    /// established.
+    /// Classifies how a client's segment relates to the session record `known` of a director. Returns `None` if the
+    /// oracle cannot tell.
     pub(super) fn classify(
         &self,
         flow: FlowId,
@@ -171,7 +173,7 @@ impl Oracle {
         }
     }
 
-    /// Records that a client's segment is forwarded to a backend. Returns a description of the error, if any.
+    /// Records that a client's segment is forwarded to a backend. Returns an error description if the backend is wrong.
     fn segment(&mut self, flow: FlowId, backend: u32, seq: u32, flags: Flags) -> Option<String> {
         if flags.has(Flags::SYN) {
             let openings = self.openings.entry(flow).or_default();
@@ -188,7 +190,8 @@ impl Oracle {
         }
         let latest = self.openings.get(&flow)?.len() - 1;
         let (at, opening) = self.opening(flow, seq)?;
-        // A bare reset is the client's reply to a segment from a backend that it is not connected to.
+        // A client replies with a bare reset (RST without ACK) to a segment from a backend that it is not connected to.
+        // Such a reset may therefore go to any backend.
         let answers = flags.has(Flags::RST) && !flags.has(Flags::ACK);
         if answers || opening.accepted.is_empty() || opening.accepted.contains(&backend) {
             return None;
@@ -203,8 +206,9 @@ impl Oracle {
         ))
     }
 
-    /// Records that a client's datagram is forwarded to a backend. Returns a description of the error, if any. `may_move`
-    /// decides whether an unknown flow may be rescheduled from the first backend to the second.
+    /// Records that a client's datagram is forwarded to a backend. Returns an error description if the backend is
+    /// wrong. `may_move` is called with the flow's previous and new backend, and decides whether that change is
+    /// allowed.
     fn datagram(
         &mut self,
         flow: FlowId,
@@ -219,7 +223,7 @@ impl Oracle {
         Some(format!("a UDP flow goes to backend {backend} instead of {before}"))
     }
 
-    /// Whether this UDP flow changed its backend legitimately. Its endpoints report that change.
+    /// Whether this UDP flow changed its backend legitimately. The flow's endpoints report such a change as an event.
     pub(super) fn has_moved(&self, flow: FlowId) -> bool {
         self.moved.contains(&flow)
     }
@@ -296,7 +300,7 @@ impl World {
             return waited;
         };
         let Some(before) = before else {
-            // Probes, resets and other packets that a director generates itself carry no data, SYN or FIN.
+            // A packet that a director generates itself, such as a reset, carries no data and has neither SYN nor FIN.
             let needs_original = match fingerprint(packet) {
                 Fingerprint::Segment(_, _, flags, data) => {
                     !data.is_empty() || Flags(flags).has(Flags::SYN) || Flags(flags).has(Flags::FIN)
@@ -336,7 +340,8 @@ impl World {
         waited
     }
 
-    /// Checks a packet that a director dropped as unknown although its table had a record with that key.
+    /// Checks a packet that a director dropped for lack of a session, although the director's table had a record with
+    /// the packet's key.
     fn check_drop(&mut self, id: u32, reason: DropReason, before: &[u8], known: &SessionRecord) {
         let open = known.flags.established()
             && !known.flags.closing()
@@ -385,27 +390,30 @@ mod tests {
     }
 
     #[test]
-    fn segments_may_go_only_to_accepted_backend() {
+    fn segments_may_go_only_to_backend_whose_syn_ack_was_accepted() {
         let mut oracle = connected(u32::MAX);
         assert_eq!(oracle.segment(7, 1, 0, ACK), None);
-        assert!(oracle.segment(7, 2, 0, ACK).is_some(), "the duplicate session's backend");
-        assert!(oracle.segment(7, 3, 4_000, ACK).is_some(), "an unrelated backend");
+        assert!(oracle.segment(7, 2, 0, ACK).is_some(), "the client did not accept backend 2");
+        assert!(oracle.segment(7, 3, 4_000, ACK).is_some(), "backend 3 never received the SYN");
         assert_eq!(oracle.segment(7, 2, 0, Flags::RST), None, "a bare reset may go to any backend");
     }
 
     #[test]
-    fn late_segment_may_reach_successors_backend() {
+    fn late_segment_may_reach_backend_of_next_connection() {
         let mut oracle = connected(1_000);
         assert_eq!(oracle.segment(7, 3, 500_000, SYN), None);
         assert_eq!(oracle.segment(7, 3, 1_001, ACK), None);
         assert!(oracle.segment(7, 2, 1_001, ACK).is_some());
         oracle.answered(7, (3, 13), 500_000, 1);
         oracle.accepted(7, 500_000, 1);
-        assert!(oracle.segment(7, 1, 500_001, ACK).is_some(), "new connection, previous backend");
+        assert!(
+            oracle.segment(7, 1, 500_001, ACK).is_some(),
+            "the new connection must not use backend 1"
+        );
     }
 
     #[test]
-    fn udp_flow_may_move_only_when_allowed() {
+    fn udp_flow_may_change_backend_only_when_allowed() {
         let mut oracle = Oracle::default();
         assert_eq!(oracle.datagram(7, 1, |_, _| false), None);
         assert_eq!(oracle.datagram(7, 1, |_, _| false), None);

@@ -1,17 +1,18 @@
 //! Checks the sessions that are lost because the only director that had them died.
 //!
-//! A session must survive its director if the store has acknowledged it, if it is old enough to be replicated (a *long*
-//! session), or if it has had time to reach its witnesses. Witnesses are the directors that keep a copy of a session
-//! while it is *young*, that is, not yet replicated. These three rules are checked at the time of death, against the
-//! state of the other directors, and not when the client notices the loss. The client is permitted to lose its
-//! connection in these cases:
+//! A session must survive the death of its director in three cases: the replicated store has acknowledged the session,
+//! the session is old enough to be replicated (a *long* session), or it has had time to reach its witnesses. Witnesses
+//! are the directors that keep a copy of a session while it is *young*, that is, not yet replicated. These rules are
+//! checked against the state of the other directors when the director dies, not when the client notices the loss.
+//!
+//! The client is permitted to lose its connection in these cases:
 //!
 //! - The session was too young to be replicated.
-//! - Its director was cut off from the quorum until it died.
-//! - Its registrations with all witnesses were held up by stalled streams.
+//! - The session's director was cut off from the quorum until it died.
+//! - Stalled streams between the directors kept the session from reaching any of its witnesses.
 //! - The cluster had no majority, and the only copy was lost with a machine or a disk.
 //!
-//! Only connections count: a lost record is no loss if its client is gone.
+//! A lost session does not count as a loss if its client has already ended the connection.
 
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::session::{SessionFlags, SessionLookup, SessionRecord, SessionSink};
@@ -24,12 +25,13 @@ use crate::director::Director;
 use crate::director::process::Process;
 use crate::plan::forwarding;
 
-/// The time (ms) that a session may take to reach the store once it is old enough. It covers one sweep (a periodic pass
-/// over the session table), the retry of a lost proposal, and an election.
+/// The time, in milliseconds, that a session may take to reach the store once it is old enough to be replicated. This
+/// allows for one periodic pass over the session table, the retry of a lost Raft proposal, and an election.
 pub(super) const PROMOTION_MS: u32 = 4_000;
 
-/// The time (ms) that a session may take to reach its witnesses. `STABLE_US` is how long (us) the witnesses must have
-/// been undisturbed, so that a full resync has delivered any registrations that they missed.
+/// The time, in milliseconds, that a session may take to reach its witnesses. `STABLE_US` is the time, in microseconds,
+/// for which the witnesses must have been running and reachable. By then, a full resync has delivered any sessions that
+/// they missed.
 pub(super) const REGISTRATION_MS: u64 = 500;
 pub(super) const STABLE_US: u64 = 3_000_000;
 
@@ -44,14 +46,14 @@ pub(super) enum Death {
     Sessions,
 }
 
-/// Whether the client may consider this record's connection established. The client needs only a SYN-ACK for that, and
-/// with direct server return the SYN-ACK bypasses all directors.
+/// Whether the client may consider this record's connection established. A client does so as soon as it receives a
+/// SYN-ACK. With direct server return, the SYN-ACK bypasses all directors, so the record does not show it.
 pub(super) fn may_be_connected(record: &SessionRecord) -> bool {
     record.flags.has(SessionFlags::BACKEND_ANSWERED) || record.mode.is_direct()
 }
 
 impl World {
-    /// Whether all other directors have been running and reachable for a while.
+    /// Whether all other directors have been running and reachable for at least `STABLE_US`.
     fn witnesses_are_reachable(&self, id: u32) -> bool {
         let now_us = self.queue.now_us();
         let is_up = |d: &Director| d.is_running() && now_us >= d.started_us + STABLE_US;
@@ -63,7 +65,8 @@ impl World {
             && now_us >= since_us + STABLE_US
     }
 
-    /// Checks the sessions (`known`) of a director whose process has just ended.
+    /// Checks the sessions of a director whose process has just ended. `known` holds each session together with whether
+    /// the store had acknowledged it.
     pub(super) fn check_death(
         &mut self,
         id: u32,
@@ -94,7 +97,7 @@ impl World {
             }
             let on_disk = acknowledged && death == Death::Process || self.on_a_disk(id, &record);
             if quorum_ms == 0 && on_disk {
-                continue; // The majority is down, but the session is on disk and returns with it.
+                continue; // The majority is down, but the session will be restored from disk.
             }
             let long = record.created_age_ms.saturating_sub(cut_ms)
                 > self.plan.replicate_after_ms + PROMOTION_MS
@@ -110,15 +113,15 @@ impl World {
             }
             self.losses.permit(flow, Cause::Orphaned);
             if closing || !record.flags.established() {
-                continue; // The update was still in flight, or no guarantee covers the session.
+                continue; // The latest state change was still in flight, or no guarantee covers the session.
             }
             let rule = match (acknowledged, long, young) {
-                // More than a minority has failed: the others are down, and this replica lost its data.
+                // More than a minority has failed: other directors are down, and this director lost its data.
                 (true, ..) if quorum_ms == 0 => continue,
                 (true, ..) => Rule::Acknowledged,
                 (false, true, _) => Rule::LongSessionSurvives,
                 (false, false, true) => Rule::YoungSessionSurvives,
-                // Permitted: the session was too young, or its witnesses were unavailable.
+                // The loss is permitted: the session was too young, or its witnesses were unavailable.
                 (false, false, false) => continue,
             };
             let description = format!(
@@ -129,8 +132,8 @@ impl World {
         }
     }
 
-    /// Whether another director has a later session with the same key. If so, the client has ended this session, and
-    /// director `id` missed the end.
+    /// Whether another director has a later session with the same key. If so, the client has ended the connection of
+    /// `record`, and director `id` missed the end.
     pub(super) fn is_superseded(&self, id: u32, record: &SessionRecord) -> bool {
         let later = |known| match known {
             SessionLookup::Session(other) => {
@@ -163,14 +166,14 @@ impl World {
         })
     }
 
-    /// Whether a director whose process is dead has left a session on its disk.
+    /// Whether the session is on the disk of another director whose process is dead.
     fn on_a_disk(&self, id: u32, record: &SessionRecord) -> bool {
         self.directors.iter().any(|d| d.id != id && d.has_on_disk(record))
     }
 
-    /// For how long (ms) a director has been cut off from the quorum, and for how long it was in contact before that.
-    /// Without a leader, forwarding continues but replication waits, so sessions that were opened since the cut are not
-    /// in the store.
+    /// Returns two durations in milliseconds: how long a director has been cut off from the quorum, and how long it was
+    /// in contact with the quorum before that. A director that is cut off keeps forwarding but cannot replicate, so the
+    /// sessions that it has opened since then are not in the store.
     fn cut_for_ms(&self, id: u32) -> (u32, u32) {
         let director = &self.directors[id as usize - 1];
         let now_us = self.queue.now_us();
@@ -179,7 +182,7 @@ impl World {
         (ms(until_us, now_us), ms(director.contact_since, until_us))
     }
 
-    /// For how long (ms) there has been a quorum without interruption.
+    /// Returns the time, in milliseconds, for which there has been a quorum without interruption.
     pub(super) fn quorum_for_ms(&self) -> u32 {
         let since = self.quorum_since_us.unwrap_or(u64::MAX);
         (self.queue.now_us().saturating_sub(since) / 1_000) as u32
@@ -244,10 +247,14 @@ mod tests {
     }
 
     #[test]
-    fn session_on_dead_peers_disk_is_not_lost() {
+    fn session_is_not_lost_while_a_dead_director_has_it_on_disk() {
         use Death::{Machine, Process, Sessions};
         assert_eq!(permitted_losses([Process, Process, Sessions]), 0);
-        assert_eq!(permitted_losses([Machine, Process, Machine]), 0, "one disk has it");
-        assert!(permitted_losses([Machine, Sessions, Machine]) > 0, "no disk has it");
+        assert_eq!(
+            permitted_losses([Machine, Process, Machine]),
+            0,
+            "the sessions are still on one disk"
+        );
+        assert!(permitted_losses([Machine, Sessions, Machine]) > 0, "no disk has the sessions");
     }
 }

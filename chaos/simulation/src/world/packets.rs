@@ -15,10 +15,10 @@ use crate::director::packets::PacketOutcome;
 use crate::director::process::Effects;
 use crate::plan::{cluster, forwarding};
 
-/// The longest time (us) before a worker polls its receive queue.
+/// The maximum time, in microseconds, before a director's worker thread polls its receive queue.
 const POLL_US: u64 = 60;
 
-/// A packet's source socket as an integer. For a packet to a VIP, this is the client's socket.
+/// Returns a packet's source socket as an integer. For a packet to a virtual IP (VIP), this is the client's socket.
 pub(super) fn source(packet: &[u8]) -> Option<FlowId> {
     frame::tuple(packet).map(|(src, ..)| frame::encode_socket(&src))
 }
@@ -95,8 +95,8 @@ impl World {
             if let Some(headers) = PacketHeaders::parse(&packet) {
                 self.record_event(flow, TraceEvent::Lost(Location::Router, headers));
             }
-            // No director announces the address. Record this only for a client's packet, because a backend's dropped
-            // packet does not mean that the client went without service.
+            // No director announces the address. Record the outage only for a client's packet, because the loss of a
+            // backend's packet does not mean that the client went without service.
             if let Some(flow) = flow.filter(|_| !from_backend) {
                 self.losses.unserved(flow, self.queue.now_us());
             }
@@ -164,7 +164,7 @@ impl World {
         }
     }
 
-    /// Checks and carries out a director's verdict on a packet.
+    /// Checks what a director decided to do with a packet, and sends the packet on if the director forwarded it.
     pub(super) fn handle_outcome(&mut self, id: u32, outcome: PacketOutcome) {
         let waited = self.check_outcome(id, &outcome);
         let before = waited.as_deref().or(outcome.original.as_deref());
@@ -207,8 +207,8 @@ impl World {
         {
             let key = (frame::encode_socket(&src), frame::encode_socket(&dst));
             self.replies.insert(key, flow);
-            // Count only the client's own packets as forwarded. A packet to a backend may also be the director's reply
-            // or probe.
+            // Count only the client's own packets as forwarded. The director also generates packets to backends itself,
+            // for example to reply to a backend or to learn its sequence number.
             if before.is_some_and(|before| source(before) == Some(flow)) {
                 self.losses.forwarded(flow);
             }

@@ -1,6 +1,6 @@
-//! Tracks parked packets. A director parks a packet, that is, holds it back, while it queries other directors for the
-//! packet's session. Each packet that a director later takes out of its waiting room must be one that it parked, and
-//! must come out only once.
+//! Tracks parked packets. A director *parks* (holds back) a packet while it queries other directors for the packet's
+//! session. Every packet that a director later releases must have been parked by that director, and must be released
+//! only once.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,11 +13,11 @@ use crate::endpoint::segment::Flags;
 use crate::plan::forwarding::Family;
 use crate::plan::{Plan, cluster};
 
-/// The most packets tracked per director. This exceeds the capacity of all its waiting rooms.
+/// The maximum number of packets that are tracked per director. It is more than a director can park at one time.
 const MAX_PARKED: usize = 256;
 
-/// The packets parked at each director. A flag beside each packet shows whether the director may already have answered
-/// it.
+/// The packets parked at each director. A flag beside each packet shows whether the packet is *answered*, which means
+/// that the director may already have sent a packet of its own instead of forwarding the parked one.
 #[derive(Default)]
 pub(super) struct ParkedPackets {
     at: BTreeMap<u32, VecDeque<(Vec<u8>, bool)>>,
@@ -25,7 +25,7 @@ pub(super) struct ParkedPackets {
     header: Option<u32>,
 }
 
-/// Whether `rewritten` is what a director made of the packet `before`.
+/// Whether a director may have produced the packet `rewritten` by rewriting the packet `before`.
 fn is_rewrite_of(before: &[u8], rewritten: &[u8], header: Option<u32>) -> bool {
     let (before, rewritten) = (fingerprint(before), fingerprint(rewritten));
     let (
@@ -84,16 +84,17 @@ impl ParkedPackets {
     pub(super) fn release(&mut self, id: u32, rewritten: &[u8]) -> Option<Vec<u8>> {
         let header = self.header;
         let waiting = self.at.get_mut(&id)?;
-        // Prefer an unanswered copy: the packet may have arrived again after the first copy was answered.
+        // Prefer an unanswered copy, because the packet may have arrived again after the first copy was answered.
         let same = |(before, _): &(Vec<u8>, bool)| is_rewrite_of(before, rewritten, header);
         let open = waiting.iter().position(|waits| !waits.1 && same(waits));
         let at = open.or_else(|| waiting.iter().position(same))?;
         waiting.remove(at).map(|(before, _)| before)
     }
 
-    /// Records that a director generated a packet on this client's connection: a reset, or a probe to the backend. The
-    /// director may have sent it in place of the oldest parked packet, so that packet is marked as answered. Returns
-    /// whether the generated packet is a reset in response to a backend's packet.
+    /// Records that a director generated the packet `answer` on this client's connection. `answer` is either a reset or
+    /// a probe, which asks the backend for its sequence number. The director may have sent `answer` instead of the
+    /// oldest parked packet, so that parked packet is marked as answered. Returns whether `answer` is a reset in
+    /// response to a backend's packet.
     pub(super) fn answered_in_place(&mut self, id: u32, flow: FlowId, answer: &[u8]) -> bool {
         let Some(waiting) = self.at.get_mut(&id) else { return false };
         let first = |predicate: &dyn Fn(&[u8]) -> bool| {
@@ -129,7 +130,7 @@ mod tests {
     const ACK: Flags = Flags::ACK;
 
     #[test]
-    fn backend_reset_answers_its_parked_packet() {
+    fn reset_to_backend_marks_parked_backend_packet_as_answered() {
         let segment = |src: &str, dst: &str, seq: u32, flags: Flags| {
             let (src, dst) = (src.parse().unwrap(), dst.parse().unwrap());
             Segment { seq, ack: 9, ..Segment::bare(src, dst, flags) }.encode(&[])
@@ -155,7 +156,7 @@ mod tests {
         assert_eq!(
             left(&waiting).len(),
             1,
-            "a probe or a reset with a wrong number answers nothing"
+            "neither a probe nor a reset with a wrong sequence number answers the backend's packet"
         );
         assert!(waiting.answered_in_place(1, flow, &segment(local, backend, 9, reset)));
         assert_eq!(left(&waiting).len(), 0);
@@ -171,8 +172,8 @@ mod tests {
         waiting.park(1, datagram("198.51.100.1:1000", b"one"));
         let rewritten = datagram("10.9.0.1:4000", b"one");
         assert!(waiting.release(1, &datagram("10.9.0.1:4000", b"two")).is_none());
-        assert!(waiting.release(2, &rewritten).is_none(), "parked at another director");
+        assert!(waiting.release(2, &rewritten).is_none(), "director 2 did not park the packet");
         assert_eq!(waiting.release(1, &rewritten), Some(datagram("198.51.100.1:1000", b"one")));
-        assert!(waiting.release(1, &rewritten).is_none(), "already released");
+        assert!(waiting.release(1, &rewritten).is_none(), "the packet was already released");
     }
 }

@@ -1,7 +1,8 @@
 //! Records coverage points for the rare paths that packets take through directors. A coverage point is a counter that
 //! shows that a run reached a rare code path. This module checks no rules.
 //!
-//! A director parks a packet, that is, holds it back, while it queries other directors for the packet's session.
+//! A director *parks* (holds back) a packet while it queries other directors for the packet's session. A *record* is a
+//! director's copy of a session. A session's *owner* is the director that forwards the client's packets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,24 +23,25 @@ use crate::director::{Director, frame};
 use crate::endpoint::segment::Flags;
 use crate::plan::forwarding;
 
-/// An earlier version did not revalidate a record that had been active this recently (ms). Such records therefore have
-/// their own coverage points.
+/// A record counts as recent if it was active within this many milliseconds. An earlier version of the director used
+/// recent records without checking whether they were stale, so recent records have their own coverage points.
 const RECENT_MS: u32 = 200;
 
-/// Remembers earlier packets and director deaths that reach a coverage point only together with a later event.
+/// The state for coverage points that depend on two events: an earlier packet or director death, and a later packet.
 #[derive(Default)]
 pub(super) struct Paths {
-    /// Sessions whose owner died before reporting their latest activity: the initial sequence number, and the time
-    /// (us) at which they expire according to the other directors.
+    /// The sessions whose owner died before reporting their latest activity. Each value holds the session's initial
+    /// sequence number and the time, in microseconds, at which the other directors expect the session to expire.
     unreported_activity: BTreeMap<FlowId, (u32, u64)>,
-    /// Connections of which one end has answered a director's probe in a way that shows it is idle.
+    /// The connections in which one endpoint has shown that it is idle, by its reply to a segment that a director sent
+    /// to test the connection.
     idle_at_probe: BTreeSet<FlowId>,
     /// Connections with a client packet that was dropped because all queried directors answered that the session does
     /// not exist.
     denied: BTreeSet<FlowId>,
     /// The director that forwarded each client's last packet.
     forwarders: BTreeMap<FlowId, u32>,
-    /// Half-open sessions that a director has kept beyond their idle timeout.
+    /// The half-open sessions that a director has kept beyond their idle timeout, each with that director's ID.
     kept: BTreeSet<(u32, Incarnation)>,
 }
 
@@ -228,7 +230,7 @@ impl World {
             });
         }
         for (record, peer_idle_ms) in owned_sessions.into_values() {
-            // The other directors have the session, but not its latest activity.
+            // Keep the session only if the other directors have it but do not know about its latest activity.
             let Some(idle_ms) = peer_idle_ms.filter(|idle| *idle > record.idle_ms()) else {
                 continue;
             };
@@ -239,8 +241,8 @@ impl World {
         }
     }
 
-    /// Records the half-open sessions that a frozen or partitioned director has kept beyond their timeout while other
-    /// directors have them as established.
+    /// Records the half-open sessions that a frozen or partitioned director has kept beyond their timeout, if other
+    /// directors know that these sessions are established.
     pub(super) fn note_half_open(&mut self, id: u32) {
         let now_us = self.queue.now_us();
         let local_ms = |d: &Director| d.clock.local_us(now_us) / 1_000;
@@ -274,13 +276,14 @@ impl World {
 /// How a client's segment relates to the record that it matches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum RecordRelation {
-    /// The record is of an earlier use of the client's port.
+    /// The record belongs to an earlier connection from the same client port.
     EarlierUse,
-    /// The record is a duplicate session: the same SYN, but not the backend connection that the client accepted.
+    /// The record is a duplicate session. It was opened by the same SYN, but the client accepted the SYN-ACK of another
+    /// backend connection.
     Duplicate,
     /// The record belongs to the segment's connection.
     Own {
-        /// The client has acknowledged more than its backend's SYN.
+        /// Whether the client has acknowledged more than the backend's SYN.
         past_handshake: bool,
     },
 }

@@ -1,11 +1,11 @@
 //! Simulates the network between directors. Its connections keep messages in order, stall while a link is cut, and
 //! break if the link stays cut for too long.
 //!
-//! A degraded network behaves as QUIC allows. Most messages between two directors travel on shared streams
-//! ([`Stream`]). While the connection lives, these messages are never lost, duplicated or reordered, but a lost packet
-//! delays its message and all later messages. Each heartbeat, and each request with its answer, has its own stream.
-//! Such messages can be reordered, and a heartbeat is not sent if the connection has no room for it. No message arrives
-//! twice.
+//! On a degraded network, messages suffer only the effects that are possible with QUIC, which the directors use. Most
+//! messages between two directors travel on shared streams ([`Stream`]). While the connection lives, these messages are
+//! never lost or reordered, but a lost packet delays its message and all later messages. Each heartbeat has its own
+//! stream, as does each request with its response, so these messages can be reordered. A heartbeat is skipped if the
+//! connection cannot take more data. No message arrives twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,13 +13,14 @@ use crate::director::message::Message;
 use crate::plan::Stream;
 use crate::rng::Rng;
 
-/// A connection that delivers nothing for this long (us) breaks, and its queued messages are lost.
+/// A connection that delivers nothing for this many microseconds breaks, and its queued messages are lost.
 const TIMEOUT_US: u64 = 2_000_000;
 
-/// The most messages that are queued on a cut link.
+/// The maximum number of messages that are queued on a cut link.
 const MAX_QUEUED_ON_LINK: usize = 512;
 
-/// The most messages that are queued on a stalled stream before the oldest are lost, as in the transport's `queue.rs`.
+/// The maximum number of messages that are queued on a stalled stream. Beyond this limit, the oldest messages are lost,
+/// as they are in `queue.rs` of the real transport between directors.
 const MAX_QUEUED_ON_STREAM: usize = 4_096;
 
 const MILLION: u64 = 1_000_000;
@@ -30,22 +31,22 @@ pub type InFlight = (u64, u32, u32, Message);
 /// A link in one direction.
 #[derive(Default)]
 struct Link {
-    /// When (us) the last message arrives. The next message does not arrive earlier.
+    /// The arrival time of the last message, in microseconds. The next message does not arrive earlier.
     last_us: u64,
-    /// Since when the link has been stalled, and its queued messages.
+    /// The time at which the link stalled, and the messages queued since then.
     stalled: Option<(u64, Vec<Message>)>,
 }
 
 /// A degradation of the network between directors.
 #[derive(Clone, Copy, Debug)]
 pub struct Degradation {
-    /// The director whose links are affected, or `None` for all.
+    /// The director whose links are affected, or `None` if all links are affected.
     pub of: Option<u32>,
-    /// Heartbeats per million that are not sent.
+    /// The share of heartbeats that are not sent, in parts per million.
     pub lost: u32,
-    /// Messages per million that are delayed.
+    /// The share of messages that are delayed, in parts per million.
     pub late: u32,
-    /// The longest delay (us).
+    /// The maximum delay, in microseconds.
     pub late_us: u64,
 }
 
@@ -54,7 +55,7 @@ pub struct Degradation {
 pub struct LinkEvents {
     /// Number of messages that have overtaken an earlier message.
     pub reordered: u64,
-    /// Messages that were delayed by a stalled stream and then arrived.
+    /// Number of messages that were delayed by a stalled stream and then arrived.
     pub delayed: u64,
 }
 
@@ -62,18 +63,18 @@ pub struct LinkEvents {
 pub struct Peers {
     rng: Rng,
     delay_us: (u64, u64),
-    /// Partitions by fault number: the directed pairs between which nothing passes.
+    /// The cut links, keyed by the number of the fault that cut them. Each link is a pair of sender and recipient.
     cuts: BTreeMap<u64, BTreeSet<(u32, u32)>>,
     links: BTreeMap<(u32, u32, u8), Link>,
-    /// The random stream for degradations. `degradations` holds the active degradations by fault number.
+    /// The random number generator for degradations. `degradations` holds the active degradations by fault number.
     degradation_rng: Rng,
     degradations: BTreeMap<u64, Degradation>,
     /// Stalled streams by fault number. `waiting` holds their queued messages.
     stalled_streams: BTreeMap<u64, (u32, u32, Stream)>,
     waiting: BTreeMap<(u32, u32, Stream), Vec<Message>>,
-    /// Start and end (us) of each stream's current or latest stall.
+    /// The start and end time of each stream's latest stall, in microseconds. The end is `None` while the stall lasts.
     stall_periods: BTreeMap<(u32, u32, Stream), (u64, Option<u64>)>,
-    /// The latest arrival time of a message that has its own stream.
+    /// For each sender and recipient, the latest arrival time of any message that has its own stream.
     last_unordered_us: BTreeMap<(u32, u32), u64>,
     /// Counters of rare events.
     pub events: LinkEvents,
@@ -144,7 +145,8 @@ impl Peers {
         self.stalled_streams.insert(fault, stream);
     }
 
-    /// Start and end (us) of a stream's current or latest stall.
+    /// Returns the start and end time of a stream's latest stall, in microseconds. The end is `None` while the stall
+    /// lasts.
     pub fn stall_period(&self, stream: (u32, u32, Stream)) -> Option<(u64, Option<u64>)> {
         self.stall_periods.get(&stream).copied()
     }
@@ -186,7 +188,8 @@ impl Peers {
         !self.cuts.values().any(|pairs| pairs.contains(&(from, to)))
     }
 
-    /// Whether a connection between two directors works. It needs both directions, because of acknowledgements.
+    /// Whether the connection between two directors works. The links in both directions must be intact, because data
+    /// must be acknowledged.
     pub fn is_connected(&self, a: u32, b: u32) -> bool {
         self.passes(a, b) && self.passes(b, a)
     }
@@ -199,7 +202,8 @@ impl Peers {
         self.degradations.values().filter(move |w| w.of.is_none_or(|of| of == a || of == b))
     }
 
-    /// The extra delay (us) of a message on a degraded network. `None` for a heartbeat that is not sent.
+    /// Draws the extra delay of a message on a degraded network, in microseconds. Returns `None` for a heartbeat that
+    /// is not sent.
     fn extra_delay_us(&mut self, from: u32, to: u32, heartbeat: bool) -> Option<u64> {
         let all: Vec<Degradation> = self.between(from, to).copied().collect();
         let mut late_us = 0;
@@ -222,7 +226,7 @@ impl Peers {
         (at_us, from, to, message)
     }
 
-    /// Sends a message. Returns it with its arrival time, unless it is queued or lost.
+    /// Sends a message. Returns the message with its arrival time, or `None` if the message is queued or lost.
     pub fn send(&mut self, now_us: u64, from: u32, to: u32, message: Message) -> Option<InFlight> {
         let delay = self.rng.between(self.delay_us.0, self.delay_us.1);
         let is_degraded = self.between(from, to).next().is_some();
@@ -358,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_connection_loses_queued_stream_messages() {
+    fn messages_queued_on_stream_are_lost_when_connection_breaks() {
         for (restored_us, left) in [(2_000_000, 2), (8_000_000, 0)] {
             let mut peers = peers();
             peers.stall(4, 0, (1, 2, Stream::Control));

@@ -14,19 +14,19 @@ use crate::director::process::Process;
 
 const S: u64 = 1_000_000;
 
-/// Interval (us) between checks for the end of a phase.
+/// The interval, in microseconds, between checks for the end of a phase.
 const CHECK_INTERVAL_US: u64 = 500_000;
 
-/// The time (us) that all directors may take to return to service.
+/// The time, in microseconds, within which all directors must return to service.
 const CONVERGE_US: u64 = 30 * S;
 
-/// The extra time (us) that removing all sessions may take after the longest session timeout. It covers sessions that
-/// the store has not confirmed, a second expiry after a cancelled one, and the sweep (the periodic pass over the
-/// session table).
+/// The extra time, in microseconds, that the removal of all sessions may take after the longest session timeout. It
+/// allows for sessions that the replicated store has not confirmed, for sessions whose first expiry was cancelled, and
+/// for the periodic pass over the session table.
 const SETTLE_US: u64 = 30 * S;
 
 impl World {
-    /// Runs all phases, or until a rule is broken.
+    /// Runs all phases. Stops early if a rule is broken.
     pub fn run(&mut self) {
         self.serve_clients();
         if self.violations.is_empty() {
@@ -167,8 +167,8 @@ impl World {
         remaining_state
     }
 
-    /// Returns the packets that a director parked (held back during a query) and then neither sent nor dropped. Only
-    /// directors that report no parked packets are examined.
+    /// Returns the packets that a director parked (held back while it looked for their session) and then neither sent
+    /// nor dropped. Directors that still report parked packets are skipped, because they may yet release them.
     fn lost_packets(&self) -> impl Iterator<Item = (u32, &[u8])> {
         let is_idle = |d: &&Director| d.process.as_ref().is_some_and(|p| p.parked() == 0);
         let directors = self.directors.iter().filter(is_idle);
@@ -189,7 +189,7 @@ impl World {
         }
     }
 
-    /// The numbers of started and of established connections.
+    /// Returns the number of connections that were started and the number that were established.
     pub fn connections(&self) -> (u64, u64) {
         self.hosts.counts()
     }
@@ -201,7 +201,7 @@ mod tests {
     use crate::plan::Plan;
 
     #[test]
-    fn remaining_state_is_listed_until_it_expires() {
+    fn session_state_is_listed_as_remaining_until_it_expires() {
         let mut world = World::new(Plan::fault_free(1));
         world.begin();
         while world.step(12 * S) {}

@@ -1,4 +1,4 @@
-//! Queues the simulation's events, ordered by time and then by insertion.
+//! Queues the simulation's events in order of time. Events with the same time keep the order in which they were added.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -43,12 +43,12 @@ impl<E> Default for Queue<E> {
 }
 
 impl<E> Queue<E> {
-    /// The time of the last event that was taken.
+    /// Returns the current simulated time, in microseconds.
     pub fn now_us(&self) -> u64 {
         self.now_us
     }
 
-    /// Schedules an event `in_us` from now.
+    /// Schedules an event for `in_us` microseconds from now.
     pub fn after(&mut self, in_us: u64, event: E) {
         self.at(self.now_us + in_us, event);
     }
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_are_ordered_by_time_then_insertion() {
+    fn events_are_ordered_by_time_then_by_insertion_order() {
         let mut queue = Queue::default();
         queue.after(20, "late");
         queue.after(10, "first");

@@ -1,8 +1,8 @@
 //! Checks that a joining director has the existing sessions before it begins to attract their traffic. The check
 //! inspects the session tables directly instead of relying on the director's own status.
 //!
-//! Before a planned change (a join, drain or undrain) moves traffic, all directors flush: they replicate all their
-//! sessions at once.
+//! Before a planned change (a join, drain or undrain) moves traffic, all directors *flush*, that is, they replicate all
+//! their sessions at once. A director attracts traffic by announcing the virtual IPs (VIPs) with the best route metric.
 
 use holdfast_node::announce::desired::METRIC_BEST;
 use holdfast_node::announce::machine::Stage;
@@ -14,7 +14,8 @@ use super::coverage::CoveragePoint;
 use super::rules::Rule;
 use crate::plan::forwarding;
 
-/// The time (ms) that may pass between the start of a planned change and the start of the other directors' flush.
+/// The time, in milliseconds, that may pass between the start of a planned change and the moment at which the other
+/// directors begin to flush.
 const BEGIN_MS: u64 = 500;
 
 /// Whether a director that announces the VIP with this metric attracts clients.
@@ -28,7 +29,7 @@ fn may_attract(stage: &Stage) -> bool {
 }
 
 impl World {
-    /// Checks a director that has entered a new announcement stage.
+    /// Checks a director that has entered a new stage in the process of announcing its routes.
     pub(super) fn check_readiness(&mut self, id: u32, stage: &str) {
         let now_us = self.queue.now_us();
         match stage {
@@ -50,7 +51,7 @@ impl World {
         }
     }
 
-    /// Checks the metric with which the router has learned a director's VIP against the director's stage.
+    /// Checks that a director announces the VIP with the best metric only in a stage in which it may attract traffic.
     pub(super) fn check_announcement(&mut self, id: u32, metric: Option<u32>, stage: &Stage) {
         if attracts(metric) && !may_attract(stage) {
             let description = format!(
@@ -61,21 +62,22 @@ impl World {
         }
     }
 
-    /// Finds an open session, older than `older_ms`, that another serving director has and director `id` lacks. Also
-    /// returns the number of such sessions whose connections have ended.
+    /// Finds an open session, older than `older_ms`, that another serving director has and director `id` lacks. Missing
+    /// sessions whose connections have ended are skipped, and the second return value is their number.
     fn find_missing_session(&self, id: u32, older_ms: u64) -> (Option<(Option<u64>, String)>, u64) {
         let now_us = self.queue.now_us();
         let Some(joiner) = self.directors[id as usize - 1].process.as_deref() else {
             return (None, 0);
         };
         let (table, members) = (&joiner.table, &joiner.cluster().members);
-        // A record may outlive its connection. That is harmless, because its client sends no more packets.
+        // A session may outlive its connection. Lacking such a session is harmless, because its client sends no more
+        // packets.
         let used = self.hosts.sockets();
         let (mut lacking, mut ended) = (None, 0);
         for other in self.directors.iter().filter(|d| d.id != id && d.is_running()) {
             let Some(process) = other.process.as_deref() else { continue };
-            // Skip a director that is cut off. The joining director cannot query it, and so does not wait for its
-            // flush.
+            // Skip a director that is cut off. The joining director cannot reach such a director, and so does not wait
+            // for it to flush.
             let down = members.get(&DirectorId(other.id)).is_none_or(|m| m.down);
             if !process.is_serving() || other.cut_since.is_some() || down {
                 continue;
@@ -117,7 +119,7 @@ mod tests {
     use holdfast_node::announce::desired::METRIC_WORSE;
 
     #[test]
-    fn director_may_attract_traffic_only_in_vip_and_serving_stages() {
+    fn director_may_attract_traffic_only_when_announcing_vips_or_serving() {
         assert!(attracts(Some(METRIC_BEST)) && !attracts(Some(METRIC_WORSE)) && !attracts(None));
         for stage in [Stage::Down, Stage::Planning, Stage::Flushing(1), Stage::Lips(1)] {
             assert!(!may_attract(&stage), "{stage:?}");

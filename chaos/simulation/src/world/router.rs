@@ -10,7 +10,8 @@ use crate::rng::mix;
 pub struct Router {
     /// The routes that each director announces, as a map from address to metric.
     announced: BTreeMap<u32, BTreeMap<IpAddr, u32>>,
-    /// Whether the router uses resilient hashing, which moves only the flows that have to move.
+    /// Whether the router uses resilient hashing. When a director is added or removed, resilient hashing moves only the
+    /// flows of that director.
     resilient: bool,
     hash_seed: u64,
 }
@@ -31,7 +32,7 @@ impl Router {
         self.announced.remove(&director);
     }
 
-    /// Changes the hash seed, which moves many flows.
+    /// Changes the hash seed, which moves many flows to other directors.
     pub fn rehash(&mut self) {
         self.hash_seed = mix(self.hash_seed.wrapping_add(1));
     }
@@ -50,8 +51,8 @@ impl Router {
         self.announced.iter().filter(move |(_, routes)| is_best(routes)).map(|(id, _)| *id)
     }
 
-    /// Chooses the director for a reply that is addressed to a client. An address in `next_hops` is usable only while
-    /// some director announces it.
+    /// Chooses the director for a backend's reply that is addressed to a client. The router hashes the flow to one of
+    /// the addresses in `next_hops`, skipping those that no director announces.
     pub fn path_via(&self, next_hops: &[IpAddr], flow: u64) -> Option<u32> {
         let open = || next_hops.iter().filter(|hop| self.best(**hop).next().is_some());
         let index = (flow >> 32).checked_rem(open().count() as u64)?;
@@ -64,8 +65,8 @@ impl Router {
             return self.best(to).max_by_key(|id| mix(flow ^ u64::from(*id) << 32));
         }
         let count = self.best(to).count() as u64;
-        // Use the hash's high 32 bits. The number of flows that move then depends on the modulus, and not on weak low
-        // bits.
+        // Use the high 32 bits of the hash. Weak low bits then cannot affect how many flows move when the number of
+        // directors changes.
         let index = (flow >> 32).checked_rem(count)?;
         self.best(to).nth(index as usize)
     }
@@ -86,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn only_best_metric_routes_get_traffic() {
+    fn only_routes_with_best_metric_get_traffic() {
         for resilient in [false, true] {
             let mut router = router(resilient, &[100, 300, 100]);
             let paths = |router: &Router| {
@@ -106,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn resilient_router_moves_only_affected_flows() {
+    fn resilient_hashing_moves_only_flows_of_removed_director() {
         let moved = |resilient| {
             let (mut router, flows) = (router(resilient, &[100; 4]), 0..400);
             let before: Vec<_> = flows.clone().map(|flow| router.path(VIP, mix(flow))).collect();

@@ -6,16 +6,17 @@ use super::World;
 use super::trace::FlowId;
 use crate::director::Director;
 
-/// An invariant. Reports show the rule's number where it has one.
+/// An invariant. If the rule has a number, reports show that number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Rule {
     /// Rule 1: a session's packets go to the backend that it began with.
     OneBackend,
-    /// Rule 2: directors with the same revision and health version have the same tables.
+    /// Rule 2: directors with the same versions of the configuration and of backend health have the same forwarding
+    /// tables.
     SameTables,
     /// Rule 3: a session that the store has acknowledged survives the failure of a minority of directors.
     Acknowledged,
-    /// Rule 5: forwarding does not depend on a leader.
+    /// Rule 5: forwarding does not depend on a Raft leader.
     WithoutLeader,
     /// Rule 6: a dropped packet is counted under exactly one reason.
     DropCounted,
@@ -23,10 +24,11 @@ pub enum Rule {
     Ready,
     /// Rule 11: a live connection is never reset.
     NoReset,
-    /// Tier 2 of session protection, which is guaranteed: a session older than `replicate-after` is in the store.
+    /// A session that is older than the `replicate-after` setting is in the replicated store. This is the guaranteed
+    /// level of session protection (tier 2).
     LongSessionSurvives,
-    /// Tier 1 of session protection, which is best effort: a young (not yet replicated) session is registered with its
-    /// witnesses, the directors that keep a copy of it.
+    /// A young (not yet replicated) session is registered with its witnesses, the directors that keep a copy of it.
+    /// This is the best-effort level of session protection (tier 1).
     YoungSessionSurvives,
     /// After all clients have left, no session state remains.
     Conservation,
@@ -38,13 +40,13 @@ pub enum Rule {
     NoPanic,
 }
 
-/// Fragments of the messages with which a replica panics when committed entries are missing or were replaced. In both
-/// cases the leader refers to an entry that the replica acknowledged and no longer has.
+/// Fragments of the messages with which a Raft replica panics when committed entries are missing or were replaced. In
+/// both cases, the leader refers to an entry that the replica acknowledged and no longer has.
 const LOST_ENTRIES: [&str; 2] = ["has acknowledged entry", "conflict with committed entry"];
 
 impl Rule {
-    /// The rule that a panic with this message violates. That is normally `NoPanic`, but Raft panics when acknowledged
-    /// entries are lost.
+    /// Returns the rule that a panic with this message violates. The rule is normally `NoPanic`, but it is
+    /// `Acknowledged` if Raft panicked because acknowledged entries were lost.
     pub fn from_panic(message: &str) -> Rule {
         match LOST_ENTRIES.iter().any(|lost| message.contains(lost)) {
             true => Rule::Acknowledged,
@@ -80,7 +82,7 @@ impl fmt::Display for Rule {
 /// A rule that was broken.
 #[derive(Clone, Debug)]
 pub struct Violation {
-    /// The time of the violation (us).
+    /// The time of the violation, in microseconds.
     pub at_us: u64,
     /// The broken rule.
     pub rule: Rule,
@@ -103,7 +105,7 @@ impl World {
         self.violations.push(Violation { at_us, rule, description, flow });
     }
 
-    /// Records a panic as a violation, attributed to the flow with the latest event.
+    /// Records a panic as a violation, and attributes it to the flow that had the most recent event.
     pub fn panicked(&mut self, description: String) {
         let lost = |d: &Director| d.disks.identity.borrow().lost_data;
         let wiped: Vec<u32> = self.directors.iter().filter(|d| lost(d)).map(|d| d.id).collect();
@@ -124,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn panic_about_lost_entries_violates_the_acknowledged_rule() {
+    fn panic_about_lost_raft_entries_counts_as_loss_of_acknowledged_data() {
         let lost = "the disk has lost synced writes: this replica has acknowledged entry 37, but its log \
                     ends at 0";
         assert_eq!(Rule::from_panic(lost), Rule::Acknowledged);

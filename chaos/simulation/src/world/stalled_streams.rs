@@ -1,15 +1,16 @@
 //! Decides whether a stalled stream between directors kept a young session from reaching its witnesses. A young session
-//! is a session that has not been replicated yet, and a witness is a director that keeps a copy of it in memory until
-//! then.
+//! is a session that has not been replicated yet. A witness is a director that keeps a copy of a young session in
+//! memory. A *registration* is the message that gives a witness this copy.
 //!
-//! Two streams can have this effect. First, registrations travel on the control stream from the director to the
-//! witness. Second, a restarted director sends no heartbeats until it has received the log entry that records its
-//! start, which travels on the leader's log stream. If that stream is stalled, the director is declared down and
-//! receives no more registrations. A stall of any other stream permits no loss.
+//! Two streams can keep a session from a witness. The first is the control stream from the session's director to the
+//! witness, which carries the registrations. The second is the Raft leader's log stream to a witness that has
+//! restarted. A restarted director sends no heartbeats until it has received the log entry that records its start. If
+//! that entry is delayed, the director is declared down and receives no more registrations. A stall of any other stream
+//! does not justify the loss of a session.
 //!
-//! The loss of a young session is permitted if all its witnesses are affected. The stream must have stalled before the
-//! registration was due. It must also still be stalled, or have resumed too recently for the registration to have
-//! arrived.
+//! The loss of a young session is permitted if stalled streams affect all its witnesses. Each stream must have stalled
+//! before the registration was due. The stream must also still be stalled, or have resumed too recently for the
+//! registration to have arrived.
 
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::session::SessionRecord;
@@ -20,7 +21,7 @@ use super::orphans::REGISTRATION_MS;
 use crate::director::process::Process;
 use crate::plan::Stream;
 
-/// The time (us) that a session may take to reach its witnesses.
+/// The time, in microseconds, that a session may take to reach its witnesses.
 const REGISTRATION_US: u64 = REGISTRATION_MS * 1_000;
 
 impl World {
@@ -54,15 +55,15 @@ impl World {
     }
 
     /// Whether a witness received no registrations because the log entry that records its start is stalled or has only
-    /// just arrived. Such a witness still receives registrations until their sender, the `process` that has just ended,
-    /// sees that the witness is declared down.
+    /// just arrived. `process` is the sender of the registrations, which has just ended. A sender stops sending
+    /// registrations only once it sees that the witness has been declared down.
     fn is_start_unrecorded(&self, witness: u32, process: &Process, deadline_us: u64) -> bool {
         let Some(leader) = process.store.control_leader() else { return false };
         let stream = (leader.0, witness, Stream::Log);
         let members = &process.cluster().members;
         let waited = match self.directors[witness as usize - 1].recorded_us {
             None => members.get(&DirectorId(witness)).is_some_and(|m| m.down),
-            // If the entry arrived before the stream resumed, this stream did not delay it.
+            // If the entry arrived before the stream resumed, the stall did not delay the entry.
             Some(recorded_us) => {
                 let resumed_us = self.peers.stall_period(stream).and_then(|(_, until_us)| until_us);
                 resumed_us.is_some_and(|resumed_us| resumed_us <= recorded_us)
@@ -127,15 +128,16 @@ mod tests {
     }
 
     #[test]
-    fn director_with_unrecorded_start_is_not_a_witness() {
+    fn restarted_director_is_not_a_witness_until_its_start_is_recorded() {
         let restart = (12 * S, 13 * S, Fault::Kill(2));
         let stall = (12 * S, 20 * S, Fault::StallStream(1, 2, Stream::Log));
         assert!(unregistered(&[restart.clone(), stall], 18 * S) > 0);
         assert_eq!(unregistered(&[restart], 18 * S), 0, "the start is recorded");
     }
 
-    /// Restarts a follower among three directors at 12 s, while the log stream to it from the leader or from the third
-    /// director stalls until 17 s. Returns `is_start_unrecorded` for the follower as if the leader died at `now_us`.
+    /// Restarts a follower in a cluster of three directors at 12 s, and stalls one log stream to that follower until
+    /// 17 s. The stream comes from the leader if `of_leader` is true, and from the third director otherwise. Returns
+    /// the result of `is_start_unrecorded` for the follower, as if the leader died at `now_us`.
     fn unrecorded(of_leader: bool, now_us: u64) -> bool {
         let three = |plan: &Plan| plan.directors == 3 && plan.founding == 3;
         let mut world = World::new(
@@ -162,24 +164,33 @@ mod tests {
     }
 
     #[test]
-    fn start_is_unrecorded_only_if_the_leaders_log_stream_stalls() {
+    fn only_stalled_log_stream_from_leader_delays_record_of_restart() {
         assert!(!unrecorded(true, 14 * S), "the follower is not declared down yet");
         assert!(unrecorded(true, 17 * S - S / 2));
         assert!(unrecorded(true, 17 * S + S / 4), "the entry has only just arrived");
-        assert!(!unrecorded(true, 18 * S), "there has been time to register since");
+        assert!(
+            !unrecorded(true, 18 * S),
+            "there has been time to register since the stream resumed"
+        );
         for now_us in [14 * S, 17 * S - S / 2, 17 * S + S / 4] {
-            assert!(!unrecorded(false, now_us), "the stalled stream is not the leader's");
+            assert!(!unrecorded(false, now_us), "the stalled stream does not come from the leader");
         }
     }
 
     #[test]
-    fn stall_after_registration_deadline_permits_no_loss() {
+    fn stall_that_begins_after_registration_deadline_is_ignored() {
         let mut world = World::new(Plan::fault_free(1));
         let stream = (1, 2, Stream::Control);
         world.peers.stall(0, 3 * S, stream);
         assert!(world.was_stalled(stream, 3 * S + 1));
         assert!(!world.was_stalled(stream, 3 * S));
-        assert!(!world.was_stalled((2, 1, Stream::Control), 3 * S + 1), "the opposite direction");
-        assert!(!world.was_stalled((1, 2, Stream::Log), 3 * S + 1), "another stream");
+        assert!(
+            !world.was_stalled((2, 1, Stream::Control), 3 * S + 1),
+            "the opposite direction is not stalled"
+        );
+        assert!(
+            !world.was_stalled((1, 2, Stream::Log), 3 * S + 1),
+            "the log stream is not stalled"
+        );
     }
 }

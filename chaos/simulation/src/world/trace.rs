@@ -1,5 +1,5 @@
-//! Records the trace of a run: a hash of all events, which shows whether two runs were identical, and the last events
-//! of every flow for the failure report.
+//! Records the trace of a run. The trace has a hash of all events, which shows whether two runs were identical. It also
+//! keeps the last events of every flow (the traffic of one client socket) for the failure report.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write;
@@ -62,7 +62,7 @@ pub struct Trace<N> {
     events: u64,
     flows: BTreeMap<FlowId, VecDeque<(u64, N)>>,
     watched: Option<FlowId>,
-    /// The flow of the last event that belonged to a flow.
+    /// The flow that most recently had an event.
     latest: Option<FlowId>,
     global: VecDeque<(u64, N)>,
 }
@@ -88,12 +88,12 @@ fn push_bounded<N>(ring: &mut VecDeque<(u64, N)>, limit: usize, event: (u64, N))
 }
 
 impl<N: Note> Trace<N> {
-    /// Keeps all of a flow's events.
+    /// Selects the watched flow. The trace keeps all events of that flow instead of only the last ones.
     pub fn watch(&mut self, flow: Option<FlowId>) {
         self.watched = flow;
     }
 
-    /// Adds a note to the trace of the watched flow. It affects neither the hash nor the event count.
+    /// Adds a note to the trace of the watched flow. The note affects neither the hash nor the event count.
     pub fn annotate(&mut self, now_us: u64, flow: FlowId, note: N) {
         self.flows.entry(flow).or_default().push_back((now_us, note));
     }
@@ -116,12 +116,12 @@ impl<N: Note> Trace<N> {
         }
     }
 
-    /// The hash of all events, and their number.
+    /// Returns the hash of all events so far and the number of those events.
     pub fn hash(&self) -> (u64, u64) {
         (self.hash.finish(), self.events)
     }
 
-    /// The flow with the latest event.
+    /// Returns the flow that most recently had an event.
     pub fn latest(&self) -> Option<FlowId> {
         self.latest
     }
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hash_depends_on_order_and_time() {
+    fn hash_depends_on_order_and_time_of_events() {
         let hash = |notes: &[(u64, &'static str)]| {
             let mut trace = Trace::default();
             notes.iter().for_each(|(at, note)| trace.note(*at, None, *note));

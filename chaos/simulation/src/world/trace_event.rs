@@ -85,11 +85,11 @@ pub enum TraceEvent {
     Lost(Location, PacketHeaders),
     /// A director dropped a packet.
     Dropped(u32, DropReason, Option<PacketHeaders>),
-    /// A director parked (held back) a packet while it queries other directors.
+    /// A director parked (held back) a packet in order to ask other directors for the packet's session.
     Parked(u32, PacketHeaders),
     /// A director transmitted a packet.
     Released(u32, PacketHeaders),
-    /// An endpoint recorded an event.
+    /// A client or a backend reported an event.
     Endpoint(Location, String),
     /// A fault begins.
     FaultBegins(Fault),
@@ -97,15 +97,16 @@ pub enum TraceEvent {
     FaultEnds(Fault),
     /// A director started.
     Started(u32, u64),
-    /// The router learned a director's metric for the VIP, or that the director does not announce it.
+    /// The router learned the metric of a director's route to the virtual IP (VIP). The metric is `None` if the
+    /// director does not announce the VIP.
     Announces(u32, Option<u32>),
     /// A director entered a new stage of route announcement.
     Stage(u32, &'static str),
-    /// A director found that it had been stalled.
+    /// A director noticed that its process had not run for a while.
     Stalled(u32),
     /// A message between directors arrived.
     Message(u32, u32, &'static str),
-    /// A director's record of the watched session changed.
+    /// A director's record of the watched session (the session that the user asked to trace) changed.
     RecordChanged(u32, String),
     /// The run entered a new phase.
     Phase(&'static str),

@@ -1,11 +1,12 @@
 //! Detects sessions that expire legitimately because their packets cannot reach a director that has the session.
 //!
-//! While no director announces an address, the router drops the packets for it. If it drops all of a connection's
-//! packets for a whole idle timeout, the session expires correctly even though the client was active. The loss is then
-//! permitted, unless some director still has the session.
+//! While no director announces an address, the router drops the packets for that address, and the client is *unserved*.
+//! If the router drops all of a connection's packets for a whole idle timeout, the session expires correctly even
+//! though the client was active. The loss of the connection then does not fail the run, unless some director still has
+//! the session.
 //!
-//! The same applies if the router sends the packets to a director that lacks the session and is cut off from all
-//! directors that have it.
+//! A session also expires legitimately if the router sends its packets to a director that lacks the session and is cut
+//! off from all directors that have the session.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +20,7 @@ use super::trace::FlowId;
 use crate::director::frame;
 use crate::endpoint::packet::{TCP, UDP};
 
-/// What happened to a connection's packets since a director last received one of them.
+/// The fate of a connection's packets since a director last received one of them.
 #[derive(Clone, Copy)]
 struct DeliveryGap {
     since_us: u64,
@@ -34,8 +35,8 @@ struct DeliveryGap {
 pub(super) struct Outages(BTreeMap<FlowId, DeliveryGap>);
 
 impl Outages {
-    /// Records that a director received a packet of a connection with the idle timeout `idle_us`. Returns whether the
-    /// router dropped all packets since the previously received packet, for at least the whole timeout.
+    /// Records that a director received a packet of a connection with the idle timeout `idle_us`. Returns true if the
+    /// previous packet was received at least `idle_us` ago and the router dropped all packets in between.
     pub(super) fn received(&mut self, flow: FlowId, now_us: u64, idle_us: u64) -> bool {
         let new_gap = DeliveryGap { since_us: now_us, unserved: false, lost_elsewhere: false };
         let before = self.0.insert(flow, new_gap);
@@ -60,7 +61,7 @@ impl Outages {
     }
 }
 
-/// Describes which directors have a session, after one of its packets reached a director that lacks it.
+/// Describes which directors have a session, as seen from a director that received a packet but lacks the session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Holders {
     /// At least one director that could be queried has the session.
@@ -79,12 +80,13 @@ pub(super) struct UnreachableSessions {
 }
 
 impl UnreachableSessions {
-    /// Records that a packet was dropped as unknown. `idle_us` is the connection's idle timeout.
+    /// Records that a director dropped a packet because it lacked the session. `idle_us` is the connection's idle
+    /// timeout.
     pub(super) fn dropped(&mut self, flow: FlowId, now_us: u64, idle_us: u64, holders: Holders) {
         match holders {
             Holders::CutOff => drop(self.since_us.entry(flow).or_insert(now_us)),
             Holders::Reachable => drop(self.since_us.remove(&flow)),
-            // The directors that had the session saw no packet for the whole timeout, and expired it.
+            // The session has expired if the directors that had it saw no packet for the whole timeout.
             Holders::Absent => {
                 let since_us = self.since_us.remove(&flow);
                 if since_us.is_some_and(|since| now_us >= since + idle_us) {
@@ -94,8 +96,8 @@ impl UnreachableSessions {
         }
     }
 
-    /// Records that a packet was forwarded to the backend. If the session has already expired, the connection still
-    /// counts as ended at the backend.
+    /// Records that a packet was forwarded to the backend. A session that has already expired stays marked as expired,
+    /// because its connection has ended at the backend.
     pub(super) fn forwarded(&mut self, flow: FlowId) {
         self.since_us.remove(&flow);
     }
@@ -113,7 +115,8 @@ impl UnreachableSessions {
 }
 
 impl World {
-    /// Records that a director dropped a client's segment because its query got no definite answer.
+    /// Records that a director dropped a client's segment because the other directors could not say whether the
+    /// segment's session exists.
     pub(super) fn note_unreachable(&mut self, id: u32, flow: FlowId, packet: &[u8]) {
         let segment = matches!(frame::tuple(packet), Some((.., TCP)));
         if !segment || source(packet) != Some(flow) {
@@ -158,12 +161,15 @@ mod tests {
     fn session_may_expire_only_if_router_drops_packets_for_whole_timeout() {
         let at = |us, happens: fn(&mut Outages)| {
             let mut outages = Outages::default();
-            assert!(!outages.received(7, 1_000_000, IDLE_US), "the first packet");
+            assert!(!outages.received(7, 1_000_000, IDLE_US), "the first packet cannot end a gap");
             happens(&mut outages);
             outages.received(7, us, IDLE_US)
         };
         assert!(at(5_000_000, |outages| outages.unserved(7)));
-        assert!(!at(4_999_999, |outages| outages.unserved(7)), "too soon");
+        assert!(
+            !at(4_999_999, |outages| outages.unserved(7)),
+            "the idle timeout has not passed yet"
+        );
         assert!(!at(9_000_000, |_| {}), "the client was idle");
         assert!(!at(9_000_000, |outages| outages.unserved(8)), "another flow was unserved");
         assert!(!at(9_000_000, |outages| outages.lost_elsewhere(7)));
@@ -178,7 +184,7 @@ mod tests {
             outages.unserved(7);
         };
         assert!(!at(6_000_000, received_between), "a packet arrived in between");
-        assert!(!at(9_000_000, |outages| outages.begin(7)), "another connection");
+        assert!(!at(9_000_000, |outages| outages.begin(7)), "a new connection has begun");
     }
 
     #[test]
@@ -195,7 +201,10 @@ mod tests {
         };
         use Holders::{Absent, CutOff, Reachable};
         assert!(at(&[(1_000_000, CutOff), (4_000_000, CutOff), (5_000_000, Absent)], None));
-        assert!(!at(&[(1_000_000, CutOff), (4_999_999, Absent)], None), "too soon");
+        assert!(
+            !at(&[(1_000_000, CutOff), (4_999_999, Absent)], None),
+            "the idle timeout has not passed yet"
+        );
         assert!(
             !at(&[(1_000_000, CutOff), (9_000_000, CutOff)], None),
             "a director still has the session"
@@ -215,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn unserved_loss_is_permitted_only_for_unknown_session() {
+    fn loss_after_outage_is_permitted_only_if_no_director_has_session() {
         let mut world = World::new(Plan::fault_free(1));
         world.begin();
         while world.step(12_000_000) {}

@@ -1,11 +1,11 @@
-//! Traces how each director's record of one watched session changes.
+//! Traces how each director's record of the watched session changes. The user selects that session to debug a run.
 
 use super::World;
 use super::trace_event::TraceEvent;
 use crate::plan::forwarding;
 
 impl World {
-    /// Adds a director's record of the watched session to the trace if it has changed.
+    /// Adds a director's record of the watched session to the trace if the record has changed.
     pub(super) fn trace_watched(&mut self, id: u32) {
         let Some(flow) = self.plan.watch else { return };
         let now_us = self.queue.now_us();

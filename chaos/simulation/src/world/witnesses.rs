@@ -1,9 +1,11 @@
-//! Checks the sessions that are lost when their last witness dies after their owner. The owner is the director that
-//! forwards a session's client side. A witness is a director that keeps a copy of the session until it is replicated.
+//! Checks the sessions that are lost when first their owner and then their last witness dies. The owner is the director
+//! that forwards the client's packets. A witness is a director that keeps a copy of the session until the session is
+//! replicated.
 //!
 //! A witness stores sessions only in memory. While it has contact with a quorum, it hands the sessions of dead
-//! directors over to the replicated store. Without a quorum it cannot do so, and the sessions are lost if it dies. That
-//! loss is permitted, unless the witness had enough time with a quorum to hand them over.
+//! directors over to the replicated store. Without a quorum, the witness cannot hand sessions over, and they are lost
+//! if the witness dies. That loss is permitted, unless the witness was in contact with a quorum for long enough to hand
+//! the sessions over.
 
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::session::{SessionLookup, SessionRecord, SessionSink};
@@ -20,16 +22,16 @@ pub(super) fn same_opening(a: &SessionRecord, b: &SessionRecord) -> bool {
     a.key == b.key && a.incarnation.isn == b.incarnation.isn
 }
 
-/// The time (ms) that a witness had to hand a session over after the owner ended at `ended_us`. `contact_periods` lists
-/// the witness's periods of contact with the quorum.
+/// Returns the time, in milliseconds, that a witness had for handing a session over after the owner died at `ended_us`.
+/// `contact_periods` lists the witness's periods of contact with the quorum.
 fn handover_ms(ended_us: u64, contact_periods: &[(u64, u64)]) -> u64 {
     let overlap_us = |(from, until): &(u64, u64)| until.saturating_sub(ended_us.max(*from));
     contact_periods.iter().map(overlap_us).sum::<u64>() / 1_000
 }
 
 impl World {
-    /// Checks the sessions that a dead director stored as a witness but did not have in its table. Each session comes
-    /// with the director that registered it and that director's incarnation (the number of its start).
+    /// Checks the sessions that a dead director stored as a witness but did not have in its own session table. In
+    /// `witnessed`, each session is paired with its owner and with a number that identifies the owner's process.
     pub(super) fn check_witness_death(
         &mut self,
         id: u32,
@@ -40,7 +42,8 @@ impl World {
         // The director is dead, so its last period of contact has ended too.
         let contact_periods = self.directors[id as usize - 1].contact_periods.clone();
         for (record, (owner, boot_count)) in witnessed {
-            // If the owner still runs, it dropped the session itself: the session was displaced or had ended.
+            // If the owner's process is still running, the owner removed the session deliberately, because the session
+            // had been displaced or had ended.
             let owner = self.directors.iter().find(|d| d.id == owner.0);
             let Some(ended_us) = owner.and_then(|d| d.ended_us.get(&boot_count)).copied() else {
                 continue;
@@ -97,8 +100,12 @@ mod tests {
             let us = |(from, until): &(u64, u64)| (from * 1_000_000, until * 1_000_000);
             handover_ms(5_000_000, &periods.iter().map(us).collect::<Vec<_>>())
         };
-        assert_eq!(contact_periods(&[(1, 9)]), 4_000, "counted from the owner's death");
-        assert_eq!(contact_periods(&[(8, 9)]), 1_000, "counted from contact with the quorum");
+        assert_eq!(contact_periods(&[(1, 9)]), 4_000, "the time starts at the owner's death");
+        assert_eq!(
+            contact_periods(&[(8, 9)]),
+            1_000,
+            "the time starts when the witness reaches the quorum"
+        );
         assert_eq!(contact_periods(&[(1, 4)]), 0, "contact ended before the owner died");
         assert_eq!(
             contact_periods(&[(1, 8), (9, 10), (14, 16)]),

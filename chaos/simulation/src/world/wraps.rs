@@ -1,9 +1,10 @@
-//! Decides which backend connections get sequence numbers that wrap soon.
+//! Decides which backend connections get an initial sequence number just below 2^32, so that their numbers wrap soon.
 //!
-//! A director uses sequence numbers to distinguish connections with the same addresses: duplicates from a split SYN
-//! (at two backends or through two directors), and successive connections on one client port. A real backend's initial
-//! sequence number is a hash (RFC 6528), so those of two connections are seldom close. The simulation needs frequent
-//! wraps, however, so at most one connection of each client socket may start near 2^32.
+//! A director uses sequence numbers to distinguish connections with the same addresses. Such connections arise when a
+//! client reuses a port, or when a SYN and its retransmission reach two backends or pass through two directors. A real
+//! backend's initial sequence number is a hash (RFC 6528), so two connections seldom start with similar numbers. The
+//! simulation needs frequent wraps, but must not make similar numbers common. It therefore lets at most one connection
+//! of each client socket start near 2^32.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,7 @@ use crate::rng::mix;
 /// Identifies a backend's connection: the client's initial sequence number, the backend, and the director's socket.
 type ConnectionKey = (u32, u32, u64);
 
-/// The connection of each client socket that is allowed to wrap.
+/// For each client socket, the one connection whose sequence numbers are allowed to wrap.
 pub(super) struct Wraps {
     seed: u64,
     keys: BTreeMap<FlowId, ConnectionKey>,
@@ -28,9 +29,9 @@ impl Wraps {
         Wraps { seed, keys: BTreeMap::new() }
     }
 
-    /// Whether a connection of this client socket may wrap. Until a connection is chosen, each new connection attempt
-    /// has an even chance, so the chosen connection need not be the first on its port. Repeated calls give the same
-    /// answer.
+    /// Whether the sequence numbers of this connection may wrap. Until a connection of the client socket has been
+    /// chosen, each new connection attempt is chosen with a probability of one half. The chosen connection therefore
+    /// need not be the first on its port. Repeated calls give the same result.
     fn may_wrap(&mut self, flow: FlowId, key: ConnectionKey) -> bool {
         if let Some(wraps) = self.keys.get(&flow) {
             return *wraps == key;
@@ -65,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn at_most_one_connection_per_socket_wraps() {
+    fn sequence_numbers_wrap_in_at_most_one_connection_per_socket() {
         let mut wraps = Wraps::new(7);
         let (mut first, mut any) = (0, 0);
         for flow in 0..400 {
@@ -75,7 +76,10 @@ mod tests {
             assert!(may_wrap.iter().filter(|may_wrap| **may_wrap).count() <= 1, "{may_wrap:?}");
             first += u32::from(may_wrap[0]);
             any += u32::from(may_wrap.contains(&true));
-            assert!(!may_wrap[1] && !may_wrap[2], "duplicates of the first opening must not wrap");
+            assert!(
+                !may_wrap[1] && !may_wrap[2],
+                "duplicates of the first connection must not wrap"
+            );
         }
         assert!((150..250).contains(&first) && (320..380).contains(&any), "{first} {any}");
     }

@@ -29,7 +29,7 @@ fn run_without_faults_loses_nothing() {
 }
 
 #[test]
-fn upgrade_loses_nothing_and_raises_format() {
+fn upgrade_loses_nothing_and_switches_to_newest_data_format() {
     for seed in 1..=4 {
         let outcome = run::plan(Plan::upgraded(seed));
         assert!(outcome.violation.is_none(), "{}", outcome.report());
@@ -45,8 +45,9 @@ fn rule_broken_by_kill(seed: u64, without: Option<Without>) -> Option<Rule> {
     outcome.violation.map(|violation| violation.rule)
 }
 
-/// A daemon exits when its disk is full, and rejoins with the same replica ID once there is room. After a failed write
-/// it also exits, but rejoins with a new ID. No session that other directors have is lost.
+/// A daemon exits when its disk is full, and rejoins with the same Raft replica ID once the disk has free space. After
+/// a failed write, the daemon also exits, but rejoins with a new ID. In both cases, the sessions that other directors
+/// have must survive.
 #[test]
 fn director_rejoins_after_full_or_failed_disk() {
     let (at_us, until_us) = (20 * S, 25 * S);
@@ -69,9 +70,10 @@ fn director_rejoins_after_full_or_failed_disk() {
     }
 }
 
-/// Without replication, the witnesses (directors that hold copies of unreplicated sessions) keep the dead director's
-/// sessions for a while. But the director can rejoin only after all sessions have been replicated, which never happens.
-/// If a session is lost before that, the simulation detects the loss.
+/// With replication disabled, the witnesses (directors that hold copies of unreplicated sessions) keep the dead
+/// director's sessions for a while. However, the director can rejoin only after all sessions have been replicated,
+/// which never happens. The run must therefore fail, either because the director does not rejoin or because the
+/// simulation detects a lost session first.
 #[test]
 fn without_replication_dead_director_cannot_rejoin() {
     let broken: Vec<_> =
@@ -103,7 +105,7 @@ fn assert_no_loss(
 }
 
 #[test]
-fn directors_are_not_declared_down_when_only_their_link_is_cut() {
+fn cut_link_between_two_directors_gets_neither_declared_down() {
     assert_no_loss(10 * S, Some(CoveragePoint::CutPairStayedUp), |_| vec![Fault::CutLink(1, 2)]);
 }
 
@@ -115,7 +117,7 @@ fn partition_into_two_groups_loses_no_connection() {
 }
 
 #[test]
-fn degraded_peer_network_loses_no_connection() {
+fn connections_survive_degraded_network_between_directors() {
     assert_no_loss(15 * S, Some(CoveragePoint::MessageReordered), |_| {
         vec![Fault::DegradedPeerNetwork { of: None, lost: 300_000, late: 300_000, late_us: 60_000 }]
     });
@@ -126,9 +128,10 @@ fn degraded_peer_network_loses_no_connection() {
     }
 }
 
-/// A leader waits five seconds for its disk before it transfers leadership, so the stall must last longer.
+/// A Raft leader waits five seconds for its disk before it transfers leadership, so the stall in this test lasts longer
+/// than that.
 #[test]
-fn long_disk_stall_loses_no_connection() {
+fn connections_survive_long_disk_stall() {
     assert_no_loss(12 * S, Some(CoveragePoint::LeadershipTransferred), |_| {
         vec![Fault::StallDisk(1)]
     });

@@ -2,9 +2,7 @@
 
 use std::process::{Command, Stdio};
 
-/// Runs the equivalent of `holdfast-simulate run 1
-///
-/// head -0`.
+/// Runs `holdfast-simulate` with its output going to a pipe that is already closed, as if it were piped into `head -0`.
 #[test]
 fn closed_stdout_causes_no_error() {
     let (reader, writer) = std::io::pipe().unwrap();

@@ -1,14 +1,17 @@
-//! Runs the negative controls. Each test runs one fault schedule over consecutive seeds, first with a protection
-//! enabled and then with it disabled.
+//! Runs the negative controls, which show that the simulation detects the defects that it is meant to find. Each test
+//! runs one fault schedule over consecutive seeds, first with one of Holdfast's protections enabled and then with that
+//! protection disabled.
 //!
-//! With the protection, no seed may break any rule. Without it, a stated share of the seeds must break a rule that the
-//! protection is meant to uphold. This shows that the simulation detects the faults that it is meant to find.
+//! With the protection, no seed may break any rule. Without the protection, a stated share of the seeds must break a
+//! rule that the protection is meant to uphold.
 //!
-//! A young session is a session that has not been replicated yet, and a witness is a director that keeps a copy of it
-//! in memory until then. Duplicate sessions arise from a split SYN: a SYN and its retransmission reach different
-//! directors, and each opens a session. Before a planned change (a join, drain or undrain) moves traffic, all directors
-//! flush: they replicate all their sessions at once. The fast lane is the XDP program's forwarding of established
-//! sessions without a worker.
+//! The tests use these terms:
+//!
+//! - A *young* session has not been replicated yet. A *witness* is a director that keeps a copy of a young session.
+//! - In a *split SYN*, a SYN and its retransmission reach different directors, which open two *duplicate* sessions.
+//! - In a *flush*, all directors replicate all their sessions before a join, drain or undrain moves traffic.
+//! - The *fast lane* is the XDP program's forwarding of established sessions inside the kernel.
+//! - A *query* is a director's request to other directors for a session that it lacks.
 
 use holdfast_simulation::plan::{Fault, Plan, Without};
 use holdfast_simulation::run::{self, Outcome};
@@ -46,15 +49,15 @@ fn control(protection: Without, percent: u64, rules: &[Rule], plan: impl Fn(u64)
 }
 
 #[test]
-fn without_flush_a_returning_director_lacks_sessions() {
+fn without_flush_a_restarted_director_lacks_sessions() {
     control(Without::Flush, 75, &[Rule::Ready], |seed| {
         let plan = Plan::scheduled(seed, 3, 90, 2_000..10_000).during(3_000..8_000, Fault::Kill(2));
         Plan { replicate_after_ms: 20_000, ..plan }
     });
 }
 
-/// Director 2 forwards packets but cannot report that activity to the store's leaders, so the store expires live
-/// sessions.
+/// Director 2 forwards packets but cannot report that activity to the Raft leaders of the session store. The store
+/// therefore expires live sessions, and director 2 must cancel these expiries.
 #[test]
 fn without_expiry_cancellation_live_connections_are_reset() {
     control(Without::ExpiryCancellation, 50, &[Rule::NoReset], |seed| {
@@ -69,13 +72,13 @@ fn without_duplicate_detection_a_split_syn_reaches_the_wrong_backend() {
 }
 
 /// The client completes the handshake of the newer of two duplicate sessions, and its ACK reaches a director that has
-/// neither session.
+/// neither session. That director's query must include the ACK number to find the right session.
 #[test]
 fn without_ack_in_query_a_handshake_across_three_directors_times_out() {
     control(Without::AckInQuery, 15, &[Rule::WithoutLeader], Plan::split_syns);
 }
 
-/// A tenth of all packets is lost for 30 s, and the router rehashes twice a second.
+/// A tenth of all packets is lost for 30 s, and the router redistributes flows among the directors twice a second.
 #[test]
 fn lossy_network_with_frequent_rehashing_loses_no_connection() {
     assert_none_fails(100, |seed| {
@@ -85,8 +88,8 @@ fn lossy_network_with_frequent_rehashing_loses_no_connection() {
     });
 }
 
-/// Without incarnations, which distinguish successive sessions with the same key, updates for a client's next
-/// connection from the same port are applied to the previous connection.
+/// An incarnation number distinguishes successive sessions with the same addresses and ports. Without these numbers,
+/// updates for a client's next connection from the same port are applied to the previous connection.
 #[test]
 fn without_incarnations_port_reuse_breaks_connections() {
     control(Without::Incarnations, 25, &[Rule::NoReset, Rule::WithoutLeader], |seed| {
@@ -94,7 +97,7 @@ fn without_incarnations_port_reuse_breaks_connections() {
     });
 }
 
-/// A replica that lost its disk and keeps its ID lacks entries that it has acknowledged.
+/// If a Raft replica loses its disk and keeps its ID, it lacks log entries that it has acknowledged.
 #[test]
 fn without_new_replica_ids_acknowledged_entries_are_lost() {
     control(Without::ReplicaIds, 75, &[Rule::Acknowledged], |seed| {
@@ -111,10 +114,10 @@ fn without_witnesses_young_sessions_die_with_their_director() {
     });
 }
 
-/// Director 3 is upgraded last. It is also restarted earlier, which ensures that an upgraded director is the leader
+/// Director 3 is upgraded last. It is also restarted before its upgrade, so that an upgraded director is the leader
 /// while director 3 still runs the old software release.
 #[test]
-fn without_format_check_older_members_receive_unreadable_frames() {
+fn without_format_check_older_directors_receive_unreadable_messages() {
     control(Without::FormatCheck, 75, &[Rule::Readable], |seed| {
         Plan::scheduled(seed, 3, 30, 2_000..22_000)
             .upgrading([3_000, 5_000, 20_000])
@@ -122,8 +125,9 @@ fn without_format_check_older_members_receive_unreadable_frames() {
     });
 }
 
-/// The fast lane's check of sequence numbers would hide most of this fault, so that check is disabled both with and
-/// without the protection. With only that check disabled, no seed may fail.
+/// The protection is the removal of an old session from the fast lane. The fast lane also checks sequence numbers,
+/// which would hide most of the failures, so the run without the protection disables that check too. A first run
+/// disables only the check, and no seed may fail in that run.
 #[test]
 fn without_fast_lane_removal_old_session_captures_next_connection() {
     let plan = |seed| Plan::scheduled(seed, 3, 150, 2_000..8_000);
@@ -132,7 +136,7 @@ fn without_fast_lane_removal_old_session_captures_next_connection() {
     control(Without::FastLaneRemoval, 75, &rules, plan);
 }
 
-/// Half-open sessions live for 30 s here, and the flood fills their pool within seconds.
+/// In this test, half-open sessions live for 30 s, so the flood fills the space for half-open sessions within seconds.
 #[test]
 fn without_eviction_a_syn_flood_keeps_clients_out() {
     control(Without::Eviction, 75, &[Rule::WithoutLeader, Rule::Liveness], |seed| {
@@ -142,9 +146,10 @@ fn without_eviction_a_syn_flood_keeps_clients_out() {
     });
 }
 
-/// The only director that has a session is partitioned, and the router moves the client to another director.
+/// The only director that has a session is partitioned, and the router moves the client to another director. The
+/// authority check keeps the remaining directors from wrongly replying that the session does not exist.
 #[test]
-fn without_authority_check_false_denials_reset_clients() {
+fn without_authority_check_clients_of_partitioned_director_are_reset() {
     control(Without::Authority, 50, &[Rule::NoReset], |seed| {
         let plan = Plan::scheduled(seed, 3, 150, 2_000..12_000)
             .during(4_000..11_000, Fault::Partition(vec![1]))

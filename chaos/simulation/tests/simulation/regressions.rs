@@ -1,18 +1,22 @@
 //! Reproduces situations in which Holdfast, or one of the simulation's own checks, once failed. Each test's comment
 //! describes the original failure.
 //!
-//! Every case runs with the fast lane (forwarding in the XDP program) on and off. No run may break a rule. The runs
-//! together must also reach the code path that the case is about: a [`CoveragePoint`], or a connection loss that the
-//! faults permit. A case that no longer tests anything therefore fails.
+//! Every case runs twice: with the fast lane (forwarding in the XDP program) and without it. No run may break a rule.
+//! At least one run must also reach the situation that the case is about, which is either a rare code path (a
+//! [`CoveragePoint`]) or a connection loss that the faults justify. A case that no longer tests anything therefore
+//! fails.
 //!
-//! Write new cases as explicit fault schedules, which run over consecutive seeds. The last few cases replay drawn
-//! seeds; replace such a seed with a schedule when it no longer reaches its path.
+//! Write new cases as explicit fault schedules, which run over consecutive seeds. The last few cases instead replay the
+//! random faults of particular seeds. Replace such a case with a schedule when its seeds no longer reach the code path.
 //!
-//! A young session is a session that has not been replicated yet, and a witness is a director that keeps a copy of it
-//! in memory until then. Duplicate sessions arise from a split SYN: a SYN and its retransmission reach different
-//! directors, and each opens a session. A shard, or session group, is one of the Raft groups that store sessions.
-//! Before a planned change (a join, drain or undrain) moves traffic, all directors flush: they replicate all their
-//! sessions at once.
+//! The tests use these terms:
+//!
+//! - A *young* session has not been replicated yet. Its director *registers* it with *witnesses*, which are directors
+//!   that keep a copy of the session in memory. A *record* is one director's copy of a session.
+//! - In a *split SYN*, a SYN and its retransmission reach different directors, which open two *duplicate* sessions.
+//! - A *shard* is one of the Raft groups that store sessions. Together, the shards are the *store*.
+//! - In a *flush*, all directors replicate all their sessions before a *planned change* (a join, drain or undrain).
+//! - A *query* is a director's request to other directors for a session that it lacks.
 
 use holdfast_schema::config::ClientAddress;
 use holdfast_simulation::plan::Fault::{self, Crash, Drain, Kill, Loss, Partition};
@@ -66,7 +70,7 @@ fn schedule(plan: impl Fn(u64) -> Plan) -> Passed {
     )
 }
 
-/// Replays drawn seeds with the settings that they were found with.
+/// Replays the random faults of these seeds, with the settings under which the failure was originally found.
 #[track_caller]
 fn replay(draw: fn(u64) -> Plan, seeds: &[u64]) -> Passed {
     let plan = |seed: &u64| Plan {
@@ -77,8 +81,8 @@ fn replay(draw: fn(u64) -> Plan, seeds: &[u64]) -> Passed {
     Passed::run_all(seeds.iter().map(plan), run::plan)
 }
 
-/// The record of a closed connection captured the packets of the next connection from the same port, after that
-/// connection's director had died.
+/// A client reused a port, and then the director of the new connection died. Another director applied the record of the
+/// earlier, closed connection to the packets of the new connection.
 #[test]
 fn connection_on_reused_port_survives_director_failure() {
     schedule(|seed| {
@@ -91,9 +95,9 @@ fn connection_on_reused_port_survives_director_failure() {
     .reach(&[CoveragePoint::DeathAfterReuse]);
 }
 
-/// Directors had missed the end of a connection. They used its stale record, whether open, half-closed or closed, to
-/// forward the SYN, SYN-ACK or data of the next connection from the same port. The new connection was reset or got no
-/// record of its own.
+/// Directors had missed the end of a connection, and so kept a stale record that was open, half-closed or closed. They
+/// used that record to forward the SYN, SYN-ACK or data of the next connection from the same port. The new connection
+/// was reset or got no record of its own.
 #[test]
 fn stale_record_does_not_capture_new_connection_on_same_port() {
     let plan = |directors| {
@@ -117,8 +121,8 @@ fn stale_record_does_not_capture_new_connection_on_same_port() {
     ]);
 }
 
-/// A client's ACK went to the backend of a duplicate session, which reset the client. Or the ACK was dropped forever,
-/// because it acknowledged more data than the half-open record had seen.
+/// A client's ACK went to the backend of a duplicate session, and that backend reset the connection. In a second
+/// failure, the ACK was always dropped, because it acknowledged more data than the half-open record had seen.
 #[test]
 fn ack_reaches_only_the_backend_that_the_client_chose() {
     schedule(Plan::split_syns)
@@ -126,8 +130,8 @@ fn ack_reaches_only_the_backend_that_the_client_chose() {
 }
 
 /// Directors of an older software release ignore the ACK number in a query. A client whose session exists only on such
-/// directors can still time out, so the router keeps moving clients in this test. No client may be reset or reach a
-/// wrong backend.
+/// directors can therefore still time out. To avoid these timeouts, the router in this test keeps moving clients
+/// between directors. No client may be reset or reach a wrong backend.
 #[test]
 fn split_syns_are_resolved_in_a_cluster_of_mixed_releases() {
     schedule(|seed| {
@@ -141,7 +145,7 @@ fn split_syns_are_resolved_in_a_cluster_of_mixed_releases() {
 /// A session was discarded in favour of a duplicate that had expired or was about to expire, so the client was left
 /// with no session.
 #[test]
-fn session_does_not_yield_to_an_expiring_duplicate() {
+fn session_is_not_replaced_by_an_expiring_duplicate() {
     schedule(|seed| {
         let plan = Plan::scheduled(seed, 3, 240, 13_000..14_000)
             .during(13_000..17_500, Loss(500_000))
@@ -151,7 +155,8 @@ fn session_does_not_yield_to_an_expiring_duplicate() {
     .reach(&[CoveragePoint::ExpiredDuplicate]);
 }
 
-/// A partitioned director expired a half-open session that was established elsewhere, and later lacked that session.
+/// A partitioned director expired a session that it saw as half-open, although the session was established on another
+/// director. The first director later lacked that session.
 #[test]
 fn partitioned_director_keeps_stored_half_open_sessions() {
     schedule(|seed| {
@@ -163,10 +168,10 @@ fn partitioned_director_keeps_stored_half_open_sessions() {
     .reach(&[CoveragePoint::HalfOpenKept]);
 }
 
-/// The router moved a connection while its registration was on the way to the witnesses. They answered that the session
-/// did not exist, and the connection was reset.
+/// The router moved a connection to another director while the session's registration was on its way to the witnesses.
+/// The witnesses replied to a query that the session did not exist, and the connection was reset.
 #[test]
-fn denial_during_registration_resets_no_client() {
+fn client_is_not_reset_when_query_overtakes_registration() {
     schedule(|seed| {
         let plan = Plan::scheduled(seed, 4, 150, 26_000..26_050).rehashing(26_000..26_100, 1);
         let stall = |plan: Plan, to| {
@@ -177,10 +182,10 @@ fn denial_during_registration_resets_no_client() {
     .reach(&[CoveragePoint::ResumedAfterDenial]);
 }
 
-/// A director that was declared down was only partitioned, but the other directors answered authoritatively that its
-/// sessions did not exist.
+/// A director had been declared down, although it was only partitioned. The other directors nevertheless replied to
+/// queries that the partitioned director's sessions definitely did not exist.
 #[test]
-fn sessions_of_partitioned_director_are_not_denied() {
+fn sessions_of_partitioned_director_are_not_reported_as_nonexistent() {
     schedule(|seed| {
         Plan::scheduled(seed, 3, 150, 13_000..30_000)
             .during(13_000..30_000, Partition(vec![1]))
@@ -189,8 +194,8 @@ fn sessions_of_partitioned_director_are_not_denied() {
     .reach(&[CoveragePoint::DownNotDenied]);
 }
 
-/// A session had expired on one side of a partition, and a director probed both endpoints. The backend answered first
-/// and was reset, although the client was still sending.
+/// A session had expired on one side of a partition, and a director sent a segment to both endpoints to test whether
+/// they were idle. The backend replied first and was reset, although the client was still sending.
 #[test]
 fn expired_connection_ends_only_when_both_ends_are_idle() {
     schedule(|seed| {
@@ -204,7 +209,7 @@ fn expired_connection_ends_only_when_both_ends_are_idle() {
 
 /// A director died before it had reported a session's last packet, and the store expired the session too early.
 #[test]
-fn unreported_activity_of_failed_director_keeps_session_alive() {
+fn session_survives_when_director_dies_before_reporting_activity() {
     schedule(|seed| {
         let plan = Plan::scheduled(seed, 3, 450, 2_000..10_000).repeating(
             4_000..10_000,
@@ -227,7 +232,8 @@ fn quickly_restarted_director_waits_for_its_own_flush() {
     .reach(&[CoveragePoint::StartInPlannedChange]);
 }
 
-/// A director that restarted without a quorum reused local ports of connections that its backends still had.
+/// A director that restarted without a quorum reused the source ports of connections that were still open on the
+/// backends.
 #[test]
 fn director_restarted_without_quorum_avoids_its_previous_ports() {
     schedule(|seed| {
@@ -239,7 +245,7 @@ fn director_restarted_without_quorum_avoids_its_previous_ports() {
 }
 
 /// The only voter of a shard lost its disk. The shard was never re-created, so no director could serve again and new
-/// UDP flows got no answer.
+/// UDP flows got no replies.
 #[test]
 fn shard_that_lost_its_only_voter_is_recreated() {
     schedule(|seed| {
@@ -251,7 +257,8 @@ fn shard_that_lost_its_only_voter_is_recreated() {
     .reach(&[CoveragePoint::ShardRecreated]);
 }
 
-/// One director could not be queried, but still counted as up. New UDP flows waited for its answer and timed out.
+/// One director could not be queried, but still counted as up. New UDP flows waited for that director's reply to the
+/// query and timed out.
 #[test]
 fn new_udp_flows_are_served_when_queries_time_out() {
     let passed = schedule(|seed| {
@@ -262,7 +269,7 @@ fn new_udp_flows_are_served_when_queries_time_out() {
     passed.reach(&[CoveragePoint::AuthorityWithheld]);
 }
 
-/// A start that failed on a full disk was not retried.
+/// A daemon failed to start because its disk was full, and the start was not retried.
 #[test]
 fn start_on_a_full_disk_is_retried() {
     schedule(|seed| {
@@ -273,7 +280,8 @@ fn start_on_a_full_disk_is_retried() {
     .reach(&[CoveragePoint::StartOnFullDisk]);
 }
 
-/// A partitioned director died with the record of a connection that had ended. The simulation reported a lost session.
+/// A partitioned director died with the record of a connection that had ended. The simulation wrongly reported a lost
+/// session.
 #[test]
 fn record_that_outlives_its_connection_is_not_a_loss() {
     schedule(|seed| {
@@ -288,7 +296,7 @@ fn record_that_outlives_its_connection_is_not_a_loss() {
 /// The director that owned a session died, and the quorum was lost. Then the witness died before it could hand the
 /// session over to the store.
 #[test]
-fn session_may_die_with_its_last_witness() {
+fn session_may_be_lost_when_its_last_witness_dies() {
     schedule(|seed| {
         let plan = Plan::scheduled(seed, 3, 150, 13_000..20_000)
             .during(15_000..19_000, Kill(3))
@@ -300,7 +308,8 @@ fn session_may_die_with_its_last_witness() {
     .permit_loss(Cause::Orphaned);
 }
 
-/// The only voter opened sessions while partitioned, and then its disk failed. The simulation counted them as stored.
+/// The only Raft voter opened sessions while it was partitioned, and then its disk failed. The simulation wrongly
+/// counted these sessions as safely stored.
 #[test]
 fn sessions_stored_only_on_a_failed_disk_may_be_lost() {
     schedule(|seed| {
@@ -349,7 +358,8 @@ fn young_sessions_have_no_witness_while_the_log_stalls() {
     .reach(&[CoveragePoint::WitnessesStalled]);
 }
 
-/// No director announced the VIP for a whole idle timeout. The simulation did not permit the expiry.
+/// No director announced the virtual IP for a whole idle timeout, so sessions expired. The simulation wrongly reported
+/// their expiry as a failure.
 #[test]
 fn session_may_expire_while_no_director_serves() {
     schedule(|seed| {
@@ -369,17 +379,18 @@ fn backend_may_lose_connection_after_client_reused_the_port() {
     replay(Plan::mild, &[3220, 6241, 6780]).reach(&[CoveragePoint::LateBackendLoss]);
 }
 
-/// A restarted director ignored its own earlier updates in the log, and so lacked a session's last sequence numbers.
+/// A restarted director ignored its own earlier updates in the Raft log, and so lacked the latest sequence numbers of a
+/// session.
 #[test]
 fn restarted_director_recovers_its_reported_sequence_numbers() {
     replay(Plan::mild, &[5644, 9059]).reach(&[CoveragePoint::RecordFromPreviousStart]);
 }
 
-/// All clients reached a director that could not query the drained director, so the drained director expired their
-/// sessions. The simulation did not permit that loss. It also required a returning director to have sessions whose
-/// clients were gone.
+/// All clients reached a director that could not query a drained director, which had their sessions. The drained
+/// director saw no packets and expired the sessions. The simulation wrongly reported that loss as a failure. The
+/// simulation also wrongly required a returning director to have sessions whose clients were gone.
 #[test]
-fn session_may_expire_behind_a_partition() {
+fn session_may_expire_while_its_director_is_partitioned() {
     replay(Plan::without_attacks, &[2538])
         .reach(&[CoveragePoint::LackedOnlyEndedSessions])
         .permit_loss(Cause::Unreachable);

@@ -1,9 +1,9 @@
-//! Tests, in every forwarding mode, connections whose sequence numbers start just below 2^32 and advance by more than 4
-//! GiB.
+//! Tests connections whose sequence numbers start just below 2^32 and advance by more than 4 GiB. The tests cover every
+//! forwarding mode.
 //!
 //! Each run has an upload, a download and a transfer in both directions. The transfers skip most of their bytes (see
-//! `endpoint::dialogue::STRIDE`). The router rehashes every second and one director dies, so directors take over
-//! sessions whose recorded sequence numbers are gigabytes behind.
+//! `endpoint::dialogue::STRIDE`). The router redistributes the flows every second, and one director dies. Directors
+//! therefore take over sessions whose recorded sequence numbers are gigabytes out of date.
 
 use holdfast_schema::config::{ClientAddress, Tunnel};
 use holdfast_schema::session::ForwardingMode;
