@@ -35,7 +35,8 @@ fn main() -> ExitCode {
         Ok(arguments) => arguments,
         Err(error) => {
             error.print().ok();
-            // The parser returns help as an error. Exit code 2 is reserved for a verdict.
+            // The parser also returns `--help` as an error. Avoid the parser's usual exit code 2, which this program
+            // reserves for reporting the result of a run.
             return ExitCode::from(if error.use_stderr() { EXIT_SETUP_FAILED } else { 0 });
         }
     };
@@ -117,8 +118,9 @@ async fn doctor() -> Result<ExitCode> {
     Ok(ExitCode::FAILURE)
 }
 
-/// Fails with a list of all unmet requirements, and reports labs that were left behind. The caller must remove the
-/// check's namespaces with [`doctor::clean_up`], even if it is interrupted.
+/// Checks that this host can run a lab, and fails with a list of all unmet requirements if it cannot. Also reports labs
+/// that were left behind. The check creates namespaces, which the caller must remove with [`doctor::clean_up`] even if
+/// the check is interrupted.
 async fn check_requirements() -> Result<()> {
     let findings = doctor::check_requirements().await;
     if !findings.is_empty() {
@@ -237,7 +239,7 @@ fn process_start_time(pid: u32) -> Result<u64> {
     lab::spawn::start_time(pid).with_context(|| format!("there is no process {pid} (--owner)"))
 }
 
-/// Saves a run's logs in a directory that version control ignores, and prints its path.
+/// Copies a run's logs to `to`, or by default to a directory that version control ignores, and prints the destination.
 fn save_logs(from: &Path, to: Option<&Path>, run: &str) {
     let Some(to) = to.map(Path::to_owned).or_else(|| Some(files::saved_logs_dir()?.join(run)))
     else {
@@ -273,7 +275,8 @@ async fn lab_down(args: LabDown) -> Result<()> {
     Ok(())
 }
 
-/// Removes stale runs and leftovers. A failure to remove one does not stop the removal of the others.
+/// Removes the labs, namespaces and directories that exited processes left behind. If one removal fails, the others are
+/// still attempted.
 async fn lab_down_stale() -> Result<()> {
     let (runs, leftovers) = (down::stale_runs(), leftovers::find());
     if runs.is_empty() && leftovers.is_empty() {

@@ -44,8 +44,8 @@ pub async fn connect(plan: &Plan, machine: Machine) -> Result<()> {
     ip_batch(Some(&plan.switch()), &commands).await.map(|_| ())
 }
 
-/// Routes that keep traffic between clients and backends on the router, where `dnat` replies are diverted to the
-/// directors.
+/// Returns the routes that make traffic between clients and backends pass through the router. The router must see that
+/// traffic, because it diverts the backends' replies to the directors in the forwarding mode `dnat`.
 pub fn routes(machine: Machine) -> String {
     let [four, six] = match machine.kind {
         MachineKind::Director => return String::new(),

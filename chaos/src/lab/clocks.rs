@@ -1,5 +1,5 @@
 //! Adjustable wall clocks. If the lab enables them, each daemon preloads a small library that adds an offset to the
-//! kernel's time. The machine's clock is shared with other programs and is never changed.
+//! kernel's time. The host's clock is shared with other programs and is never changed.
 //!
 //! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
 //! namespaces on one host.
@@ -15,7 +15,7 @@ use crate::command::run;
 const SOURCE: &str = include_str!("clock_shift.c");
 const LIBRARY: &str = "clock_shift.so";
 
-/// Builds the library and creates each director's clock file.
+/// Compiles the clock library into the lab's directory.
 pub async fn build_library(plan: &Plan) -> Result<()> {
     let (source, library) = (plan.dir().join("clock_shift.c"), library(plan));
     std::fs::write(&source, SOURCE)?;
@@ -30,11 +30,12 @@ fn library(plan: &Plan) -> PathBuf {
     plan.dir().join(LIBRARY)
 }
 
-/// Sets the offset of a director's wall clock from the machine's.
+/// Sets the offset, in seconds, between a director's wall clock and the host's clock.
 pub fn set(plan: &Plan, machine: Machine, seconds: i64) -> Result<()> {
     let file = plan.file(&machine.name(), "clock");
     std::fs::create_dir_all(file.parent().context("the clock file has no directory")?)?;
-    // Write in place, because a process that reads a mapped file while it is truncated receives a signal.
+    // Overwrite the file without truncating it. The daemon has mapped the file, and would receive a signal if it read
+    // the mapping while the file was empty.
     std::fs::OpenOptions::new()
         .create(true)
         .truncate(false)

@@ -23,7 +23,7 @@ pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// The environment variable that carries a join token, so that it does not show in `ps`.
 const TOKEN_VARIABLE: &str = "HOLDFAST_JOIN_TOKEN";
 
-/// Starts the daemons, initializes a cluster on the first and joins the others to it.
+/// Starts the daemons, initializes a cluster on the first director and joins the other directors to the cluster.
 pub async fn form(plan: &Plan, progress: &dyn Fn(&str)) -> Result<()> {
     let mut directors = plan.directors();
     let first = directors.next().context("the lab has no director")?;
@@ -63,7 +63,8 @@ pub async fn token(plan: &Plan, at: Machine, new_director: Machine) -> Result<St
     Ok(token.with_context(|| format!("`holdfast node add` gave no token: {output}"))?.to_owned())
 }
 
-/// Installs the kernel's rules and starts a director's daemon; waits until it answers.
+/// Installs the kernel rules that a director's daemon needs, starts the daemon and waits until it responds on its admin
+/// socket. Returns the daemon's PID.
 pub async fn start(plan: &Plan, machine: Machine, token: Option<&str>) -> Result<u32> {
     let (name, netns) = (machine.name(), plan.netns(machine));
     std::fs::create_dir_all(plan.dir().join(&name))?;

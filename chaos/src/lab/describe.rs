@@ -17,7 +17,7 @@ use super::{lan, prometheus};
 /// The description of a lab.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Description {
-    /// Id of the run.
+    /// The unique ID of the lab.
     pub run: String,
     /// VIPs of the lab's own listeners.
     pub vips: Vec<String>,
@@ -37,7 +37,7 @@ pub struct Description {
     pub backends: Vec<BackendDescription>,
     /// The directors.
     pub directors: Vec<DirectorDescription>,
-    /// The URL of the Prometheus consoles, if the lab has a Prometheus.
+    /// The URL of the Prometheus console pages, if the lab runs Prometheus.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consoles: Option<String>,
 }
@@ -80,7 +80,7 @@ pub struct DirectorDescription {
     /// The machine's IPv6 address.
     #[serde(default)]
     pub addr6: String,
-    /// Path of its admin socket.
+    /// The path of the director's admin socket.
     pub admin_socket: String,
     /// The URL of the director's metrics.
     pub metrics: String,
@@ -88,7 +88,7 @@ pub struct DirectorDescription {
     pub pids: Pids,
 }
 
-/// The PIDs of a director's processes. A process that is not running is null.
+/// The PIDs of a director's processes. The PID is `None` (null in JSON) if the process is not running.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Pids {
     /// `holdfastd`.

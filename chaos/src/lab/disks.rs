@@ -1,7 +1,7 @@
 //! Provides disks that a test can fill or freeze. Each disk is a small file system in an image file, mounted as a
 //! director's data directory.
 //!
-//! A director is one of the load balancer's machines.
+//! A director is one of the load balancer's machines. A run is one instance of the test network (the lab).
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -20,15 +20,15 @@ fn data_dir(plan: &Plan, machine: Machine) -> PathBuf {
     plan.file(&machine.name(), "data")
 }
 
-/// Gives a director that has not been started yet a disk of its own.
+/// Creates a disk and mounts it as a director's data directory. Call this before the director's daemon starts.
 pub async fn attach(plan: &Plan, machine: Machine) -> Result<()> {
     let dir = data_dir(plan, machine);
     std::fs::create_dir_all(&dir)?;
     let image = plan.file(&machine.name(), "disk.img");
     std::fs::File::create(&image)?.set_len(SIZE)?;
     let (image, dir) = (image.display().to_string(), dir.display().to_string());
-    // Disable extents to prevent preallocation. A log with a few megabytes preallocated would not notice a full disk
-    // for a long time.
+    // Disable extents to prevent preallocation. If the daemon could preallocate a few megabytes for a log, writes to
+    // that log would keep succeeding for a long time after the disk became full.
     run(&["mkfs.ext4", "-q", "-F", "-m", "0", "-O", "^extent,^64bit", &image]).await?;
     run(&["mount", "-o", "loop", &image, &dir]).await.context("mounting a disk")?;
     // Remove `lost+found`, because the daemon considers a non-empty data directory to be in use.
@@ -92,7 +92,7 @@ pub async fn thaw_all(run_id: &str) {
     }
 }
 
-/// Unmounts the disks and other mounts of a run. They must no longer be in use.
+/// Unmounts the disks and other mounts of a run. No process may still be using these mounts.
 pub async fn detach_all(run_id: &str) -> Result<()> {
     for dir in mounted(run_id) {
         run(&["umount", &dir]).await.with_context(|| format!("unmounting {dir}"))?;

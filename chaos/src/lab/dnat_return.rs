@@ -27,8 +27,8 @@ pub fn config_file(plan: &Plan) -> PathBuf {
     plan.file("r1", "answers.conf")
 }
 
-/// Routes replies to the current directors. A director that joins later receives replies once it announces one of
-/// their LIPs.
+/// Makes the router send backend replies to the current directors. A director that joins later receives replies once
+/// it announces a LIP that one of the current directors has now.
 pub async fn route_replies(plan: &Plan) -> Result<()> {
     let first = plan.directors().next().context("the lab has no director")?;
     let status = admin::status(&plan.admin_socket(first)).await?;
@@ -50,7 +50,8 @@ pub async fn route_replies(plan: &Plan) -> Result<()> {
     .await
 }
 
-/// A default route through one LIP of each director. A director that takes over a LIP also receives its replies.
+/// Returns the BIRD configuration for a default route with one LIP of each director as a next hop. A director that
+/// takes over a LIP therefore also receives the replies that are routed through that LIP.
 fn bird_config(lips: &[&str]) -> String {
     let each = lips.iter().map(|lip| {
         format!(

@@ -1,7 +1,7 @@
 //! Removes a lab completely. Removal works in any state and is idempotent.
 //!
 //! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
-//! namespaces on one host.
+//! namespaces on one host. Each instance of a lab is called a run and has a unique run ID.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -55,7 +55,7 @@ pub async fn remove(run_id: &str) -> Result<()> {
     disks::thaw_all(run_id).await;
     // Repeat, because a command that was running when the run was interrupted may still add a namespace.
     for _ in 0..10 {
-        // A process that has not entered its namespace yet would be missed when the namespace is emptied.
+        // Kill the processes that have not entered their namespace yet, because `remove_netns` would miss them.
         kill_strays(run_id).await?;
         let left = run_namespaces();
         if left.is_empty() {
@@ -124,7 +124,7 @@ pub fn stale_runs() -> Vec<String> {
 
 fn is_stale(plan: Option<&Plan>) -> bool {
     match plan {
-        // Namespaces without a directory mean that the directory was removed manually.
+        // If a run has namespaces but no plan file, its directory was removed manually.
         None => true,
         Some(plan) if plan.persistent => false,
         Some(plan) => start_time(plan.owner.0) != Some(plan.owner.1),
@@ -166,7 +166,7 @@ mod tests {
         assert!(!is_stale(Some(&plan((pid, started), false))));
         assert!(is_stale(Some(&plan((pid, started + 1), false))), "the PID was reused");
         assert!(is_stale(Some(&plan((u32::MAX / 4, 1), false))));
-        assert!(!is_stale(Some(&plan((u32::MAX / 4, 1), true))), "left running on purpose");
+        assert!(!is_stale(Some(&plan((u32::MAX / 4, 1), true))), "a persistent lab is never stale");
         assert!(is_stale(None));
     }
 }

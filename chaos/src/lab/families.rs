@@ -48,7 +48,8 @@ impl Families {
         if self == Families::Ipv4 { &[LIP_POOL] } else { &[LIP_POOL, LIP_POOL6] }
     }
 
-    /// The VIPs that a service's connections use round-robin. `index` is an index into [`VIPS`] and [`VIPS6`].
+    /// Returns the VIPs that the connections to one service use in turn. `index` selects the service's entry in
+    /// [`VIPS`] and [`VIPS6`].
     pub fn vip_rotation(self, index: usize) -> Vec<IpAddr> {
         let (v4, v6) = (VIPS[index].into(), VIPS6[index].into());
         match self {

@@ -16,7 +16,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
 
-/// How often to check whether the lab still exists.
+/// The interval at which the listening thread checks whether the lab still exists.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// An upper bound on the length of a daemon's message.
@@ -32,7 +32,7 @@ impl Drop for StoredFd {
     }
 }
 
-/// The stored descriptors, by notification socket and name.
+/// The stored descriptors, keyed first by the path of the notification socket and then by descriptor name.
 static STORED: LazyLock<Mutex<BTreeMap<PathBuf, BTreeMap<String, StoredFd>>>> =
     LazyLock::new(Mutex::default);
 
@@ -154,7 +154,8 @@ mod tests {
         sendmsg::<()>(to.as_raw_fd(), &parts, rights, MsgFlags::empty(), None).unwrap();
     }
 
-    /// Waits until `count` descriptors are stored, then returns the result of `restore_command`.
+    /// Waits until descriptors are stored (`count` is 1) or none are stored (`count` is 0). Then returns the result of
+    /// `restore_command`.
     fn wait_for_stored(socket: &Path, count: usize) -> (Vec<String>, Vec<(String, String)>) {
         let deadline = Instant::now() + Duration::from_secs(20);
         loop {

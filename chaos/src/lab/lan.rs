@@ -31,7 +31,8 @@ pub async fn create(plan: &Plan) -> Result<()> {
         let mut commands = String::new();
         for address in addresses(backend) {
             // Use a host prefix, so that the backend's traffic to directors still goes through the router.
-            // The backend's own connections must use its first address. With IPv6, that requires deprecating this one.
+            // Connections that the backend opens must keep using its primary address as their source. With IPv6, that
+            // requires marking the added address as deprecated.
             let (prefix_len, lifetime) =
                 if address.is_ipv4() { (32, "") } else { (128, " preferred_lft 0") };
             writeln!(commands, "addr add {address}/{prefix_len} dev {DATA_INTERFACE}{lifetime}")?;

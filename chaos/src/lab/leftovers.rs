@@ -15,7 +15,7 @@ const NETNS_PREFIXES: [&str; 3] = ["hf-doctor-", "hf-nd-", "hf-node-"];
 /// The prefix of the end-to-end tests' directories. The PID follows it.
 const DIRECTORY_PREFIX: &str = "hf-test-";
 
-/// A resource whose process is gone.
+/// A namespace or directory that was created by a process that has since exited.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Leftover {
     /// A network namespace.
@@ -58,7 +58,8 @@ pub fn find() -> Vec<Leftover> {
     spaces.map(Leftover::Namespace).chain(directories.map(Leftover::Directory)).collect()
 }
 
-/// The PID in a namespace name, which is its last number. A letter may follow to distinguish a process's namespaces.
+/// Extracts the PID, which is the last number in a namespace name. A letter may follow the PID to distinguish several
+/// namespaces of one process.
 fn pid_of_netns(name: &str) -> Option<u32> {
     let rest = NETNS_PREFIXES.iter().find_map(|prefix| name.strip_prefix(prefix))?;
     let rest = rest.strip_suffix(|c: char| c.is_ascii_lowercase()).unwrap_or(rest);

@@ -11,9 +11,9 @@ use super::{bridge, lan};
 use crate::command::{ip_batch, run, run_in};
 use crate::router::probes;
 
-/// Settings for every namespace. Duplicate address detection is off, so IPv6 addresses are usable at once, and router
-/// discovery is off. The reverse-path filter is off because after a takeover a director sends from another director's
-/// LIP, which a strict filter would drop.
+/// Settings for every namespace. Duplicate address detection is off, so that IPv6 addresses are usable at once. Router
+/// discovery is also off. The reverse-path filter is off because a director that has taken over another director's
+/// session sends from that director's LIP, and a strict filter would drop those packets.
 const COMMON_SYSCTLS: [&str; 5] = [
     "net.ipv6.conf.default.disable_ipv6=0",
     "net.ipv6.conf.default.accept_dad=0",
@@ -24,8 +24,8 @@ const COMMON_SYSCTLS: [&str; 5] = [
 
 /// Router settings. They enable forwarding, and spread flows over equal-cost paths by addresses, protocol and ports.
 ///
-/// Hash policy 1 is unsuitable: on veth links it uses the sending socket's random hash, which changes at each
-/// timeout, instead of the 4-tuple. Policy 3 hashes the packet's headers.
+/// Hash policy 1 is unsuitable. On veth links it ignores the 4-tuple and uses the sending socket's random hash, which
+/// changes at each retransmission timeout. Policy 3 hashes the packet's headers.
 const ROUTER_SYSCTLS: [&str; 6] = [
     "net.ipv4.ip_forward=1",
     "net.ipv6.conf.all.forwarding=1",
@@ -40,7 +40,8 @@ const ROUTER_SYSCTLS: [&str; 6] = [
 const NO_REDIRECTS: &str = "table ip6 redirects {\nchain output {\n\
     type filter hook output priority 0\nicmpv6 type nd-redirect drop\n}\n}";
 
-/// Client settings. A client opens thousands of connections a minute, and closed ones block their ports for a while.
+/// Client settings. They widen the port range, because a client opens thousands of connections a minute and a closed
+/// connection blocks its port for a while.
 const CLIENT_SYSCTLS: [&str; 1] = ["net.ipv4.ip_local_port_range=10000 65000"];
 
 /// Makes the router's namespace.
@@ -52,7 +53,8 @@ pub async fn create_router(plan: &Plan) -> Result<()> {
     run_in(&router, &["nft", probes::RULES]).await?;
     run_in(&router, &["nft", NO_REDIRECTS]).await?;
     // BIRD replaces an IPv6 route by deleting it first. The blackhole routes silently drop packets during that gap.
-    // Without them, the sender would get a "no route" error, which a router with atomic replacement never sends.
+    // Without these routes, the sender would get a "no route" error. A router that replaces routes atomically would
+    // never send that error.
     ip_batch(
         Some(&router),
         &format!(
@@ -117,9 +119,11 @@ pub async fn attach(plan: &Plan, machine: Machine) -> Result<()> {
     Ok(())
 }
 
+/// Configures the offloads of a machine's link.
+///
 /// AF_XDP sees frames as the sender's stack left them, so every interface that sends towards a director must compute
-/// its checksums in software (`rx off` at the receiver has no effect). Frames that a director sends with XDP_TX need
-/// NAPI at the router's end, which `gro on` enables.
+/// its checksums in software (`rx off` at the receiver has no effect). Frames that a director sends with XDP_TX arrive
+/// only if the router's end of the link uses NAPI, which `gro on` enables.
 async fn configure_offloads(plan: &Plan, machine: Machine) -> Result<()> {
     let (switch, netns) = (plan.switch(), plan.netns(machine));
     run_in(&netns, &["ethtool", "-K", DATA_INTERFACE, "tx", "off"]).await?;
@@ -158,7 +162,8 @@ pub async fn restore(plan: &Plan, machine: Machine) -> Result<()> {
     run_in(&plan.switch(), &["nft", "delete", "table", "netdev", &table]).await.map(|_| ())
 }
 
-/// Fails if traffic between directors does not pass the router, where faults are injected into it.
+/// Fails if the lab has a bridge. Traffic between directors then bypasses the router, so the router cannot inject
+/// faults into that traffic.
 pub fn ensure_peers_routed(plan: &Plan) -> Result<()> {
     ensure!(!plan.bridge, "this fault needs the router between the directors: leave out --bridge");
     Ok(())
@@ -181,7 +186,7 @@ pub async fn block(plan: &Plan, rules: &[String]) -> Result<()> {
     run_in(&plan.router(), &["nft", &table]).await.map(|_| ())
 }
 
-/// How many packets each rule of [`block`] has dropped so far.
+/// Returns the number of packets that each rule of [`block`] has dropped so far.
 pub async fn blocked_counts(plan: &Plan) -> Result<Vec<u64>> {
     let output = run_in(&plan.router(), &["nft", "list", "table", "inet", BLOCK_TABLE]).await?;
     Ok(counters(&output))
@@ -203,7 +208,7 @@ pub fn counters(table: &str) -> Vec<u64> {
 pub enum HashFields {
     /// Addresses, protocol, ports.
     All,
-    /// Addresses and ports only, which changes the hash of every flow.
+    /// Addresses and ports only. Switching to these fields changes the hash of every flow.
     WithoutProtocol,
 }
 

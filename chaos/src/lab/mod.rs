@@ -1,7 +1,5 @@
 //! Creates a lab: a test network of clients, a router, directors (load balancer machines) and backends in network
 //! namespaces on one host. The directors run the real Holdfast binaries and form a cluster.
-//!
-//! The fast lane is the forwarding of established sessions in the XDP program.
 
 pub mod backends;
 pub mod bird;
@@ -40,9 +38,9 @@ pub struct LabSpec {
     pub backends: u8,
     /// The number of clients.
     pub clients: u8,
-    /// `guard-timeout` (ms).
+    /// The directors' `guard-timeout` setting, in milliseconds.
     pub guard_timeout_ms: u32,
-    /// Disables the fast lane.
+    /// Disables the fast lane, which is the forwarding of established sessions in the XDP program.
     pub no_fast_lane: bool,
     /// The address families that the lab serves.
     pub families: Families,
@@ -52,7 +50,7 @@ pub struct LabSpec {
     pub bridge: bool,
     /// MTU of all links.
     pub mtu: u16,
-    /// `replicate-after` of the lab's listeners.
+    /// The `replicate-after` setting of the lab's listeners.
     pub replicate_after: String,
     /// The directory of the Holdfast binaries.
     pub bin_dir: PathBuf,
@@ -62,7 +60,7 @@ pub struct LabSpec {
     pub cluster: bool,
     /// Whether the wall clock of each daemon can be set.
     pub clocks: bool,
-    /// The director that gets a disk of its own.
+    /// The number of the director, if any, whose data directory is a separate disk that a test can fill or freeze.
     pub own_disk: Option<u8>,
 }
 
@@ -161,7 +159,7 @@ pub async fn create_infrastructure(plan: &Plan, progress: &dyn Fn(&str)) -> Resu
     backends::start(plan).await
 }
 
-/// Sets up a complete lab, including a settled cluster.
+/// Sets up a complete lab, and waits until all directors are up and the cluster has no change in progress.
 pub async fn create(plan: &Plan, progress: &dyn Fn(&str)) -> Result<()> {
     create_infrastructure(plan, progress).await?;
     cluster::form(plan, progress).await

@@ -80,11 +80,11 @@ pub fn name_for_vip(vip: IpAddr) -> &'static str {
     known.map_or(FULL_NAT, |variant| variant.name)
 }
 
-/// A listener for one of these modes, and its group.
+/// A listener that uses one of the mode variants, together with its backend group.
 pub struct Service {
     /// The name of both the listener and the group.
     pub name: String,
-    /// How packets get to the backends.
+    /// The forwarding mode and options of the listener.
     pub variant: &'static ModeVariant,
     /// TCP or UDP.
     pub protocol: Protocol,
@@ -117,8 +117,8 @@ pub fn services() -> impl Iterator<Item = Service> {
     })
 }
 
-/// A backend's additional listening addresses: its address in the subnet shared with the directors, and the VIPs
-/// whose packets reach it unchanged.
+/// Returns the additional addresses on which a backend listens. These are the backend's address in the subnet that it
+/// shares with the directors, and the VIPs of the modes that do not rewrite the destination address.
 pub fn addresses(machine: Machine) -> Vec<IpAddr> {
     let direct = MODE_VARIANTS.iter().filter(|variant| variant.mode.is_direct());
     let [lan, _] = lan::addresses(machine);
@@ -146,7 +146,7 @@ pub async fn prepare(plan: &Plan, machine: Machine) -> Result<()> {
         if !alive(pid) {
             return Ok(false);
         }
-        // The VIPs are added last, after everything is attached.
+        // `holdfast-backend` adds the VIPs last, after it has attached its BPF programs.
         let output = run(&["ip", "-n", &netns, "-o", "-4", "address", "show", "dev", "lo"]).await?;
         let missing = addresses(machine)
             .into_iter()
@@ -160,8 +160,8 @@ pub async fn prepare(plan: &Plan, machine: Machine) -> Result<()> {
     Ok(())
 }
 
-/// The cluster facts, which list the VIPs and the directors' addresses for `holdfast-backend`. All values are known
-/// before the cluster is formed.
+/// Returns the content of `facts.json`, from which `holdfast-backend` learns the VIPs and the directors' addresses. All
+/// values are known before the cluster is formed.
 fn cluster_facts(plan: &Plan) -> Value {
     let vip = |Service { variant, protocol, port, .. }| json!({ "address": variant.vip, "protocol": protocol, "port": port, "mode": variant.mode });
     json!({

@@ -1,8 +1,8 @@
 //! Defines a lab's configuration (its plan), and derives the names, addresses and paths of its machines from the plan.
 //!
 //! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
-//! namespaces on one host. A local IP (LIP) is an address that directors use as the source of packets to backends. The
-//! fast lane is the forwarding of established sessions in the XDP program.
+//! namespaces on one host. Each instance of a lab is called a run. A local IP (LIP) is an address that directors use as
+//! the source of packets to backends.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -153,9 +153,9 @@ pub struct Plan {
     pub backends: u8,
     /// The number of clients.
     pub clients: u8,
-    /// `guard-timeout` of the directors (ms).
+    /// The directors' `guard-timeout` setting, in milliseconds.
     pub guard_timeout_ms: u32,
-    /// Disables the directors' fast lane.
+    /// Disables the directors' fast lane, which is the forwarding of established sessions in the XDP program.
     #[serde(default)]
     pub no_fast_lane: bool,
     /// The address families that the lab serves.
@@ -164,17 +164,17 @@ pub struct Plan {
     /// Whether the lab has listeners for every forwarding mode.
     #[serde(default)]
     pub modes: bool,
-    /// All machines share one bridge and subnet.
+    /// Whether all machines share one bridge and subnet.
     #[serde(default)]
     pub bridge: bool,
     /// MTU of all links.
     #[serde(default = "default_mtu")]
     pub mtu: u16,
-    /// `replicate-after` of the lab's listeners.
+    /// The `replicate-after` setting of the lab's listeners.
     pub replicate_after: String,
     /// The directory that contains `holdfastd`, `holdfast-guard` and `holdfast`.
     pub bin_dir: PathBuf,
-    /// The directory of the binaries of an older release, which the directors start with.
+    /// The directory of an older release's binaries. If it is set, the directors initially run that release.
     #[serde(default)]
     pub older_bin_dir: Option<PathBuf>,
     /// The directors that run the older release.
@@ -183,7 +183,7 @@ pub struct Plan {
     /// Whether the wall clock of each daemon can be set.
     #[serde(default)]
     pub clocks: bool,
-    /// The director that has a disk of its own.
+    /// The number of the director, if any, whose data directory is a separate disk that a test can fill or freeze.
     #[serde(default)]
     pub own_disk: Option<u8>,
     /// The PID and start time (clock ticks since boot) of the process that created the lab.
@@ -242,7 +242,7 @@ impl Plan {
         self.bin_dir.join(name)
     }
 
-    /// The daemon that a director runs.
+    /// The path of the daemon binary that a director runs.
     pub fn daemon(&self, machine: Machine) -> PathBuf {
         let older = self.older_bin_dir.as_ref().filter(|_| self.older.contains(&machine.number));
         older.unwrap_or(&self.bin_dir).join("holdfastd")

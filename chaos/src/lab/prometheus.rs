@@ -54,7 +54,7 @@ fn configuration() -> Result<String> {
     Ok(format!("{head}file_sd_configs:\n      - files: [{TARGETS_FILE}]\n"))
 }
 
-/// Updates the scrape targets to the current directors, if the lab has a Prometheus.
+/// Updates the scrape targets to the current directors. Does nothing if the lab does not run Prometheus.
 pub fn update_targets(plan: &Plan) -> Result<()> {
     let file = plan.file(SUBDIRECTORY, TARGETS_FILE);
     if !file.parent().is_some_and(|directory| directory.exists()) {
@@ -105,7 +105,7 @@ pub async fn start(plan: &Plan) -> Result<String> {
     Ok(consoles)
 }
 
-/// The address of the consoles, if the lab has a Prometheus.
+/// The URL of the console pages, if the lab runs Prometheus.
 pub fn consoles(plan: &Plan) -> Option<String> {
     std::fs::read_to_string(plan.file(SUBDIRECTORY, CONSOLES_URL_FILE)).ok()
 }

@@ -22,7 +22,7 @@ pub fn default_socket(plan: &Plan) -> PathBuf {
     plan.admin_socket(plan.directors().next().unwrap_or(director(1)))
 }
 
-/// Returns the namespace of the machine `name`, and the admin socket to use on it.
+/// Returns the namespace of the machine `name`, and the admin socket that commands on that machine should use.
 fn find_machine(plan: &Plan, name: &str) -> Result<(String, PathBuf)> {
     const ROUTER: &str = "r1";
     if name == ROUTER {

@@ -1,7 +1,7 @@
 //! Starts long-running processes and inspects existing ones.
 //!
 //! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
-//! namespaces on one host.
+//! namespaces on one host. Each instance of a lab is called a run.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -14,9 +14,9 @@ use nix::unistd::Pid;
 use super::plan::run_dir;
 use crate::command::{command, run};
 
-/// The command prefix for lab processes. It gives the process its own session, the maximum open file limit (bursts of
-/// connections need thousands), and a larger CPU share where scheduling groups follow sessions
-/// (CONFIG_SCHED_AUTOGROUP).
+/// The command prefix for lab processes. It gives the process its own session and raises its open file limit to the
+/// maximum, because opening many connections at once needs thousands of files. If the kernel schedules each session as
+/// a group (CONFIG_SCHED_AUTOGROUP), the prefix also gives the process a larger CPU share.
 pub const LAUNCH_PREFIX: [&str; 5] = [
     "setsid",
     "sh",
@@ -50,8 +50,8 @@ pub async fn spawn(
     let out = open().with_context(|| format!("opening {}", log.display()))?;
     let err = open().with_context(|| format!("opening {}", log.display()))?;
     // Each wrapper execs the next, so the PID does not change. `setsid` also gives each process its own scheduling
-    // group, which imitates separate machines. The group gets a larger share, because a real director would not share
-    // its CPUs with a compiler.
+    // group, which imitates separate machines. The group gets a larger CPU share, because a real director would not
+    // compete for its CPUs with other work on this host, such as a compiler.
     let mut full_argv = LAUNCH_PREFIX.to_vec();
     if priority == Priority::High && is_realtime_allowed().await {
         full_argv.extend(["chrt", "-f", "1"]);
@@ -115,9 +115,9 @@ pub fn is_blocked_on_io(pid: u32) -> bool {
     })
 }
 
-/// When a process started (clock ticks since boot), if it exists.
+/// The start time of a process, in clock ticks since boot. Returns `None` if the process does not exist.
 pub fn start_time(pid: u32) -> Option<u64> {
-    // Field 22 of proc(5); the list begins with field 3.
+    // The start time is field 22 in proc(5), and the list from `stat_fields` begins with field 3.
     stat_fields(pid)?.get(19)?.parse().ok()
 }
 
@@ -133,7 +133,7 @@ fn stat_fields(pid: u32) -> Option<Vec<String>> {
     Some(rest.split_whitespace().map(str::to_owned).collect())
 }
 
-/// Kills everything in a namespace and waits until it is gone.
+/// Kills all processes in a namespace and waits until they have exited.
 pub async fn kill_all(netns: &str) -> Result<()> {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
     loop {
@@ -186,8 +186,8 @@ fn netns_of(pid: &str) -> Option<std::path::PathBuf> {
     std::fs::read_link(format!("/proc/{pid}/ns/net")).ok()
 }
 
-/// Whether a command line belongs to a run's process outside its namespaces. A log viewer also has the run's
-/// directory on its command line, but runs in the default namespace.
+/// Whether a command line belongs to a process that `kill_strays` must kill. The run's directory on the command line is
+/// not enough, because a log viewer has it too. Such a process must also be in a different namespace than this program.
 fn is_stray(line: &[u8], run_id: &str, in_other_netns: impl FnOnce() -> bool) -> bool {
     let has = |needle: String| line.windows(needle.len()).any(|w| w == needle.as_bytes());
     has(format!("netns\0exec\0hf-{run_id}-"))
@@ -202,11 +202,11 @@ mod tests {
     fn log_viewer_is_not_a_lab_process() {
         let entering = b"setsid\0sh\0-c\0x\0lab\0ip\0netns\0exec\0hf-xab12-b1\0server";
         assert!(is_stray(entering, "xab12", || false));
-        assert!(!is_stray(entering, "xab1", || true), "another run");
+        assert!(!is_stray(entering, "xab1", || true), "the process belongs to another run");
         let daemon = b"holdfastd\0--config\0/tmp/hf-xab12/d1/node.toml";
-        assert!(is_stray(daemon, "xab12", || true), "its namespace has no name any more");
+        assert!(is_stray(daemon, "xab12", || true), "a daemon in a deleted namespace is a stray");
         assert!(!is_stray(b"tail\0-f\0/tmp/hf-xab12/d1/holdfastd.log", "xab12", || false));
-        assert!(!is_stray(daemon, "xab1", || true), "another run");
+        assert!(!is_stray(daemon, "xab1", || true), "the process belongs to another run");
     }
 
     #[tokio::test]
@@ -233,6 +233,9 @@ mod tests {
         assert!(start_time(pid).is_some_and(|t| t > 0));
         assert!(state(pid).is_some());
         assert!(!alive(u32::MAX / 4));
-        assert!(signal(u32::MAX / 4, Signal::SIGTERM).is_ok(), "gone already");
+        assert!(
+            signal(u32::MAX / 4, Signal::SIGTERM).is_ok(),
+            "signalling a missing process succeeds"
+        );
     }
 }

@@ -6,7 +6,8 @@ use std::net::Ipv4Addr;
 
 use crate::clock::parse_utc;
 
-/// When (Unix ms) BFD first declared `neighbor` down after `since_unix_ms`. The log's timestamps are in UTC.
+/// Returns the first time since `since_unix_ms` at which BFD declared `neighbor` down, in Unix milliseconds. The log's
+/// timestamps are in UTC.
 pub fn session_down_time(log: &str, neighbor: Ipv4Addr, since_unix_ms: i64) -> Option<i64> {
     let session = format!("Session to {neighbor} changed state from Up to Down");
     log.lines().filter(|line| line.contains(&session)).find_map(|line| {

@@ -19,7 +19,7 @@ pub type Interfaces = BTreeSet<String>;
 /// A change of a destination's egress interfaces.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Change {
-    /// When (monotonic ms).
+    /// The time of the change, in milliseconds on the monotonic clock.
     pub at_ms: u64,
     /// The destination.
     pub destination: String,
@@ -36,8 +36,8 @@ pub struct History {
     pub changes: Vec<Change>,
 }
 
-/// A route that is missing for less than this (ms) counts as replaced, because BIRD deletes an IPv6 route before it
-/// installs the successor.
+/// A route that is missing for fewer than this many milliseconds counts as replaced rather than deleted. BIRD replaces
+/// an IPv6 route by deleting it and then installing the new route.
 const REPLACED_WITHIN_MS: u64 = 20;
 
 impl History {
@@ -66,8 +66,8 @@ impl History {
         self.at(u64::MAX)
     }
 
-    /// The time at which the last route through `device` moved away, among the routes that used it at `since_ms`.
-    /// Returns `None` if one of these routes still uses the device, or if no route used it.
+    /// Considers the routes that used `device` at `since_ms`, and returns the time at which the last of them stopped
+    /// using it. Returns `None` if one of these routes has not stopped using the device, or if no route used it.
     pub fn removal_time(&self, device: &str, since_ms: u64) -> Option<u64> {
         let before = self.at(since_ms.saturating_sub(1));
         let routed = before.iter().filter(|(_, devices)| devices.contains(device));
@@ -126,7 +126,7 @@ impl History {
 
 /// Reads a line of `ip -o route show`: destination and interfaces.
 fn parse_route(line: &str) -> Option<(String, Interfaces)> {
-    // Skip routes outside the main table, which carry no VIP. Only those routes have a table name in the output.
+    // Skip routes outside the main table, because they lead to no VIP. `ip` prints a table name only for such routes.
     if word_after(line, "proto") != Some("bird") || word_after(line, "table").is_some() {
         return None;
     }
@@ -139,12 +139,12 @@ fn parse_route(line: &str) -> Option<(String, Interfaces)> {
     Some((destination, devices))
 }
 
-/// Reads a line of `ip -ts -o monitor route`; the time is Unix ms.
+/// Parses a line of `ip -ts -o monitor route` into the time in Unix milliseconds, the destination and the interfaces.
 fn parse_event(line: &str) -> Option<(i64, String, Interfaces)> {
     let (stamp, rest) = line.strip_prefix('[')?.split_once(']')?;
     let at = parse_utc(stamp)?;
     let rest = rest.trim_start();
-    // With `-o` some versions repeat the label of the object in brackets.
+    // With `-o`, some versions of `ip` print the object type in brackets after the timestamp.
     let rest = rest.strip_prefix("[ROUTE]").unwrap_or(rest);
     match rest.strip_prefix("Deleted ") {
         Some(gone) => {
@@ -174,7 +174,7 @@ impl Watcher {
         }
     }
 
-    /// Consumes the unprocessed changes and returns the affected `destinations`.
+    /// Consumes the unprocessed changes, and returns those of `destinations` whose routes changed.
     fn take_changes(&mut self, destinations: &[String]) -> BTreeSet<String> {
         let history = self.history.lock().expect("the lock is not poisoned");
         let new = history.changes.get(self.processed..).unwrap_or_default();
@@ -184,7 +184,7 @@ impl Watcher {
     }
 }
 
-/// Records a router's route changes until it is dropped.
+/// A monitor that records a router's route changes. Dropping the monitor stops the recording.
 pub struct Monitor {
     history: Arc<Mutex<History>>,
     change_rx: watch::Receiver<()>,
@@ -193,7 +193,7 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    /// Begins to watch.
+    /// Starts recording the routes in the network namespace `router`.
     pub async fn start(router: &str) -> Result<Monitor> {
         let mut child = command(&in_netns(router, &["ip", "-ts", "-o", "monitor", "route"]))
             .stdin(Stdio::null())
@@ -276,7 +276,7 @@ mod tests {
         assert_eq!(h.removal_time("d1", 90), Some(130));
         assert_eq!(h.removal_time("d2", 90), None, "d2 never lost a route");
         assert_eq!(h.removal_time("d4", 90), None, "d4 had no routes");
-        assert_eq!(h.removal_time("d1", 951), None, "after it came back");
+        assert_eq!(h.removal_time("d1", 951), None, "d1 lost no route after its routes came back");
         assert_eq!(h.span("d1", 800), Some((900, 950)));
         assert_eq!(h.span("d1", 0), Some((100, 950)));
         assert_eq!(h.span("d3", 0), Some((130, 900)));
@@ -302,7 +302,7 @@ mod tests {
         h.changes.extend([change(2_000, "vip", &[]), change(2_001, "vip", &["d1", "d2"])]);
         assert_eq!(h.at(2_000)["vip"], devices(&["d1", "d2", "d3"]));
         assert_eq!(h.removal_time("d3", 1_000), Some(2_001));
-        assert_eq!(h.removal_time("d1", 1_000), None, "it stayed");
+        assert_eq!(h.removal_time("d1", 1_000), None, "the route still uses d1");
         assert_eq!(h.changes_since(&["vip".into()], 1_000), 1);
         h.changes.extend([change(3_000, "vip", &[]), change(3_020, "vip", &["d1"])]);
         assert_eq!(h.at(3_000)["vip"], devices(&[]));
@@ -322,14 +322,14 @@ mod tests {
         add(change(960, "lip1", &["d2"]));
         assert!(
             tokio::time::timeout(soon, watcher.changed(&vip)).await.is_err(),
-            "other destination"
+            "a change to another destination does not wake the watcher"
         );
         add(change(970, "vip", &["d2"]));
         add(change(980, "vip", &["d3"]));
         assert_eq!(watcher.changed(&vip).await, BTreeSet::from(["vip".to_owned()]));
         assert!(
             tokio::time::timeout(soon, watcher.changed(&vip)).await.is_err(),
-            "already processed"
+            "a processed change is not reported again"
         );
         drop(change_tx);
         assert!(watcher.changed(&vip).await.is_empty());
@@ -348,7 +348,7 @@ mod tests {
         let gone = "[2026-11-21T11:45:10.093341] Deleted 203.0.113.10 via 10.71.2.2 dev d2 proto bird metric 32 ";
         assert_eq!(parse_event(gone), Some((at, vip, devices(&[]))));
         let other = "[2026-11-21T11:45:10.093341] 10.71.4.0/24 dev d4 proto kernel scope link src 10.71.4.1 ";
-        assert_eq!(parse_event(other), None, "not BIRD's");
+        assert_eq!(parse_event(other), None, "a route that BIRD did not install is ignored");
         assert_eq!(parse_event("nonsense"), None);
     }
 }

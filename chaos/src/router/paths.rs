@@ -1,6 +1,6 @@
-//! Determines each connection's path, which is the director that the router sends it to. IPv4 paths are queried from
-//! the router's kernel (RTM_GETROUTE with the client's interface, addresses, protocol and ports). IPv6 paths are
-//! determined by [`probes`].
+//! Determines each connection's path, which is the director (load balancer machine) that the router sends it to. IPv4
+//! paths are queried from the router's kernel (RTM_GETROUTE with the client's interface, addresses, protocol and
+//! ports). IPv6 paths are determined by sending test packets; see [`probes`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,11 +11,11 @@ use crate::command::{DEFAULT_TIMEOUT, run_unchecked};
 use crate::workload::messages::Flow;
 use crate::workload::record::Transport;
 
-/// The egress interface of each connection, by record ID. An interface is named after the director behind it.
+/// The router's egress interface for each connection, by connection ID. Each interface has its director's name.
 /// Connections without a path are omitted.
 pub type Paths = BTreeMap<u64, String>;
 
-/// Asks a router for the paths of connections that come in by `interface`.
+/// Asks the router for the paths of connections whose packets enter it through `interface`.
 pub async fn query(router: &str, interface: &str, flows: &[Flow]) -> Result<Paths> {
     let (v4, v6): (Vec<Flow>, Vec<Flow>) = flows.iter().partition(|f| f.remote.is_ipv4());
     let mut paths = query_kernel(router, interface, &v4).await?;
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn route_answers_are_matched_to_queries() {
+    fn route_get_output_is_matched_to_its_queries() {
         let stdout = "203.0.113.10 from 10.72.1.2 via 10.71.1.2 dev d1 \\    cache iif c1 \n\
                       203.0.113.10 from 10.72.1.2 via 10.71.3.2 dev d3 \\    cache iif c1 \n";
         let stderr = "RTNETLINK answers: Network is unreachable\nCommand failed -:2\n";

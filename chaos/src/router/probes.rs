@@ -2,7 +2,7 @@
 //!
 //! For IPv6, the kernel computes a different hash for a route query than for the connection's packets. The client
 //! therefore sends a probe with the connection's addresses, protocol and ports. The router records the probe's egress
-//! interface and drops it.
+//! interface and then drops the probe.
 //!
 //! A director is one of the load balancer's machines.
 
@@ -38,12 +38,13 @@ static QUERY_LOCK: Mutex<()> = Mutex::const_new(());
 /// Identifies a probe by protocol, ports and client address.
 type Key = (String, u16, u16, IpAddr);
 
-/// Sends a probe for each of these connections of the client behind `interface`, and reads where they went.
+/// Makes the client behind `interface` send a probe for each of its `flows`, and returns the director that the router
+/// chose for each probe.
 pub async fn query(router: &str, interface: &str, flows: &[Flow]) -> Result<Paths> {
     let _lock = QUERY_LOCK.lock().await;
     let Some(client) = flows.first().map(|f| f.local.ip()) else { return Ok(Paths::new()) };
     // The last probe is addressed to a backend, so it has a route even if no director is up. Once the router has
-    // recorded it, all earlier probes have passed.
+    // recorded the last probe, it has also processed all earlier probes.
     let last = Flow {
         id: u64::MAX,
         transport: Transport::Tcp,
@@ -87,7 +88,7 @@ fn key(flow: &Flow) -> Key {
     (name(flow.transport).into(), flow.local.port(), flow.remote.port(), flow.local.ip())
 }
 
-/// Reads `nft -j list set`: the interface for each probe.
+/// Parses the output of `nft -j list set` into the egress interface of each probe.
 fn parse(output: &str) -> Result<BTreeMap<Key, String>> {
     let output: Value = serde_json::from_str(output).context("cannot parse the list of probes")?;
     let sets =
@@ -163,7 +164,7 @@ mod tests {
         let (from, to) = ("[fd00:48:1::2]:40000", "[2001:db8:1::10]:80");
         let packet = packet(6, from.parse().unwrap(), to.parse().unwrap());
         assert_eq!((packet.len(), packet[0] >> 4, packet[6]), (60, 6, 6));
-        assert_eq!((packet[0] & 0xf) << 4 | packet[1] >> 4, 63 << 2, "the mark");
+        assert_eq!((packet[0] & 0xf) << 4 | packet[1] >> 4, 63 << 2, "the probe has DSCP 63");
         assert_eq!(packet[40..44], [0x9c, 0x40, 0, 80]);
     }
 }

@@ -1,5 +1,6 @@
-//! Detects connections that are routed to another director during a step, even briefly. The router's kernel is
-//! queried for their paths again whenever the routes to their destinations change.
+//! Detects connections that are routed to another director (load balancer machine) during a step, even briefly. A
+//! connection's path is the director that the router sends it to. The paths are queried again whenever the routes to
+//! the connections' destinations change.
 //!
 //! A step is one injected fault or planned change.
 
@@ -22,13 +23,13 @@ pub type FlowsByInterface = BTreeMap<String, Vec<Flow>>;
 /// The first move of a connection to another director.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Reroute {
-    /// When the move was first observed.
+    /// The time at which the move was first observed, in milliseconds.
     pub at_ms: u64,
-    /// The director.
+    /// The director to which the connection moved.
     pub director: String,
 }
 
-/// The connections that were routed to a director other than their first, by record ID.
+/// The connections that moved away from the director on which they were first observed, by connection ID.
 pub type Moves = BTreeMap<u64, Reroute>;
 
 /// The paths and moves observed so far.
@@ -51,7 +52,7 @@ impl TraceState {
         }
     }
 
-    /// The connections to these destinations.
+    /// The connections whose destination address satisfies `destinations`.
     fn flows_to(&self, destinations: impl Fn(IpAddr) -> bool) -> FlowsByInterface {
         let matching = |flows: &Vec<Flow>| {
             flows.iter().filter(|f| destinations(f.remote.ip())).copied().collect()
@@ -63,7 +64,7 @@ impl TraceState {
     }
 }
 
-/// Tracks the paths of connections until it is dropped.
+/// A tracker of the paths of connections. Dropping it stops the tracking.
 pub struct Trace {
     router: String,
     state: Rc<RefCell<TraceState>>,
@@ -87,7 +88,7 @@ impl Trace {
         self.state.borrow_mut().record_paths(paths, at_ms);
     }
 
-    /// Queries the paths of connections that have none recorded yet, so that a later change can be detected.
+    /// Queries the path of each connection that has no recorded path yet, so that a later change can be detected.
     pub async fn query_new_flows(&mut self) -> Result<()> {
         let (at_ms, mut new) = (now_ms(), self.state.borrow().incoming.clone());
         for flows in new.values_mut() {

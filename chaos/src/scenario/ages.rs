@@ -1,8 +1,8 @@
 //! Groups connections by their age at the time of a fault, and describes the lost connections.
 //!
-//! A step is one injected fault or planned change. The age groups are long (old enough to be replicated), young,
-//! newborn (under 50 ms) and later (opened after the fault began). A connection is lost by silence if its data is
-//! overdue for longer than a limit.
+//! A step is one injected fault or planned change. The age groups (cohorts) are long (old enough to be replicated),
+//! young (not yet replicated), newborn (under 50 ms) and later (opened after the fault began). A connection is lost by
+//! silence if the data that it expects is overdue for longer than a limit.
 
 use super::facts::StepFacts;
 use super::faults::{ConnectFailureRule, Loss, LossRule, rule};
@@ -10,11 +10,11 @@ use super::report::{Age, AgeReport, LossCause, LostConnection};
 use super::verdict::{MARGIN_MS, RunParams, is_over};
 use crate::workload::record::{Record, SilenceLimits};
 
-/// Connections younger than this are newborn (ms).
+/// A connection is newborn if it is younger than this many milliseconds.
 pub const NEWBORN_MS: u64 = 50;
 
-/// A connection's age at the start of the step. Returns `None` if the connection had already ended, or was opened at or
-/// after `until`, when the next step begins.
+/// Returns a connection's age group at the start of the step. `until` is the time at which the next step begins.
+/// Returns `None` if the connection ended before this step, or was opened at or after `until`.
 pub fn age(
     record: &Record,
     facts: &StepFacts,
@@ -36,7 +36,8 @@ pub fn age(
     })
 }
 
-/// Counts a step's connections by age and lists the lost ones. Events count for this step until `until`.
+/// Counts a step's connections by age group and lists the lost connections. Only events before the time `until` count
+/// for this step.
 pub fn count_by_age(
     records: &[Record],
     facts: &StepFacts,
@@ -96,14 +97,15 @@ pub fn count_by_age(
         cohort.update_bounds();
         let excess = rule(facts.name, cohort.age).excess(cohort);
         cohort.excess = Some(excess);
-        // The excess cannot be attributed to particular connections, so none is marked as permitted.
+        // If more connections were lost than the rule allows, there is no way to tell which of them were too many.
+        // No loss in the age group is then marked as permitted.
         let in_cohort =
             |l: &&mut LostConnection| l.age == cohort.age && l.cause != LossCause::NotOpened;
         if excess > cohort.not_covered {
             losses.iter_mut().filter(in_cohort).for_each(|l| l.permitted = false);
         }
     }
-    // List the losses that are not permitted first.
+    // Sort the losses so that the forbidden ones come first.
     losses.sort_by_key(|l| (l.permitted, l.age, l.at_ms));
     (ages.into(), losses)
 }
@@ -124,8 +126,8 @@ fn may_fail_to_open(record: &Record, facts: &StepFacts, params: &RunParams) -> b
         ConnectFailureRule::UntilRerouted => {
             !facts.failed.is_empty() && tried_ms <= facts.done_ms + MARGIN_MS && hit()
         }
-        // The gap between SYNs doubles, so a SYN sent just before the repair is followed by the next one at twice
-        // the elapsed time plus one second.
+        // The interval between SYN retransmissions doubles. If an attempt has waited for time T at the repair, its next
+        // SYN may therefore be sent as late as T plus one second after the repair.
         ConnectFailureRule::UntilRepaired => facts
             .repaired_ms
             .checked_sub(record.opened_ms)
@@ -155,7 +157,7 @@ fn describe(record: &Record, facts: &StepFacts, age: Age, at_ms: u64) -> LostCon
     }
 }
 
-/// A note on the connect time if it was at least one second, otherwise empty.
+/// Returns a note that states the connect time if connecting took at least one second, and an empty string otherwise.
 fn slow_connect_note(record: &Record) -> String {
     let took = record.connected_ms.map_or(0, |at| at.saturating_sub(record.opened_ms));
     if took >= 1_000 { format!(" (opened after {took} ms)") } else { String::new() }
@@ -177,7 +179,7 @@ fn loss_cause(record: &Record, lost_ms: u64) -> LossCause {
     let Some(ended) = record.ended.as_ref().filter(|e| e.error.is_some()) else {
         return LossCause::Silence;
     };
-    // The connection was already lost by silence. A later error from the kernel does not change the cause.
+    // If the connection had already been lost by silence, a later error from the kernel does not change the cause.
     let late = ended.at_ms > lost_ms;
     match ended.errno {
         Some(libc::ECONNRESET | libc::EPIPE) if late => LossCause::SilentThenReset,
@@ -245,9 +247,9 @@ mod tests {
         let mut over = record(1, 9_000);
         over.finished(9_999);
         assert_eq!(actual(&over), None);
-        assert_eq!(actual(&record(1, 30_000)), None, "it belongs to the next step");
+        assert_eq!(actual(&record(1, 30_000)), None, "the connection belongs to the next step");
         let mut half_open = Record::new(4, Cohort::Young, Transport::Tcp, over.remote, 9_000);
-        assert_eq!(actual(&half_open), Some(Age::Newborn), "the handshake was not done");
+        assert_eq!(actual(&half_open), Some(Age::Newborn), "a half-open connection is newborn");
         half_open.connected(10_400);
         assert_eq!(actual(&half_open), Some(Age::Newborn));
     }
@@ -267,10 +269,10 @@ mod tests {
         let young = &ages[Age::Young as usize];
         assert_eq!((young.eligible, young.moved, young.survived), (3, 2, 2));
         assert_eq!((young.lost, young.moved_lost, young.reset), (1, 1, 1));
-        assert_eq!((young.not_covered, young.excess), (1, Some(1)), "no share covers a reset");
+        assert_eq!((young.not_covered, young.excess), (1, Some(1)), "a loss by reset is forbidden");
         assert_eq!(young.bound, None);
         let newborn = &ages[Age::Newborn as usize];
-        assert_eq!((newborn.eligible, newborn.unconnected), (0, 1), "it was never established");
+        assert_eq!((newborn.eligible, newborn.unconnected), (0, 1), "the connection never opened");
         assert_eq!(newborn.refused, 1);
         let [lost, unopened] = &lost[..] else { panic!("{lost:?}") };
         assert_eq!(
@@ -286,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn late_connect_is_not_also_counted_as_lost() {
+    fn slow_connect_counts_as_unconnected_not_as_lost() {
         let vip = "203.0.113.10:7001".parse().unwrap();
         let mut late = Record::new(9, Cohort::Young, Transport::Tcp, vip, 10_050);
         late.connected(30_050);
@@ -301,14 +303,22 @@ mod tests {
             (later.eligible, later.unconnected, later.refused, lost.len())
         };
         let usual = SilenceLimits::default();
-        assert_eq!(evaluate(&facts(StepName::KillDaemon), &usual), (0, 1, 1, 1), "others served");
+        assert_eq!(
+            evaluate(&facts(StepName::KillDaemon), &usual),
+            (0, 1, 1, 1),
+            "the delay is forbidden because other directors were serving"
+        );
         let blocked = StepFacts { failed: Default::default(), ..facts(StepName::BlockedLinks) };
-        assert_eq!(evaluate(&blocked, &usual), (0, 1, 1, 1), "it had no session yet");
+        assert_eq!(
+            evaluate(&blocked, &usual),
+            (0, 1, 1, 1),
+            "blocked links between directors do not excuse a slow connect"
+        );
         // The repair ends at 20,000 ms, and the connection's next SYN may follow up to 11 s later.
         assert_eq!(
             evaluate(&facts(StepName::KillAll), &usual),
             (0, 1, 0, 1),
-            "no director was serving"
+            "the delay is permitted because no director was serving"
         );
         let soon = StepFacts { repaired_ms: 19_000, ..facts(StepName::KillAll) };
         assert_eq!(evaluate(&soon, &usual), (0, 1, 1, 1));
@@ -335,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn reset_after_silence_limit_counts_as_silence() {
+    fn reset_after_silence_limit_is_counted_separately() {
         let mut records = [record(1, 9_000), record(2, 9_000)];
         // The connections are silent from 9,500 ms, so they count as lost 10 s later.
         records[0].failed(19_499, "exchanging: reset", Some(libc::ECONNRESET));
@@ -352,7 +362,7 @@ mod tests {
 
     #[test]
     fn unpermitted_losses_are_listed_first() {
-        // One in five newborn connections whose director is unknown may be lost.
+        // The rule permits the loss of one in five newborn connections whose director is unknown.
         let evaluate = |newborn: u64| {
             let mut records: Vec<Record> = (11..=2_011).map(|id| record(id, 9_990)).collect();
             records[2_000] = record(2_011, 9_000);

@@ -1,5 +1,6 @@
-//! Chooses the source ports for a burst of young connections, so that the router sends enough of them to the directors
-//! that a fault targets. Connections to other directors are called bystanders.
+//! Chooses the source ports for a burst, which is a large batch of young connections opened around the time of a fault.
+//! The ports are chosen so that the router sends enough of the connections to the directors that the fault targets.
+//! Connections to other directors are called bystanders.
 //!
 //! A young connection is one that is too new for its session to have been replicated. A director is one of the load
 //! balancer's machines.
@@ -9,21 +10,22 @@ use std::collections::BTreeSet;
 use super::clients::ReservedPort;
 use super::verdict::MIN_YOUNG_MOVED;
 
-/// The burst starts this long before the fault (ms), so all its connections are younger than `replicate-after`.
+/// The burst starts this many milliseconds before the fault. At the fault, all connections of the burst are therefore
+/// younger than `replicate-after`, the age at which sessions are replicated.
 pub const BEFORE_MS: u64 = 2_900;
-/// The duration of the burst (ms). The burst continues past the fault, so that some connections are only milliseconds
-/// old when the fault occurs.
+/// The duration of the burst, in milliseconds. The burst continues past the fault, so that some connections are only
+/// milliseconds old when the fault occurs.
 pub const DURATION_MS: u64 = 3_400;
 
 /// The maximum number of sockets bound at a time.
 const MAX_SOCKETS: u32 = 16_000;
 
-/// How many connections a burst has.
+/// The number of connections in a burst.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BurstSize {
-    /// Connections on a targeted director.
+    /// The number of connections to the targeted directors.
     pub hit: usize,
-    /// Connections on other directors.
+    /// The number of connections to other directors.
     pub bystanders: usize,
 }
 
@@ -50,13 +52,14 @@ impl YoungLoad {
         }
     }
 
-    /// The matrix's settings, in which planned changes also get a burst.
+    /// The settings for the fault matrix, which tests every fault. Here planned changes are also preceded by a burst.
     pub fn for_matrix(count: u32) -> YoungLoad {
         let size = count as usize;
         YoungLoad {
             burst: BurstSize { hit: size, bystanders: size / 4 },
             planned: BurstSize { hit: size / 4, bystanders: size / 4 },
-            // A seventh of the burst is opened after the fault, and some connections are newborn at the fault.
+            // Not the whole burst counts as young: a seventh of it is opened after the fault, and some connections are
+            // too new at the fault (under 50 ms).
             needed: (u64::from(count) * 5 / 7).min(MIN_YOUNG_MOVED),
             per_second: 40,
         }
@@ -64,21 +67,22 @@ impl YoungLoad {
 }
 
 impl BurstSize {
-    /// The number of ports to try, so that enough of them are routed to the `targets` out of `serving` directors.
+    /// Returns the number of ports to try, so that enough of them are routed to the targeted directors. `targets` is
+    /// the number of targeted directors, and `serving` is the number of all serving directors.
     pub fn candidates(&self, targets: usize, serving: usize) -> u32 {
         let hit = if targets == 0 { self.hit } else { (self.hit * serving).div_ceil(targets) };
-        // The candidates already include bystanders, unless all directors are hit. Add a margin of one tenth.
+        // Unless all directors are targeted, the ports that miss the targets supply the bystanders. Add a 10% margin.
         (hit.max(self.hit + self.bystanders) * 11 / 10 + 16) as u32
     }
 }
 
-/// How many of `ports` are routed to a targeted director.
+/// Counts the `ports` that are routed to a targeted director.
 fn hits(ports: &[ReservedPort], targets: &BTreeSet<String>) -> usize {
     ports.iter().filter(|p| targets.contains(&p.director)).count()
 }
 
-/// The number of ports to try next, if too few of `ports` reach the targets. This can happen when an earlier burst had
-/// the same target: its ports are unavailable for a minute, and most of them led to that director.
+/// Returns the number of ports to try next, if too few of `ports` reach the targets. This can happen when an earlier
+/// burst had the same target. Most ports of that burst led to the target, and they stay unavailable for a minute.
 pub fn retry_count(
     ports: &[ReservedPort],
     targets: &BTreeSet<String>,
@@ -90,7 +94,8 @@ pub fn retry_count(
     few.then_some((wanted as u32).min(MAX_SOCKETS))
 }
 
-/// Picks the requested number of ports, taking them in their given order, which is unrelated to the router's hash.
+/// Picks the requested numbers of targeted and bystander ports. It takes the first ones in `ports`, whose order is
+/// unrelated to the router's hash.
 pub fn pick(
     ports: Vec<ReservedPort>,
     targets: &BTreeSet<String>,
@@ -144,10 +149,18 @@ mod tests {
     fn more_ports_are_tried_if_too_few_reach_targets() {
         let size = BurstSize { hit: 1_000, bystanders: 250 };
         let names = BTreeSet::from(["d1".to_owned()]);
-        assert_eq!(retry_count(&ports(4_000, 4), &names, size), None, "enough");
+        assert_eq!(
+            retry_count(&ports(4_000, 4), &names, size),
+            None,
+            "enough ports reach the target"
+        );
         assert_eq!(retry_count(&ports(4_000, 5), &names, size), Some(5_516));
         assert_eq!(retry_count(&ports(4_000, 80), &names, size), Some(MAX_SOCKETS));
-        assert_eq!(retry_count(&ports(16_000, 80), &names, size), None, "there are no more");
+        assert_eq!(
+            retry_count(&ports(16_000, 80), &names, size),
+            None,
+            "the socket limit has been reached"
+        );
         assert_eq!(
             retry_count(&ports(4_000, 4), &BTreeSet::new(), size),
             None,

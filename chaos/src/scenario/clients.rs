@@ -1,7 +1,7 @@
 //! Controls the client processes that generate a run's traffic. Each client's network namespace has one process.
 //!
 //! A cohort is a set of connections with the same traffic pattern. A young connection is one that is too new for its
-//! session to have been replicated.
+//! session to have been replicated. A burst is a large batch of young connections opened around the time of a fault.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -185,7 +185,7 @@ impl Clients {
         Ok(())
     }
 
-    /// Sets how many DNS-like queries all clients together send per second.
+    /// Sets the number of DNS-like UDP queries that all clients together send per second.
     pub async fn set_query_rate(&mut self, per_second: u32, targets: &[SocketAddr]) -> Result<()> {
         let per_second = per_second.div_ceil(self.all.len() as u32);
         for client in &mut self.all {
@@ -194,7 +194,7 @@ impl Clients {
         Ok(())
     }
 
-    /// The DNS-like queries of all clients.
+    /// Returns the combined log of the answered and unanswered DNS-like queries of all clients.
     pub async fn query_log(&mut self) -> Result<QueryLog> {
         let mut all = QueryLog::default();
         for client in &mut self.all {
@@ -209,7 +209,7 @@ impl Clients {
         Ok(all)
     }
 
-    /// Binds sockets for a burst, and asks the router where their connections would go.
+    /// Binds sockets for a burst, and asks the router which director each socket's connection would be sent to.
     pub async fn reserve(&mut self, router: &str, count: u32) -> Result<Vec<ReservedPort>> {
         let clients = self.all.len() as u32;
         let mut all = Vec::new();
@@ -241,7 +241,7 @@ impl Clients {
         Ok(())
     }
 
-    /// Triggers an exchange on the idle connections that have had none since `since_ms`.
+    /// Makes each idle connection exchange data, unless it has already done so since `since_ms`.
     pub async fn wake_idle(&mut self, since_ms: u64, spread_ms: u64) -> Result<()> {
         for client in &mut self.all {
             client.request(Command::WakeIdle { since_ms, spread_ms }).await?;
@@ -295,7 +295,7 @@ impl Clients {
         each.map(|(client, process)| (process.name.clone(), of_client(client).collect())).collect()
     }
 
-    /// Queries the router for the path of each flow.
+    /// Asks the router which director each flow is sent to.
     pub async fn paths(&self, router: &str, flows: &Flows) -> Result<Paths> {
         let mut all = Paths::new();
         for (interface, flows) in self.flows_by_interface(flows) {
@@ -304,7 +304,7 @@ impl Clients {
         Ok(all)
     }
 
-    /// Returns the time of the snapshot and all connection records.
+    /// Takes a snapshot of all connection records, and returns the snapshot's time and the records.
     pub async fn records(&mut self) -> Result<(u64, Vec<Record>)> {
         let (mut at, mut all) = (0, Vec::new());
         for client in &mut self.all {
@@ -342,7 +342,8 @@ mod tests {
                     assert!(to(target.ip()) * 8 >= all.len(), "{target}");
                 }
             }
-            // Young connections use only full NAT, because measuring their loss rate needs a thousand of the same mode.
+            // Young connections use only full NAT, because measuring their loss rate needs a thousand connections in
+            // the same mode.
             assert_eq!(targets(true, Cohort::Young), targets(false, Cohort::Young));
         }
     }

@@ -1,17 +1,15 @@
 //! Computes how long to wait between two crashes of the same daemon. A daemon that crashes twice in a row, each time
 //! within a minute of its start, restarts with empty session tables, because the tables may have caused the crashes
-//! (docs/internals/replication.md). The fault matrix does not test that case, so it delays the second crash until the
+//! (docs/internals/replication.md). The fault tests do not cover that case, so they delay the second crash until the
 //! daemon has run for long enough.
-//!
-//! The fault matrix runs every fault, for one or more random seeds, in several labs (test networks built from network
-//! namespaces).
 
 use super::facts::StepFacts;
 
-/// The uptime after which a crash is not attributed to the session tables, plus a margin (ms).
+/// The uptime after which a daemon no longer blames a crash on its session tables, plus a margin, in milliseconds.
 const MIN_UPTIME_MS: u64 = 62_000;
 
-/// How long the next crash of `directors` must be delayed (ms). `began_ms` is when their daemons were first started.
+/// Returns the number of milliseconds by which the next crash of `directors` must be delayed. `began_ms` is the time at
+/// which their daemons were first started.
 pub fn wait_ms(facts: &[StepFacts], directors: &[String], began_ms: u64, now_ms: u64) -> u64 {
     let wait = |director: &String| {
         let (mut started_ms, mut crashed_early) = (began_ms, false);
@@ -47,7 +45,7 @@ mod tests {
         assert_eq!(wait(std::slice::from_ref(&early), 120_000), 0);
         assert_eq!(wait(&[crash(StepName::KillDaemon, "d3", 40_000, 45_000)], 60_000), 0);
         assert_eq!(wait(&[crash(StepName::HangDaemon, "d2", 40_000, 45_000)], 60_000), 0);
-        // The first daemon had run for long enough.
+        // No delay is needed if the daemon had run for long enough before it crashed.
         assert_eq!(wait(&[crash(StepName::KillDaemon, "d2", 90_000, 95_000)], 99_000), 0);
         let late = crash(StepName::DamageLog, "d2", 200_000, 205_000);
         assert_eq!(wait(&[early, late], 210_000), 0);

@@ -1,8 +1,8 @@
 //! Chooses the directors that a step targets, pseudo-randomly from the run's seed. Each such choice is called a draw.
 //!
 //! A draw depends only on the seed, the step, and how often that step ran before. It never depends on other steps'
-//! draws, so a fault injected alone hits the same directors as in the full matrix. Each director gets an independent
-//! sort key, so adding or removing a candidate does not change the order of the others.
+//! draws, so a fault injected alone hits the same directors as it does in a run of all faults. Each director gets an
+//! independent sort key, so adding or removing a candidate does not change the order of the other candidates.
 //!
 //! A step is one injected fault or planned change.
 
@@ -21,7 +21,7 @@ pub struct Draw {
 }
 
 impl Draw {
-    /// Sorts the candidates into the order in which they are hit.
+    /// Sorts the candidates into a pseudo-random order. The step takes its targets from the front.
     pub fn order(self, candidates: impl IntoIterator<Item = Machine>) -> Vec<Machine> {
         let mut order: Vec<Machine> = candidates.into_iter().collect();
         order.sort_by_cached_key(|machine| (self.sort_key(*machine), *machine));
@@ -36,7 +36,7 @@ impl Draw {
             &self.nth.to_le_bytes(),
             &[machine.number],
         ];
-        // FNV-1a: the same on every machine and in every version.
+        // Use FNV-1a, because it gives the same hash on every machine and in every version.
         let hash = parts.concat().iter().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
             (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
         });
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn extra_candidate_keeps_order_of_others() {
+    fn adding_candidates_does_not_reorder_existing_ones() {
         for seed in 1..100 {
             let mut of_six = order(seed, StepName::DrainTwo, 0, 6);
             of_six.retain(|number| *number <= 3);
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn targets_of_a_seed_are_stable() {
+    fn fixed_seed_always_selects_the_same_targets() {
         let first = |step| order(1, step, 0, 3)[0];
         let hit = [StepName::KillDaemon, StepName::HangDaemon, StepName::LoseMachine].map(first);
         assert_eq!(hit, [2, 1, 3]);

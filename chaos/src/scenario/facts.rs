@@ -20,15 +20,16 @@ pub struct StepFacts {
     pub name: StepName,
     /// The directors that the step targeted.
     pub directors: Vec<String>,
-    /// When the step began, just before the fault was injected or the command was run.
+    /// The time at which the step began, just before the fault was injected or the command was run.
     pub begin_ms: u64,
-    /// When the step had taken effect.
+    /// The time by which the step had taken effect.
     pub done_ms: u64,
-    /// When everything was restored and settled.
+    /// The time by which the fault was repaired and the cluster was stable again.
     pub repaired_ms: u64,
-    /// When the step was evaluated. By then, every connection that had to survive had exchanged data or was lost.
+    /// The time at which the step was evaluated. By then, every connection that had to survive had either exchanged
+    /// data or been lost.
     pub evaluated_ms: u64,
-    /// Reasons why the step did not take effect. Empty if it did.
+    /// The reasons why the step did not take effect. The list is empty if the step took effect.
     pub problems: Vec<String>,
     /// Additional notes for the report.
     pub notes: Vec<String>,
@@ -38,7 +39,7 @@ pub struct StepFacts {
     pub bfd_ms: Option<u64>,
     /// The directors that failed or were restarted. No connection stays on them.
     pub failed: BTreeSet<String>,
-    /// Whether no other director was left to serve.
+    /// Whether the step left no director serving.
     pub no_survivor: bool,
     /// The router's path for each connection just before the step.
     pub before: Paths,
@@ -46,13 +47,14 @@ pub struct StepFacts {
     pub after: Paths,
     /// The connections that were routed to a different director at any time during the step.
     pub moves: Moves,
-    /// How often the router changed its routes between the start of the step and its repair.
+    /// The number of times that the router changed its routes between the start of the step and its repair.
     pub routes_changed: u64,
-    /// How long a connection's data may be overdue in this step before the connection counts as lost (ms).
+    /// The time in milliseconds for which a connection's data may be overdue in this step before the connection counts
+    /// as lost.
     pub silence_limit_ms: u64,
-    /// Guard releases that the injected fault does not explain.
+    /// The number of guard releases that the injected fault does not explain.
     pub guard_releases: u64,
-    /// Guard releases caused by the fault.
+    /// The number of guard releases that the fault caused.
     pub guard_releases_injected: u64,
 }
 
@@ -95,8 +97,8 @@ impl StepFacts {
         self.failed.contains(before) || after && lived(self.done_ms) || rerouted
     }
 
-    /// The connection's director once the step had taken effect or, if that was unchanged, the next director it
-    /// moved to.
+    /// Returns the connection's director once the step had taken effect. If the connection was on its original director
+    /// at that time but moved at another time during the step, returns the director that it moved to.
     pub fn director_after(&self, record: &Record) -> Option<&String> {
         let after = self.after.get(&record.id);
         let stayed = after == self.before.get(&record.id);
@@ -111,7 +113,7 @@ impl StepFacts {
         record.opened_ms <= self.evaluated_ms || harmed
     }
 
-    /// Which connection attempts may fail in this step.
+    /// Returns the rule that determines which connection attempts may fail in this step.
     pub fn connect_failure_rule(&self) -> ConnectFailureRule {
         if self.no_survivor {
             ConnectFailureRule::UntilRepaired
@@ -125,7 +127,7 @@ impl StepFacts {
     /// established well after the router stopped using the director cannot have been on that director.
     pub fn may_be_affected(&self, record: &Record) -> bool {
         let hit = |director: &String| match self.name {
-            // The director is still running, but its peers cannot query it.
+            // An isolated director is still running, but its peers cannot ask it for its sessions.
             StepName::CutOff => self.directors.contains(director),
             _ => self.failed.contains(director),
         };
@@ -133,7 +135,8 @@ impl StepFacts {
             && self.before.get(&record.id).is_none_or(hit)
     }
 
-    /// Whether another director has to take the connection over. In a crash, this means that its director failed.
+    /// Whether another director has to take the connection over. In a crash, that is the case only if the connection's
+    /// director failed.
     pub fn taken_over(&self, record: &Record) -> bool {
         if self.name.is_crash() {
             self.before.get(&record.id).is_some_and(|before| self.failed.contains(before))
@@ -171,11 +174,14 @@ mod tests {
             ..StepFacts::for_test(StepName::OneWay, 10_000)
         };
         let moved = |id, ended_ms| facts.moved(&record(id, ended_ms));
-        assert!(moved(1, 15_000), "it moved and returned");
-        assert!(!moved(1, 14_999), "it ended before the move");
-        assert!(moved(2, 10_100) && !moved(2, 10_099), "it moved permanently");
+        assert!(moved(1, 15_000), "a connection that moved and returned counts as moved");
+        assert!(!moved(1, 14_999), "the connection ended before the move");
+        assert!(
+            moved(2, 10_100) && !moved(2, 10_099),
+            "a permanent move counts only while the connection is open"
+        );
         assert!(!moved(3, 50_000));
-        assert!(moved(4, 16_000), "it was opened later");
+        assert!(moved(4, 16_000), "a connection opened during the step can also move");
         assert!(facts.taken_over(&record(1, 15_000)), "a brief move is a takeover");
         let director_after =
             |id, ended_ms| facts.director_after(&record(id, ended_ms)).map(String::as_str);

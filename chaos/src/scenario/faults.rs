@@ -1,8 +1,9 @@
-//! Describes each fault and the connection losses that it permits in each age group: none, a fixed share, or a share of
-//! the connections whose loss may be unavoidable.
+//! Describes each fault and the connection losses that it permits in each age group. A fault permits either no loss, or
+//! the loss of a share of the connections that changed director (load balancer machine), or the loss of a share of the
+//! connections that the cluster may be unable to save.
 //!
-//! The age groups are long (old enough to be replicated), young, newborn (under 50 ms) and later (opened after the
-//! fault began).
+//! The age groups (cohorts) are long (old enough to be replicated), young (not yet replicated), newborn (under 50 ms)
+//! and later (opened after the fault began). A step is one injected fault or planned change.
 
 use super::report::{Age, AgeReport};
 use super::steps::StepName;
@@ -12,17 +13,17 @@ use super::steps::StepName;
 pub enum LossRule {
     /// No loss is permitted.
     NoLoss,
-    /// At most this many per thousand connections that changed director may be lost, and none by a reset. No other
-    /// connection may be lost.
+    /// Of every thousand connections that changed director, at most this many may be lost, and none of them by a reset.
+    /// No other connection may be lost.
     AtMost(u64),
-    /// Only a share of the connections whose loss may be unavoidable may be lost.
+    /// The fault can make some losses unavoidable. A limited share of the connections at risk may be lost.
     Unavoidable(PermittedLoss),
 }
 
 /// A permitted loss: its reason, the connections that it applies to, and its limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PermittedLoss {
-    /// The reason.
+    /// The reason why the loss is permitted.
     pub reason: &'static str,
     /// Whether the loss is permitted for all connections, rather than only for those that may have been on an affected
     /// director.
@@ -30,19 +31,19 @@ pub struct PermittedLoss {
     /// Whether losses by a reset are permitted too. If not, directors must not reset a connection while the director
     /// that holds its session is unreachable.
     pub reset: bool,
-    /// One in this many of the applicable connections may be lost. A build that loses more has a bug that only
-    /// resembles the permitted loss.
+    /// One in this many of the applicable connections may be lost. More losses indicate a bug, even if each of them
+    /// looks like a permitted loss.
     pub one_in: u64,
 }
 
-/// A percentage is meaningless for a small group of connections. Half of such a group may be lost, but no more than
-/// this number.
+/// The limit on losses in a small group of connections, for which a percentage is meaningless. Half of such a group may
+/// be lost, but no more than this number of connections.
 const SMALL_COHORT_LIMIT: u64 = 3;
 
 /// The properties of a lost connection that the rules evaluate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Loss {
-    /// Whether the connection changed director. `None` if its director had not been queried yet.
+    /// Whether the connection changed director. `None` if its director before the fault is unknown.
     pub moved: Option<bool>,
     /// Whether the connection was, or may have been, on an affected director.
     pub maybe_hit: bool,
@@ -50,7 +51,8 @@ pub struct Loss {
     pub reset: bool,
 }
 
-/// The rule for the newest connections of a director that fails.
+/// The rule for connections that are so new that their director may have failed before it copied their sessions to
+/// other directors.
 const fn unregistered_rule(one_in: u64) -> LossRule {
     LossRule::Unavoidable(PermittedLoss {
         reason: "their sessions may not have reached the other directors yet",
@@ -120,7 +122,7 @@ pub fn description(step: StepName) -> &'static str {
     }
 }
 
-/// The losses that a step permits among connections of an age.
+/// Returns the rule for the losses that a step permits in one age group.
 pub fn rule(step: StepName, age: Age) -> LossRule {
     match (step, age) {
         // No director fails, so no session state is lost.
@@ -134,8 +136,8 @@ pub fn rule(step: StepName, age: Age) -> LossRule {
             _,
         ) => LossRule::NoLoss,
         (_, Age::Long) => LossRule::NoLoss,
-        // Each daemon's session memory is passed to its successor. The new daemons correctly reset the few connections
-        // that are missing from that memory.
+        // Each killed daemon's session memory is passed to the restarted daemon. The restarted daemons correctly reset
+        // the few connections that are missing from that memory.
         (StepName::KillAll, _) => LossRule::Unavoidable(PermittedLoss {
             reason: "all daemons were killed, and their successors recover only the sessions left in memory",
             all: false,
@@ -149,8 +151,8 @@ pub fn rule(step: StepName, age: Age) -> LossRule {
             reset: false,
             one_in: 3,
         }),
-        // The rule applies to all connections, because moves are observed only for the clients' packets. Replies arrive
-        // at the directors' local IPs (LIPs), whose routes also move.
+        // The rule applies to all connections, because the test cannot tell which ones moved. It observes only the
+        // routes of the clients' packets, but the routes of the backends' replies to the directors also change.
         (StepName::BlockedLinks, _) => LossRule::Unavoidable(PermittedLoss {
             reason: "isolated directors lower their route preference one after another, which moves connections to \
                   directors that cannot query the sessions' owners",
@@ -168,7 +170,7 @@ pub fn rule(step: StepName, age: Age) -> LossRule {
 /// The connection attempts that a fault unavoidably causes to fail.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ConnectFailureRule {
-    /// None: some director serves at all times, and every director that receives an attempt is alive.
+    /// No attempt may fail, because some director serves at all times and no attempt is sent to a dead director.
     Never,
     /// Attempts that may have reached an affected director and started before the router stopped using it.
     UntilRerouted,
@@ -176,7 +178,7 @@ pub enum ConnectFailureRule {
     UntilRepaired,
 }
 
-/// Which connection attempts may fail in a step.
+/// Returns the rule that determines which connection attempts may fail in a step.
 pub fn connect_failure_rule(step: StepName) -> ConnectFailureRule {
     match step {
         StepName::KillAll => ConnectFailureRule::UntilRepaired,
@@ -268,7 +270,8 @@ impl PermittedLoss {
     }
 }
 
-/// The losses that count against a run, taken from its report or, if absent there, computed from the rule.
+/// Returns the number of losses beyond the permitted number. It is taken from the report if the report contains it, and
+/// is computed from the rule otherwise.
 pub fn excess(step: StepName, cohort: &AgeReport) -> u64 {
     cohort.excess.unwrap_or_else(|| rule(step, cohort.age).excess(cohort))
 }
@@ -284,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn share_applies_to_moved_connections() {
+    fn permitted_share_counts_only_moved_connections() {
         assert_eq!(LossRule::AtMost(1).excess(&cohort(1_000, 1, 1)), 0);
         assert_eq!(LossRule::AtMost(1).excess(&cohort(999, 1, 1)), 1, "a share is not rounded up");
         assert_eq!(LossRule::AtMost(1).excess(&cohort(1_000, 2, 2)), 1);
@@ -319,7 +322,11 @@ mod tests {
             );
         }
         let others = AgeReport { maybe_hit: 1_000, ..cohort(1_000, 9, 12) };
-        assert_eq!(unregistered_rule(50).excess(&others), 3, "losses that the rule does not cover");
+        assert_eq!(
+            unregistered_rule(50).excess(&others),
+            3,
+            "losses that the rule does not cover are always excess"
+        );
         let blocked = rule(StepName::BlockedLinks, Age::Young);
         let all = |lost| AgeReport { eligible: 300, ..cohort(150, lost, lost) };
         assert_eq!((blocked.excess(&all(30)), blocked.excess(&all(31))), (0, 1));
@@ -344,7 +351,7 @@ mod tests {
             |moved, reset| LossRule::AtMost(1).covers(Loss { moved, maybe_hit: true, reset });
         let all = [Some(true), None, Some(false)];
         assert_eq!(all.map(|moved| share(moved, false)), [true, true, false]);
-        assert_eq!(all.map(|moved| share(moved, true)), [false; 3], "no share covers a reset");
+        assert_eq!(all.map(|moved| share(moved, true)), [false; 3], "a loss by reset is forbidden");
     }
 
     #[test]
@@ -379,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn long_connections_and_planned_changes_permit_no_loss() {
+    fn no_loss_is_permitted_for_long_connections_or_planned_changes() {
         use clap::ValueEnum;
         for step in StepName::value_variants() {
             assert_eq!(rule(*step, Age::Long), LossRule::NoLoss, "{}", step.name());

@@ -8,13 +8,13 @@ use super::steps::StepName;
 /// The losses caused by faults.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct LossTotals {
-    /// Connections that had to survive; each counts once for every fault it lived through.
+    /// The number of connections that had to survive. A connection counts once for each fault that it was exposed to.
     pub all: u64,
-    /// How many of them changed director.
+    /// The number of connections in `all` that moved to another director (load balancer machine).
     pub moved: u64,
     /// The number of losses that are not permitted.
     pub lost: u64,
-    /// How many of the connections were lost within the permitted share.
+    /// The number of connections in `all` that were lost, but within the small share of losses that the fault permits.
     pub within_share: u64,
     /// Permitted losses, by reason.
     allowed: Vec<PermittedLosses>,
@@ -63,7 +63,7 @@ impl LossTotals {
         }
     }
 
-    /// Describes the permitted connect failures. Empty if there are none.
+    /// Describes the permitted connect failures. Returns an empty string if there are none.
     pub fn describe_unopened(&self, reasons: bool, number: fn(u64) -> String) -> String {
         let parts = self.unopened.iter().map(|(name, count)| {
             let reason = if reasons {
@@ -92,7 +92,7 @@ impl LossTotals {
         }
     }
 
-    /// Describes the permitted losses by fault, optionally with reasons. Empty if there are none.
+    /// Describes the permitted losses by fault, optionally with reasons. Returns an empty string if there are none.
     pub fn describe_permitted(&self, reasons: bool, number: fn(u64) -> String) -> String {
         if self.allowed.is_empty() {
             return String::new();
@@ -111,7 +111,7 @@ impl LossTotals {
         format!("{} more were lost, which is permitted: {}", number(all), parts.join(", "))
     }
 
-    /// Formats the permitted losses and connect failures as a suffix for the verdict's reason.
+    /// Formats the permitted losses and connect failures as a suffix for the text that explains the run's verdict.
     pub fn reason_suffix(&self) -> String {
         let plain = |n: u64| n.to_string();
         let parts = [self.describe_permitted(true, plain), self.describe_unopened(true, plain)];

@@ -1,4 +1,5 @@
-//! Runs the fault matrix: injects every fault in a suitable lab for each random seed, and combines the results.
+//! Runs the fault matrix, which is the test of every fault with each random seed. Each fault is injected in a suitable
+//! lab, and the results of all labs are combined into one report.
 //!
 //! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
 //! namespaces on one host.
@@ -36,12 +37,13 @@ struct Testbed {
     directors: u8,
     /// If set, the lab has adjustable clocks, and the director with this number has its own disk.
     own_disk_director: Option<u8>,
-    /// Whether all machines share one bridge. Faults between directors need the router between them.
+    /// Whether all machines share one bridge. Traffic between directors then bypasses the router, so network faults
+    /// cannot be injected into that traffic.
     bridge: bool,
     faults: &'static [StepName],
 }
 
-/// Small labs are cheap, so faults that need more directors run in separate labs.
+/// The labs of the matrix. Small labs are cheap to run, so the faults that need more directors get separate labs.
 const TESTBEDS: [Testbed; 4] = [
     Testbed {
         name: "three",
@@ -57,8 +59,8 @@ const TESTBEDS: [Testbed; 4] = [
             StepName::Reshuffle,
             StepName::BadLinks,
             StepName::BlockedLinks,
-            // This step follows `blocked-links`, whose elections spread the leaderships. Before that, one director
-            // leads every group, so a frozen follower would have no session group to lose.
+            // This step comes after `blocked-links`, which causes elections that spread the Raft leaders over the
+            // directors. Before then, one director leads every Raft group, so freezing another would cause no election.
             StepName::FreezeFollower,
             StepName::DamageLog,
             StepName::KillAll,
@@ -103,15 +105,15 @@ struct Job {
     faults: Vec<StepName>,
 }
 
-/// The jobs for `faults` (all faults if empty) and `seeds`.
+/// Returns the jobs that inject `faults` with each of the `seeds`. An empty `faults` selects all faults.
 fn jobs(faults: &[StepName], seeds: impl Iterator<Item = u64> + Clone) -> Result<Vec<Job>> {
     let mut all = Vec::new();
     for testbed in &TESTBEDS {
         let wanted = |f: &&StepName| faults.is_empty() || faults.contains(f);
         let chosen: Vec<StepName> = testbed.faults.iter().filter(wanted).copied().collect();
         let left_out = testbed.faults.iter().take_while(|f| !wanted(f));
-        // Directors that the skipped steps would have added are present from the start, so that a fault has the
-        // same candidates and hits the same directors as in the full matrix.
+        // Directors that the skipped steps would have added are present from the start. A fault then chooses its
+        // targets among the same directors as in the full matrix, and so hits the same ones.
         let directors = testbed.directors + left_out.map(|f| f.added_directors() as u8).sum::<u8>();
         if !chosen.is_empty() {
             steps::check("--faults", &chosen, directors.into())?;
@@ -321,7 +323,7 @@ fn combine(command: &str, runs: &[Report], took_ms: u64) -> MatrixReport {
     }
     let verdict = runs.iter().map(|r| r.verdict).fold(Verdict::Pass, Verdict::worse);
     let mut bad: Vec<&Report> = runs.iter().filter(|r| r.verdict != Verdict::Pass).collect();
-    // Failures first.
+    // List the failed runs before the inconclusive ones.
     bad.sort_by_key(|r| r.verdict != Verdict::Fail);
     let reasons: Vec<String> = bad
         .iter()
@@ -342,7 +344,7 @@ fn combine(command: &str, runs: &[Report], took_ms: u64) -> MatrixReport {
     MatrixReport { verdict, reason, command, took_ms, faults, runs }
 }
 
-/// The matrix as text.
+/// Formats the report of the matrix as text.
 fn render(report: &MatrixReport) -> String {
     let mut rows = vec![AGE_HEAD.map(str::to_owned).to_vec()];
     for fault in &report.faults {
@@ -371,7 +373,7 @@ fn render(report: &MatrixReport) -> String {
     writeln!(text, "\n{}: {} ({took} s)", verdict_label(report.verdict), report.reason).ok();
     let commit = report.runs.first().map_or("", |r| r.environment.commit.as_str());
     writeln!(text, "To reproduce, run {}: {}", describe_checkout(commit), report.command).ok();
-    // Repeating one lab takes minutes, while repeating all of them takes hours.
+    // Also print the command for each lab that did not pass, because one lab takes minutes and all labs take hours.
     for bad in report.runs.iter().filter(|r| r.verdict != Verdict::Pass && report.runs.len() > 1) {
         let Report { seed, lab, environment, .. } = bad;
         writeln!(text, "To run only lab {lab} with seed {seed}: {}", environment.command).ok();
@@ -413,21 +415,28 @@ mod tests {
     fn only_labs_for_requested_faults_are_created() {
         let some = jobs(&[StepName::OneWay, StepName::KillDaemon], std::iter::once(7)).unwrap();
         assert_eq!(some.len(), 1);
-        assert_eq!(some[0].faults, [StepName::KillDaemon, StepName::OneWay], "in the lab's order");
+        assert_eq!(
+            some[0].faults,
+            [StepName::KillDaemon, StepName::OneWay],
+            "the faults run in the lab's order"
+        );
         let two = jobs(&[StepName::DrainTwo], std::iter::once(7)).unwrap();
-        assert_eq!(two[0].directors, 6, "as in the whole matrix, where four have joined by then");
+        assert_eq!(
+            two[0].directors, 6,
+            "in the full matrix, four more directors have joined before this fault"
+        );
         let error = jobs(&[StepName::UndrainNode], std::iter::once(7)).err().unwrap();
         assert!(error.to_string().contains("--faults: at step 1"), "{error}");
     }
 
-    /// With the same number of directors, the fault hits the same director as in the full matrix
-    /// ([`super::super::draws`]).
+    /// A fault that runs alone needs the same number of directors as in the full matrix, so that it hits the same
+    /// director (see [`super::super::draws`]).
     #[test]
     fn single_fault_runs_with_as_many_directors_as_in_full_matrix() {
         for testbed in &TESTBEDS {
             let mut directors = testbed.directors;
             for fault in testbed.faults {
-                // An undrain depends on the preceding drain step.
+                // An undrain cannot run alone, because it needs the preceding drain step.
                 if *fault != StepName::UndrainNode {
                     let alone = jobs(&[*fault], std::iter::once(7)).unwrap();
                     assert_eq!(alone.len(), 1);
@@ -456,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn make_accepts_the_repeat_command() {
+    fn printed_make_command_reproduces_the_settings() {
         for input in [
             &["--faults", "one-way,kill-all", "--seed", "3", "--young", "200"][..],
             &["--seeds", "5", "--report", "elsewhere.json"],
@@ -515,7 +524,8 @@ mod tests {
         assert_eq!(order.reason, "seed 2, three: FAIL: so; seed 1, three: UNKNOWN: so");
         let passed = combine(input, &[run(1, Verdict::Pass, 0)], 5);
         assert_eq!(passed.reason, "1 faults, and no connection that had to survive was lost");
-        // One loss exceeds the limit if fewer than a thousand connections moved, regardless of the other seeds.
+        // One loss exceeds the limit if fewer than a thousand connections moved in that run. Connections that moved
+        // in runs with other seeds do not raise the limit.
         let share = |seed, moved, lost, excess| {
             let mut run = run(seed, Verdict::Fail, lost);
             run.steps[0].ages[0].excess = Some(0);

@@ -118,7 +118,8 @@ pub async fn demo(demo: Demo) -> Result<ExitCode> {
     let removed = down::remove(&plan.run).await;
     let written = report
         .map_or(Ok(()), |report| output_report(&report, demo.report.as_deref(), page.as_deref()));
-    // A cleanup error does not replace a failing verdict, but a run that leaves resources behind does not pass.
+    // If the run did not pass, a cleanup error is only printed, so that the exit code keeps the verdict. If the run
+    // passed, a cleanup error makes the command fail.
     match removed.and(written) {
         Err(error) if code != 0 => eprintln!("error: {error:#}"),
         result => result?,
@@ -139,8 +140,8 @@ fn output_report(report: &Report, file: Option<&Path>, page: Option<&Path>) -> R
     Ok(())
 }
 
-/// The age from which a connection must survive a crash. With replication disabled (`never`), the default of 3 s
-/// applies, because such a run is meant to show that connections of that age are then lost.
+/// Returns the age, in milliseconds, from which a connection must survive a crash. With replication disabled (`never`),
+/// the default of 3 s applies, because such a run is meant to show that connections of that age are then lost.
 fn replicate_after_ms(text: &str) -> Result<u64> {
     if text == "never" {
         return Ok(3_000);
@@ -169,8 +170,8 @@ async fn run_scenario(
         progress.println(&format!("the consoles are at {consoles}"));
     }
     let mut run = Run::begin(plan, settings, progress, began_ms).await?;
-    // Send DNS-like queries only in labs with all forwarding modes, as in the fault matrix. Skip them with an older
-    // release, which drops new UDP flows during planned changes.
+    // Send DNS-like UDP queries only in labs that have all forwarding modes, such as those of the `chaos` command.
+    // Skip the queries with an older release, because it drops new UDP flows during planned changes.
     if run.plan.modes && run.plan.older_bin_dir.is_none() {
         run.begin_queries().await?;
     }
@@ -188,7 +189,7 @@ async fn run_scenario(
     run.read_final_releases().await;
     let mut report = build_report(run.end().await?);
     if let Some(error) = failure {
-        // Earlier losses still fail the run. Otherwise the result is unknown.
+        // An aborted run still fails if it had already lost connections. Otherwise its verdict is unknown.
         if report.verdict == Verdict::Pass {
             report.verdict = Verdict::Unknown;
         }

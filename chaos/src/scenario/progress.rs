@@ -1,4 +1,4 @@
-//! Displays a run's progress, as a single updating line on a terminal and as plain lines otherwise.
+//! Displays a run's progress. On a terminal, one status line is updated in place. Other output gets plain lines.
 
 use std::cell::Cell;
 use std::io::IsTerminal;
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-/// How often progress within a step is printed when there is no terminal.
+/// The minimum interval between status lines when the output is not a terminal.
 const PLAIN_OUTPUT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Displays the progress of a run.
@@ -31,7 +31,7 @@ impl Progress {
         Progress { bar, began, last_printed: Cell::new(began) }
     }
 
-    /// Prints a permanent line.
+    /// Prints a line that later status updates do not overwrite.
     pub fn println(&self, text: &str) {
         let line = format!("[{:6.1} s] {text}", self.began.elapsed().as_secs_f64());
         match &self.bar {

@@ -15,11 +15,12 @@ use crate::workload::queries::QueryLog;
 pub const PER_SECOND: u32 = 500;
 /// The number of queries that may go unanswered in a step outside its outage. This equals 50 ms of traffic.
 pub const LIMIT: u64 = PER_SECOND as u64 / 20;
-/// The margin added to both ends of an outage (ms). A query sent this long before a fault may still be in flight, and
-/// the router may report a route change this long before it takes effect.
+/// The margin added to both ends of an outage, in milliseconds. A query sent this long before a fault may still be in
+/// flight, and the router may report a route change this long before the change takes effect.
 pub const MARGIN_MS: u64 = 100;
 
-/// The send times (ms) of the queries that a step's outage explains: the router still sent them to a failed director.
+/// Returns a step's outage, including margins, as a range of send times in milliseconds. Queries sent in this range may
+/// go unanswered, because the router may have sent them to a failed director.
 fn outage(facts: &StepFacts) -> Range<u64> {
     let crashed =
         facts.name.is_crash() || (facts.name == StepName::DiskFull && !facts.failed.is_empty());
@@ -40,8 +41,8 @@ fn count(times: &[u64], within: &Range<u64>) -> u64 {
     times.iter().filter(|at| within.contains(at)).count() as u64
 }
 
-/// Adds the queries to each step of a report, and to its verdict. A step's queries are those sent until the next
-/// step begins.
+/// Adds the query counts to each step of a report, and updates the report's verdict. A step's queries are those sent
+/// from its start until the next step begins.
 pub fn evaluate(report: &mut Report, log: &QueryLog, facts: &[StepFacts]) {
     let start = |index: usize| {
         facts.get(index).map_or(u64::MAX, |step| step.begin_ms.saturating_sub(MARGIN_MS))
@@ -76,8 +77,8 @@ pub fn evaluate(report: &mut Report, log: &QueryLog, facts: &[StepFacts]) {
     worsen(report, Verdict::Fail, &failures);
 }
 
-/// Lowers the report's verdict to `verdict` if there are `reasons`. The report's reason lists only the causes of its
-/// final verdict.
+/// Changes the report's verdict to `verdict`, unless `reasons` is empty or the current verdict is worse. The report's
+/// `reason` text keeps only the causes of the resulting verdict.
 fn worsen(report: &mut Report, verdict: Verdict, reasons: &[String]) {
     if reasons.is_empty() || report.verdict.worse(verdict) != verdict {
         return;
@@ -95,13 +96,13 @@ fn worsen(report: &mut Report, verdict: Verdict, reasons: &[String]) {
 pub struct FaultQueries {
     /// The fault.
     pub name: StepName,
-    /// The sums; the limit applies to each run.
+    /// The counts, summed over all runs. The `limit` field is not summed, because it applies to each run separately.
     pub total: QueryReport,
     /// Whether any run exceeded the limit.
     pub exceeded: bool,
 }
 
-/// Sums the queries of these steps by fault. Reports without queries yield nothing.
+/// Sums the query counts of these steps by fault. Steps without query counts are skipped.
 pub fn by_fault<'a>(steps: impl IntoIterator<Item = &'a StepReport>) -> Vec<FaultQueries> {
     let mut faults: Vec<FaultQueries> = Vec::new();
     for step in steps {
@@ -172,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn partition_is_reported_without_a_limit() {
+    fn unanswered_queries_in_partition_are_reported_but_pass() {
         let report = evaluate_step(StepFacts::for_test(StepName::CutOff, BEGIN), &[(BEGIN, 500)]);
         let queries = QueryReport { sent: 1_500, unanswered: 500, in_outage: 0, limit: None };
         assert_eq!((report.verdict, report.steps[0].queries), (Verdict::Pass, Some(queries)));

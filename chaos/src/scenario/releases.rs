@@ -23,7 +23,7 @@ pub struct GuardReleaseTracker {
 pub struct ReleaseDelta {
     /// The number of releases of each guard.
     pub count: BTreeMap<Machine, u64>,
-    /// Reasons why the count may be wrong.
+    /// The reasons why the counts may be wrong.
     pub anomalies: Vec<String>,
 }
 
@@ -33,8 +33,8 @@ impl GuardReleaseTracker {
         self.last.contains_key(&machine)
     }
 
-    /// Processes a reading. `restarted` lists the directors whose daemons were restarted since the previous reading,
-    /// so their counters start from zero.
+    /// Processes a reading and returns the releases since the previous reading. `restarted` lists the directors whose
+    /// daemons were restarted in between. The counters of these directors start from zero again.
     pub fn update(&mut self, current: &Reading, restarted: &[Machine]) -> ReleaseDelta {
         let mut delta = ReleaseDelta::default();
         for machine in restarted {

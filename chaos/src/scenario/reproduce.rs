@@ -3,12 +3,12 @@
 
 use std::fmt::Write as _;
 
-/// Options that are left out of `ARGS`: those that `make` sets itself or has a variable for, and output paths. Each of
-/// them takes a value.
+/// The options that are left out of the make variable `ARGS`. These are output paths, and options that the Makefile
+/// either sets itself or has a separate variable for. Each of these options takes a value.
 const NOT_REPEATED: [&str; 8] =
     ["--bin-dir", "--commit", "--report", "--html", "--keep-logs", "--seed", "--seeds", "--faults"];
 
-/// A Makefile target and the additional arguments of its program.
+/// A Makefile target, and the additional arguments for the program that the target runs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReproCommand {
     target: &'static str,
@@ -34,7 +34,7 @@ impl ReproCommand {
         ReproCommand { target, extra_args: shell_join(&extra_args) }
     }
 
-    /// The command with these variables; empty ones are left out.
+    /// Returns the `make` command with these variables set. Variables with an empty value are left out.
     pub fn command(&self, variables: &[(&str, String)]) -> String {
         let mut text = format!("make {}", self.target);
         for (name, value) in variables.iter().filter(|(_, value)| !value.is_empty()) {
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn dirty_tree_is_distinguished_from_commit() {
+    fn checkout_description_mentions_uncommitted_changes() {
         assert_eq!(describe_checkout("0123456789ab"), "in a checkout of commit 0123456789ab");
         let dirty = describe_checkout("0123456789ab-dirty");
         assert!(dirty.ends_with("commit 0123456789ab with the same uncommitted changes"));

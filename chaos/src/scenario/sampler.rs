@@ -1,5 +1,5 @@
-//! Samples the directors during a run: records each change of their status, and the machine's CPU utilization.
-//! Memory use is bounded regardless of the length of the run.
+//! Samples the directors (load balancer machines) during a run. Records each change of their status, and also the
+//! host's CPU utilization. Memory use is bounded regardless of the length of the run.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,15 +17,15 @@ use crate::admin;
 use crate::clock::now_ms;
 use crate::lab::plan::{Machine, Plan};
 
-/// How often a director is polled.
+/// The interval at which each director's status is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A director that takes longer than this to reply counts as unresponsive.
 const POLL_TIMEOUT: Duration = Duration::from_millis(500);
-/// How many changes of one director are kept.
+/// The maximum number of status changes that are kept for one director.
 const MAX_CHANGES: usize = 4_000;
 /// The initial interval between samples of CPU utilization.
 const CPU_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
-/// At this many CPU samples, adjacent pairs are merged.
+/// The maximum number of CPU samples. When it is reached, each pair of adjacent samples is merged into one sample.
 const MAX_CPU_SAMPLES: usize = 2_400;
 
 /// Samples the status of the directors and the CPU utilization in the background.
@@ -179,8 +179,8 @@ fn read_cpu_times() -> Option<CpuTimes> {
     parse_cpu_times(&std::fs::read_to_string("/proc/stat").ok()?)
 }
 
-/// Reads the first line of `/proc/stat`: user, nice, system, idle, iowait, irq, softirq, steal (guests
-/// are part of user).
+/// Parses the first line of `/proc/stat`, whose fields are user, nice, system, idle, iowait, irq, softirq and steal.
+/// The guest fields that follow are ignored, because the user time already includes the time spent in virtual machines.
 fn parse_cpu_times(stat: &str) -> Option<CpuTimes> {
     let mut words = stat.lines().next()?.split_whitespace();
     if words.next() != Some("cpu") {
@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_changes_are_stored_up_to_limit() {
+    fn history_stores_only_changes_and_is_bounded() {
         let mut history = DirectorHistory::default();
         let sample = |ready| Some(DirectorStatus { ready, ..DirectorStatus::default() });
         for (at_ms, status) in [(0, None), (200, None), (400, sample(false)), (600, sample(true))] {
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn long_runs_get_coarser_samples() {
+    fn cpu_samples_are_merged_when_limit_is_reached() {
         let mut busy = CpuUsage { from_ms: 100, every_ms: 500, ..CpuUsage::default() };
         for i in 0..MAX_CPU_SAMPLES as u64 {
             add(&mut busy, if i % 2 == 0 { 20 } else { 40 }, 100 + (i + 1) * 500);

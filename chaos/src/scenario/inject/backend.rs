@@ -26,7 +26,7 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(45);
 /// The interval between removal attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The backend to remove, which is added after the lab's initial backends.
+/// The extra backend that this fault adds and later removes. Its number follows those of the lab's initial backends.
 fn added_backend(plan: &Plan) -> Machine {
     backend(plan.backends + 1)
 }
@@ -64,7 +64,8 @@ pub async fn add(run: &mut Run) -> Result<()> {
     .await
 }
 
-/// The hash of a director's tables. Fails until they have the newest revision and the backend is healthy.
+/// Returns the hash of a director's forwarding tables. Fails if the tables do not have the newest configuration
+/// revision yet, or if the backend `name` is not healthy yet.
 fn table_hash_with_backend(status: &Status, name: &str) -> Result<u64> {
     let cluster = status.cluster.as_ref().context("the director is not in a cluster")?;
     let known = cluster.backends.iter().find(|b| b.group == GROUP && b.name == name);
@@ -105,8 +106,8 @@ async fn count(run: &Run, name: &str) -> Result<u64> {
     Ok(open.map(|(_, n)| n).sum())
 }
 
-/// Removes the new backend as soon as it is unused, then immediately restores the router's hash fields. The cluster
-/// refuses a removal that would end a connection.
+/// Removes the added backend as soon as it is unused, then immediately restores the router's hash fields and undrains
+/// the other backend. The removal is retried, because the cluster refuses it while it would end a connection.
 pub async fn remove(run: &mut Run, effect: &mut Effect) -> Result<()> {
     let (to_remove, to_keep) = (added_backend(&run.plan).name(), drained(&run.plan).name());
     let removed =

@@ -19,7 +19,7 @@ use crate::scenario::run::Run;
 use crate::scenario::steps::StepName;
 use crate::scenario::wait::{until, until_every};
 
-/// Chooses the director that leads the most shards and a random other director. The random one comes first.
+/// Chooses two directors: a random one, followed by the one that leads the most shards.
 pub async fn choose_with_leader(run: &Run, serving: &[Machine]) -> Result<Vec<Machine>> {
     let mut leads: BTreeMap<String, usize> = BTreeMap::new();
     for group in cluster_status(run, &[]).await?.groups {
@@ -35,7 +35,7 @@ pub async fn choose_with_leader(run: &Run, serving: &[Machine]) -> Result<Vec<Ma
     Ok(vec![*others.first().context("a second director is needed")?, leader])
 }
 
-/// Waits for a crash to take effect, which is when the router has dropped every route through the targets.
+/// Waits until the router has dropped every route through the targets. At that point a crash has taken effect.
 pub async fn wait_for_withdrawal(run: &Run, targets: &[Machine], effect: &mut Effect) {
     effect.failed = targets.to_vec();
     effect.done_ms = effect.begin_ms;
@@ -85,7 +85,7 @@ pub async fn kill(run: &mut Run, targets: &[Machine]) -> Result<Effect> {
     Ok(effect)
 }
 
-/// Kills the daemon with SIGKILL and corrupts one byte of its control log.
+/// Kills the daemon with SIGKILL and corrupts one byte of its Raft log for the control group.
 pub async fn kill_and_damage(run: &mut Run, target: Machine) -> Result<Effect> {
     let effect = kill(run, &[target]).await?;
     disks::damage_log(&run.plan, target)?;
@@ -106,7 +106,7 @@ pub async fn verify_log_recovery(run: &Run, target: Machine, effect: &mut Effect
     Ok(())
 }
 
-/// Stops the target's daemon with SIGSTOP for `for_ms`.
+/// Stops the target's daemon with SIGSTOP, and schedules it to resume after `for_ms` milliseconds.
 pub async fn freeze(run: &mut Run, target: Machine, for_ms: u64) -> Result<Effect> {
     let pid = *run.victims.daemons.first().context("no daemon was looked up")?;
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
@@ -142,7 +142,7 @@ pub async fn lose_machine(run: &mut Run, target: Machine) -> Result<Effect> {
     Ok(effect)
 }
 
-/// Brings the machine back with the same disk and empty memory.
+/// Restarts a lost machine as after a power loss: the disk is kept, but everything in memory is gone.
 pub async fn replace_machine(run: &mut Run, target: Machine) -> Result<()> {
     run.progress.println(&format!("{} is restarted with the same disk", target.name()));
     spawn::kill_all(&run.plan.netns(target)).await?;

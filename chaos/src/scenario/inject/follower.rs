@@ -1,5 +1,5 @@
-//! Freezes a follower of the control group for a long time, and records its role before, during and after the
-//! freeze.
+//! Freezes a director (load balancer machine) that is a follower in the control group for a long time. Records the
+//! director's Raft roles before, during and after the freeze.
 //!
 //! A session group (shard) is one of the Raft groups that store sessions; the control group stores membership and
 //! configuration.
@@ -17,12 +17,12 @@ use crate::scenario::run::Run;
 use crate::scenario::steps::StepName;
 use crate::scenario::wait::until;
 
-/// How long the follower is frozen (ms).
+/// The time for which the follower is frozen, in milliseconds.
 const DURATION_MS: u64 = 30_000;
 /// The deadline for the other directors to declare the frozen director down.
 const DOWN_TIMEOUT: Duration = Duration::from_secs(12);
-/// The deadline for the frozen director's groups to elect new leaders. This deadline and the previous one both expire
-/// before the director resumes.
+/// The deadline for the groups that the frozen director led to elect new leaders. This deadline and `DOWN_TIMEOUT` both
+/// expire before the director resumes.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The name of the control group in a status reply.
@@ -77,7 +77,8 @@ pub async fn choose(run: &Run, serving: &[Machine]) -> Result<Vec<Machine>> {
     Ok(vec![*followers.first().context("no follower was selected")?])
 }
 
-/// Sends SIGSTOP and waits until the other directors have declared the target down and lead its groups.
+/// Sends SIGSTOP to the target's daemon. Then waits until the other directors have declared the target down and have
+/// elected new leaders for the groups that it led.
 pub async fn freeze(run: &mut Run, target: Machine) -> Result<Effect> {
     let (name, only) = (target.name(), [target]);
     let before = RaftRoles::from_status(&name, &cluster_status(run, &only).await?);
@@ -114,7 +115,7 @@ fn check_new_leaders(name: &str, before: &RaftRoles, now: &ClusterStatus) -> Res
     Ok(())
 }
 
-/// Records the roles of the frozen director, if any, just before it resumes.
+/// Records the roles of the frozen director just before it resumes. Does nothing if no director is frozen.
 pub async fn record_final_roles(run: &mut Run) {
     let Some(mut frozen) = run.frozen.take() else { return };
     let name = frozen.machine.name();
@@ -125,7 +126,7 @@ pub async fn record_final_roles(run: &mut Run) {
     run.frozen = Some(frozen);
 }
 
-/// Reports the frozen director's roles after the cluster has settled.
+/// Adds a note on the previously frozen director's roles to `effect`. Call this once the cluster is stable again.
 pub async fn report_roles(run: &mut Run, effect: &mut Effect) -> Result<()> {
     let Some(FrozenFollower { machine, before, last }) = run.frozen.take() else { return Ok(()) };
     let status = admin::status(&run.plan.admin_socket(machine)).await?;
@@ -184,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_of_frozen_director_need_new_leader_and_term() {
+    fn groups_led_by_frozen_director_must_get_new_leader_and_term() {
         let before = cluster(
             &[("control", Some("d1"), 2), ("shard-0", Some("d3"), 4), ("shard-1", Some("d1"), 4)],
             3,

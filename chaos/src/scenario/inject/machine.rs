@@ -13,12 +13,12 @@ use crate::lab::{clocks, cluster, disks, links, spawn};
 use crate::scenario::run::Run;
 use crate::scenario::wait::until;
 
-/// How long a disk stays full or stalled (ms).
+/// The time for which a disk stays full or stalled, in milliseconds.
 const DURATION_MS: u64 = 12_000;
 /// How long to wait for a daemon to attempt a write. The wait covers the whole fault, because a daemon that exited
 /// in the last seconds would otherwise fail unnoticed.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(DURATION_MS);
-/// How far the clocks of two directors jump (s).
+/// The amounts by which the clocks of two directors jump, in seconds.
 const CLOCK_JUMPS_S: [i64; 2] = [-300, 420];
 
 /// The director that has a disk of its own.
@@ -99,7 +99,8 @@ pub async fn restart_if_exited(run: &mut Run, target: Machine) -> Result<()> {
     Ok(())
 }
 
-/// Shifts two directors' clocks and restarts one of them, so that it timestamps its sessions with the shifted clock.
+/// Shifts two directors' clocks, and restarts the first director so that it timestamps its sessions with the shifted
+/// clock.
 pub async fn clock_jump(run: &mut Run, targets: &[Machine]) -> Result<Effect> {
     let [first, _] = targets else { bail!("two directors are needed") };
     let begin_ms = now_ms();
@@ -123,14 +124,14 @@ pub async fn clock_jump(run: &mut Run, targets: &[Machine]) -> Result<Effect> {
     Ok(effect)
 }
 
-/// The offset of the last timestamp in a daemon's log from the real time (s).
+/// Returns the offset, in seconds, of the last timestamp in a daemon's log from the real time.
 fn log_clock_offset(run: &Run, machine: Machine) -> Result<i64> {
     let text = std::fs::read_to_string(run.plan.file(&machine.name(), "holdfastd.log"))?;
     let stamp = text.lines().rev().find_map(stamp).context("no line begins with a time")?;
     Ok((stamp - unix_ms()) / 1000)
 }
 
-/// Parses the timestamp at the start of a log line as Unix ms, ignoring colour codes.
+/// Parses the timestamp at the start of a log line into Unix milliseconds, ignoring colour codes.
 fn stamp(line: &str) -> Option<i64> {
     let from = line.find("20")?;
     parse_utc(line.get(from..from + 23)?)

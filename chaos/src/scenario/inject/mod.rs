@@ -1,6 +1,7 @@
 //! Injects each step into the cluster and verifies its effect at the router.
 //!
-//! A step is one injected fault or planned change.
+//! A step is one injected fault or planned change. A director is one of the load balancer's machines, and the lab is
+//! the test network in which the directors run.
 
 mod backend;
 mod crash;
@@ -32,17 +33,17 @@ const EFFECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The result of an injection.
 #[derive(Clone, Debug, Default)]
 pub struct Effect {
-    /// When the step was injected.
+    /// The time at which the step was injected.
     pub begin_ms: u64,
-    /// When the step had taken effect.
+    /// The time by which the step had taken effect.
     pub done_ms: u64,
-    /// Reasons why the step did not take effect. Empty if it did.
+    /// The reasons why the step did not take effect. The list is empty if the step took effect.
     pub problems: Vec<String>,
     /// Additional notes for the report.
     pub notes: Vec<String>,
-    /// How long the router took to move its routes.
+    /// The time that the router took to move its routes, in milliseconds.
     pub routes_moved_ms: Option<u64>,
-    /// How long the router's BFD took to declare the director down.
+    /// The time that the router's BFD took to declare the director down, in milliseconds.
     pub bfd_ms: Option<u64>,
     /// The directors that failed or were restarted. No connection stays on them.
     pub failed: Vec<Machine>,
@@ -61,7 +62,7 @@ enum Recovery {
     Thaw(u32),
     /// Remove the router's drop rules.
     Unblock,
-    /// Remove the relay that impairs the network. The value is its PID.
+    /// Remove the relay process that drops and delays traffic between directors. The value is the relay's PID.
     BypassRelay(u32),
     /// Free the space on a disk.
     FreeDisk(Machine),
@@ -72,9 +73,9 @@ enum Recovery {
 /// The processes that a crash targets. They are looked up in advance because the injection is time-critical.
 #[derive(Clone, Debug, Default)]
 pub struct Victims {
-    /// The directors' daemons.
+    /// The PIDs of the targeted directors' daemons.
     pub daemons: Vec<u32>,
-    /// Everything that runs on their machines.
+    /// The PIDs of all processes on the targeted directors.
     pub all: Vec<u32>,
 }
 
@@ -104,7 +105,7 @@ pub async fn choose(run: &Run, step: StepName) -> Result<Vec<Machine>> {
             let last = run.plan.directors.iter().max().copied().unwrap_or(0);
             return Ok((1..=step.added_directors() as u8).map(|n| director(last + n)).collect());
         }
-        // The target must be drained. Without an earlier drain there is nothing to undo.
+        // The target must be a drained director. If no director is drained, the step has nothing to undo.
         StepName::UndrainNode => {
             return Ok(vec![run.drained.first().copied().unwrap_or(director(1))]);
         }
@@ -124,7 +125,8 @@ pub async fn choose(run: &Run, step: StepName) -> Result<Vec<Machine>> {
     Ok(chosen)
 }
 
-/// Injects the step. An error means that the lab failed. A step that had no effect is reported in the `Effect`.
+/// Injects the step. An error means that the lab itself failed. If the step merely had no effect, the returned `Effect`
+/// lists the problems.
 pub async fn inject(run: &mut Run, step: StepName, targets: &[Machine]) -> Result<Effect> {
     match step {
         StepName::AddNode | StepName::AddThree => planned::add(run, targets).await,
@@ -190,7 +192,8 @@ pub async fn end_ongoing_fault(run: &mut Run) -> Result<()> {
     Ok(())
 }
 
-/// Restores what the step removed and waits until the cluster has settled. Adds observations to `effect`.
+/// Repairs the step's fault, for example by restarting daemons, and waits until the cluster is stable again. Adds
+/// observations to `effect`.
 pub async fn repair(
     run: &mut Run,
     step: StepName,
@@ -294,13 +297,14 @@ fn span(history: &History, targets: &[Machine], since_ms: u64) -> Option<u64> {
     Some(spans.iter().map(|(_, last)| *last).max()? - first)
 }
 
-/// How long after a fault the router changed the last of these directors' routes.
+/// Returns the time, in milliseconds, from `begin_ms` until the router's last change to a route through `targets`.
 fn moved_after(history: &History, targets: &[Machine], begin_ms: u64) -> Option<u64> {
     let spans = targets.iter().filter_map(|t| history.span(&t.name(), begin_ms));
     spans.map(|(_, last)| last.saturating_sub(begin_ms)).max()
 }
 
-/// Waits until the router sends VIP traffic to `targets` if `serves` is set, or has stopped doing so otherwise.
+/// If `serves` is true, waits until the router sends VIP traffic to `targets`. Otherwise, waits until the router has
+/// stopped sending VIP traffic to them.
 async fn wait_for_router(
     run: &Run,
     targets: &[Machine],

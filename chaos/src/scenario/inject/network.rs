@@ -18,9 +18,10 @@ use crate::lab::{links, relay};
 use crate::scenario::run::Run;
 use crate::scenario::wait::until;
 
-/// The duration of a network fault (ms). It exceeds the time needed to declare a director down or cut off.
+/// The duration of a network fault, in milliseconds. It is long enough for a director to be declared down or cut off.
 const DURATION_MS: u64 = 12_000;
-/// The time within which directors exchange at least one packet, so that a fault's effect must be visible.
+/// The deadline for a fault to show in the router's packet counters. Directors exchange at least one packet within
+/// this time.
 const PEER_TRAFFIC_TIMEOUT: Duration = Duration::from_secs(5);
 /// The deadline for an isolated director to lower the preference of its routes, which it does after 4 s.
 const DEPREFERENCE_TIMEOUT: Duration = Duration::from_secs(12);
@@ -105,6 +106,7 @@ pub async fn bad_links(run: &mut Run) -> Result<Effect> {
     Ok(effect)
 }
 
+/// Starts the relay process, which drops and delays the datagrams between directors, and returns its PID.
 async fn start_relay(run: &Run, directors: &[(String, Ipv4Addr, Ipv4Addr)]) -> Result<u32> {
     let exe = std::env::current_exe()?.display().to_string();
     let list: Vec<String> = directors.iter().map(|(_, addr, _)| addr.to_string()).collect();

@@ -33,7 +33,7 @@ pub async fn create_machines(run: &mut Run, new_directors: &[Machine]) -> Result
     bird::reconfigure_router(&run.plan).await
 }
 
-/// Joins the new directors concurrently.
+/// Joins the new directors to the cluster concurrently.
 pub async fn add(run: &mut Run, new_directors: &[Machine]) -> Result<Effect> {
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
     let at = other_director(run, new_directors);
@@ -90,8 +90,8 @@ pub async fn undrain(run: &mut Run, targets: &[Machine]) -> Result<Effect> {
     Ok(effect)
 }
 
-/// Follows the documented procedure (drain, stop, start, undrain) without pausing between directors. A drain that
-/// is refused because no other director would serve yet is retried at once.
+/// Restarts each target in turn by the documented procedure (drain, stop, start, undrain), without pausing between
+/// directors. If the cluster refuses a drain because no other director is serving yet, the drain is retried at once.
 pub async fn rolling_restart(run: &mut Run, targets: &[Machine]) -> Result<Effect> {
     let failed = targets.to_vec();
     let mut effect = Effect { begin_ms: now_ms(), failed, ..Effect::default() };
@@ -102,8 +102,8 @@ pub async fn rolling_restart(run: &mut Run, targets: &[Machine]) -> Result<Effec
     Ok(effect)
 }
 
-/// Drains a director, stops its daemon, applies `change` to the plan, starts the daemon again, and undrains the
-/// director.
+/// Drains a director, stops its daemon, applies `change` to the test network's configuration (the plan), starts the
+/// daemon again, and undrains the director.
 pub async fn restart(
     run: &mut Run,
     machine: Machine,

@@ -10,8 +10,8 @@ use crate::lab::cluster;
 use crate::lab::plan::Machine;
 use crate::scenario::run::Run;
 
-/// Upgrades the directors to this release. After the first upgrade, the cluster's data format is held at its current
-/// version, so that a downgrade remains possible.
+/// Upgrades the directors to this release, one at a time. After the first director has been upgraded, the cluster's
+/// data format is pinned at its current version, so that a downgrade remains possible.
 pub async fn upgrade(run: &mut Run, targets: &[Machine]) -> Result<Effect> {
     let mut effect = begin(targets);
     let before = configuration(run).await?;

@@ -9,7 +9,7 @@ pub struct Environment {
     pub commit: String,
     /// The command that repeats the run, in a checkout of that commit.
     pub command: String,
-    /// When the run began (Unix time, ms).
+    /// The time at which the run began, in Unix milliseconds.
     pub began_unix_ms: i64,
     /// Name, release and architecture of the kernel.
     pub kernel: String,
@@ -17,20 +17,20 @@ pub struct Environment {
     pub processor: String,
     /// The number of CPUs available to this program.
     pub cores: u64,
-    /// Memory (MiB).
+    /// The host's total memory, in MiB.
     pub memory_mib: u64,
     /// The one-minute load average at the start of the run, in hundredths.
     pub load_before: u64,
     /// The one-minute load average at the end of the run, in hundredths.
     pub load_after: u64,
-    /// How many directors there were when it began.
+    /// The number of directors (load balancer machines) at the start of the run.
     pub directors: u64,
     /// The number of backends.
     pub backends: u64,
     /// The number of clients.
     pub clients: u64,
-    /// `replicate-after` of the listeners.
+    /// The listeners' `replicate-after` setting.
     pub replicate_after: String,
-    /// `guard-timeout` of the directors (ms).
+    /// The directors' `guard-timeout` setting, in milliseconds.
     pub guard_timeout_ms: u64,
 }

@@ -1,6 +1,7 @@
 //! Defines the report's details of individual lost connections.
 //!
-//! A connection is lost by silence if its data is overdue for longer than a limit.
+//! A connection is silent while the data that it expects is overdue. It counts as lost if the silence exceeds a limit.
+//! A director is one of the load balancer's machines.
 
 use std::net::SocketAddr;
 
@@ -11,13 +12,14 @@ use super::Age;
 /// Details of a lost connection.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LostConnection {
-    /// The ID of its record.
+    /// The ID of the client's record of the connection.
     pub id: u64,
     /// The connection's traffic pattern, such as `echo`.
     pub kind: String,
-    /// The connection's age when the fault came.
+    /// The connection's age group at the time of the fault.
     pub age: Age,
-    /// The connection's age at the fault, in ms since connect() returned. Negative if it was opened after the fault.
+    /// The connection's age at the fault, in milliseconds since connect() returned. The age is negative if the
+    /// connection was opened after the fault.
     pub age_ms: i64,
     /// The client's address and port.
     pub client: Option<SocketAddr>,
@@ -32,23 +34,23 @@ pub struct LostConnection {
     pub error: String,
     /// The OS error number.
     pub errno: Option<i32>,
-    /// When the connection was lost (ms after the fault).
+    /// The time at which the connection was lost, in milliseconds after the fault.
     pub at_ms: i64,
-    /// When the last byte came (ms after the fault).
+    /// The time at which the last byte arrived, in milliseconds after the fault.
     pub last_byte_ms: Option<i64>,
     /// The number of exchanges that the connection completed.
     pub exchanges: u64,
-    /// The director that the router sent it to before the fault.
+    /// The director to which the router sent the connection before the fault.
     pub director_before: Option<String>,
-    /// The connection's director after the fault took effect. If the director was still the same then, this is the next
-    /// director that the connection moved to.
+    /// The connection's director once the fault had taken effect. If the connection was on its original director at
+    /// that time but moved at another time, this field holds the director that it moved to.
     pub director_after: Option<String>,
     /// Whether the loss is permitted.
     #[serde(rename = "excused")]
     pub permitted: bool,
 }
 
-/// How a connection can be lost.
+/// The ways in which a connection can be lost.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LossCause {
@@ -58,7 +60,7 @@ pub enum LossCause {
     SilentThenReset,
     /// The client's kernel timed out waiting for a reply.
     TimedOut,
-    /// The other side closed it.
+    /// The remote end closed the connection.
     Closed,
     /// The connection was silent for too long.
     Silence,

@@ -2,9 +2,11 @@
 //!
 //! A step is one injected fault or planned change. A connection is eligible if it is required to survive the step. A
 //! cohort is a set of connections with the same traffic pattern. A stall is the time by which a connection's data
-//! arrives later than expected. A young connection is one that is too new for its session to have been replicated. The
-//! guard is the process that withdraws a director's routes when its daemon crashes or hangs; each withdrawal is called
-//! a release.
+//! arrives later than expected. A young connection is one that is too new for its session to have been replicated.
+//!
+//! A director is one of the load balancer's machines. The guard is the process that withdraws a director's routes when
+//! its daemon crashes or hangs; each withdrawal is called a release. The fault matrix tests every fault with each
+//! random seed, in several labs (test networks).
 
 mod environment;
 mod lost;
@@ -30,8 +32,8 @@ use super::steps::StepName;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
-    /// No connection was lost beyond the permitted losses, moved to another backend or corrupted, and every step took
-    /// effect.
+    /// Every step took effect, and only permitted losses occurred. No connection moved to another backend or received
+    /// corrupt data.
     Pass,
     /// A connection was lost, moved to another backend or corrupted.
     Fail,
@@ -69,9 +71,9 @@ pub struct Report {
     pub reason: String,
     /// The seed.
     pub seed: u64,
-    /// The total duration (ms), from creating the first namespace to the last evaluation.
+    /// The time from creating the first namespace to the last evaluation, in milliseconds.
     pub took_ms: u64,
-    /// The name of the matrix lab. Empty for the demo.
+    /// The name of the run's lab in the fault matrix. It is empty in a report of the `demo` command.
     #[serde(default)]
     pub lab: String,
     /// The host and the settings of the run.
@@ -82,13 +84,13 @@ pub struct Report {
     /// The timeline of the run.
     #[serde(default)]
     pub timeline: Timeline,
-    /// How long connections stalled: without faults, and around each step.
+    /// The stalls of connections, both in the phase without faults and around each step.
     #[serde(default)]
     pub stalls: StallPhases,
 }
 
 impl Report {
-    /// A report without steps: the run was aborted before any step was evaluated.
+    /// Creates the report of a run that was aborted before any step was evaluated. The report has no steps.
     pub fn aborted(error: &anyhow::Error, seed: u64, took_ms: u64) -> Report {
         Report {
             verdict: Verdict::Unknown,
@@ -100,7 +102,7 @@ impl Report {
     }
 }
 
-/// The report of a fault matrix: one report for each lab and seed, and all of them together.
+/// The report of a fault matrix. It contains one report for each lab and seed, and the totals over these reports.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct MatrixReport {
     /// The verdict.
@@ -109,11 +111,11 @@ pub struct MatrixReport {
     pub reason: String,
     /// The command that repeats the matrix in a checkout of the runs' commit. Each run also has its own command.
     pub command: String,
-    /// The total duration (ms).
+    /// The total duration, in milliseconds.
     pub took_ms: u64,
-    /// Each fault over all seeds.
+    /// The results of each fault, summed over all seeds.
     pub faults: Vec<FaultReport>,
-    /// Each lab and seed.
+    /// One report for each combination of lab and seed.
     pub runs: Vec<Report>,
 }
 
@@ -125,15 +127,15 @@ pub struct FaultReport {
     /// A description of the fault.
     #[serde(rename = "what")]
     pub description: String,
-    /// How many times it was injected.
+    /// The number of times that the fault was injected.
     pub runs: u64,
-    /// How many times it took effect, as measured at the router.
+    /// The number of times that the fault took effect, as measured at the router.
     pub happened: u64,
     /// The counts by connection age, summed over all seeds.
     pub ages: Vec<AgeReport>,
     /// The number of connections that had to survive the fault, summed over all cohorts.
     pub eligible: u64,
-    /// How many of the eligible connections were lost.
+    /// The number of eligible connections that were lost.
     pub lost: u64,
     /// The counts by forwarding mode. Empty if all connections used full NAT.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -151,43 +153,44 @@ pub struct StepReport {
     pub happened: bool,
     /// Reasons why the step did not take effect, and other notes.
     pub notes: Vec<String>,
-    /// The time from the start of the step until it took effect (s).
+    /// The time from the start of the step until it took effect.
     pub took_s: Seconds,
-    /// The time from the step taking effect until the cluster was repaired and settled (s).
+    /// The time from when the step took effect until the cluster was repaired and stable again.
     pub repair_s: Seconds,
-    /// The time from the fault until the router had dropped the director's routes (ms). For planned steps and
-    /// `clock-jump`, this is the time from the first to the last route change.
+    /// The time from the fault until the router had dropped the director's routes, in milliseconds. For planned steps
+    /// and `clock-jump`, the field holds the time from the first to the last route change.
     pub routes_moved_ms: Option<u64>,
     /// The number of route changes during the step. `None` in reports from older versions.
     #[serde(default)]
     pub routes_changed: Option<u64>,
-    /// When the router's BFD declared the director down (ms after the fault). Set only when a machine is lost.
+    /// The time at which the router's BFD declared the director down, in milliseconds after the fault. It is set only
+    /// in a step that loses a whole machine.
     pub bfd_ms: Option<u64>,
-    /// Eligible connections that the router sent to another director, even temporarily. For crash steps, the
-    /// eligible connections on the failed director.
+    /// The number of eligible connections that the router sent to another director, even temporarily. For crash steps,
+    /// it is the number of eligible connections on the failed director.
     pub eligible_taken_over: u64,
-    /// Guard releases that the injected fault does not explain.
+    /// The number of guard releases that the injected fault does not explain.
     pub guard_releases: u64,
-    /// Guard releases caused by the fault.
+    /// The number of guard releases that the fault caused.
     pub guard_releases_injected: u64,
-    /// Connections that lived for a few seconds only.
+    /// The counts of young connections, which live for only a few seconds.
     pub young: YoungCounts,
-    /// Eligible connections by kind.
+    /// The counts of eligible connections, by cohort.
     pub cohorts: Vec<CohortReport>,
     /// Eligible connections by forwarding mode. Empty if all used full NAT.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub modes: Vec<ModeReport>,
-    /// DNS-like queries; `None` if the run sent none, as in the demo and in earlier releases.
+    /// The counts of DNS-like UDP queries. `None` if the run sent no queries, as in the demo and in older versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queries: Option<QueryReport>,
     /// The stalls of all eligible connections together.
     pub stall_ms: Stalls,
-    /// The longest time that a successful connect took during the step (ms).
+    /// The longest time that a successful connect took during the step, in milliseconds.
     #[serde(default)]
     pub slowest_opening_ms: Option<u64>,
     /// Human-readable descriptions of a few of the losses.
     pub losses: Vec<String>,
-    /// All connections by their age when the fault came.
+    /// The counts of all connections, by their age at the time of the fault.
     #[serde(default)]
     pub ages: Vec<AgeReport>,
     /// Details of every lost connection and failed connect. Losses that are not permitted come first.
@@ -234,17 +237,18 @@ impl CohortReport {
     }
 }
 
-/// How old a connection was when the fault came.
+/// The age group of a connection at the time of the fault.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Age {
     /// Older than `replicate-after` plus one second.
     Long,
-    /// Older than 50 ms.
+    /// Established for at least 50 ms, but not old enough for `Long`.
     Young,
     /// Connecting, or established for less than 50 ms.
     Newborn,
-    /// Opened during the fault or its repair. A harmed connection counts if it was opened before the next step.
+    /// Opened during the fault or its repair. A connection opened between the repair and the next step also belongs to
+    /// this group if it was lost, received corrupt data or moved to another backend.
     Later,
 }
 
@@ -263,10 +267,10 @@ impl Age {
     }
 }
 
-/// Connections of one age.
+/// The connection counts of one age group.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct AgeReport {
-    /// How old they were.
+    /// The age group.
     pub age: Age,
     /// The rule for permitted losses, as text.
     pub rule: String,
@@ -286,24 +290,24 @@ pub struct AgeReport {
     pub moved_lost: u64,
     /// Connections that were lost by a reset.
     pub reset: u64,
-    /// Connections that were lost by silence and reset later. `None` in reports from older versions, which count
-    /// them in `reset`.
+    /// Connections that already counted as lost because their data was overdue, and were reset later. `None` in reports
+    /// from older versions, which count these connections in `reset`.
     #[serde(default)]
     pub silent_reset: Option<u64>,
     /// Losses of a kind that the rule never permits, regardless of their number.
     #[serde(default, rename = "not_spared")]
     pub not_covered: u64,
-    /// Losses that count against the run. `None` in reports from older versions.
+    /// The number of losses beyond what the rule permits. `None` in reports from older versions.
     #[serde(default)]
     pub excess: Option<u64>,
-    /// Connections that a different backend answered.
+    /// Connections that received a reply from a backend other than their original one.
     pub wrong_backend: u64,
     /// Connections that received corrupt data.
     pub corrupt: u64,
     /// Attempts whose connect() failed, never returned or took too long. The counts of established connections
     /// exclude them.
     pub unconnected: u64,
-    /// Failed attempts that the fault does not permit.
+    /// The attempts in `unconnected` whose failure the fault does not permit.
     #[serde(default)]
     pub refused: u64,
     /// If no connection was lost, the upper bound of the loss rate with 95 % confidence (rule of three).
@@ -363,7 +367,8 @@ impl AgeReport {
     }
 }
 
-/// With 0 of `n` lost, the probability of a loss is below 3/n with 95 % confidence.
+/// Returns the upper bound of the loss rate if none of `n` connections was lost. By the rule of three, the rate is then
+/// below 3/n with 95 % confidence.
 fn rule_of_three(n: u64, lost: u64) -> Option<f64> {
     (n > 0 && lost == 0).then(|| (3.0 / n as f64).min(1.0))
 }
@@ -371,7 +376,7 @@ fn rule_of_three(n: u64, lost: u64) -> Option<f64> {
 /// A duration that is serialized as seconds with one decimal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Seconds {
-    /// In milliseconds.
+    /// The duration in milliseconds.
     pub ms: u64,
 }
 
@@ -387,44 +392,44 @@ impl<'de> Deserialize<'de> for Seconds {
     }
 }
 
-/// Young connections.
+/// The counts of the young connections in a step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct YoungCounts {
     /// Connections that were open during the step.
     pub total: u64,
     /// Connections that ended normally.
     pub survived: u64,
-    /// Connections that a different backend answered.
+    /// Connections that received a reply from a backend other than their original one.
     pub moved_backend: u64,
     /// Connections that received corrupt data.
     pub corrupt: u64,
 }
 
-/// Eligible connections of one kind.
+/// The counts of the eligible connections in one cohort.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CohortReport {
-    /// The kind.
+    /// The name of the cohort.
     pub name: String,
     /// The number of connections.
     pub eligible: u64,
     /// The number of connections that were not lost.
     pub survived: u64,
-    /// How many were answered by another backend.
+    /// The number of connections that received a reply from a backend other than their original one.
     pub moved_backend: u64,
     /// The number of connections that received corrupt data.
     pub corrupt: u64,
-    /// The distribution of each connection's worst delay beyond its expected gap.
+    /// The distribution of the longest stall of each connection.
     pub stall_ms: Stalls,
 }
 
-/// A distribution of stalls (ms).
+/// A distribution of stalls, in milliseconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Stalls {
     /// The median.
     pub p50: u64,
     /// The 99th percentile.
     pub p99: u64,
-    /// The longest.
+    /// The longest stall.
     pub max: u64,
 }
 
@@ -445,7 +450,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_are_nearest_ranks() {
+    fn percentiles_use_nearest_rank_method() {
         assert_eq!(Stalls::from_values(Vec::new()), Stalls::default());
         assert_eq!(Stalls::from_values(vec![7]), Stalls { p50: 7, p99: 7, max: 7 });
         let hundred = (1..=100).rev().collect();

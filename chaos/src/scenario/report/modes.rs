@@ -8,11 +8,11 @@ use crate::workload::record::Record;
 /// The eligible connections of one forwarding mode.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ModeReport {
-    /// The name of the mode, or of its variant.
+    /// The name of the mode, or of a variant of the mode such as `dsr-gre`.
     pub mode: String,
     /// The number of eligible connections.
     pub eligible: u64,
-    /// How many of them another director had to take over.
+    /// The number of eligible connections that another director (load balancer machine) had to take over.
     pub taken_over: u64,
     /// The number of eligible connections that were lost.
     pub lost: u64,
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_are_counted_by_vip_mode() {
+    fn connections_are_counted_by_forwarding_mode_of_their_vip() {
         let mut modes = ModeCounts::default();
         modes.count(&record("203.0.113.10:7001"), true, false);
         assert!(modes.clone().into_reports().is_empty(), "all connections use full NAT");

@@ -1,6 +1,6 @@
 //! Defines the report's counts of DNS-like queries, which are single UDP requests that are never retried.
 //!
-//! A step is one injected fault or planned change.
+//! A step is one injected fault or planned change. A director is one of the load balancer's machines.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,19 +11,19 @@ pub struct QueryReport {
     pub sent: u64,
     /// The number of queries without an answer.
     pub unanswered: u64,
-    /// The unanswered queries that were sent while the router still used a failed director.
+    /// The number of unanswered queries that were sent while the router still used a failed director.
     pub in_outage: u64,
-    /// How many other queries may be unanswered; `None` if the step has no limit.
+    /// The maximum permitted number of unanswered queries, not counting `in_outage`. `None` if the step has no limit.
     pub limit: Option<u64>,
 }
 
 impl QueryReport {
-    /// The unanswered queries that were not sent while the router used a failed director.
+    /// The number of unanswered queries that a failed director does not explain, which are those not in `in_outage`.
     pub fn unexplained(self) -> u64 {
         self.unanswered.saturating_sub(self.in_outage)
     }
 
-    /// Whether the unexplained losses exceed the limit, which fails the run.
+    /// Whether the number of unexplained queries exceeds the limit. If it does, the run fails.
     pub fn exceeds_limit(self) -> bool {
         self.limit.is_some_and(|limit| self.unexplained() > limit)
     }

@@ -6,14 +6,14 @@
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
-/// Stalls without faults, and around each step.
+/// The stalls in the phase without faults and around each step.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct StallPhases {
-    /// The baseline before the first step. It has the same load, the same burst of young connections and about the
-    /// same duration as a crash step, but no fault.
+    /// The phase before the first step. It has no fault, but otherwise resembles a step that crashes a daemon: the load
+    /// and the batch of new connections are the same, and the duration is about the same.
     #[serde(rename = "calm")]
     pub baseline: Phase,
-    /// Around each step, in the order of the steps.
+    /// The stalls around each step, in the order of the steps.
     pub steps: Vec<StepStalls>,
 }
 
@@ -22,9 +22,10 @@ pub struct StallPhases {
 pub struct StepStalls {
     /// The phase from the evaluation of the previous step (or the end of the baseline) until this step began.
     pub before: Phase,
-    /// The phase from the start of the step until its evaluation, when every connection had exchanged data or was lost.
+    /// The phase from the start of the step until its evaluation. A step is evaluated once every connection has either
+    /// exchanged data or been lost.
     pub during: Phase,
-    /// Like `during`, but only for connections that changed director.
+    /// Like `during`, but only for connections that moved to another director (load balancer machine).
     pub moved: Phase,
     /// The phase from the evaluation until the next step began or the run ended.
     pub after: Phase,
@@ -34,26 +35,26 @@ pub struct StepStalls {
 /// stall, counting only the part inside the span. Lost connections are excluded.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Phase {
-    /// Start of the phase (ms since the start of the run).
+    /// The start of the phase, in milliseconds since the start of the run.
     pub from_ms: u64,
     /// The end of the phase.
     pub until_ms: u64,
-    /// The stalls (ms).
+    /// The distribution of the stalls, in milliseconds.
     pub stalls: Distribution,
 }
 
-/// A distribution of milliseconds in logarithmic buckets (an HDR histogram of two significant digits).
+/// A distribution of durations in milliseconds, stored as an HDR histogram with two significant digits.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Distribution {
     /// The number of values.
     pub count: u64,
-    /// The largest of them.
+    /// The largest value.
     pub max_ms: u64,
     /// The highest value and the count of each non-empty bucket, in ascending order.
     pub buckets: Vec<(u64, u64)>,
 }
 
-/// Larger values are clamped to this. No run takes a day.
+/// The largest value that the histogram records, which is one day. Larger values are clamped, but no run is that long.
 const MAX_MS: u64 = 86_400_000;
 
 impl Distribution {
@@ -68,7 +69,7 @@ impl Distribution {
         }
         let buckets = histogram
             .iter_recorded()
-            // The maximum is known exactly.
+            // Cap the last bucket's upper bound at the maximum, which is known exactly.
             .map(|b| (b.value_iterated_to().min(max_ms), b.count_at_value()))
             .collect();
         Distribution { count: histogram.len(), max_ms, buckets }
@@ -108,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_are_nearest_ranks() {
+    fn quantiles_use_nearest_rank_method() {
         assert_eq!(Distribution::from_values([]).quantile(0.5), 0);
         let few = Distribution::from_values([1, 2, 3, 200]);
         assert_eq!([0.0, 0.5, 0.75, 0.76, 1.0].map(|q| few.quantile(q)), [1, 2, 3, 200, 200]);

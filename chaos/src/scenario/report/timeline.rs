@@ -1,20 +1,21 @@
 //! Defines the report's timeline of a run. All times are milliseconds since the run began.
 //!
-//! A stall is the time by which a connection's data arrives later than expected. A session group (shard) is one of the
-//! Raft groups that store sessions; the control group stores membership and configuration.
+//! A stall is the time by which a connection's data arrives later than expected. A step is one injected fault or
+//! planned change. A director is one of the load balancer's machines. A session group (shard) is one of the Raft groups
+//! that store sessions; the control group stores membership and configuration.
 
 use serde::{Deserialize, Serialize};
 
 /// The timeline of a run.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Timeline {
-    /// When the first interval of `alive` and `stalls` begins.
+    /// The start time of the first interval of `alive` and `stalls`.
     pub from_ms: u64,
     /// The length of an interval. Long runs use longer intervals.
     pub every_ms: u64,
-    /// Connections alive at the end of each interval, by kind.
+    /// The number of connections that were alive at the end of each interval, by traffic pattern.
     pub alive: Vec<AliveSeries>,
-    /// How long connections were overdue in each interval.
+    /// The stalls of the connections in each interval.
     pub stalls: StallSeries,
     /// The injected faults and planned changes.
     pub faults: Vec<Fault>,
@@ -24,37 +25,37 @@ pub struct Timeline {
     pub busy: CpuUsage,
 }
 
-/// Connections of one kind, and how many were alive at the end of each interval.
+/// The number of connections with one traffic pattern that were alive at the end of each interval.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct AliveSeries {
-    /// The kind.
+    /// The name of the traffic pattern.
     pub cohort: String,
     /// The number of live connections in each interval.
     pub count: Vec<u32>,
 }
 
-/// How long connections were overdue within each interval. A stall that spans several intervals appears in each
-/// of them with its duration so far.
+/// The stalls of the connections in each interval. A stall that spans several intervals appears in each of them, with
+/// the duration that it had reached by then.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct StallSeries {
-    /// The 99th percentile over the connections that were alive (ms).
+    /// The 99th percentile of the stalls of the live connections, in milliseconds.
     pub p99_ms: Vec<u32>,
-    /// The longest (ms).
+    /// The longest stall, in milliseconds.
     pub max_ms: Vec<u32>,
 }
 
 /// An injected fault or planned change.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Fault {
-    /// The step.
+    /// The name of the step.
     pub kind: String,
     /// The target of the step.
     pub target: String,
-    /// When the step began.
+    /// The time at which the step began.
     pub begin_ms: u64,
-    /// When the step had taken effect.
+    /// The time by which the step had taken effect.
     pub done_ms: u64,
-    /// When everything was restored and settled.
+    /// The time by which the fault was repaired and the cluster was stable again.
     pub end_ms: u64,
 }
 
@@ -63,7 +64,7 @@ pub struct Fault {
 pub struct DirectorHistory {
     /// The director's name.
     pub name: String,
-    /// Each change, in order.
+    /// The changes of the director's status, oldest first.
     pub changes: Vec<StatusChange>,
     /// The number of changes that were dropped because the per-director limit was reached.
     pub unrecorded: u64,
@@ -72,7 +73,7 @@ pub struct DirectorHistory {
 /// A change of a director's status.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct StatusChange {
-    /// When the change was observed.
+    /// The time at which the change was observed.
     pub at_ms: u64,
     /// The new status, or `None` if the director did not reply.
     #[serde(rename = "said")]
@@ -92,15 +93,15 @@ pub struct DirectorStatus {
     pub leader: Option<String>,
     /// The control group's term.
     pub term: Option<u64>,
-    /// How many of the session groups it leads itself.
+    /// The number of session groups that the director leads.
     pub shards_led: u32,
     /// The sum of the session groups' terms: it grows with every election.
     pub shard_terms: u64,
     /// The configuration revision of the director's forwarding tables.
     pub revision: Option<u64>,
-    /// Health version of these tables.
+    /// The version of the backend health data in the director's forwarding tables.
     pub health_version: Option<u64>,
-    /// Hash of these tables.
+    /// The hash of the director's forwarding tables.
     pub table_hash: Option<u64>,
     /// The planned changes in progress, such as `drain d1`.
     pub planned: Vec<String>,
@@ -109,10 +110,10 @@ pub struct DirectorStatus {
 /// The host's CPU utilization over time.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CpuUsage {
-    /// When the first interval begins.
+    /// The start time of the first interval.
     pub from_ms: u64,
-    /// How long an interval is.
+    /// The length of an interval.
     pub every_ms: u64,
-    /// The utilization of all processors in each interval (%).
+    /// The utilization of all processors in each interval, in percent.
     pub percent: Vec<u8>,
 }

@@ -16,8 +16,8 @@ use crate::scenario::releases::{Reading, ReleaseDelta};
 use crate::scenario::steps::StepName;
 
 impl Run {
-    /// Reads each guard's release count, excluding releases that its own daemon commanded. Also saves all metrics
-    /// next to the logs, in a file named after `moment`.
+    /// Reads each guard's release count, excluding releases that the guard's daemon requested. Also saves each
+    /// director's metrics next to its logs, in a file named after `moment`.
     pub(super) async fn read_releases(&self, moment: &str) -> Reading {
         let mut all = Reading::new();
         for machine in self.plan.directors() {
@@ -53,12 +53,13 @@ impl Run {
         }
     }
 
-    /// Takes the final reading at the end of the run.
+    /// Reads the release counts for the last time, at the end of the run.
     pub async fn read_final_releases(&mut self) {
         self.count_unexpected_releases("end").await;
     }
 
-    /// Counts the releases since the step began. Returns the unexpected ones and those caused by the fault.
+    /// Counts the releases since the step began. Returns the number of unexpected releases and the number of releases
+    /// that the fault caused.
     pub(super) async fn releases_in_step(
         &mut self,
         step: StepName,

@@ -1,6 +1,6 @@
-//! Prepares the traffic for a step: opens a burst of young connections and queries the router for their paths. A
-//! connection's path is the director that the router sends it to. The paths of connections opened later are queried
-//! too.
+//! Prepares the traffic for a step: opens a burst (a large batch) of young connections and asks the router for their
+//! paths. A connection's path is the director (load balancer machine) that the router sends it to. The paths of
+//! connections opened later are queried too.
 //!
 //! A step is one injected fault or planned change. A young connection is one that is too new for its session to have
 //! been replicated.
@@ -21,12 +21,12 @@ use crate::scenario::burst::{self, BEFORE_MS, BurstSize, DURATION_MS};
 use crate::scenario::clients::Flows;
 use crate::workload::record::Transport;
 
-/// The final preparations must be done this long before the fault (ms).
+/// The last query for paths starts this many milliseconds before the fault.
 const FINAL_QUERY_MS: u64 = 150;
 
-/// The router's choices of path before a step.
+/// The paths that the router chose for the connections before a step.
 pub struct PathsBefore {
-    /// When the path queries started (ms).
+    /// The time at which the path queries started, in milliseconds.
     pub queried_ms: u64,
     /// The connections known to exist.
     pub flows: Flows,
@@ -37,11 +37,11 @@ pub struct PathsBefore {
 }
 
 impl PathsBefore {
-    /// Adds the connections whose path is known from their port. Returns the flows that still need a path query.
+    /// Records the path of each flow that comes from one of `ports`. Returns the flows whose path is still unknown.
     pub fn add(&mut self, flows: Flows) -> Flows {
         let mut rest = Flows::new();
         for (client, flow) in flows {
-            // The reserved ports are TCP ports. A UDP flow may use the same port number.
+            // Check the protocol, because `ports` holds TCP ports and a UDP flow may use the same port number.
             let young = flow.transport == Transport::Tcp && flow.remote.port() == ECHO_PORT;
             match self.ports.get(&flow.local).filter(|_| young) {
                 Some(director) => {
@@ -80,7 +80,7 @@ impl Run {
         self.clients.burst(&chosen, DURATION_MS).await?;
         let until_ms = begin_ms + BEFORE_MS;
         self.watch_for(until_ms.saturating_sub(now_ms() + FINAL_QUERY_MS)).await?;
-        // Only a few connections have been opened from other ports since then.
+        // Query the paths of the few connections that were opened meanwhile from ports outside the burst.
         before.flows = self.clients.flows(begin_ms).await?;
         let unknown = before.add(before.flows.clone());
         before.paths.extend(self.clients.paths(&router, &unknown).await?);

@@ -40,22 +40,22 @@ use crate::workload::messages::ConnectionCounts;
 use crate::workload::queries::QueryLog;
 use crate::workload::record::{Cohort, LOST_AFTER_MS, Record};
 
-/// The number of connections in each cohort. Each step opens new downloads.
+/// The number of connections in each cohort. Downloads are not listed, because each step opens new ones.
 const COHORTS: [(Cohort, u32); 4] =
     [(Cohort::Echo, 160), (Cohort::Drip, 60), (Cohort::Idle, 60), (Cohort::Udp, 60)];
 const DOWNLOADS: u32 = 20;
-/// The duration of the baseline phase without faults (ms). It equals the time that a `kill-daemon` step takes until the
-/// cluster has settled.
+/// The duration of the baseline phase without faults, in milliseconds. It equals the time that the cluster takes to
+/// become stable again in a `kill-daemon` step.
 const BASELINE_MS: u64 = 15_000;
-/// The time over which the initial connections are opened (ms).
+/// The time over which the initial connections are opened, in milliseconds.
 const RAMP_MS: u64 = 2_000;
 /// The deadline for all traffic to be established.
 const TRAFFIC_TIMEOUT_MS: u64 = 30_000;
-/// How long a connection's data may be overdue when all daemons are killed (ms). Connections wait for the new daemons
-/// and then for their own next retransmission, which can double the delay.
+/// The time in milliseconds for which a connection's data may be overdue when all daemons are killed. Connections wait
+/// for the new daemons and then for their own next retransmission, which can double the delay.
 const KILL_ALL_SILENCE_LIMIT_MS: u64 = 40_000;
-/// Idle connections exchange data within this time after a fault (ms), so that they are taken over while their
-/// director is still down.
+/// Idle connections are made to exchange data within this many milliseconds after a fault, so that another director
+/// takes them over while their own director is still down.
 const WAKE_IDLE_MS: u64 = 2_000;
 
 /// The settings of a run.
@@ -67,14 +67,14 @@ pub struct Settings {
     pub inject: bool,
     /// Whether to start Prometheus.
     pub prometheus: bool,
-    /// The age from which a connection must survive a crash (ms).
+    /// The age from which a connection must survive a crash, in milliseconds.
     pub replicate_after_ms: u64,
-    /// How many young connections to open on failing directors, and how many must move for the run
-    /// to be conclusive.
+    /// The number of young connections to open on failing directors, and the number that must change director for the
+    /// run to be conclusive.
     pub young: YoungLoad,
 }
 
-/// A run.
+/// The state of a run in progress.
 pub struct Run {
     /// The lab.
     pub plan: Plan,
@@ -84,13 +84,14 @@ pub struct Run {
     pub monitor: Monitor,
     /// The directors that are drained.
     pub drained: BTreeSet<Machine>,
-    /// A fault that goes on for a while.
+    /// The fault that is still active and has to be ended later, if any.
     pub ongoing_fault: Option<OngoingFault>,
-    /// The follower that is frozen for a long time.
+    /// The director whose daemon the `freeze-follower` step has stopped, if any.
     pub frozen: Option<FrozenFollower>,
     /// The processes that the next crash targets.
     pub victims: Victims,
-    /// Directors whose daemons were restarted by a step that does not always restart them.
+    /// The directors whose daemons the current step restarted, if it is a step such as `disk-full` that does not always
+    /// restart its targets.
     pub restarted: Vec<Machine>,
     settings: Settings,
     clients: Clients,
@@ -99,7 +100,7 @@ pub struct Run {
     releases: GuardReleaseTracker,
     /// The number of guard releases before the first step.
     releases_before: u64,
-    /// How long a connection's data may currently be overdue before the connection counts as lost.
+    /// The current limit on the time for which a connection's data may be overdue before the connection counts as lost.
     silence_limit_ms: u64,
     sampler: Sampler,
     baseline: Baseline,
@@ -204,7 +205,7 @@ impl Run {
         }
     }
 
-    /// Runs the baseline: the load, burst of young connections and duration of a crash step, without the fault.
+    /// Runs the baseline phase, which has the same traffic and duration as a crash step but injects no fault.
     pub async fn run_baseline(&mut self) -> Result<()> {
         let text = format!(
             "baseline: {} s without a fault, with the same load and a burst of young connections",
@@ -222,8 +223,8 @@ impl Run {
         Ok(())
     }
 
-    /// Starts the downloads, and waits so that they are old enough to have to survive a crash when the fault is
-    /// injected.
+    /// Starts the downloads and waits. The wait ensures that by the time of the fault, the downloads have reached the
+    /// age from which a connection must survive a crash.
     async fn begin_downloads(&mut self) -> Result<()> {
         let file = backends::bulk_file(&self.plan);
         self.clients.open(Cohort::Bulk, DOWNLOADS, 500, Some(&file)).await?;
@@ -267,7 +268,8 @@ impl Run {
         let mut trace = Trace::new(self.plan.router());
         trace.set_flows(self.clients.flows_by_interface(&before.flows));
         trace.record_paths(&before.paths, before.queried_ms);
-        // Do not trace during a crash, to leave the CPU to the directors that take the connections over.
+        // In a crash step, start tracing the paths only after the crash has taken effect. This leaves the CPU to the
+        // directors that take the connections over.
         if !step.is_crash() {
             trace.follow(self.monitor.watcher(), vips.clone());
         }
@@ -285,7 +287,7 @@ impl Run {
         if self.monitor.history().changed(before.queried_ms, effect.begin_ms) {
             effect.problems.push("the router changed its routes just before the step".into());
         }
-        // If no director is left to take them over, connections resume after the repair.
+        // If no director is left to take the connections over, they resume only after the repair.
         let no_survivor = step.is_crash() && self.serving().all(|d| effect.failed.contains(&d));
         if no_survivor && step != StepName::KillAll {
             effect.notes.push("no other director was serving".into());
@@ -331,7 +333,8 @@ impl Run {
             effect.problems.push(format!("the repair failed: {error:#}"));
         }
         facts.repaired_ms = now_ms();
-        // Idle connections exchange data in the next step or at the end of the run.
+        // Unless all directors failed, do not wake idle connections here. They exchange data in the next step or at
+        // the end of the run.
         self.wait_for_exchanges(open_at_ms, facts.repaired_ms, no_survivor).await?;
         (facts.guard_releases, facts.guard_releases_injected) =
             self.releases_in_step(step, &targets, &mut effect).await;
@@ -390,8 +393,8 @@ impl Run {
         ));
     }
 
-    /// Waits until every connection that was open at `open_at_ms` has exchanged data since `since_ms` or is lost. If
-    /// `idle` is set, idle connections are made to exchange data too.
+    /// Waits until every connection that was open at `open_at_ms` has either exchanged data since `since_ms` or been
+    /// lost. If `idle` is set, idle connections are made to exchange data too.
     async fn wait_for_exchanges(
         &mut self,
         open_at_ms: u64,
@@ -488,7 +491,7 @@ impl Run {
     }
 }
 
-/// How long a connection's data may be overdue in a step before the connection counts as lost.
+/// Returns the time for which a connection's data may be overdue in a step before the connection counts as lost.
 fn silence_limit_ms(step: StepName) -> u64 {
     match step {
         StepName::KillAll => KILL_ALL_SILENCE_LIMIT_MS,

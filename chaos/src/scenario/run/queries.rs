@@ -13,11 +13,12 @@ use crate::scenario::queries::PER_SECOND;
 use crate::scenario::wait::until;
 
 const PORT: u16 = 53;
-/// The lab's UDP service is on the second VIP of each family.
+/// The index of the VIP that has the test network's UDP service. It is the second VIP of each address family.
 const VIP_INDEX: usize = 1;
 
 impl Run {
-    /// Adds listeners configured as for DNS in front of the lab's UDP service, and starts to send queries.
+    /// Adds listeners with settings typical for DNS, which forward to the backends' UDP service. Then starts sending
+    /// queries to these listeners.
     pub async fn begin_queries(&mut self) -> Result<()> {
         self.progress.println(&format!("sending {PER_SECOND} DNS-like queries a second"));
         let [.., group] = GROUPS;
