@@ -4,10 +4,12 @@ use std::env;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-/// The sources under `bpf/`: the director's programs for normal and for jumbo frames, and two for benchmarks.
+/// The source files under `bpf/`. Two are the load balancer's XDP programs, for normal and for jumbo frames. The other
+/// two are used by benchmarks.
 const PROGRAMS: [&str; 4] = ["steer.bpf.c", "jumbo.bpf.c", "sink.bpf.c", "fast_lane_bench.bpf.c"];
 
-/// Where distributions keep `asm/types.h` besides `/usr/include` (Debian multiarch).
+/// Returns the Debian multiarch include folder, if it contains `asm/types.h`. Other distributions keep that header
+/// directly under `/usr/include`.
 fn multiarch_include() -> Option<PathBuf> {
     let arch = match env::var("HOST").ok()?.split('-').next()? {
         "i686" => "i386".to_owned(),

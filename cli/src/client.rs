@@ -16,7 +16,7 @@ use tokio::net::UnixStream;
 
 use crate::failure::Failure;
 
-/// How long to wait for a response. The director limits its own work on a request to a minute.
+/// The time to wait for a response. It is longer than the one minute that the director allows itself for a request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(65);
 
 /// Maximum size of a response body.
@@ -38,7 +38,7 @@ pub struct Response<T> {
 }
 
 impl Client {
-    /// Creates a client for the admin API at this socket.
+    /// Creates a client for the admin API that listens on `socket`.
     pub fn new(socket: PathBuf) -> Client {
         Client { socket }
     }

@@ -19,7 +19,7 @@ pub async fn current(client: &Client) -> Result<Response<ConfigDocument>, Failur
     client.get("/v1/config").await
 }
 
-/// Writes a configuration that is based on `revision`.
+/// Writes a configuration. The cluster rejects the write unless its current revision is still `revision`.
 pub async fn put(
     client: &Client,
     revision: u64,
@@ -30,8 +30,8 @@ pub async fn put(
     client.send(Method::PUT, "/v1/config", &change).await
 }
 
-/// Checks whether the cluster would accept this configuration, and fails with the same error as [`put`] would. Returns
-/// false if the director's version of Holdfast does not support this check.
+/// Asks the cluster whether it would accept this configuration. A rejection is returned as the same error that [`put`]
+/// would return. Returns `Ok(false)` if the director's version of Holdfast does not support this check.
 pub async fn validate_on_cluster(
     client: &Client,
     revision: u64,

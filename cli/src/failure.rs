@@ -1,4 +1,4 @@
-//! Defines how a command reports failure: with an exit code, a message, and a hint at the remedy.
+//! Defines how a command reports failure: with an exit code, a message, and a hint that suggests a remedy.
 
 use std::io::{IsTerminal, Write};
 
@@ -33,16 +33,16 @@ pub fn exit_codes() -> String {
     format!("Exit codes:\n{}", lines.collect::<Vec<_>>().join("\n"))
 }
 
-/// Why a command failed.
+/// The reason why a command failed.
 #[derive(Debug)]
 pub struct Failure {
     /// The exit code.
     exit: u8,
     /// The machine-readable error code.
     code: &'static str,
-    /// Where and why the command failed.
+    /// The message that describes where and why the command failed.
     message: String,
-    /// The remedy; may be empty.
+    /// The suggested remedy. It may be empty.
     hint: String,
     /// The key and value of an extra field in JSON output, for example the individual errors of a configuration.
     details: (&'static str, Value),
@@ -94,7 +94,7 @@ impl Failure {
         Failure::new(6, "precondition", message, hint)
     }
 
-    /// A file is based on a revision other than the configuration's current revision (exit code 6).
+    /// A configuration file is based on a revision that is not the cluster's current one (exit code 6).
     pub fn outdated(message: String, hint: String, changes: Value) -> Failure {
         let mut failure = Failure::new(6, "revision-conflict", message, hint);
         failure.details = ("changes", changes);
@@ -170,8 +170,8 @@ impl Failure {
         Failure::new(body.code.exit_code(), code, body.message, body.hint)
     }
 
-    /// Standard output cannot be written. A closed pipe (`holdfast ... | head`) counts as silent success, because the
-    /// reading program needs no more output.
+    /// Standard output cannot be written. If the cause is a closed pipe (`holdfast ... | head`), the command succeeds
+    /// without a message, because the reading program needs no more output.
     pub fn stdout(error: &std::io::Error) -> Failure {
         match error.kind() {
             std::io::ErrorKind::BrokenPipe => Failure::new(0, "", "", ""),

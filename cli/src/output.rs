@@ -16,7 +16,7 @@ pub struct Output {
 }
 
 impl Output {
-    /// Prints a result: `text` in table format, or `json` in JSON format.
+    /// Prints a result. Depending on the selected format, either `text` or `json` is printed.
     pub fn result(self, json: &Value, text: impl FnOnce() -> String) -> Result<(), Failure> {
         match self.format {
             Format::Json => self.json(json),
@@ -24,7 +24,7 @@ impl Output {
         }
     }
 
-    /// Prints text that ends with exactly one newline.
+    /// Prints `text`, followed by exactly one newline.
     pub fn text(self, text: &str) -> Result<(), Failure> {
         let mut out = io::stdout().lock();
         out.write_all(text.trim_end_matches('\n').as_bytes())

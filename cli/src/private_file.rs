@@ -47,6 +47,10 @@ mod tests {
         fs::create_dir(&folder).unwrap();
         assert!(write(&folder, b"new").is_err());
         assert!(write(&dir.path().join("missing/backup"), b"new").is_err());
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "nothing is left behind");
+        assert_eq!(
+            fs::read_dir(dir.path()).unwrap().count(),
+            2,
+            "no temporary file is left behind"
+        );
     }
 }

@@ -12,7 +12,7 @@ use holdfast_schema::config::{
     DurationError, check_name, parse_address, parse_millis, parse_socket,
 };
 
-/// Parses one of the words that a key allows.
+/// A parser for a configuration key whose value is one of a fixed set of words.
 #[derive(Clone, Copy)]
 pub struct KeywordParser(&'static Key);
 
@@ -80,7 +80,7 @@ pub fn number<T: TryFrom<u32>>(
     move |text| T::try_from(key.number(text)?).map_err(|_| "it is too large".to_owned())
 }
 
-/// Parses a name, by the rules for all names in Holdfast.
+/// Parses a name. The same rules apply to all names in Holdfast.
 pub fn name(text: &str) -> Result<String, String> {
     check_name(text).map(|()| text.to_owned())
 }
@@ -111,7 +111,7 @@ pub fn time(text: &str) -> Result<u32, String> {
     }
 }
 
-/// Parses a token's lifetime: whole seconds, up to 31 days, as in the admin API.
+/// Parses the lifetime of a join token. As in the admin API, it must be a whole number of seconds and at most 31 days.
 pub fn expiry(text: &str) -> Result<u64, String> {
     match parse_millis(text) {
         Ok(millis) if millis > 0 && millis % 1_000 == 0 && millis <= 31 * 86_400_000 => {

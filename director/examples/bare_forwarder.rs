@@ -1,6 +1,6 @@
 //! Forwards packets over AF_XDP with as little work as possible. The program sends every IPv4 packet for one of the
 //! given addresses back out of the interface that it arrived on, with the MAC addresses swapped. It uses no tables and
-//! rewrites nothing else, so it shows the rate that the rings and the kernel can reach on this machine.
+//! rewrites nothing else, so it shows the rate that the AF_XDP rings and the kernel can reach on this machine.
 //!
 //! ```text
 //! bare_forwarder INTERFACE ADDRESS...      (as root; ends with Ctrl-C, prints a rate every second)

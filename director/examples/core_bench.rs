@@ -1,10 +1,12 @@
-//! Measures the packet core's time per packet of an established session. The packet core is the part of a director that
-//! looks up sessions and rewrites frames, without I/O. The load is TCP with full NAT, split equally between both
-//! directions, with the sessions in random order (the worst case for caches).
+//! Measures how long the packet core takes to process a packet of an established session. The packet core is the part
+//! of the load balancer that looks up sessions and rewrites frames, without I/O. The load is TCP with full NAT, split
+//! equally between both directions. The sessions are visited in random order, which is the worst case for caches.
 //!
 //! `core_bench [--sessions N] [--packets N]` prints the median and quartiles over all rounds, in ns per packet. Without
-//! `--sessions` it measures 1k, 100k and 1M sessions. `--callgrind N` is for counting instructions: it processes
-//! exactly N packets (at most 200,000) once each, and all its other work is independent of N.
+//! `--sessions` it measures 1k, 100k and 1M sessions.
+//!
+//! `--callgrind N` is for counting instructions. With that option, the benchmark processes exactly N packets (at most
+//! 200,000) once each, and all its other work is independent of N.
 #![forbid(unsafe_code)]
 
 #[path = "../tests/support/mod.rs"]
@@ -27,17 +29,17 @@ use rand::seq::SliceRandom;
 use support::packet::{ACK, Packet, at};
 use support::{BACKEND_PORT, Lab, ME, START, VIP, WEB, cluster, tables_of};
 
-/// The size of a chunk of packet memory, as in a UMEM, and the offset of a frame in it.
+/// The size of a chunk of packet memory, as in an AF_XDP UMEM. A frame starts `HEADROOM` bytes into its chunk.
 const CHUNK_BYTES: usize = 2048;
 const HEADROOM: usize = 256;
 
 /// The length of a frame: a bare ACK with Ethernet padding.
 const FRAME_BYTES: usize = 60;
 
-/// Packets per round.
+/// The number of packets in each round.
 const PACKETS_PER_ROUND: usize = 64 * BATCH;
 
-/// Maximum number of packets in a callgrind run. Every run generates this many packets, however many it processes.
+/// The maximum number of packets in a callgrind run. Every run generates this many packets, even if it processes fewer.
 const MAX_CALLGRIND_PACKETS: usize = 200_000;
 
 struct Options {
@@ -72,8 +74,8 @@ fn options() -> Result<Options, String> {
     Ok(options)
 }
 
-/// The client-side and backend-side keys of session number `n`. Sessions differ in client, local IP (LIP), backend and
-/// local port.
+/// Returns the client-side and backend-side flow keys of session number `n`. The client, the backend, and the load
+/// balancer's local address and port all vary with `n`.
 fn keys(n: u32) -> (FlowKey, FlowKey) {
     let [_, a, b, c] = n.to_be_bytes();
     let key = FlowKey {
@@ -117,7 +119,7 @@ fn open(table: &SessionTable, n: u32) {
     table.open(new, START / 1_000_000).expect("the table has room");
 }
 
-/// The packet of one direction of session number `n`.
+/// Builds a packet of session number `n`. With `reply`, the packet comes from the backend instead of the client.
 fn frame(n: u32, reply: bool) -> [u8; FRAME_BYTES] {
     let (key, back) = keys(n);
     let key = if reply { back } else { key };
@@ -148,7 +150,7 @@ fn frames(sessions: u32, min_count: usize) -> Vec<[u8; FRAME_BYTES]> {
     flows.iter().cycle().take(count).map(|(n, reply)| frame(*n, *reply)).collect()
 }
 
-/// Processes the batch in `chunks`, and returns the elapsed time (ns).
+/// Processes the batch in `chunks`, and returns the elapsed time in nanoseconds.
 fn process(lab: &mut Lab, chunks: &mut [u8], chunk: usize, headroom: usize) -> u64 {
     let mut verdicts = [Verdict::Parked; BATCH];
     let mut frames: Vec<Frame<'_>> =
@@ -175,8 +177,8 @@ fn measure(sessions: u32, packets: usize) {
     let mut umem = vec![0u8; CHUNK_BYTES * 4096];
     let mut batches = umem.chunks_mut(CHUNK_BYTES * BATCH).collect::<Vec<_>>();
     let (mut rounds, mut spent, mut in_round, mut done) = (Vec::new(), 0, 0, 0);
-    // Three unmeasured passes fill the flow cache and enter all sessions into the fast lane, the table from which the
-    // XDP program forwards.
+    // Three unmeasured passes fill the flow cache and add all sessions to the table from which the XDP program
+    // forwards.
     let warm_up = frames.len() * 3;
     let mut index = 0;
     for batch in frames.chunks_exact(BATCH).cycle() {
@@ -212,12 +214,13 @@ fn measure(sessions: u32, packets: usize) {
 
 fn count(sessions: u32, packets: usize) {
     let mut lab = lab(sessions);
-    // A callgrind run has few packets, so only this many flows get a packet. The table has the requested size, but
-    // lookups touch only these flows.
+    // A callgrind run has few packets, so only `flows` of the sessions get a packet. The table still has the requested
+    // size, but lookups touch only those sessions.
     let flows = sessions.min(MAX_CALLGRIND_PACKETS as u32 / 2);
     let all = frames(flows, MAX_CALLGRIND_PACKETS);
-    // Process the same packets twice, from densely packed memory: once to fill the flow cache and once to be counted.
-    // All packets are copied both times, however many the second pass processes.
+    // Process the same packets twice, from densely packed memory. The first pass fills the flow cache, and the second
+    // is the one whose instructions matter. Both passes copy all packets, so the cost of copying does not depend on how
+    // many packets the second pass processes.
     for keep in [MAX_CALLGRIND_PACKETS, packets] {
         let mut memory = vec![0u8; FRAME_BYTES * MAX_CALLGRIND_PACKETS];
         receive(&mut memory, &all, FRAME_BYTES, 0);

@@ -1,16 +1,17 @@
-//! Compares the CPU cost of forwarding by Holdfast's director, by the kernel's NAT, and by two minimal forwarders. They
-//! are measured one after another on the same veth pair.
+//! Compares the CPU cost of forwarding a packet with Holdfast, with the kernel's NAT, and with two minimal forwarders.
+//! The forwarders are measured one after another on the same veth pair.
 //!
 //! ```text
 //! lab_rate [--flows N[,N...]] [--rounds N] [--seconds N]      (as root)
 //! ```
 //!
 //! A packet socket sends 64-byte UDP packets from N clients. An XDP program, the sink, counts and drops the packets
-//! that return. The bare XDP program only swaps MAC addresses, and the bare forwarder does the same on a worker's
-//! AF_XDP rings. Holdfast and the kernel translate both addresses and ports.
+//! that return. The two minimal forwarders only swap the MAC addresses. One is an XDP program, and the other is a
+//! worker thread that uses AF_XDP rings. Holdfast and the kernel translate both addresses and ports.
 //!
-//! One CPU runs the sender and the sink. The other CPU runs the forwarder and all kernel work for it, and that CPU's
-//! time is the figure to compare. The packet rate is that of the whole chain, and is limited by the sender.
+//! One CPU runs the sender and the sink. A second CPU runs the forwarder and all the kernel work that the forwarder
+//! causes. The second CPU's time is the figure to compare. The packet rate describes the whole path from sender to
+//! sink, and is limited by the sender.
 
 mod support;
 
@@ -37,10 +38,10 @@ const PORT: u16 = 53;
 /// The forwarder's CPU. The sender and the sink run on `SENDER_CPU`.
 const FORWARDER_CPU: usize = 1;
 const SENDER_CPU: usize = 0;
-/// Packets sent between two reads of the clock.
+/// The number of packets sent between two reads of the clock.
 const PACKETS_PER_CLOCK_READ: u64 = 100_000;
-/// The number of local IPs (LIPs), and of backends. Together they provide enough ports for a million flows that are all
-/// new at once.
+/// The number of local IP addresses (LIPs) that NAT uses as source addresses, and also the number of backends. Together
+/// they provide enough ports for a million flows that are all new at once.
 const ADDRESS_PAIRS: u8 = 16;
 
 struct Arguments {
@@ -83,7 +84,7 @@ fn forwarding_tables(mode: ForwardingMode) -> Arc<ForwardingTables> {
     let mut cluster = cluster((VIP, PORT).into(), &lips, &backends);
     cluster.listeners.values_mut().for_each(|listener| listener.spec.mode = mode);
     let hop = Some(NextHop { src_mac: DIRECTOR_MAC, dst_mac: PEER_MAC, mtu: 1_500 });
-    // `dsr-l2` requires the backends to be neighbours.
+    // In `dsr-l2` mode, the backends must be on the local link, so each backend gets a host route.
     let hosts = backends.iter().map(|backend| format!("{}/32", backend.ip()));
     let prefixes = hosts.chain(["0.0.0.0/0".to_owned()]);
     let hops = prefixes.map(|prefix| (prefix.parse().expect("valid prefix"), hop)).collect();
@@ -95,12 +96,13 @@ fn forwarding_tables(mode: ForwardingMode) -> Arc<ForwardingTables> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Setup {
     Nat,
-    /// An XDP program that only reflects frames.
+    /// An XDP program that only sends each frame back.
     Program,
-    /// A worker that only reflects frames, through its rings.
+    /// A worker thread that only sends each frame back, through its AF_XDP rings.
     Bare,
     Holdfast,
-    /// Holdfast without the fast lane (forwarding in the XDP program), so that a worker forwards every packet.
+    /// Holdfast with forwarding in the XDP program (the fast lane) disabled, so that a worker thread forwards every
+    /// packet.
     Worker,
     /// Holdfast in a mode other than full NAT.
     Mode(ForwardingMode),
@@ -133,7 +135,8 @@ struct Bench {
 }
 
 impl Bench {
-    /// Creates a link whose ends receive on dedicated threads, so that their CPU time can be measured separately.
+    /// Creates a veth link. Each end receives on its own kernel thread, so that the CPU time of the two ends can be
+    /// measured separately.
     fn new() -> Result<Bench> {
         let link = Link::new(1);
         for (end, interface) in [(&link.director, "d0"), (&link.peer, "p0")] {
@@ -257,14 +260,14 @@ impl Bench {
         self.traffic.set_flows(&answers)?;
         self.traffic.send(answers.len() as u64)?;
         self.traffic.set_flows(&self.flows)?;
-        // Each flow enters the fast lane with its second packet.
+        // The XDP program takes over the forwarding of a flow (the fast lane) after the flow's second packet.
         for _ in 0..3 {
             self.traffic.send(self.flows.len() as u64)?;
         }
         Ok(())
     }
 
-    /// Sends two packets of each flow so that all flows are known, and then measures.
+    /// Sends two packets of each flow so that the forwarder knows all flows, and then measures the rate.
     fn warm_up_and_measure(&mut self, seconds: u64) -> Result<Rate> {
         wait_for("the link's NAPI thread starts", || !cpu::napi_threads("d0").is_empty());
         let mut forwarder = cpu::napi_threads("d0");

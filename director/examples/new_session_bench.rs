@@ -1,11 +1,12 @@
-//! Measures how much time the packet core spends on registering new sessions with their witnesses. A witness is a
-//! director that keeps a copy of a new session until the session is replicated.
+//! Measures how much time the packet-processing code spends on registering new sessions with their witnesses. A witness
+//! is another load balancer machine that keeps a copy of a new session until the session is replicated.
 //!
-//! Rounds alternate between two setups. In the first, a thread takes new sessions from a ring and reads their records,
-//! as the daemon's registration thread does. The second has no registration. The results are medians over all rounds.
+//! Rounds alternate between two setups. In one setup, a second thread takes new sessions from a ring buffer and reads
+//! their records, as the daemon's registration thread does. In the other setup, sessions are not registered. The
+//! results are medians over all rounds.
 //!
-//! Only the worker's CPU time is measured, because on a machine with few CPUs the registration thread would distort
-//! wall-clock time.
+//! Only the CPU time of the thread that processes packets is measured, because on a machine with few CPUs the
+//! registration thread would distort wall-clock time.
 //!
 //! `new_session_bench [ROUNDS]`
 
@@ -22,13 +23,13 @@ use holdfast_director::session::{SessionTable, Slot};
 use support::packet::{Packet, SYN, at};
 use support::{Lab, ME, START, VIP, WEB, cluster, tables_of};
 
-/// Sessions per round.
+/// The number of sessions that each round opens.
 const SESSIONS: u32 = 64 * BATCH as u32;
 
 /// The size in bytes of a chunk of packet memory.
 const CHUNK_BYTES: usize = 256;
 
-/// Processor time of this thread (ns).
+/// Returns the CPU time that the calling thread has used, in nanoseconds.
 fn thread_ns() -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` is a valid, writable timespec.
@@ -43,7 +44,7 @@ fn syn(n: u32) -> Vec<u8> {
     Packet::tcp(client, at(VIP, WEB), SYN, n, 0).bytes()
 }
 
-/// Opens all sessions of a round, and returns the time per session (ns).
+/// Opens all sessions of a round, and returns the CPU time per session in nanoseconds.
 fn round(syns: &[Vec<u8>], register: bool) -> f64 {
     let table = Arc::new(SessionTable::new(SESSIONS + 1_000, SESSIONS + 1_000, ME, 1));
     let mut lab =

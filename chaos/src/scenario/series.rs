@@ -1,8 +1,8 @@
 //! Computes the report's time series from the connection records: how many connections were alive, how long their data
-//! was overdue, and how long they stalled in each phase.
+//! was overdue, and how long they stalled in each phase of the run.
 //!
-//! A step is one injected fault or planned change. A stall is the time by which a connection's data arrives later than
-//! expected.
+//! A step is one injected fault or planned change. A phase is the period before, during or after a step. A stall is the
+//! time by which a connection's data arrives later than expected.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use super::report::{
 use super::verdict::{RunParams, silence_limits};
 use crate::workload::record::{Cohort, Record, SilenceLimits, Stall};
 
-/// The minimum length of a timeline interval.
+/// The minimum length of an interval, which is the period that one point of a time series covers.
 const MIN_INTERVAL_MS: u64 = 250;
 /// The maximum number of intervals.
 const MAX_INTERVALS: u64 = 1_200;
@@ -21,11 +21,11 @@ const MAX_INTERVALS: u64 = 1_200;
 /// The phase without faults before the first step. Times are milliseconds of the monotonic clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Baseline {
-    /// When the first connection was opened.
+    /// The time at which the first connection was opened.
     pub opened_ms: u64,
-    /// When the fault would have been injected if this phase were a step.
+    /// The start of the period in which stalls are measured. In a step, the fault would be injected at this time.
     pub from_ms: u64,
-    /// When the phase ended.
+    /// The time at which the phase ended.
     pub until_ms: u64,
 }
 
@@ -42,7 +42,8 @@ pub fn timeline(
     for record in records {
         let Some(connected) = record.connected_ms else { continue };
         let over = end_ms(record, &limits, params.taken_ms);
-        // Record +1 and -1 in the intervals where the connection starts and ends. The running sum is computed below.
+        // Record +1 in the interval where the connection starts, and -1 in the interval where it ends. The running
+        // sum is computed below.
         let changes = alive.entry(record.cohort).or_insert_with(|| vec![0; grid.count]);
         if let Some(at) = grid.index(connected) {
             changes[at] += 1;
@@ -67,7 +68,8 @@ pub fn timeline(
     for (index, mut overdue) in overdue.into_iter().enumerate() {
         let alive_count: usize = alive.iter().map(|a| a.count[index] as usize).sum();
         overdue.sort_unstable_by(|a, b| b.cmp(a));
-        // Nearest rank, counted from the top. Connections that are not overdue count as 0.
+        // The 99th percentile uses the nearest-rank method, counted from the longest delay. Connections that are not
+        // overdue count as a delay of 0.
         let p99 = alive_count - (alive_count * 99).div_ceil(100);
         stalls.p99_ms.push(overdue.get(p99).copied().unwrap_or(0));
         stalls.max_ms.push(overdue.first().copied().unwrap_or(0));
@@ -90,7 +92,7 @@ pub fn timeline(
     }
 }
 
-/// When a connection ended or was lost, whichever came first.
+/// Returns the time at which a connection ended or was lost, whichever came first.
 fn end_ms(record: &Record, limits: &SilenceLimits, taken_ms: u64) -> Option<u64> {
     record.ended_ms().into_iter().chain(record.lost_with(limits, taken_ms)).min()
 }
@@ -102,7 +104,8 @@ fn record_overdue(
     grid: &Grid,
     overdue: &mut [Vec<u32>],
 ) {
-    // Keep the longest stall per interval. Stalls are sequential, so only the latest interval can get another one.
+    // Keep the longest stall of each interval. A connection's stalls are in chronological order, so an interval is
+    // complete as soon as a stall reaches a later interval.
     let mut last: Option<(usize, u32)> = None;
     for stall in record.stalls_until(taken_ms) {
         let until = stall.arrived_ms.min(over.unwrap_or(u64::MAX));
@@ -143,7 +146,8 @@ impl Grid {
         Grid { from_ms, every_ms, count: span.div_ceil(every_ms) as usize }
     }
 
-    /// The interval that contains `at`. Earlier times map to the first interval, later times to `None`.
+    /// Returns the index of the interval that contains `at`. A time before the grid maps to the first interval, and a
+    /// time after the grid maps to `None`.
     fn index(&self, at: u64) -> Option<usize> {
         let index = (at.saturating_sub(self.from_ms) / self.every_ms) as usize;
         (index < self.count).then_some(index)
@@ -154,7 +158,7 @@ impl Grid {
     }
 }
 
-/// How long connections stalled: in the phase without faults, and around each step.
+/// Computes how long connections stalled in the phase without faults, and before, during and after each step.
 pub fn stalls(
     records: &[Record],
     facts: &[StepFacts],
@@ -189,7 +193,8 @@ pub fn stalls(
     }
 }
 
-/// The longest overlap of a stall with a phase. A stall that starts at the phase's end belongs to the next phase.
+/// Returns the longest time for which one of the connection's stalls overlapped a phase. A stall that starts at the
+/// phase's end belongs to the next phase.
 fn longest_overlap_ms(record: &Record, from: u64, until: u64, taken_ms: u64) -> u64 {
     let overlap = |s: Stall| s.arrived_ms.min(until).saturating_sub(s.due_ms.max(from));
     record.stalls_until(taken_ms).map(overlap).max().unwrap_or(0)
@@ -232,7 +237,7 @@ mod tests {
         record
     }
 
-    /// Makes `record` progress on time except for `stalls`, given as (due time, arrival time).
+    /// Makes the data of `record` arrive on time, except for `stalls`. Each stall is given as (due time, arrival time).
     fn stalls_at(mut record: Record, stalls: &[(u64, u64)]) -> Record {
         for (due, came) in stalls {
             record.due_ms = *due;
@@ -267,7 +272,7 @@ mod tests {
         assert_eq!((result.from_ms, result.every_ms), (1_000, 250));
         let [echo, young] = &result.alive[..] else { panic!("{:?}", result.alive) };
         assert_eq!((echo.cohort.as_str(), young.cohort.as_str()), ("echo", "young"));
-        assert_eq!(echo.count.len(), 76, "19 s of intervals");
+        assert_eq!(echo.count.len(), 76, "the intervals cover 19 s");
         assert_eq!((echo.count[0], echo.count[30], echo.count[31]), (2, 2, 1));
         assert_eq!((young.count[11], young.count[12], young.count[75]), (1, 0, 0));
         let fault = &result.faults[0];
@@ -282,10 +287,17 @@ mod tests {
         let result = timeline(&records, &[facts()], &PARAMS, &BASELINE);
         // Intervals end at 10,000, 10,250, 10,500, 10,750.
         assert_eq!(result.stalls.max_ms[31..36], [0, 150, 400, 500, 0]);
-        assert!(result.stalls.p99_ms.iter().all(|p99| *p99 == 0), "one of a hundred");
+        assert!(
+            result.stalls.p99_ms.iter().all(|p99| *p99 == 0),
+            "one stall among 100 connections does not reach the 99th percentile"
+        );
         records.truncate(99);
         let result = timeline(&records, &[facts()], &PARAMS, &BASELINE);
-        assert_eq!(result.stalls.p99_ms[31..36], [0, 150, 400, 500, 0], "one of 99");
+        assert_eq!(
+            result.stalls.p99_ms[31..36],
+            [0, 150, 400, 500, 0],
+            "one stall among 99 connections is the 99th percentile"
+        );
     }
 
     #[test]
@@ -300,7 +312,7 @@ mod tests {
     fn stalls_are_split_between_phases() {
         let records = [
             stalls_at(connection(1, Cohort::Echo), &[(4_000, 4_020), (10_100, 10_600)]),
-            // Starts shortly before the fault and lasts long after it.
+            // This stall starts shortly before the fault and ends long after the fault.
             stalls_at(connection(2, Cohort::Echo), &[(9_970, 10_200)]),
             stalls_at(connection(3, Cohort::Echo), &[(16_000, 16_040)]),
         ];
@@ -309,14 +321,18 @@ mod tests {
         assert_eq!(summarize(&phases.baseline), [(0, 2), (20, 1)]);
         assert_eq!((phases.baseline.from_ms, phases.baseline.until_ms), (2_000, 7_000));
         let step = &phases.steps[0];
-        assert_eq!(summarize(&step.before), [(0, 2), (30, 1)], "since the phase without faults");
+        assert_eq!(
+            summarize(&step.before),
+            [(0, 2), (30, 1)],
+            "`before` starts at the end of the baseline phase"
+        );
         assert_eq!(summarize(&step.during), [(0, 1), (200, 1), (500, 1)]);
         assert_eq!(summarize(&step.moved), [(500, 1)]);
         assert_eq!(summarize(&step.after), [(0, 2), (40, 1)]);
     }
 
     #[test]
-    fn connection_waiting_for_full_restart_is_not_lost() {
+    fn long_stall_is_not_a_loss_when_step_raises_silence_limit() {
         let waits = [stalls_at(connection(1, Cohort::Echo), &[(10_000, 20_500)])];
         let all = StepFacts { evaluated_ms: 20_900, ..facts() };
         let summarize = |facts: StepFacts| {
@@ -325,7 +341,11 @@ mod tests {
             let during = stalls(&waits, &facts, &PARAMS, &BASELINE).steps[0].during.stalls.clone();
             (*result.alive[0].count.last().unwrap(), during.count, during.max_ms)
         };
-        assert_eq!(summarize(all.clone()), (0, 0, 0), "ten seconds are too long elsewhere");
+        assert_eq!(
+            summarize(all.clone()),
+            (0, 0, 0),
+            "with the default limit, a 10 s stall is a loss"
+        );
         assert_eq!(summarize(StepFacts { silence_limit_ms: 40_000, ..all }), (1, 1, 10_500));
     }
 

@@ -1,8 +1,8 @@
 //! Defines the steps of a scenario (faults and planned changes) and their properties, and validates a sequence of
 //! steps.
 //!
-//! A session group (shard) is one of the Raft groups that store sessions; the control group stores membership and
-//! configuration.
+//! A director is one load balancer machine, and its daemon is the process that forwards traffic. A shard is one of the
+//! Raft groups that store sessions. The control group is the Raft group that stores membership and configuration.
 
 use anyhow::{Result, bail, ensure};
 use clap::ValueEnum;
@@ -146,7 +146,7 @@ impl StepName {
         }
     }
 
-    /// Whether the step is a change that an operator requests. Such a step permits no loss.
+    /// Whether the step is a change that an operator requests. No connection may be lost in such a step.
     pub fn is_planned(self) -> bool {
         matches!(
             self,
@@ -197,7 +197,7 @@ impl StepName {
         matches!(self, StepName::Upgrade | StepName::Downgrade)
     }
 
-    /// Whether the step is inconclusive unless connections change director.
+    /// Whether the step's result is inconclusive unless some connections move to another director.
     pub fn requires_takeovers(self) -> bool {
         self.is_crash()
             || matches!(
@@ -219,12 +219,13 @@ impl StepName {
         }
     }
 
-    /// Whether the step needs adjustable clocks or a separate disk, which only a lab of the matrix has.
+    /// Whether the step needs adjustable clocks or a separate disk. Only the test networks that the `chaos` command
+    /// builds provide them.
     pub fn needs_matrix_lab(self) -> bool {
         matches!(self, StepName::ClockJump | StepName::DiskStall | StepName::DiskFull)
     }
 
-    /// How many directors must be serving before the step.
+    /// The number of directors that must be serving before the step.
     fn serving_needed(self) -> usize {
         match self {
             // A majority must remain after two directors are killed.
@@ -242,8 +243,8 @@ impl StepName {
         }
     }
 
-    /// The target for the 99th percentile of stalls (delays of a connection's data, in ms), if any. The target is
-    /// reported but does not affect the verdict.
+    /// The target for the 99th percentile of stalls in milliseconds, if the step has one. A stall is a delay of a
+    /// connection's data. The target is reported, but it does not affect whether the run passes.
     pub fn stall_bound_ms(self) -> Option<u64> {
         match self {
             StepName::KillDaemon => Some(800),
@@ -254,7 +255,8 @@ impl StepName {
         }
     }
 
-    /// The target time for the router to move its routes (ms), if any. It is reported but does not affect the verdict.
+    /// The target for the time that the router takes to move its routes, in milliseconds, if the step has one. The
+    /// target is reported, but it does not affect whether the run passes.
     pub fn routes_bound_ms(self) -> Option<u64> {
         match self {
             StepName::KillDaemon => Some(100),

@@ -1,7 +1,7 @@
-//! Renders the report as text.
+//! Renders the report of a chaos run as text tables.
 //!
-//! A step is one injected fault or planned change. A stall is the time by which a connection's data arrives later than
-//! expected. A connection is eligible if it is required to survive the step.
+//! A step is one injected fault or planned change. The table of ages groups a step's connections by how old they were
+//! when the step began.
 
 use std::fmt::Write as _;
 
@@ -9,7 +9,7 @@ use super::queries::by_fault;
 use super::report::{AgeReport, Environment, ModeReport, Report, StepReport, Verdict};
 use super::reproduce::describe_checkout;
 
-/// The whole report as text.
+/// Renders the whole report as text.
 pub fn render(report: &Report) -> String {
     let mut text = String::new();
     let head = [
@@ -128,7 +128,7 @@ fn cohort_rows(step: &StepReport) -> Vec<Vec<String>> {
     step.cohorts.iter().enumerate().map(row).collect()
 }
 
-/// The column headings of the table of connections by age.
+/// The column headings of the table of ages.
 pub const AGE_HEAD: [&str; 10] = [
     "step",
     "age",
@@ -142,12 +142,12 @@ pub const AGE_HEAD: [&str; 10] = [
     "bound",
 ];
 
-/// The introduction to a table of ages.
+/// The explanation that is printed above the table of ages.
 pub const AGE_INTRO: &str = "\nBy age at the fault: long, young (at least 50 ms), newborn, or opened later.\n\
     Reset: lost by a reset; a connection that was already lost by silence does not count.\n\
     Bound: if none was lost, the upper limit of the loss rate with 95 % confidence (3/n).\n\n";
 
-/// The rows of a step in a table of ages.
+/// Returns the rows for one step in the table of ages.
 pub fn age_rows(step: &str, runs: &str, ages: &[AgeReport]) -> Vec<Vec<String>> {
     let nonempty = ages.iter().filter(|a| a.eligible > 0).enumerate();
     nonempty
@@ -186,7 +186,8 @@ pub fn by_mode<'a>(steps: impl Iterator<Item = (&'a str, &'a [ModeReport])>) -> 
     format!("{intro}{}", aligned(&rows))
 }
 
-/// The DNS-like queries of these steps, summed by fault; empty if none were sent.
+/// Renders a table of the DNS-like UDP queries that the clients sent during `steps`, summed by kind of fault. Returns
+/// an empty string if no queries were sent.
 pub fn queries<'a>(steps: impl IntoIterator<Item = &'a StepReport>) -> String {
     let faults = by_fault(steps);
     if faults.is_empty() {
@@ -207,7 +208,8 @@ pub fn queries<'a>(steps: impl IntoIterator<Item = &'a StepReport>) -> String {
     format!("{intro}{}", aligned(&rows))
 }
 
-/// Describes the failed connects, which appear in no row of a table of ages. `None` if there were none.
+/// Describes the connection attempts that failed, because the table of ages does not include them. Returns `None` if no
+/// attempt failed.
 pub fn unconnected(ages: &[AgeReport]) -> Option<String> {
     let count: u64 = ages.iter().map(|a| a.unconnected).sum();
     let not_permitted = match ages.iter().map(|a| a.refused).sum::<u64>() {
@@ -252,7 +254,7 @@ mod tests {
     use crate::scenario::report::{Age, CohortReport, Stalls};
 
     #[test]
-    fn bounds_are_shown_next_to_measurements() {
+    fn report_shows_limits_next_to_measured_values() {
         let stalls = Stalls { p50: 12, p99: 900, max: 950 };
         let report = Report {
             verdict: Verdict::Pass,
@@ -289,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn multiple_modes_are_listed_separately() {
+    fn each_forwarding_mode_gets_its_own_column() {
         let mode_report =
             |mode: &str, lost| ModeReport { mode: mode.into(), eligible: 27, taken_over: 9, lost };
         let modes = [mode_report("full-nat", 0), mode_report("dsr-l2", 2)];

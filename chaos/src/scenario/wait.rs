@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Result;
 use tokio::time::Instant;
 
-/// Polls `condition` until it succeeds. Fails with its last error after `deadline`.
+/// Polls `condition` until it succeeds. Once `deadline` has elapsed, returns the condition's last error.
 pub async fn until<T>(
     description: &str,
     deadline: Duration,

@@ -13,8 +13,8 @@ use super::recorder::{RecordHandle, Recorder};
 use crate::clock::now_ms;
 use crate::lab::backends::BULK_PATH;
 
-/// The expected gap between reads (ms). nginx limits the rate per whole second, so it sends bursts about a second
-/// apart.
+/// The expected gap between reads, in milliseconds. nginx applies its rate limit to whole seconds, so it sends bursts
+/// about a second apart.
 pub const GAP_MS: u64 = 1_000;
 
 /// Downloads the file once.
@@ -28,7 +28,7 @@ pub async fn run(recorder: Recorder, target: SocketAddr, file: Rc<Vec<u8>>) {
     }
 }
 
-/// Why a download broke.
+/// The reason why a download failed.
 enum DownloadError {
     /// An I/O error.
     Io(std::io::Error),

@@ -1,7 +1,6 @@
-//! Opens bursts of short connections from ports that are chosen in advance. The router chooses a director by a
-//! connection's ports, so its choice can be queried before the connection exists.
-//!
-//! A young connection is one that is too new for its session to have been replicated.
+//! Opens bursts of short connections from ports that are chosen in advance. The router picks a director (load balancer
+//! machine) based on a connection's ports. A test that knows the ports can therefore ask the router which director a
+//! connection will use before the connection exists.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,7 +21,8 @@ use super::recorder::Recorder;
 pub struct Reserved(BTreeMap<SocketAddr, (TcpSocket, SocketAddr)>);
 
 impl Reserved {
-    /// Binds `count` sockets, each to its own port on the local address that reaches its target.
+    /// Binds `count` sockets and assigns `targets` to them in turn. Each socket gets its own port on the local address
+    /// from which its target is reachable.
     pub fn bind(count: u32, targets: &[SocketAddr]) -> Result<Reserved> {
         let mut sources = Vec::new();
         for target in targets {
@@ -44,8 +44,8 @@ impl Reserved {
         self.0.iter().map(|(local, (_, target))| (*local, *target)).collect()
     }
 
-    /// Opens connections from the sockets at `locals`, spread evenly over `spread_ms`, and closes the other sockets. Must
-    /// run in a `LocalSet`.
+    /// Connects the sockets that are bound to `locals`, and closes the other sockets. The connections are spread
+    /// evenly over `spread_ms`. Must run in a `LocalSet`.
     pub fn open(
         mut self,
         recorder: &Recorder,
@@ -71,7 +71,7 @@ impl Reserved {
     }
 }
 
-/// The wildcard address and port of a target's family.
+/// Returns the unspecified address of the same family as `target`, with port 0.
 pub fn wildcard_address(target: SocketAddr) -> SocketAddr {
     match target {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
@@ -86,14 +86,15 @@ pub fn source_address(target: SocketAddr) -> io::Result<IpAddr> {
     socket.local_addr().map(|local| local.ip())
 }
 
-/// A socket with a port of its own that is not connected yet.
+/// Creates an unconnected socket that is bound to a free port on `source`.
 pub fn bind_socket(source: IpAddr) -> io::Result<TcpSocket> {
     let socket = if source.is_ipv6() { TcpSocket::new_v6()? } else { TcpSocket::new_v4()? };
     socket.bind(SocketAddr::new(source, 0))?;
     Ok(socket)
 }
 
-/// Burst connections live for six to ten seconds, so they are young at the fault and still exchange data after it.
+/// Returns the exchange pattern of a burst's connections. They live for six to ten seconds, so they are too new to have
+/// been replicated when the fault is injected, and they still exchange data after the fault.
 fn pace() -> ExchangePattern {
     ExchangePattern { every_ms: 500..=900, exchanges: Some(rand::rng().random_range(10..=13)) }
 }

@@ -1,5 +1,5 @@
-//! The client process. It reads commands from standard input, one JSON object per line, and replies to each on
-//! standard output. It exits when standard input is closed.
+//! Implements the client process, which generates the test traffic. The process reads commands from standard input, one
+//! JSON object per line, and replies to each command on standard output. It exits when standard input is closed.
 //!
 //! A cohort is a set of connections with the same traffic pattern.
 
@@ -28,12 +28,12 @@ pub struct Client {
     queries: Option<JoinHandle<()>>,
     query_log: Rc<RefCell<QueryLog>>,
     reserved: Reserved,
-    /// The expected content of downloads, which is read once.
+    /// The expected content of downloads. It is read from disk on first use.
     file: RefCell<Option<Rc<Vec<u8>>>>,
 }
 
 impl Client {
-    /// A client without connections; the numbers of its records begin at `base`.
+    /// Creates a client without connections. The IDs of its connection records start at `base`.
     pub fn new(base: u64) -> Client {
         Client {
             recorder: Recorder::new(base),
@@ -100,7 +100,8 @@ impl Client {
             }
             _ => None,
         };
-        // Use each target twice in a row, so that both kinds of UDP flow reach every target.
+        // Use each target twice in a row. UDP flows alternate between client-driven and backend-driven, so every target
+        // then gets both kinds.
         let targets = targets.iter().flat_map(|target| [*target, *target]).cycle();
         for (number, target) in (0..count).zip(targets) {
             let (recorder, file) = (self.recorder.clone(), file.clone());

@@ -1,4 +1,5 @@
-//! Implements the client of the drip service. The server sends the backend's name and then one byte every two seconds.
+//! Implements the client of the drip service, a test service that sends data very slowly. The server sends the
+//! backend's name and then one byte every two seconds.
 
 use std::net::SocketAddr;
 
@@ -10,7 +11,7 @@ use super::recorder::Recorder;
 use super::wire::MAX_NAME;
 use crate::clock::now_ms;
 
-/// Time between two bytes (ms).
+/// The time between two bytes, in milliseconds.
 pub const EVERY_MS: u64 = 2_000;
 
 /// Opens a connection and verifies the bytes that arrive on it.

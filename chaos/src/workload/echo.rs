@@ -1,5 +1,5 @@
 //! Implements the TCP client of the echo service. Depending on its traffic pattern (cohort), a connection exchanges
-//! data continuously, stays mostly idle, or closes after a few exchanges.
+//! data continuously, stays mostly idle, or closes after a few exchanges. An exchange is one request and its reply.
 
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
@@ -14,17 +14,17 @@ use super::recorder::{RecordHandle, Recorder};
 use super::wire::{Frame, HEADER_LEN, Kind};
 use crate::clock::now_ms;
 
-/// The exchange pattern of a connection.
+/// Describes how often and how many times a connection exchanges data.
 #[derive(Clone, Debug)]
 pub struct ExchangePattern {
-    /// The time between a reply and the next request (ms).
+    /// The time between a reply and the next request, in milliseconds.
     pub every_ms: RangeInclusive<u64>,
-    /// The number of exchanges after which the connection is closed. `None` keeps it open.
+    /// The number of exchanges after which the connection is closed. With `None`, the connection stays open.
     pub exchanges: Option<u32>,
 }
 
 impl ExchangePattern {
-    /// The pace of a kind of connection.
+    /// Returns the exchange pattern that connections of `cohort` use.
     pub fn for_cohort(cohort: Cohort) -> ExchangePattern {
         match cohort {
             Cohort::Idle => ExchangePattern { every_ms: 20_000..=20_000, exchanges: None },
@@ -37,8 +37,8 @@ impl ExchangePattern {
     }
 }
 
-/// Connects and records the result. The socket is bound first, so that its path can be queried even if the connect
-/// fails.
+/// Connects and records the result. The socket is bound first, so that its port is known even if the connect fails. The
+/// test needs the port to ask the router which director the attempt was sent to.
 pub async fn connect(handle: &RecordHandle, target: SocketAddr) -> Option<TcpStream> {
     let opened = async {
         let socket = bind_socket(source_address(target)?)?;
@@ -58,12 +58,12 @@ pub async fn connect(handle: &RecordHandle, target: SocketAddr) -> Option<TcpStr
 pub fn connected(handle: &RecordHandle, stream: TcpStream) -> TcpStream {
     handle.local(stream.local_addr());
     handle.update(|r| r.connected(now_ms()));
-    // A failure here only adds latency.
+    // If `TCP_NODELAY` cannot be set, the only effect is higher latency.
     stream.set_nodelay(true).ok();
     stream
 }
 
-/// Opens a connection and runs exchanges at its cohort's pace until it ends.
+/// Opens a connection and runs exchanges with the pattern of `cohort` until the connection ends.
 pub async fn run(recorder: Recorder, cohort: Cohort, target: SocketAddr) {
     let handle = recorder.open(cohort, Transport::Tcp, target);
     if let Some(stream) = connect(&handle, target).await {
@@ -71,7 +71,7 @@ pub async fn run(recorder: Recorder, cohort: Cohort, target: SocketAddr) {
     }
 }
 
-/// Runs exchanges at `pattern` until the connection ends.
+/// Runs exchanges as `pattern` specifies until the connection ends.
 pub async fn run_exchanges(handle: &RecordHandle, mut stream: TcpStream, pattern: ExchangePattern) {
     let mut seq = 0;
     loop {

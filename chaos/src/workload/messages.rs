@@ -1,7 +1,8 @@
-//! Defines the protocol between the scenario and its client processes. Each message is one line of JSON.
+//! Defines the protocol between the test scenario and the client processes that generate its traffic. Each message is
+//! one line of JSON.
 //!
-//! A young connection is one that is too new for its session to have been replicated. A cohort is a set of connections
-//! with the same traffic pattern.
+//! Young connections are short-lived, so their sessions have usually not been replicated yet. A cohort is a set of
+//! connections with the same traffic pattern. An exchange is one request and its reply.
 
 use std::net::SocketAddr;
 
@@ -13,7 +14,7 @@ use super::record::{Cohort, Record, Transport};
 /// A command to a client, with a sequence number that the response repeats.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Request {
-    /// The number.
+    /// The command's sequence number.
     pub number: u64,
     /// The command.
     #[serde(flatten)]
@@ -24,7 +25,7 @@ pub struct Request {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "command")]
 pub enum Command {
-    /// Open connections, spread over a time.
+    /// Open connections at random times within a period.
     Open {
         /// The traffic pattern of the connections.
         cohort: Cohort,
@@ -32,29 +33,30 @@ pub enum Command {
         count: u32,
         /// The destinations, used round-robin.
         targets: Vec<SocketAddr>,
-        /// The period over which the connections are opened (ms).
+        /// The period over which the connections are opened, in milliseconds.
         #[serde(rename = "over_ms")]
         spread_ms: u64,
         /// For downloads, the file with the expected content.
         file: Option<String>,
     },
-    /// Set the number of young connections to open per second. Zero stops them.
+    /// Set the number of young connections to open per second. With zero, no more are opened.
     Young {
         /// The rate per second.
         per_second: u32,
         /// The destinations, used round-robin.
         targets: Vec<SocketAddr>,
     },
-    /// Set the number of DNS-like queries to send per second. Zero stops them.
+    /// Set the number of DNS-like UDP queries to send per second. With zero, no more are sent.
     Queries {
         /// The rate per second.
         per_second: u32,
-        /// The addresses that they go to in turn.
+        /// The destinations, used round-robin.
         targets: Vec<SocketAddr>,
     },
     /// Return the log of DNS-like queries.
     QueryLog,
-    /// Bind sockets for a burst and return their addresses. Sockets of an earlier reservation are closed.
+    /// Bind sockets for a later `Burst` command and return their addresses. Sockets of an earlier reservation are
+    /// closed.
     Reserve {
         /// The number of connections.
         count: u32,
@@ -66,16 +68,17 @@ pub enum Command {
     Burst {
         /// The addresses of the sockets.
         locals: Vec<SocketAddr>,
-        /// The period over which the connections are opened (ms).
+        /// The period over which the connections are opened, in milliseconds.
         #[serde(rename = "over_ms")]
         spread_ms: u64,
     },
-    /// Trigger an exchange on the idle connections that have had none since `since_ms`, spread over a period.
+    /// Trigger an exchange on each idle connection that has exchanged no data since `since_ms`. The exchanges are
+    /// spread over a period.
     #[serde(rename = "speak")]
     WakeIdle {
         /// Connections that have exchanged data since this time are skipped.
         since_ms: u64,
-        /// The period over which the exchanges are spread (ms).
+        /// The period over which the exchanges are spread, in milliseconds.
         #[serde(rename = "over_ms")]
         spread_ms: u64,
     },
@@ -86,7 +89,7 @@ pub enum Command {
         since_ms: u64,
         /// Only connections established before this time can be pending.
         connected_before_ms: u64,
-        /// How long a connection's data may be overdue before the connection counts as lost.
+        /// The time for which a connection's data may be overdue before the connection counts as lost.
         #[serde(rename = "patience_ms")]
         silence_limit_ms: u64,
     },
@@ -99,12 +102,12 @@ pub enum Command {
     Records,
 }
 
-/// A client's answer.
+/// A client's response to a command.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Response {
-    /// The number of the command.
+    /// The sequence number of the command.
     pub number: u64,
-    /// The answer.
+    /// The content of the response.
     #[serde(flatten)]
     pub reply: Reply,
 }
@@ -126,7 +129,7 @@ pub enum Reply {
         #[serde(rename = "ways")]
         address_pairs: Vec<(SocketAddr, SocketAddr)>,
     },
-    /// The connections that were asked for.
+    /// The connections that a `Flows` command requested.
     Flows {
         /// The connections.
         flows: Vec<Flow>,
@@ -149,24 +152,24 @@ pub struct ConnectionCounts {
     pub pending: Vec<(Cohort, u64)>,
     /// The number of connections lost so far, excluding young ones.
     pub lost: u64,
-    /// Open connections that are expected to end by themselves.
+    /// The number of open connections that are expected to end by themselves.
     #[serde(rename = "passing")]
     pub short_lived: u64,
-    /// Young connections that were lost so far.
+    /// The number of young connections lost so far.
     pub young_lost: u64,
-    /// The longest that an open connection is overdue now (ms).
+    /// The longest time by which the data of any open connection is currently overdue, in milliseconds.
     pub overdue_ms: u64,
 }
 
 /// An open connection as the router sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Flow {
-    /// Number of its record.
+    /// The ID of the connection's record.
     pub id: u64,
     /// TCP or UDP.
     pub transport: Transport,
-    /// The client's side.
+    /// The client's address and port.
     pub local: SocketAddr,
-    /// The VIP and port.
+    /// The virtual IP address and port that the client connects to.
     pub remote: SocketAddr,
 }

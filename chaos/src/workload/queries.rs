@@ -17,12 +17,12 @@ use crate::clock::now_ms;
 
 /// A query without a correct answer after this time is unanswered.
 pub const TIMEOUT: Duration = Duration::from_secs(2);
-/// A socket keeps its port for this long. By then the directors have expired the session, so the next query from
-/// that port is a new flow.
+/// The time for which a query's socket keeps its port. By then the load balancer has expired the query's session, so
+/// the next query from the same port is a new flow.
 const PORT_HOLD_TIME: Duration = Duration::from_secs(3);
 const PAYLOAD_LEN: usize = 16;
 
-/// When each query was sent (ms). Queries that are still waiting for an answer are in neither list.
+/// The send time of each query, in milliseconds. Queries that are still waiting for an answer are in neither list.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct QueryLog {
     /// The queries that were answered in time.
@@ -31,7 +31,7 @@ pub struct QueryLog {
     pub unanswered_ms: Vec<u64>,
 }
 
-/// Sends one query every `interval`, to the targets in turn, until it is aborted. Runs in a `LocalSet`.
+/// Sends one query every `interval`, to the targets in turn, until the task is aborted. Must run in a `LocalSet`.
 pub async fn run(log: Rc<RefCell<QueryLog>>, interval: Duration, targets: Vec<SocketAddr>) {
     let mut ticks = tokio::time::interval(interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);

@@ -3,9 +3,9 @@
 //!
 //! This module reads no clock. The caller passes all times, in milliseconds of `CLOCK_MONOTONIC`.
 //!
-//! A stall is the time by which a connection's data arrives later than expected. A connection is lost by silence if its
-//! data is overdue for longer than a limit. A young connection is one that is too new for its session to have been
-//! replicated.
+//! A stall is the time by which a connection's data arrives later than expected. A connection counts as lost if its
+//! data is overdue for longer than the silence limit. A young connection is a short-lived one, whose session has
+//! usually not been replicated yet.
 
 use std::net::SocketAddr;
 
@@ -60,7 +60,7 @@ impl Cohort {
     }
 }
 
-/// Transport of a connection.
+/// The transport protocol of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Transport {
@@ -70,12 +70,12 @@ pub enum Transport {
     Udp,
 }
 
-/// Progress that came later than it should.
+/// An arrival of data that was later than expected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Stall {
-    /// When the progress was due.
+    /// The time at which the data was due.
     pub due_ms: u64,
-    /// When the progress occurred.
+    /// The time at which the data arrived.
     #[serde(rename = "came_ms")]
     pub arrived_ms: u64,
 }
@@ -83,7 +83,7 @@ pub struct Stall {
 /// How a connection ended.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Ended {
-    /// When the connection ended.
+    /// The time at which the connection ended.
     pub at_ms: u64,
     /// The error, or `None` if the connection ended normally.
     pub error: Option<String>,
@@ -92,11 +92,11 @@ pub struct Ended {
     pub errno: Option<i32>,
 }
 
-/// A connection counts as lost when its progress is overdue for this long (ms).
+/// A connection counts as lost when its progress is overdue for this many milliseconds.
 pub const LOST_AFTER_MS: u64 = 10_000;
 
-/// How long progress may be overdue before a connection counts as lost. The limit is [`LOST_AFTER_MS`], except during
-/// faults that are known to interrupt the service for longer.
+/// The time for which progress may be overdue before a connection counts as lost. The limit is [`LOST_AFTER_MS`],
+/// except during faults that are known to interrupt the service for longer.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SilenceLimits(Vec<LimitSpan>);
 
@@ -135,36 +135,36 @@ impl SilenceLimits {
 /// Shorter delays are scheduling noise and are not recorded as stalls.
 const MIN_STALL_MS: u64 = 5;
 
-/// One connection (or UDP flow) from its opening on.
+/// The history of one TCP connection or UDP flow.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Record {
     /// The connection's number, unique among all clients.
     pub id: u64,
-    /// The connection's kind.
+    /// The connection's traffic pattern.
     pub cohort: Cohort,
     /// TCP or UDP.
     pub transport: Transport,
-    /// The client's side, once known.
+    /// The client's address and port. `None` until they are known.
     pub local: Option<SocketAddr>,
-    /// The VIP and port.
+    /// The virtual IP address and port that the client connects to.
     pub remote: SocketAddr,
-    /// When connect() was called (UDP: the first datagram was sent).
+    /// The time at which connect() was called. For UDP, the time at which the first datagram was sent.
     pub opened_ms: u64,
-    /// When connect() returned (UDP: the first datagram came back).
+    /// The time at which connect() succeeded. For UDP, the time at which the first datagram was received.
     pub connected_ms: Option<u64>,
-    /// When the next progress is due.
+    /// The time at which the next progress is due.
     pub due_ms: u64,
-    /// When progress last occurred.
+    /// The time of the most recent progress.
     pub last_ms: Option<u64>,
-    /// How often progress occurred.
+    /// The number of progress events.
     pub progress: u64,
     /// The progress events that were late.
     pub stalls: Vec<Stall>,
     /// The backend that answered first.
     pub backend: Option<String>,
-    /// When another backend answered.
+    /// The times at which a different backend answered.
     pub moved_ms: Vec<u64>,
-    /// When something came back damaged.
+    /// The times at which corrupt data was received.
     pub corrupt_ms: Vec<u64>,
     /// How the connection ended, or `None` if it is still open.
     pub ended: Option<Ended>,
@@ -245,31 +245,32 @@ impl Record {
     }
 
     fn end(&mut self, ended: Ended) {
-        // The first end counts.
+        // If the connection has already ended, the earlier end is kept.
         self.ended.get_or_insert(ended);
     }
 
-    /// When the connection ended, or `None` if it is still open.
+    /// Returns the time at which the connection ended, or `None` if it is still open.
     pub fn ended_ms(&self) -> Option<u64> {
         self.ended.as_ref().map(|e| e.at_ms)
     }
 
-    /// When the connection was lost, evaluated at `now` with the default silence limit.
+    /// Returns the time at which the connection was lost, as of `now` and with the default silence limit.
     pub fn lost_ms(&self, now: u64) -> Option<u64> {
         self.lost_with(&SilenceLimits::default(), now)
     }
 
-    /// When the connection was lost, evaluated at `now`. It is lost by an error, by a close, or by too long without
-    /// progress beyond the expected gap. Later progress does not undo a loss.
+    /// Returns the time at which the connection was lost, as of `now`. A connection is lost if it fails with an error,
+    /// if the server closes it, or if its progress is overdue for too long. Later progress does not undo a loss.
     ///
-    /// A silent loss is dated one second after progress was due. This attributes it to the right step even if the
-    /// reply was already in flight when the step began.
+    /// A loss caused by overdue progress is dated one second after the progress was due. The loss is then attributed to
+    /// the right fault, even if the reply was already in flight when that fault began.
     pub fn lost_with(&self, limits: &SilenceLimits, now: u64) -> Option<u64> {
         let error = self.ended.as_ref().filter(|e| e.error.is_some()).map(|e| e.at_ms);
         // Silence before an error counts too: a connection that is silent for 10 s is lost at that point, not when a
         // late reset arrives. After a normal end, no progress is due.
         let observed_until = match &self.ended {
-            // An unestablished connection cannot be lost, except a young one, whose connect is evaluated too.
+            // A connection that is not established cannot be lost. Young connections are the exception, because their
+            // connect time is limited too.
             None if self.connected_ms.is_none() && self.cohort != Cohort::Young => None,
             None => Some(now),
             Some(ended) => ended.error.as_ref().map(|_| ended.at_ms),
@@ -282,8 +283,8 @@ impl Record {
         error.into_iter().chain(silence).min()
     }
 
-    /// The connect time of a young connection. Other cohorts have no limit on it, because they are opened between
-    /// faults and the run waits for them.
+    /// Returns the connect time of a young connection. Other connections have no limit on their connect time, because
+    /// they are opened between faults and the run waits until they are established.
     fn connect_delay(&self) -> Option<Stall> {
         let arrived_ms = self.connected_ms.filter(|_| self.cohort == Cohort::Young)?;
         Some(Stall { due_ms: self.opened_ms, arrived_ms })
@@ -334,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn loss_is_dated_by_silence_that_precedes_error() {
+    fn silence_before_error_determines_time_of_loss() {
         let mut r = record();
         r.progress(3001, 3251);
         r.failed(60_000, "reset", None);
@@ -349,19 +350,23 @@ mod tests {
     fn stall_is_delay_beyond_expected_gap() {
         let mut r = record();
         r.progress(3001, 3251);
-        r.progress(3254, 3504); // 3 ms late: scheduling
+        r.progress(3254, 3504); // 3 ms late, which is scheduling noise
         r.progress(4504, 4754); // 1 s late
         assert_eq!(r.stalls, [Stall { due_ms: 3504, arrived_ms: 4504 }]);
         assert_eq!(r.worst_stall_ms(0, 10_000, 4504), 1000);
-        assert_eq!(r.worst_stall_ms(4000, 10_000, 4504), 1000, "overlaps the interval");
-        assert_eq!(r.worst_stall_ms(4505, 10_000, 4600), 0, "over before");
-        assert_eq!(r.worst_stall_ms(0, 3400, 4504), 0, "begun after");
-        assert_eq!(r.worst_stall_ms(5000, 10_000, 5054), 300, "still waiting");
+        assert_eq!(r.worst_stall_ms(4000, 10_000, 4504), 1000, "the stall overlaps the period");
+        assert_eq!(r.worst_stall_ms(4505, 10_000, 4600), 0, "the stall ended before the period");
+        assert_eq!(r.worst_stall_ms(0, 3400, 4504), 0, "the stall began after the period");
+        assert_eq!(
+            r.worst_stall_ms(5000, 10_000, 5054),
+            300,
+            "an ongoing stall is measured up to now"
+        );
         assert_eq!(r.lost_ms(5054), None);
     }
 
     #[test]
-    fn silence_counts_as_lost_even_if_it_ends() {
+    fn silent_connection_stays_lost_when_data_resumes() {
         let mut r = record();
         r.progress(3000, 3250);
         assert_eq!(r.lost_ms(13_249), None);
@@ -381,7 +386,11 @@ mod tests {
         assert_eq!(r.lost_with(&limits, 33_250), Some(4_250));
         r.progress(20_000, 20_250);
         assert_eq!(r.lost_with(&limits, 20_001), None);
-        assert_eq!(r.lost_with(&limits, 30_250), Some(21_250), "outside of the span");
+        assert_eq!(
+            r.lost_with(&limits, 30_250),
+            Some(21_250),
+            "the default limit applies after the outage"
+        );
         assert_eq!(r.lost_with(&SilenceLimits::uniform(60_000), 30_250), None);
     }
 
@@ -428,7 +437,7 @@ mod tests {
         assert_eq!(
             opened_after(Cohort::Bulk, 10_000, &usual),
             (None, false),
-            "the run waits for it"
+            "a download has no limit on its connect time"
         );
     }
 
@@ -443,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn early_request_makes_reply_due_now() {
+    fn reply_is_due_at_once_when_request_is_sent_early() {
         let mut r = record();
         r.progress(3000, 23_000);
         r.expect_reply(8000);

@@ -10,11 +10,11 @@ use super::messages::{ConnectionCounts, Flow};
 use super::record::{Cohort, Record, SilenceLimits, Transport};
 use crate::clock::now_ms;
 
-/// All records of this process, shared by its tasks (one thread).
+/// All connection records of this process. The process's tasks share the records and all run on one thread.
 #[derive(Clone, Default)]
 pub struct Recorder {
     entries: Rc<RefCell<Vec<Entry>>>,
-    /// Added to the record IDs to make them unique across processes.
+    /// The offset that is added to the record IDs to make them unique across processes.
     base: u64,
 }
 
@@ -136,7 +136,7 @@ impl RecordHandle {
         self.update(|r| r.failed(now_ms(), format!("{operation}: {error}"), error.raw_os_error()));
     }
 
-    /// Waits for `pause_ms`, or until an exchange is requested.
+    /// Waits for `pause_ms`, or until the connection is woken to send its next request early.
     pub async fn pause(&self, pause_ms: u64) {
         let pause = std::time::Duration::from_millis(pause_ms);
         tokio::select! {

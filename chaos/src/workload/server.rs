@@ -1,6 +1,7 @@
 //! Implements the test services that run on a backend: echo and drip over TCP, and the UDP service.
 //!
-//! The drip service sends one byte every two seconds.
+//! The drip service sends one byte every two seconds. The UDP service echoes requests, and it periodically pushes
+//! datagrams to clients that have subscribed.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -16,20 +17,20 @@ use tokio::time::Instant;
 use super::drip;
 use super::wire::{Frame, HEADER_LEN, Kind, MAX_NAME, MAX_PAYLOAD};
 
-/// How long datagrams are pushed to a client that does not renew its subscription.
+/// The time for which datagrams are pushed to a client that does not renew its subscription.
 const SUBSCRIPTION_LIFETIME: Duration = Duration::from_secs(30);
 /// The maximum number of clients to which datagrams are pushed.
 const MAX_SUBSCRIBERS: usize = 10_000;
 
 /// The sockets of a backend.
 pub struct Services {
-    /// Echo over TCP.
+    /// The listener of the TCP echo service.
     pub echo: TcpListener,
-    /// A byte every 2 s.
+    /// The listener of the drip service.
     pub drip: TcpListener,
-    /// UDP.
+    /// The socket of the UDP service.
     pub udp: UdpSocket,
-    /// Echo over TCP behind a PROXY protocol header.
+    /// The listener of a TCP echo service that expects a PROXY protocol header first.
     pub proxied: TcpListener,
 }
 
@@ -74,7 +75,8 @@ async fn accept<F: Future<Output = std::io::Result<()>> + 'static>(
                 // Errors are ignored here, because the client detects and records them.
                 spawn_local(serve(stream));
             }
-            // Out of file descriptors, or the client is already gone. Keep serving the other clients.
+            // Either the process is out of file descriptors, or the client has already disconnected. Keep serving the
+            // other clients.
             Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
         }
     }
@@ -101,7 +103,8 @@ async fn echo(mut stream: TcpStream, name: Rc<str>) -> std::io::Result<()> {
     }
 }
 
-/// Echoes after a PROXY header. A connection that begins with anything else is closed, which its client detects.
+/// Reads a PROXY protocol header and then runs the echo service. A connection that begins with anything else is closed,
+/// and the client detects the close.
 async fn proxied(mut stream: TcpStream, name: Rc<str>) -> std::io::Result<()> {
     let mut head = [0; 16];
     stream.read_exact(&mut head).await?;
@@ -148,7 +151,7 @@ async fn udp_service(socket: Rc<UdpSocket>, name: Rc<str>) -> Result<()> {
     loop {
         tokio::select! {
             got = socket.recv_from(&mut bytes) => {
-                // Errors are ICMP messages about clients that went away.
+                // A receive error is caused by an ICMP message about a client that no longer exists.
                 let Ok((got, from)) = got else { continue };
                 let Ok(frame) = Frame::decode(&bytes[..got]) else { continue };
                 match frame.kind {

@@ -81,7 +81,7 @@ async fn wait(
 }
 
 #[tokio::test]
-async fn every_cohort_progresses_without_errors() {
+async fn long_lived_traffic_patterns_exchange_data_without_errors() {
     LocalSet::new()
         .run_until(async {
             let mut client = Client::new(1_000);
@@ -116,7 +116,7 @@ async fn every_cohort_progresses_without_errors() {
 }
 
 #[tokio::test]
-async fn idle_connections_exchange_on_command() {
+async fn idle_connections_exchange_data_when_woken() {
     LocalSet::new()
         .run_until(async {
             let ports = serve("b1").await;
@@ -158,7 +158,7 @@ async fn young_connections_open_and_close() {
 }
 
 #[tokio::test]
-async fn burst_uses_chosen_ports() {
+async fn burst_command_connects_from_chosen_reserved_ports() {
     LocalSet::new()
         .run_until(async {
             let targets = vec![serve("b1").await.echo, serve_at("b1", LOCAL6).await.echo];
@@ -168,7 +168,7 @@ async fn burst_uses_chosen_ports() {
                 other => panic!("{other:?}"),
             };
             assert_eq!(reserved.len(), 20);
-            // In order of the addresses: those of IPv4 come first.
+            // The sockets are sorted by address, so the IPv4 sockets come first.
             assert!(reserved[9].1.is_ipv4() && reserved[10].1.is_ipv6());
             let locals: Vec<SocketAddr> = reserved.iter().map(|(l, _)| *l).collect();
             let chosen: Vec<SocketAddr> = locals.iter().copied().step_by(2).collect();
@@ -327,7 +327,7 @@ async fn proxied_service_requires_proxy_header() {
 }
 
 #[tokio::test]
-async fn each_query_is_a_new_flow_and_is_sent_once() {
+async fn each_udp_query_is_a_new_flow_and_is_sent_once() {
     LocalSet::new()
         .run_until(async {
             let silent = UdpSocket::bind((LOCAL, 0)).await.unwrap();

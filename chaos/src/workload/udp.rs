@@ -1,5 +1,5 @@
 //! Implements the client side of the UDP flows. In half of the flows the client sends requests, and in the other half
-//! the backend pushes datagrams.
+//! the client subscribes and the backend then pushes datagrams periodically.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -14,9 +14,9 @@ use super::recorder::{RecordHandle, Recorder};
 use super::wire::{Frame, HEADER_LEN, Kind, MAX_PAYLOAD};
 use crate::clock::now_ms;
 
-/// The interval between a client's requests or a backend's pushed datagrams (ms).
+/// The interval between two requests of a client, or two datagrams that a backend pushes, in milliseconds.
 pub const EVERY_MS: u64 = 250;
-/// How often a client renews its subscription (ms).
+/// The interval at which a client renews its subscription, in milliseconds.
 const SUBSCRIBE_MS: u64 = 5_000;
 
 /// The side that drives a flow.
@@ -28,7 +28,7 @@ pub enum Initiator {
     Backend,
 }
 
-/// Opens a flow and keeps it going.
+/// Opens a flow and exchanges datagrams on it until an error occurs.
 pub async fn run(recorder: Recorder, target: SocketAddr, initiator: Initiator) {
     let handle = recorder.open(Cohort::Udp, Transport::Udp, target);
     let socket = async {
@@ -67,7 +67,7 @@ impl Flow<'_> {
                     (Frame::from_client(Kind::Subscribe, EVERY_MS, Vec::new()), SUBSCRIBE_MS)
                 }
             };
-            // Retry soon if the flow's first datagram was lost.
+            // Until the backend has answered, use the short interval, in case the flow's first datagram was lost.
             let interval_ms = if self.source.is_none() { EVERY_MS } else { interval_ms };
             let until = Instant::now() + Duration::from_millis(interval_ms);
             self.socket.send(&frame.encode()).await.map_err(|e| e.to_string())?;

@@ -1,5 +1,5 @@
 //! Encodes and decodes the frames of the TCP and UDP echo services. A frame has a 64-byte header, followed by the
-//! payload.
+//! payload. The header has these fields, each shown with its size in bytes (a field named 0 is zero padding):
 //!
 //! ```text
 //! "HFW1" | kind 1 | name length 1 | 0 2 | sequence 8 | name 16 | source IPv6 16, port 2, 0 2 | length 4 | check 8
@@ -18,7 +18,7 @@ pub const MAX_NAME: usize = 16;
 
 const MAGIC: &[u8; 4] = b"HFW1";
 
-/// The source in a client's frame.
+/// The value of the `source` field in frames that a client sends.
 const UNSPECIFIED_SOURCE: SocketAddr =
     SocketAddr::new(IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED), 0);
 
@@ -27,11 +27,11 @@ const UNSPECIFIED_SOURCE: SocketAddr =
 pub enum Kind {
     /// A request, which the backend echoes.
     Request,
-    /// The answer: same sequence number and payload, and the backend's name.
+    /// The backend's reply. It repeats the request's sequence number and payload, and adds the backend's name.
     Reply,
-    /// UDP: asks the backend to push datagrams. The sequence number is the interval in ms.
+    /// Asks the backend to push UDP datagrams. The sequence number field holds their interval in milliseconds.
     Subscribe,
-    /// UDP: a datagram that the backend pushes.
+    /// A UDP datagram that the backend pushes to a subscribed client.
     Push,
 }
 
@@ -40,9 +40,9 @@ pub enum Kind {
 pub struct Frame {
     /// The frame's type.
     pub kind: Kind,
-    /// The frame's number.
+    /// The frame's sequence number.
     pub seq: u64,
-    /// The backend's name; empty from clients.
+    /// The backend's name. It is empty in frames that a client sends.
     pub name: String,
     /// The source address that the backend saw.
     pub source: SocketAddr,
@@ -50,7 +50,7 @@ pub struct Frame {
     pub payload: Vec<u8>,
 }
 
-/// Why bytes are not a frame.
+/// The reason why bytes could not be decoded as a frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum WireError {
     /// The data is not a frame, or framing was lost.
@@ -71,7 +71,7 @@ fn fnv(parts: [&[u8]; 2]) -> u64 {
 }
 
 impl Frame {
-    /// A client's frame.
+    /// Creates a frame for a client to send.
     pub fn from_client(kind: Kind, seq: u64, payload: Vec<u8>) -> Frame {
         let source = UNSPECIFIED_SOURCE;
         Frame { kind, seq, name: String::new(), source, payload }
@@ -106,7 +106,7 @@ impl Frame {
         out
     }
 
-    /// How long the payload behind this header is.
+    /// Returns the length of the payload that follows `header`.
     pub fn payload_len(header: &[u8; HEADER_LEN]) -> Result<usize, WireError> {
         if &header[..4] != MAGIC {
             return Err(WireError::Magic);

@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 const CHAOS: &str = env!("CARGO_BIN_EXE_holdfast-chaos");
 
-/// Whether tests that need root may run. Without root they fail, unless they are skipped explicitly.
+/// Whether tests that need root may run. Without root, this function fails the test unless `HOLDFAST_SKIP_PRIVILEGED`
+/// is set.
 fn privileged() -> bool {
     if nix::unistd::geteuid().is_root() {
         return true;
@@ -49,7 +50,7 @@ fn run_id(lab: &Path) -> String {
     json["run"].as_str().unwrap().to_owned()
 }
 
-/// Lists the namespaces, processes, mounts and directory that remain of a run.
+/// Lists the namespaces, processes, mounts and directory that still exist for the lab with the ID `run`.
 fn leftovers(run: &str) -> Vec<String> {
     let prefix = format!("hf-{run}");
     let mut left: Vec<String> = text("ip", &["netns", "list"])
@@ -105,8 +106,8 @@ fn lab_without_cluster_works_and_cleans_up() {
     let again = up(&lab).output().unwrap();
     assert!(!again.status.success(), "a lab is not overwritten");
 
-    // Test BIRD's filter and ECMP: two directors announce a VIP through their TUN devices, and then one director lowers
-    // its preference.
+    // Test ECMP and the route filter of the BIRD routing daemon. Two directors announce a virtual IP address through
+    // their TUN devices. Then one director lowers the preference of its route, as it does when it is drained.
     for (name, metric) in [("d1", "100"), ("d2", "100")] {
         let ns = netns(name);
         text("ip", &["-n", &ns, "tuntap", "add", "hf0", "mode", "tun"]);
@@ -124,19 +125,20 @@ fn lab_without_cluster_works_and_cleans_up() {
     let vip = ["203.0.113.10/32", "dev", "hf0", "table", "4242"];
     text("ip", &[&["-n", &ns, "route", "add"][..], &vip[..], &["metric", "900"]].concat());
     text("ip", &[&["-n", &ns, "route", "del"][..], &vip[..], &["metric", "100"]].concat());
-    until("a draining director gets none", || {
+    until("a draining director gets no flows", || {
         let routes = routes();
         routes.contains("dev d1") && !routes.contains("dev d2")
     });
     text("ip", &["-n", &netns("d1"), "link", "del", "hf0"]);
-    until("the draining director is the last resort", || routes().contains("dev d2"));
+    until("the draining director is used once no other remains", || routes().contains("dev d2"));
 
-    // The real nginx answers through the router.
+    // A client can reach the backend's nginx through the router.
     let (client, bytes) = (netns("c1"), "http://10.73.1.2:8080/bulk.bin");
     let got = text("ip", &["netns", "exec", &client, "curl", "-sSI", bytes]);
     assert!(got.contains("X-Backend: b1"), "{got}");
 
-    // Directors reach the backend's shared-subnet addresses by ARP and neighbour discovery alone.
+    // The backend also has addresses in a subnet that it shares with the directors. A director resolves these addresses
+    // by ARP and neighbour discovery, without static neighbour entries.
     let director = netns("d1");
     assert_eq!(text("ip", &["-n", &director, "neigh", "show", "nud", "permanent"]), "");
     for address in ["10.74.0.101", "fd00:4a::65"] {
@@ -197,7 +199,7 @@ fn lab_shell_runs_commands_on_the_named_machine() {
 }
 
 #[test]
-fn interrupted_lab_cleans_up_and_killed_lab_is_listed() {
+fn interrupted_setup_cleans_up_and_killed_setup_is_listed_as_left_behind() {
     if !privileged() {
         return;
     }

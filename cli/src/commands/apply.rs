@@ -1,4 +1,4 @@
-//! Implements `holdfast apply`, which replaces the cluster's configuration with the contents of a cluster file.
+//! Implements `holdfast apply`, which replaces the cluster's configuration with the contents of a configuration file.
 
 use std::io::{IsTerminal, Read, Write};
 use std::path::Path;
@@ -13,7 +13,7 @@ use crate::diff::{self, Change};
 use crate::edit;
 use crate::failure::Failure;
 
-/// The maximum number of notes that are shown. More notes would make the list of changes hard to find.
+/// The maximum number of warnings about the file that are shown. More would make the list of changes hard to find.
 const MAX_NOTES: usize = 10;
 
 pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
@@ -42,7 +42,8 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
         }
         show(context, &changes)?;
     } else if needs_confirmation {
-        // Standard output is reserved for JSON, but the user must see the changes before confirming them.
+        // Standard output is reserved for JSON, but the user must see the changes before confirming them. Print them to
+        // standard error.
         output.note(&diff::print(&changes));
     }
     let no_change_message = || format!("nothing to change (revision {})", document.revision);
@@ -90,7 +91,7 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `holdfast config diff`: compares a file with the current configuration without applying it.
+/// Implements `holdfast config diff`, which compares a file with the current configuration without applying the file.
 pub async fn compare(context: &Context, path: &Path) -> Result<(), Failure> {
     let checked = check(path)?;
     let document = edit::current(&context.client).await?.value;
@@ -114,8 +115,8 @@ fn show(context: &Context, changes: &[Change]) -> Result<(), Failure> {
     context.output.text(&diff::print(changes))
 }
 
-/// Builds the error for a file that is based on another revision of the configuration. Applying such a file would undo
-/// the changes made since that revision.
+/// Builds the error for a file whose `revision` differs from the configuration's current revision. Applying such a file
+/// would undo the changes made since the file's revision.
 fn outdated(checked: &CheckedCluster, document: &ConfigDocument, changes: &[Change]) -> Failure {
     let (file_revision, current_revision) =
         (checked.revision.unwrap_or_default(), document.revision);

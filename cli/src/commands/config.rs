@@ -14,7 +14,7 @@ use crate::args::ConfigCommand;
 use crate::edit;
 use crate::failure::Failure;
 
-/// Maximum size of a configuration file. One extra byte is read to detect a file that is too large.
+/// The maximum size of a configuration file. Callers read one byte more than this to detect a file that is too large.
 pub const MAX_FILE_BYTES: u64 = limits::FILE_BYTES as u64;
 
 pub async fn run(context: &Context, command: ConfigCommand) -> Result<(), Failure> {
@@ -85,7 +85,7 @@ fn check_file(text: &str, name: &str) -> Result<FileReport, ConfigErrors> {
             let summary = format!("the node file of director {}, no errors", node.id);
             Ok(FileReport { kind: "node", summary, warnings: Vec::new() })
         }
-        // A file of unknown kind is checked as a cluster file, so that its errors include the missing `kind`.
+        // A file whose `kind` is unknown is checked as a cluster file. That check then reports the missing `kind`.
         Some(FileKind::Cluster) | None => {
             let checked = check_cluster(text, name)?;
             let spec = checked.spec;

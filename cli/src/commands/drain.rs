@@ -15,18 +15,19 @@ use crate::client::Response;
 use crate::failure::Failure;
 use crate::output::Output;
 
-/// How often the drain's progress is polled.
+/// The interval at which the drain's progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long the polled director may be unavailable, for example during a leader election.
+/// The maximum time for which failed polls are retried. The director may be unavailable briefly, for example during a
+/// leader election.
 const MAX_UNAVAILABLE: Duration = Duration::from_secs(10);
 
-/// How long to wait for the drain to finish.
+/// The options that control how long the command waits for the drain to finish.
 #[derive(Clone, Copy, Debug)]
 pub struct Wait {
-    /// Stop watching after this time.
+    /// The time after which the command stops waiting, in milliseconds.
     pub timeout_ms: u32,
-    /// Do not wait at all.
+    /// Whether the command exits as soon as the drain has started.
     pub no_wait: bool,
 }
 
@@ -38,7 +39,8 @@ pub async fn run(
 ) -> Result<(), Failure> {
     let started = Instant::now();
     let path = format!("/v1/nodes/{name}/drain");
-    // Catch signals before sending the request, because the drain continues even if this command is interrupted.
+    // Install the signal handlers before sending the request. The drain continues even if this command is interrupted,
+    // and the user must be told so.
     let (mut interrupt, mut terminate) = signals()?;
     let request = ForceRequest { force };
     let watching = async {
@@ -152,7 +154,8 @@ async fn poll_with_retry(context: &Context, path: &str) -> Result<Response<Drain
     }
 }
 
-/// Shows the drain's progress. On a terminal it overwrites a single line. Elsewhere it prints one line per step.
+/// Shows the drain's progress. On a terminal, a single line is overwritten with each update. Otherwise, one line is
+/// printed for each step of the drain.
 struct Progress {
     output: Output,
     terminal: bool,
@@ -170,7 +173,7 @@ impl Progress {
             return;
         }
         let line = line(status);
-        // When not on a terminal, print a new line only if the step or the notes change, not the counts.
+        // Without a terminal, print a new line only if the step or the notes change. A change of the counts is ignored.
         let progress_key = if self.terminal {
             line.clone()
         } else {
@@ -212,8 +215,8 @@ fn line(status: &DrainStatus) -> String {
     };
     let DrainStatus { name, unreplicated, owned, votes, .. } = status;
     let mut line = match status.state {
-        // Omit the counts for a drained director. Its remaining sessions are idle and known to all directors, and the
-        // command's final advice takes its votes into account.
+        // Omit the counts for a drained director. Its remaining sessions are idle and known to all directors. Its
+        // remaining Raft votes are covered by the final line, which states whether it may be switched off.
         MemberState::Drained => return format!("{name}: drained"),
         _ => format!(
             "{name}: {activity} ({unreplicated} unreplicated sessions, {owned} owned, {votes} votes)"

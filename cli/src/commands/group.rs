@@ -109,7 +109,7 @@ fn set(health: &mut HealthSpec, args: &HealthArgs) -> Result<(), Failure> {
     health.interval_ms = args.interval.unwrap_or(health.interval_ms);
     health.timeout_ms = match args.timeout {
         Some(timeout) => timeout,
-        // As in configuration files, a shorter interval also shortens the timeout.
+        // If only the interval is given, the timeout is capped at the new interval, as in configuration files.
         None if args.interval.is_some() => health.timeout_ms.min(health.interval_ms),
         None => health.timeout_ms,
     };

@@ -60,7 +60,7 @@ pub fn no_cluster(director: &str) -> Failure {
     )
 }
 
-/// Formats the members as a table, and marks the director that answered.
+/// Formats the cluster's members as a table. The director that answered the request is marked with an asterisk.
 pub fn table(nodes: &[NodeStatus], local_name: &str) -> String {
     let mut table = Table::new(&[
         "NODE",

@@ -1,5 +1,5 @@
 //! Derives problems and warnings from a director's status, and decides whether a drained director may be switched off.
-//! This module does no I/O.
+//! A drained director is one whose traffic has been moved to the other directors. This module does no I/O.
 
 use holdfast_schema::admin::{BackendStatus, ClusterStatus, ListenerStatus, NodeStatus, Status};
 use holdfast_schema::cluster::MemberState;
@@ -7,7 +7,8 @@ use holdfast_schema::cluster::MemberState;
 /// Maximum number of backend warnings to list. Further warnings are only counted.
 const MAX_BACKEND_WARNINGS: usize = 5;
 
-/// The message for a cluster without a leader, in which a backend that fails stays in the forwarding tables.
+/// The warning for a cluster without a leader. In such a cluster, a backend that fails is not removed from the
+/// forwarding tables.
 pub const STALE_HEALTH_MESSAGE: &str =
     "backend health is not being updated: the control group has no leader";
 
@@ -20,7 +21,7 @@ pub fn director_problems(status: &Status) -> Vec<String> {
     match &status.cluster {
         None => problems.push(format!("{} belongs to no cluster yet", status.director)),
         Some(cluster) if !cluster.settled => {
-            // Skip the reasons that this director's own `not_ready` list already contributed.
+            // Skip the reasons that were already added above from the director's own `not_ready` list.
             let already_listed = |reason: &&String| {
                 !status.not_ready.is_empty() && reason.starts_with(&unready)
                     || status.not_ready.contains(reason)
@@ -52,8 +53,8 @@ pub fn service_problems(cluster: &ClusterStatus) -> Option<Vec<String>> {
     Some(unannounced.into_iter().chain(listeners.iter().filter_map(describe)).collect())
 }
 
-/// Lists warnings about unhealthy backends whose listeners still have other backends, and about healthy backends that
-/// report a problem.
+/// Lists warnings about two kinds of backend: unhealthy backends whose listeners can still use other backends, and
+/// healthy backends that report a problem.
 pub fn backend_warnings(cluster: &ClusterStatus) -> Vec<String> {
     let listeners = cluster.listeners.as_deref().unwrap_or_default();
     let has_listener_problem =
@@ -93,7 +94,8 @@ pub fn switch_off_advice(cluster: &ClusterStatus, name: &str) -> String {
     {
         return format!("{name} must not be switched off: no other director is serving");
     }
-    // Count how many more voters each Raft group could lose once this director is off. The smallest count decides.
+    // For each Raft group, count how many more voters it could lose once this director is off. The advice is based on
+    // the group with the smallest count.
     let spare = |voters: &Vec<String>| {
         let remaining = voters.iter().filter(up).count() as i64;
         remaining - (voters.len() / 2 + 1) as i64

@@ -35,7 +35,7 @@ fn path(path: &str, query: &SessionQuery) -> String {
     }
 }
 
-/// Prints a warning that the result is incomplete if any directors did not answer. JSON output gets no such warning.
+/// Warns that the result is incomplete if any director did not answer. The warning is omitted when the output is JSON.
 fn warn_incomplete(output: Output, missing: &[String]) {
     if !missing.is_empty() && !output.is_json() {
         output.note(&format!(

@@ -38,8 +38,8 @@ fn services(status: &Status) -> Result<Vec<String>, Failure> {
     let Some(cluster) = &status.cluster else {
         return Err(node::no_cluster(&status.director));
     };
-    // Without a leader, older releases of Holdfast stop updating backend health. Releases that report outages do not
-    // have this problem, because each director then uses its own health checks.
+    // Older releases of Holdfast stop updating backend health while the cluster has no leader. They can be recognised
+    // by the missing `outages` field. In newer releases, each director falls back to its own health checks.
     if cluster.leader.is_none() && cluster.outages.is_none() {
         return Ok(vec![problems::STALE_HEALTH_MESSAGE.to_owned()]);
     }
@@ -96,8 +96,8 @@ fn text(status: &Status, all_groups: bool) -> String {
     out
 }
 
-/// Describes the fast lane, in which the XDP program forwards packets by itself. The text gives the fast lane's share
-/// of the traffic, or the reason why it is disabled.
+/// Describes the fast lane, which is the XDP program's forwarding of packets inside the kernel. The text gives either
+/// the fast lane's share of the traffic or the reason why the fast lane is disabled.
 fn fast_lane_text(fast_lane: &FastLaneStatus) -> String {
     match (&fast_lane.closed, fast_lane.of_packets) {
         (Some(reason), _) => format!("closed: {reason}"),
@@ -144,7 +144,7 @@ fn cluster_text(out: &mut String, cluster: &ClusterStatus, director: &str, all_g
     }
 }
 
-/// Describes the director certificate that expires first, and the CA certificate.
+/// Describes the remaining lifetime of the CA certificate and of the director certificate that expires first.
 fn certificates_text(certificates: &[CertificateStatus]) -> String {
     let mut sorted: Vec<_> = certificates.iter().collect();
     sorted.sort_by_key(|c| (c.director.is_none(), c.ends_in_s));

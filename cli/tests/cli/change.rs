@@ -214,7 +214,7 @@ fn missing_and_duplicate_names_are_reported() {
 }
 
 #[test]
-fn inconsistent_change_is_not_sent() {
+fn change_that_makes_configuration_invalid_is_not_sent() {
     let fake = with_config(example(), 0);
     let add = |vip: &str, port: &str, group: &str| {
         fake.run(&["listener", "add", "two", "--vip", vip, "--port", port, "--group", group])
@@ -236,7 +236,7 @@ fn inconsistent_change_is_not_sent() {
 }
 
 #[test]
-fn existing_errors_do_not_block_other_changes() {
+fn existing_configuration_errors_do_not_block_other_changes() {
     let mut spec = example();
     spec.lips_per_director = 0;
     let fake = with_config(spec, 0);
@@ -303,7 +303,7 @@ fn apply_shows_and_applies_the_difference() {
 }
 
 #[test]
-fn apply_shows_at_most_ten_notes() {
+fn apply_shows_at_most_ten_warnings() {
     let groups: String = (0..25).map(|n| format!("\n[[group]]\nname = \"g{n}\"\n")).collect();
     let fake = with_config(example(), 0);
     let result = apply(&fake, &format!("{EXAMPLE_CLUSTER}{groups}"), &["--dry-run"]);
@@ -325,7 +325,7 @@ fn dry_run_is_validated_by_the_cluster() {
                 error(ErrorCode::Precondition, "12 live sessions", "drain the backend first")
             }
             "POST /v1/config/check" => done(8, "the cluster would take this change"),
-            other => panic!("{other} changes something"),
+            other => panic!("a dry run must not send {other}"),
         })
     };
     let fake = validating_director(false);
@@ -346,8 +346,8 @@ fn dry_run_is_validated_by_the_cluster() {
     assert_eq!(result.err, "error: 12 live sessions\n hint: drain the backend first\n");
 }
 
-/// If a request omits a listener option, the API keeps the option's current value. If a file omits the key, it means
-/// the default value, so `apply` must send the defaults explicitly.
+/// If an API request omits a listener option, the option keeps its current value. If a file omits the same option, the
+/// option gets its default value. `apply` must therefore send the defaults explicitly.
 #[test]
 fn apply_sends_defaults_for_omitted_keys() {
     let mut customised = example();
@@ -406,7 +406,8 @@ fn stale_file_does_not_undo_later_changes() {
     let ahead = apply(&fake, &second.replace("revision = 7", "revision = 70"), &[]);
     assert!(ahead.code == 6 && ahead.err.contains("another cluster"), "{ahead:?}");
     assert!(fake.request_lines().iter().filter(|line| line.starts_with("PUT")).count() == 1);
-    // Overwriting must be explicit: with the flag, or with a file that has no `revision` key.
+    // Overwriting later changes must be requested explicitly, either with `--overwrite` or with a file that has no
+    // `revision` key.
     assert_eq!(apply(&fake, &second, &["--overwrite"]).code, 0);
     apply(&fake, &first.replace("revision = 7\n", ""), &[]).ok();
     assert_eq!(last_put_body(&fake)["expected_revision"], 9);

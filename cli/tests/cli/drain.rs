@@ -28,7 +28,7 @@ fn drain_reply(step: &str, unreplicated: u64) -> Reply {
     Reply::Json(202, serde_json::to_value(status).unwrap())
 }
 
-/// A fake director that gives these responses in order and then repeats the last one.
+/// Starts a fake director that answers drain requests with `answers` in order, and then repeats the last answer.
 fn steps(answers: &'static [fn() -> Reply]) -> FakeDirector {
     let next = Mutex::new(0);
     FakeDirector::start(move |request| {

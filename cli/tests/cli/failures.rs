@@ -53,8 +53,8 @@ fn socket_permission_error_exits_with_4() {
     mode(dir.path(), 0o755);
     mode(&socket, 0o000);
     // Root may open any file, so the test runs a copy of the binary as user `nobody`. A separate process makes the
-    // copy. If the test process made it, a child started by another test could inherit the open file, and running the
-    // copy would fail.
+    // copy. If the test process wrote the copy itself, a child started by another test could inherit the file while it
+    // is open for writing. Executing the copy would then fail.
     let program = dir.path().join("holdfast");
     let mut copy = std::process::Command::new("install");
     copy.args(["-m", "755", env!("CARGO_BIN_EXE_holdfast")]).arg(&program);
@@ -71,7 +71,7 @@ fn socket_permission_error_exits_with_4() {
 }
 
 #[test]
-fn socket_defaults_to_the_environment_variable() {
+fn socket_path_is_read_from_environment_variable() {
     let fake = FakeDirector::always(|| error(ErrorCode::Internal, "test error", ""));
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_holdfast"));
     command.env("HOLDFAST_SOCKET", fake.socket()).arg("status");

@@ -83,7 +83,7 @@ fn backup_file_is_private_and_secrets_are_not_printed() {
 }
 
 #[test]
-fn restore_explains_how_to_rejoin_other_directors() {
+fn restore_explains_how_other_directors_rejoin() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).display().to_string();
     let (file, secret) = (path("backup"), path("secret"));

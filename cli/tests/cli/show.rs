@@ -53,7 +53,7 @@ warning: huge pages are not available
 }
 
 #[test]
-fn status_check_fails_unless_settled_and_ready() {
+fn status_check_fails_unless_cluster_is_settled_and_director_is_ready() {
     let fake = with_status(status());
     let result = fake.run(&["status", "--check"]);
     assert_eq!(result.code, 5);
@@ -93,7 +93,7 @@ fn serving(problem: Option<&str>) -> Status {
 }
 
 #[test]
-fn listener_without_backends_fails_only_the_service_check() {
+fn listener_without_backends_fails_service_check_but_not_cluster_check() {
     let fake = with_status(serving(Some("no backend of group web is healthy")));
     let problem = "listener web (tcp 203.0.113.10:443) takes no new connections: no backend of group web is healthy";
     assert!(fake.run(&["status"]).ok().contains(&format!("\nproblem: {problem}\n")));
@@ -344,7 +344,8 @@ tcp 192.0.2.77:40000 > 203.0.113.10:443
   incarnation  4294967301 by director 1
 ";
     assert_eq!(fake.run(&["session", "show", "192.0.2.77:40000"]).ok(), expected);
-    // The output reveals when `dnat` replies bypass the directors.
+    // In `dnat` mode, replies may bypass the directors by mistake. The output reveals this mistake by showing that no
+    // packet has arrived from the backend.
     let unanswered = FakeDirector::start(|_| {
         let mut session = session(40_000);
         session.record.mode = ForwardingMode::Dnat;

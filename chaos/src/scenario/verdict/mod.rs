@@ -1,12 +1,12 @@
 //! Computes the report and its verdict from the connection records and the measurements (facts) of each step.
 //!
-//! The verdict depends on lost connections, changes of backend, corrupt data and takeovers (connections that another
-//! director had to continue). It does not depend on delays below the silence limit.
+//! The verdict depends on lost connections, changes of backend, corrupt data and takeovers. A takeover occurs when
+//! another director (load balancer machine) has to continue a connection. A connection counts as lost if its data is
+//! overdue for longer than the silence limit. Shorter delays do not affect the verdict.
 //!
 //! A step is one injected fault or planned change. A connection is eligible if it is required to survive the step. A
-//! young connection is one that is too new for its session to have been replicated. A connection is lost by silence if
-//! its data is overdue for longer than a limit. The guard is the process that withdraws a director's routes when its
-//! daemon crashes or hangs; each withdrawal is called a release.
+//! young connection is one that is too new for its session to have been replicated. The guard is the process that
+//! withdraws a director's routes when the director's daemon crashes or hangs.
 
 #[cfg(test)]
 mod tests;
@@ -23,36 +23,38 @@ use super::report::{
 };
 use crate::workload::record::{Cohort, Record, SilenceLimits, Transport};
 
-/// The minimum number of takeovers for a step that must move connections. With fewer, the step is inconclusive.
+/// The minimum number of takeovers in a step that is meant to move connections. A step with fewer takeovers is
+/// inconclusive.
 pub const MIN_TAKEOVERS: u64 = 40;
 /// The number of young connections that must change director to measure a loss rate of one in a thousand.
 pub const MIN_YOUNG_MOVED: u64 = 1_000;
-/// The margin added to `replicate-after` to give the age from which a connection must survive a crash.
+/// A connection must survive a crash once it is older than the `replicate-after` setting plus this margin.
 pub const MARGIN_MS: u64 = 1_000;
-/// An exchange due this long before a step may still be pending during it (ms), because an unanswered SYN is
-/// retransmitted after one second and again after three.
+/// An exchange that was due up to this many milliseconds before a step may still be pending during the step, because an
+/// unanswered SYN is retransmitted after one second and again after three.
 const PENDING_MS: u64 = 3_000;
-/// How many losses are described individually.
+/// The maximum number of lost connections that are described individually for each step.
 const MAX_DESCRIBED_LOSSES: usize = 8;
 
 /// The parameters of a run that its evaluation needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RunParams {
-    /// The seed.
+    /// The run's random seed.
     pub seed: u64,
-    /// The age from which a connection must survive a crash (ms), excluding the margin.
+    /// The `replicate-after` setting, in milliseconds. A connection must survive a crash once its age reaches this
+    /// value plus `MARGIN_MS`.
     pub replicate_after_ms: u64,
-    /// When the run began.
+    /// The time at which the run began.
     pub began_ms: u64,
-    /// When the records were taken.
+    /// The time at which the connection records were collected from the clients.
     pub taken_ms: u64,
-    /// Guard releases before the first step.
+    /// The number of times that a guard withdrew routes before the first step.
     pub releases_before: u64,
     /// The number of young connections that must change director in a crash for the step to be conclusive.
     pub young_needed: u64,
 }
 
-/// How long silence may last in each step.
+/// Returns the silence limit that applies during each step.
 pub fn silence_limits(facts: &[StepFacts]) -> SilenceLimits {
     let mut limits = SilenceLimits::default();
     for (i, step) in facts.iter().enumerate() {
@@ -62,8 +64,8 @@ pub fn silence_limits(facts: &[StepFacts]) -> SilenceLimits {
     limits
 }
 
-/// Whether this connection must survive the step, which lasts until `until`. A connection that was lost earlier is not
-/// evaluated again. A connection that could not be opened in time is evaluated separately.
+/// Whether the connection must survive the step, which lasts until `until`. A connection that was lost before the step
+/// is not evaluated again. A connection that could not be opened in time is evaluated separately.
 pub fn eligible(
     record: &Record,
     facts: &StepFacts,
@@ -83,7 +85,7 @@ pub fn eligible(
     }
 }
 
-/// Whether a connection had come to its end, or was lost, before a step began.
+/// Whether a connection ended or was lost before the step began.
 pub fn is_over(
     record: &Record,
     facts: &StepFacts,
@@ -94,7 +96,8 @@ pub fn is_over(
     ends.into_iter().flatten().any(|at| at < facts.begin_ms)
 }
 
-/// Evaluates a run. A step is responsible for everything from its start until the next step starts.
+/// Evaluates a run. Everything that happens from the start of a step until the start of the next is attributed to that
+/// step.
 pub fn evaluate(records: &[Record], facts: &[StepFacts], params: &RunParams) -> Report {
     let limits = silence_limits(facts);
     let steps: Vec<StepReport> = facts
@@ -128,7 +131,8 @@ fn early_problems(
     let early = |at: &u64| *at < first_ms;
     let lost: Vec<&Record> = records
         .iter()
-        // A connection that is not established yet cannot be lost. Young ones count, as they are opened continuously.
+        // A connection that was never established cannot be lost. Young connections are the exception: they are opened
+        // continuously, so a failure to open one counts as a loss.
         .filter(|r| r.cohort == Cohort::Young || r.connected_ms.is_some())
         .filter(|r| r.lost_with(limits, params.taken_ms).is_some_and(|at| early(&at)))
         .collect();
@@ -169,7 +173,7 @@ struct Tally {
     stalls: Vec<u64>,
 }
 
-/// Evaluates one step; `until` is when the next began.
+/// Evaluates one step. `until` is the time at which the next step began.
 pub fn evaluate_step(
     records: &[Record],
     facts: &StepFacts,
@@ -278,7 +282,7 @@ pub fn evaluate_step(
     }
 }
 
-/// How long a connect took, if it overlapped the step.
+/// Returns how long the connection took to open, or `None` if its handshake did not overlap the step.
 fn opening_ms(record: &Record, facts: &StepFacts) -> Option<u64> {
     let connected = record.connected_ms.filter(|at| *at >= facts.begin_ms)?;
     (record.opened_ms <= facts.evaluated_ms).then(|| connected.saturating_sub(record.opened_ms))
@@ -294,7 +298,8 @@ fn evaluate_ages(
     let name = step.name.name();
     for cohort in &step.ages {
         let (age, rule) = (cohort.age.name(), rule(step.name, cohort.age));
-        // Skip what was already evaluated as eligible: all ages in planned changes, and long connections always.
+        // Skip the connections that were already evaluated as eligible. In a planned change, that is every connection.
+        // In other steps, it is the connections that were old enough to be replicated (`Age::Long`).
         if !step.name.is_planned() && cohort.age != Age::Long && rule.excess(cohort) > 0 {
             let (lost, all, text) = (cohort.lost, cohort.eligible, rule.text());
             let detail = match rule {
@@ -332,7 +337,8 @@ fn evaluate_ages(
     }
 }
 
-/// How many young connections changed director in a crash. This is the denominator of their loss rate.
+/// Returns the number of young connections that changed director in a crash. That number is the denominator of their
+/// loss rate.
 fn young_moved(step: &StepReport) -> Option<u64> {
     let is_limited = !matches!(rule(step.name, Age::Young), LossRule::Unavoidable(_));
     let young = step.ages.iter().find(|a| a.age == Age::Young);
@@ -350,7 +356,7 @@ fn describe_loss(record: &Record, at: u64, facts: &StepFacts) -> String {
     )
 }
 
-/// The verdict over all steps. A loss fails the run even if other results are inconclusive.
+/// Computes the verdict over all steps. A loss fails the run even if other results are inconclusive.
 fn verdict(before: &EarlyProblems, steps: &[StepReport], params: &RunParams) -> (Verdict, String) {
     let (mut failures, mut inconclusive) = (before.failures.clone(), before.inconclusive.clone());
     for step in steps {
@@ -358,8 +364,8 @@ fn verdict(before: &EarlyProblems, steps: &[StepReport], params: &RunParams) -> 
         let sum = |field: fn(&CohortReport) -> u64| step.cohorts.iter().map(field).sum::<u64>();
         let eligible = sum(|c| c.eligible);
         let lost = sum(|c| c.eligible - c.survived);
-        // Use the counts by age, which include each connection exactly once. The counts by traffic pattern omit young
-        // connections in a crash, and overlap with `young` in a planned change.
+        // Use the counts by age, which include each connection exactly once. The counts by traffic pattern (`cohorts`)
+        // are unsuitable: in a crash they omit young connections, and in a planned change they overlap `step.young`.
         let moved: u64 = step.ages.iter().map(|a| a.wrong_backend).sum();
         let corrupt: u64 = step.ages.iter().map(|a| a.corrupt).sum();
         if lost > 0 {

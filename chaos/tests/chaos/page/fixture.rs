@@ -2,7 +2,7 @@
 //! lost connections, a director that hangs, a change of leader, and forwarding tables that differ between directors.
 //!
 //! A step is one injected fault or planned change. A stall is the time by which a connection's data arrives later than
-//! expected.
+//! expected. A matrix report combines several runs, which differ in their random seed or their test network (lab).
 
 use serde_json::{Value, json};
 
@@ -79,12 +79,13 @@ fn kill_daemon() -> Value {
     )
 }
 
-/// The expected rows of a table. Each row has a fault, a group of connections, and the cells that follow the group's
-/// name.
+/// The expected rows of a table. Each row consists of a fault's name, the name of a group of connections, and the
+/// remaining cells.
 pub type Rows = &'static [(&'static str, &'static str, &'static [&'static str])];
 
-/// The expected rows of the table by age. The columns are: eligible, moved, survived, lost, lost of moved, reset, wrong
-/// backend, bound, bound of moved, not opened.
+/// The expected rows of the table that groups connections by age. The columns count the connections that were eligible,
+/// moved, survived, were lost, were lost after moving, were reset, and reached the wrong backend. They are followed by
+/// the loss rate (or its upper bound) of all connections, that of moved connections, and the number of failed connects.
 pub const AGES: Rows = &[
     ("add-node", "long", &["1,000", "300", "1,000", "0", "0", "0", "0", "< 0.3 %", "< 1 %", "0"]),
     (
@@ -99,13 +100,14 @@ pub const AGES: Rows = &[
     ),
 ];
 
-/// The expected rows of the table by kind. The columns are: eligible, survived, lost, wrong backend, corrupt, bound.
+/// The expected rows of the table that groups connections by traffic pattern. The columns are: eligible, survived,
+/// lost, wrong backend, corrupt, and the upper bound of the loss rate.
 pub const KINDS: Rows = &[
     ("add-node", "echo", &["1,000", "1,000", "0", "0", "0", "< 0.3 %"]),
     ("kill-daemon", "drip", &["100", "100", "0", "0", "0", "< 3 %"]),
 ];
 
-/// All faults of a matrix of two runs, by age.
+/// The expected rows of the table by age in a matrix report. Each row is the sum over two runs.
 pub const MATRIX: Rows = &[
     (
         "add-node",
@@ -119,7 +121,7 @@ pub const MATRIX: Rows = &[
     ),
 ];
 
-/// A matrix of two seeds.
+/// Builds a matrix report of two runs with different seeds.
 pub fn matrix() -> Value {
     let run = |seed: u64, verdict: &str| {
         let mut run = report();
@@ -146,13 +148,15 @@ pub fn matrix() -> Value {
     })
 }
 
-/// A real report of two matrix labs: ten faults on three directors, and six faults on two to six directors. As in
-/// reports from older versions, only some of the losses of `kill-all` are listed.
+/// Loads a matrix report that was recorded from two real runs. One run has ten faults on three directors, and the other
+/// has six faults on two to six directors. As in reports from older versions, only some of the connections lost in
+/// `kill-all` are listed.
 pub fn real_matrix() -> Value {
     serde_json::from_str(include_str!("matrix.json")).unwrap()
 }
 
-/// The loss groups of a crash that lost most connections: cause, error message, count, and whether permitted.
+/// The groups of lost connections in a crash that lost most connections. Each entry has the cause, the error message,
+/// the number of connections, and whether their loss is permitted.
 pub const LOSS_GROUPS: [(&str, &str, usize, bool); 5] = [
     ("reset", "exchanging: Connection reset by peer (os error 104)", 1, false),
     ("reset", "exchanging: Connection reset by peer (os error 104)", 899, true),
@@ -257,7 +261,7 @@ fn directors() -> Value {
     ])
 }
 
-/// The report.
+/// Builds the main report.
 pub fn report() -> Value {
     let series =
         |value_at: &dyn Fn(u64) -> u64| (0..INTERVAL_COUNT).map(value_at).collect::<Vec<u64>>();

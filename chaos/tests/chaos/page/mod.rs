@@ -1,8 +1,8 @@
-//! Opens the report page in a real browser and checks that it shows its plots, that its numbers match the report, and
-//! that the console stays empty.
+//! Opens the HTML report in a real browser. The tests check that the page shows its plots, that its numbers match the
+//! JSON report, and that the browser's console stays empty.
 //!
 //! A step is one injected fault or planned change. A stall is the time by which a connection's data arrives later than
-//! expected.
+//! expected. A matrix report combines several runs.
 
 mod fixture;
 
@@ -76,7 +76,7 @@ const INSPECT_SCRIPT: &str = r#"<script>addEventListener("load", () => {
   document.body.append(look);
 });</script>"#;
 
-/// Opens a page in Chromium, which is killed if it does not exit by itself.
+/// Opens a page in Chromium and inspects it. Chromium is killed if it has not exited by the deadline.
 fn open(page: &str, dir: &Path, width: u32) -> Inspection {
     let _lock = BROWSER.lock().unwrap_or_else(PoisonError::into_inner);
     let file = dir.join("looked-at.html");
@@ -127,7 +127,8 @@ fn page_of(report: &Value, dir: &Path) -> String {
     std::fs::read_to_string(dir.join("report.html")).unwrap()
 }
 
-/// Expands passed runs and permitted losses, which are collapsed by default. Hidden elements have no coordinates.
+/// Expands the sections for passed runs and permitted losses, which are collapsed by default. Their contents could not
+/// be inspected otherwise, because hidden elements have no coordinates.
 fn expanded(page: &str) -> String {
     page.replace("<details class=\"run\"", "<details open class=\"run\"")
         .replace("<details class=\"losses\">", "<details open class=\"losses\">")
@@ -140,16 +141,17 @@ fn texts(row: &Value) -> Vec<String> {
 
 /// The CSS classes expected in a timeline and in a step's stall plot.
 type ExpectedClasses = [&'static str; 2];
-/// The classes of a run that exercises every part of the page.
+/// The CSS classes expected for a run that exercises every part of the page.
 const EVERYTHING: ExpectedClasses = [
     "kind stall-max stall-p99 fault fault-now fault-name announced silent withdrawn differs plan election \
      busy axis",
     "q-calm q-before q-during q-moved q-after aim grid",
 ];
-/// The classes of a run in which some steps have no stall target.
+/// The CSS classes expected for a run in which some steps have no target for their stall time.
 const WITHOUT_TARGETS: ExpectedClasses =
     [EVERYTHING[0], "q-calm q-before q-during q-moved q-after grid"];
-/// The classes of a real run, in which all directors' tables agree and some steps move no connections.
+/// The CSS classes expected for a real run, in which all directors have the same forwarding tables and some steps move
+/// no connections.
 const REAL_RUN: ExpectedClasses = [
     "kind stall-max stall-p99 fault fault-now fault-name announced withdrawn plan busy axis",
     "q-calm q-before q-during q-after grid",
@@ -179,7 +181,7 @@ fn assert_plots_complete(
     assert_eq!(inspection.found["elsewhere"], serde_json::json!([]), "the page is self-contained");
     assert_eq!(
         inspection.found["scrolls"], false,
-        "wide parts scroll by themselves, the page does not"
+        "wide elements have their own scroll bars, so the page does not scroll sideways"
     );
 }
 
@@ -238,7 +240,7 @@ fn narrow_window_shows_all_plots() {
 }
 
 #[test]
-fn matrix_page_shows_each_run_and_totals() {
+fn page_of_several_runs_shows_each_run_and_totals() {
     let dir = tempfile::tempdir().unwrap();
     let page = page_of(&fixture::matrix(), dir.path());
     let inspection = open(&expanded(&page), dir.path(), 1280);
@@ -257,9 +259,9 @@ fn matrix_page_shows_each_run_and_totals() {
     }
 }
 
-/// A real matrix has more faults, directors and changes than a synthetic fixture.
+/// A matrix report from real runs has more faults, directors and state changes than the synthetic reports.
 #[test]
-fn real_matrix_is_drawn_completely() {
+fn report_recorded_from_real_runs_is_drawn_completely() {
     let dir = tempfile::tempdir().unwrap();
     let report = fixture::real_matrix();
     let page = expanded(&page_of(&report, dir.path()));
@@ -277,7 +279,11 @@ fn real_matrix_is_drawn_completely() {
                     .filter(|r| r["table"].as_str().unwrap().ends_with("survivors"))
                     .filter(|r| r["fault"] == step["name"] && r["cohort"] == age["age"])
                     .collect();
-                assert_eq!(matching.len(), 2, "in the sum of all seeds, and in the run: {age}");
+                assert_eq!(
+                    matching.len(),
+                    2,
+                    "the row appears in the totals and in its run: {age}"
+                );
                 for row in matching {
                     for (cell, name) in ["eligible", "moved", "survived", "lost"].iter().enumerate()
                     {
@@ -319,7 +325,7 @@ fn two_thousand_losses_are_listed_in_collapsed_groups() {
         assert_eq!((&group["fault"], &group["rows"]), (&"kill-all".into(), &count.into()));
         let summary = group["summary"].as_str().unwrap();
         assert!(summary.starts_with(&format!("{count} {cause} {error}")), "{summary}");
-        // Collapsed groups do not slow down opening the page.
+        // Groups of permitted losses are collapsed, so that their rows do not slow down opening the page.
         assert_eq!(
             group["shown"],
             if permitted { 0.into() } else { Value::from(count) },
@@ -359,7 +365,7 @@ fn markup_in_report_is_shown_literally() {
 }
 
 #[test]
-fn aborted_run_has_a_page() {
+fn page_of_aborted_run_shows_the_reason() {
     let dir = tempfile::tempdir().unwrap();
     let report = serde_json::json!({
         "verdict": "unknown", "reason": "the run was aborted: no lab", "seed": 1, "took_ms": 5, "steps": [],
@@ -371,7 +377,7 @@ fn aborted_run_has_a_page() {
 
 /// Verifies that the checks in this file detect a script error and a shape outside its plot.
 #[test]
-fn checks_detect_broken_page() {
+fn inspection_detects_script_error_and_misplaced_shape() {
     let dir = tempfile::tempdir().unwrap();
     let page = page_of(&fixture::report(), dir.path());
     let wrong = r#"<svg class="plot" viewBox="0 0 10 10"><path class="lost" d="M50 50H60"/></svg>

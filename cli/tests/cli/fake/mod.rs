@@ -1,5 +1,5 @@
-//! Provides a fake director: an admin API server that returns the responses that a test defines, and records the
-//! requests.
+//! Provides a fake director (load balancer machine) for the CLI tests. The fake is an admin API server that records
+//! each request and returns the response that the test defines.
 //!
 //! The server implements HTTP/1.1 by hand, so that it shares no code with the command under test.
 
@@ -82,8 +82,8 @@ impl FakeDirector {
                 }
                 let Ok(stream) = stream else { return };
                 let Some(request) = read(&stream) else { continue };
-                // Record the request before responding, so that the request is in the log by the time the command has
-                // the response.
+                // Record the request before responding. A test that reads the log after the command exits is then
+                // sure to find the request.
                 log.lock().unwrap().push(request.clone());
                 write(&stream, respond(&request));
             }
@@ -190,14 +190,14 @@ pub struct CommandOutput {
 }
 
 impl CommandOutput {
-    /// Asserts success with nothing on standard error, and returns standard output.
+    /// Asserts that the command succeeded and wrote nothing to standard error. Returns standard output.
     #[track_caller]
     pub fn ok(self) -> String {
         assert_eq!((self.code, self.err.as_str()), (0, ""), "{}", self.out);
         self.out
     }
 
-    /// Asserts this exit code with nothing on standard output, and returns standard error.
+    /// Asserts that the command exited with `code` and wrote nothing to standard output. Returns standard error.
     #[track_caller]
     pub fn failed(self, code: i32) -> String {
         assert_eq!((self.code, self.out.as_str()), (code, ""), "{}", self.err);
@@ -233,7 +233,7 @@ pub fn command_output(output: std::process::Output) -> CommandOutput {
     CommandOutput { code, out: text(output.stdout), err: text(output.stderr) }
 }
 
-/// The example from the configuration reference: listener `web`, and group `web` with two backends.
+/// Returns the example configuration from the manual. It has a listener `web` and a group `web` with two backends.
 pub fn example() -> ClusterSpec {
     parse_cluster(EXAMPLE_CLUSTER, "example").unwrap()
 }
@@ -265,7 +265,8 @@ pub fn with_config(spec: ClusterSpec, conflicts: u32) -> FakeDirector {
     })
 }
 
-/// The status of a two-director cluster that has not settled, because a drain is in progress and a shard has no leader.
+/// Returns the status of a two-director cluster that is not in a steady state ("settled"). One director is being
+/// drained, and one Raft group has no leader.
 pub fn status() -> Status {
     let node = |id: u32, name: &str, state, up: bool| NodeStatus {
         id,

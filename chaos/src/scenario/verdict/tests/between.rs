@@ -10,7 +10,8 @@ use crate::scenario::steps::StepName;
 use crate::scenario::verdict::{RunParams, evaluate};
 use crate::workload::record::{Cohort, Record, Transport};
 
-/// The ways in which a connection can be harmed. Each function builds such a connection from its opening time.
+/// The ways in which a connection can fail. Each function takes an opening time and builds the record of a connection
+/// that fails in one of these ways.
 const HARM: [fn(u64) -> Record; 7] = [
     |at| active_connection(60, Cohort::Young, at, at + 200),
     |at| {
@@ -73,7 +74,7 @@ fn loss_or_corruption_outside_steps_fails_run() {
                 assert_eq!(
                     count.sum::<u64>(),
                     u64::from(step_index.is_some()),
-                    "it counts once: {case}"
+                    "the connection is counted in at most one step: {case}"
                 );
             }
         }
@@ -133,7 +134,11 @@ fn loss_or_corruption_before_first_step_fails_run() {
 
     let mut records = fifty_connections(1_000);
     records[0].failed(9_000, "reset", None);
-    assert_eq!(evaluate(&records, &[], &PARAMS).verdict, Verdict::Fail, "also without a step");
+    assert_eq!(
+        evaluate(&records, &[], &PARAMS).verdict,
+        Verdict::Fail,
+        "a loss also fails a run that has no steps"
+    );
     let released = RunParams { releases_before: 1, ..PARAMS };
     let report = evaluate(&fifty_connections(1_000), &steps, &released);
     assert_eq!(report.verdict, Verdict::Unknown);

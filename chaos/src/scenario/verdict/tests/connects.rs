@@ -1,6 +1,6 @@
 //! Tests how the verdict treats connection attempts that fail or are slow.
 //!
-//! A step is one injected fault or planned change.
+//! A step is one injected fault or planned change. A director is one load balancer machine.
 
 use clap::ValueEnum;
 
@@ -11,8 +11,8 @@ use crate::scenario::steps::StepName;
 use crate::scenario::verdict::{RunParams, evaluate};
 use crate::workload::record::{Cohort, Record, Transport};
 
-/// Evaluates fifty old connections and one failed attempt, started at `opened` and routed to `director`. The attempt
-/// fails at once with `errno`, or is never answered.
+/// Evaluates a run with fifty old connections and one failed connection attempt. The attempt starts at `opened` and is
+/// routed to `director`. It fails at once with `errno`. If `errno` is `None`, the attempt is never answered.
 fn unopened(name: StepName, opened: u64, director: Option<&str>, errno: Option<i32>) -> Report {
     let mut facts = facts(name, 10_000);
     facts.before.extend(director.map(|d| (60, d.to_owned())));
@@ -36,12 +36,16 @@ const REFUSED: Option<i32> = Some(libc::ECONNREFUSED);
 fn failed_connect_fails_run_while_any_director_serves() {
     for name in StepName::value_variants().iter().filter(|n| **n != StepName::KillAll) {
         for errno in [None, NO_ROUTE, REFUSED] {
-            // Long after the router stopped using the affected director.
+            // The attempt starts long after the router stopped using the affected director.
             let report = unopened(*name, 15_000, None, errno);
             let reason = format!("in {} 1 connections could not be opened", name.name());
             assert_eq!((report.verdict, report.reason), (Verdict::Fail, reason));
             let lost = &report.steps[0].lost[0];
-            assert_eq!((lost.cause, lost.permitted), (LossCause::NotOpened, false), "it is listed");
+            assert_eq!(
+                (lost.cause, lost.permitted),
+                (LossCause::NotOpened, false),
+                "the failed attempt is listed as a loss"
+            );
             let line = report.steps[0].losses[0].as_str();
             assert!(line.starts_with("young ? > 203.0.113.10:7001: not opened: "), "{line}");
         }
@@ -65,8 +69,16 @@ fn failed_connect_is_permitted_during_outage() {
     let verdict = |name, opened, director, errno| unopened(name, opened, director, errno).verdict;
     let kill = StepName::KillDaemon;
     assert_eq!(verdict(kill, 11_091, None, NO_ROUTE), Verdict::Fail);
-    assert_eq!(verdict(kill, 10_050, Some("d2"), NO_ROUTE), Verdict::Fail, "its director is up");
-    assert_eq!(verdict(kill, 10_050, Some("d1"), None), Verdict::Fail, "a SYN is repeated");
+    assert_eq!(
+        verdict(kill, 10_050, Some("d2"), NO_ROUTE),
+        Verdict::Fail,
+        "the attempt was routed to a live director"
+    );
+    assert_eq!(
+        verdict(kill, 10_050, Some("d1"), None),
+        Verdict::Fail,
+        "a retransmitted SYN should have succeeded"
+    );
     assert_eq!(
         verdict(kill, 10_050, Some("d1"), REFUSED),
         Verdict::Fail,
@@ -74,9 +86,17 @@ fn failed_connect_is_permitted_during_outage() {
     );
     let all = StepName::KillAll;
     assert_eq!(verdict(all, 20_000, None, NO_ROUTE), Verdict::Pass, "no director is serving");
-    assert_eq!(verdict(all, 20_001, None, NO_ROUTE), Verdict::Fail, "all serve again");
+    assert_eq!(
+        verdict(all, 20_001, None, NO_ROUTE),
+        Verdict::Fail,
+        "all directors are serving again"
+    );
     assert_eq!(verdict(all, 15_000, None, REFUSED), Verdict::Fail, "a refusal is never permitted");
-    assert_eq!(verdict(all, 15_000, None, None), Verdict::Fail, "there was time for another SYN");
+    assert_eq!(
+        verdict(all, 15_000, None, None),
+        Verdict::Fail,
+        "there was time to retransmit the SYN after the repair"
+    );
     let soon = RunParams { taken_ms: 27_000, ..PARAMS };
     let outcome = |params: &RunParams| {
         evaluate(&with_unopened(15_000, None), &[facts(all, 10_000)], params).verdict
@@ -84,13 +104,13 @@ fn failed_connect_is_permitted_during_outage() {
     assert_eq!(
         outcome(&soon),
         Verdict::Pass,
-        "5 s before the repair, and a second SYN 5 s after it"
+        "the attempt began 5 s before the repair, and its next SYN may come 5 s after the repair"
     );
     assert_eq!(outcome(&RunParams { taken_ms: 27_001, ..soon }), Verdict::Fail);
 }
 
 #[test]
-fn connects_may_fail_until_only_director_is_repaired() {
+fn connects_may_fail_until_repair_if_no_director_survives() {
     let verdict = |no_survivor, opened| {
         let facts = StepFacts { no_survivor, ..facts(StepName::KillDaemon, 10_000) };
         evaluate(&with_unopened(opened, NO_ROUTE), &[facts], &PARAMS).verdict
@@ -115,9 +135,10 @@ fn slowest_connect_of_step_is_reported() {
     assert_eq!(step.slowest_opening_ms, Some(3_010));
 }
 
-/// The first two SYNs were sent before the fault and lost. The third is sent three seconds after the first.
+/// The connection's first two SYNs were sent before the fault and were lost. Its third SYN is sent three seconds after
+/// the first, when all daemons have already been killed.
 #[test]
-fn connect_started_just_before_kill_all_gets_longer_limit() {
+fn connect_started_just_before_kill_all_gets_longer_timeout() {
     let verdict = |opened, earlier: &[StepFacts]| {
         let mut records = fifty_connections(1_000);
         let mut one = Record::new(60, Cohort::Young, Transport::Tcp, records[0].remote, opened);
@@ -132,6 +153,10 @@ fn connect_started_just_before_kill_all_gets_longer_limit() {
     for earlier in [&crash[..], &[]] {
         let (outcome, reason) = verdict(37_000, earlier);
         assert_eq!(outcome, Verdict::Pass, "{reason}");
-        assert_eq!(verdict(36_999, earlier).0, Verdict::Fail, "it was due before the fault");
+        assert_eq!(
+            verdict(36_999, earlier).0,
+            Verdict::Fail,
+            "the third SYN was due before the fault"
+        );
     }
 }

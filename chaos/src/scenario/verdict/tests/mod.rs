@@ -1,8 +1,10 @@
 //! Tests the verdict with synthetic connection records and step measurements (facts).
 //!
-//! A step is one injected fault or planned change. A connection is eligible if it is required to survive the step. The
-//! age groups are long (old enough to be replicated), young, newborn (under 50 ms) and later (opened after the fault
-//! began).
+//! A step is one injected fault or planned change. A connection is eligible if it is required to survive the step. A
+//! takeover occurs when another director (load balancer machine) continues a connection.
+//!
+//! Connections are grouped by their age at the fault. "Long" connections are old enough to have been replicated,
+//! "young" ones are not, "newborn" ones are under 50 ms old, and "later" ones were opened after the fault began.
 
 mod between;
 mod connects;
@@ -39,7 +41,7 @@ fn paths(ids: std::ops::Range<u64>, director: &str) -> Paths {
     ids.map(|id| (id, director.to_owned())).collect()
 }
 
-/// A connection that exchanges something every 250 ms from its opening on until `until`.
+/// Builds the record of a connection that exchanges data every 250 ms from `opened` until `until`.
 fn active_connection(id: u64, cohort: Cohort, opened: u64, until: u64) -> Record {
     let mut record =
         Record::new(id, cohort, Transport::Tcp, "203.0.113.10:7001".parse().unwrap(), opened);
@@ -71,7 +73,7 @@ fn run_without_losses_and_with_enough_takeovers_passes() {
 }
 
 #[test]
-fn crash_eligibility_starts_one_second_after_replicate_after() {
+fn connection_must_survive_crash_one_second_after_replication_delay() {
     let eligible = |record: &Record, facts: &StepFacts, params: &RunParams| {
         verdict::eligible(record, facts, 30_000, params, &SilenceLimits::default())
     };
@@ -83,12 +85,18 @@ fn crash_eligibility_starts_one_second_after_replicate_after() {
     let planned = facts(StepName::DrainNode, 10_000);
     assert!(eligible(&young, &planned, &PARAMS));
     let during = active_connection(3, Cohort::Young, 11_000, PARAMS.taken_ms);
-    assert!(eligible(&during, &planned, &PARAMS), "opened while the change was under way");
+    assert!(
+        eligible(&during, &planned, &PARAMS),
+        "a connection opened during the change is eligible"
+    );
     let after = active_connection(4, Cohort::Young, 30_000, PARAMS.taken_ms);
     assert!(!eligible(&after, &planned, &PARAMS));
     let mut never = Record::new(5, Cohort::Echo, Transport::Tcp, old.remote, 1_000);
     never.failed(1_500, "connection refused", None);
-    assert!(!eligible(&never, &planned, &PARAMS), "connect() has to have returned");
+    assert!(
+        !eligible(&never, &planned, &PARAMS),
+        "a connection that was never established is not eligible"
+    );
     let mut late = Record::new(6, Cohort::Young, Transport::Tcp, old.remote, 10_100);
     late.connected(20_100);
     assert!(!eligible(&late, &planned, &PARAMS), "connect() returned too late");
@@ -108,15 +116,19 @@ fn single_connection_error_fails_run_and_is_reported() {
 }
 
 #[test]
-fn silence_counts_against_step_where_it_began() {
+fn silent_connection_is_lost_in_step_where_silence_began() {
     let mut records = fifty_connections(1_000);
-    // One connection gets its last reply just before the first step, and the other long after that step began.
+    // Connection 9 gets its last reply just before the first step. Connection 8 gets its last reply long after that
+    // step began.
     records[9] = active_connection(9, Cohort::Echo, 1_000, 9_500);
     records[8] = active_connection(8, Cohort::Echo, 1_000, 36_000);
     let steps = [facts(StepName::KillDaemon, 10_000), facts(StepName::HangDaemon, 40_000)];
     let report = evaluate(&records, &steps, &PARAMS);
     assert_eq!(report.reason, "kill-daemon lost 2 of 50 eligible connections");
-    assert_eq!(report.steps[1].cohorts[0].eligible, 48, "they are not lost twice");
+    assert_eq!(
+        report.steps[1].cohorts[0].eligible, 48,
+        "lost connections are not eligible in the next step"
+    );
 }
 
 #[test]
@@ -170,7 +182,7 @@ fn backend_change_and_corruption_count_once_per_connection() {
 }
 
 #[test]
-fn inconclusive_run_is_unknown() {
+fn inconclusive_run_gets_unknown_verdict() {
     let unknown = |change: fn(&mut StepFacts), part: &str| {
         let mut facts = facts(StepName::KillDaemon, 10_000);
         change(&mut facts);
@@ -193,7 +205,7 @@ fn inconclusive_run_is_unknown() {
 }
 
 #[test]
-fn failure_overrides_unknown() {
+fn loss_fails_run_even_if_step_is_inconclusive() {
     let mut records = fifty_connections(1_000);
     records[0].failed(10_400, "reset", None);
     let mut inconclusive = facts(StepName::KillDaemon, 10_000);
@@ -230,7 +242,12 @@ fn young_connections_are_counted_separately() {
     records.extend([good, bad, before]);
     let crash = evaluate(&records, &[facts(StepName::KillDaemon, 10_000)], &PARAMS);
     assert_eq!((crash.steps[0].young.total, crash.steps[0].young.survived), (2, 1));
-    assert_eq!(crash.verdict, Verdict::Pass, "a crash may cost newborn ones: {}", crash.reason);
+    assert_eq!(
+        crash.verdict,
+        Verdict::Pass,
+        "a crash may lose newborn connections: {}",
+        crash.reason
+    );
     let planned = evaluate(&records, &[facts(StepName::DrainNode, 10_000)], &PARAMS);
     assert_eq!(planned.reason, "drain-node lost 1 of 52 eligible connections");
 }
@@ -238,7 +255,8 @@ fn young_connections_are_counted_separately() {
 const RESET: Option<i32> = Some(libc::ECONNRESET);
 const TIMED_OUT: Option<i32> = Some(libc::ETIMEDOUT);
 
-/// A thousand young connections on the failing director. The first `lost` of them are lost as `errno` specifies.
+/// Builds a run with a thousand young connections on the director that fails. The first `lost` of these connections
+/// fail with `errno`.
 fn young_burst(lost: usize, errno: Option<i32>) -> (Vec<Record>, StepFacts) {
     let mut records = fifty_connections(1_000);
     for id in 100..1_100 {
@@ -265,19 +283,23 @@ fn young_losses_above_one_in_thousand_fail_run() {
         let report = evaluate(&records, &[facts], params);
         (report.verdict, report.reason)
     };
-    assert_eq!(evaluate_with(1, &params).0, Verdict::Pass, "one in a thousand");
+    assert_eq!(evaluate_with(1, &params).0, Verdict::Pass, "one loss in a thousand is permitted");
     let (verdict, reason) = evaluate_with(2, &params);
     assert_eq!(verdict, Verdict::Fail);
     assert!(reason.contains("kill-daemon lost 2 of 1000 young connections, 2 of 1000"), "{reason}");
     let few = RunParams { young_needed: 100, ..PARAMS };
-    assert!(!evaluate_with(0, &few).1.contains("fewer than"), "a thousand are enough");
+    assert!(
+        !evaluate_with(0, &few).1.contains("fewer than"),
+        "a thousand young connections are enough"
+    );
     let more = RunParams { young_needed: 1_001, ..PARAMS };
     let (verdict, reason) = evaluate_with(0, &more);
     assert_eq!(verdict, Verdict::Unknown);
     assert!(reason.contains("only 1000 young connections changed director, 1001"), "{reason}");
 }
 
-/// Covers a burst that turned out too small, and a burst that was configured to be small.
+/// Covers two cases: fewer young connections changed director than the run requires, and the run was configured to
+/// require only a small number.
 #[test]
 fn too_few_young_connections_are_always_reported() {
     let evaluate_with = |needed| {
@@ -296,7 +318,8 @@ fn too_few_young_connections_are_always_reported() {
     assert!(reason.ends_with(expected), "{reason}");
 }
 
-/// Evaluates fifty old connections and one that is opened at `opened` on `director` and lost through `lose`.
+/// Evaluates a run with fifty old connections and one more that is opened on `director` at the time `opened`. The
+/// function `lose` makes that last connection fail.
 fn evaluate_with_one_loss(
     name: StepName,
     opened: u64,
@@ -322,11 +345,15 @@ fn newborn_loss_is_permitted_only_on_affected_director() {
     let newborn =
         |director| evaluate_with_one_loss(StepName::KillDaemon, 9_970, director, silent).0;
     assert_eq!(newborn(Some("d1")), Verdict::Pass);
-    assert_eq!(newborn(None), Verdict::Pass, "its path was not queried");
-    assert_eq!(newborn(Some("d2")), Verdict::Fail, "it stayed on a live director");
-    assert_eq!(newborn(Some("d3")), Verdict::Fail, "it moved from a live director");
+    assert_eq!(newborn(None), Verdict::Pass, "the connection's director is unknown");
+    assert_eq!(newborn(Some("d2")), Verdict::Fail, "the connection stayed on a live director");
+    assert_eq!(
+        newborn(Some("d3")),
+        Verdict::Fail,
+        "the connection moved away from a live director"
+    );
     let later = |opened| evaluate_with_one_loss(StepName::KillDaemon, opened, None, silent);
-    assert_eq!(later(11_100).0, Verdict::Pass, "it may have used the killed director");
+    assert_eq!(later(11_100).0, Verdict::Pass, "the connection may have used the killed director");
     let (verdict, reason) = later(11_101);
     assert_eq!(verdict, Verdict::Fail);
     let expected = "kill-daemon lost 1 of 1 later connections, 1 of them not covered by the rule (at most 1 in";
@@ -337,7 +364,11 @@ fn newborn_loss_is_permitted_only_on_affected_director() {
 fn reset_of_live_connection_fails_run() {
     let (records, facts) = young_burst(1, RESET);
     let share = evaluate(&records, &[facts], &PARAMS);
-    assert_eq!(share.verdict, Verdict::Fail, "one in a thousand, but not by a reset");
+    assert_eq!(
+        share.verdict,
+        Verdict::Fail,
+        "one loss in a thousand is permitted, but a reset is not"
+    );
     let expected = "kill-daemon lost 1 of 1000 young connections";
     assert!(share.reason.starts_with(expected), "{}", share.reason);
     let reset: fn(&mut Record) = |r| r.failed(10_400, "reset", RESET);
@@ -349,9 +380,9 @@ fn reset_of_live_connection_fails_run() {
     assert_eq!(
         newborn(StepName::KillAll, Some("d1")),
         Verdict::Pass,
-        "no director may have its session"
+        "after kill-all, it is possible that no director has the connection's session"
     );
-    // After ten seconds of silence the connection was already lost.
+    // The reset does not count, because the connection was already lost after ten seconds of silence.
     let late: fn(&mut Record) = |r| r.failed(25_000, "reset", RESET);
     assert_eq!(
         evaluate_with_one_loss(StepName::KillDaemon, 9_970, Some("d1"), late).0,

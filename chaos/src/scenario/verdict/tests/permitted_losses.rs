@@ -1,7 +1,8 @@
-//! Tests that each rule permits the loss of exactly its stated share of the connections at risk.
+//! Tests the limits on connection loss. Some faults may lose a stated share of the connections that are at risk. A run
+//! must pass with exactly that many losses and fail with one more.
 //!
-//! The age groups are long (old enough to be replicated), young, newborn (under 50 ms) and later (opened after the
-//! fault began).
+//! Connections are grouped by their age at the fault. "Young" connections are too new to have been replicated,
+//! "newborn" ones are under 50 ms old, and "later" ones were opened after the fault began.
 
 use super::{PARAMS, RESET, active_connection, facts, fifty_connections, paths, young_burst};
 use crate::scenario::facts::StepFacts;
@@ -10,8 +11,8 @@ use crate::scenario::steps::StepName;
 use crate::scenario::verdict::{RunParams, evaluate};
 use crate::workload::record::Cohort;
 
-/// Evaluates old connections plus `all` connections opened at `opened` on the affected director. The first `lost` of
-/// those go permanently silent.
+/// Evaluates a run with fifty old connections and `all` new ones, which are opened at the time `opened` on the director
+/// that the fault affects. The first `lost` of the new connections stop receiving data permanently.
 fn opened_at(name: StepName, opened: u64, all: u64, lost: u64) -> Report {
     let mut records = fifty_connections(1_000);
     for id in 100..100 + all {
@@ -27,7 +28,7 @@ fn opened_at(name: StepName, opened: u64, all: u64, lost: u64) -> Report {
     evaluate(&records, &[facts], &PARAMS)
 }
 
-/// Asserts that exactly `limit` connections may be lost.
+/// Asserts that the run passes with `limit` lost connections and fails with one more.
 #[track_caller]
 fn assert_limit(name: StepName, opened: u64, all: u64, limit: u64) {
     let (passed, failed) =
@@ -45,7 +46,7 @@ const NEWBORN: u64 = 9_970;
 const LATER: u64 = 10_050;
 
 #[test]
-fn crash_permits_share_of_newborn_and_later_losses() {
+fn crash_may_lose_share_of_connections_opened_around_fault() {
     for name in [StepName::KillDaemon, StepName::HangDaemon, StepName::LoseMachine] {
         assert_limit(name, NEWBORN, 30, 6);
         assert_limit(name, LATER, 300, 6);
@@ -53,15 +54,15 @@ fn crash_permits_share_of_newborn_and_later_losses() {
 }
 
 #[test]
-fn half_of_small_cohort_may_be_lost() {
+fn larger_share_may_be_lost_when_few_connections_are_at_risk() {
     assert_limit(StepName::KillDaemon, NEWBORN, 3, 2);
     assert_limit(StepName::KillDaemon, LATER, 3, 2);
     assert_limit(StepName::HangDaemon, LATER, 100, 3);
 }
 
-/// Few losses are permitted, because each daemon's session memory is passed to its successor.
+/// Only a few losses are permitted, because each restarted daemon inherits the session memory of the killed daemon.
 #[test]
-fn kill_all_permits_one_percent_young_losses() {
+fn kill_all_may_lose_one_percent_of_young_connections() {
     let evaluate_with = |lost| {
         let (records, facts) = young_burst(lost, RESET);
         let all = StepFacts { name: StepName::KillAll, ..facts };
@@ -77,12 +78,15 @@ fn kill_all_permits_one_percent_young_losses() {
     assert!(step.lost.iter().all(|l| l.permitted));
     let failed = evaluate_with(11);
     assert!(failed.reason.starts_with("kill-all lost 11 of 1000 young"), "{}", failed.reason);
-    assert!(failed.steps[0].lost.iter().all(|l| !l.permitted), "the excess cannot be attributed");
+    assert!(
+        failed.steps[0].lost.iter().all(|l| !l.permitted),
+        "once the limit is exceeded, no loss is marked as permitted"
+    );
     assert_limit(StepName::KillAll, LATER, 400, 4);
 }
 
 #[test]
-fn partition_permits_share_of_losses() {
+fn partition_may_lose_share_of_new_connections() {
     assert_limit(StepName::CutOff, LATER, 99, 33);
     let blocked = |lost| opened_at(StepName::BlockedLinks, LATER, 200, lost);
     assert_eq!([20, 21].map(|lost| blocked(lost).verdict), [Verdict::Pass, Verdict::Fail]);
