@@ -1,8 +1,8 @@
 //! Benchmarks the session table: `cargo run --release --example table_bench -- [SESSIONS]`.
 //!
-//! The benchmark runs on one thread without contention. It measures opening sessions, lookups in a worker's private
-//! flow cache (L1) and in the shared session table (L2), applying the store's confirmations of new sessions, and
-//! sweeps. A sweep is the periodic pass over the table that finds sessions to replicate or expire.
+//! The benchmark runs on one thread without contention. It measures the time to open a session, to look it up in a
+//! worker's private flow cache (L1) and in the shared session table (L2), to record that it has been replicated, and to
+//! sweep the table. A sweep is the periodic pass over the table that finds sessions to replicate or expire.
 
 use std::collections::BTreeMap;
 use std::hint::black_box;
@@ -128,7 +128,7 @@ fn main() {
     }
     print_per_item("open", sessions, started.elapsed());
 
-    // Visit in an order that the hardware cannot predict (an odd step gives a permutation).
+    // Visit the sessions in an order that the hardware cannot predict (an odd step gives a permutation).
     let at = |i: u32| (u64::from(i) * 7_368_787 % u64::from(sessions)) as u32;
     let started = CpuTimer::now();
     let mut cache = FlowCache::new(sessions, 42);

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-/// Binds a thread to one CPU. Thread 0 means the calling thread and the threads that it starts later. On a machine with
-/// one CPU, thread 0 is left unbound.
+/// Binds a thread to one CPU. If `thread` is 0, the binding applies to the calling thread and to the threads that it
+/// starts later. On a machine with one CPU, a call with `thread` 0 does nothing.
 pub fn bind(thread: i32, cpu: usize) {
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     if cpus < 2 && thread == 0 {
@@ -40,7 +40,7 @@ pub fn threads(prefix: &str) -> Vec<i32> {
     tasks.filter(named).filter_map(|task| task.file_name().to_str()?.parse().ok()).collect()
 }
 
-/// The CPU time (ns) of these threads, including softirq work on their behalf.
+/// The total CPU time of `threads` in nanoseconds, including softirq work done on their behalf.
 pub fn spent_ns(threads: &[i32]) -> u64 {
     let one = |thread: &i32| -> Option<u64> {
         let times = fs::read_to_string(format!("/proc/{thread}/schedstat")).ok()?;

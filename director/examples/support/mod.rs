@@ -1,4 +1,4 @@
-//! Provides the code that the benchmarks on a veth pair share.
+//! Provides shared code for the benchmarks that run on a veth pair.
 
 #[path = "../../tests/common/cluster.rs"]
 pub mod cluster;

@@ -3,7 +3,7 @@
 use holdfast_director::core::{DropReason, Frame, Verdict};
 use holdfast_director::worker::{PacketCore, SendPacket};
 
-/// A packet core without tables.
+/// A stateless stand-in for the director's packet processing. It sends every frame back.
 pub struct Reflector;
 
 impl PacketCore for Reflector {

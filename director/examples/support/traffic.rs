@@ -32,7 +32,7 @@ const LOSS_TIMEOUT: Duration = Duration::from_millis(20);
 /// Source and destination of a flow's packets (UDP).
 pub type Flow = ((Ipv4Addr, u16), (Ipv4Addr, u16));
 
-/// A traffic source and a counting sink, both at the peer's end of a link.
+/// A traffic source and a counting sink. Both run at the peer's end of the veth pair, opposite the director.
 pub struct Traffic {
     socket: OwnedFd,
     frames: Vec<[u8; FRAME_BYTES]>,
@@ -52,7 +52,7 @@ fn attach(name: &str, interface: &str) -> Result<Ebpf> {
     Ok(ebpf)
 }
 
-/// Attaches an XDP program that reflects every frame at the director's end of a link.
+/// Attaches an XDP program to the director's end of the veth pair. The program sends every frame back.
 pub fn reflect(link: &Link) -> Result<Ebpf> {
     link.director.run(|| attach("reflect", "d0"))
 }
@@ -66,7 +66,7 @@ impl Traffic {
         Ok(Traffic { socket, frames: Vec::new(), next: 0, arrived, _sink: ebpf })
     }
 
-    /// Sets the flows whose packets are sent, in rotation.
+    /// Sets the flows to send. The sender cycles through them, one packet per flow.
     pub fn set_flows(&mut self, flows: &[Flow]) -> Result<()> {
         ensure!(!flows.is_empty(), "the list of flows is empty");
         self.frames.clear();
@@ -82,7 +82,8 @@ impl Traffic {
         Ok(())
     }
 
-    /// Sends this many packets, as fast as they return. Returns the number that did not return.
+    /// Sends `packets` packets, pausing while too many are in flight. Returns the number of packets that did not come
+    /// back.
     pub fn send(&mut self, packets: u64) -> Result<u64> {
         let (mut sent, mut lost, before) = (0, 0, self.arrived()?);
         while sent < packets {
@@ -107,7 +108,7 @@ impl Traffic {
         Ok(sent.saturating_sub(self.arrived()? - before))
     }
 
-    /// Hands the next frames to the link.
+    /// Sends up to `limit` frames with one system call, and returns the number of frames sent.
     fn batch(&mut self, limit: usize) -> Result<u64> {
         let count = limit.min(self.frames.len() - self.next);
         let mut buffers: [libc::iovec; BATCH_FRAMES] = std::array::from_fn(|_| libc::iovec {
@@ -129,7 +130,7 @@ impl Traffic {
         };
         if sent < 0 {
             let error = std::io::Error::last_os_error();
-            // The link's queue is full, because another task was running on the other CPU.
+            // ENOBUFS means that the link's queue is full, because another task kept the receiving CPU busy.
             ensure!(error.raw_os_error() == Some(libc::ENOBUFS), "cannot send packets: {error}");
             return Ok(0);
         }
@@ -180,7 +181,7 @@ fn socket() -> std::io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// Starts traffic on the link's peer.
+/// Creates the traffic source and sink at the peer's end of the veth pair.
 pub fn start_on(link: &Link) -> Result<Traffic> {
     link.peer.run(Traffic::start)
 }

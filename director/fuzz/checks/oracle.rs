@@ -19,7 +19,8 @@ const TOA: u8 = 254;
 const GUE_PORT: u16 = 6_080;
 const MTU: usize = 1_500;
 
-/// Records which cases a script reached. The replay test uses this to show that the seeds exercise every check.
+/// Records which cases a fuzz script reached. The replay test uses these flags to show that the seed inputs exercise
+/// every check.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Coverage {
     pub established: bool,
@@ -29,13 +30,14 @@ pub struct Coverage {
     pub toa: bool,
 }
 
-/// The fragments of a packet by their offset: whether more follow, and the bytes.
+/// The fragments of a packet, keyed by offset. Each value holds the more-fragments flag and the fragment's payload.
 type Fragments = BTreeMap<usize, (bool, Vec<u8>)>;
 
 pub struct Oracle {
     setup: Setup,
-    /// Whether every packet received so far had a valid checksum. A frame that is sent after being parked cannot be
-    /// matched with the received frame, so its checksum is checked only while this flag is true.
+    /// Whether every packet received so far had a valid checksum. When the director sends a frame that was parked, the
+    /// oracle cannot tell which received frame it came from. So the checksum of such a frame is checked only while this
+    /// flag is true.
     all_valid: bool,
     fragments: BTreeMap<(IpAddr, IpAddr, u8, u32), Fragments>,
     pub coverage: Coverage,
@@ -45,7 +47,8 @@ fn has_valid_checksum(frame: &[u8]) -> bool {
     Packet::in_frame(frame).and_then(|packet| packet.checksum_valid()) == Some(true)
 }
 
-/// The options of a TCP header with their offsets, as far as a receiver reads them.
+/// The options of a TCP header with their offsets. Like a receiver, this function stops at the end-of-list option or at
+/// the first malformed option.
 fn options(header: &[u8]) -> Vec<(usize, &[u8])> {
     let (mut found, mut at) = (Vec::new(), 20);
     loop {
@@ -70,12 +73,13 @@ impl Oracle {
         self.all_valid &= has_valid_checksum(frame);
     }
 
-    /// Discards incomplete packets, so that a later packet may reuse their identification.
+    /// Discards the collected fragments, so that a later packet may reuse their IP identification.
     pub fn forget_fragments(&mut self) {
         self.fragments.clear();
     }
 
-    /// Checks a sent frame. `received` is the frame that it was made from, or `None` if that frame was parked.
+    /// Checks a frame that the director sent. `received` is the input frame that produced it, or `None` if the input
+    /// frame was parked.
     pub fn check(&mut self, table: &SessionTable, received: Option<&[u8]>, sent: &[u8]) {
         let packet = Packet::in_frame(sent).unwrap_or_else(|| panic!("malformed: {sent:02x?}"));
         assert_eq!(sent[6..12], MAC_ME);
@@ -138,8 +142,8 @@ impl Oracle {
         }
     }
 
-    /// With full NAT, a backend may receive option 254 only from the director: on a `toa` listener, as the first
-    /// option, and with the address of the session's client.
+    /// Checks that, with full NAT, a backend receives option 254 only if the director added it. The session must belong
+    /// to a `toa` listener, and the option must come first and hold the address of the session's client.
     fn check_toa(&mut self, table: &SessionTable, packet: &Packet<'_>) {
         if let Some((id, ..)) = packet.fragment.filter(|_| Setup::is_own_lip(packet.src)) {
             let parts = &self.fragments[&(packet.src, packet.dst, TCP, id)];

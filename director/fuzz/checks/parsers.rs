@@ -5,7 +5,7 @@ use holdfast_director::wire::{Ethernet, Icmp, Ip, Ipv4, Ipv6, Quote, Tcp, Udp, c
 
 use super::reference::{Packet, TCP, UDP};
 
-/// Runs the parsers of both families over the bytes.
+/// Runs the IPv4 and IPv6 parsers, and the other header parsers, over `data`.
 pub fn wire(data: &[u8]) {
     if let Ok(ethernet) = Ethernet::parse(data) {
         let _ = ethernet.ether_type();
@@ -31,7 +31,8 @@ pub fn wire(data: &[u8]) {
     agrees_with_reference(data);
 }
 
-/// Checks that the reference parser finds the same headers and checksum in any IP packet that the director accepts.
+/// Checks that an independent reference parser agrees with the director about the headers and the checksum of every IP
+/// packet that the director accepts.
 fn agrees_with_reference(data: &[u8]) {
     for ipv6 in [false, true] {
         if let Ok(quoted) = Ip::quoted(ipv6, data) {
@@ -40,7 +41,7 @@ fn agrees_with_reference(data: &[u8]) {
     }
     let parsed = [Ipv4::parse(data).map(Ip::V4), Ipv6::parse(data).map(Ip::V6)];
     for ip in parsed.into_iter().flatten() {
-        let packet = Packet::parse(data).expect("the reference parser accepts it");
+        let packet = Packet::parse(data).expect("the reference parser accepts the packet");
         assert_eq!((ip.src(), ip.dst()), (packet.src.into(), packet.dst.into()));
         assert_eq!((ip.protocol(), ip.ttl()), (packet.protocol, packet.ttl));
         assert_eq!((ip.header_len(), ip.payload()), (packet.header.len(), packet.payload));
@@ -54,7 +55,7 @@ fn agrees_with_reference(data: &[u8]) {
 }
 
 /// Checks that rewriting the packet quoted in an ICMP error and then undoing the rewrite restores the original bytes,
-/// and that the reported checksum change is correct.
+/// and that `rewrite` returns the correct checksum difference.
 fn quote(data: &[u8]) {
     let Ok(quote) = Quote::parse(data) else { return };
     let v4 = |addr: holdfast_schema::flow::Addr| addr.v4_octets().expect("quotes are IPv4");
@@ -71,12 +72,12 @@ fn quote(data: &[u8]) {
     assert_eq!(
         delta.apply(checksum::finish(checksum::sum(data) + 1)),
         checksum::finish(checksum::sum(&bytes) + 1),
-        "the reported checksum change is correct"
+        "`rewrite` returns the correct checksum difference"
     );
     let middle = Quote::parse(&bytes).expect("the rewritten quote is valid");
     assert_eq!((middle.flow.src_port, middle.flow.dst_port), (2048, 8080));
     let _ = middle.rewrite(&mut bytes, &before).expect("a parsed quote can be rewritten");
-    // Zero has two forms in ones' complement, so a checksum may come back in the other form.
+    // Zero has two forms in ones' complement, so undoing the rewrite may leave a checksum in the other form.
     let checksum_offsets = [10, quote.header_len + 6, quote.header_len + 16];
     for (at, (left, right)) in data.iter().zip(&bytes).enumerate() {
         let zero = checksum_offsets.iter().any(|offset| at == *offset || at == offset + 1);

@@ -1,4 +1,4 @@
-//! Implements a simple IP parser and checksum that share no code with the director and serve to check its output.
+//! Implements a simple IP parser and checksum for checking the director's output. They share no code with the director.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,7 +8,7 @@ pub const UDP: u8 = 17;
 pub const FRAGMENT: u8 = 44;
 pub const ICMPV6: u8 = 58;
 
-/// The Internet checksum (RFC 1071) of these parts. All but the last one have an even length.
+/// The Internet checksum (RFC 1071) of the concatenated `parts`. Every part except the last must have an even length.
 pub fn checksum(parts: &[&[u8]]) -> u16 {
     let word = |pair: &[u8]| u64::from(pair[0]) << 8 | u64::from(*pair.get(1).unwrap_or(&0));
     let mut sum: u64 = parts.iter().flat_map(|part| part.chunks(2)).map(word).sum();
@@ -35,7 +35,7 @@ pub struct Packet<'a> {
     pub dst: IpAddr,
     pub ttl: u8,
     pub protocol: u8,
-    /// Identification, offset in bytes, and whether more fragments follow.
+    /// For a fragment: its IP identification, its offset in bytes, and its more-fragments flag.
     pub fragment: Option<(u32, usize, bool)>,
     /// The IP header with its options or extension headers.
     pub header: &'a [u8],
@@ -43,7 +43,7 @@ pub struct Packet<'a> {
 }
 
 impl<'a> Packet<'a> {
-    /// The packet in a frame whose EtherType matches its IP version.
+    /// Parses the IP packet in an Ethernet frame. Returns `None` if the EtherType does not match the IP version.
     pub fn in_frame(frame: &'a [u8]) -> Option<Packet<'a>> {
         let packet = Packet::parse(frame.get(14..)?)?;
         (be16(frame, 12)? == if packet.src.is_ipv4() { 0x0800 } else { 0x86dd }).then_some(packet)
@@ -118,8 +118,9 @@ impl<'a> Packet<'a> {
         l4.split_at_checked(length).filter(|_| length >= 20)
     }
 
-    /// The offset of the transport checksum in the payload, and the checksum over the bytes that it covers (0 if it is
-    /// valid). Returns `None` if the packet is a fragment or has no such header.
+    /// Returns the offset of the transport checksum field in the payload, and the result of verifying the checksum,
+    /// which is 0 if the checksum is valid. Returns `None` for a fragment, and for a packet without a TCP, UDP or ICMP
+    /// header.
     pub fn transport_checksum(&self) -> Option<(usize, u16)> {
         let (at, min_length, length) = match (self.protocol, self.src) {
             (TCP, _) => (16, 20, self.payload.len()),

@@ -25,28 +25,30 @@ use super::reference::{Packet, TCP};
 use super::setup::Setup;
 use super::traffic::{self, Input, Spec};
 
-/// A frame, used unchanged.
+/// A step that sends its bytes unchanged as an Ethernet frame.
 pub const RAW: u8 = 0;
-/// An IP packet of either family. Its length and checksums are corrected.
+/// A step that sends its bytes as an IPv4 or IPv6 packet, after correcting the packet's length and checksums.
 pub const PACKET: u8 = 1;
-/// Advances the time. The first byte gives the milliseconds.
+/// A step that advances the time. The first byte gives the number of milliseconds.
 pub const ADVANCE: u8 = 2;
-/// All queries are answered. The first byte selects the answer: denied, unknown or found.
+/// A step that answers all pending session queries. The first byte selects the answer: denied, unknown or found.
 pub const ANSWER: u8 = 3;
-/// Switches queries for new UDP flows on or off.
+/// A step that sets whether the director queries other directors before it opens a session for a new UDP flow.
 pub const UDP_ASK: u8 = 4;
-/// Selects the listener of the following steps ([`Setup`]). Only the first step of a script can do so.
+/// A step that selects the listener for the following steps ([`Setup`]). It is ignored unless it is the first step.
 pub const SETUP: u8 = 5;
-/// A TCP handshake, or a datagram and its reply. The first byte is [`Spec::flow_bits`]; the next four give the initial
-/// sequence number.
+/// A step that opens a flow with a TCP handshake, or with a datagram and its reply. The first byte is
+/// [`Spec::flow_bits`]; the next four give the initial sequence number.
 pub const OPEN: u8 = 6;
-/// A segment or datagram of a flow, whole or in fragments ([`Spec`]).
+/// A step that sends a segment or datagram of a flow, whole or in fragments ([`Spec`]).
 pub const SEND: u8 = 7;
-/// An ICMP error about the last packet that the director sent ([`traffic::icmp_error`]).
+/// A step that sends an ICMP error about the last packet that the director sent ([`traffic::icmp_error`]).
 pub const ERROR: u8 = 8;
-/// The last received packet again, changed by pairs of offset and value. Its length and checksums are corrected.
+/// A step that sends a modified copy of the last packet that the director received. The step's bytes are pairs of an
+/// offset and a new value. The packet's length and checksums are corrected afterwards.
 pub const MUTATE: u8 = 9;
-/// A director without sessions takes over. Its queries are answered from the table of the previous director.
+/// A step that replaces the director with a new one that has no sessions. The new director's queries are answered from
+/// the session table of the previous director.
 pub const TAKEOVER: u8 = 10;
 const KINDS: u8 = 11;
 
@@ -73,7 +75,7 @@ pub fn core(data: &[u8]) -> Coverage {
         run.step(kind, bytes);
     }
     run.drain();
-    // Check once per script, because summing the counter slots takes longer than running the script.
+    // Check the traffic counters only once per script, because summing them takes longer than running the script.
     run.lab.check_counter_slots = true;
     run.lab.check_counters();
     run.oracle.coverage
@@ -84,7 +86,7 @@ pub fn core(data: &[u8]) -> Coverage {
 struct Flow {
     /// The next sequence number of the client and of the backend.
     next: [u32; 2],
-    /// The end of the last segment that the backend received. It includes a PROXY header.
+    /// The sequence number that follows the last segment that the backend received. It counts any PROXY header bytes.
     received: u32,
     /// Source and destination of the backend's packets.
     reply: Option<(SocketAddr, SocketAddr)>,
@@ -273,7 +275,7 @@ impl Run {
         }
     }
 
-    /// Lets a backend acknowledge a segment as it arrives there.
+    /// If `frame` is a TCP segment for the backend, records its end so that the backend's next segment acknowledges it.
     fn deliver_to_backend(&mut self, frame: &[u8]) {
         let Some(packet) = Packet::in_frame(frame).filter(|p| p.protocol == TCP) else { return };
         let (Some((src, dst)), Some((header, data))) = (packet.endpoints(), packet.tcp()) else {
@@ -288,9 +290,9 @@ impl Run {
         }
     }
 
-    /// Lets every waiting packet time out.
+    /// Advances the time until every parked packet has timed out.
     fn drain(&mut self) {
-        // A released packet may be fragmented, and its remainder is then parked again.
+        // A packet that is no longer parked may be split into fragments, and the unsent rest is then parked again.
         for _ in 0..8 {
             self.lab.advance_ms(100);
             self.poll();
@@ -299,7 +301,7 @@ impl Run {
     }
 }
 
-/// Makes up another director's record for this key, which may be of either direction.
+/// Makes up a session record, as another director would return it. The queried key may belong to either direction.
 fn invented_record(queried: &FlowKey) -> SessionRecord {
     let backend = (BACKENDS[0], BACKEND_PORT).into();
     let bucket = queried.src_port & 0x3f;

@@ -1,4 +1,4 @@
-//! Configures the listener that a fuzz script exercises. It is added to the plain IPv4 listeners of the test cluster.
+//! Configures the listener that a fuzz script exercises. The test cluster keeps its plain IPv4 listeners as well.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -16,10 +16,10 @@ use super::traffic::Input;
 
 const OWN_LIP_V6: [u16; 8] = [0x2001, 0xdb8, 9, 0, 0, 0, 0, 1];
 
-/// The TCP listener; the UDP listener has the next ID.
+/// The ID of the TCP listener. The UDP listener has the next ID.
 pub const LISTENER: ListenerId = ListenerId(20);
 
-/// Every distinct combination of mode, client address and tunnel.
+/// Every distinct combination of forwarding mode, method of passing on the client's address, and tunnel type.
 pub const VARIANTS: [(ForwardingMode, ClientAddress, Tunnel); 8] = [
     (ForwardingMode::FullNat, ClientAddress::None, Tunnel::Ipip),
     (ForwardingMode::FullNat, ClientAddress::Toa, Tunnel::Ipip),
@@ -40,8 +40,9 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// The bytes are: an index into [`VARIANTS`], the families (1: IPv6 client, 2: IPv6 backend), and an eighth of the
-    /// `mss` (0: none).
+    /// Decodes three bytes. The first is an index into [`VARIANTS`]. The second selects the address families: bit 0
+    /// makes the client IPv6, and bit 1 the backend. The third is the `mss` option divided by 8, or 0 to leave the
+    /// option unset.
     pub fn decode(bytes: &[u8]) -> Setup {
         let [variant, families, mss] = Input(bytes).array();
         let (mode, client_address, tunnel) = VARIANTS[usize::from(variant) % VARIANTS.len()];

@@ -8,7 +8,7 @@ use super::super::support::packet::{ACK, FIN, SYN};
 use super::super::support::{MAC_ME, MAC_ROUTER};
 use super::reference::{FRAGMENT, ICMP, ICMPV6, Packet, UDP, checksum, octets};
 
-/// The bytes of a step. Reads past the end return zeros.
+/// A reader for the bytes of one script step. Reads past the end return zeros.
 pub struct Input<'a>(pub &'a [u8]);
 
 impl Input<'_> {
@@ -21,24 +21,25 @@ impl Input<'_> {
     }
 }
 
-/// A segment or datagram, relative to the state of its flow.
+/// Describes a segment or datagram to send. Sequence numbers are given relative to the current state of the flow.
 #[derive(Clone, Copy)]
 pub struct Spec<'a> {
-    /// The bits from [`Spec::BACKEND`] to [`Spec::LAST_HOP`].
+    /// A combination of the flag constants from [`Spec::BACKEND`] to [`Spec::LAST_HOP`].
     pub flow_bits: u8,
     pub flags: u8,
     /// The distance from the sender's next sequence number.
     pub seq: i16,
     /// The distance from the sender's current acknowledgement number.
     pub ack: i16,
-    /// Bytes of data.
+    /// The length of the payload, in bytes.
     pub len: u16,
-    /// An eighth of the size of the first fragment, or 0 for an unfragmented packet.
+    /// The size of the first fragment in units of 8 bytes, or 0 for an unfragmented packet.
     pub first_fragment: u8,
-    /// The low four bits rotate the fragments. The others are [`Spec::REVERSED`] to [`Spec::OVERLAPPING`].
+    /// Controls how the fragments arrive. The list of fragments is rotated by the value of the low four bits. The high
+    /// four bits are the flags from [`Spec::REVERSED`] to [`Spec::OVERLAPPING`].
     pub order: u8,
     /// The low four bits give the number of IPv4 option words or the size of an IPv6 extension header. The high bits
-    /// give that header's kind.
+    /// select the type of the extension header.
     pub extension: u8,
     /// TCP options; at most 40 bytes are used.
     pub options: &'a [u8],
@@ -185,7 +186,7 @@ struct Header {
 }
 
 impl Header {
-    /// `fragment` is the offset of the payload, and whether more fragments follow.
+    /// Builds a frame. For a fragment, `fragment` holds the offset of the payload and the more-fragments flag.
     fn frame(&self, fragment: Option<(usize, bool)>, payload: &[u8]) -> Vec<u8> {
         let (offset, more) = fragment.map_or((0, 0), |(at, more)| (at as u16, u16::from(more)));
         let addresses = [octets(self.endpoints.0), octets(self.endpoints.1)].concat();
@@ -202,7 +203,7 @@ impl Header {
             ip.resize(usize::from(words) * 4, 1);
         } else {
             let (mut next, mut extensions) = (self.protocol, Vec::new());
-            // A fragment header in a whole packet makes it an atomic fragment (RFC 6946).
+            // An unfragmented packet that has a fragment header is an atomic fragment (RFC 6946).
             let kind = [0, 43, 60, FRAGMENT][usize::from(self.extension >> 4 & 3)];
             if fragment.is_some() || kind == FRAGMENT {
                 extensions.extend([std::mem::replace(&mut next, FRAGMENT), 0]);
@@ -274,8 +275,8 @@ pub fn corrected(ip: &[u8]) -> Vec<u8> {
     in_frame(&ip)
 }
 
-/// A router's ICMP error about a frame. The bytes are: a choice of type, the code, the MTU (two bytes), and a quarter
-/// of the quote's length (0: 548 bytes).
+/// Builds a router's ICMP error about the frame `about`. `bytes` holds a selector for the ICMP type, the code, the MTU
+/// (two bytes), and the length of the quoted packet in units of 4 bytes. A length of 0 means 548 bytes.
 pub fn icmp_error(about: &[u8], bytes: &[u8]) -> Option<Vec<u8>> {
     let [kind, code, high, low, quoted] = Input(bytes).array();
     let to = Packet::in_frame(about)?.src;

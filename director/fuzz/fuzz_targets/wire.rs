@@ -1,7 +1,7 @@
 #![no_main]
 
 #[path = "../checks/mod.rs"]
-#[allow(dead_code)] // each target uses its own part
+#[allow(dead_code)] // each fuzz target uses only a part of this module
 mod checks;
 #[path = "../../tests/support/mod.rs"]
 mod support;

@@ -5,7 +5,7 @@
 //! other directors that a session does not exist. A witness is a director that keeps a copy of another director's
 //! session until the session is replicated.
 
-/// Limits of a [`Core`](super::Core). Rates and sizes are one worker's share, see
+/// Limits of a [`Core`](super::Core). Each rate and size is one worker's share of the director's total; see
 /// [`CoreConfig::for_workers`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CoreConfig {
@@ -17,52 +17,54 @@ pub struct CoreConfig {
     pub waiting_flows: u32,
     /// The maximum number of waiting packets per flow.
     pub waiting_packets_per_flow: u32,
-    /// The maximum size (bytes) of a waiting packet. A reply that replaces the packet must fit this size, too.
+    /// The maximum size of a waiting packet, in bytes. A reply that the director writes over the packet must also fit.
     pub waiting_bytes: u32,
-    /// How long (ns) a packet may wait.
+    /// The maximum time that a packet may wait, in nanoseconds.
     pub wait_ns: u64,
-    /// The interval (ns) at which an unanswered query is repeated.
+    /// The interval at which an unanswered query is repeated, in nanoseconds.
     pub repeat_ns: u64,
-    /// How long (ns) a denial is cached.
+    /// The time for which a denial is cached, in nanoseconds.
     pub denial_ttl_ns: u64,
-    /// The minimum time (ns) between a client's first denial and the denial that resets the client. This time must
-    /// exceed the time to register a session with its witnesses, and stay below the retransmission timeout (200 ms in
+    /// A client is reset only if its session is denied twice, at least this many nanoseconds apart. This time must
+    /// exceed the time to register a session with its witnesses, and stay below TCP's retransmission timeout (200 ms in
     /// Linux).
     pub confirm_denial_ns: u64,
-    /// The average number of queries per second.
+    /// The maximum average number of queries per second.
     pub queries_per_second: u32,
     /// The maximum burst of queries.
     pub query_burst: u32,
-    /// Queries per second about the clients of one /24.
+    /// The maximum number of queries per second about the clients of one /24.
     pub prefix_queries_per_second: u32,
     /// The maximum burst of queries about the clients of one /24.
     pub prefix_query_burst: u32,
-    /// Queries per second about one listener's UDP flows that may find no session, after a change in the cluster.
+    /// The maximum number of fruitless queries per second about one listener's UDP flows. A query is fruitless if it
+    /// finds no session. Such queries are sent after a change in the cluster.
     pub futile_udp_queries_per_second: u32,
     /// The maximum burst of queries about one listener's UDP flows.
     pub futile_udp_query_burst: u32,
-    /// Packet-too-big errors per second, to all prefixes together.
+    /// The maximum number of ICMP packet-too-big errors per second, to all prefixes together.
     pub too_big_per_second: u32,
     /// The maximum burst of packet-too-big errors, to all prefixes together.
     pub too_big_burst: u32,
-    /// Time-exceeded errors per second, and packet-too-big errors per second to one prefix (RFC 1812 section 4.3.2.8).
+    /// The maximum number of ICMP time-exceeded errors per second (RFC 1812 section 4.3.2.8). The same limit applies to
+    /// the packet-too-big errors that are sent to one prefix.
     pub icmp_errors_per_second: u32,
     /// The maximum burst of time-exceeded errors, and of packet-too-big errors to one prefix.
     pub icmp_error_burst: u32,
-    /// The Unix time (ms) at which the monotonic clock was 0. Used for the timestamps of new sessions.
+    /// The Unix time, in milliseconds, at which the monotonic clock was 0. It is used to timestamp new sessions.
     pub unix_ms_at_zero: u64,
 }
 
 impl CoreConfig {
     /// The default limits of a director with `max_sessions` sessions, divided equally among its workers.
     ///
-    /// The waiting room is sized for the query rate: at 20,000 queries per second that wait 20 ms each, 400 flows
-    /// wait at a time, and more during bursts.
+    /// The waiting room is sized for the query rate. If 20,000 queries are sent per second and each takes 20 ms, then
+    /// 400 flows wait at a time, and more during bursts.
     pub fn for_workers(max_sessions: u32, workers: u16) -> CoreConfig {
         let workers = u32::from(workers.max(1));
         let share = |total: u32, min: u32| total.div_ceil(workers).max(min);
         CoreConfig {
-            // Receive side scaling never spreads flows quite evenly.
+            // The cache holds twice a worker's share, because receive side scaling never spreads flows quite evenly.
             flow_cache_sessions: share(max_sessions, 1024)
                 .saturating_mul(2)
                 .min(max_sessions.max(1024)),
@@ -105,8 +107,8 @@ impl Default for QueryLimits {
 }
 
 impl CoreConfig {
-    /// Divides a director's query limits among its workers. The overall burst is a tenth of a second's queries, and
-    /// the burst per prefix is a fifth of a second's queries.
+    /// Divides a director's query limits among its workers. The overall burst size is a tenth of the overall limit per
+    /// second, and the burst size per prefix is a fifth of the limit per prefix.
     #[must_use]
     pub fn with_query_limits(self, limits: &QueryLimits, workers: u16) -> CoreConfig {
         let share = |total: u32| total.div_ceil(u32::from(workers.max(1))).max(1);
@@ -130,7 +132,7 @@ mod tests {
         assert_eq!(
             one.clone().with_query_limits(&QueryLimits::default(), 1),
             one,
-            "the defaults agree"
+            "the default `QueryLimits` match the defaults of `for_workers`"
         );
         let limits = QueryLimits { per_second: 400, prefix_per_second: 50 };
         let four = CoreConfig::for_workers(1_000_000, 4).with_query_limits(&limits, 4);

@@ -1,7 +1,10 @@
-//! Defines the packet core's counters. Each worker updates plain integers, and publishes them at the end of each batch.
+//! Defines the packet core's counters. Each worker updates plain integers, and publishes them after each batch of
+//! packets.
 //!
 //! Every received packet has exactly one outcome, so at the end of each batch
-//! `received + unsent = forwarded + answered + dropped + parked` ([`Counters::unaccounted`] is 0).
+//! `received + divided + unsent = forwarded + answered + dropped + parked` ([`Counters::unaccounted`] is 0). An
+//! answered packet is one to which the director itself replied. An unsent packet could not be transmitted, and counts
+//! as dropped in addition to forwarded or answered. `divided` counts the extra packets that fragmentation creates.
 //!
 //! The packet core is the part of a worker thread that decides what happens to each packet. A packet is parked while it
 //! is in the waiting room, where it waits for the other directors to supply its session.
@@ -123,7 +126,7 @@ impl Count {
     pub const COUNT: usize = Self::ALL.len();
 }
 
-/// All counts and drops, of one worker or (added up) of several.
+/// The values of all counters, including the drop counters. They belong to one worker or are the sum over several.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Counters {
     counts: [u64; Count::COUNT],
@@ -165,7 +168,7 @@ impl Counters {
         self.count(Count::ToBackendPackets) + self.count(Count::ToClientPackets)
     }
 
-    /// Packets answered by this director itself.
+    /// The number of packets to which this director replied itself instead of forwarding them.
     pub fn answered_packets(&self) -> u64 {
         self.count(Count::AnsweredEcho)
             + self.count(Count::AnsweredReset)
@@ -178,7 +181,7 @@ impl Counters {
             + self.count(Count::AnsweredTtl)
     }
 
-    /// Packets whose outcome was not counted. Always 0 at the end of a batch.
+    /// The number of packets whose outcome was not counted. It is always 0 at the end of a batch.
     pub fn unaccounted(&self) -> i128 {
         i128::from(self.count(Count::ReceivedPackets))
             + i128::from(self.count(Count::PacketsDivided))
@@ -236,7 +239,7 @@ impl AddAssign<&Counters> for Counters {
 }
 
 /// A shared copy of one worker's [`Counters`]. The worker writes it at the end of each batch, and any thread may read
-/// it. A reader may see a partly published batch, but no counter except `parked` ever decreases.
+/// it. A reader may see a mix of old and new values, but no counter except `parked` ever decreases.
 #[derive(Debug)]
 #[repr(align(128))]
 pub struct SharedCounters {

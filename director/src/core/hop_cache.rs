@@ -1,4 +1,5 @@
-//! Caches next hops during a batch. A batch has few destinations, so this saves most longest-prefix matches.
+//! Caches next hops while a batch of packets is processed. A batch has few distinct destinations, so the cache saves
+//! most route lookups.
 
 use holdfast_schema::flow::Addr;
 
@@ -15,7 +16,7 @@ struct Entry {
     hop: NextHop,
 }
 
-/// The next hops found during one batch. They are not kept longer, because the tables may change between batches.
+/// The next hops found during one batch. They are not kept longer, because the routes may change between batches.
 pub(super) struct HopCache {
     entries: [Entry; ENTRIES],
     batch: u32,
@@ -36,7 +37,7 @@ impl HopCache {
         }
     }
 
-    /// The next hop towards `addr`, whose IPv4 bytes are `dst`.
+    /// The next hop towards the IPv4 address `addr`. `dst` is the same address as four bytes.
     #[inline]
     pub(super) fn get(
         &mut self,

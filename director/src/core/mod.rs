@@ -4,7 +4,7 @@
 //! Queries for other directors come out of [`Core::take_queries`], and their answers go into [`Core::answer`]. After
 //! startup, the packet path neither allocates nor panics. A batch is processed in four steps:
 //!
-//! 1. Eligible packets of sessions in the fast lane are forwarded by their flow entries.
+//! 1. Packets of sessions in the fast lane are forwarded using their flow entries, if they need no further processing.
 //! 2. Every other frame is parsed (`packet`). Malformed frames are dropped, echo requests are answered, and the rest
 //!    yield a flow key.
 //! 3. All keys are looked up together in the worker's own flow cache (L1), and those not found there in the session
@@ -14,15 +14,15 @@
 //!    (`recovery`).
 //!
 //! Later fragments use the session of their first fragment. Packets that exceed the next hop's MTU are fragmented if
-//! they allow it.
+//! their DF flag is clear.
 //!
 //! Every packet is counted once ([`counters`]): as forwarded, answered, dropped for one
 //! [`DropReason`], or waiting.
 //!
 //! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread. A
 //! flow entry holds the key to match and the rewrite to apply for one direction of a session. The waiting room holds
-//! packets while a worker queries the other directors for their session. A denial is an authoritative reply from the
-//! other directors that a session does not exist. A young session is a session that has not been replicated yet. A
+//! packets while a worker queries the other directors for their session; such packets are parked. A session is denied
+//! if the other directors reply authoritatively that it does not exist. A young session has not been replicated yet. A
 //! witness is a director that keeps a copy of another director's session until the session is replicated.
 #![forbid(unsafe_code)]
 
@@ -65,7 +65,7 @@ pub const BATCH: usize = 64;
 /// The maximum number of young sessions that wait for [`Core::take_young`].
 const MAX_PENDING_YOUNG: usize = 4_096;
 
-/// A callback for packets that leave the waiting room. It borrows the frame and receives its verdict
+/// A callback for packets that leave the waiting room. The callback borrows the frame and receives the frame's verdict
 /// ([`Verdict::Transmit`] or [`Verdict::Drop`]).
 pub type Release<'r> = dyn FnMut(&mut Frame<'_>, Verdict) + 'r;
 
@@ -77,7 +77,7 @@ struct BatchContext<'t> {
     now_ms: u64,
 }
 
-/// A packet's history before its session is looked up.
+/// Records whether a packet has already been in the waiting room when its session is looked up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum PacketHistory {
     /// The packet was just received.
@@ -88,7 +88,7 @@ enum PacketHistory {
     Denied,
 }
 
-/// The state of a batch between passes. It is reused to avoid allocation.
+/// The data that the steps of a batch pass to each other. The vectors are reused to avoid allocation.
 #[derive(Default)]
 struct Batch {
     keys: Vec<FlowKey>,
@@ -110,10 +110,11 @@ pub struct Core {
     young: Vec<Slot>,
     denials: DenialCache,
     budget: PrefixBudget,
-    /// Limits the queries for the first fragment of a packet.
+    /// Limits the queries that are sent when a later fragment arrives without its first fragment.
     fragment_budget: PrefixBudget,
     udp_budget: UdpQueryBudget,
-    /// Path MTU discovery depends on these errors, so neither other errors nor one prefix can use them up.
+    /// Limits ICMP packet-too-big errors. Path MTU discovery depends on them, so they have their own budget, which
+    /// neither other ICMP errors nor a single prefix can use up.
     too_big_budget: PrefixBudget,
     icmp_rate: Rate,
     icmp_bucket: TokenBucket,
@@ -126,15 +127,15 @@ pub struct Core {
     next_lip: usize,
     hops: HopCache,
     counters: Counters,
-    /// Packets by listener and backend.
+    /// The packet counts for each listener and backend.
     traffic: Arc<Traffic>,
     shared: Arc<SharedCounters>,
 }
 
 impl Core {
-    /// Creates a core for `table`, and allocates all the memory that it will need. `worker` is the thread's handle in
-    /// the table's quiescence protocol. `seed` must be random in production, because clients choose the hashed keys.
-    /// The counters are published to `shared`.
+    /// Creates a core for `table`, and allocates all the memory that the core will need. Through `worker`, the thread
+    /// reports when it no longer reads any session, so that the table can reuse session memory. `seed` must be random
+    /// in production, because clients choose the hashed keys. The counters are published to `shared`.
     pub fn new(
         table: Arc<SessionTable>,
         worker: WorkerHandle,
@@ -191,8 +192,8 @@ impl Core {
         }
     }
 
-    /// Processes and rewrites a batch of frames. `verdicts` must be as long as `frames`. `now_ns` is
-    /// CLOCK_MONOTONIC. Call [`Core::poll`] afterwards while packets wait.
+    /// Processes and rewrites a batch of frames. `verdicts` must be as long as `frames`. `now_ns` is the current time
+    /// of CLOCK_MONOTONIC. Afterwards, keep calling [`Core::poll`] for as long as packets are in the waiting room.
     pub fn process(
         &mut self,
         tables: &ForwardingTables,
@@ -221,7 +222,7 @@ impl Core {
         frames: &mut [Frame<'_>],
         verdicts: &mut [Verdict],
     ) {
-        // Temporarily moved out of `self`. The empty placeholder does not allocate.
+        // The batch is temporarily moved out of `self`. The empty placeholder does not allocate.
         let mut batch = std::mem::take(&mut self.batch);
         batch.keys.clear();
         batch.metas.clear();
@@ -267,7 +268,7 @@ impl Core {
                 *verdict = self.process_flow(ctx, frame, key, meta, *found, PacketHistory::Fresh);
             }
         }
-        // Fragments come last, so that none escapes the effect of a reset that precedes it in the batch.
+        // Fragments are processed last, so that a reset earlier in the batch has already taken effect on their session.
         while fragments != 0 {
             let index = fragments.trailing_zeros() as usize;
             fragments &= fragments - 1;
@@ -391,8 +392,8 @@ impl Core {
         }
     }
 
-    /// Passes each session that awaits registration to `take`, which returns false if it has no room. Must be called
-    /// at least once per batch.
+    /// Passes each session that awaits registration with its witnesses to `take`, which returns false if it has no
+    /// room. Call this method at least once per batch.
     pub fn take_young(&mut self, mut take: impl FnMut(Slot) -> bool) {
         let dropped = self.young.drain(..).filter(|slot| !take(*slot)).count();
         self.counters.add(Count::RegistrationsDropped, dropped as u64);
@@ -413,7 +414,7 @@ impl Core {
         &self.counters
     }
 
-    /// The table this core works on.
+    /// The session table that this core uses.
     pub fn table(&self) -> &Arc<SessionTable> {
         &self.table
     }
@@ -424,13 +425,13 @@ impl Core {
         &self.worker
     }
 
-    /// Sets whether datagrams of unknown flows cause a query even without `new-udp = "ask"`. This is enabled for a
-    /// while after a change of membership or announcements.
+    /// Sets whether a datagram of an unknown flow causes a query even if its listener does not set `new-udp = "ask"`.
+    /// Such queries are enabled for a while after the cluster's members or their route announcements change.
     pub fn set_query_udp(&mut self, enabled: bool) {
         self.query_udp = enabled;
     }
 
-    /// Corrects the Unix time (ms) at which the monotonic clock was 0.
+    /// Corrects the Unix time, in milliseconds, at which the monotonic clock was 0.
     pub fn set_unix_ms_at_zero(&mut self, unix_ms: u64) {
         self.config.unix_ms_at_zero = unix_ms;
     }
@@ -443,7 +444,7 @@ impl Core {
         self.shared.publish(&self.counters);
     }
 
-    /// Counts a frame that was to be transmitted and could not be.
+    /// Counts a frame whose transmission failed.
     pub fn count_unsent(&mut self, reason: DropReason) {
         self.counters.add(Count::Unsent, 1);
         self.counters.drop_many(reason, 1);

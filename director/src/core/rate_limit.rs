@@ -7,7 +7,7 @@ use ahash::RandomState;
 use holdfast_schema::cluster::ListenerId;
 use holdfast_schema::flow::Addr;
 
-/// A rate with a burst, as the generic cell rate algorithm needs it (ITU-T I.371).
+/// A rate and a burst size, stored as durations for the generic cell rate algorithm (ITU-T I.371).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Rate {
     interval_ns: u64,
@@ -22,7 +22,8 @@ impl Rate {
     }
 }
 
-/// A token bucket, stored as the time at which it will be full again. It takes eight bytes, so arrays are cheap.
+/// A token bucket, stored as the time at which it will be full again. It takes only eight bytes, so a large array of
+/// buckets is cheap.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TokenBucket {
     full_at_ns: u64,
@@ -52,7 +53,7 @@ impl TokenBucket {
     }
 }
 
-/// Why a query is not allowed now.
+/// The reason why a query is not allowed at the moment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BudgetError {
     /// The whole budget is used up.
@@ -91,9 +92,10 @@ impl PrefixBudget {
         self.overall.full_at_ns.saturating_sub(now_ns) <= self.overall_rate.burst_ns / 2
     }
 
-    /// Takes a token from both buckets, or from neither. Without `source`, only the overall bucket applies. That case
-    /// is meant for backends: they are few and trusted, and a local IP (LIP) that moves to this director causes a burst
-    /// of queries.
+    /// Takes a token from both the overall bucket and the bucket of the source's prefix, or from neither. If `source`
+    /// is `None`, only the overall bucket applies. Callers pass `None` for packets from backends. Backends are few and
+    /// trusted, and their replies cause a burst of queries when this director takes over another director's local
+    /// address.
     pub fn take(&mut self, source: Option<&Addr>, now_ns: u64) -> Result<(), BudgetError> {
         let prefix = source.and_then(|addr| {
             let number = u128::from_be_bytes(addr.0);
@@ -119,15 +121,15 @@ impl PrefixBudget {
 /// The number of listener buckets. Listeners that hash to the same bucket share its tokens.
 const LISTENER_BUCKETS: usize = 1024;
 
-/// The number of unsuccessful queries that one successful query adds to the budget.
+/// Each query that finds a session returns this many tokens to the listener's bucket.
 const FOUND_CREDIT: u64 = 16;
 
-/// Limits the queries about UDP flows that find no session, listener by listener.
+/// A per-listener limit on those queries about UDP flows that find no session.
 ///
 /// After a change in the cluster, an unknown datagram may belong to a session that another director has not replicated
 /// yet. On a listener such as DNS nearly all datagrams start new flows, and a query for each of them would overload the
-/// cluster. So only the outcome of a query is charged: a listener whose flows are found keeps querying, and one whose
-/// flows are new soon stops, without affecting other listeners.
+/// cluster. So a query costs a token only if it finds no session. A listener whose flows are found keeps querying. A
+/// listener whose flows are new soon stops querying, without affecting other listeners.
 #[derive(Debug)]
 pub struct UdpQueryBudget {
     rate: Rate,
@@ -140,13 +142,14 @@ impl UdpQueryBudget {
         UdpQueryBudget { rate, listeners: Box::new([TokenBucket::default(); LISTENER_BUCKETS]) }
     }
 
-    /// Whether a flow of this listener is worth a query.
+    /// Whether the listener's budget allows another query.
     pub fn allows(&self, listener: ListenerId, now_ns: u64) -> bool {
         let bucket = self.listeners.get(listener.0 as usize % LISTENER_BUCKETS);
         bucket.is_some_and(|bucket| bucket.has_token(&self.rate, now_ns))
     }
 
-    /// Records the outcome of a query. Queries that were in flight can overdraw the bucket, by one burst at most.
+    /// Records the outcome of a query. Queries are charged only when they finish, so they can overdraw the bucket. The
+    /// overdraft is limited to one burst.
     pub fn record(&mut self, listener: ListenerId, found: bool, now_ns: u64) {
         let Some(bucket) = self.listeners.get_mut(listener.0 as usize % LISTENER_BUCKETS) else {
             return;

@@ -1,11 +1,12 @@
-//! Moves clients to another backend when their session's backend is dead, that is, unhealthy while another backend of
-//! the same group can take new sessions.
+//! Moves clients to another backend when their session's backend is dead. A backend is dead if it is unhealthy and
+//! another backend of the same group can take new sessions.
 //!
 //! A session normally stays with its backend, because only that backend has the connection's state. In three cases
-//! there is no state to preserve, and another backend serves the client better: a SYN that was never answered, a
-//! datagram, and a new connection from a port whose previous connection was lost with the backend. For established
-//! connections, the listener's `reset-dead-after` setting determines when the client is reset. If no other backend is
-//! healthy, the session stays, because the health check may be wrong.
+//! there is no state to preserve, and another backend serves the client better. The first is a SYN that was never
+//! answered, and the second is a UDP datagram. The third is a new connection that reuses the client port of a
+//! connection to the dead backend. For established connections, the listener's `reset-dead-after` setting determines
+//! when the client is reset. If no other backend is healthy, the session keeps its backend, because the health check
+//! may be wrong.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::flow::{FlowKey, Protocol};
@@ -20,14 +21,15 @@ use crate::counter_slots::Sender;
 use crate::drop_reason::DropReason;
 use crate::session::{Side, Slot};
 
-/// How long (ms) a dead backend must have sent no packets before its sessions move. Health checks can be wrong, and
-/// some backends fail them on purpose before they shut down.
+/// A dead backend must have been silent for this many milliseconds before its sessions move. Health checks can be
+/// wrong, and some backends fail them on purpose before they shut down.
 const MIN_BACKEND_IDLE_MS: u64 = 1_000;
 
-/// How long (ms) a new connection's SYN must have gone unanswered. Clients retransmit a SYN after one second.
+/// A new connection's SYN must have gone unanswered for this many milliseconds before the client moves. Clients
+/// retransmit a SYN after one second.
 const MIN_UNANSWERED_SYN_MS: u64 = 900;
 
-/// The precision (ms) with which a session records the time of an unanswered SYN.
+/// The precision, in milliseconds, with which a session records the time of an unanswered SYN.
 const SYN_TIME_PRECISION_MS: u64 = 128;
 
 impl Core {
@@ -61,15 +63,16 @@ impl Core {
             Protocol::Tcp if segment.seq == session.incarnation().isn => {
                 !session.flags().has(SessionFlags::BACKEND_ANSWERED)
             }
-            // The SYN may be forged. A live backend answers it and keeps its connection.
+            // This SYN starts a new connection, but it may be forged. So the session moves only if the backend leaves
+            // the SYN unanswered. A live backend would reply and keep the existing connection.
             Protocol::Tcp => session.foreign_syn_age_ms(ctx.now_ms).is_some_and(|since_ms| {
                 since_ms >= MIN_UNANSWERED_SYN_MS && silent_ms > since_ms + SYN_TIME_PRECISION_MS
             }),
         }
     }
 
-    /// Resets a client whose backend is dead, so that it reconnects. The client accepts the reset, because the reset's
-    /// sequence number is the one that the client's segment acknowledges.
+    /// Resets a client whose backend is dead, so that the client reconnects. The client accepts the reset, because the
+    /// reset's sequence number is copied from the acknowledgement number of the client's segment.
     #[cold]
     pub(in crate::core) fn reset_dead_connection(
         &mut self,

@@ -27,8 +27,8 @@ use crate::wire::checksum::transport_ok;
 /// The maximum number of backends tried for one new session.
 const BACKEND_TRIES: usize = 3;
 
-/// The maximum number of port classes searched exhaustively for one packet. Such searches are rare, because a class's
-/// rotating cursor meets a run of used ports only once per pass through the class.
+/// The maximum number of port classes searched exhaustively for one packet. Such searches are rare, because ports are
+/// tried in rotation, so the allocator reaches a given run of used ports only once per pass through the class.
 const MAX_FULL_SEARCHES: usize = 2;
 
 /// Verifies the transport checksum. Fragments pass unchecked, because their checksum covers the whole datagram.
@@ -45,8 +45,8 @@ fn opening_flags(listener: &ListenerEntry) -> SessionFlags {
     }
 }
 
-/// The backends for a new session, in the order of preference. The order depends only on the tables and the key, so all
-/// directors choose the same backends.
+/// The backends for a new session, in order of preference. The order depends only on the forwarding tables and the flow
+/// key, so all directors choose the same backends.
 ///
 /// With `dnat`, backends at the client's own address are skipped: the packet would arrive with equal source and
 /// destination, and the reply would never leave that host.
@@ -66,14 +66,15 @@ enum OpenOutcome {
     Opened(Slot),
     /// Another worker opened the session first.
     Exists(Slot),
-    /// A lock was held, or newer tables are about to arrive. Retry later.
+    /// A lock was held, or this worker is about to receive newer forwarding tables. The caller should retry later.
     Contended,
     /// No session was opened. The value includes the backend that caused the failure, if any.
     Refused(DropReason, Option<BackendId>),
 }
 
 impl OpenOutcome {
-    /// Converts an error into an outcome. The error is one that another port, address or backend cannot fix.
+    /// Converts an error into the final outcome. Call this only when trying another port, address or backend cannot
+    /// help.
     fn from_error(error: &OpenError) -> OpenOutcome {
         match error {
             OpenError::Exists(slot) => OpenOutcome::Exists(*slot),
@@ -88,8 +89,9 @@ impl OpenOutcome {
 }
 
 impl Core {
-    /// Handles port reuse: replaces the session when the backend has accepted a new connection with the same keys.
-    /// The evidence is the backend's SYN-ACK or, with direct server return, the client's next segment.
+    /// Replaces a session after the backend has accepted a new connection with the same addresses and ports. The
+    /// director learns of the new connection from the backend's SYN-ACK. With direct server return, replies bypass the
+    /// director, so it learns from the client's next segment.
     #[cold]
     pub(in crate::core) fn reopen_for_port_reuse(
         &mut self,
@@ -151,11 +153,13 @@ impl Core {
         if !may_be_client(ctx.tables, &key.src) {
             return self.drop(DropReason::BadSource);
         }
-        // Incremental updates keep a wrong checksum wrong, so the backend would discard the packet anyway.
+        // Forwarding adjusts the checksum incrementally, so a wrong checksum stays wrong and the backend would discard
+        // the packet anyway.
         if !checksum_ok(frame.packet()) {
             return self.drop(DropReason::TransportChecksum);
         }
-        // The packet cannot be forwarded, and its session would hold a slot and a port until the half-open timeout.
+        // A packet whose TTL has run out cannot be forwarded. Open no session for it, because the session would hold a
+        // table slot and a port until the handshake timed out.
         if meta.ttl <= 1 {
             return self.send_icmp_error(ctx, frame, key, IcmpError::TtlExceeded);
         }

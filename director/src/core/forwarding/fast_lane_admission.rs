@@ -64,7 +64,8 @@ impl Core {
         {
             return;
         }
-        // If the session were added now, its later packets would overtake those that are waiting.
+        // If some of the session's packets are still waiting in this worker, later packets in the fast lane would
+        // overtake them.
         let waits = self.room.len() > 0 && (self.room.contains(&key) || self.room.contains(&reply));
         if waits || self.waited_since_ns.is_some() {
             return;

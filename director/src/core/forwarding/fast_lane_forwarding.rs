@@ -1,4 +1,4 @@
-//! Lets a worker forward packets by the fast lane's flow entries, without a lookup in the session table.
+//! Lets a worker forward packets using the fast lane's flow entries, without a lookup in the session table.
 //!
 //! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread. A
 //! flow entry holds the key to match and the rewrite to apply for one direction of a session.
@@ -9,7 +9,8 @@ use crate::core::packet::frame::Frame;
 use crate::core::{BatchContext, Core};
 use crate::fast_lane::ParsedHeaders;
 
-/// The number of packets parsed before the first of them is forwarded. Their flow entries are prefetched meanwhile.
+/// The number of packets that are parsed as a group before any of them is forwarded. Their flow entries are prefetched
+/// during the parsing.
 const PREFETCH_BATCH: usize = 16;
 
 impl Core {
@@ -23,8 +24,8 @@ impl Core {
         let has_waiting = self.room.len() > 0;
         let generation = ctx.tables.hop_ids().generation();
         let (mut forwarded, mut packets, mut bytes) = (0, [0; 2], [0; 2]);
-        // The flows that had a FIN or RST earlier in this batch. Their later segments depend on how that FIN or RST
-        // changes the session.
+        // A bit mask of the flows that had a FIN or RST earlier in this batch. Their later segments are skipped here,
+        // because the FIN or RST must update the session first.
         let mut closing = 0;
         for (frames, first) in frames.chunks_mut(PREFETCH_BATCH).zip((0..).step_by(PREFETCH_BATCH))
         {
@@ -37,7 +38,7 @@ impl Core {
             }
             for ((headers, frame), index) in parsed.iter().zip(frames).zip(first..) {
                 let Some(headers) = headers else { continue };
-                // Packets that wait must not be overtaken.
+                // Skip the packet if earlier packets of its flow are still waiting, because it must not overtake them.
                 if has_waiting && self.room.contains(&headers.key())
                     || closing != 0 && closing & headers.flow_bit() != 0
                 {

@@ -1,10 +1,11 @@
 //! Forwards packets of known sessions, and updates each session's TCP state.
 //!
-//! An end is the client or the backend of a connection. A probe is a bare ACK that makes an endpoint reply with its
+//! An endpoint is a connection's client or backend. A probe is a bare ACK that makes an endpoint reply with its
 //! current sequence numbers. A duplicate session is a second session for one connection, opened when a retransmitted
 //! SYN reaches another director. A takeover occurs when a director starts to forward a session that another director
 //! created. A witness is a director that keeps a copy of another director's session until the session is replicated.
 //! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread.
+//! With direct server return, the backend's packets go straight to the client and bypass the directors.
 
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{ForwardingMode, SessionFlags};
@@ -24,24 +25,26 @@ use crate::drop_reason::DropReason;
 use crate::session::{Session, Side, Slot};
 use crate::wire::TcpFlags;
 
-/// Why a packet is not forwarded.
+/// The reason why a packet cannot be forwarded as it is.
 pub(in crate::core) enum Obstacle {
     Drop(DropReason),
     /// The sender must receive this ICMP error.
     SendError(IcmpError),
     /// The packet exceeds the next hop's MTU and may be split into fragments of this many bytes.
     Fragment(usize),
-    /// The packet begins a new session in place of one that is closing, has expired, or has a dead backend.
+    /// The packet must open a new session, because the current session is closing, has expired, or has a dead backend.
     Reopen,
     /// The segment may belong to a duplicate session from the same SYN.
     Duplicate,
-    /// Port reuse: the backend has accepted a new connection with the session's keys.
+    /// The client has reused its port: the backend has accepted a new connection with the session's addresses and
+    /// ports.
     PortReuse,
     /// The connection's backend is dead, and the listener's `reset-dead-after` has passed.
     DeadBackend,
-    /// The session has expired. This is an idle end's reply to a probe, and the other end has not replied here.
+    /// The session has expired, and both endpoints were probed. This segment is one endpoint's reply, but this director
+    /// has seen no reply from the other endpoint.
     PeerSilent,
-    /// The session has expired. This is an idle end's reply to a probe, and the other end is gone.
+    /// The session has expired. This segment is one endpoint's reply to a probe, and the other endpoint is gone.
     PeerGone,
     /// The segment is not safe to forward. A probe for the backend's sequence numbers is sent in its place.
     Probe,
@@ -57,8 +60,8 @@ fn accepts_other_syn(session: &Session<'_>, side: Side, segment: &Segment) -> bo
         && !acknowledges_syn(session, segment.ack)
 }
 
-/// Whether a client's segment continues a new connection whose SYN passed through this session. With direct server
-/// return, this is the only evidence that the backend has accepted that connection.
+/// Whether a client's segment belongs to a new connection whose SYN was forwarded using this older session. With direct
+/// server return, such a segment is the only evidence that the backend has accepted the new connection.
 #[inline]
 fn continues_foreign_syn(session: &Session<'_>, segment: &Segment) -> bool {
     let ends = segment.flags.has(TcpFlags::RST) || segment.flags.has(TcpFlags::FIN);
@@ -68,16 +71,16 @@ fn continues_foreign_syn(session: &Session<'_>, segment: &Segment) -> bool {
         && !continues_stream(session, segment)
 }
 
-/// A client that still acknowledges data this long (ms) after its FIN has closed only its own direction.
+/// If a client still acknowledges data this many milliseconds after its FIN, the connection is only half-closed.
 const HALF_CLOSED_MS: u64 = 3_000;
 
-/// Whether a client proves that its connection with direct server return is only half-closed. Directors never see the
-/// backend's FIN, so the session counts as closed from the client's FIN on, and is no longer replicated. If the
-/// connection is only half-closed, a new session with the same backend replaces the closed session. The new session is
-/// replicated and expires like any other.
+/// Whether a client's segment proves that a connection with direct server return is only half-closed. Directors never
+/// see the backend's FIN, so they treat the session as closed, and stop replicating it, as soon as the client sends its
+/// FIN. If the connection is only half-closed, a new session with the same backend replaces the closed session. The new
+/// session is replicated and expires like any other.
 #[cold]
 fn is_half_closed(session: &Session<'_>, now_ms: u64, segment: &Segment) -> bool {
-    // An advance of exactly 1 only acknowledges the backend's FIN.
+    // If the acknowledgement number advances by exactly 1, the client acknowledges only the backend's FIN and no data.
     let advances = |(_, ack): (u32, u32)| segment.ack.wrapping_sub(ack).cast_signed() > 1;
     segment.flags.has(TcpFlags::ACK)
         && !segment.flags.has(TcpFlags::RST)
@@ -89,8 +92,9 @@ fn is_half_closed(session: &Session<'_>, now_ms: u64, segment: &Segment) -> bool
 }
 
 impl Core {
-    /// Whether a SYN-ACK for a different SYN can be genuine, and not a late duplicate or a forgery. It can if the
-    /// session is closing or expiring, if this director forwarded such a SYN, or if another director may have.
+    /// Whether a SYN-ACK for a SYN other than the session's may be genuine, rather than a late duplicate or a forgery.
+    /// The SYN-ACK may be genuine if the session is closing or expiring, if this director has forwarded such a SYN, or
+    /// if another director may have forwarded one.
     #[cold]
     fn may_be_port_reuse(&self, now_ms: u64, found: (Slot, Side)) -> bool {
         let session = self.table.session(found.0);
@@ -140,7 +144,8 @@ impl Core {
         }
     }
 
-    /// Counts a forwarded packet of a session, and returns the counter slot used.
+    /// Counts a forwarded packet, and returns the slot of the per-listener and per-backend counters that it was counted
+    /// in.
     #[inline]
     pub(in crate::core) fn count_forwarded(
         &mut self,
@@ -225,7 +230,7 @@ impl Core {
             }
         }
         let session = self.table.session(slot);
-        // The client's ISN is needed only for SYNs and during the handshake.
+        // The client's initial sequence number (ISN) is needed only for SYNs and during the handshake.
         let isn = if opens || tcp && !flags.established() { session.incarnation().isn } else { 0 };
         let ending = flags.closing() || expiring;
         // Whether the segment belongs to a different handshake than the session's.
@@ -262,7 +267,8 @@ impl Core {
         let half_open = tcp && !flags.established();
         let mode = session.mode();
         let client_midstream = tcp && side == Side::Client && !may_open;
-        // A SYN and the segments after it can be forged, so they never replace a connection that is in use.
+        // A SYN and the segments after it can be forged, so they must never replace the session of a connection that is
+        // in use.
         if mode.is_direct()
             && client_midstream
             && !half_open
@@ -272,8 +278,8 @@ impl Core {
         {
             return Err(Obstacle::PortReuse);
         }
-        // Only full NAT has duplicates. In other modes the backend sees the client's address and port, so both copies
-        // of a SYN open the same connection.
+        // Duplicate sessions arise only with full NAT. In other modes the backend sees the client's address and port,
+        // so both copies of a SYN open the same connection.
         if half_open
             && side == Side::Client
             && mode == ForwardingMode::FullNat
@@ -311,8 +317,8 @@ impl Core {
         {
             if tcp_state::denies_handshake(flags, side, segment) {
                 if !flags.has(SessionFlags::DENIED) {
-                    // The reset arrived at this director, so register it for the directors that forward the client's
-                    // packets.
+                    // Only this director has seen the reset. Register the session with its witnesses again, so that the
+                    // directors that forward the client's packets can learn of the reset.
                     session.set_flags(SessionFlags::DENIED);
                     self.queue_registration(slot);
                 }
@@ -324,9 +330,9 @@ impl Core {
                 && !flags.has(SessionFlags::RESET)
                 && proxy_guard::sees_backend(ctx, &session)
             {
-                // The backend might accept the reset, and the session would then outlive its connection. So a probe is
-                // sent instead. If the client has really closed, it answers the backend's reply with a reset that has
-                // the expected sequence number.
+                // If the reset were forwarded, the backend might accept it, and the session would then outlive its
+                // connection. So the backend is probed instead. If the client has really closed, the client answers the
+                // backend's reply with another reset, which has the expected sequence number.
                 return Err(Obstacle::Probe);
             }
             self.counters.add(Count::ResetsUnbelieved, 1);
@@ -334,7 +340,8 @@ impl Core {
         }
         let completes = || duplicate_session::completes_handshake(&session, segment.ack);
         if foreign {
-            // The backend's reply decides the outcome. The segment may be forged, so its numbers are not recorded.
+            // Only the backend's reply shows whether a new connection begins. This segment may be forged, so its
+            // sequence numbers are not recorded.
             if side == Side::Client {
                 session.note_foreign_syn(ctx.now_ms);
                 if needs_edit {
@@ -346,8 +353,9 @@ impl Core {
         let mut after = tcp_state::flags_after(flags, key.protocol, side, segment, isn, completes);
         let direct = mode.is_direct();
         if direct && tcp && flags.established() && !continues_stream(&session, segment) {
-            // The segment is forged or follows a takeover. Numbers that this director saw recently take precedence. A
-            // mismatching FIN never closes the session and is never recorded, because the network may duplicate it.
+            // The segment does not match the recorded sequence numbers, so it is either forged or follows a takeover.
+            // If this director saw the recorded numbers itself recently, it keeps them. A FIN that does not match never
+            // closes the session and is never recorded, because the network may duplicate that FIN.
             if segment.flags.has(TcpFlags::FIN)
                 || !self.is_remotely_learned(ctx.now_ms, (slot, side))
             {
@@ -363,12 +371,12 @@ impl Core {
                 session.age_ms(ctx.now_ms),
             );
         }
-        // This check is skipped for direct server return: the backend's numbers are unknown, and after a takeover so
-        // are most of the client's.
+        // The next check is skipped for direct server return. In that mode the backend's sequence numbers are unknown,
+        // and after a takeover most of the client's numbers are unknown too.
         if tcp && flags.established() && !direct && contradicts_record(&session, side, segment) {
-            // Either an attacker who has only the addresses and ports forged the segment, or the backend's numbers have
-            // advanced far through another director. In the second case, recording the numbers lets both sides' next
-            // segments match.
+            // There are two possible causes. An attacker who knows only the addresses and ports may have forged the
+            // segment. Or the backend may have sent a lot of data through another director. In the second case, the new
+            // sequence numbers are recorded, so that the next segments from both sides match the session again.
             if side == Side::Client || !self.is_remotely_learned(ctx.now_ms, (slot, side)) {
                 self.counters.add(Count::SegmentsUnbelieved, 1);
                 return Ok(());
@@ -381,7 +389,7 @@ impl Core {
             && !reset
             && !duplicate_session::belongs_to_handshake(after, isn, segment)
         {
-            return Ok(()); // The numbers belong to an earlier connection and must not be recorded.
+            return Ok(()); // The sequence numbers belong to an earlier connection and must not be recorded.
         }
         let (mut end, mut seen_ms) = (segment.seq.wrapping_add(segment.len), ctx.now_ms);
         if flags.has(SessionFlags::CLIENT_FIN) {
@@ -389,7 +397,7 @@ impl Core {
                 (end, after) =
                     proxy_guard::after_client_fin((&session, side), segment, (end, after));
             } else if direct && !reset {
-                // The recorded time stays that of the FIN, see `is_half_closed`.
+                // Keep the time of the FIN as the client's last activity, because `is_half_closed` measures from it.
                 let since_ms = session.cluster_idle_ms(side, ctx.now_ms).min(HALF_CLOSED_MS);
                 seen_ms = seen_ms.saturating_sub(since_ms);
             }
@@ -398,8 +406,8 @@ impl Core {
         if after != flags {
             session.set_flags(after);
             if after.ending() {
-                // Removing the session from the fast lane has restored the sequence numbers of an earlier segment from
-                // the same millisecond.
+                // `set_flags` has removed the session from the fast lane. That can overwrite the sequence numbers with
+                // those of an earlier segment from the same millisecond, so record this segment again.
                 session.touch(side, seen_ms, end, segment.ack);
             }
             let newly_set = |flag| after.has(flag) && !flags.has(flag);

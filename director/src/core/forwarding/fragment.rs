@@ -1,12 +1,13 @@
 //! Forwards IP fragments, of which only the first carries the ports.
 //!
 //! The first fragment is processed like any packet, and its flow is recorded for all workers
-//! ([`SessionTable::note_fragment`]). Later fragments are translated by that flow's session. Fragments that arrive
-//! before the first one wait in the waiting room under a separate key, while the other directors are queried. Routers
-//! hash fragments on fewer fields than whole packets, so the first fragment may have reached another director.
+//! ([`SessionTable::note_fragment`]). Later fragments are translated using that flow's session. Fragments that arrive
+//! before the first one wait in the waiting room, keyed by their addresses and IP identification. Meanwhile the other
+//! directors are queried, because the first fragment may have reached one of them: routers hash fragments on fewer
+//! fields than whole packets.
 //!
-//! Clients that share a LIP may use the same identification at the same time. Translated fragments therefore get a new
-//! identification. It is derived from the flow's ports, so all directors compute the same one.
+//! Clients that share a LIP may use the same IP identification at the same time. Translated fragments therefore get a
+//! new identification. The new value is derived from the flow's ports, so all directors compute the same value.
 //!
 //! The waiting room holds packets while a worker queries the other directors for their session. A local IP (LIP) is an
 //! address that directors use as the source of full-NAT and tunnel packets.
@@ -87,16 +88,16 @@ impl ParsedFragment {
     }
 }
 
-/// The identification of a packet's fragments after translation. The factors are odd, so two flows that differ in
-/// only one port never map the same identification to the same result.
+/// The IP identification of a packet's fragments after translation. The multipliers are odd, so two flows that differ
+/// in only one port never map the same identification to the same result.
 fn translated_id(id: u32, [a, b, c, d]: [u8; 4]) -> u32 {
     let (src, dst) = (u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d]));
     id.wrapping_add(u32::from(src).wrapping_mul(0x9e37_79b1))
         .wrapping_add(u32::from(dst).wrapping_mul(0x85eb_ca77))
 }
 
-/// Rewrites the identification of a fragment that leaves with these ports. The frame must still hold the original
-/// identification, or its low 16 bits after translation to IPv4.
+/// Rewrites the IP identification of a fragment. `ports` are the flow's ports after translation. The frame must still
+/// hold the original identification, or the low 16 bits of it if the fragment was translated from IPv6 to IPv4.
 fn rewrite_id(frame: &mut Frame<'_>, ports: [u8; 4]) -> Option<()> {
     let ip = Ip::in_frame(frame.packet()).ok()?;
     let (fragment, is_v6) = (ip.fragment()?, matches!(ip, Ip::V6(_)));
@@ -181,7 +182,8 @@ impl Core {
         };
         let forwarded = self.counters.forwarded_packets();
         let verdict = self.process_flow(ctx, frame, &key, &meta, None, history);
-        // If the count has not grown, the fragment was parked, dropped or replaced by a reply.
+        // If the count of forwarded packets has not grown, the fragment is waiting, was dropped, or was replaced by a
+        // reply.
         if self.counters.forwarded_packets() > forwarded {
             self.counters.add(Count::FragmentsForwarded, 1);
             if !self.table.note_fragment(&parsed.key, &key) {
@@ -255,7 +257,8 @@ impl Core {
         {
             return Err(drop_for(DropReason::FragmentTiny));
         }
-        // The fragment would complete a segment whose first fragment passed before the connection ended.
+        // The connection has ended, but this fragment could still complete a segment whose first fragment was forwarded
+        // earlier. A session with a PROXY header must not deliver data after its end.
         let flags = session.flags();
         if side == Side::Client
             && flags.has(SessionFlags::PROXY_HEADER)
@@ -287,7 +290,8 @@ impl Core {
         translate(frame, parsed, key.protocol, &to, &hop).ok_or(drop_for(DropReason::Internal))
     }
 
-    /// Parks a fragment and queries the other directors. The first fragment is late or went to another director.
+    /// Puts a fragment into the waiting room and queries the other directors. The packet's first fragment is either
+    /// late or went to another director.
     fn wait_for_first_fragment(
         &mut self,
         ctx: &BatchContext<'_>,

@@ -1,9 +1,9 @@
 //! Fragments IPv4 packets that exceed the next hop's MTU and have DF clear. In IPv6, only senders fragment.
 //!
-//! The frame keeps the first fragment. The remainder is put into the waiting room, like a fragment that has overtaken
-//! the first one, and is sent in the worker's next iteration.
+//! The frame keeps the first fragment. The remainder is put into the waiting room, as if it were a received fragment
+//! that had arrived before the first fragment. The remainder is sent in the worker's next iteration.
 //!
-//! The waiting room holds packets while a worker queries the other directors for their session.
+//! The waiting room is a worker's buffer for packets that cannot be forwarded yet.
 
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 
@@ -21,8 +21,8 @@ use crate::wire::{Ip, checksum, ethernet, ipv4};
 /// The length of the Ethernet and IPv4 headers that each fragment has.
 const HEADERS_LEN: usize = ethernet::HEADER_LEN + ipv4::HEADER_LEN;
 
-/// The smallest fragment payload. No real path requires smaller fragments. (RFC 791 guarantees only 68 bytes, but the
-/// transport header must not be split.)
+/// The smallest fragment payload, in bytes. No real path requires smaller fragments. RFC 791 allows an MTU of 68 bytes,
+/// but fragments that small could split the transport header.
 const MIN_PAYLOAD_LEN: usize = 128;
 
 /// The maximum payload of an unfragmented IPv4 packet.
@@ -57,7 +57,7 @@ impl Core {
         let Ok(Ip::V4(ip)) = Ip::in_frame(frame.packet()) else { return Err(DropReason::TooBig) };
         let payload = ip.payload().len();
         let first_len = max_len.saturating_sub(ipv4::HEADER_LEN) & !7;
-        // No packet is this long (RFC 791), so the fragment is forged.
+        // The reassembled packet would exceed the maximum length of IPv4 (RFC 791), so the fragment is forged.
         if ip.fragment_offset() + payload > MAX_PAYLOAD_LEN {
             return Err(DropReason::TooBig);
         }
@@ -72,7 +72,8 @@ impl Core {
         let protocol = Protocol::from_number(ip.protocol()).ok_or(DropReason::TooBig)?;
         let key = FlowKey::of_fragment(src, dst, protocol, ip.identification().into());
         frame.resize(HEADERS_LEN + payload).then_some(()).ok_or(DropReason::Internal)?;
-        // Temporarily overwrite the end of the first fragment with the remainder's headers, to copy it in one piece.
+        // The remainder must be copied together with its own headers, in one piece. So those headers temporarily
+        // overwrite the end of the first fragment.
         let bytes = frame.packet_mut();
         let headers: [u8; HEADERS_LEN] = *bytes.first_chunk().ok_or(DropReason::Internal)?;
         let rest = bytes.get_mut(first_len..).ok_or(DropReason::Internal)?;
@@ -132,7 +133,7 @@ impl Core {
             return self.drop(reason);
         }
         match was_fragment {
-            // The caller, which is processing a first fragment, records its flow afterwards.
+            // The caller is already processing a first fragment, and will record the fragment's flow afterwards.
             true => {
                 let total_len = (frame.len() - ethernet::HEADER_LEN) as u16;
                 self.process_known(ctx, frame, key, &Meta { total_len, ..*meta }, found)

@@ -1,5 +1,5 @@
-//! Forwards those packets of known sessions that need more than plain IPv4 NAT: IPv6 and direct server return. The
-//! module `nat_ipv4` handles plain IPv4.
+//! Forwards packets of known sessions that use IPv6 or direct server return. The module `nat_ipv4` handles the common
+//! case, plain IPv4 NAT.
 //!
 //! A local IP (LIP) is an address that directors use as the source of full-NAT and tunnel packets.
 
@@ -23,7 +23,7 @@ use crate::tables::{ForwardingTables, NextHop};
 use crate::wire::{Ip, ethernet, ipv4, ipv6};
 
 /// Handles a packet that exceeds the next hop's MTU: returns the fragment size, or the MTU to report to the sender.
-/// Both values allow for the change in length from `in_len` to `out_len`.
+/// Both values take into account that forwarding changes the packet's length from `in_len` to `out_len`.
 pub(in crate::core) fn too_big(
     meta: &Meta,
     hop: &NextHop,
@@ -39,11 +39,11 @@ pub(in crate::core) fn too_big(
     Obstacle::SendError(IcmpError::TooBig(u16::try_from(mtu).unwrap_or(u16::MAX).max(min_mtu)))
 }
 
-/// The next hop with the MTU that applies to a packet translated for `to`.
+/// Returns `hop` with its MTU lowered, if necessary, for a packet that is translated and sent to `to`.
 ///
 /// IPv6 routers do not fragment, and an IPv4 sender that leaves DF clear does not expect "packet too big". So that
 /// sender's packets are fragmented to fit every IPv6 link (RFC 7915 section 4.1). Packets with IPv4 options are never
-/// fragmented here.
+/// fragmented by the director.
 pub(in crate::core) fn with_path_mtu(hop: NextHop, meta: &Meta, to: &Addr) -> NextHop {
     let may_fragment = !meta.dont_fragment && usize::from(meta.ip_header_len) == ipv4::HEADER_LEN;
     match may_fragment && !meta.is_v6 && !to.is_v4() {
@@ -127,7 +127,8 @@ impl Core {
     ) -> Result<(), Obstacle> {
         let drop_for = |reason| Obstacle::Drop(reason);
         let to = ctx.tables.backend(backend).ok_or(drop_for(DropReason::NoBackend))?.addr;
-        // The packet is still addressed to the VIP, so a router would send it back to a director.
+        // With `dsr-l2` the backend must be a direct neighbour. The packet is still addressed to the VIP, so a router
+        // would send it back to a director.
         let hop = match mode {
             ForwardingMode::DsrL2 => ctx.tables.neighbour(&to),
             _ => ctx.tables.next_hop(&to),
@@ -198,7 +199,8 @@ impl Core {
             dst_port: u16::from_be_bytes([ports[2], ports[3]]),
             protocol: Protocol::from_number(inner.protocol()).ok_or(DropReason::QuoteProtocol)?,
         };
-        // No query is needed: the error goes to the tunnel's source, a LIP of the director that sent the packet.
+        // There is no need to query other directors for the session. The error is addressed to the tunnel's source,
+        // which is a LIP of the director that sent the packet.
         if !ctx.tables.is_lip(&ip.dst()) || !matches!(self.table.lookup(&key), Lookup::Found(..)) {
             return Err(DropReason::IcmpDenied);
         }
@@ -228,7 +230,8 @@ pub(in crate::core) fn own_lip(tables: &ForwardingTables, to: &Addr) -> Option<A
     tables.own_lips().iter().find(|lip| lip.is_v4() == to.is_v4()).copied()
 }
 
-/// The reply key of a session with this backend. Returns `None` for full NAT, whose reply key needs a local port.
+/// The flow key of the backend's replies in a new session. Returns `None` for full NAT, where the key also depends on
+/// the choice of a local port.
 pub(in crate::core) fn fixed_reply_key(
     mode: ForwardingMode,
     key: &FlowKey,

@@ -1,8 +1,8 @@
 //! Edits TCP segments as a listener's options require. The edits limit the MSS, and pass the client's address by
 //! [TOA](crate::core::packet::toa) or [PROXY header](crate::core::packet::proxy_header).
 //!
-//! Both ways of passing the address make segments longer. The MSS that the client receives, and the MTU in every
-//! packet-too-big message to the client, are therefore smaller by the added length.
+//! Both ways of passing the address make segments longer. The director therefore subtracts the added length from the
+//! MSS that the client receives, and from the MTU in every packet-too-big message to the client.
 //!
 //! TOA is a TCP option that carries the client's address and port to the backend.
 
@@ -29,8 +29,8 @@ const FAST_OPEN: u8 = 34;
 /// The smallest MTU of IPv4 (RFC 791).
 const MIN_MTU_V4: u16 = 68;
 
-/// How the client's address is passed to a session's backend. Whether a session has a PROXY header is fixed when
-/// it opens, even if the listener changes later.
+/// The method by which the client's address is passed to a session's backend. A session uses a PROXY header if its
+/// listener did when the session opened, even if the listener is reconfigured later.
 fn address_method(session: &Session<'_>, options: &ListenerOptions) -> ClientAddress {
     match (session.flags().has(SessionFlags::PROXY_HEADER), options.client_address) {
         (true, _) => ClientAddress::ProxyV2,
@@ -39,7 +39,7 @@ fn address_method(session: &Session<'_>, options: &ListenerOptions) -> ClientAdd
     }
 }
 
-/// The most bytes that a director adds to one client segment.
+/// The maximum number of bytes that a director adds to one client segment.
 fn overhead(session: &Session<'_>, method: ClientAddress) -> u16 {
     match method {
         ClientAddress::ProxyV2 => proxy_header::header_len(&session.key()) as u16,
@@ -65,9 +65,9 @@ fn edit_syn(segment: &mut [u8], limit: Option<u16>, overhead: u16, removed: &[u8
     })
 }
 
-/// Edits a client's SYN. Where the director passes the client's address, the SYN loses its data, which would arrive
-/// before the address; the client retransmits the data after the handshake. With TOA the SYN also loses Multipath TCP,
-/// whose options leave no room for the address.
+/// Edits a client's SYN. If the director passes the client's address to the backend, any data in the SYN is removed,
+/// because the data would arrive before the address. The client retransmits the data after the handshake. With TOA the
+/// Multipath TCP option is removed too, because Multipath TCP leaves no option space for the address.
 fn edit_client_syn(
     frame: &mut Frame<'_>,
     meta: &Meta,
@@ -83,9 +83,9 @@ fn edit_client_syn(
     if method == ClientAddress::None { Some(*meta) } else { tcp_edit::remove_payload(frame, meta) }
 }
 
-/// Whether a segment that has grown must be cut back to the minimum MTU of IPv6. A client never lowers its path MTU
-/// below that minimum, so a packet-too-big message cannot help. Routers' messages are not stored, so a retransmission
-/// is taken as the sign that the segment was too big.
+/// Whether a segment that an edit has lengthened must be truncated to the minimum MTU of IPv6. A client never lowers
+/// its path MTU below that minimum, so a packet-too-big message cannot help. The director does not store such messages
+/// from routers, so it takes a retransmission as the sign that the segment was too big.
 fn exceeds_minimum_mtu(
     ctx: &BatchContext<'_>,
     session: &Session<'_>,
@@ -100,7 +100,7 @@ fn exceeds_minimum_mtu(
 }
 
 impl Core {
-    /// Edits a segment as its listener requires, and describes the result.
+    /// Edits a segment as its listener requires, and returns the metadata of the edited segment.
     #[cold]
     #[inline(never)]
     pub(in crate::core) fn apply_listener_edits(
@@ -128,7 +128,8 @@ impl Core {
                 proxy_header::edit_for_client(frame, meta, &session)
             }
             (Side::Client, ClientAddress::Toa) if toa::is_needed(&session, segment) => {
-                // A fragment cannot grow. It passes if an earlier segment has completed the handshake.
+                // TOA cannot be added to a fragment. The fragment is forwarded without the option if an earlier segment
+                // has completed the handshake.
                 if is_fragment(frame.packet()) && session.flags().established() {
                     self.counters.add(Count::Unshaped, 1);
                     return Ok(*meta);
@@ -153,8 +154,8 @@ impl Core {
         })
     }
 
-    /// Handles an edited segment that could not be sent. `original` and `edited` describe it before and after the edit.
-    /// `Ok` describes a shortened segment that is to be sent instead.
+    /// Handles an edited segment that could not be sent. `original` and `edited` are the segment's metadata before and
+    /// after the edit. `Ok` holds the metadata of a shortened segment, which the caller sends instead.
     #[cold]
     pub(in crate::core) fn handle_oversized(
         &self,
@@ -173,12 +174,13 @@ impl Core {
                 let minimum = if original.is_v6 { ipv6::MIN_MTU } else { 0 };
                 Err(Obstacle::SendError(IcmpError::TooBig(mtu.saturating_sub(added).max(minimum))))
             }
-            // The first fragment is processed again as a new packet, so it must not carry any edit yet.
+            // After fragmentation, the first fragment is processed again as a new packet. So undo the edit first.
             Obstacle::Fragment(_) if flags.has(SessionFlags::PROXY_HEADER_ACKED) => {
                 proxy_header::revert(frame, edited, segment, (&session, side)).ok_or(too_big)?;
                 Err(obstacle)
             }
-            // Fragments cannot carry the client's address, but TCP recovers the end of a shortened segment.
+            // Fragments cannot carry the client's address, so the segment is truncated instead. The sender retransmits
+            // the missing data.
             Obstacle::Fragment(max_len) if added > 0 || flags.has(SessionFlags::PROXY_HEADER) => {
                 tcp_edit::truncate(frame, edited, max_len).ok_or(too_big)
             }
@@ -186,9 +188,9 @@ impl Core {
         }
     }
 
-    /// Edits an ICMP error about a client's TCP segment, before its addresses are translated: the reported MTU is
-    /// reduced by the bytes that directors add, and the quoted sequence number is translated into the client's
-    /// numbering, because the client validates it (RFC 5927 section 4.1).
+    /// Edits an ICMP error about a client's TCP segment, before the error's addresses are translated. The reported MTU
+    /// is reduced by the bytes that directors add. The quoted sequence number is changed back to the number that the
+    /// client sent, because the client validates that number (RFC 5927 section 4.1).
     #[cold]
     pub(in crate::core) fn edit_icmp_error(
         &self,
@@ -211,7 +213,7 @@ impl Core {
             false => matches!(header, [icmp::UNREACHABLE, icmp::CODE_FRAGMENTATION_NEEDED, ..]),
         };
         let mtu = u16::from_be_bytes([header[6], header[7]]);
-        // Old routers report 0 (RFC 1191 section 5).
+        // Old routers report an MTU of 0 (RFC 1191 section 5).
         if too_big && mtu != 0 {
             let new = mtu.saturating_sub(overhead).max(MIN_MTU_V4);
             [header[6], header[7]] = new.to_be_bytes();

@@ -1,17 +1,21 @@
 //! Keeps clients from writing the PROXY header themselves.
 //!
-//! A backend trusts the first bytes of each connection. A client could control those bytes in three ways:
+//! A backend expects the director's PROXY header at the start of each connection, and trusts the client address in it.
+//! A client could control those first bytes in three ways:
 //!
-//! - **Directly**, with a segment that starts before its first byte, or with data in the SYN
-//!   ([`listener_edits`](super::listener_edits) removes these).
-//! - **By a second handshake** over the session's local port, after which the offset that directors add to the client's
-//!   sequence numbers no longer skips the header. So a session forwards SYNs of one initial sequence number only, and
-//!   none once the handshake is complete.
+//! - **Directly**, with a segment that starts before the client's first byte, or with data in the SYN
+//!   ([`listener_edits`](super::listener_edits) removes such data).
+//! - **By a second handshake** on the same session. Directors add an offset to the client's sequence numbers to leave
+//!   room for the header, and after a second handshake that offset would no longer skip the header. So a session
+//!   forwards SYNs of only one initial sequence number, and no SYNs once the handshake is complete.
 //! - **By a SYN cookie.** A backend that uses cookies opens a connection for any segment whose sequence and
-//!   acknowledgement numbers differ by the right amount, at whatever sequence number. So the client must acknowledge
-//!   exactly the SYN-ACK until the header is acknowledged, and cannot send data after the connection has ended.
+//!   acknowledgement numbers differ by the right amount, whatever the sequence number is. So until the backend has
+//!   acknowledged the header, the client must acknowledge exactly the SYN-ACK. Also, the client may not send data after
+//!   the connection has ended.
 //!
-//! `docs/security.md` describes what remains possible with SYN cookies.
+//! A probe is a bare ACK that the director sends to make the backend reply with its current sequence numbers.
+//!
+//! `docs/security.md` describes the attacks that remain possible with SYN cookies.
 
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::SessionFlags;
@@ -37,14 +41,14 @@ pub(in crate::core) fn sees_backend(ctx: &BatchContext<'_>, session: &Session<'_
         && ctx.tables.own_lips().contains(&session.reply().dst)
 }
 
-/// Whether the backend may have forgotten the connection. A backend that closed first may still be reading, and its
-/// TIME_WAIT state prevents a SYN cookie from opening a new connection afterwards.
+/// Whether the backend may have forgotten the connection. This is false if the backend closed first. Such a backend may
+/// still be reading, and afterwards its TIME_WAIT state prevents a SYN cookie from opening a new connection.
 pub(in crate::core) fn has_ended(flags: SessionFlags) -> bool {
     flags.has(SessionFlags::RESET)
         || flags.closing() && !flags.has(SessionFlags::BACKEND_CLOSED_FIRST)
 }
 
-/// Checks a segment with the SYN flag, of either side.
+/// Checks a SYN or SYN-ACK from the client or the backend.
 #[cold]
 pub(in crate::core) fn check_syn(
     ctx: &BatchContext<'_>,
@@ -54,7 +58,8 @@ pub(in crate::core) fn check_syn(
     let flags = session.flags();
     let acknowledged = flags.has(SessionFlags::PROXY_HEADER_ACKED);
     if side == Side::Backend {
-        // A director with an outdated record has forwarded a replay of the SYN.
+        // A SYN-ACK after the header was acknowledged means that the client replayed its SYN, and that a director with
+        // an outdated copy of the session forwarded the replay.
         let replayed = acknowledged && revalidation::acknowledges_syn(session, segment.ack);
         return if replayed { REFUSED } else { Ok(()) };
     }
@@ -73,8 +78,8 @@ pub(in crate::core) fn check_syn(
     if !answered || closed {
         return Err(Obstacle::Reopen);
     }
-    // The SYN may be forged, so the session stays. If the old connection is gone, the probe makes the backend or the
-    // client reset the session, and the retransmitted SYN opens a new session.
+    // The SYN may be forged, so the session is kept and the backend is probed. If the old connection is gone, the probe
+    // causes a reset from the backend or the client. The client's retransmitted SYN then opens a new session.
     session.note_foreign_syn(ctx.now_ms);
     Err(Obstacle::Probe)
 }
@@ -101,30 +106,33 @@ pub(in crate::core) fn check_segment(
     if flags.has(SessionFlags::PROXY_HEADER_ACKED) {
         return Ok(());
     }
-    // Routers may send fragments to a director whose record of the session is less current.
+    // Fragments are refused at this stage, because routers may send them to a director with an older copy of the
+    // session.
     if is_fragment(frame.packet()) {
         return Err(Obstacle::Drop(DropReason::FragmentGrows));
     }
     let shift = Shift::from_session(session);
     if shift.precedes_stream(segment.seq) {
-        // A keep-alive looks like this if the header's acknowledgement was lost, and needs an answer.
+        // The segment may be a keep-alive from a connection in which the ACK of the header was lost. A keep-alive needs
+        // a reply, so the backend is probed.
         return Err(Obstacle::Probe);
     }
     let acknowledges_more =
         session.seq_numbers(Side::Backend).is_some_and(|(end, _)| end != segment.ack);
     if acknowledges_more && !shift.carries_header(segment.seq) && sees_backend(ctx, session) {
-        // If the backend has received the header after all, its reply proves that, and the client's retransmission is
-        // then forwarded.
+        // The client acknowledges something other than the backend's last segment, so the backend is probed. If the
+        // backend has received the header after all, its reply shows this, and the client's retransmission is then
+        // forwarded.
         return Err(Obstacle::Probe);
     }
     Ok(())
 }
 
-/// Adjusts the values recorded for a segment that follows the client's FIN: its end sequence number, and the session's
-/// new flags.
+/// Adjusts the two values that are recorded for a segment that follows the client's FIN: the segment's end sequence
+/// number, and the session's new flags.
 ///
-/// The client's recorded end stays at its earliest FIN. The backend's FIN then shows whether the backend had received
-/// all data, and the client cannot make it seem otherwise.
+/// The client's recorded end sequence number stays at the client's earliest FIN. The acknowledgement in the backend's
+/// FIN then shows whether the backend had received all data, and later segments of the client cannot falsify that.
 #[cold]
 pub(in crate::core) fn after_client_fin(
     (session, side): (&Session<'_>, Side),
@@ -146,8 +154,9 @@ pub(in crate::core) fn after_client_fin(
 }
 
 impl Core {
-    /// Answers a client's segment with a reset, as its backend would. The client may have missed the first reset, or
-    /// have challenged it because earlier data were lost (RFC 5961 section 3.2).
+    /// Answers a client's segment on a reset connection with another reset, as the backend would. The client may have
+    /// missed the first reset, or have answered it with a challenge ACK because earlier data were lost (RFC 5961
+    /// section 3.2).
     #[cold]
     pub(in crate::core) fn repeat_reset(
         &mut self,

@@ -1,7 +1,7 @@
 //! Translates fragments between IPv4 and IPv6 (RFC 7915 sections 4.1 and 5.1.1).
 //!
 //! Each fragment keeps its offset, which IPv4 carries in the IP header and IPv6 carries in a Fragment header. The
-//! caller rewrites the identification.
+//! caller rewrites the IP identification.
 
 use holdfast_schema::flow::Protocol;
 
@@ -33,7 +33,8 @@ pub(in crate::core) fn translate(
     let fragment = ip.fragment()?;
     let header = usize::from(meta.ip_header_len);
     if fragment.offset == 0 {
-        // Extension headers after the Fragment header count towards the offsets of all later fragments.
+        // Extension headers after the Fragment header cannot be removed, because the offsets of all later fragments
+        // include their length.
         if meta.is_v6 && header != fragment.id_offset + 4 {
             return None;
         }

@@ -5,8 +5,9 @@
 
 use crate::drop_reason::DropReason;
 
-/// An Ethernet frame inside a larger chunk of memory. The core rewrites it in place and may move its ends within the
-/// chunk: replies overwrite the packet that caused them, and headers grow towards the front.
+/// An Ethernet frame inside a larger chunk of memory. The packet core rewrites the frame in place, and may move the
+/// frame's start and end within the chunk. A reply overwrites the packet that caused it, and added headers extend the
+/// frame towards the front.
 #[derive(Debug)]
 pub struct Frame<'a> {
     chunk: &'a mut [u8],
@@ -35,7 +36,7 @@ impl<'a> Frame<'a> {
         self.chunk.get_mut(self.offset..self.offset + self.len).unwrap_or(&mut [])
     }
 
-    /// Where the frame begins in its chunk.
+    /// The offset of the frame's first byte in its chunk.
     #[inline]
     pub fn offset(&self) -> usize {
         self.offset
@@ -76,8 +77,8 @@ impl Frame<'_> {
     }
 }
 
-/// The number of free bytes before a frame. It is enough for any header growth: translation to IPv6 or a tunnel header,
-/// plus TCP options.
+/// The number of free bytes before a frame. This space is enough for the largest growth of the headers, which is added
+/// TCP options together with either a translation to IPv6 or a tunnel header.
 pub const HEADROOM: usize = 96;
 
 /// The outcome of processing a frame.
@@ -87,7 +88,7 @@ pub enum Verdict {
     Transmit,
     /// Drop the frame. The drop is counted under this reason.
     Drop(DropReason),
-    /// The packet was copied into the waiting room, where it waits for its session. The frame may be reused.
+    /// The packet was copied into a buffer, where it waits until its session is available. The frame may be reused.
     Parked,
 }
 

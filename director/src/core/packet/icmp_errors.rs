@@ -1,7 +1,8 @@
-//! Translates ICMP errors for flows with an IPv6 side (RFC 7915 sections 4.2 and 5.2, RFC 5508 section 4).
+//! Translates ICMP errors for flows whose client or backend uses IPv6 (RFC 7915 sections 4.2 and 5.2, RFC 5508 section
+//! 4).
 //!
-//! The error is rebuilt from scratch. It quotes the packet as the error's receiver sent it, and its source is the
-//! address to which the receiver sent that packet.
+//! The error is rebuilt from scratch for the host that will receive it. The new error quotes the packet as that host
+//! sent it, and appears to come from the address to which that host sent the packet.
 
 use holdfast_schema::flow::{Addr, Protocol};
 
@@ -11,7 +12,8 @@ use crate::tables::NextHop;
 use crate::wire::ip::{address_sum, header_len_of, pseudo_header};
 use crate::wire::{Delta, Ip, checksum, emit, ethernet, icmp, ipv4, ipv6};
 
-/// The maximum length of an error with all its headers. Every IPv6 link carries this size (RFC 4443 section 3.1).
+/// The maximum length of an ICMPv6 error with all its headers. Every IPv6 link carries this size (RFC 4443 section
+/// 3.1).
 const MAX_LEN_V6: usize = 1_280;
 
 /// The maximum length of an ICMPv4 error (RFC 1812 section 4.3.2.3).
@@ -120,7 +122,7 @@ pub(in crate::core) fn translate(
     write_error(frame, report, quote, to, hop)
 }
 
-/// How much of a packet an error to this address may quote.
+/// The maximum number of bytes that an ICMP error sent to `to` may quote.
 pub(in crate::core) fn max_quote_len(to: &Addr) -> usize {
     let max_len = if to.is_v4() { MAX_LEN_V4 } else { MAX_LEN_V6 };
     max_len - header_len_of(to) - icmp::HEADER_LEN

@@ -15,7 +15,7 @@ const MAX_ERROR_LEN: usize = 576;
 const IP_OFFSET: usize = ethernet::HEADER_LEN;
 const ERROR_HEADERS_LEN: usize = ipv4::HEADER_LEN + icmp::HEADER_LEN;
 
-/// The ICMP errors that the core sends.
+/// The ICMP errors that a director generates.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::core) enum IcmpError {
     /// Fragmentation needed, with the next hop's MTU (RFC 1191).
@@ -43,8 +43,8 @@ pub(in crate::core) fn echo(frame: &mut Frame<'_>, hop: &NextHop) -> Option<()> 
     message[0] = icmp::ECHO_REPLY;
     let mut check = Delta::NONE.word(type_and_code, reply).apply(old);
     if check == 0 && checksum::sum(&message[4..]) + checksum::sum(body) == 0 {
-        // If the message is all zeros, the incremental update yields the wrong one of the two ones' complement
-        // zeros (RFC 1624 section 3), which does not verify.
+        // Ones' complement has two forms of zero. If the message is all zeros, the incremental update yields 0x0000,
+        // but only 0xffff is a valid checksum (RFC 1624 section 3).
         check = 0xffff;
     }
     [message[2], message[3]] = check.to_be_bytes();
@@ -126,8 +126,8 @@ pub(in crate::core) fn bare_segment(
     Some(())
 }
 
-/// Replaces a packet with an ICMP error about it, whose source is the packet's destination. Returns `None` if the
-/// frame is too small.
+/// Replaces a packet with an ICMP error about that packet. The error's source address is the packet's destination.
+/// Returns `None` if the frame is too small.
 pub(in crate::core) fn icmp_error(
     frame: &mut Frame<'_>,
     error: IcmpError,

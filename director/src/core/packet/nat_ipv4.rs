@@ -54,9 +54,9 @@ pub(in crate::core) fn translate(
     true
 }
 
-/// Rewrites an ICMP error to go from `to.src` to `to.dst`, like the packets of its flow. The quoted packet gets the
-/// reverse addresses. The error's original source is replaced (RFC 5508 REQ-5 d), because the path to a backend may
-/// filter other sources, and clients need not see internal addresses.
+/// Rewrites an ICMP error to go from `to.src` to `to.dst`, like the packets of its flow. The quoted packet is rewritten
+/// to go from `to.dst` to `to.src`. The error's original source address is replaced (RFC 5508 REQ-5 d), because the
+/// path to a backend may filter other sources, and clients need not see internal addresses.
 #[must_use]
 pub(in crate::core) fn translate_error(
     frame: &mut [u8],

@@ -12,7 +12,8 @@ use crate::tables::NextHop;
 use crate::wire::ip::{address_sum, header_len_of, pseudo_header};
 use crate::wire::{Delta, Ip, checksum, ethernet, ipv4, ipv6};
 
-/// The longest translated IPv4 packet that leaves with DF clear. IPv6 senders cannot lower their MTU any further.
+/// A packet that is translated to IPv4 is sent with DF clear if it has at most this many bytes. This length corresponds
+/// to the minimum IPv6 MTU, so the IPv6 sender cannot make its packets any smaller.
 const MAX_FRAGMENTABLE_LEN: usize = 1_260;
 
 /// The addresses and ports of a packet after translation, in either address family.
@@ -24,7 +25,7 @@ pub(in crate::core) struct IpEndpoints {
 }
 
 impl IpEndpoints {
-    /// The reverse of `other`, which is the key of the flow's other direction.
+    /// The endpoints of `other` with source and destination swapped. `other` is the key of the flow's other direction.
     pub(in crate::core) fn reverse_of(other: &FlowKey) -> IpEndpoints {
         let ([a, b], [c, d]) = (other.dst_port.to_be_bytes(), other.src_port.to_be_bytes());
         IpEndpoints { src: other.dst, dst: other.src, ports: [a, b, c, d] }
@@ -39,7 +40,7 @@ impl IpEndpoints {
     /// The packet's length after translation.
     pub(in crate::core) fn new_len(&self, meta: &Meta) -> usize {
         match meta.is_v6 && !self.dst.is_v4() {
-            true => usize::from(meta.total_len), // its extension headers stay
+            true => usize::from(meta.total_len), // IPv6 to IPv6 keeps the extension headers
             false => self.payload_len(meta) + header_len_of(&self.dst),
         }
     }
@@ -80,7 +81,7 @@ pub(in crate::core) fn change_ports(
     Some(())
 }
 
-/// Rewrites a TCP segment or datagram of any family for a receiver of any family.
+/// Rewrites a TCP segment or UDP datagram. The sender and the receiver may each use IPv4 or IPv6.
 #[must_use]
 pub(in crate::core) fn translate(
     frame: &mut Frame<'_>,
@@ -162,7 +163,8 @@ fn write_header(ip: &mut [u8], l4: &[u8], protocol: u8, to: &IpEndpoints, class:
         header[1] = class;
         header[8] = ttl;
         if l4.len() + ipv4::HEADER_LEN <= MAX_FRAGMENTABLE_LEN {
-            // The sender cannot shrink the packet, so routers may fragment it. The checksum serves as identification.
+            // The sender cannot shrink the packet, so clear DF to let routers fragment it. The transport checksum is
+            // used as the IP identification.
             let id = l4.get(16..18).or(l4.get(6..8)).unwrap_or(&[0, 1]);
             header[4..6].copy_from_slice(id);
             header[6] = 0;

@@ -11,7 +11,7 @@ use crate::wire::{
     ethernet, icmp, ipv4, ipv6,
 };
 
-/// The TCP header fields that the core uses. All zero for other protocols.
+/// The TCP header fields that packet processing uses. All fields are zero for other protocols.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(in crate::core) struct Segment {
     pub(in crate::core) flags: TcpFlags,
@@ -28,12 +28,12 @@ pub(in crate::core) struct Segment {
 pub(in crate::core) enum Content {
     /// A TCP segment or a datagram of the flow.
     Transport(Segment),
-    /// An ICMP error about the flow. The quoted packet is parsed again during translation, because errors are rare
-    /// and the quote would be the largest part of every [`Meta`].
+    /// An ICMP error about the flow. The quoted packet is not stored, but parsed again during translation. Errors are
+    /// rare, and a stored quote would be the largest part of every [`Meta`].
     Error,
 }
 
-/// A packet that belongs to some flow, whether known or not.
+/// The metadata of a packet that belongs to a flow, whether or not the flow has a session.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::core) struct Meta {
     pub(in crate::core) content: Content,
@@ -70,7 +70,7 @@ impl Meta {
 /// The classification of a frame.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::core) enum Class {
-    /// A packet of, or about, the flow with this key.
+    /// A packet of the flow with this key, or an ICMP error about that flow.
     Flow(FlowKey, Meta),
     /// An echo request from the first address to the second.
     Echo(Addr, Addr),
@@ -80,7 +80,8 @@ pub(in crate::core) enum Class {
     Fragment,
 }
 
-/// Parses a frame. Addresses are not validated here, because packets of known sessions need only their key.
+/// Parses and classifies a frame. Addresses are not validated here, because a packet that matches the key of a known
+/// session needs no such check.
 #[inline(always)] // the result is large, and a call would copy it
 pub(in crate::core) fn classify(frame: &[u8]) -> Result<Class, DropReason> {
     let ethernet = Ethernet::parse(frame)?;
@@ -145,7 +146,8 @@ fn classify_v6(bytes: &[u8]) -> Result<Class, DropReason> {
     if src.is_v4() || dst.is_v4() {
         return Err(DropReason::BadSource);
     }
-    // No VIP or local IP (LIP) is a multicast address, and the lookup keys of fragments use the multicast prefix.
+    // Multicast destinations are rejected. No VIP or director address is multicast, and the director uses the multicast
+    // prefix internally in the lookup keys of fragments.
     if dst.0[0] == 0xff {
         return Err(DropReason::NotOurs);
     }

@@ -1,11 +1,11 @@
 //! Inserts the PROXY protocol header (version 2) in front of a client's first byte, and shifts the sequence numbers by
 //! the header's length.
 //!
-//! The header is added to each segment that starts at the client's first byte, until the backend has acknowledged it.
-//! All other client sequence numbers are higher by the header's length at the backend, and the backend's
-//! acknowledgements are lowered on the way back. A director only needs two flags of the session for this
-//! ([`SessionFlags::PROXY_HEADER`] and [`SessionFlags::PROXY_HEADER_ACKED`]), so any director can take over. Session
-//! records always hold the client's numbers.
+//! The header is added to each segment that starts at the client's first byte, until the backend has acknowledged the
+//! header. In all other client segments, the director adds the header's length to the sequence number. It subtracts the
+//! same length from the backend's acknowledgements. A director needs only two flags of the session for this translation
+//! ([`SessionFlags::PROXY_HEADER`] and [`SessionFlags::PROXY_HEADER_ACKED`]), so any director can take over the
+//! session. Session records always hold sequence numbers as the client sees them.
 //!
 //! [`proxy_guard`](crate::core::forwarding::proxy_guard) decides which segments may be forwarded at all.
 
@@ -43,8 +43,8 @@ pub(in crate::core) fn address_bytes(addr: &Addr) -> &[u8] {
     if addr.is_v4() { &addr.0[12..] } else { &addr.0 }
 }
 
-/// Whether `number` is at most `MAX_SEQ_DISTANCE` before `other`. Numbers farther back count as later ones, because sequence
-/// numbers wrap every 4 GiB.
+/// Whether `number` is at most `MAX_SEQ_DISTANCE` before `other`. A number that is farther back counts as being after
+/// `other`, because sequence numbers wrap every 4 GiB.
 pub(in crate::core) fn is_just_before(number: u32, other: u32) -> bool {
     (1..=MAX_SEQ_DISTANCE).contains(&other.wrapping_sub(number))
 }
@@ -77,8 +77,9 @@ impl Shift {
         !self.acknowledged && seq == self.first
     }
 
-    /// Whether a number precedes the connection's first byte. It then belongs to an earlier connection on the same
-    /// ports, or is forged. Once the header is acknowledged the result is always false, because sequence numbers wrap.
+    /// Whether a sequence number precedes the connection's first byte. Such a number is forged or belongs to an earlier
+    /// connection on the same ports. Once the header is acknowledged the result is always false, because a long
+    /// connection wraps around and reaches these numbers legitimately.
     pub(in crate::core) fn precedes_stream(&self, number: u32) -> bool {
         match (self.acknowledged, self.established) {
             (true, _) => false,
@@ -92,7 +93,7 @@ impl Shift {
         self.acknowledged || !self.precedes_stream(ack) && ack.wrapping_sub(self.first) >= self.len
     }
 
-    /// Translates a number that the backend acknowledges into the client's numbering.
+    /// Translates an acknowledgement number from the backend into the number that the client expects.
     pub(in crate::core) fn for_client(&self, number: u32) -> u32 {
         if self.covers_header(number) {
             number.wrapping_sub(self.len)
@@ -125,7 +126,8 @@ pub(in crate::core) fn edit_for_backend(
     let shift = Shift::from_session(session);
     let starts = shift.carries_header(segment.seq);
     if segment.flags.has(TcpFlags::RST) && (starts || shift.precedes_stream(segment.seq)) {
-        // The segment answers an acknowledgement that was not translated either.
+        // This reset answers an acknowledgement that reached the client untranslated, so the reset is not translated
+        // either.
         return Some(*meta);
     }
     if starts {
@@ -146,7 +148,8 @@ pub(in crate::core) fn edit_for_client(
     Some(*meta)
 }
 
-/// Reverts the edit of a segment whose session has its header acknowledged, so that it can be processed again.
+/// Undoes the translation of a segment's sequence or acknowledgement numbers, so that the segment can be processed
+/// again. The backend must already have acknowledged the header.
 pub(in crate::core) fn revert(
     frame: &mut Frame<'_>,
     meta: &Meta,
@@ -176,8 +179,8 @@ fn map_acknowledgements(segment: &mut [u8], map: impl Fn(u32) -> u32) -> Option<
     })
 }
 
-/// Describes a backend's segment in the client's numbering, and records when it acknowledges the header. The frame
-/// itself is edited later.
+/// Returns the metadata of a backend's segment with the acknowledgement number that the client will see. If the segment
+/// acknowledges the header, this fact is recorded in the session. The frame itself is edited later.
 #[cold]
 pub(in crate::core) fn in_client_numbering(meta: &Meta, session: &Session<'_>) -> Meta {
     let Content::Transport(segment) = &meta.content else { return *meta };
@@ -207,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn partial_ack_of_proxy_header_covers_no_client_data() {
+    fn ack_within_proxy_header_acknowledges_no_client_data() {
         for (offset, expected) in [(0, 0), (27, 0), (28, 0), (128, 100)] {
             assert_eq!(translated(false, false, offset), expected);
             assert_eq!(translated(true, false, offset), expected);

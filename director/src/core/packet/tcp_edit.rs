@@ -55,7 +55,7 @@ fn clear_flag(segment: &mut [u8], flag: u8) -> Option<()> {
     overwrite(segment, DATA_OFFSET, &[offset, flags & !flag])
 }
 
-/// Calls `visit` with each option, kind and length included. Returns `None` if the list is malformed.
+/// Calls `visit` with the bytes of each option, including its kind and length. Returns `None` if the list is malformed.
 fn each_option(mut rest: &mut [u8], mut visit: impl FnMut(&mut [u8])) -> Option<()> {
     while let [kind, ..] = rest {
         let len = match (*kind, rest.get(1)) {
@@ -90,7 +90,8 @@ pub(in crate::core) fn edit_options(
     overwrite(segment, tcp::HEADER_LEN, new)
 }
 
-/// Writes a packet's new length. `removed` and `added` are the checksum sums of the removed and the added bytes.
+/// Writes a packet's new length and updates its checksums. `removed` and `added` are the ones' complement sums of the
+/// bytes that were removed and added.
 fn set_length(
     frame: &mut Frame<'_>,
     meta: &Meta,
@@ -116,8 +117,9 @@ fn set_length(
     Some(meta)
 }
 
-/// Replaces `old` bytes at the even offset `position` of a segment by `new`. The headers in front of those bytes are
-/// moved. A fragment cannot change its length, because the offsets of the following fragments would be wrong.
+/// Replaces the `old` bytes that start at `position` in a segment with `new`. `position` must be even. The headers in
+/// front of those bytes are moved to fit. Returns `None` for a fragment, because changing its length would invalidate
+/// the offsets of the following fragments.
 fn splice(
     frame: &mut Frame<'_>,
     meta: &Meta,
@@ -144,7 +146,7 @@ fn splice(
 }
 
 /// Inserts `option` as the first option, and keeps those existing options that `keep` selects. Returns `None`, with
-/// the segment unchanged, if they do not fit together.
+/// the segment unchanged, if the new option and the kept options do not fit in the header.
 pub(in crate::core) fn prepend_option(
     frame: &mut Frame<'_>,
     meta: &Meta,
@@ -173,8 +175,8 @@ pub(in crate::core) fn prepend_option(
 
 /// Inserts `data` (of even length) in front of the payload.
 ///
-/// The urgent pointer is moved past the new data. Without this, the receiver would take one byte of the new data out of
-/// the stream (RFC 6093 section 3.1).
+/// The urgent pointer is moved past the new data. Otherwise the receiver would treat one byte of the new data as urgent
+/// and remove it from the stream (RFC 6093 section 3.1).
 pub(in crate::core) fn prepend_payload(
     frame: &mut Frame<'_>,
     meta: &Meta,
@@ -191,8 +193,8 @@ pub(in crate::core) fn prepend_payload(
     Some(meta)
 }
 
-/// Cuts the end of the payload off, so that the packet has at most `max_len` bytes. The sender retransmits the rest,
-/// and its FIN.
+/// Cuts off the end of the payload, so that the packet has at most `max_len` bytes. A truncated segment also loses its
+/// FIN flag. The sender later retransmits the missing data and the FIN.
 pub(in crate::core) fn truncate(
     frame: &mut Frame<'_>,
     meta: &Meta,

@@ -8,13 +8,14 @@ use crate::session::Side;
 use crate::wire::TcpFlags;
 
 /// Whether a reset from `side` ends the session. An attacker can send a RST with the right addresses and ports, but an
-/// endpoint ignores it unless it has the expected sequence number (RFC 5961 section 3.2). A weaker check here would
-/// remove the session of a live connection. `numbers` returns the end sequence number and the acknowledgement of a
-/// side's last packet.
+/// endpoint ignores a RST that lacks the expected sequence number (RFC 5961 section 3.2). If the director were less
+/// strict than the endpoint, it would remove the session of a live connection. `numbers` returns the end sequence
+/// number and the acknowledgement number of a side's last packet.
 ///
-/// An implausible reset is still forwarded. If the endpoint accepts it, the session ends by its idle timeout. The
-/// exception is a backend's reset for a segment that acknowledges another backend's number ([`denies_handshake`]). That
-/// reset has exactly the sequence number that the client expects from the other backend.
+/// An implausible reset is still forwarded. If the endpoint accepts the reset, the session ends by its idle timeout.
+/// One kind of reset is not forwarded ([`denies_handshake`]). A backend sends it when the client's segment belongs to a
+/// connection with a different backend. That reset has exactly the sequence number that the client expects, so it would
+/// end the client's connection with the other backend.
 #[cold]
 pub(in crate::core) fn is_plausible_reset(
     flags: SessionFlags,
@@ -23,8 +24,8 @@ pub(in crate::core) fn is_plausible_reset(
     isn: u32,
     numbers: impl Fn(Side) -> Option<(u32, u32)>,
 ) -> bool {
-    // A client in SYN-SENT resets any reply other than its SYN-ACK, such as one from an older connection on the same
-    // backend port, and keeps waiting (RFC 9293 section 3.10.7.3).
+    // A client in SYN-SENT answers an unexpected segment with a reset, but keeps waiting for its SYN-ACK (RFC 9293
+    // section 3.10.7.3). The unexpected segment may come from an older connection on the same backend port.
     let answered = flags.established() || flags.has(SessionFlags::BACKEND_ANSWERED);
     if side == Side::Client && !answered {
         return false;
@@ -33,22 +34,25 @@ pub(in crate::core) fn is_plausible_reset(
         Side::Client => (numbers(Side::Client), numbers(Side::Backend)),
         Side::Backend => (numbers(Side::Backend), numbers(Side::Client)),
     };
-    // A backend that refuses a SYN has no sequence number yet. It acknowledges the SYN, and possibly its data.
+    // A backend that refuses a SYN has no sequence number yet. Its reset acknowledges the SYN, and possibly the SYN's
+    // data.
     let refuses = side == Side::Backend
         && !flags.established()
         && segment.flags.has(TcpFlags::ACK)
         && (segment.ack == isn.wrapping_add(1)
             || peer.is_some_and(|(sent, _)| sent == segment.ack));
-    // The client controls the other numbers, and must not be able to keep a session that has lost its connection
-    // (see `proxy_guard`).
+    // With a PROXY header, a backend's reset is accepted if it is near the backend's own last sequence number. The
+    // client controls the other recorded numbers, and must not be able to use them to keep a session whose connection
+    // is gone (see `proxy_guard`).
     let proxied = side == Side::Backend && flags.has(SessionFlags::PROXY_HEADER_ACKED);
     if proxied && own.is_some_and(|(end, _)| within_window(end, segment.seq)) {
         return true;
     }
-    // A reset may have the number that the peer expects (0 means that the peer has sent only a SYN). It may also have
-    // the end of the sender's last packet, which is ahead while data are in flight. A number more than a window ahead
-    // suggests that both data and reset are forged. If nothing was seen of the backend, the client may be connected to
-    // a different backend, so matching the client's expected number proves nothing.
+    // Two sequence numbers are plausible. The first is the number that the reset's receiver expects; a recorded 0 means
+    // that the receiver has sent only a SYN. If no packet of the backend has been seen, this match proves nothing,
+    // because the client may be connected to a different backend. The second is the end of the sender's last packet,
+    // which is ahead of the expected number while data are in flight. If it is more than a window ahead, both the data
+    // and the reset are probably forged.
     refuses
         || (answered || own.is_some())
             && peer.is_some_and(|(_, expected)| expected != 0 && expected == segment.seq)
@@ -99,8 +103,8 @@ pub(in crate::core) fn flags_after(
     }
 }
 
-/// Like `flags_after`, for direct server return. The backend's packets bypass the directors, so its state is inferred
-/// from the client's packets.
+/// Like `flags_after`, but for direct server return. The backend's packets bypass the directors, so the backend's state
+/// is inferred from the client's packets.
 pub(in crate::core) fn flags_after_direct(
     flags: SessionFlags,
     protocol: Protocol,
@@ -111,7 +115,8 @@ pub(in crate::core) fn flags_after_direct(
     let open = flags.with(F::CLIENT_OPENED).with(F::BACKEND_ANSWERED).with(F::ESTABLISHED);
     let has_flags = |bits| segment.flags.has(bits);
     match protocol {
-        // A single request and reply need no established session. A later datagram establishes the session.
+        // The first datagram does not establish the session, because the flow may be a single request and reply. A
+        // later datagram establishes the session.
         Protocol::Udp if age_ms == 0 => flags.with(F::CLIENT_OPENED),
         Protocol::Udp => open,
         Protocol::Tcp if has_flags(TcpFlags::RST) => flags.with(F::RESET),
@@ -139,7 +144,8 @@ fn flags_after_client(
         return flags.with(SessionFlags::CLIENT_OPENED);
     }
     let mut updated = flags;
-    // An attacker can forge a SYN and an ACK, but only the receiver of the SYN-ACK has its sequence number.
+    // An attacker can forge a SYN and an ACK, but only the real receiver of the SYN-ACK knows which number to
+    // acknowledge.
     if !flags.established()
         && has_flags(TcpFlags::ACK)
         && flags.has(SessionFlags::BACKEND_ANSWERED)
@@ -165,8 +171,8 @@ fn flags_after_backend(flags: SessionFlags, segment: &Segment, isn: u32) -> Sess
     }
     let mut updated = flags;
     if !flags.established() && has_flags(TcpFlags::ACK) {
-        // A bare ACK of nothing but the SYN proves nothing: it may be the challenge ACK of a
-        // TIME_WAIT or half-open port. Data, a FIN, or an ACK of the client's data prove that the connection is
+        // A segment without data that acknowledges only the SYN proves nothing. It may be a challenge ACK from a socket
+        // that is half-open or in TIME_WAIT. Data, a FIN, or an ACK of the client's data prove that the connection is
         // established.
         let acknowledged = segment.ack.wrapping_sub(isn.wrapping_add(1));
         let acks_data = flags.has(SessionFlags::BACKEND_ANSWERED)
@@ -200,7 +206,8 @@ mod tests {
         all.iter().fold(F::default(), |sum, f| sum.with(*f))
     }
 
-    /// Applies a list of segments. Each has a side, TCP flags, whether it has data, and its ACK's offset from the ISN.
+    /// Applies a list of segments and returns the session's flags. Each tuple holds the sender, the TCP flags, whether
+    /// the segment has data, and the offset of its acknowledgement number from `ISN`.
     fn run(steps: &[(Side, u8, bool, u32)]) -> SessionFlags {
         steps.iter().fold(F::default(), |state, &(side, bits, has_data, acked)| {
             let segment = Segment {
@@ -246,7 +253,7 @@ mod tests {
         let half = F::CLIENT_OPENED;
         let answered = half.with(F::BACKEND_ANSWERED);
         let open = flags(&[F::CLIENT_OPENED, F::BACKEND_ANSWERED, F::ESTABLISHED]);
-        // The end sequence number and the acknowledgement of the client's last packet, then of the backend's.
+        // Each pair holds the end sequence number and the acknowledgement number of one side's last packet.
         let (client, backend) =
             (Some((ISN.wrapping_add(51), 900)), Some((1_000, ISN.wrapping_add(31))));
         let syn = Some((ISN.wrapping_add(1), 0));

@@ -20,8 +20,9 @@ const KIND: u8 = 254;
 /// The kind of the timestamps option (RFC 7323).
 const TIMESTAMPS: u8 = 8;
 
-/// A segment within this distance of the backend's last acknowledgement belongs to the same connection, and not to a
-/// later one (initial sequence numbers take 64 ms or more to advance by 2^20). A wrong guess only adds a needless
+/// If a segment's sequence number is within this distance of the backend's last acknowledgement, the segment is assumed
+/// to belong to the session's connection rather than to a later connection from the same port. Initial sequence numbers
+/// take 64 ms or more to advance by 2^20. Mistaking a segment for part of a later connection only adds a needless
 /// option.
 const MAX_SEQ_DISTANCE: u32 = 1 << 20;
 
@@ -68,14 +69,14 @@ pub(in crate::core) fn insert(frame: &mut Frame<'_>, meta: &Meta, key: &FlowKey)
 /// Whether the backend may still be waiting for the segment that completes the handshake.
 pub(in crate::core) fn handshake_may_be_open(session: &Session<'_>) -> bool {
     let first = session.incarnation().isn.wrapping_add(1);
-    // A direction that no director has seen is reported as zeros.
+    // If no director has seen a packet from the backend, its sequence and acknowledgement numbers are both zero.
     let backend = session.seq_numbers(Side::Backend).filter(|numbers| *numbers != (0, 0));
     !session.flags().established()
         || backend.is_none_or(|(_, ack)| ack == first || is_just_before(ack, first))
 }
 
-/// Whether a client's segment needs the option: it may complete the handshake of the session's connection, or of a
-/// later connection from the same port.
+/// Whether a client's segment needs the option. The option is needed if the segment may complete a handshake, either of
+/// the session's connection or of a later connection from the same port.
 pub(in crate::core) fn is_needed(session: &Session<'_>, segment: &Segment) -> bool {
     let acked = session.seq_numbers(Side::Backend).map_or(segment.seq, |(_, ack)| ack);
     handshake_may_be_open(session)

@@ -1,4 +1,5 @@
-//! Encapsulates packets for their backend (RFC 2003, RFC 2473, RFC 2784, and RFC 8086's port rule for GUE).
+//! Encapsulates packets for their backend in IP-in-IP (RFC 2003, RFC 2473), GRE (RFC 2784) or Generic UDP Encapsulation
+//! (GUE). The source port of GUE packets follows RFC 8086.
 //!
 //! The outer header forbids fragmentation and copies the inner DSCP and ECN (RFC 6040). Its source is one of the
 //! directors' local IPs (LIPs), so ICMP errors from the path return to a director. Over IPv4, GUE's UDP checksum is 0,
@@ -30,7 +31,7 @@ fn shim_len(tunnel: Tunnel) -> usize {
     }
 }
 
-/// How many bytes a tunnel to this address adds.
+/// The number of bytes that a tunnel to the address `to` adds to each packet.
 pub fn overhead(tunnel: Tunnel, to: impl Into<Addr>) -> usize {
     header_len_of(&to.into()) + shim_len(tunnel)
 }
@@ -41,7 +42,7 @@ fn source_port(key: &FlowKey) -> u16 {
     0xc000 | fold(&key.src) ^ key.src_port ^ fold(&key.dst).rotate_left(3) ^ key.dst_port
 }
 
-/// The flow label of one flow's packets. It is never 0, which means that a packet has no label.
+/// The IPv6 flow label of one flow's packets. The result is never 0, because 0 means that a packet has no label.
 fn flow_label(key: &FlowKey) -> u32 {
     let words = key.src.0.as_chunks().0.iter().chain(key.dst.0.as_chunks().0);
     let rest = u64::from(key.src_port) << 24
@@ -121,7 +122,7 @@ pub(in crate::core) fn find_quoted_inner(is_v6: bool, quote: &[u8]) -> Option<(u
         _ => return None,
     };
     let start = outer.header_len() + shim_bytes;
-    // Other traffic may use the GUE port, too, but its payload is not a valid IP packet.
+    // Other traffic may use the GUE port too. Such traffic is recognized by a payload that is not a valid IP packet.
     let valid = match Ip::quoted(is_v6, quote.get(start..)?).ok()? {
         Ip::V4(ip) => ip.checksum_ok(),
         Ip::V6(_) => true,

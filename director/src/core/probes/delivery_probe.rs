@@ -1,8 +1,8 @@
 //! Answers delivery probes: echo requests that a director sends through a router to a VIP or a LIP.
 //!
 //! A probe differs from an ordinary echo request in two ways. It is answered for every VIP and LIP, whatever the health
-//! of the backends. And the reply goes back to the router that delivered the request, because the sender may be this
-//! machine, which has no next hop to its own address.
+//! of the backends. Also, the reply goes straight back to the router that delivered the request. The reason is that the
+//! probe may come from this director itself, which has no next hop for its own address.
 //!
 //! The probes test whether the routers deliver packets for these addresses. A local IP (LIP) is an address that
 //! directors use as the source of full-NAT and tunnel packets.
@@ -27,7 +27,7 @@ pub(in crate::core) fn is_probe(frame: &[u8]) -> bool {
     data.is_some_and(|data| data.starts_with(&DELIVERY_PROBE_MAGIC))
 }
 
-/// The hop back to the station that sent a frame.
+/// The next hop that leads back to the neighbour that delivered a frame.
 fn return_hop(frame: &[u8]) -> Option<NextHop> {
     let (src_mac, rest) = frame.split_first_chunk()?;
     Some(NextHop { src_mac: *src_mac, dst_mac: *rest.first_chunk()?, mtu: u16::MAX })

@@ -17,7 +17,7 @@ use crate::wire::emit::{BARE_FRAME, BareSegment, bare_frame};
 use holdfast_schema::cluster::BackendId;
 
 impl Core {
-    /// Sends the SYN of a check, or records that it could not be sent.
+    /// Sends the SYN of a health check, or records that the SYN could not be sent.
     pub fn check_reach(
         &mut self,
         tables: &ForwardingTables,
@@ -47,7 +47,7 @@ impl Core {
         self.end_batch();
     }
 
-    /// Writes a segment into a frame, and sends it to a backend as a client's packet.
+    /// Writes a segment into a frame, and prepares the frame for a backend in the same way as a client's packet.
     fn send_directly(
         &self,
         ctx: &BatchContext<'_>,
@@ -69,8 +69,9 @@ impl Core {
         }
     }
 
-    /// Handles a backend's reply to a check, which arrives from a VIP at a LIP. The connection is reset even if the
-    /// reply is to an earlier check, because a leftover connection on the backend would interfere with the next check.
+    /// Handles a backend's reply to a health check. The reply's source is a VIP, and its destination is a LIP. The
+    /// connection is reset even if the reply belongs to an earlier check, because a leftover connection on the backend
+    /// would interfere with the next check.
     #[cold]
     pub(in crate::core) fn handle_reach_reply(
         &mut self,

@@ -1,17 +1,19 @@
-//! Resolves duplicate sessions, which a retransmitted SYN has opened on two directors (see [`crate::session`]). The
-//! client's next segment decides which session stays, and the other session's backend connection is reset.
+//! Resolves duplicate sessions, which arise when a SYN and its retransmission open sessions on two directors (see
+//! [`crate::session`]). The client's next segment decides which session stays, and the other session's backend
+//! connection is reset.
 //!
-//! That segment may arrive before the duplicate has been reported. If it reached a backend whose sequence number it
-//! does not acknowledge, that backend would reset the client's connection with the other backend. So the segment waits
-//! while the other directors are queried for the session that expects its acknowledgement number. If no director has
-//! such a session:
+//! That segment may arrive before this director has learned of the duplicate. If the segment were forwarded to the
+//! wrong backend, that backend would reply with a reset and end the client's connection with the right backend. So the
+//! segment waits while the other directors are queried for the session that expects its acknowledgement number. If no
+//! director has such a session:
 //!
 //! - The segment is forwarded if it acknowledges slightly more than the local backend's initial sequence number. The
-//!   handshake was then completed at a director that died before it could report this.
-//! - If that number is unknown, because replies went through another director or the SYN was lost, the backend is
-//!   probed ([`super::tcp_probe`]). The backend that the client is connected to replies with its numbers, and any other
-//!   backend with a reset. If neither reply arrives here after two probes and after enough time for SYN-ACK
-//!   retransmissions, the local session is assumed to be the right one.
+//!   handshake was then completed at a director that died before it could report the completion.
+//! - If the backend's initial sequence number is unknown, the backend is probed with a bare ACK
+//!   ([`super::tcp_probe`]). The number is unknown if replies went through another director or the SYN was lost. The
+//!   backend that the client is connected to replies with its sequence numbers, and any other backend replies with a
+//!   reset. If neither reply reaches this director after two probes and after enough time for SYN-ACK retransmissions,
+//!   the local session is assumed to be the right one.
 //! - Otherwise the segment is dropped.
 
 use holdfast_schema::flow::{FlowKey, Protocol};
@@ -33,16 +35,17 @@ use crate::wire::emit::{BareSegment, bare_frame};
 /// The maximum number of half-open backend connections that are reset per worker iteration.
 const MAX_RESETS: usize = 16;
 
-/// The session age (ms) by which the backend would have retransmitted an unanswered SYN-ACK three times: after one,
-/// three and seven seconds (RFC 6298 section 2), plus a margin for network delay.
+/// The session age, in milliseconds, by which the backend would have retransmitted an unanswered SYN-ACK three times.
+/// The retransmissions come after one, three and seven seconds (RFC 6298 section 2). The rest is a margin for network
+/// delay.
 const SYN_ACK_RETRIES_MS: u64 = 7_500;
 
-/// How long (ms) to wait for a backend's reset after a probe. The wait exceeds the round-trip time, and the client's
-/// next retransmission follows soon after (RFC 6298 section 2).
+/// The time to wait for a backend's reset after a probe, in milliseconds. It is longer than a round trip, but ends
+/// shortly before the client's next retransmission (RFC 6298 section 2).
 const RESET_WAIT_MS: u64 = 500;
 
-/// How much data a client may have received before the completed handshake is reported. Another backend's sequence
-/// number falls within this range once in 4,096 times.
+/// The maximum number of bytes that a client is assumed to have received before this director learns that the handshake
+/// is complete. Another backend's sequence number falls within this range by chance once in 4,096 times.
 const MAX_ACK_LEAD: u32 = 1 << 20;
 
 /// The acknowledgement number that completes the handshake with this session's backend, if the SYN-ACK was seen.
@@ -52,8 +55,8 @@ fn handshake_ack(session: &Session<'_>) -> Option<u32> {
     session.seq_numbers(Side::Backend).filter(|_| answered).map(|(end, _)| end)
 }
 
-/// Whether a client's segment may belong to a duplicate of this session. It may if it does not acknowledge this
-/// backend's SYN-ACK, or if the SYN-ACK's number is unknown.
+/// Whether a client's segment may belong to a duplicate of this session. This is possible if the segment does not
+/// acknowledge the SYN-ACK of this session's backend, or if the SYN-ACK's sequence number is unknown.
 #[inline]
 pub(in crate::core) fn may_belong_to_duplicate(
     session: &Session<'_>,
@@ -72,13 +75,14 @@ fn has_probed_sequence(session: &Session<'_>) -> bool {
     handshake_ack(session).is_none() && idle_numbers(session, Side::Backend).next[0].is_some()
 }
 
-/// Whether a mismatching segment may belong to this session, provided that no duplicate is found.
+/// Whether a segment that does not acknowledge the SYN-ACK exactly may still belong to this session, provided that no
+/// duplicate is found.
 fn may_belong_to_session(session: &Session<'_>, now_ms: u64, segment: &Segment) -> bool {
     if let Some(number) = handshake_ack(session) {
         return segment.ack.wrapping_sub(number) < MAX_ACK_LEAD;
     }
     match idle_numbers(session, Side::Backend).next {
-        // The backend has answered the probe. It may have sent more than the client has received.
+        // The backend has answered the probe. The backend may have sent more data than the client has received.
         [Some(end), _] => {
             segment.ack.wrapping_sub(end).wrapping_add(MAX_ACK_LEAD) <= 2 * MAX_ACK_LEAD
         }
@@ -86,9 +90,10 @@ fn may_belong_to_session(session: &Session<'_>, now_ms: u64, segment: &Segment) 
     }
 }
 
-/// Whether the client is most likely connected to this backend, although none of the backend's packets arrive here. The
-/// backend has had time to retransmit its SYN-ACK and to reset the probe. A pure ACK is harmless at the wrong backend
-/// and is forwarded after one probe; a segment with data is forwarded after two.
+/// Whether the client is most likely connected to this session's backend, although none of the backend's packets reach
+/// this director. This is presumed once the backend has had time to retransmit its SYN-ACK and to answer a probe with a
+/// reset. A pure ACK is harmless at the wrong backend and is forwarded after one probe; a segment with data is
+/// forwarded after two probes.
 fn is_presumed_connected(session: &Session<'_>, now_ms: u64, segment: &Segment) -> bool {
     session.age_ms(now_ms) >= SYN_ACK_RETRIES_MS
         && session
@@ -96,8 +101,9 @@ fn is_presumed_connected(session: &Session<'_>, now_ms: u64, segment: &Segment) 
             .is_some_and(|since| since >= RESET_WAIT_MS)
 }
 
-/// Whether a backend's segment belongs to this half-open session: the backend has answered the SYN, or acknowledges a
-/// number shortly after it. (A port in TIME_WAIT answers a SYN with an acknowledgement of the previous connection.)
+/// Whether a backend's segment belongs to this half-open session. It does if the backend has sent a SYN-ACK, or if the
+/// segment acknowledges a number shortly after the client's SYN. The check is needed because a socket in TIME_WAIT
+/// answers a SYN with an acknowledgement that belongs to the previous connection.
 pub(in crate::core) fn belongs_to_handshake(
     after: SessionFlags,
     isn: u32,
@@ -108,7 +114,8 @@ pub(in crate::core) fn belongs_to_handshake(
 }
 
 /// Whether a client's acknowledgement completes the handshake with the session's backend. Only the receiver of the
-/// SYN-ACK has its number. A slightly higher number means that the handshake was completed at another director.
+/// SYN-ACK knows which number to acknowledge. A slightly higher number means that the handshake was completed at
+/// another director.
 pub(in crate::core) fn completes_handshake(session: &Session<'_>, ack: u32) -> bool {
     session.seq_numbers(Side::Backend).is_none_or(|(end, _)| {
         end == ack || session.was_queried() && ack.wrapping_sub(end) < MAX_ACK_LEAD
@@ -131,11 +138,12 @@ impl Core {
         };
         let session = self.table.session(slot);
         let known = handshake_ack(&session).is_some();
-        // An acknowledgement slightly beyond the local backend's number does not belong to the duplicate.
+        // If the segment acknowledges a number slightly beyond the local backend's sequence number, the segment does
+        // not belong to the duplicate.
         let near_local = known && may_belong_to_session(&session, ctx.now_ms, segment);
         if session.has_duplicate() {
-            // A duplicate whose backend's number is unknown may be the wrong one, because there may be a third session.
-            // Such a duplicate is adopted only when the query has found nothing, or cannot be sent.
+            // If the sequence number of the duplicate's backend is unknown, the segment may instead belong to a third
+            // session. So such a duplicate is adopted only when the query has found nothing or cannot be sent.
             let last_resort = match self.waited_since_ns {
                 Some(since_ns) => self.has_timed_out(ctx.now_ns, since_ns),
                 None => !self.room.contains(key) && !self.budget.is_half_full(ctx.now_ns),
@@ -157,7 +165,7 @@ impl Core {
         match self.waited_since_ns {
             _ if queried && may_belong => {}
             Some(since_ns) if may_belong || self.has_timed_out(ctx.now_ns, since_ns) => {}
-            // Keep querying.
+            // The segment has not timed out yet, so park it again and repeat the query.
             Some(_) => {
                 let verdict = self.park(ctx, frame, key, meta, WaitFor::Answer);
                 self.room.set_ack(key, segment.ack);
@@ -212,8 +220,8 @@ impl Core {
             && !(session.has_duplicate() && self.room.ack_of(key).is_some_and(is_decided))
     }
 
-    /// Resets the half-open backend connections of sessions that were replaced by a duplicate. Call it once per worker
-    /// iteration. It is cheap when there are none.
+    /// Resets the half-open backend connections of sessions that were replaced by a duplicate. Call this method once
+    /// per worker iteration. The call is cheap when there is nothing to reset.
     pub fn reset_half_open(
         &mut self,
         tables: &ForwardingTables,

@@ -3,7 +3,7 @@
 //! A miss is a packet whose session is unknown or possibly stale on this director. It causes a query to the other
 //! directors. A denial is an authoritative reply from the other directors that a session does not exist. A refusal is
 //! the record of a client's segment that was dropped because of a denial. A witness is a director that keeps a copy of
-//! another director's session until the session is replicated.
+//! another director's session until the session is replicated. Sending that copy is called registering the session.
 
 use std::ops::Range;
 
@@ -18,28 +18,30 @@ pub enum MissKind {
     Tcp,
     /// A client's datagram.
     Udp,
-    /// An ICMP error. `key` is that of the affected flow's incoming packets.
+    /// An ICMP error. The query's `key` is the key of the incoming packets of the flow that the error is about.
     IcmpError,
-    /// A backend's segment or datagram to a LIP.
+    /// A backend's segment or datagram to a local IP (LIP), the address that a director uses towards backends.
     LipReply,
-    /// A fragment. `key` is the key that it shares with the first fragment ([`FlowKey::of_fragment`]).
+    /// A fragment. The query's `key` is the key that all fragments of the packet share ([`FlowKey::of_fragment`]).
     Fragment,
 }
 
 /// A query to the other directors for a session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MissQuery {
-    /// Matches the answer to the query. A repeated query keeps its ID.
+    /// The ID that matches an answer to its query. A repeated query keeps its ID.
     pub id: u64,
     /// The packet's flow key, which may be that of either direction.
     pub key: FlowKey,
-    /// The kind of packet that waits.
+    /// The kind of packet that caused the query.
     pub kind: MissKind,
-    /// The incarnation that this director already has. The query is for a newer one. An incarnation distinguishes
-    /// successive connections with the same addresses and ports.
+    /// The incarnation of the session that this director already has, if any. The query then asks for a newer
+    /// incarnation. An incarnation is a value that distinguishes successive connections with the same addresses and
+    /// ports.
     pub known: Option<Incarnation>,
-    /// The client's acknowledgement number, if it does not fit the half-open session that is known here. The query is
-    /// then for the duplicate session whose backend sent that number. Never set together with `known`.
+    /// The client's acknowledgement number, if it does not match this director's half-open session. A retransmitted SYN
+    /// may have opened a duplicate session on another director, so the query asks for the session whose backend expects
+    /// this number. This field is never set together with `known`.
     pub ack: Option<u32>,
 }
 
@@ -54,7 +56,7 @@ pub enum MissAnswer {
         /// The newest record among the replies.
         record: SessionRecord,
     },
-    /// An authoritative denial: every director that could have the session replied that it does not exist.
+    /// An authoritative denial: every director that could have the session replied that the session does not exist.
     Denied {
         /// The query's ID.
         id: u64,
@@ -78,19 +80,19 @@ impl MissAnswer {
 }
 
 /// The capacity of the denial cache, with [`SET_SIZE`] entries per hash value. A new denial evicts the oldest denial
-/// with the same hash. The evicted client then needs another query, and is reset later.
+/// with the same hash. The client whose denial was evicted then needs another query, which delays its reset.
 const CAPACITY: usize = 16_384;
 
 /// The number of entries per hash value. With two entries, a pair of clients that retransmit alternately do not evict
 /// each other.
 const SET_SIZE: usize = 2;
 
-/// How long (ns) a first refusal stays valid. This exceeds a client's longest retransmission interval (two minutes in
-/// Linux).
+/// The time for which a client's first refusal is remembered, in nanoseconds. It exceeds a client's longest
+/// retransmission interval (two minutes in Linux).
 const REFUSAL_TTL_NS: u64 = 150_000_000_000;
 
-/// How far the sequence and acknowledgement numbers of two unanswered segments from one client may differ. The client
-/// retransmits at most one window, and its acknowledgement barely advances.
+/// The maximum differences between the sequence numbers, and between the acknowledgement numbers, of two unanswered
+/// segments of one connection. The client retransmits at most one window, and its acknowledgement barely advances.
 const MAX_RETRY_DISTANCE: (u32, u32) = (1 << 24, 1 << 20);
 
 /// A cached denial.
@@ -112,7 +114,8 @@ struct Refusal {
 }
 
 impl Refusal {
-    /// Whether a segment may be a retry on the same connection. A later connection from the port has other numbers.
+    /// Whether a segment with these numbers may belong to the same connection as the refused segment. A later
+    /// connection from the same port has unrelated sequence numbers.
     fn may_precede(&self, seq: u32, ack: u32, now_ns: u64) -> bool {
         let near = |one: u32, other: u32, distance: u32| {
             one.wrapping_sub(other).wrapping_add(distance) <= 2 * distance
@@ -123,13 +126,13 @@ impl Refusal {
     }
 }
 
-/// Caches recent denials, so that a flow's next packets need no query. The session table is searched first, so a new
-/// session needs no invalidation here. A session that is registered with this director as a witness does invalidate
-/// its denial ([`SessionTable::registered_since`]).
+/// Caches recent denials, so that a flow's next packets need no query. The session table is searched before this cache,
+/// so adding a session to the table need not invalidate a denial. A denial does become invalid when its session is
+/// registered with this director as a witness ([`SessionTable::registered_since`]).
 ///
 /// A single denial never resets a client, because every director denies a new session until its registration reaches
-/// the witnesses. The first refusal is therefore kept for longer, and the client is reset only when a retry is denied
-/// as well.
+/// the witnesses. The first refusal is therefore remembered for longer than the denial is cached, and the client is
+/// reset only when a retransmission is denied as well.
 ///
 /// [`SessionTable::registered_since`]: crate::session::SessionTable::registered_since
 pub(in crate::core) struct DenialCache {
@@ -180,8 +183,8 @@ impl DenialCache {
         denials.find(|denial| denial.key == *key).map(|denial| denial.last_ns)
     }
 
-    /// Whether the client was refused before and then denied again at least `after_ns` later. If it was not refused
-    /// before, this segment is recorded as the first refusal.
+    /// Whether an earlier segment of this client was refused, and the session was denied again at least `after_ns`
+    /// later. If there is no earlier refusal, this segment is recorded as the first refusal.
     pub(in crate::core) fn confirm(
         &mut self,
         key: &FlowKey,
@@ -233,19 +236,29 @@ mod tests {
     fn second_denial_after_delay_confirms_first_denial() {
         let mut denials = denials();
         let (key, numbers) = (key(1), (100, 200));
-        assert!(!denials.confirm(&key, numbers, 0, AFTER_NS), "not denied yet");
+        assert!(
+            !denials.confirm(&key, numbers, 0, AFTER_NS),
+            "the session has not been denied yet"
+        );
         denials.insert(&key, 10);
         for at_ns in [10, 100, 400] {
-            assert!(!denials.confirm(&key, numbers, at_ns, AFTER_NS), "denied once");
+            assert!(
+                !denials.confirm(&key, numbers, at_ns, AFTER_NS),
+                "the session was denied only once"
+            );
         }
         denials.insert(&key, 159);
-        assert!(!denials.confirm(&key, numbers, 500, AFTER_NS), "too early");
+        assert!(!denials.confirm(&key, numbers, 500, AFTER_NS), "the second denial came too early");
         denials.insert(&key, 160);
         assert!(denials.confirm(&key, numbers, 500, AFTER_NS));
-        assert!(denials.confirm(&key, (u32::MAX, 0), 600, AFTER_NS), "near");
+        assert!(
+            denials.confirm(&key, (u32::MAX, 0), 600, AFTER_NS),
+            "nearby sequence numbers also confirm the denial"
+        );
     }
 
-    /// Both clients are eventually reset. A third client evicts the one with the oldest denial.
+    /// Two clients whose keys have the same hash both get their denials confirmed. The denial of a third client with
+    /// that hash evicts the oldest denial.
     #[test]
     fn two_denials_with_same_hash_are_both_cached() {
         let mut denials = denials();
@@ -287,7 +300,10 @@ mod tests {
             if !confirmed {
                 let at_ns = at_ns + AFTER_NS;
                 denials.insert(&key, at_ns);
-                assert!(denials.confirm(&key, next, at_ns, AFTER_NS), "{next:?} again");
+                assert!(
+                    denials.confirm(&key, next, at_ns, AFTER_NS),
+                    "a further denial confirms the refusal of {next:?}"
+                );
             }
         }
         let mut denials = refused();

@@ -1,5 +1,6 @@
-//! Handles packets whose session is unknown, possibly stale or duplicated. These packets wait while the director
-//! queries the other directors or probes the connection's client and backend.
+//! Handles three kinds of packets: those whose session is unknown, those whose session may be stale, and those whose
+//! connection may have a second session on another director. These packets wait while the director queries the other
+//! directors, or asks the connection's client and backend for their sequence numbers.
 
 pub(super) mod duplicate_session;
 pub(super) mod miss;

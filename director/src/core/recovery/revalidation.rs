@@ -1,30 +1,31 @@
 //! Revalidates session records that may be stale because the client has reused its port.
 //!
-//! If this director has seen no recent packet of a session, the record counts as remotely learned. Its connection may
-//! have ended at another director, and a new connection from the same client port may have begun there. This director
-//! does not learn of the new connection if it was partitioned, or if the update has not arrived yet. The stale record
-//! would send the new connection's packets to a backend that resets it. So when a packet does not match a remotely
-//! learned record, the director first queries the others for a newer incarnation, that is, a later session with the
-//! same addresses and ports. These packets cause a query:
+//! If this director has seen no recent packet of a session, the session's record counts as remotely learned. The
+//! connection may have ended at another director, and a new connection from the same client port may have begun there.
+//! This director may not know of the new connection yet, because of a network partition or a delayed update. With the
+//! stale record, the new connection's packets would go to a backend that resets the connection. So when a packet does
+//! not match a remotely learned record, the director first queries the other directors for a newer incarnation, that
+//! is, a later session with the same addresses and ports. These packets cause a query:
 //!
 //! - A segment whose sequence numbers are far from all known numbers of the connection. Initial sequence numbers come
-//!   from a hash and a clock (RFC 6528), so those of another connection seldom match. A high-throughput session that
-//!   moves to this director may not match either, which costs it one query.
-//! - For a closed session, only a mismatching segment from the client (with one exception for `dnat`). Such segments
-//!   cause a query even if the session was seen here recently, and also if no sequence numbers are known.
-//! - For a session that one end has closed, a client's mismatching segment even if the session was seen here
-//!   recently, because the other end may have closed through another director.
+//!   from a hash and a clock (RFC 6528), so another connection's numbers seldom match. The segments of a
+//!   high-throughput session that moves to this director may not match either, which costs that session one query.
+//! - For a closed session, only a mismatching segment from the client or, with `dnat`, a mismatching SYN-ACK. The
+//!   client's segment causes a query even if this director saw the session recently, or knows no sequence numbers.
+//! - For a session that one endpoint has closed, a mismatching segment from the client. It causes a query even if this
+//!   director saw the session recently, because the other endpoint may have closed through another director.
 //! - For an open session, a SYN or SYN-ACK that does not belong to the session's handshake.
 //!
-//! The replies may carry newer sequence numbers, which show that the packet matches after all. Otherwise, if no newer
-//! incarnation is found or no director is reachable, a packet of an open session is forwarded by the local record, so a
-//! partitioned director keeps serving. The exception is a client's segment that contradicts the record
-//! ([`contradicts_record`]), because the record's backend would reset the newer connection.
+//! The other directors' replies may carry newer sequence numbers, which show that the packet matches after all. If no
+//! newer incarnation is found or no director is reachable, a packet of an open session is forwarded using the local
+//! record, so a partitioned director keeps serving. The exception is a client's segment that contradicts the record
+//! ([`contradicts_record`]). Such a segment is not forwarded, because the record's backend would reset the newer
+//! connection.
 //!
-//! Heavy traffic in one direction does not contradict a record, but heavy traffic in both can. The director then sends
-//! the backend a probe, which makes it report its sequence numbers, in place of the segment ([`super::tcp_probe`]).
-//! Backend segments are always forwarded, and their sequence numbers are replicated at once, so the client's
-//! retransmission matches.
+//! Heavy traffic in one direction does not contradict a record, but heavy traffic in both directions can. So in place
+//! of a contradicting segment, the director sends the backend a probe, a bare ACK that makes the backend report its
+//! sequence numbers ([`super::tcp_probe`]). Backend segments are always forwarded, and their sequence numbers are
+//! replicated at once. The client's retransmission then matches the updated record.
 //!
 //! Packets that match the record are always forwarded, and so are the last segments of a closing connection.
 
@@ -40,12 +41,12 @@ use crate::session::{Lookup, Session, Side, Slot};
 use crate::wire::TcpFlags;
 use holdfast_schema::flow::FlowKey;
 
-/// How long (ms) a direction must have been idle at this director before its record counts as remotely learned. A
-/// connection's own closing segments arrive sooner than this, or can wait for a query.
+/// A record counts as remotely learned once this director has seen no packet in a direction for this many milliseconds.
+/// The segments that close a connection either arrive sooner than this or can afford to wait for a query.
 const REMOTELY_LEARNED_AFTER_MS: u64 = 200;
 
-/// How far a segment's sequence numbers may be from the known ones. This exceeds the data in flight on nearly all
-/// connections, and a number of another connection is this close only once in 128 times.
+/// The maximum distance between a matching segment's sequence numbers and the known numbers. It exceeds the data in
+/// flight on nearly all connections. Another connection's number is this close by chance only once in 128 times.
 const MAX_SEQ_DISTANCE: u32 = 1 << 24;
 
 /// The possibly stale record that is used for a flow's packets unless a query finds a newer one.
@@ -55,8 +56,8 @@ pub(in crate::core) struct StaleRecord {
     pub(in crate::core) incarnation: Incarnation,
 }
 
-/// The tolerance for one of a segment's two numbers when the other is beyond `MAX_SEQ_DISTANCE`. It allows for the little data
-/// that a bulk transfer sends in the reverse direction.
+/// If one of a segment's sequence and acknowledgement numbers is beyond `MAX_SEQ_DISTANCE`, the other number must be
+/// within this tolerance. The tolerance allows for the little data that a bulk transfer sends in the reverse direction.
 const REVERSE_TOLERANCE: u32 = 1 << 20;
 
 /// Whether `number` is farther than `distance` from every known number. False if none is known.
@@ -66,9 +67,9 @@ fn is_beyond(distance: u32, number: u32, known: [Option<u32>; 2]) -> bool {
     known != [None, None] && !known.into_iter().flatten().any(within)
 }
 
-/// Whether a segment most likely belongs to another connection than the session's. One of its numbers must be beyond
-/// `MAX_SEQ_DISTANCE` and the other beyond `REVERSE_TOLERANCE`. A far sequence number also suffices if the acknowledgement went
-/// backwards.
+/// Whether a segment most likely belongs to a different connection than the session does. This is the case if one of
+/// its sequence and acknowledgement numbers is beyond `MAX_SEQ_DISTANCE` and the other is beyond `REVERSE_TOLERANCE`.
+/// It is also the case if the sequence number is beyond `MAX_SEQ_DISTANCE` and the acknowledgement went backwards.
 pub(in crate::core) fn contradicts_record(
     session: &Session<'_>,
     side: Side,
@@ -87,12 +88,12 @@ pub(in crate::core) fn contradicts_record(
     far_seq && (ack || ack_decreased) || far_ack && seq
 }
 
-/// How far a client's acknowledgement may advance in one step when the backend's numbers are unknown: one window,
-/// because the network may have lost all of its acknowledgements but the last.
+/// The maximum distance by which a client's acknowledgement may advance in one step when the backend's sequence numbers
+/// are unknown. It is one window, because the network may have lost all but the last of the client's acknowledgements.
 const WINDOW: u32 = 1 << 23;
 
-/// Whether a client's segment continues from its previous one, based on the client's numbers alone. An attacker
-/// guesses both numbers once in a million tries.
+/// Whether a client's segment continues from the client's previous segment, judging by the client's sequence and
+/// acknowledgement numbers alone. An attacker guesses both numbers once in a million tries.
 pub(in crate::core) fn continues_stream(session: &Session<'_>, segment: &Segment) -> bool {
     let known = session.seq_numbers(Side::Client);
     known.is_none_or(|(end, ack)| {
@@ -102,7 +103,7 @@ pub(in crate::core) fn continues_stream(session: &Session<'_>, segment: &Segment
     })
 }
 
-/// The most sequence space that a SYN with data (RFC 7413) can take: one jumbo frame.
+/// The maximum length in sequence space of a SYN with data (RFC 7413), which is one jumbo frame.
 const MAX_SYN_LEN: u32 = 9_000;
 
 /// Whether a SYN-ACK's `ack` acknowledges the SYN that opened the session, with or without the SYN's data.
@@ -140,8 +141,9 @@ impl Core {
         self.table.session(slot).local_idle_ms(side, now_ms) >= REMOTELY_LEARNED_AFTER_MS
     }
 
-    /// Whether a record may describe an earlier connection on the same key. It may if it is remotely learned, or if an
-    /// end has closed, because the next connection may just have begun at another director.
+    /// Whether a record may describe an earlier connection with the same key. This is possible if the record is
+    /// remotely learned. It is also possible if an endpoint has closed, because the next connection may just have begun
+    /// at another director.
     #[inline]
     pub(in crate::core) fn may_be_stale(&self, now_ms: u64, found: (Slot, Side)) -> bool {
         self.is_remotely_learned(now_ms, found) || self.table.session(found.0).flags().ending()
@@ -163,7 +165,8 @@ impl Core {
         // SYNs are excluded, because they open a new session.
         let client_midstream = side == Side::Client && meta.is_midstream();
         if flags.closing() {
-            // With `dnat`, a session of another VIP may have taken the reply key at another director.
+            // With `dnat`, the backend's replies do not show which VIP the client used. So this SYN-ACK may belong to a
+            // session that another director opened for another VIP.
             let syn_ack = side == Side::Backend && segment.flags.has(TcpFlags::SYN);
             if syn_ack && session.mode() == ForwardingMode::Dnat {
                 return is_mismatch(&session, side, segment);
@@ -177,8 +180,8 @@ impl Core {
             && is_mismatch(&session, side, segment)
     }
 
-    /// Handles a mismatching packet when no newer record was found or no query was possible. `drop_reason` is used if
-    /// the packet is dropped.
+    /// Handles a mismatching packet when no newer record was found or no query was possible. If the packet is dropped,
+    /// the drop is counted under `reason`.
     #[cold]
     pub(in crate::core) fn handle_mismatch(
         &mut self,
@@ -206,7 +209,8 @@ impl Core {
             _ => {
                 let verdict = self.process_known(ctx, frame, key, meta, (slot, side));
                 if side == Side::Backend {
-                    // The client's packets may reach another director, whose record does not match either.
+                    // Replicate the new sequence numbers soon, because the client's packets may reach another director
+                    // whose record is also out of date.
                     self.table.session(slot).replicate_soon();
                 }
                 verdict
@@ -239,7 +243,8 @@ impl Core {
         match self.try_park(ctx, frame, key, meta, WaitFor::Answer) {
             Ok(()) => {
                 self.room.set_stale(key, stale);
-                // The fast lane must not let later packets overtake the waiting one.
+                // Stop the kernel's XDP program from forwarding this session, or later packets would overtake the
+                // waiting one.
                 self.table.pause_fast_lane(found.0);
                 Verdict::Parked
             }
@@ -249,8 +254,8 @@ impl Core {
         }
     }
 
-    /// Ends the wait of a flow whose query found nothing. Its packets are forwarded by the local record if that
-    /// session is open, and dropped otherwise.
+    /// Ends the wait of a flow whose query found nothing. The flow's packets are forwarded using the local record if
+    /// that record's session is open, and dropped otherwise.
     pub(in crate::core) fn abandon_query(
         &mut self,
         ctx: &BatchContext<'_>,

@@ -1,17 +1,18 @@
-//! Probes both ends of a TCP connection that has been idle too long, and resets an end whose peer is gone. The ends are
-//! the client and the backend.
+//! Probes both endpoints (the client and the backend) of a TCP connection that has been idle too long, and resets an
+//! endpoint whose peer is gone.
 //!
 //! An endpoint accepts a RST only with exactly the sequence number that it expects (RFC 5961 section 3.2), and the
-//! recorded numbers may be one packet behind. The probe is a bare ACK with an old sequence number. The endpoint drops
-//! it as unacceptable and replies with an ACK that carries its current numbers (RFC 9293 section 3.10.7.4).
+//! director's recorded numbers may be one packet behind. So the director first sends a probe, which is a bare ACK with
+//! an old sequence number. The endpoint drops the probe as unacceptable and replies with an ACK that carries its
+//! current numbers (RFC 9293 section 3.10.7.4).
 //!
-//! If the reply's numbers equal the recorded ones, that end is idle: it has sent and received nothing
-//! since the numbers were recorded, over any path. If the other end is idle too, both still have the connection, and
-//! the session is kept. If the other end does not answer a second probe either, at this director or any other, the idle
-//! end is reset. Any other numbers show that the connection is in use, and the session is kept.
+//! If the reply's numbers equal the recorded ones, that endpoint is idle: it has sent and received nothing over any
+//! path since the numbers were recorded. If the other endpoint is idle too, both still have the connection, and the
+//! session is kept. If no director receives a reply from the other endpoint after two probes, the idle endpoint is
+//! reset. A reply with any other numbers shows that the connection is in use, and the session is kept.
 //!
 //! The same probe is sent to a backend when a client's segment is far from the recorded numbers. The reply updates the
-//! record, so the client's retransmission matches if it belongs to that connection.
+//! record, so the client's retransmission matches the record if the segment belongs to the session's connection.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::flow::FlowKey;
@@ -34,27 +35,28 @@ use crate::wire::emit::{BareSegment, bare_frame};
 /// The end sequence number and the acknowledgement number of one direction's last packet.
 type SeqAck = Option<(u32, u32)>;
 
-/// The sequence numbers that an idle end should have, each derived from two sources.
+/// The sequence numbers that an idle endpoint should have. Each number has two candidates, one from each direction.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::core) struct IdleNumbers {
-    /// The next number that the end sends: the end of its own last packet, or its peer's acknowledgement.
+    /// The next number that the endpoint sends: the end of its own last packet, and its peer's last acknowledgement.
     pub(in crate::core) next: [Option<u32>; 2],
-    /// The next number that the end expects: the end of its peer's last packet, or its own acknowledgement.
+    /// The next number that the endpoint expects: the end of its peer's last packet, and its own last acknowledgement.
     pub(in crate::core) expected: [Option<u32>; 2],
 }
 
 impl IdleNumbers {
-    /// The numbers of the end whose last packet had `own`, and whose peer's last packet had `peer`.
+    /// Derives an endpoint's numbers from its own last packet (`own`) and its peer's last packet (`peer`).
     fn from_last_packets(own: SeqAck, peer: SeqAck) -> IdleNumbers {
-        // A direction that no director has seen is reported as zeros, and a SYN acknowledges nothing.
+        // Zeros mean that a number is unknown: no director has seen that direction, or the last packet was a SYN, which
+        // acknowledges nothing.
         let seen = |numbers: SeqAck| numbers.filter(|numbers| *numbers != (0, 0));
         let end = |numbers: SeqAck| seen(numbers).map(|(end, _)| end);
         let acked = |numbers: SeqAck| seen(numbers).map(|(_, ack)| ack).filter(|ack| *ack != 0);
         IdleNumbers { next: [end(own), acked(peer)], expected: [end(peer), acked(own)] }
     }
 
-    /// Whether a segment is this end's reply to a probe and shows that it has been idle. (A keep-alive does not match,
-    /// because its sequence number is one lower.)
+    /// Whether a segment is this endpoint's reply to a probe and shows that the endpoint has been idle. A keep-alive
+    /// does not match, because its sequence number is one lower.
     fn matches_reply(&self, segment: &Segment) -> bool {
         const CONTROL_FLAGS: u8 = TcpFlags::FIN.0 | TcpFlags::SYN.0 | TcpFlags::RST.0;
         let bare = segment.flags.has(TcpFlags::ACK)
@@ -69,11 +71,11 @@ impl IdleNumbers {
 pub(in crate::core) enum ExpiryAction {
     /// The segment is forwarded.
     Forward,
-    /// The segment's sender is idle. The segment is dropped, because it carries nothing new, and the other end's reply
-    /// decides.
+    /// The segment's sender is idle. The segment is dropped, because it carries nothing new. The other endpoint's reply
+    /// decides whether the session is kept.
     Wait,
-    /// The segment's sender is idle, and the other end has not replied here. The other directors are queried for that
-    /// reply.
+    /// The segment's sender is idle, and this director has seen no reply from the other endpoint. The other directors
+    /// are queried in case they have seen that reply.
     Query,
     /// The segment's sender is reset.
     Reset,
@@ -87,7 +89,7 @@ fn later([one, two]: [Option<u32>; 2]) -> Option<u32> {
     }
 }
 
-/// The recorded sequence numbers of one end.
+/// The recorded sequence numbers of one endpoint.
 pub(in crate::core) fn idle_numbers(session: &Session<'_>, side: Side) -> IdleNumbers {
     let (client, backend) = (session.seq_numbers(Side::Client), session.seq_numbers(Side::Backend));
     match side {
@@ -96,14 +98,14 @@ pub(in crate::core) fn idle_numbers(session: &Session<'_>, side: Side) -> IdleNu
     }
 }
 
-/// Builds the probe that makes one end report its sequence numbers. It acknowledges `ack`, or by default that end's
-/// next sequence number. Returns `None` if the numbers are not even roughly known.
+/// Builds the probe that makes one endpoint report its sequence numbers. The probe acknowledges `ack`, or by default
+/// the endpoint's next sequence number. Returns `None` if the session's sequence numbers are not even roughly known.
 fn build_probe(session: &Session<'_>, side: Side, ack: Option<u32>) -> Option<BareSegment> {
     // With direct server return, only the client's own packets are sent to the backend.
     if side == Side::Backend && session.mode().is_direct() {
         return None;
     }
-    // The probe reverses the key of that end's packets.
+    // The probe's addresses and ports are the reverse of those in the endpoint's own packets.
     let key = match side {
         Side::Client => session.key(),
         Side::Backend => session.reply(),
@@ -112,14 +114,16 @@ fn build_probe(session: &Session<'_>, side: Side, ack: Option<u32>) -> Option<Ba
     let flags = session.flags();
     let seq = match (side, flags.has(SessionFlags::PROXY_HEADER)) {
         (Side::Backend, true) if flags.has(SessionFlags::PROXY_HEADER_ACKED) => {
-            // After lost data, the client's last number lies inside the backend's window and would get no answer.
+            // Prefer the number that the backend has acknowledged. If client data were lost, the client's last sequence
+            // number lies inside the backend's window, so a probe with that number would get no reply.
             let [sent, acknowledged] = idle.expected;
             acknowledged
                 .or(sent)?
                 .wrapping_add(proxy_header::header_len(&session.key()))
                 .wrapping_sub(1)
         }
-        // With a SYN cookie, a later number could open a connection that starts behind the PROXY header.
+        // Use the SYN's sequence number. If the backend uses SYN cookies, a probe with a later number could open a
+        // connection whose stream starts after the PROXY header.
         (Side::Backend, true) => session.incarnation().isn,
         _ => later(idle.expected)?.wrapping_sub(1),
     };
@@ -127,15 +131,15 @@ fn build_probe(session: &Session<'_>, side: Side, ack: Option<u32>) -> Option<Ba
         src: (key.dst, key.dst_port),
         dst: (key.src, key.src_port),
         seq,
-        // If that end no longer has the connection, its reset carries this acknowledgement number as its sequence
-        // number.
+        // If the endpoint no longer has the connection, it replies with a reset whose sequence number is this
+        // acknowledgement number.
         ack: ack.or(later(idle.next))?,
         flags: TcpFlags::ACK,
     })
 }
 
 impl Core {
-    /// Sends the probes for an expired session, unless it was revived or freed in the meantime.
+    /// Sends the probes for an expired session, unless the session was revived or freed in the meantime.
     pub fn probe(
         &mut self,
         tables: &ForwardingTables,
@@ -171,12 +175,12 @@ impl Core {
     ///
     /// If no director saw the SYN-ACK, the probe carries the client's acknowledgement number. The backend that sent
     /// the SYN-ACK then replies with its numbers, even if its handshake is incomplete. Any other backend replies with
-    /// a reset that the client would accept, so no director forwards it
+    /// a reset that the client would accept, so directors never forward that reset
     /// ([`denies_handshake`](crate::core::packet::tcp_state::denies_handshake)). The right backend also sends a reset
     /// if it used a SYN cookie and kept no state (RFC 4987 section 3.6). Such a connection is lost.
     ///
-    /// Segments that need no acknowledgement cause at most one probe. Without this limit, the client's response to the
-    /// backend's reply would cause the next probe, in a loop.
+    /// A session's segments that carry no data or FIN cause at most one probe in total. Without this limit, the
+    /// client's ACK of the backend's reply would cause another probe, and so on in a loop.
     #[cold]
     pub(in crate::core) fn probe_on_mismatch(
         &mut self,
@@ -225,8 +229,8 @@ impl Core {
         Verdict::Transmit
     }
 
-    /// Classifies a segment of an expiring session. Anything but an idle end's probe reply or a reset revives the
-    /// session.
+    /// Decides what to do with a segment of an expiring session. Every segment revives the session, except for a reset
+    /// and for an idle endpoint's reply to a probe.
     #[cold]
     pub(in crate::core) fn classify_expiring(
         &mut self,
@@ -259,9 +263,9 @@ impl Core {
         ExpiryAction::Forward
     }
 
-    /// Parks an end's probe reply and queries the other directors about the other end. If the waiting room is full or
-    /// the query budget is used up, the reply is dropped, and the query is attempted again for the reply to the next
-    /// probe.
+    /// Holds one endpoint's probe reply in the waiting room while the other directors are queried about the other
+    /// endpoint. If the waiting room is full or the query budget is used up, the reply is dropped. The query is then
+    /// attempted again when the endpoint replies to the next probe.
     #[cold]
     pub(in crate::core) fn query_other_end(
         &mut self,
@@ -284,7 +288,7 @@ impl Core {
         Verdict::Parked
     }
 
-    /// Turns an end's probe reply into a reset for that end.
+    /// Turns an endpoint's probe reply into a reset for that endpoint.
     #[cold]
     pub(in crate::core) fn reset_end(
         &mut self,

@@ -1,9 +1,9 @@
 //! Handles packets whose session is unknown: opens a session, queries the other directors, or rejects the packet.
 //!
-//! The waiting room holds packets while a worker queries the other directors for their session. A denial is an
-//! authoritative reply from the other directors that a session does not exist. A witness is a director that keeps a
-//! copy of another director's session until the session is replicated. A local IP (LIP) is an address that directors
-//! use as the source of full-NAT and tunnel packets.
+//! A packet is parked in the waiting room while a worker queries the other directors for its session. A session is
+//! denied if the other directors reply authoritatively that it does not exist. A director registers each new session
+//! with witnesses, which are directors that keep a copy until the session is replicated. A local IP (LIP) is an address
+//! that directors use as the source of full-NAT and tunnel packets.
 
 use holdfast_schema::config::{NewUdp, ReplicateAfter, UnknownSession};
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
@@ -35,15 +35,15 @@ pub(in crate::core) fn may_be_client(tables: &ForwardingTables, src: &Addr) -> b
     unicast && !tables.is_vip(src) && !tables.is_lip(src)
 }
 
-/// Whether a packet's source is a TCP listener with direct server return. If such a packet is addressed to a LIP, it is
-/// the reply to a health check.
+/// Whether a packet's source address and port belong to a TCP listener with direct server return. Backends of such a
+/// listener reply from the listener's VIP. If such a packet is addressed to a LIP, it is the reply to a health check.
 fn is_from_dsr_listener(ctx: &BatchContext<'_>, key: &FlowKey) -> bool {
     let listener = ctx.tables.listener(&key.src, key.src_port, Protocol::Tcp);
     key.protocol == Protocol::Tcp && listener.is_some_and(|listener| listener.mode.is_direct())
 }
 
 impl Core {
-    /// Whether the session was denied recently and has not been registered here since.
+    /// Whether the session was denied recently and has not been registered with this director since then.
     fn has_recent_denial(&self, ctx: &BatchContext<'_>, key: &FlowKey) -> bool {
         self.denials.last_ns(key).is_some_and(|denied_ns| {
             ctx.now_ns.saturating_sub(denied_ns) < self.config.denial_ttl_ns
@@ -73,7 +73,8 @@ impl Core {
                     self.process_unknown_tcp(ctx, frame, key, meta, segment, denied, listener)
                 }
                 (Content::Transport(_), Protocol::Udp) => {
-                    // Sessions that are never replicated are not reported to other directors either.
+                    // If the listener's sessions are never replicated, other directors never learn of them, so a query
+                    // would be useless.
                     let query_after_cluster_change =
                         self.query_udp && listener.replicate_after != ReplicateAfter::Never;
                     let should_query =
@@ -127,7 +128,8 @@ impl Core {
         if listener.unknown_session == UnknownSession::Drop || segment.flags.has(TcpFlags::RST) {
             return self.drop(DropReason::SessionDenied);
         }
-        // The session's registration may not have reached its witnesses yet, and the client will retransmit.
+        // Do not reset the client after a single denial, because the session's registration may not have reached its
+        // witnesses yet. The client will retransmit the dropped segment.
         let numbers = (segment.seq, segment.ack);
         if !self.denials.confirm(key, numbers, ctx.now_ns, self.config.confirm_denial_ns) {
             return self.drop(DropReason::DeniedOnce);
@@ -147,7 +149,7 @@ impl Core {
         }
     }
 
-    /// Parks the packet and queries the other directors. Drops the packet if the budget is used up.
+    /// Parks the packet and queries the other directors. Drops the packet if the rate limit for queries is reached.
     pub(in crate::core) fn query(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -174,8 +176,8 @@ impl Core {
         self.try_park(ctx, frame, key, meta, WaitFor::Answer).map_err(|_| ())
     }
 
-    /// Queries the other directors about a UDP flow. The flow is assigned to a backend at once if a budget is used up,
-    /// or if its datagram cannot wait.
+    /// Queries the other directors about a UDP flow. If a rate limit for queries is reached or the datagram cannot be
+    /// parked, the flow is assigned to a backend at once instead.
     fn query_udp_flow(
         &mut self,
         ctx: &BatchContext<'_>,

@@ -1,7 +1,7 @@
-//! Issues the queries for waiting packets, and releases or drops the packets when an answer arrives, their session
-//! appears in the table, or they time out.
+//! Issues the queries that ask other directors for the sessions of waiting packets. Releases or drops the packets when
+//! an answer arrives, when their session appears in the local table, or when they time out.
 //!
-//! A packet is parked in the waiting room while its session is unknown or a lock of the session table is held.
+//! A packet is parked in the waiting room while its session is unknown or another thread holds a session table lock.
 //! Releasing a packet takes it out of the waiting room and processes it again.
 
 use holdfast_schema::cluster::ListenerId;
@@ -20,7 +20,7 @@ use crate::tables::ForwardingTables;
 /// The delay before retrying a lock after the second failure. The first retry is in the worker's next iteration.
 const LOCK_RETRY_NS: u64 = 250_000;
 
-/// The interval for checking whether a waiting flow's session has appeared without an answer.
+/// The interval for checking whether a waiting flow's session has appeared in the local table before any answer came.
 const CHECK_INTERVAL_NS: u64 = 1_000_000;
 
 /// The drop reason for packets with this key whose query timed out.
@@ -39,7 +39,7 @@ fn udp_listener(ctx: &BatchContext<'_>, key: &FlowKey) -> Option<ListenerId> {
 }
 
 impl Core {
-    /// Appends the new and repeated queries that are due. There are at most
+    /// Appends the new and repeated queries that are due to `out`. The number of queries is at most
     /// [`CoreConfig::waiting_flows`](crate::core::CoreConfig::waiting_flows), so a vector of that capacity never grows.
     pub fn take_queries(&mut self, now_ns: u64, out: &mut Vec<MissQuery>) {
         let counters = &mut self.counters;
@@ -66,7 +66,7 @@ impl Core {
             self.answer_udp(&ctx, (&key, listener), answer, release);
             return self.end_batch();
         }
-        // After a long pause of the worker, the answer is as old as the packets and may be out of date.
+        // If the worker was paused for a long time, the answer may be as old as the packets and therefore out of date.
         let in_time = |key: &FlowKey| {
             let since_ns = self.room.since_ns(key).unwrap_or(0);
             !self.has_timed_out(now_ns, since_ns)
@@ -86,9 +86,9 @@ impl Core {
                 if let Some(key) = &queried {
                     self.denials.remove(key);
                 }
-                // Install the session even if no packet waits any more, because the sender will retransmit. This fails
-                // if a session here takes precedence or the table is full. A packet that still finds no session is
-                // the subject of further queries until it times out.
+                // Install the session even if no packet waits any more, because the sender will retransmit. Installing
+                // fails if a local session takes precedence or the table is full. If a packet still finds no session,
+                // its query is repeated until the packet times out.
                 let installed = self.table.learn(record, ctx.now_ms);
                 if let Some(fragment) = queried.filter(FlowKey::is_fragment) {
                     self.table.learn_fragment(&fragment, record);
@@ -101,7 +101,8 @@ impl Core {
                     && stale
                         .is_some_and(|record_in_use| record.incarnation > record_in_use.incarnation)
                 {
-                    // The local record is stale and would send the packets to the wrong backend.
+                    // The newer session could not be installed, and the stale local record would send the packets to
+                    // the wrong backend.
                     if let Some(chain) = self.room.detach(&key) {
                         self.discard_chain(chain, DropReason::MissUnknown, release);
                     }
@@ -133,7 +134,8 @@ impl Core {
                 self.counters.add(Count::AnswersDenied, 1);
                 let queried_ms = |key| self.room.since_ns(key).unwrap_or(0) / 1_000_000;
                 match key {
-                    // The session was registered with this director after the query was sent.
+                    // Another director sent this director a copy of the session after the query, so the denial is out
+                    // of date.
                     Some(key) if self.table.registered_since(&key, queried_ms(&key)) => {
                         if let Some(chain) = self.room.detach(&key) {
                             self.discard_chain(chain, DropReason::MissUnknown, release);
@@ -156,8 +158,8 @@ impl Core {
         self.end_batch();
     }
 
-    /// Handles the answer about a client's UDP flow. Its datagrams are never dropped for lack of a good answer, because
-    /// the client may not repeat them: the flow is assigned to a backend as a new flow instead.
+    /// Handles the answer to a query about a client's UDP flow. If no session is found, the flow is treated as new and
+    /// assigned to a backend. Its datagrams are not dropped, because the client may not repeat them.
     fn answer_udp(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -173,27 +175,28 @@ impl Core {
                 self.udp_budget.record(listener, true, ctx.now_ns);
                 self.denials.remove(key);
                 self.table.learn(record, ctx.now_ms);
-                // Replies may be waiting for this session, too.
+                // The backend's replies may be waiting for this session, too.
                 self.next_check_ns = 0;
                 self.release_answered(ctx, key, release);
             }
             MissAnswer::Denied { .. } => {
                 self.counters.add(Count::AnswersDenied, 1);
-                // If the session was registered here meanwhile, the repeated query finds it.
+                // Ignore the denial if another director has sent this director a copy of the session in the meantime.
+                // The repeated query will find that copy.
                 if !(in_time && self.table.registered_since(key, since_ns / 1_000_000)) {
                     self.udp_budget.record(listener, false, ctx.now_ns);
                     self.denials.insert(key, ctx.now_ns);
                     self.release(ctx, key, true, release);
                 }
             }
-            // The query is repeated until the datagrams have waited long enough.
+            // The query is repeated until the waiting datagrams time out.
             MissAnswer::Unknown { .. } => self.counters.add(Count::AnswersUnknown, 1),
         }
     }
 
-    /// Releases packets whose session has become known or whose lock is free again, and drops those
-    /// that waited too long. Call it after [`Core::process`], and every millisecond, while
-    /// [`Core::parked`] is not 0. Calling it more often costs next to nothing.
+    /// Releases packets whose session has become known or whose lock is free again, and drops packets that have waited
+    /// too long. While [`Core::parked`] is not 0, call this method after [`Core::process`] and every millisecond.
+    /// Calling it more often costs almost nothing.
     pub fn poll(&mut self, tables: &ForwardingTables, now_ns: u64, release: &mut Release<'_>) {
         let check_due = now_ns >= self.next_check_ns;
         if self.room.len() > 0 && (check_due || self.room.waits_for_lock()) {
@@ -224,7 +227,8 @@ impl Core {
                 };
                 if retry {
                     self.release(&ctx, &flow.key, false, release);
-                    // The lock's holder may have been preempted, and spinning would take time from other flows.
+                    // Delay any further retry. The lock's holder may have been preempted, and spinning would take time
+                    // from other flows.
                     self.room.postpone_retry(&flow.key, now_ns + LOCK_RETRY_NS);
                 }
                 // Packets that were parked again keep their original start time.
@@ -267,7 +271,8 @@ impl Core {
         }
     }
 
-    /// Whether packets with this key have a half-open session here, and wait only for a possible duplicate of it.
+    /// Whether this key has a local half-open session. Its packets then wait only to find out whether a retransmitted
+    /// SYN has opened a second session on another director.
     pub(in crate::core) fn has_half_open(&self, key: &FlowKey) -> bool {
         match self.table.lookup(key) {
             Lookup::Found(slot, side) => self.is_half_open(key, (slot, side)),
@@ -311,7 +316,7 @@ impl Core {
                     self.process_flow(ctx, &mut frame, &key, &meta, None, history)
                 }
                 Ok(Class::Fragment) => self.process_fragment(ctx, &mut frame, history),
-                // The frame was classified as a packet of a flow when it was parked.
+                // This cannot happen, because only fragments and packets of flows are ever parked.
                 Ok(Class::Echo(..) | Class::TunnelError) | Err(_) => {
                     self.drop(DropReason::Internal)
                 }

@@ -1,7 +1,8 @@
 //! The waiting room holds packets of unknown sessions until a query to the other directors finds their session.
 //!
-//! The room limits the number of packets, flows and packets per flow, and the packet size. The caller limits the
-//! waiting time. All memory is allocated at startup. The packets of a flow form a chain and leave in order of arrival.
+//! The room limits the number of packets, the number of flows, the number of packets per flow, and the packet size. The
+//! caller limits the waiting time. All memory is allocated at startup. The packets of a flow form a linked list, called
+//! a chain, and leave in order of arrival.
 
 use ahash::RandomState;
 use holdfast_schema::flow::FlowKey;
@@ -15,18 +16,18 @@ use crate::session::Slot;
 /// The null index of a packet or flow.
 const NONE: u32 = u32::MAX;
 
-/// How many fragments of one packet may wait: a packet of 64 KiB has 54 at the smallest MTU of IPv6.
+/// The maximum number of waiting fragments of one packet. A 64 KiB packet has 54 fragments at the smallest IPv6 MTU.
 const MAX_FRAGMENTS: u32 = 64;
 
-/// Fragments may fill at most the room's capacity divided by this number, because they are easy to forge.
+/// Fragments are easy to forge, so they may fill at most the room's capacity divided by this number.
 const FRAGMENT_SHARE_DIVISOR: u32 = 4;
 
-/// What a waiting flow waits for.
+/// The event that a flow is waiting for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::core) enum WaitFor {
     /// The answer to a query.
     Answer,
-    /// A lock of the session table.
+    /// The release of a lock in the session table.
     Lock,
 }
 
@@ -43,19 +44,19 @@ struct Flow {
     wait_for: WaitFor,
     id: u64,
     since_ns: u64,
-    /// When the flow's query is due, or when the lock that it waits for must be retried.
+    /// The time at which the flow's query is due, or at which the flow next tries to take the lock.
     next_ns: u64,
     queried: bool,
-    /// The possibly stale record to use unless the query finds a newer one.
+    /// This director's possibly stale record of the flow's session. It is used unless the query finds a newer record.
     stale: Option<StaleRecord>,
-    /// The acknowledgement number of the flow's first segment that does not fit a half-open session.
+    /// The acknowledgement number of the first waiting segment that does not match this director's half-open session.
     ack: Option<u32>,
     first: u32,
     last: u32,
     packets: u32,
     /// The next flow in the same hash bucket or, for an unused record, in the free list.
     hash_next: u32,
-    /// Links of the list of flows, ordered by the time at which they began to wait.
+    /// The flow's neighbours in the list of all flows, which is ordered by the time at which they began to wait.
     older: u32,
     newer: u32,
 }
@@ -71,7 +72,7 @@ pub(in crate::core) struct WaitingFlow {
     pub(in crate::core) stale_slot: Option<Slot>,
 }
 
-/// A flow that was taken out of the room, with the first of its packets.
+/// The packets of a flow that was taken out of the room. `first` is the index of the next packet to take.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::core) struct Chain {
     pub(in crate::core) since_ns: u64,
@@ -107,11 +108,11 @@ pub(in crate::core) struct WaitingRoom {
     newest: u32,
     used_packets: u32,
     used_flows: u32,
-    /// How many of the packets are fragments.
+    /// The number of waiting packets that are fragments.
     fragments: u32,
     packets_per_flow: u32,
     next_id: u64,
-    /// How many flows wait for a lock.
+    /// The number of flows that wait for a lock.
     locked_flows: u32,
     /// No query is due before this time.
     due_ns: u64,
@@ -204,7 +205,7 @@ impl WaitingRoom {
         self.used_flows > 0 && self.position(key).is_some()
     }
 
-    /// Whether a flow waits for a lock.
+    /// Whether any flow is waiting for a lock.
     pub(in crate::core) fn waits_for_lock(&self) -> bool {
         self.locked_flows > 0
     }
@@ -214,7 +215,7 @@ impl WaitingRoom {
         self.position(key).and_then(|index| self.flow(index)).map(|flow| flow.since_ns)
     }
 
-    /// Records the possibly stale record that a waiting flow uses unless its query finds a newer one.
+    /// Stores the possibly stale session record that a waiting flow will use unless its query finds a newer record.
     pub(in crate::core) fn set_stale(&mut self, key: &FlowKey, stale: StaleRecord) {
         if let Some(flow) = self.position(key).and_then(|index| self.flows.get_mut(index as usize))
         {
@@ -303,7 +304,7 @@ impl WaitingRoom {
             to.copy_from_slice(bytes);
         }
         if wait_for == WaitFor::Answer && flow.wait_for == WaitFor::Lock {
-            // A flow that waited for a lock may turn out to be unknown.
+            // The flow was waiting for a lock, but its session has turned out to be unknown, so it now needs a query.
             (flow.wait_for, flow.next_ns) = (WaitFor::Answer, 0);
             self.locked_flows -= 1;
             self.due_ns = 0;
@@ -365,7 +366,7 @@ impl WaitingRoom {
         Some(index)
     }
 
-    /// Takes a flow out of the room; its packets are to be taken one by one with [`Self::take`].
+    /// Takes a flow out of the room. The caller must then take the flow's packets one by one with [`Self::take`].
     pub(in crate::core) fn detach(&mut self, key: &FlowKey) -> Option<Chain> {
         let index = self.position(key)?;
         let bucket = self.bucket(key);
@@ -413,7 +414,7 @@ impl WaitingRoom {
         let packet = self.packets.get_mut(index as usize)?;
         chain.first = packet.next;
         self.used_packets -= 1;
-        // The empty box left in its place does not allocate.
+        // `mem::take` leaves an empty box in place of the buffer, which needs no allocation.
         Some(TakenPacket {
             data: std::mem::take(&mut packet.data),
             len: packet.len as usize,
@@ -421,7 +422,7 @@ impl WaitingRoom {
         })
     }
 
-    /// Gives a packet's buffer back.
+    /// Returns a packet's buffer to the room's free list.
     pub(in crate::core) fn recycle(&mut self, taken: TakenPacket) {
         if let Some(packet) = self.packets.get_mut(taken.index as usize) {
             packet.data = taken.data;
@@ -462,7 +463,7 @@ impl WaitingRoom {
         self.due_ns = next_ns;
     }
 
-    /// Appends the waiting flows to `list`, oldest first, up to its capacity.
+    /// Appends the waiting flows to `list`, oldest first, until `list` reaches its capacity.
     pub(in crate::core) fn list(&self, list: &mut Vec<WaitingFlow>) {
         let mut index = self.oldest;
         while let Some(flow) = self.flow(index)
