@@ -7,11 +7,16 @@
 //!   install(tables)                   every worker switches to the new tables between two batches
 //! ```
 //!
-//! A query asks the other directors for the session of a packet that this director does not know. A young session is a
-//! session that has not been replicated yet. A witness is a director that keeps a copy of another director's session
-//! until the session is replicated. The fast lane is the XDP program's forwarding of established sessions inside the
-//! kernel, without a worker thread. The guard is the process that withdraws a director's routes when its daemon crashes
-//! or hangs. A local IP (LIP) is an address that directors use as the source of full-NAT and tunnel packets.
+//! Terms used in this file:
+//!
+//! - A *query* asks the other directors for the session of a packet that this director does not recognize.
+//! - A *young session* is a session that Raft has not replicated yet. Until then, other directors keep a copy of the
+//!   session as its *witnesses*.
+//! - A *probe* is a TCP segment that tests whether an endpoint of an idle session still has the connection.
+//! - The *fast lane* is the XDP program's forwarding of established sessions inside the kernel, without a worker.
+//! - The *packet core* is the part of a worker that decides what to do with each packet.
+//! - The *guard* is the process that withdraws a director's routes when the daemon crashes or hangs.
+//! - A *local IP* (LIP) is an address that directors use as the source of full-NAT and tunnel packets.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -35,7 +40,7 @@ use crate::worker::{
 };
 use crate::xdp::Interface;
 
-/// Why a director could not start or could not install new tables.
+/// The error returned when a director cannot start or cannot install new tables.
 pub use crate::xdp::XdpError as DirectorError;
 
 /// Identifies a worker by the index of its receive queue.
@@ -50,7 +55,7 @@ pub struct DirectorConfig {
     pub second_interface: Option<String>,
     /// Number of workers. They serve consecutive receive queues, starting at 0.
     pub workers: u16,
-    /// How the XDP program is attached.
+    /// The mode in which to attach the XDP program.
     pub mode: XdpMode,
     /// Maximum number of sessions.
     pub max_sessions: u32,
@@ -60,9 +65,9 @@ pub struct DirectorConfig {
     pub own_id: DirectorId,
     /// This director's boot count.
     pub incarnation: u64,
-    /// Frames of packet memory per worker (a power of two).
+    /// The number of packet buffers (frames) per worker. It must be a power of two.
     pub frames: u32,
-    /// Nice value of the workers' threads, if it is to be changed.
+    /// The nice value for the worker threads. `None` leaves the nice value unchanged.
     pub worker_nice: Option<i32>,
     /// Each worker's heartbeat cell in the memory shared with the guard. Workers without an entry use a private cell.
     pub heartbeats: Vec<&'static AtomicU64>,
@@ -70,12 +75,12 @@ pub struct DirectorConfig {
     pub query_limits: QueryLimits,
     /// Whether the XDP program forwards established sessions by itself.
     pub fast_lane: bool,
-    /// Limits of a worker's packet core; by default those of [`CoreConfig::for_workers`].
+    /// The limits of each worker's packet core. `None` selects the limits from [`CoreConfig::for_workers`].
     pub core: Option<CoreConfig>,
-    /// The link that keeps a previous process's XDP program attached in native mode. That program keeps forwarding
+    /// The BPF link that keeps a previous process's XDP program attached in native mode. That program keeps forwarding
     /// until this director's program replaces it.
     pub previous_link: Option<OwnedFd>,
-    /// An existing session table, for callers that need it before the director starts. By default a new one is created.
+    /// An existing session table, for callers that need the table before the director starts. `None` creates a new one.
     pub sessions: Option<Arc<SessionTable>>,
 }
 
@@ -122,15 +127,15 @@ pub struct CounterSnapshot {
     pub packets: Counters,
     /// The packet core's counters, per worker.
     pub by_worker: Vec<Counters>,
-    /// Ring and socket counters from the worker and the kernel, per worker.
+    /// The ring and socket counters of each worker, including those that the kernel keeps.
     pub queues: Vec<QueueCounters>,
     /// The XDP program's counters.
     pub steer: SteerCounters,
     /// Traffic that the fast lane forwarded.
     pub fast_lane: FastLaneCounters,
-    /// Answers dropped because a worker's answer queue was full.
+    /// The number of answers to queries that were dropped because a worker's answer queue was full.
     pub answers_refused: u64,
-    /// Probes dropped because a worker's probe queue was full.
+    /// The number of probes that were dropped because a worker's probe queue was full.
     pub probes_refused: u64,
 }
 
@@ -141,7 +146,7 @@ pub struct Director {
     tables: Arc<ArcSwap<ForwardingTables>>,
     sessions: Arc<SessionTable>,
     workers: Vec<(Arc<Shared>, Waker)>,
-    /// The consumer ends of each worker's rings of queries and young sessions.
+    /// The receiving ends of the ring buffers through which each worker hands over queries and young sessions.
     incoming: Mutex<Vec<Incoming>>,
     consumer: Arc<RingConsumer>,
     answers_refused: AtomicU64,
@@ -158,8 +163,8 @@ impl std::fmt::Debug for Director {
 }
 
 impl Director {
-    /// Allocates the session table, loads and attaches the XDP program, and starts the workers, in
-    /// the network namespace of the calling thread. On an error nothing is left behind.
+    /// Allocates the session table, loads and attaches the XDP program, and starts the workers. All of this happens in
+    /// the network namespace of the calling thread. If a step fails, the earlier steps are undone.
     pub fn start(
         config: DirectorConfig,
         tables: Arc<ForwardingTables>,
@@ -177,7 +182,7 @@ impl Director {
         let core = match config.core {
             Some(core) => core,
             None => CoreConfig {
-                // The waiting room must be able to hold any frame that can be received.
+                // The waiting room holds packets until their query is answered. Any received frame must fit in it.
                 waiting_bytes: longest_frame(
                     &config.interface,
                     config.second_interface.as_deref(),
@@ -235,9 +240,9 @@ impl Director {
         })
     }
 
-    /// Installs new tables. The workers switch first, between two batches. Then the session table ends the sessions of
-    /// removed listeners and backends. The XDP program is updated last, so that it never steers a packet to a worker
-    /// whose tables lack the packet's address.
+    /// Installs new tables. First each worker switches to them, between two batches of packets. Then the session table
+    /// ends the sessions of removed listeners and backends. The XDP program is updated last, so that it never steers a
+    /// packet to a worker whose tables lack the packet's address.
     ///
     /// After an error the workers have the new tables, but the XDP program may lack new addresses.
     pub fn install(&self, tables: Arc<ForwardingTables>) -> Result<(), DirectorError> {
@@ -263,14 +268,14 @@ impl Director {
     /// Waits until a worker queues a query, for at most `timeout`. Returns at once if a query was queued since the
     /// previous call. Must always be called from the same thread.
     ///
-    /// Young sessions do not wake the caller, so the caller must poll for them often. Young sessions that overflow the
-    /// ring are counted.
+    /// A young session does not wake the caller, so the caller must poll for young sessions often. If a worker's ring
+    /// of young sessions overflows, a counter records each session that did not fit.
     pub fn wait_for_queries(&self, timeout: Duration) {
         self.consumer.wait(timeout);
     }
 
-    /// Takes up to `max` queries from the workers, and returns whether there may be more. A query that did not fit in
-    /// its ring is repeated later.
+    /// Takes up to `max` queries from the workers, and returns whether there may be more. If a query did not fit in a
+    /// worker's ring, the worker repeats the query later.
     pub fn take_queries(&self, max: usize, take: impl FnMut(WorkerId, MissQuery)) -> bool {
         self.take(max, |from| &mut from.queries, take)
     }
@@ -304,8 +309,8 @@ impl Director {
         more
     }
 
-    /// Delivers the answer to a worker's query. Returns false, and drops and counts the answer, if the worker's queue
-    /// is full or the worker does not exist. Never blocks.
+    /// Delivers the answer to a worker's query. If the worker's queue is full or the worker does not exist, drops the
+    /// answer, counts the drop and returns false. Never blocks.
     pub fn answer(&self, worker: WorkerId, answer: MissAnswer) -> bool {
         let accepted = match self.workers.get(usize::from(worker.0)) {
             Some((shared, waker)) => {
@@ -321,8 +326,8 @@ impl Director {
         accepted
     }
 
-    /// Asks a worker to probe the endpoints of an expired session. Returns false, and drops and counts the probe, if
-    /// the worker's queue is full; the periodic scan for expired sessions then requests the probe again. Never blocks.
+    /// Asks a worker to probe the endpoints of an expired session. If the worker's queue is full, drops the request,
+    /// counts the drop and returns false. The periodic scan for expired sessions then asks again. Never blocks.
     pub fn probe(&self, probe: Probe) -> bool {
         let worker = probe.slot().index() as usize % self.workers.len().max(1);
         let accepted = self.workers.get(worker).is_some_and(|(w, _)| w.probes.push(probe).is_ok());
@@ -332,8 +337,8 @@ impl Director {
         accepted
     }
 
-    /// Asks a worker to check a direct-server-return backend over the path that clients use. The result appears in
-    /// [`SessionTable::reach`]. Returns false if the worker's queue of checks is full. Never blocks.
+    /// Asks a worker to send a health check to a direct-server-return backend over the path that client packets take.
+    /// The result appears in [`SessionTable::reach`]. Returns false if the worker's queue is full. Never blocks.
     pub fn check_reach(&self, check: ReachCheck) -> bool {
         let worker = usize::from(check.local_port()) % self.workers.len().max(1);
         let Some((shared, waker)) = self.workers.get(worker) else { return false };
@@ -347,20 +352,20 @@ impl Director {
         self.pool.heartbeats()
     }
 
-    /// Discards the frames in the receive rings. Workers do this themselves after a long pause of the process (a
-    /// stall); this method is for a caller that detects a stall that they missed.
+    /// Discards the frames in the receive rings. Workers do so themselves when they notice that the process was paused
+    /// for a long time. This method is for a caller that detects a pause that the workers missed.
     pub fn discard_rings(&self) {
         self.pool.discard_rings();
     }
 
-    /// Sets whether every datagram of an unknown UDP flow causes a query to the other directors. This is enabled for a
-    /// while after a change of membership or announcements.
+    /// Sets whether every datagram of an unknown UDP flow causes a query to the other directors. The daemon enables
+    /// these queries for a while after the cluster's membership or its route announcements change.
     pub fn set_query_udp(&self, enabled: bool) {
         self.workers.iter().for_each(|(shared, _)| shared.set_query_udp(enabled));
     }
 
-    /// Sets whether new sessions are confined to the half of the local ports that belongs to this start of the
-    /// director. Tables built from the current ones inherit the setting.
+    /// Sets whether new sessions may use only half of the local ports. Successive starts of the director use different
+    /// halves. Forwarding tables that are built from the current tables inherit the setting.
     pub fn set_confined_ports(&self, confined: bool) {
         self.tables.load().ports().set_confined(confined);
         self.sessions.set_confined(confined);
@@ -374,7 +379,7 @@ impl Director {
         packets
     }
 
-    /// Returns the fast lane's traffic counters and, if the fast lane is closed, the reason.
+    /// Returns the fast lane's traffic counters and, if the fast lane has been switched off, the reason.
     pub fn fast_lane(&self) -> (FastLaneCounters, Option<&'static str>) {
         (self.fast_lane.forwarded(), self.fast_lane.closed_reason())
     }
@@ -404,19 +409,19 @@ impl Director {
         })
     }
 
-    /// Duplicates the descriptor of the link that keeps the XDP program attached. While another process holds it, the
-    /// fast lane keeps forwarding without this process until its lease expires.
+    /// Duplicates the descriptor of the BPF link that keeps the XDP program attached. If another process holds the
+    /// descriptor when this process exits, the fast lane keeps forwarding for the time set by `set_fast_lane_lease`.
     pub fn link(&self) -> Option<OwnedFd> {
         self.pool.link()
     }
 
-    /// Sets how long the fast lane keeps forwarding after the workers stop. `None` selects the default, which is as
-    /// long as the guard may need to withdraw the routes.
+    /// Sets how long the fast lane keeps forwarding after the workers stop. `None` selects the default, which is the
+    /// longest time that the guard may need to withdraw the routes.
     pub fn set_fast_lane_lease(&self, lease: Option<Duration>) {
         self.fast_lane.set_lease(lease);
     }
 
-    /// How the XDP program is attached.
+    /// Returns the mode in which the XDP program is attached.
     pub fn mode(&self) -> &AttachedMode {
         self.pool.mode()
     }
@@ -431,7 +436,7 @@ impl Director {
         self.pool.workers_without_tx_queue()
     }
 
-    /// Why a worker exited on its own, if any did. That worker's heartbeats have stopped too.
+    /// Returns the reason why a worker exited unexpectedly, if any worker did. Such a worker sends no more heartbeats.
     pub fn failure(&self) -> Option<String> {
         self.pool.failure()
     }

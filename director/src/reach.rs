@@ -1,9 +1,9 @@
 //! Checks that direct-server-return backends are reachable over the path that clients use.
 //!
-//! Such a backend can be healthy and still unusable, because it does not decapsulate the tunnel or does not have the
-//! VIP. The director therefore sends the backend a SYN from one of its own local IPs (LIPs), forwarded like a packet
-//! from a client of the listener, and the reply returns to that LIP. Each running check occupies a slot, which
-//! determines its local port.
+//! Such a backend can pass its health check and still be unusable, because it does not decapsulate tunnelled packets or
+//! does not have the VIP configured. The director therefore sends a SYN from one of its own local IPs (LIPs), and
+//! forwards that SYN to the backend like a client's packet. The backend's reply returns to the LIP. Each running check
+//! occupies a slot in a fixed array, and the slot's index determines the SYN's source port.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -29,7 +29,7 @@ const STATE_MASK: u64 = 7;
 #[derive(Debug, Default)]
 struct CheckSlot {
     state: AtomicU64,
-    /// The ID, plus one, of the backend that was last checked from this slot.
+    /// The ID of the backend that was last checked from this slot, plus one. Zero means that the slot was never used.
     backend: AtomicU32,
 }
 
@@ -84,7 +84,8 @@ impl ReachChecks {
             let order = (Ordering::Acquire, Ordering::Relaxed);
             slot.state.compare_exchange(FREE, TAKEN, order.0, order.1).is_ok()
         };
-        // Vary the source port, because leftover state from the previous check's connection would interfere.
+        // Start at a varying slot, so that the source port varies. If the port were reused at once, leftover state from
+        // the previous check's connection would interfere.
         let (wrapped, first) = self.slots.split_at(isn as usize % SLOTS);
         let slots = (wrapped.len()..).zip(first).chain((0..).zip(wrapped));
         let (slot, taken) = slots.into_iter().find(|(_, slot)| claim(slot))?;
@@ -158,9 +159,17 @@ mod tests {
         assert_eq!(reach.record_reply(check.local_port(), 0, false), Some(BackendId(0)));
         assert_eq!(reach.result(&check), Some(ReachResult::Accepted));
         reach.record_unsent(&check);
-        assert_eq!(reach.result(&check), Some(ReachResult::Accepted), "an earlier SYN was sent");
+        assert_eq!(
+            reach.result(&check),
+            Some(ReachResult::Accepted),
+            "a later send failure must not overwrite the result"
+        );
         reach.end(&check);
-        assert_eq!(reach.record_reply(check.local_port(), 0, true), Some(BackendId(0)), "too late");
+        assert_eq!(
+            reach.record_reply(check.local_port(), 0, true),
+            Some(BackendId(0)),
+            "a reply after the check has ended must still identify the backend"
+        );
         assert_eq!(reach.result(&check), None);
     }
 

@@ -1,17 +1,17 @@
 //! Counts packets and events per listener and backend.
 //!
 //! Each (listener, backend) pair that has had a session on this director gets a *counter slot* (`CounterSlot`). The
-//! slot's index is stored in the pair's session records and in the fast lane's flow entries, so counting a packet takes
-//! one array access (`traffic`). Rarer events use counters that all threads share.
+//! slot's index is stored with each of the pair's sessions, both in the session table and in the XDP program's table.
+//! Counting a packet therefore takes one array access (see the `traffic` module). Rarer events, such as resets, use
+//! counters that all threads share.
 //!
 //! The number of slots is limited: a pair that finds no free slot is counted in `CounterSlot::OVERFLOW`. A slot is
-//! closed when its listener or backend is removed from the configuration, and reused once no thread can still be
-//! counting for the old pair. Its totals are carried over to the listener or backend that remains, so no total ever
-//! decreases.
+//! closed when its listener or backend is removed from the configuration. The slot is reused once no thread can still
+//! be counting for the old pair. If the other member of the pair is still configured, the slot's totals are carried
+//! over to that member, so no total ever decreases.
 //!
-//! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread. A
-//! flow entry holds the key to match and the rewrite to apply for one direction of a session. The store consists of the
-//! Raft groups that replicate sessions.
+//! A director *owns* a session if it forwards the client's packets. The *store* consists of the Raft groups that
+//! replicate sessions.
 #![forbid(unsafe_code)]
 
 #[cfg(test)]
@@ -35,10 +35,10 @@ use traffic::Traffic;
 /// The number of counter slots. It must match `bpf/fast_lane.h`.
 pub const COUNTER_SLOTS: usize = 1 << 14;
 
-/// Number of slots probed for a pair, starting at the pair's hash position.
+/// The maximum number of slots that are tried for a pair, starting at the pair's hash position.
 const MAX_PROBES: usize = 64;
 
-/// Delay (ms) before a closed slot is reused. It is longer than a worker needs for a batch.
+/// The delay before a closed slot is reused, in milliseconds. It is longer than a worker needs for a batch of packets.
 const REUSE_DELAY_MS: u64 = 10_000;
 
 /// The index of a counter slot.
@@ -56,9 +56,9 @@ const NONE: u32 = u32::MAX;
 /// The totals of a (listener, backend) pair.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PairTotals {
-    /// The listener. `None` for the totals carried over from this backend's removed listeners.
+    /// The listener. `None` if these totals were carried over from removed listeners that used `backend`.
     pub listener: Option<ListenerId>,
-    /// The backend. `None` if no backend was chosen, or for the totals of this listener's removed backends.
+    /// The backend. `None` if no backend was chosen, or if these totals were carried over from removed backends.
     pub backend: Option<BackendId>,
     /// The totals.
     pub totals: Totals,
@@ -71,7 +71,7 @@ struct Registry {
     /// Totals carried over from closed slots, keyed by the listener or backend that remains.
     carried_over: BTreeMap<(u32, u32), Totals>,
     closed: Vec<u16>,
-    /// When the slots in `closed` were closed.
+    /// The time at which the slots in `closed` were closed, in milliseconds.
     closed_ms: u64,
 }
 
@@ -126,8 +126,8 @@ impl CounterSlots {
                 taken.is_ok() || taken == Err(pair_owner)
             })
         };
-        // Search before claiming, because a freed slot may precede the pair's own. If two threads race and claim two
-        // slots for one pair, both slots are included in its totals.
+        // Search all candidates before claiming one, because a freed slot may come before the slot that the pair
+        // already has. If two threads race and claim two slots for one pair, the pair's totals include both slots.
         let index = candidates().find(is_owned).or_else(|| candidates().find(claim));
         index.map_or(CounterSlot::OVERFLOW, |index| CounterSlot(index as u16))
     }
@@ -219,8 +219,8 @@ impl CounterSlots {
         (pairs.collect(), self.slot_totals(&registry, CounterSlot::OVERFLOW))
     }
 
-    /// Closes the slots of removed listeners and backends, whose sessions have ended. Call this for every new
-    /// configuration: it also frees the slots that were closed at least `REUSE_DELAY_MS` ago.
+    /// Closes the slots of removed listeners and backends, whose sessions have ended. Also frees the slots that were
+    /// closed at least `REUSE_DELAY_MS` ago. Call this method for every new configuration.
     pub(crate) fn close(&self, configured: &ConfiguredIds, now_ms: u64) {
         let mut registry = self.registry.lock();
         if !registry.closed.is_empty() && now_ms < registry.closed_ms + REUSE_DELAY_MS {

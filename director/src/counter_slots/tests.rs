@@ -12,7 +12,7 @@ fn backend(n: u32) -> Option<BackendId> {
     Some(BackendId(n))
 }
 
-/// A configuration with one listener and three backends, from which the backend `removed` was removed.
+/// Builds a configuration with one listener and three backends, and then removes the backend named in `removed`.
 fn configured(removed: Option<&str>) -> ConfiguredIds {
     let mut cluster = fixture::cluster(&[1, 1, 1]);
     if let Some(removed) = removed {
@@ -120,5 +120,9 @@ fn failure_labels_match_drop_labels() {
     }
     let dropped =
         DropReason::ALL.iter().filter(|reason| Failure::from_drop_reason(**reason).is_some());
-    assert_eq!(dropped.count(), Failure::ALL.len() - 3, "three failures are not drops");
+    assert_eq!(
+        dropped.count(),
+        Failure::ALL.len() - 3,
+        "all but three failures have a drop reason"
+    );
 }

@@ -1,7 +1,7 @@
 //! Defines the counters in a counter slot, which holds the counters of one pair of listener and backend.
 //!
-//! A session is in the store once a Raft group has replicated it. A director owns a session if it forwards the client's
-//! packets.
+//! A session is *in the store* once a Raft group has replicated the session. A director *owns* a session if that
+//! director forwards the client's packets.
 #![forbid(unsafe_code)]
 
 use std::ops::AddAssign;
@@ -51,7 +51,7 @@ impl Sender {
     }
 }
 
-/// Why a connection was not established.
+/// The reason why a connection was not established.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Failure {
     /// The backend did not answer the client's SYN.
@@ -60,7 +60,7 @@ pub enum Failure {
     Refused,
     /// The backend answered, but the client did not complete the handshake.
     Unfinished,
-    /// No backend takes new sessions.
+    /// No backend accepts new sessions.
     NoBackend,
     /// There is no route to the backend.
     NoRoute,
@@ -138,38 +138,39 @@ pub struct Totals {
 }
 
 impl Totals {
-    /// Open sessions that this director owns now.
+    /// Returns the number of open sessions that this director owns now.
     pub fn sessions(&self) -> u64 {
         self.gauge(SESSIONS)
     }
 
-    /// Open sessions that are in the store, whichever director owns them. All directors count the same sessions.
+    /// Returns the number of open sessions in the store, regardless of owner. All directors count the same sessions.
     pub fn replicated(&self) -> u64 {
         self.gauge(REPLICATED)
     }
 
-    /// Open sessions that this director owns and that are not in the store.
+    /// Returns the number of open sessions that this director owns and that are not in the store.
     pub fn unreplicated(&self) -> u64 {
         self.gauge(UNREPLICATED)
     }
 
     fn gauge(&self, event: usize) -> u64 {
-        // The gauge can be negative for a moment: a session that ends between two reads may be subtracted twice.
+        // The gauge can be negative for a moment, because a session that ends while the counters are being read may be
+        // subtracted twice.
         u64::try_from(self.events[event].cast_signed()).unwrap_or(0)
     }
 
-    /// Sessions opened on this director.
+    /// Returns the number of sessions opened on this director.
     pub fn opened(&self) -> u64 {
         self.events[OPENED]
     }
 
-    /// Packets and bytes forwarded from clients, or from backends if `from_backend` is set.
+    /// Returns the numbers of packets and bytes forwarded from clients, or from backends if `from_backend` is set.
     pub fn forwarded(&self, from_backend: bool) -> (u64, u64) {
         let first = 2 * usize::from(from_backend);
         (self.traffic[first], self.traffic[first + 1])
     }
 
-    /// Resets from the given sender.
+    /// Returns the number of TCP resets from the given sender.
     pub fn resets(&self, sender: Sender) -> u64 {
         self.events[sender.event()]
     }

@@ -1,6 +1,7 @@
 //! Counts packets and bytes per counter slot. A counter slot holds the counters of one pair of listener and backend.
 //!
-//! A row is one array of all slots. Each row has a single writer: a worker, or the XDP program on one CPU.
+//! A *row* is an array with the counters of all slots. Each row has a single writer, which is either a worker thread or
+//! the XDP program on one CPU.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,7 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::{COUNTER_SLOTS, CounterSlot};
 use crate::xdp::SharedWords;
 
-/// The number of words per slot: packets and bytes from clients, then from backends. Must match `bpf/fast_lane.h`.
+/// The number of 64-bit words per slot. The words count packets from clients, bytes from clients, packets from backends
+/// and bytes from backends. This constant must match `bpf/fast_lane.h`.
 pub(crate) const SLOT_WORDS: usize = 4;
 
 /// One or more rows, each with the packet counters of all slots.
@@ -21,12 +23,13 @@ impl Traffic {
         Traffic(words)
     }
 
-    /// A row for one thread.
+    /// Allocates a single row, for one worker thread.
     pub(super) fn single_row() -> Traffic {
         Traffic(SharedWords::owned(COUNTER_SLOTS * SLOT_WORDS))
     }
 
-    /// Counts a packet in the first row. Only the row's writer may call this, because it uses plain loads and stores.
+    /// Counts a packet in the first row. Only the row's writer may call this method, because the increment is a
+    /// separate load and store.
     #[inline]
     pub(crate) fn count(&self, counter_slot: CounterSlot, from_backend: bool, bytes: u64) {
         let first = usize::from(counter_slot.0) * SLOT_WORDS + 2 * usize::from(from_backend);

@@ -1,12 +1,14 @@
-//! Forwards packets by their flow entry alone, as `bpf/fast_lane.h` does. Workers use this module for eligible packets
-//! that reach them anyway, and for all eligible packets when the XDP program cannot forward.
+//! Implements the fast lane's forwarding in Rust, for the worker threads.
+//!
+//! The *fast lane* forwards a packet of an established session by using only the packet's *flow entry*, which holds the
+//! key to match and the rewrite to apply for one direction of the session. Normally the XDP program
+//! (`bpf/fast_lane.h`) does so inside the kernel. A packet is *eligible* if it may be forwarded like this. Workers use
+//! this module for the eligible packets that the XDP program passes to them, which may be all eligible packets.
 //!
 //! A worker processes a batch in two passes, so that the cache misses of all packets overlap: first
 //! [`ParsedHeaders::parse`] and [`FastLane::prefetch`], then [`FastLane::translate`].
 //!
-//! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread. A
-//! flow entry holds the key to match and the rewrite to apply for one direction of a session. A packet is eligible if
-//! the fast lane may forward it. A counter slot holds the counters of one pair of listener and backend.
+//! A *counter slot* holds the counters of one pair of listener and backend.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU64, Ordering, fence};
@@ -22,7 +24,8 @@ use crate::memory_hints::prefetch;
 use crate::wire::checksum::fold;
 use crate::wire::tcp::has_usual_options;
 
-/// How far a segment's sequence numbers may be from the last ones of its direction. Must match `bpf/fast_lane.h`.
+/// The maximum distance of a segment's sequence and acknowledgement numbers from those of the previous segment in the
+/// same direction. This constant must match `bpf/fast_lane.h`.
 const MAX_SEQ_DISTANCE: u32 = 1 << 24;
 
 /// The length of the Ethernet header and an IPv4 header without options.
@@ -48,7 +51,7 @@ pub(crate) struct ParsedHeaders {
     end: u32,
     length: u16,
     protocol: u8,
-    /// Whether the packet's TTL and TCP flags allow the fast lane.
+    /// Whether the packet's TTL and TCP flags permit forwarding in the fast lane.
     eligible: bool,
 }
 
@@ -110,7 +113,7 @@ impl ParsedHeaders {
         if self.protocol == TCP && !self.eligible { self.flow_bit() } else { 0 }
     }
 
-    /// A 64-bit mask with a single bit set. The packet's flow determines which bit.
+    /// Returns a 64-bit mask in which one bit is set. The hash of the packet's flow selects the bit.
     #[inline]
     pub(crate) fn flow_bit(&self) -> u64 {
         1 << (self.hash >> 26)
@@ -140,12 +143,13 @@ pub(super) struct FlowEntry<'l> {
 }
 
 impl FlowEntry<'_> {
-    /// Whether the backend's sequence numbers for the client are shifted by a PROXY header.
+    /// Whether a PROXY header was inserted before the client's data. The backend then sees the client's sequence
+    /// numbers shifted by the length of that header.
     fn has_proxy_header(&self) -> bool {
         self.route & route::HAS_PROXY_HEADER != 0
     }
 
-    /// A segment's acknowledgement number, in the client's numbering.
+    /// Returns a segment's acknowledgement number as the client sees it, without the shift for a PROXY header.
     fn acked(&self, headers: &ParsedHeaders) -> u32 {
         let by_backend = self.has_proxy_header() && self.route & route::FROM_BACKEND != 0;
         headers.ack.wrapping_sub(if by_backend { PROXY_HEADER_LEN } else { 0 })
@@ -157,7 +161,8 @@ impl FlowEntry<'_> {
     }
 }
 
-/// Whether a segment has no options, or only timestamps. Its options then hold no sequence numbers to translate.
+/// Whether a segment has no TCP options other than timestamps. Such a segment has no SACK blocks, whose sequence
+/// numbers would have to be translated.
 fn has_only_timestamps(frame: &[u8]) -> bool {
     match frame.get(46).map(|offset| offset >> 4) {
         Some(5) => true,
@@ -201,7 +206,7 @@ impl FastLane {
                 continue;
             }
             let (new_addresses, new_ports) = (get(word::NEW_ADDRESSES), get(word::NEW_PORTS));
-            // If the state word has changed meanwhile, the entry may belong to another session.
+            // If the state word changed during the reads above, the entry may now belong to another session.
             fence(Ordering::Acquire);
             let unchanged = get(word::STATE) == before;
             return unchanged.then_some(FlowEntry {
@@ -247,14 +252,15 @@ impl FastLane {
                 || near(headers.seq, seq_ack as u32)
                     && near(entry.acked(headers), (seq_ack >> 32) as u32)
                     && match entry.route & route::FROM_BACKEND {
-                        // The worker removes a client's TOA option.
+                        // A client may forge the client-address option (TOA), which the slow path must remove.
                         0 => frame.get(IP_END..).is_some_and(has_usual_options),
                         _ => !entry.has_proxy_header() || has_only_timestamps(frame),
                     });
         eligible.then_some(hop)
     }
 
-    /// Rewrites a packet and updates its flow entry. Returns whether it comes from the backend, and its counter slot.
+    /// Rewrites a packet and updates its flow entry. Returns whether the packet comes from the backend, and the counter
+    /// slot in which to count the packet.
     #[inline]
     pub(super) fn apply(
         headers: &ParsedHeaders,
@@ -290,7 +296,7 @@ impl FastLane {
         }
         let bytes: &mut [u8; UDP_HEADERS_LEN] = frame.first_chunk_mut()?;
         if headers.protocol == UDP && [bytes[40], bytes[41]] != [0, 0] {
-            // A checksum of zero would mean that there is none (RFC 768).
+            // A zero checksum field means "no checksum", so a computed zero is sent as 0xffff (RFC 768).
             let new = match adjusted([bytes[40], bytes[41]], transport) {
                 0 => 0xffff,
                 new => new,
@@ -304,7 +310,7 @@ impl FastLane {
         [bytes[24], bytes[25]] = new.to_ne_bytes();
         bytes[26..34].copy_from_slice(&entry.new_addresses.to_ne_bytes());
         bytes[34..38].copy_from_slice(&(entry.new_ports as u32).to_ne_bytes());
-        // The XDP program's clock may be a tick behind the worker's.
+        // Never move the time backwards. The XDP program's clock and the worker's clock may differ by a tick.
         if entry.words[word::SEEN].load(Ordering::Relaxed) < now_ms {
             entry.words[word::SEEN].store(now_ms, Ordering::Relaxed);
         }
@@ -312,8 +318,8 @@ impl FastLane {
         Some((entry.route & route::FROM_BACKEND != 0, counter_slot))
     }
 
-    /// Rewrites a packet that is eligible for the fast lane. Returns whether it comes from the backend, and its counter
-    /// slot. Returns `None`, with the packet unchanged, if it is not eligible.
+    /// Rewrites a packet that is eligible for the fast lane. Returns whether the packet comes from the backend, and its
+    /// counter slot. If the packet is not eligible, leaves it unchanged and returns `None`.
     #[inline]
     pub(crate) fn translate(
         &self,

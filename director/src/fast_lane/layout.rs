@@ -1,13 +1,15 @@
 //! Defines the layout of the memory that the workers share with the XDP program. The layout mirrors `bpf/fast_lane.h`,
 //! in 64-bit words.
 //!
-//! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread. A
-//! flow entry holds the key to match and the rewrite to apply for one direction of a session. A generation is one
-//! version of the array of next hops. A ticket is a number that the XDP program puts in front of a packet for the
-//! worker. The worker reports the number once the packet has left, so that the fast lane does not overtake the packet.
+//! The *fast lane* is the XDP program's forwarding of established sessions inside the kernel, without a worker thread.
+//! A *flow entry* holds the key to match and the rewrite to apply for one direction of a session. A *generation* is one
+//! version of the array of next hops. A *counter slot* holds the counters of one pair of listener and backend.
+//!
+//! A *ticket* is a serial number that the XDP program prepends to a packet that it passes to a worker. The worker
+//! reports the ticket once it has finished with the packet, so that later packets in the fast lane do not overtake it.
 #![forbid(unsafe_code)]
 
-/// The number of flow entries per hash group.
+/// The number of flow entries per hash group. A lookup searches only the group that the key's hash selects.
 pub(super) const GROUP: usize = 16;
 /// The number of next hops per generation.
 pub(crate) const HOPS: usize = crate::tables::MAX_NEXT_HOP_IDS;
@@ -24,7 +26,7 @@ pub(super) const ENTRY_WORDS: usize = 8;
 pub(super) const HOP_WORDS: usize = 2;
 /// The number of words per queue.
 pub(super) const QUEUE_WORDS: usize = 16;
-/// The index of the queue's word in which the worker reports which packets it has finished.
+/// The index, among a queue's words, of the word in which the worker reports the last ticket that it has finished.
 pub(super) const DONE: usize = 8;
 /// The number of words in one CPU's counters.
 pub(super) const CPU_STATS_WORDS: usize = 16;
@@ -33,25 +35,25 @@ pub(super) const CONTROL_WORDS: usize = 8;
 
 /// Indexes of the words of a flow entry.
 pub(super) mod word {
-    /// State (low byte), generation of the next hops (32 bits), reuse counter.
+    /// Holds the entry's state (low byte), the generation of the next hops (32 bits) and a reuse counter.
     pub const STATE: usize = 0;
     /// Source and destination address.
     pub const ADDRESSES: usize = 1;
-    /// Ports, the bits of [`route`](super::route), counter slot.
+    /// Holds the source and destination port, and the fields that [`route`](super::route) defines.
     pub const ROUTE: usize = 2;
     /// Source and destination address after translation.
     pub const NEW_ADDRESSES: usize = 3;
     /// Ports after translation, and the checksum deltas.
     pub const NEW_PORTS: usize = 4;
-    /// Sequence end and acknowledgement (high half) of the last segment.
+    /// Holds the sequence number that follows the last segment (low half) and the segment's ACK number (high half).
     pub const SEQ_ACK: usize = 5;
     /// The time of the last packet.
     pub const SEEN: usize = 6;
-    /// Whether packets of this direction are in flight through the worker.
+    /// Tracks whether a worker still holds packets of this direction, so that packet order is preserved.
     pub const ORDER: usize = 7;
 }
 
-/// The upper half of [`word::ROUTE`]: the next hop's index, three flags and the counter slot.
+/// The fields in the upper half of [`word::ROUTE`]: the next hop's index, three flags and the counter slot.
 pub(super) mod route {
     /// The bit offset of the next hop's index.
     pub const SHIFT: u32 = 32;
@@ -74,7 +76,7 @@ pub(super) mod control {
     pub const MAC: usize = 0;
     /// The generation of the next hops.
     pub const GENERATION: usize = 1;
-    /// The time until which the program may forward packets.
+    /// The time until which the XDP program may forward packets.
     pub const LEASE: usize = 2;
     /// The second interface's MAC address.
     pub const SECOND_MAC: usize = 3;
@@ -90,25 +92,26 @@ pub(super) mod state {
     pub const WRITING: u64 = 2;
     /// The entry is in use.
     pub const LIVE: u64 = 3;
-    /// The mask of the state.
+    /// The mask that extracts the state from the entry's first word.
     pub const MASK: u64 = 0xff;
-    /// The lowest bit of the generation.
+    /// The bit offset of the generation.
     pub const GENERATION_SHIFT: u32 = 8;
     /// The increment of the reuse counter.
     pub const REUSE_INCREMENT: u64 = 1 << 40;
 }
 
-/// A state of [`word::ORDER`]: the low half holds the ticket of the last packet passed to the worker. The bits above
-/// the state count the packets passed in a row.
+/// A state of [`word::ORDER`]: a packet of this direction was passed to the worker. The word's low half holds the
+/// ticket of the last such packet. The bits above the state count the consecutive packets that were passed.
 pub(super) const TICKETED: u64 = 1 << 32;
 
-/// A state of [`word::ORDER`]: no packet of this direction is in flight through the worker.
+/// A state of [`word::ORDER`]: the worker holds no packet of this direction.
 pub(super) const CLEAR: u64 = 2 << 32;
 
-/// The program's load-time parameters: `struct setup`.
+/// The XDP program's load-time parameters. They correspond to `struct setup` in the C source.
 pub(crate) type Setup = [u32; 8];
 
-/// After this many consecutive packets of a direction were passed to the worker, the fast lane may overtake them.
+/// Once this many consecutive packets of a direction have been passed to the worker, the fast lane resumes forwarding,
+/// even if it then overtakes some of those packets.
 pub(super) const MAX_IN_A_ROW: u64 = 1_024;
 
 #[cfg(test)]

@@ -1,22 +1,21 @@
 //! Manages the fast lane, in which the XDP program forwards packets of established sessions without a worker thread.
 //!
 //! A worker adds a session to the fast lane when the session becomes eligible, and the session is removed as soon as it
-//! is no longer eligible ([`SessionTable`](crate::session::SessionTable) decides both). Each direction has a *flow
-//! entry* with the key to match, the rewrite to apply, and the time and sequence numbers of the last packet. The
-//! program (`bpf/fast_lane.h`) looks for a flow entry first. A packet that has none, or that fails any check, is passed
-//! to the worker.
+//! is no longer eligible ([`SessionTable`](crate::session::SessionTable) decides both). Each direction of the session
+//! has a *flow entry* with the key to match, the rewrite to apply, and the time and sequence numbers of the last
+//! packet. The XDP program (`bpf/fast_lane.h`) looks up the flow entry of each packet. A packet that has no entry, or
+//! that fails any check, is passed to the worker.
 //!
-//! - A flow entry has one owner, which claims its state word by compare-and-swap. A reuse counter lets readers detect
-//!   that the entry changed while they read it.
-//! - Next hops are in a separate array. When a next hop changes, the array's *generation* changes, and packets are
-//!   passed to the worker until the worker has added their session again.
-//! - Packet order is preserved. A packet passed to the worker carries a *ticket*, and later packets of that direction
-//!   are passed too, until the worker reports that the ticket's packet has left.
-//! - The program forwards only while its *lease*, a deadline in the shared memory, has not expired. The workers renew
-//!   the lease.
+//! - A thread becomes the only owner of a flow entry by a compare-and-swap on the entry's state word. A reuse counter
+//!   in that word lets readers detect that the entry changed while they read it.
+//! - Next hops are in a separate array, whose version is called its *generation*. When a next hop changes, the
+//!   generation changes. A session's packets are then passed to the worker until the worker adds the session again.
+//! - Packet order is preserved. A packet that is passed to the worker carries a serial number, its *ticket*. Later
+//!   packets of the same direction also go to the worker, until the worker reports that it has finished that ticket.
+//! - The XDP program forwards only while its *lease*, a deadline in the shared memory, has not expired. The workers
+//!   renew the lease.
 //!
-//! The guard is the process that withdraws a director's routes when its daemon crashes or hangs. A counter slot holds
-//! the counters of one pair of listener and backend.
+//! A *counter slot* holds the counters of one pair of listener and backend.
 #![deny(unsafe_code)]
 
 mod forward;
@@ -43,7 +42,8 @@ use layout::{
 };
 pub use model::XdpOutcome;
 
-/// How long (ms) the program keeps forwarding without its workers. The guard may need this long to withdraw the routes.
+/// The default time, in milliseconds, for which the XDP program keeps forwarding after the workers stop. The guard (the
+/// process that withdraws the routes of a crashed or hung daemon) may need this long to act.
 const LEASE_MS: u64 = 1_000;
 
 /// The maximum number of flow entries (256 MiB). Sessions that get no entry are forwarded by a worker.
@@ -55,7 +55,7 @@ const SECOND_INTERFACE_PACKETS: usize = 6;
 /// The length of a ticket in bytes.
 const TICKET_BYTES: usize = 8;
 
-/// The bytes that the kernel keeps free in front of a received frame.
+/// The number of bytes that the kernel keeps free in front of a received frame.
 const HEADROOM: u32 = 256;
 
 /// The memory that the program and the workers share.
@@ -85,9 +85,9 @@ pub struct FastLaneCounters {
 /// The time and sequence numbers of a direction's last packet.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct LastPacket {
-    /// The time (ms, CLOCK_MONOTONIC), or 0 if no packet was seen.
+    /// The time in milliseconds of `CLOCK_MONOTONIC`, or 0 if no packet was seen.
     pub(crate) seen_ms: u64,
-    /// Sequence end and acknowledgement.
+    /// The sequence number that follows the packet, and the packet's acknowledgement number.
     pub(crate) seq_ack: (u32, u32),
 }
 
@@ -108,8 +108,8 @@ pub(crate) struct FlowEntrySpec {
     pub(crate) counter_slot: CounterSlot,
     /// The time and sequence numbers of this direction's last packet.
     pub(crate) last_packet: LastPacket,
-    /// Set if none of this direction's packets can be in flight to a worker. Otherwise the next packet is passed to the
-    /// worker too, unless the worker's queue is empty.
+    /// Set if no packet of this direction can be on its way to a worker. If this flag is clear, the next packet is
+    /// passed to the worker to preserve packet order, unless the worker's queue is empty.
     pub(crate) none_in_flight: bool,
 }
 
@@ -119,7 +119,7 @@ pub struct FastLane {
     memory: Memory,
     setup: layout::Setup,
     closed: OnceLock<&'static str>,
-    /// How long (ms) the program keeps forwarding without its workers.
+    /// The time, in milliseconds, for which the XDP program keeps forwarding after the workers stop.
     lease_ms: AtomicU64,
     #[cfg(feature = "simulation")]
     skip_sequence_check: std::sync::atomic::AtomicBool,
@@ -144,7 +144,7 @@ fn ports(key: &FlowKey) -> [u8; 4] {
     [a, b, c, d]
 }
 
-/// The checksum delta for these changes (RFC 1624), in the packet's byte order.
+/// Computes the checksum delta (RFC 1624) for pairs of old and new bytes, in the packet's byte order.
 fn delta(changes: &[([u8; 4], [u8; 4])]) -> u16 {
     let sum = |(old, new): &([u8; 4], [u8; 4])| {
         u64::from(!u32::from_ne_bytes(*old)) + u64::from(u32::from_ne_bytes(*new))
@@ -153,8 +153,8 @@ fn delta(changes: &[([u8; 4], [u8; 4])]) -> u16 {
 }
 
 impl FastLane {
-    /// The program's load-time parameters for `max_sessions`. `key` must be random in production. `chunk_bytes` is the
-    /// size of a receive buffer, and `enabled` sets whether the program forwards anything.
+    /// Computes the XDP program's load-time parameters. `key` is the hash key, which must be random in production.
+    /// `chunk_bytes` is the size of a receive buffer, and `enabled` sets whether the program forwards anything.
     pub(crate) fn setup(
         max_sessions: u32,
         chunk_bytes: u32,
@@ -262,19 +262,22 @@ impl FastLane {
         Some(index)
     }
 
-    /// Removes a flow entry and returns the data of its last packet. Only its owner may call this, and only once.
+    /// Removes a flow entry and returns the data of its last packet. Only the entry's owner may remove it, and only
+    /// once.
     pub(crate) fn remove(&self, index: u32) -> LastPacket {
         let Some(entry) = self.entry(index) else { return LastPacket::default() };
         let before = entry[word::STATE].load(Ordering::Relaxed);
-        // Lookups stop finding the entry. A packet that is already being forwarded may still update it.
+        // After the store below, lookups no longer find the entry. A thread that has already found the entry may still
+        // update it.
         let last_packet = self.last_packet(index);
         entry[word::STATE].store(before & !state::MASK | state::TOMBSTONE, Ordering::Release);
         self.clear_tombstones(index);
         last_packet
     }
 
-    /// Turns trailing tombstones back into never-used entries, so that lookups stop earlier. An entry that another
-    /// thread claims at the same moment may become unreachable. Its packets are then forwarded by the worker.
+    /// Turns tombstones (removed entries) at the end of a lookup chain back into never-used entries, so that lookups
+    /// stop earlier. As a result, lookups may miss an entry that another thread claims at the same moment. The worker
+    /// then forwards the packets of that entry.
     fn clear_tombstones(&self, mut index: u32) {
         let neighbour = |index: u32, by: u32| {
             index & !(GROUP as u32 - 1) | index.wrapping_add(by) & (GROUP as u32 - 1)
@@ -324,19 +327,20 @@ impl FastLane {
         entry[word::SEEN].store(last_packet.seen_ms, Ordering::Relaxed);
     }
 
-    /// Writes the next hops of new tables, before the workers switch to them.
+    /// Writes the next hops of new forwarding tables. Call this method before the workers switch to those tables.
     pub fn prepare(&self, tables: &ForwardingTables) {
         let hop_ids = tables.hop_ids();
         self.set_hops(hop_ids.generation(), hop_ids.hops().iter());
     }
 
-    /// Switches to the next hops of these tables. Sessions that were added with another generation are passed to the
-    /// workers.
+    /// Switches to the next hops of `tables`. Packets of sessions that were added with another generation are then
+    /// passed to the workers.
     pub fn activate(&self, tables: &ForwardingTables) {
         self.set_generation(tables.hop_ids().generation());
     }
 
-    /// Writes the next hops of a generation. Each has the two MAC addresses of a frame, and the MTU.
+    /// Writes the next hops of a generation. A next hop consists of a destination MAC address, a source MAC address and
+    /// an MTU.
     pub(crate) fn set_hops<'h>(&self, generation: u32, hops: impl Iterator<Item = &'h NextHop>) {
         let first = generation as usize % layout::GENERATIONS * HOPS * HOP_WORDS;
         let cells = self.memory.hops.get().get(first..first + HOPS * HOP_WORDS).unwrap_or(&[]);
@@ -353,13 +357,13 @@ impl FastLane {
         }
     }
 
-    /// Sets the current generation of next hops. Sessions that were added with another generation are passed to the
-    /// workers.
+    /// Sets the current generation of next hops. Packets of sessions that were added with another generation are then
+    /// passed to the workers.
     pub(crate) fn set_generation(&self, generation: u32) {
         self.write_control(control::GENERATION, generation.into());
     }
 
-    /// Sets an interface's MAC address. Frames that arrive there for another address are left to the kernel.
+    /// Sets an interface's MAC address. Frames that arrive on the interface for another address are left to the kernel.
     pub(crate) fn set_mac_address(&self, port: usize, [a, b, c, d, e, f]: [u8; 6]) {
         self.write_control(mac_word(port), u64::from_ne_bytes([a, b, c, d, e, f, 0, 0]));
     }
@@ -399,12 +403,13 @@ impl FastLane {
         self.skip_sequence_check.store(true, Ordering::Relaxed);
     }
 
-    /// Why the fast lane is closed, if it is.
+    /// Returns the reason that was given to `close`, or `None` if the fast lane is still open.
     pub fn closed_reason(&self) -> Option<&'static str> {
         self.closed.get().copied()
     }
 
-    /// Reports that a queue's packets up to `ticket` have left. `parked` means that some are in the waiting room.
+    /// Reports that the worker has finished a queue's packets up to `ticket`. `parked` means that the worker is holding
+    /// back some packets until their sessions are found.
     pub fn report_done(&self, queue: u32, ticket: u32, parked: bool) {
         if let Some(cell) = self.memory.queues.get().get(queue as usize * QUEUE_WORDS + DONE) {
             cell.store(u64::from(parked) << 32 | u64::from(ticket), Ordering::Release);
@@ -416,7 +421,7 @@ impl FastLane {
         &self.memory.counter_slots
     }
 
-    /// How many packets the program has sent out of one of the interfaces.
+    /// Returns the number of packets that the XDP program has sent on the interface with the index `port`.
     pub(crate) fn sent_by(&self, port: usize) -> u64 {
         let cpu_stats = self.memory.cpu_stats.get().as_chunks::<CPU_STATS_WORDS>().0.iter();
         let second = cpu_stats
@@ -441,7 +446,7 @@ impl FastLane {
     }
 }
 
-/// The ticket in front of a frame from the program, if any, and its length in bytes.
+/// Returns the ticket that the XDP program has prepended to a frame, if any, and the ticket's length in bytes.
 #[inline]
 pub(crate) fn ticket(frame: &[u8]) -> Option<(u32, usize)> {
     let [a, b, c, d, e, f, g, h] = *frame.first_chunk::<TICKET_BYTES>()?;
@@ -450,7 +455,8 @@ pub(crate) fn ticket(frame: &[u8]) -> Option<(u32, usize)> {
 }
 
 impl Memory {
-    /// Allocates the memory for `setup`. `share` provides each part, given its map name in `bpf/fast_lane.h`.
+    /// Allocates the memory for `setup`. `share` is called for each array, with the name of the array's BPF map in
+    /// `bpf/fast_lane.h` and its length in words.
     pub(crate) fn allocate<E>(
         setup: &layout::Setup,
         cpus: usize,
@@ -477,7 +483,7 @@ impl FastLane {
         FastLane::in_process(FastLane::setup(max_sessions, 2_048, key, true))
     }
 
-    /// Creates the smallest fast lane, with a single group.
+    /// Creates the smallest possible fast lane, with a single hash group of flow entries.
     #[cfg(test)]
     fn simulated_group() -> FastLane {
         FastLane::without_program_for(1, [7; 4])

@@ -1,10 +1,10 @@
-//! Models the XDP program of `bpf/fast_lane.h` in Rust. Simulations use the model, and tests compare the program with
-//! it.
+//! Models the XDP program of `bpf/fast_lane.h` in Rust. Simulations use the model, and tests compare the real program
+//! with the model.
 //!
-//! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread. A
-//! flow entry holds the key to match and the rewrite to apply for one direction of a session. A ticket is a number that
-//! the XDP program puts in front of a packet for the worker. The worker reports the number once the packet has left, so
-//! that the fast lane does not overtake the packet.
+//! The XDP program forwards packets of established sessions inside the kernel (the *fast lane*), and passes other
+//! packets to a worker thread. A *flow entry* holds the key to match and the rewrite to apply for one direction of a
+//! session. A *ticket* is a serial number that the program prepends to a packet that it passes to the worker. The
+//! worker reports the ticket once it has finished with the packet, so that later packets do not overtake that packet.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::Ordering;
@@ -13,12 +13,12 @@ use super::forward::ParsedHeaders;
 use super::layout::{CLEAR, DONE, MAX_IN_A_ROW, QUEUE_WORDS, control, word};
 use super::{FastLane, TICKETED};
 
-/// What the program does with a packet.
+/// The action that the XDP program takes for a packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum XdpOutcome {
     /// The packet was rewritten and is sent.
     Forwarded,
-    /// The packet is passed to the worker. It has a ticket if its direction has a flow entry or may get one.
+    /// The packet is passed to the worker. The packet gets a ticket if its flow has a flow entry or may get one later.
     ToWorker(Option<u32>),
 }
 

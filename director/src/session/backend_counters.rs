@@ -14,7 +14,7 @@ use crate::counter_slots::{CounterSlot, CounterSlots, Failure, PairTotals, Total
 use crate::session::storage::record::{Record, TIME_BASE_MS, state};
 use crate::tables::ConfiguredIds;
 
-/// The gauges that count a session.
+/// The gauges in which a session is currently counted.
 #[derive(Clone, Copy)]
 struct Gauges {
     owned: bool,
@@ -33,7 +33,7 @@ impl Gauges {
 }
 
 impl SessionTable {
-    /// The counters by listener and backend, and the sums for sessions that got no counter slot.
+    /// Returns the counters of each listener and backend, and the combined totals of sessions without a counter slot.
     pub fn counter_values(&self) -> (Vec<PairTotals>, Totals) {
         self.counter_slots.read()
     }
@@ -69,8 +69,8 @@ impl SessionTable {
         }
     }
 
-    /// Counts a failed connection if a session that just timed out was never established. Only the owner counts the
-    /// failure.
+    /// Counts a failed connection if a session that has just timed out was never established. Only the session's owner
+    /// counts the failure.
     pub(super) fn count_if_failed(&self, slot: Slot) {
         let record = self.record(slot);
         let (bits, flags) =
@@ -82,7 +82,7 @@ impl SessionTable {
         {
             return;
         }
-        // With direct server return, no director sees the backend's answer.
+        // With direct server return, no director sees the backend's SYN-ACK, so assume that the backend answered.
         let answered = flags.has(SessionFlags::BACKEND_ANSWERED) || record.mode().is_direct();
         let reason = if answered { Failure::Unfinished } else { Failure::Unanswered };
         self.counter_slots.count_failure(record.counter_slot(), reason);

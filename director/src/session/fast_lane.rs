@@ -3,9 +3,9 @@
 //! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker.
 //!
 //! One bit of a session's state word marks the session as eligible for the fast lane ([`state::FAST_LANE_ELIGIBLE`]).
-//! The bit is computed from the other bits in [`derive`](super::transition) and nowhere else. A worker that forwards a
-//! packet of an eligible session adds the session to the fast lane. Any state change that ends the eligibility removes
-//! the session in the same call.
+//! Only [`derive`](super::transition) computes that bit, from the other state bits. When a worker forwards a packet of
+//! an eligible session, the worker adds the session to the fast lane. When a state change makes the session
+//! ineligible, the call that changes the state also removes the session from the fast lane.
 //!
 //! While a session is in the fast lane, each direction has a flow entry in memory that is shared with the XDP program.
 //! The entry holds the time and sequence numbers of the last packet. [`SessionTable::collect_activity`] copies these
@@ -30,7 +30,7 @@ use crate::tables::ForwardingTables;
 const SIDES: [Side; 2] = [Side::Client, Side::Backend];
 
 impl SessionTable {
-    /// Attaches the fast lane to the table. Call it only once.
+    /// Attaches the fast lane to the session table. Call this method only once.
     pub fn set_fast_lane(&self, fast_lane: Arc<FastLane>) {
         self.counter_slots.add(fast_lane.traffic().clone());
         let _ = self.fast_lane.set(fast_lane);
@@ -47,7 +47,8 @@ impl SessionTable {
         matches!(self.lookup(key), Lookup::Found(slot, _) if self.fast_lane_status(slot).1)
     }
 
-    /// Returns whether a session is eligible but not yet in the fast lane, and whether it is in the fast lane.
+    /// Returns two flags: whether the session is eligible but not yet in the fast lane, and whether it is already
+    /// there.
     #[inline]
     pub(crate) fn fast_lane_status(&self, slot: Slot) -> (bool, bool) {
         let bits = self.record(slot).get(word::STATE);
@@ -56,14 +57,14 @@ impl SessionTable {
     }
 
     /// Whether to add an eligible session to the fast lane after a worker has forwarded one of its packets. A UDP flow
-    /// is added only on the second such packet, because many flows end with their first reply.
+    /// is added only after the worker has forwarded two packets, because many UDP flows end with their first reply.
     #[inline]
     pub(crate) fn should_enter_fast_lane(&self, slot: Slot, protocol: Protocol) -> bool {
         protocol == Protocol::Tcp || self.record(slot).note_eligible_packet()
     }
 
-    /// Enters a session into the fast lane. `hops` has the next hop for each side, and `silent` is a side that cannot
-    /// have sent anything yet. Only workers may call this, because they keep the slot from being reused meanwhile.
+    /// Adds a session to the fast lane. `hops` holds the next hop for each side. `silent` names a side that cannot have
+    /// sent anything yet. Only workers may call this method, because a slot is not reused while a worker is using it.
     #[cold]
     pub(crate) fn enter_fast_lane(&self, slot: Slot, hops: [(u16, u32); 2], silent: Option<Side>) {
         let (record, Some(fast_lane)) = (self.record(slot), self.fast_lane()) else { return };
@@ -74,7 +75,8 @@ impl SessionTable {
         let proxy_header = self.session(slot).flags().has(SessionFlags::PROXY_HEADER);
         let enter = |at: usize| {
             let first = side_offset(SIDES[at]);
-            // Use the local time only: packets that other directors reported must not count as seen here.
+            // Use the time of the last packet that this director saw. Packets that other directors reported must not
+            // count as local traffic.
             let (seen_locally, (_, numbers)) =
                 (record.get(first + half::LOCAL), record.latest_observation(first));
             let activity = LastPacket {
@@ -96,8 +98,8 @@ impl SessionTable {
         // A direction that gets no flow entry is still forwarded by the worker.
         let before = record.0[word::FLOW_ENTRIES].swap(pack(enter(0), enter(1)), Ordering::AcqRel);
         self.remove_flow_entries(record, before);
-        // Pairs with the fence in `leave_fast_lane`: either that function sees the flow entries, or its state change is
-        // seen here.
+        // Pairs with the fence in `leave_fast_lane`. Either that function sees the new flow entries, or the check below
+        // sees that `IN_FAST_LANE` was cleared.
         fence(Ordering::SeqCst);
         if record.get(word::STATE) & state::IN_FAST_LANE == 0 {
             self.leave_fast_lane(record);
@@ -120,7 +122,8 @@ impl SessionTable {
         self.fast_lane_removal_disabled.store(true, std::sync::atomic::Ordering::Relaxed);
     }
 
-    /// Temporarily removes a session from the fast lane, so that a worker sees its packets or updates its next hops.
+    /// Temporarily removes a session from the fast lane, so that a worker sees the session's packets or updates its
+    /// next hops.
     #[cold]
     pub(crate) fn pause_fast_lane(&self, slot: Slot) {
         let record = self.record(slot);
@@ -128,8 +131,8 @@ impl SessionTable {
         self.leave_fast_lane(record);
     }
 
-    /// Removes a session with a dead backend from the fast lane if a worker can help the client. Workers move UDP flows
-    /// to another backend, and reset TCP connections once the listener has given up on the backend.
+    /// Removes a session with a dead backend from the fast lane if a worker has to act on its packets. A worker moves a
+    /// UDP flow to another backend. It resets a TCP connection once the backend has been dead for `reset-dead-after`.
     #[cold]
     pub(super) fn pause_if_backend_dead(&self, tables: &ForwardingTables, slot: Slot, now_ms: u64) {
         let session = self.session(slot);
@@ -176,15 +179,16 @@ impl SessionTable {
         }
     }
 
-    /// Like `collect_activity`, by slot. For a worker that is processing a packet of the session.
+    /// Calls `collect_activity` for the session in `slot`. The caller is a worker that is processing one of the
+    /// session's packets.
     #[cold]
     pub(crate) fn collect_slot_activity(&self, slot: Slot) {
         self.collect_activity(self.record(slot));
     }
 
-    /// Copies the values that a worker has recorded for one direction into that direction's flow entry. Returns false
-    /// if the session should be added to the fast lane again, usually because its next hops are not from `generation`,
-    /// the current version of the next hops.
+    /// Copies the time and sequence numbers that a worker has recorded for one direction into that direction's flow
+    /// entry. Returns false if the session should be added to the fast lane again. The usual reason is that the entry's
+    /// next hops are older than `generation`, the current version of the next hops.
     #[cold]
     pub(crate) fn update_flow_entry(&self, slot: Slot, side: Side, generation: u32) -> bool {
         let (record, Some(fast_lane)) = (self.record(slot), self.fast_lane()) else { return true };
@@ -192,7 +196,8 @@ impl SessionTable {
         let entry = if side == Side::Client { high(entries) } else { low(entries) };
         let first = side_offset(side);
         let Some(entry) = entry.checked_sub(1) else {
-            // This direction got no flow entry. An entry may be free by now, so retry on one packet in a few hundred.
+            // This direction got no flow entry. An entry may be free by now, so request a retry for about one packet in
+            // 256.
             return record.get(first + half::LOCAL) & 0xff != u64::from(slot.0) & 0xff;
         };
         let numbers = record.get(first + half::LOCAL_SEQ_ACK);
@@ -205,7 +210,7 @@ impl SessionTable {
     }
 }
 
-/// Copies a flow entry's time and sequence numbers into a record, unless the record's are newer.
+/// Copies a flow entry's time and sequence numbers into a record, unless the record already has newer values.
 fn merge_activity(record: Record<'_>, side: Side, activity: LastPacket) {
     let first = side_offset(side);
     let seen_at = activity.seen_ms + TIME_BASE_MS;

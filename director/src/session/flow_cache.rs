@@ -1,11 +1,12 @@
-//! Implements L1, a worker's private cache in front of the session index that all threads share (L2). The cache takes
+//! Implements a worker's private cache (L1) in front of the session index that all threads share (L2). The cache takes
 //! no locks, does not allocate after startup, and performs lookups in batches.
 //!
-//! The slab is the preallocated array of session records, and a slot is an index into it.
+//! The *slab* is the preallocated array of session records, and a *slot* is an index into the slab.
 //!
 //! The cache uses open addressing. Each bucket is one cache line with eight entries. An entry holds a tag (32 bits of
-//! the key's hash), a side and a slot. The key itself is in the slab, where it is compared in full. That comparison
-//! also detects entries whose session is gone, which are then dropped. An evicted entry costs one lookup in L2.
+//! the key's hash), a side (client or backend) and a slot. When a tag matches, the lookup compares the full key with
+//! the key in the slab. That comparison also detects entries whose session has ended, and the lookup drops those
+//! entries. Evicting an entry is harmless, because it only causes one more lookup in L2.
 #![forbid(unsafe_code)]
 
 use ahash::RandomState;
@@ -19,7 +20,7 @@ use crate::session::storage::record::{side_offset, word};
 
 const BUCKET_ENTRIES: usize = 8;
 
-/// How many lookups are in flight together.
+/// The number of lookups whose memory accesses overlap.
 const BATCH: usize = 32;
 
 const SIDE: u64 = 1 << 31;
@@ -42,9 +43,9 @@ pub struct CacheStats {
 pub struct FlowCache {
     hasher: RandomState,
     entries: Vec<u64>,
-    /// Entries to skip so that buckets begin on a cache line.
+    /// The number of elements to skip at the start of `entries`, so that each bucket begins on a cache line.
     align_offset: usize,
-    /// The number of buckets, which is a power of two, minus one.
+    /// The number of buckets minus one. The number of buckets is a power of two.
     mask: usize,
     victim: usize,
     stats: CacheStats,
@@ -52,7 +53,7 @@ pub struct FlowCache {
 
 fn entry(hash: u64, slot: Slot, side: Side) -> u64 {
     let side = if side == Side::Backend { SIDE } else { 0 };
-    // Slot + 1, so that an entry is never zero, which means empty.
+    // Store the slot plus one, because zero marks an empty entry.
     hash & !u64::from(u32::MAX) | side | (u64::from(slot.0 + 1) & SLOT)
 }
 
@@ -62,8 +63,8 @@ fn target(entry: u64) -> (Slot, Side) {
 }
 
 impl FlowCache {
-    /// Creates a cache with four entries per session, twice what both directions need. The seed must be random in
-    /// production, because clients choose their ports.
+    /// Creates a cache with four entries per session, which is twice as many as the two directions need. The seed must
+    /// be random in production, because clients could otherwise choose ports that collide.
     pub fn new(max_sessions: u32, seed: u64) -> FlowCache {
         let buckets = (max_sessions as usize * 4 / BUCKET_ENTRIES).next_power_of_two().max(16);
         let entries = vec![0u64; (buckets + 1) * BUCKET_ENTRIES];
@@ -103,8 +104,8 @@ impl FlowCache {
 
     /// Looks up a batch of keys. `out` should be as long as `keys`; any excess is ignored.
     ///
-    /// The worker must be online in the table's quiescence protocol. The results are valid until its next quiescent
-    /// point.
+    /// The worker must have marked itself as online in the session table, which keeps slots from being reused. The
+    /// results are valid until the worker next declares that it holds no slots (its next quiescent point).
     pub fn lookup_batch(
         &mut self,
         table: &SessionTable,
@@ -123,7 +124,8 @@ impl FlowCache {
         keys: &[FlowKey],
         out: &mut [Option<(Slot, Side)>],
     ) {
-        // Three passes, so that the cache misses of all keys overlap: bucket, record, comparison.
+        // Use three passes, so that the CPU cache misses of all keys overlap. The first pass prefetches the buckets,
+        // the second prefetches the records, and the third compares the keys.
         let mut work = [(0u64, PackedKey([0; 5])); BATCH];
         for ((hash, packed), key) in work.iter_mut().zip(keys) {
             *packed = PackedKey::new(key);
@@ -160,8 +162,8 @@ impl FlowCache {
                 found = Some((slot, side));
                 break;
             }
-            // The entry's session is gone. With a chance of one in four billion the tag instead belongs to another key,
-            // but dropping that entry is harmless in a cache.
+            // The entry's session has ended. With a chance of one in four billion, the entry instead belongs to another
+            // key with the same tag. Dropping such an entry is harmless, because it can be looked up again.
             *entry = 0;
             stale += 1;
         }

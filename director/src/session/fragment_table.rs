@@ -1,8 +1,11 @@
 //! Maps fragments to their flow, because only a packet's first fragment carries the ports.
 //!
-//! All workers share the table, and it is also used to answer queries from other directors. It has a fixed number of
-//! entries, each protected by a sequence lock. No thread waits; one that meets a writer retries later. Each source
-//! address is limited to a share of the entries, so a busy source does not evict the entries of others.
+//! All workers share the table, and the director also uses it to answer queries from other directors. The table has a
+//! fixed number of entries, each protected by a sequence lock. A thread never waits for a lock: if an entry is being
+//! written, the thread retries later. Each source address may use only a share of the entries, so a busy source does
+//! not evict the entries of other sources.
+//!
+//! A *fragment key* identifies the fragments of one packet by addresses, protocol and IP identification.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU64, Ordering, fence};
@@ -14,17 +17,18 @@ use holdfast_schema::session::{SessionLookup, SessionRecord, SessionSink};
 use super::table::SessionTable;
 use crate::session::storage::key::{KEY_WORDS, PackedKey};
 
-/// The maximum time (ms) between fragments of a packet. On fast links, identifications repeat within seconds.
+/// The maximum time between the fragments of a packet, in milliseconds. It is short because, on fast links, IP
+/// identification values repeat within seconds.
 const TIMEOUT_MS: u64 = 1_000;
 
-/// An entry that is evicted at a lower age (ms) than this may still have been needed.
+/// An entry counts as recent for this many milliseconds. If a recent entry is evicted, it may still have been needed.
 const RECENT_MS: u64 = 20;
 
 /// The number of entries per hash value.
 const WAYS: usize = 8;
 
-/// The number of entries that one source may use (its share), and the number of shares. Sources with the same hash use
-/// the same share.
+/// The number of entries that one source address may use (its share). `SHARES` is the number of shares. Addresses with
+/// the same hash use the same share.
 const SHARE_ENTRIES: usize = 1_024;
 const SHARES: usize = 32;
 
@@ -119,7 +123,7 @@ impl FragmentTable {
     }
 }
 
-/// Reads an entry's fragment key, flow and time of insertion. Returns `None` if it is being written.
+/// Reads an entry's fragment key, flow and time of insertion. Returns `None` if the entry is being written.
 fn read(entry: &Entry) -> Option<(PackedKey, u64, u64)> {
     let version = entry[0].load(Ordering::Acquire);
     let word = |at: usize| entry[at].load(Ordering::Relaxed);
@@ -130,8 +134,8 @@ fn read(entry: &Entry) -> Option<(PackedKey, u64, u64)> {
 }
 
 impl SessionTable {
-    /// Records the flow of a first fragment, for the packet's later fragments. Returns false if no entry was
-    /// available, or if a recent entry had to be evicted.
+    /// Records the flow of a first fragment, so that the packet's later fragments can be forwarded. Returns false if no
+    /// entry was available, or if a recent entry had to be evicted.
     pub fn note_fragment(&self, fragment: &FlowKey, flow: &FlowKey) -> bool {
         self.fragments.put(fragment, flow, self.now())
     }
@@ -142,7 +146,7 @@ impl SessionTable {
         self.fragments.get(fragment, self.now())
     }
 
-    /// Records the flow of a first fragment that another director forwarded using the session `record`.
+    /// Records the flow of a first fragment that another director forwarded. `record` is the fragment's session.
     pub fn learn_fragment(&self, fragment: &FlowKey, record: &SessionRecord) {
         let id = u32::from(fragment.src_port) << 16 | u32::from(fragment.dst_port);
         let matches_fragment = |flow: &&FlowKey| {
@@ -198,7 +202,10 @@ mod tests {
             assert_eq!(table.get(&fragment(&flow, id), 10 + TIMEOUT_MS), None);
             assert_eq!(table.get(&fragment(&flow, id + 10), 10), None);
         }
-        assert!(table.put(&fragment(&one, 1), &other, 20), "the identification is reused");
+        assert!(
+            table.put(&fragment(&one, 1), &other, 20),
+            "a reused IP identification must replace the old entry"
+        );
         assert_eq!(table.get(&fragment(&one, 1), 20), Some(other));
     }
 
@@ -218,7 +225,7 @@ mod tests {
         assert_eq!(table.get(&fragment(&quiet, 7), 2), Some(quiet));
         assert!(
             table.put(&fragment(&busy, 1), &busy, 2 + RECENT_MS),
-            "the evicted entry is no longer recent"
+            "evicting an entry that is no longer recent must succeed"
         );
     }
 

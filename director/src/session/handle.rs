@@ -1,8 +1,10 @@
 //! Defines the handle through which callers read and update one session.
 //!
-//! The slab is the preallocated array of session records, and a slot is an index into it. The store is the set of Raft
-//! groups (shards) that replicate sessions to all directors. A local IP (LIP) is a source address that directors use
-//! towards backends.
+//! The *slab* is the preallocated array of session records, and a *slot* is an index into the slab. The *store* is the
+//! set of Raft groups that replicate sessions to all directors. A *local IP* (LIP) is a source address that directors
+//! use towards backends. A *probe* is a TCP segment that makes the backend reply with its sequence numbers. A
+//! *duplicate session* is a second session for one connection, opened when a retransmitted SYN reaches another
+//! director.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::bucket::Bucket;
@@ -19,8 +21,8 @@ use crate::session::storage::record::{
 
 /// A session in the slab.
 ///
-/// A worker can use the handle from its lookup until its next quiescent point, even if another thread frees the session
-/// meanwhile. The documentation of the `session` module explains why.
+/// A worker can use the handle until the end of its current batch of packets (its next quiescent point), even if
+/// another thread frees the session meanwhile. The documentation of the `session` module explains why.
 #[derive(Clone, Copy)]
 pub struct Session<'t> {
     pub(super) table: &'t SessionTable,
@@ -63,7 +65,7 @@ impl Session<'_> {
         BackendId(low(self.record.get(word::TARGET)))
     }
 
-    /// How the session's packets are rewritten.
+    /// The forwarding mode, which determines how the session's packets are rewritten.
     #[inline]
     pub fn mode(&self) -> ForwardingMode {
         self.record.mode()
@@ -75,7 +77,7 @@ impl Session<'_> {
         self.record.bucket()
     }
 
-    /// The director that forwards the client's side, as far as known here.
+    /// The director that forwards the client's packets, as far as this director knows.
     pub fn owner(&self) -> DirectorId {
         self.record.owner()
     }
@@ -85,7 +87,7 @@ impl Session<'_> {
         high(self.record.get(word::TIMES))
     }
 
-    /// The creation time (ms), or 0 if the session was created before this machine booted.
+    /// The creation time in milliseconds, or 0 if the session was created before this machine booted.
     pub fn created_ms(&self) -> u64 {
         self.record.get(word::CREATED).saturating_sub(TIME_BASE_MS)
     }
@@ -96,14 +98,14 @@ impl Session<'_> {
         self.record.flags()
     }
 
-    /// The flags, and whether the session is expiring.
+    /// Returns the session's flags, and whether the session has timed out and is about to be removed.
     #[inline]
     pub fn flags_and_expiring(&self) -> (SessionFlags, bool) {
         let bits = self.record.get(word::STATE);
         (SessionFlags((bits & state::FLAGS) as u16), bits & state::EXPIRING != 0)
     }
 
-    /// Adds flags. Cheap when they are all set already.
+    /// Adds flags. The call is cheap if all of them are already set.
     #[inline]
     pub fn set_flags(&self, flags: SessionFlags) {
         if !self.record.flags().has(flags) {
@@ -112,8 +114,8 @@ impl Session<'_> {
         }
     }
 
-    /// Makes the sweep (the periodic scan of all sessions) replicate the local sequence numbers at once, without
-    /// waiting for the next refresh.
+    /// Makes the sweep (the periodic scan of all sessions) replicate the sequence numbers that this director has seen,
+    /// without waiting for the session's next periodic update.
     pub fn replicate_soon(&self) {
         self.table.apply_transition(self.record, Transition::SeqDrifted);
         self.table.mark_due(self.record);
@@ -127,13 +129,14 @@ impl Session<'_> {
         self.record.put(first + half::LOCAL, now_ms + TIME_BASE_MS);
     }
 
-    /// The end sequence number and acknowledgement of one side's last packet, if any director saw one.
+    /// Returns the sequence number that follows one side's last packet, and that packet's acknowledgement number.
+    /// Returns `None` if no director has seen a packet from that side.
     pub fn seq_numbers(&self, side: Side) -> Option<(u32, u32)> {
         let (seen_at, numbers) = self.record.latest_observation(side_offset(side));
         (seen_at != 0).then(|| (high(numbers), low(numbers)))
     }
 
-    /// The time (ms) since this director saw a packet of one side, or `u64::MAX` if it never did.
+    /// The milliseconds since this director last saw a packet from `side`, or `u64::MAX` if it has seen none.
     pub fn local_idle_ms(&self, side: Side, now_ms: u64) -> u64 {
         match self.record.get(side_offset(side) + half::LOCAL) {
             0 => u64::MAX,
@@ -141,7 +144,7 @@ impl Session<'_> {
         }
     }
 
-    /// The time (ms) since any director saw a packet of one side, or `u64::MAX` if none ever did.
+    /// The milliseconds since any director last saw a packet from `side`, or `u64::MAX` if no director has seen one.
     pub fn cluster_idle_ms(&self, side: Side, now_ms: u64) -> u64 {
         match self.record.latest_observation(side_offset(side)).0 {
             0 => u64::MAX,
@@ -149,7 +152,7 @@ impl Session<'_> {
         }
     }
 
-    /// The time (ms) since the session was created, on any director.
+    /// The milliseconds since the session was created, regardless of which director created it.
     pub fn age_ms(&self, now_ms: u64) -> u64 {
         (now_ms + TIME_BASE_MS).saturating_sub(self.record.get(word::CREATED))
     }
@@ -159,7 +162,7 @@ impl Session<'_> {
         self.record.get(word::STATE) & state::ACKED != 0
     }
 
-    /// Whether another director has a duplicate session, and it is still undecided which of the two stays.
+    /// Whether another director has a duplicate session, and it is still undecided which of the two sessions is kept.
     #[inline]
     pub fn has_duplicate(&self) -> bool {
         self.record.get(word::STATE) & state::HAS_DUPLICATE != 0
@@ -180,14 +183,14 @@ impl Session<'_> {
         self.record.get(word::STATE) & state::PROBED != 0
     }
 
-    /// Records a probe of the backend. Probes from one burst count once, because they may be lost together. The reply
-    /// may reach another director, so the other directors have to be queried again.
+    /// Records a probe of the backend. Probes that are sent in quick succession count as one, because they may be lost
+    /// together. The backend's reply may reach another director, so the other directors have to be queried again.
     pub fn note_probed(&self, now_ms: u64) {
         self.table.apply_transition(self.record, Transition::BackendProbed(now_ms));
     }
 
-    /// The time (ms, in steps of 64) since the backend was probed. Returns `None` if it was not probed (or only once,
-    /// with `twice`), or if it has denied the connection with a reset.
+    /// Returns the time since the backend was probed, in milliseconds with a resolution of 64 ms. Returns `None` if the
+    /// backend was not probed, if `twice` is set and it was probed only once, or if it has replied with a reset.
     pub fn undenied_probe_age_ms(&self, twice: bool, now_ms: u64) -> Option<u64> {
         let bits = self.record.get(word::STATE);
         let probed = if twice { state::PROBED_TWICE } else { state::PROBED };
@@ -195,13 +198,13 @@ impl Session<'_> {
         probed.then_some(probe_age_ms(bits, now_ms))
     }
 
-    /// Whether the backend was sent a client SYN with a different initial sequence number.
+    /// Whether the backend was sent a client SYN whose initial sequence number differs from the session's.
     pub fn had_foreign_syn(&self) -> bool {
         self.record.get(word::STATE) & state::FOREIGN_SYN != 0
     }
 
-    /// Records that the backend was sent a SYN with a different initial sequence number. For an established session,
-    /// the time is recorded, too.
+    /// Records that the backend was sent a SYN whose initial sequence number differs from the session's. If the session
+    /// is established, also records the time.
     pub fn note_foreign_syn(&self, now_ms: u64) {
         if self.flags().established() {
             self.table.apply_transition(self.record, Transition::ForeignSyn(Some(now_ms)));
@@ -210,19 +213,20 @@ impl Session<'_> {
         }
     }
 
-    /// The time (ms, in steps of 64) since the last SYN with a different initial sequence number. Meaningful only for
-    /// an established session.
+    /// Returns the time since the last SYN with a different initial sequence number, in milliseconds with a resolution
+    /// of 64 ms. The result is meaningful only for an established session.
     pub fn foreign_syn_age_ms(&self, now_ms: u64) -> Option<u64> {
         let bits = self.record.get(word::STATE);
         (bits & state::FOREIGN_SYN != 0).then(|| probe_age_ms(bits, now_ms))
     }
 
-    /// Whether the client has a newer session, so that this session only keeps its local port reserved.
+    /// Whether a newer session has taken over the client's address and port. This session then exists only to keep its
+    /// local port reserved.
     pub fn is_detached(&self) -> bool {
         self.record.get(word::STATE) & state::DETACHED != 0
     }
 
-    /// The session as a record for other directors.
+    /// Converts the session into a record that can be sent to other directors.
     pub fn describe(&self, now_ms: u64) -> SessionRecord {
         self.record.describe(now_ms + TIME_BASE_MS)
     }

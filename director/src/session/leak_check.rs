@@ -1,8 +1,7 @@
-//! Counts the resources that a table holds apart from its sessions. The simulation uses this to detect leaks after all
-//! sessions have ended. The data structures are inspected directly, without relying on the statistics.
+//! Counts the resources that a session table holds apart from its sessions. The simulation uses the counts to detect
+//! leaks after all sessions have ended. The code inspects the data structures directly, without relying on statistics.
 //!
-//! L2 is the index from flow keys to sessions that all threads share. A port class is the set of local ports for one
-//! local IP (LIP), backend and hash bucket.
+//! A *port class* is the set of local ports for one combination of local IP address, backend and hash bucket.
 #![forbid(unsafe_code)]
 
 use super::table::SessionTable;
@@ -10,20 +9,23 @@ use super::table::SessionTable;
 /// The remaining resources, by kind.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct HeldResources {
-    /// Keys in L2, of either direction. A local port is free when its reply key is not in L2.
+    /// The number of keys, of either direction, in the shared session index. A local port is in use as long as the
+    /// index contains the key of the backend's replies to that port.
     pub keys: u64,
     /// The number of local ports that the port classes count as used.
     pub ports: u64,
     /// The number of half-open sessions that the port classes count.
     pub half_open: u64,
-    /// Slots of the slab that are not in use, not free and not waiting to be reclaimed.
+    /// The number of slots in the array of session records that are neither in use, free nor waiting to be reclaimed.
     pub lost_slots: u64,
-    /// Store records that the table refused and that are kept aside.
+    /// The number of replicated session records that the table could not insert and that are kept for a retry.
     pub refused: u64,
-    /// Duplicate sessions that are kept aside until a client's segment selects one of the two sessions. Expired ones
-    /// are not counted: they hold no resources and are overwritten when room is needed.
+    /// The number of duplicate sessions (second sessions for one connection) that are kept until a client's segment
+    /// shows which session is in use. Expired duplicates are not counted, because they hold no resources and are
+    /// overwritten when room is needed.
     pub duplicates: u64,
-    /// Queued resets of half-open backend connections, and sessions queued to be registered again.
+    /// The number of queued resets of half-open backend connections, plus the number of sessions that are queued to be
+    /// registered again with other directors.
     pub queued: u64,
 }
 

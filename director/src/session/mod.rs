@@ -2,26 +2,25 @@
 //!
 //! The store is the set of Raft groups (shards) that replicate sessions to all directors.
 //!
-//! - [`SessionTable`] consists of the slab and L2. The slab has one record per session, in memory that is allocated
-//!   once. L2 is the index shared by all threads, and maps the keys of both directions to a [`Slot`].
+//! - [`SessionTable`] consists of the *slab* and *L2*. The slab is a preallocated array with one record per session.
+//!   L2 is the index shared by all threads. It maps the keys of both directions to a [`Slot`], an index into the slab.
 //! - [`FlowCache`] is L1, one worker's private index over the same slab.
 //! - [`Sweeper`] scans the slab, frees ended sessions, and collects the changes to propose to the store.
 //! - `impl SessionSink for SessionTable` receives the changes that the store has applied.
 //!
 //! # Slot validity
 //!
-//! A [`Slot`] is an index, so it can be stale. Three rules make that harmless:
-//! 1. Before a slot found in L1 is used, the full key is compared with the record. The comparison is exact, because
-//!    the record's words are atomics protected by a sequence lock.
-//! 2. A freed slot is reused only after every [`WorkerHandle`] has passed a quiescent point. So a slot that a worker
-//!    looked up keeps its session until that worker calls [`WorkerHandle::quiescent`], which it does between batches,
-//!    when it holds no slot. A slot kept across batches must be looked up again or checked with
-//!    [`SessionTable::verify`].
+//! A [`Slot`] is only an index, so it can outlive its session. Three rules make such a stale slot harmless:
+//! 1. Before a slot found in L1 is used, the full key is compared with the record. The comparison never sees a
+//!    half-written record, because the record's words are atomics protected by a sequence lock.
+//! 2. A freed slot is reused only after every [`WorkerHandle`] has passed a *quiescent point*, at which the worker
+//!    holds no slot. A worker marks that point by calling [`WorkerHandle::quiescent`] between batches of packets. A
+//!    slot that is kept across batches must be looked up again or checked with [`SessionTable::verify`].
 //! 3. Threads without a handle, such as those of the store and the admin API, register as *guests* while they access
-//!    records. A guest counts like a worker that has not been quiescent.
+//!    records. A registered guest delays the reuse of slots, like a worker that has not reached a quiescent point.
 //!
-//! So a slot never changes its session while a thread is using it. The session may end meanwhile, but the effect is the
-//! same as if the current packet had arrived just before the end.
+//! A slot is therefore never given to another session while a thread is using the slot. The session may end meanwhile,
+//! but the effect is the same as if the current packet had arrived just before the end.
 //!
 //! # How a worker uses the table
 //!
@@ -38,9 +37,9 @@
 //!
 //! # Time
 //!
-//! `now_ms` is CLOCK_MONOTONIC in milliseconds, and is always passed in by the caller. The store's calls carry no
-//! time, so the table keeps the latest time that workers or the sweep passed to [`SessionTable::tick`]. That method
-//! must be called before the store's first call.
+//! `now_ms` is CLOCK_MONOTONIC in milliseconds, and is always passed in by the caller. The store passes no time when it
+//! calls the table, so the table keeps the latest time that a worker or the sweeper passed to [`SessionTable::tick`].
+//! That method must be called before the store first calls the table.
 
 // Only `storage::shared_memory` needs unsafe code. Every other file forbids it.
 #![deny(unsafe_code)]
@@ -78,7 +77,7 @@ pub use storage::duplicate_queues::HalfOpenReset;
 pub use storage::quiescence::WorkerHandle;
 pub use table::{Lookup, SessionTable};
 
-/// Index of a session's record in the slab. May be stale; see the module's documentation.
+/// The index of a session's record in the slab. A slot may outlive its session; see the module's documentation.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub struct Slot(u32);
 
@@ -89,7 +88,7 @@ impl Slot {
     }
 }
 
-/// Which direction of a session a key belongs to.
+/// The direction of a session that a key belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Side {
     /// From the client to the VIP.

@@ -1,11 +1,11 @@
-//! Records when a session was last registered for a flow key. A registration invalidates earlier denials ("no such
-//! session" answers) for that key.
+//! Records when another director last registered a session with this director, for each flow key.
 //!
-//! A witness is a director that keeps a copy of another director's session until the session is replicated.
+//! A director registers each new session with other directors, its *witnesses*, which keep a copy until the session is
+//! replicated. A witness keeps these copies outside its session table, so a worker's lookup does not find them.
 //!
-//! A witness keeps registered sessions outside its session table, so a lookup does not find them. A worker that has
-//! cached a denial for such a session must therefore query again. Keys with the same hash share a timestamp, which
-//! causes an occasional needless query.
+//! The worker may have cached a "no such session" answer to an earlier query for the key. If a session has been
+//! registered since then, that answer is outdated and the worker must query again. Keys with the same hash share a
+//! timestamp, which causes an occasional needless query.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,7 +18,7 @@ use super::table::SessionTable;
 /// The number of timestamps.
 const TIMESTAMPS: usize = 8_192;
 
-/// Timestamps (in table time), indexed by the hash of a key.
+/// Timestamps from the session table's clock, indexed by the hash of a key.
 pub(super) struct RegistrationTimes {
     timestamps: Box<[AtomicU64]>,
     hasher: RandomState,
@@ -38,7 +38,7 @@ impl RegistrationTimes {
 }
 
 impl SessionTable {
-    /// Records that a session was registered for this key, which may be that of either direction.
+    /// Records that a session was registered for this key. The key may belong to either direction of the session.
     pub(super) fn note_registration(&self, key: &FlowKey) {
         if let Some(timestamp) = self.registrations.timestamp(key) {
             timestamp.store(self.now(), Ordering::Relaxed);

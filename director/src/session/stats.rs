@@ -18,7 +18,7 @@ pub struct PassCounts {
     pub half_open: u64,
     /// Sessions that are closing, after both FINs or a reset.
     pub closing: u64,
-    /// Sessions that this director owns and that are not closing. A drain still has to hand these over.
+    /// Sessions that this director owns and that are not closing. A draining director still has to hand them over.
     pub owned_open: u64,
     /// Sessions that the store has acknowledged.
     pub replicated: u64,
@@ -35,55 +35,56 @@ pub struct TableStats {
     pub capacity: u32,
     /// The current number of sessions.
     pub sessions: u32,
-    /// Slots ever used.
+    /// The number of session records that have ever been used.
     pub high_water: u32,
-    /// The maximum number of half-open sessions opened here.
+    /// The limit on half-open sessions that were opened on this director.
     pub max_half_open: u32,
-    /// The current number of half-open sessions opened here.
+    /// The current number of half-open sessions that were opened on this director.
     pub half_open: u32,
     /// Sessions that a flush has to wait for now.
     pub unreplicated: u64,
     /// The counts of the sweep's latest complete pass.
     pub pass: PassCounts,
-    /// Whole passes of the sweep.
+    /// The number of complete passes of the sweep.
     pub passes: u64,
-    /// Sessions opened here.
+    /// Sessions opened on this director.
     pub opened: u64,
     /// Sessions that came from other directors.
     pub received: u64,
     /// Sessions freed.
     pub freed: u64,
-    /// Lookups and opens deferred because another thread held a lock.
+    /// Lookups and attempts to open a session that were deferred because another thread held a lock.
     pub contended: u64,
-    /// Opens refused because the table was full.
+    /// New sessions that were refused because the table was full.
     pub full: u64,
-    /// Opens refused because the half-open pool was full.
+    /// New sessions that were refused because the limit on half-open sessions was reached.
     pub half_open_full: u64,
-    /// Opens refused because of a port class's half-open quota.
+    /// New sessions that were refused because half-open sessions held too many of the suitable local ports.
     pub class_full: u64,
-    /// Sessions of other directors that found no room, lost a conflict over a key, or belong to a
-    /// listener or backend that was removed.
+    /// Sessions from other directors that were refused because the table was full, because another session had one of
+    /// their keys, or because their listener or backend was removed.
     pub refused: u64,
-    /// Sessions that ended with their listener or backend.
+    /// Sessions that were ended because their listener or backend was removed.
     pub removed: u64,
-    /// Sessions replaced by a newer one, or by one with a better claim to the reply key.
+    /// Sessions replaced by a newer session, or by a session with a better claim to the same backend-side flow key.
     pub superseded: u64,
     /// Expiries that were cancelled, because this director saw a packet within the idle timeout or a probe reply showed
     /// that the connection is alive.
     pub expiries_cancelled: u64,
-    /// Open TCP sessions that reached their idle timeout and were kept for probing.
+    /// Open TCP sessions that reached their idle timeout and were kept so that the client and backend could be probed.
     pub expired: u64,
     /// Clients and backends of expired sessions that answered no probe.
     pub ends_unanswered: u64,
-    /// Clients and backends of expired sessions that were not probed, for lack of table space or probe budget.
+    /// Clients and backends of expired sessions that were not probed, because the table was nearly full or the rate
+    /// limit for probes was reached.
     pub ends_unprobed: u64,
-    /// Sessions adopted from other directors.
+    /// Sessions whose ownership this director took over from another director.
     pub adopted: u64,
-    /// Half-open sessions evicted by newer ones because there were too many.
+    /// Half-open sessions that were evicted to make room for newer half-open sessions.
     pub half_open_evicted: u64,
     /// Sessions recovered from this director's previous process.
     pub recovered: u64,
-    /// Half-open sessions replaced by another director's duplicate session.
+    /// Half-open sessions that were replaced by a duplicate (another director's session for the same connection).
     pub duplicates_adopted: u64,
     /// Sessions that were kept although another director had registered a duplicate first.
     pub duplicates_rejected: u64,

@@ -1,9 +1,9 @@
 //! Compares the XDP program with its model: both must give each packet the same verdict and the same bytes.
 //!
-//! The model is a Rust implementation of the fast lane. The fast lane is the XDP program's forwarding of established
-//! sessions inside the kernel, without a worker thread. A flow entry holds the key to match and the rewrite to apply
-//! for one direction of a session. A ticket is a number that the XDP program puts in front of a packet for the worker.
-//! The worker reports the number once the packet has left, so that the fast lane does not overtake the packet.
+//! The XDP program forwards packets of established sessions inside the kernel (the *fast lane*), and passes other
+//! packets to a worker thread. The *model* implements the same logic in Rust. A *flow entry* holds the key to match and
+//! the rewrite to apply for one direction of a session. A *ticket* is a serial number that the program prepends to a
+//! packet that it passes to the worker. Tickets keep later packets from overtaking that packet.
 
 mod run;
 mod speed;
@@ -30,7 +30,7 @@ const XDP_REDIRECT: u32 = 4;
 const CLIENT_TOA: [u8; 8] = [254, 8, 0, 80, 192, 0, 2, 99];
 
 fn privileged() -> bool {
-    // SAFETY: no arguments, cannot fail.
+    // SAFETY: `geteuid` takes no arguments and cannot fail.
     #[allow(unsafe_code)]
     let root = unsafe { libc::geteuid() } == 0;
     assert!(
@@ -68,7 +68,7 @@ fn has_proxy_header(n: u32) -> bool {
     n % 4 == 1 && protocol_of(n) == Protocol::Tcp
 }
 
-/// Builds a valid frame of a flow with an independent encoder.
+/// Builds a valid frame for a flow. It uses `etherparse`, which is independent of the code under test.
 fn frame(key: &FlowKey, rng: &mut SmallRng, numbers: (u32, u32)) -> Vec<u8> {
     let (src, dst) = (key.src.v4_octets().unwrap(), key.dst.v4_octets().unwrap());
     let packet = etherparse::PacketBuilder::ethernet2([2, 0, 0, 0, 0, 1], MAC).ipv4(
@@ -114,17 +114,20 @@ fn corrupt(frame: &mut Vec<u8>, rng: &mut SmallRng) {
     }
 }
 
-/// A distinct counter slot for each session, from the lowest and the highest indexes.
+/// Returns a distinct counter slot (an index into the traffic counters) for each session. Even sessions get the lowest
+/// indexes, and odd sessions get the highest.
 fn counter_slot_of(n: u32) -> CounterSlot {
     CounterSlot(if n.is_multiple_of(2) { n as u16 } else { (COUNTER_SLOTS as u32 - n) as u16 })
 }
 
-/// For every other session, a last-packet time written by a worker whose clock is ahead.
+/// Returns the initial last-packet time of session `n`. Odd sessions get a time in the future, as if a worker whose
+/// clock is ahead had written it.
 fn seen_by_worker(n: u32) -> u64 {
     if n.is_multiple_of(2) { 0 } else { u64::from(u32::MAX) << 8 }
 }
 
-/// If tombstones remained, then after a few days every lookup in an empty group would scan all of its entries.
+/// A tombstone marks a removed flow entry, and lookups continue past it. If tombstones were never cleared, then after a
+/// few days every lookup would scan its whole hash group, even if the group were empty.
 #[test]
 fn removed_entries_leave_no_tombstones() {
     let fast_lane = FastLane::simulated_group();
@@ -280,6 +283,6 @@ fn xdp_program_matches_its_model() {
     assert_eq!((backend_packets, backend_bytes), (all.to_client_packets, all.to_client_bytes));
     assert!(
         forwarded > 100_000 && ticketed > 100_000,
-        "{forwarded} forwarded, {ticketed} with a ticket"
+        "only {forwarded} packets were forwarded and {ticketed} got a ticket"
     );
 }

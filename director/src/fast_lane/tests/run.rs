@@ -8,7 +8,7 @@ pub(super) struct RunResult {
     pub(super) verdict: u32,
     /// The resulting frame, including any bytes that the program prepended.
     pub(super) frame: Vec<u8>,
-    /// The mean duration (ns) of one repetition.
+    /// The mean duration of one repetition, in nanoseconds.
     pub(super) ns: u32,
 }
 
@@ -40,7 +40,8 @@ pub(super) fn run(program: BorrowedFd<'_>, frame: &[u8], times: u32) -> RunResul
         ..Attributes::default()
     };
     const BPF_PROG_TEST_RUN: i32 = 10;
-    // SAFETY: the attributes are those of this command, and point to buffers that outlive the call.
+    // SAFETY: `attributes` has the layout that `BPF_PROG_TEST_RUN` expects, and points to buffers that outlive the
+    // call.
     let result = unsafe {
         libc::syscall(
             libc::SYS_bpf,

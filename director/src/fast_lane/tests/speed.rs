@@ -15,7 +15,8 @@ const REPETITIONS: u32 = 2_000_000;
 /// An arbitrary hash key.
 const KEY: [u32; 4] = [0x9e37_79b9, 0x7f4a_7c15, 0x85eb_ca6b, 0xc2b2_ae35];
 
-/// The key of direction `side` of session `n`. Must match `build_packet` in `bpf/fast_lane_bench.bpf.c`.
+/// Returns the flow key of direction `side` of session `n`. The key must match `build_packet` in
+/// `bpf/fast_lane_bench.bpf.c`.
 fn packet_key(n: u32, side: usize) -> FlowKey {
     let (source, destination) = [(0x0a00_0000, 0xcb00_710a), (0x0b00_0000, 0xc633_6401)][side];
     let address = |number: u32| Addr::from_v4_octets(number.to_be_bytes());
@@ -75,7 +76,10 @@ fn ns_per_packet() {
                 entered += u32::from(fast_lane.insert(&spec).is_some());
             }
         }
-        assert!(entered > sessions / 100 * 199, "{entered} directions of {sessions} sessions");
+        assert!(
+            entered > sessions / 100 * 199,
+            "only {entered} flow entries were inserted for {sessions} sessions"
+        );
         let (made, forwarded) = (load(&mut ebpf, "made"), load(&mut ebpf, "forwarded"));
         let packet = frame(&packet_key(0, 0), &mut rng, (7, 9));
         let mut rounds: Vec<[u32; 2]> = (0..5)

@@ -1,12 +1,10 @@
 //! Removes the sessions of a listener or backend that an operator has removed by force.
 //!
-//! The store is the set of Raft groups (shards) that replicate sessions to all directors.
-//!
-//! A draining listener or backend stays in the configuration until its sessions have ended. If it disappears earlier,
-//! an operator has forced the removal. Its sessions are then removed too, because another machine may get the backend's
-//! address. Every director frees its copies of these sessions. It also refuses further copies, because slower directors
-//! may still report the sessions and the store keeps them until they expire. Later packets of those sessions are
-//! treated as unknown.
+//! A draining listener or backend stays in the configuration until its sessions have ended. If the listener or backend
+//! disappears earlier, an operator has forced the removal. Its sessions are then removed too, because another machine
+//! may get the backend's address. Every director frees its copies of these sessions, and treats their later packets as
+//! unknown. A director also refuses new copies of the sessions. Such copies can still arrive, because slower directors
+//! may report the sessions, and because the Raft groups that replicate sessions keep them until they expire.
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;
@@ -24,16 +22,16 @@ use crate::session::table::SessionTable;
 use crate::session::{Side, Slot};
 use crate::tables::ConfiguredIds;
 
-/// The number of records to scan before registering again as a guest (a temporary reader of records). Freed slots
-/// cannot be reused while a guest is registered.
+/// The number of records to scan in one go. The scanning thread registers as a guest (a temporary reader of records),
+/// which keeps freed slots from being reused. It therefore drops and renews its registration after each chunk.
 const SCAN_CHUNK: u32 = 4_096;
 
 impl SessionTable {
-    /// Updates the set of listeners and backends. Sessions of removed ones are freed, and refused from now on. Returns
-    /// the number of sessions freed. Scans the slab if anything was removed.
+    /// Updates the set of configured listeners and backends. If any were removed, scans all session records, frees the
+    /// affected sessions, and refuses such sessions from now on. Returns the number of sessions freed.
     ///
-    /// Call this after giving the workers the new tables. An attempt to open a session with the old tables is then
-    /// refused, and is retried with the new tables.
+    /// Call this method after giving the workers the new forwarding tables. If a worker is refused a session because it
+    /// still used the old tables, its retry then uses the new tables.
     pub fn configure(&self, configured: &Arc<ConfiguredIds>) -> usize {
         let before = std::mem::replace(&mut *self.configured.write(), configured.clone());
         if !configured.has_removals_since(&before) {
@@ -68,7 +66,7 @@ impl SessionTable {
         }
     }
 
-    /// Like `check_configured`, for a session that was just published.
+    /// Like `check_configured`, but for a session whose record was just made visible to other threads.
     pub(in crate::session) fn check_published(
         &self,
         slot: Slot,

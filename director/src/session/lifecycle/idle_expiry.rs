@@ -1,28 +1,31 @@
 //! Expires open TCP connections that were idle for their whole idle timeout.
 //!
-//! The two ends of a connection are the client and the backend. A session's owner is the director that forwards the
-//! client's packets. The store is the set of Raft groups (shards) that replicate sessions to all directors.
+//! The two *ends* of a connection are the client and the backend. A *probe* is a TCP segment that makes an end reply if
+//! it still has the connection. A session's *owner* is the director that forwards the client's packets. The *store* is
+//! the set of Raft groups (*shards*) that replicate sessions to all directors.
 //!
-//! If both ends still have the connection, its session is kept: RFC 5382 REQ-5 requires a timeout of hours, and ssh
-//! users expect one. If one end is gone, the other must be reset, or it would hang for ever. The connection may also
-//! have been active at a partitioned director. So an expired session stays in the table while these steps run:
+//! If both ends still have the connection, its session is kept, because RFC 5382 REQ-5 requires a timeout of hours and
+//! ssh users expect such a timeout. If one end is gone, the other end must be reset, because it would otherwise hang
+//! for ever. The connection may also have been active at a partitioned director. An expired session therefore stays in
+//! the table, marked as *expiring*, while these steps run:
 //!
-//! 1. For [`CANCEL_WINDOW_MS`], nothing is sent. The expiry is cancelled by a packet from either end, or by a director
-//!    that saw a packet within the timeout and proposes the session again.
-//! 2. One director then probes both ends (`core/recovery/tcp_probe.rs`). That is the owner or, if the owner has
-//!    departed, the shard's current leader. (An owner that returns has lost the sessions that expired meanwhile.) The
-//!    leader also probes, two seconds later, if the owner may have restarted unnoticed. It assumes so unless the owner
-//!    created the session and its boot count is unchanged.
-//! 3. Any director that receives a reply evaluates it. The reply shows that the end is idle ("at rest") if it has the
-//!    recorded sequence numbers; anything else revives the session. One idle end proves little, because the other
-//!    end's packets may be lost or in flight. If both ends are idle, the connection is alive and the session is kept.
-//!    If only one end replies here, its next reply causes a query to the other directors, because the router may send
-//!    each end's packets to a different director. If none of them had a reply either, the idle end is reset, with a
-//!    sequence number that it accepts.
-//! 4. The session is freed when each end has been reset or has not answered any probe.
+//! 1. For [`CANCEL_WINDOW_MS`], nothing is sent. A packet from either end cancels the expiry. A director that saw a
+//!    packet within the timeout also cancels the expiry, by proposing the session to the store again.
+//! 2. One director then probes both ends (`core/recovery/tcp_probe.rs`). That director is the owner or, if the owner is
+//!    no longer serving, the shard's current leader. (An owner that returns has lost the sessions that expired
+//!    meanwhile.) The leader also probes, two seconds later, if the owner may have restarted unnoticed. The leader
+//!    rules out a restart only if the owner created the session and the owner's boot count is unchanged.
+//! 3. Any director that receives a reply evaluates it. A reply with the recorded sequence numbers shows that the end is
+//!    idle. Any other reply cancels the expiry. If both ends are idle, the connection is alive and the session is kept.
+//!    A reply from only one end proves little: the other end's packets may be lost or in flight, or the router may send
+//!    them to a different director. When the same end replies again, this director therefore queries the other
+//!    directors. If none of them has a reply from the other end, the idle end is sent a reset with a sequence number
+//!    that it accepts.
+//! 4. The session is freed once each end has either been reset or left all probes unanswered.
 //!
-//! A director that lacks the session queries for it, learns that it is expiring ([`is_expiring`]), and follows the same
-//! steps. All of this state is in the record, so nothing is lost if the owner or the leader dies meanwhile.
+//! A director that lacks the session queries the other directors, learns that the session is expiring
+//! ([`is_expiring`]), and follows the same steps. The state of the expiry is kept in the session's record, so nothing
+//! is lost if the owner or the leader dies meanwhile.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::bucket::ShardId;
@@ -41,18 +44,18 @@ use crate::session::{Side, Slot};
 /// The delay between a session's expiry and the first probe, during which other directors can cancel the expiry.
 const CANCEL_WINDOW_MS: u64 = 2_000;
 
-/// The time after expiry from which a segment counts as a probe reply. It precedes the first probe, because the
-/// probing director's timer may have started slightly earlier.
+/// The time after expiry from which a segment counts as a probe reply. This time is before the first probe is due,
+/// because the probing director's timer may have started slightly earlier than this director's timer.
 pub(in crate::session) const REPLY_START_MS: u64 = CANCEL_WINDOW_MS / 2;
 
 /// The interval between probes. (Linux answers old segments of a connection at most twice a second.)
 const PROBE_INTERVAL_MS: u64 = 1_000;
 
-/// How long the leader leaves the probing to an owner that may have lost the session.
+/// The time for which the shard's leader waits before it probes in place of an owner that may have lost the session.
 const LEADER_DELAY_MS: u64 = 2 * PROBE_INTERVAL_MS;
 
-/// How long clients are probed after their listener has given up on their backend. With a large table, the probing
-/// lasts longer.
+/// The time for which clients are probed once their backend has been dead for the listener's `reset-dead-after`. The
+/// probing lasts longer if the table holds many sessions.
 const DEAD_BACKEND_PROBE_MS: u64 = 5 * PROBE_INTERVAL_MS;
 
 /// The maximum number of probes per end.
@@ -71,10 +74,11 @@ const MIN_REPLY_GAP: u64 = 400 / REPLY_TIME_UNIT_MS + 1;
 /// The longest time that a session waits to be probed.
 const MAX_PROBE_WAIT_MS: u64 = 30_000;
 
-/// The maximum probes per second of one director. (A worker forwards a hundred times as many packets.)
+/// The maximum number of probes that one director sends per second. (A worker forwards a hundred times as many
+/// packets.)
 pub const PROBES_PER_SECOND: u64 = 10_000;
 
-/// The maximum burst of probes.
+/// The maximum number of probes that may be sent at once.
 const BURST: u64 = 1_000;
 
 /// A request to probe one or both ends of a session.
@@ -86,7 +90,7 @@ pub struct Probe {
     pub client: bool,
     /// Whether to probe the backend.
     pub backend: bool,
-    /// Set if the session has not expired, but its listener has given up on its dead backend.
+    /// Set if the session has not expired, but its client must be reset because the backend is dead.
     dead_backend: bool,
 }
 
@@ -110,7 +114,7 @@ pub enum IdleVerdict {
     PeerReset,
 }
 
-/// How many probes may be sent now.
+/// A token bucket that limits the rate of probes.
 #[derive(Default)]
 pub(in crate::session) struct ProbeBudget {
     remaining: u64,
@@ -134,14 +138,14 @@ impl ProbeBudget {
 /// The packet age that marks an expiring session in an answer to a query. It exceeds every timeout.
 const EXPIRING_AGE: u32 = u32::MAX;
 
-/// Whether the session is expiring at the director that sent the record. (For an end that has replied to a probe there,
-/// the record has the real packet age.)
+/// Whether the session is expiring at the director that sent the record. The record then has `EXPIRING_AGE` for each
+/// end that has not replied to a probe at that director. An end that has replied has its real packet age.
 pub(in crate::session) fn is_expiring(remote: &SessionRecord) -> bool {
     remote.client.age_ms == EXPIRING_AGE || remote.backend_seen.age_ms == EXPIRING_AGE
 }
 
-/// Encodes, for [`word::REPORTED`], the ends that another director reports as idle. They count as having replied just
-/// now.
+/// Returns the bits of [`word::REPORTED`] for the ends that another director reports as idle. Those ends are treated as
+/// if they had replied just now.
 pub(in crate::session) fn reported_idle_bits(remote: &SessionRecord) -> u64 {
     let sides = [(Side::Client, &remote.client), (Side::Backend, &remote.backend_seen)];
     let idle = sides.into_iter().filter(|(_, half)| half.age_ms != EXPIRING_AGE);
@@ -157,7 +161,8 @@ fn reply_time_shift(side: Side) -> u32 {
 }
 
 impl Record<'_> {
-    /// How long ago (ms) an end of this expiring session replied that it is idle, unless it was reset since.
+    /// Returns the milliseconds since an end of this expiring session replied that it is idle. Returns `None` if the
+    /// end has not replied or has been reset.
     fn idle_reply_age(&self, side: Side, now: u64) -> Option<u32> {
         let reset = match side {
             Side::Client => state::CLIENT_RESET,
@@ -176,11 +181,12 @@ impl Record<'_> {
         self.get(side_offset(side) + half::REMOTE) >= self.get(word::REFRESHED) + REPLY_START_MS
     }
 
-    /// The record with which a query for this session is answered. Returns `None` in these cases:
+    /// Returns the record to send when another director queries for this session. Returns `None` in these cases:
     ///
     /// - The listener disables replication.
-    /// - The session is detached. It is found only by its reply key, and its client key belongs to its successor.
-    /// - The session is expiring, and probe replies do not count yet. The receiver would count them at once.
+    /// - The session is detached: a newer session has taken over its client key, and only its reply key still finds it.
+    /// - The session is expiring, but it is too early for segments to count as probe replies. The querying director
+    ///   would start to count them at once.
     /// - The session is expiring, but has closed meanwhile and is about to become an ordinary closed session.
     pub(in crate::session) fn query_answer(&self, now: u64) -> Option<SessionRecord> {
         let bits = self.get(word::STATE);
@@ -192,7 +198,8 @@ impl Record<'_> {
             if answer.flags.closing() || now < self.get(word::REFRESHED) + REPLY_START_MS {
                 return None;
             }
-            // The director that receives the other end's replies needs to know which end has replied here.
+            // The querying director may be receiving the other end's replies, so report which end has replied to this
+            // director.
             answer.client.age_ms = self.idle_reply_age(Side::Client, now).unwrap_or(EXPIRING_AGE);
             answer.backend_seen.age_ms =
                 self.idle_reply_age(Side::Backend, now).unwrap_or(EXPIRING_AGE);
@@ -202,8 +209,8 @@ impl Record<'_> {
 }
 
 impl SessionTable {
-    /// Whether local evidence can cancel an expiry. Always true, except in a simulation that verifies that it detects
-    /// the resulting failures.
+    /// Whether this director may cancel an expiry when it sees that the connection is alive. Always true, except when
+    /// the simulation disables cancelling to verify that its checks detect the resulting failures.
     #[inline]
     pub(crate) fn can_cancel_expiry(&self) -> bool {
         #[cfg(feature = "simulation")]
@@ -224,7 +231,7 @@ impl SessionTable {
         let flags = record.flags();
         let open = flags.established() && !flags.closing();
         let detached = record.get(word::STATE) & state::DETACHED != 0;
-        // With direct server return, the backend's replies bypass the directors, so it cannot be probed.
+        // With direct server return, the backend's replies bypass the directors, so the backend cannot be probed.
         let unprobeable = detached || record.mode().is_direct();
         if !open || unprobeable || record.key(Side::Client).unpack().protocol != Protocol::Tcp {
             return false;
@@ -236,7 +243,7 @@ impl SessionTable {
         if record.get(word::STATE) & state::EXPIRING == 0 {
             count(&self.counts.expired);
             record.put(word::REFRESHED, now);
-            // Clear any reply time that a worker stored late during a previous expiry.
+            // Clear any reply time that a worker stored after a previous expiry had already been cancelled.
             record.0[word::REPORTED].fetch_and(u64::from(u32::MAX), Ordering::Relaxed);
             self.apply_transition(record, Transition::Expired);
             self.mark_due(record);
@@ -244,20 +251,22 @@ impl SessionTable {
         true
     }
 
-    /// Cancels the expiry of a live session that the store no longer has, and schedules it to be proposed again.
+    /// Cancels the expiry of a live session that the store no longer has, and schedules the session to be proposed
+    /// again.
     pub(in crate::session) fn cancel_expiry(&self, record: Record<'_>) {
         count(&self.counts.expiries_cancelled);
         self.propose_again(record);
     }
 
-    /// Marks a session as neither stored nor proposed, so that the sweep proposes it again.
+    /// Marks a session as neither stored nor proposed, so that the periodic scan proposes it to the store again.
     pub(in crate::session) fn propose_again(&self, record: Record<'_>) {
         record.put(word::REPORTED, 0);
         self.apply_transition(record, Transition::NotStored);
         self.mark_due(record);
     }
 
-    /// The session to probe, unless it was freed or revived. Valid until the caller's next quiescent point.
+    /// Returns the session to probe, unless it was freed or its expiry was cancelled. The handle is valid until the end
+    /// of the calling worker's batch (its next quiescent point).
     pub fn session_to_probe(&self, probe: &Probe) -> Option<Session<'_>> {
         let session = self.session(probe.slot);
         let same = session.record.live_version() == Some(probe.version);
@@ -290,7 +299,7 @@ impl Session<'_> {
         {
             return IdleVerdict::BothIdle;
         }
-        // The time wraps after more than an hour. An expiry takes that long only without a quorum.
+        // The stored reply time wraps after more than an hour. An expiry takes that long only without a quorum.
         let since = (now_ms + TIME_BASE_MS).saturating_sub(self.record.get(word::REFRESHED));
         let now = since / REPLY_TIME_UNIT_MS % REPLY_TIME_MASK + 1;
         let first = replies >> own_shift & REPLY_TIME_MASK;
@@ -310,7 +319,7 @@ impl Session<'_> {
         IdleVerdict::AwaitingPeer
     }
 
-    /// Refreshes both directions after both ends have answered a probe.
+    /// Restarts the idle timers of both directions after both ends have answered a probe.
     pub fn note_both_idle(&self, now_ms: u64) {
         for side in [Side::Client, Side::Backend] {
             let (end, ack) = self.seq_numbers(side).unwrap_or_default();
@@ -332,8 +341,8 @@ impl Session<'_> {
 }
 
 impl Step<'_> {
-    /// Probes a client whose listener has given up on its backend. The client's reply is answered with a reset. A
-    /// client that only receives would otherwise never notice the failure.
+    /// Probes a client whose backend has been dead for the listener's `reset-dead-after`. The director answers the
+    /// client's reply with a reset. Without the probe, a client that only receives would never notice the failure.
     #[cold]
     pub(in crate::session) fn probe_client_of_dead_backend(
         &mut self,
@@ -383,7 +392,8 @@ impl Step<'_> {
             bits = self.table.apply_transition(record, Transition::Orphaned);
         }
         let never_replicated = bits & state::NEVER_REPLICATE != 0;
-        // Cancellations do not reach a partitioned director. Wait for them again after the quorum returns.
+        // A partitioned director does not learn that an expiry was cancelled. So the wait for cancellations starts
+        // again when the quorum returns.
         let since = record.get(word::REFRESHED);
         let since = match self.quorum_since(record) {
             Some(quorum) => since.max(quorum),
@@ -436,9 +446,9 @@ impl Step<'_> {
             || leads(self.forwarding.shard(record.bucket())) && orphaned()
     }
 
-    /// Whether no other director probes this session, so that missing replies count as failures here. The leader also
-    /// probes sessions that a live owner has adopted, in case that owner has restarted, but the leader does not learn
-    /// of the resets that the owner sends.
+    /// Whether no other director probes this session, so that this director may count missing replies as failures. The
+    /// exception is a session that a live owner has taken over from its creator. The leader probes such a session too,
+    /// in case the owner has restarted, but does not learn of the resets that the owner sends.
     fn is_sole_prober(&self, record: Record<'_>, bits: u64) -> bool {
         let owner = record.owner();
         owner == self.table.me
@@ -446,8 +456,8 @@ impl Step<'_> {
             || owner == record.incarnation().creator
     }
 
-    /// Whether the owner created the session and has not restarted since. Otherwise it may have restarted during the
-    /// expiry, too quickly to be declared down, and lost the session.
+    /// Whether the owner created the session and has not restarted since. If this cannot be shown, the owner may have
+    /// restarted during the expiry, too quickly to be declared down, and may have lost the session.
     fn owner_ran_since_creation(&self, record: Record<'_>) -> bool {
         let incarnation = record.incarnation();
         // The high half of the incarnation counter is the creator's boot count.

@@ -2,10 +2,10 @@
 //!
 //! The store is the set of Raft groups (shards) that replicate sessions to all directors.
 //!
-//! This is only an optimisation: if the port is reused early, the new connection might first get a reply meant for the
-//! old connection and have to retransmit its SYN. So a closed session is freed early when new sessions need the room.
-//! Without that rule, a few thousand short connections per second would fill the table, and a thousand per second would
-//! use up the local ports for one backend.
+//! Keeping the session is only an optimisation. If the port is reused early, the new connection might first get a reply
+//! meant for the old connection and have to retransmit its SYN. A closed session is therefore freed early when new
+//! sessions need its table slot or its port. If closed sessions were never freed early, a few thousand short
+//! connections per second would fill the table, and a thousand per second would use up the local ports for one backend.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::session::{CLOSE_LINGER_MS, SessionFlags};
@@ -13,23 +13,25 @@ use holdfast_schema::session::{CLOSE_LINGER_MS, SessionFlags};
 use crate::session::storage::record::{Record, high, state, word};
 use crate::session::table::SessionTable;
 
-/// The interval for checking whether new sessions need a closed session's room.
+/// The interval between checks of whether new sessions need a closed session's table slot or port.
 const RECHECK_MS: u64 = 2_000;
 
 /// The result of checking a closed session.
 pub(in crate::session) enum Linger {
-    /// Free the session, because new sessions need the room.
+    /// Free the session, because new sessions need its table slot or port.
     Evict,
     /// Check again at this time.
     Until(u64),
 }
 
 impl SessionTable {
-    /// If a closed session is kept because it may be only half-closed, returns the time of the next check.
+    /// Returns the time of the next check if a closed session must be kept because its connection may be only
+    /// half-closed. Returns `None` otherwise.
     ///
-    /// With direct server return a session counts as closed from its client's FIN on, although the backend may still be
-    /// preparing an answer. Such a session stays for its whole idle timeout, like an open one. Most of these sessions
-    /// are really closed, so they stay only while the table is less than half full.
+    /// With direct server return, a session counts as closed once its client has sent a FIN, although the backend may
+    /// still be preparing a response. Such a session is kept for its whole idle timeout, like an open session. Most of
+    /// these connections are in fact fully closed, so the sessions are kept only while the table is less than half
+    /// full.
     pub(in crate::session) fn half_closed_recheck_at(
         &self,
         record: Record<'_>,
@@ -46,7 +48,8 @@ impl SessionTable {
         kept.then(|| until.min(now + RECHECK_MS))
     }
 
-    /// Decides whether to keep a closed session. Returns `None` if it is open, or if the store decides when it ends.
+    /// Decides whether to keep a closed session. Returns `None` if the session is still open, or if the store is
+    /// responsible for expiring it.
     pub(in crate::session) fn linger(
         &self,
         record: Record<'_>,
@@ -58,8 +61,9 @@ impl SessionTable {
         if !SessionFlags((bits & state::FLAGS) as u16).closing() || stored && !detached {
             return None;
         }
-        // Other directors keep a stored session until it expires, and would match the port's next session against it.
-        // With direct server return, the backend may still be sending without any director seeing it.
+        // Two kinds of session are kept until they expire. Other directors keep a stored session that long, and would
+        // confuse it with the next session on the same port. With direct server return, the backend may still be
+        // sending, unseen by any director.
         if stored || record.mode().is_direct() {
             return Some(Linger::Until(record.expires_at()));
         }

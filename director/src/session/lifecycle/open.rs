@@ -1,8 +1,9 @@
 //! Opens a session: checks the limits, allocates a slot, writes the record and inserts both index entries.
 //!
-//! The slab is the preallocated array of session records, and a slot is an index into it. L2 is the index from flow
-//! keys to sessions that all threads share. A port class is the set of local ports for one local IP (LIP), backend and
-//! hash bucket.
+//! The *slab* is the preallocated array of session records, and a *slot* is an index into the slab. *L2* is the index
+//! from flow keys to sessions that all threads share. It holds two keys per session: the *client key* for packets from
+//! the client, and the *reply key* for packets from the backend. A *port class* is the set of local ports for one
+//! combination of local IP (LIP), backend and hash bucket.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::Ordering;
@@ -36,7 +37,7 @@ pub struct NewSession {
     pub listener: ListenerId,
     /// The chosen backend.
     pub backend: BackendId,
-    /// How the session's packets are rewritten.
+    /// The forwarding mode, which determines how the session's packets are rewritten.
     pub mode: ForwardingMode,
     /// The session's bucket, a hash of the client's address, port and protocol. With full NAT, the local port belongs
     /// to the same bucket.
@@ -45,8 +46,8 @@ pub struct NewSession {
     pub idle_timeout_ms: u32,
     /// The listener's `replicate-after` setting.
     pub replicate_after: ReplicateAfter,
-    /// The creation time (Unix time in ms). If the session replaces another, the stamp is raised above the old
-    /// session's stamp.
+    /// The creation time, as Unix time in milliseconds. If the session replaces an older session, `open` raises this
+    /// value above the older session's stamp.
     pub stamp: u64,
     /// The client's initial sequence number (TCP), 0 for UDP.
     pub isn: u32,
@@ -56,18 +57,18 @@ pub struct NewSession {
     pub seq_end: u32,
     /// Acknowledgement number of the first packet.
     pub ack: u32,
-    /// The session with the same client key that the new session replaces. It is set when a SYN arrives for a closing
-    /// session.
+    /// The old session with the same client key, which the new session replaces. This field is set when a SYN arrives
+    /// for a closing session.
     pub replaces: Option<Slot>,
 }
 
-/// Why a session was not opened.
+/// The reason why a session was not opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum OpenError {
     /// The table holds `max_sessions` sessions, or its freed slots cannot be reused yet.
     #[error("the session table is full")]
     Full,
-    /// The pool of half-open sessions is full.
+    /// The limit on half-open sessions was reached.
     #[error("the pool of half-open sessions is full")]
     HalfOpenFull,
     /// Half-open sessions hold a quarter of this port class: try another LIP or backend.
@@ -110,7 +111,8 @@ impl SessionTable {
             stamp = stamp.max(self.record(old).get(word::STAMP).saturating_add(1));
         }
         if let Some((closed, version)) = closed {
-            // Directors that still hold the closed session give its reply key to the newer incarnation.
+            // Make the new session newer than the closed one. Directors that still hold the closed session then assign
+            // the reply key to the new session.
             stamp = stamp.max(self.record(closed).get(word::STAMP).saturating_add(1));
             if self.free(closed, version, Wait::No) {
                 count(&self.counts.superseded);
@@ -136,10 +138,10 @@ impl SessionTable {
         Ok(slot)
     }
 
-    /// Returns the slot and version of the session that holds a reply key, if that is a closed `dnat` session that must
-    /// yield the key to `new`.
+    /// Returns the slot and version of `holder`, the session that has the reply key, if it is a closed `dnat` session.
+    /// Such a session must give up the key to `new`.
     ///
-    /// With `dnat` the reply key has the client's port, so the new session cannot choose another reply key.
+    /// With `dnat`, the reply key contains the client's port, so the new session cannot choose another reply key.
     fn closed_dnat(&self, holder: Target, new: &NewSession) -> Option<(Slot, u64)> {
         if new.mode != ForwardingMode::Dnat || new.replaces == Some(holder.slot()) {
             return None;
@@ -203,8 +205,8 @@ impl SessionTable {
         record.publish()
     }
 
-    /// Inserts both keys of a published record into L2. The client key replaces that of `old`. If either key is taken,
-    /// the new session is freed.
+    /// Inserts both keys of a fully written record into L2. If `old` is set, the new session takes over the client key
+    /// of that session. If any other session has one of the keys, the new session is freed.
     pub(in crate::session) fn insert_keys(
         &self,
         slot: Slot,
@@ -244,18 +246,18 @@ impl SessionTable {
         if !freed_concurrently {
             return outcome;
         }
-        // A session with a better claim to the reply key, or a removal, freed this session concurrently, and may have
-        // looked for its entries before they existed. The entries must not stay, so even a worker waits for the lock
-        // here. This is very rare: two directors must use one port, or an operator must remove the listener or backend,
-        // within a few nanoseconds.
+        // Another thread has freed this session meanwhile, either for a session with a better claim to the reply key or
+        // because the listener or backend was removed. That thread may have looked for the index entries before they
+        // existed. The entries must be removed, so even a worker waits for the lock here. This case is very rare: the
+        // other event must happen within a few nanoseconds of this insertion.
         for side in [Side::Client, Side::Backend] {
             let _ = self.unlink(slot, side, Wait::Yes);
         }
         outcome.and_then(|()| Err(self.contended()))
     }
 
-    /// Moves the client key from the replaced session to the new one. This is the last step, and it is atomic, so that
-    /// after a failure the next attempt still finds the old session and its timestamp.
+    /// Moves the client key from the replaced session to the new session. The move is atomic and is the last step of
+    /// opening. If opening fails, the next attempt therefore still finds the old session and its timestamp.
     fn displace(&self, old: Slot, new: Slot, wait: Wait) -> Result<(), OpenError> {
         let Some(version) = self.record(old).live_version() else { return Err(self.contended()) };
         let (from, to) = (Target::new(old, Side::Client), Target::new(new, Side::Client));
@@ -268,7 +270,7 @@ impl SessionTable {
         }
     }
 
-    /// Looks up a key in L2, and counts the contention if its shard is locked.
+    /// Looks up a key in L2. If the part of L2 that holds the key is locked, counts the contention and fails.
     pub(in crate::session) fn target(
         &self,
         key: &PackedKey,

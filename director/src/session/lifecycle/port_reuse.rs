@@ -1,13 +1,14 @@
 //! Handles a client that reuses its port for a new connection while the old session still looks open.
 //!
-//! An incarnation distinguishes successive sessions with the same addresses and ports.
+//! If this director has missed the end of a connection, it forwards the next SYN from the same client port to the old
+//! backend, which accepts the SYN as a new connection. The director notices the new connection because the SYN-ACK
+//! acknowledges a different initial sequence number. (With direct server return, the director notices it from the
+//! client's next segment.)
 //!
-//! If this director has missed the end of a connection, the next SYN from the same client port follows the old record
-//! to the old backend, which accepts it as a new connection. The SYN-ACK reveals this, because it acknowledges a
-//! different initial sequence number. (With direct server return, the client's next segment reveals it.) The new
-//! connection then gets its own record, with a new incarnation. A retransmission of the SYN may have opened a session
-//! at another director. With the old incarnation, the new connection would lose to that session, although the client is
-//! not connected through it.
+//! The new connection then gets its own record, with a new *incarnation*, the value that orders successive sessions
+//! with the same addresses and ports. The new incarnation matters if a retransmission of the SYN has opened a session
+//! at another director. If the record kept its old incarnation, the other director's session would count as newer and
+//! replace it, although the client is not connected through that session.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::cluster::BackendId;
@@ -27,8 +28,9 @@ const RECLAIM_BUDGET: usize = 64;
 
 impl SessionTable {
     /// Moves both keys of the session in `slot` to a new session, because the client has opened a new connection with
-    /// initial sequence number `isn`. `to` must be the old backend and mode, unless the keys do not determine them.
-    /// `stamp` is as in [`NewSession`]. After `Contended`, retry in the next batch; the retry resumes the partial work.
+    /// initial sequence number `isn`. If the keys determine the backend and forwarding mode, `to` must repeat those of
+    /// the old session. `stamp` is the creation time, as in [`NewSession`]. If the result is `Contended`, retry in the
+    /// next batch of packets; the retry continues where this call stopped.
     pub fn reopen(
         &self,
         slot: Slot,
@@ -59,8 +61,8 @@ impl SessionTable {
                 if self.record(new).live_version().is_some() {
                     return Ok(new);
                 }
-                // A removal freed the new session before its entries were inserted. The entries must not stay (as in
-                // `insert_keys`).
+                // The listener or backend was removed, which freed the new session before its index entries were
+                // inserted. Remove those entries, as `insert_keys` does.
                 for side in [Side::Client, Side::Backend] {
                     let _ = self.unlink(new, side, Wait::Yes);
                 }
@@ -114,7 +116,8 @@ impl SessionTable {
         };
         let keys = (&old.key(Side::Client), &old.key(Side::Backend));
         let version = self.write_new(new, &next, keys, stamp, now_ms + TIME_BASE_MS);
-        // Copy the whole word, to preserve a replicate-after that defers to the listener (see `word::TIMES`).
+        // Copy the whole word, because its replication delay may be the special value that means "use the listener's
+        // setting" (see `word::TIMES`).
         self.record(new).put(word::TIMES, times);
         let taken = self.check_published(new, Wait::No).and_then(|()| {
             let (from, to) = (Target::new(slot, Side::Client), Target::new(new, Side::Client));

@@ -1,9 +1,12 @@
 //! Implements the sweep, which scans the slab in small steps, frees ended sessions, and collects the changes to propose
 //! to the store. The caller sends these changes.
 //!
-//! The slab is the preallocated array of session records, and a slot is an index into it. The store is the set of Raft
-//! groups (shards) that replicate sessions to all directors. A session's owner is the director that forwards the
-//! client's packets. A flush replicates all sessions at once, because a director is about to join, drain or undrain.
+//! The *slab* is the preallocated array of session records, and a *slot* is an index into the slab. A *pass* is one
+//! scan of the whole slab. The *store* is the set of Raft groups (*shards*) that replicate sessions to all directors. A
+//! *refresh* is the periodic update that keeps an active session from expiring in the store. A *flush* replicates all
+//! sessions at once, because a director is about to join, drain or undrain. A session's *owner* is the director that
+//! forwards the client's packets; a director *adopts* a session by becoming its owner. A *probe* is a TCP segment that
+//! tests whether a client or backend still has its connection.
 //!
 //! Every record stores the time at which it next needs attention (its *due* time), so for most sessions a pass reads
 //! only one cache line. Changing a record's flags makes the record due at once.
@@ -31,21 +34,22 @@ use crate::session::table::SessionTable;
 use crate::session::transition::Transition;
 use crate::tables::ForwardingTables;
 
-/// A create or close that the store has not confirmed is proposed again after this time.
+/// If the store has not confirmed the creation or closing of a session after this time, the change is proposed again.
 const REPEAT_MS: u64 = 1_000;
 
-/// This director adopts a session from a serving owner that has reported no client packet for this long.
+/// This director adopts a session whose owner is still serving only if the owner has reported no client packet for this
+/// long.
 const OWNER_SILENT_MS: u64 = 10_000;
 
-/// How long a session is kept beyond its expiry if its create was proposed but not confirmed.
+/// The time for which a session is kept beyond its expiry if the store has not yet confirmed its creation.
 const UNCONFIRMED_MS: u64 = 5_000;
 
-/// How long a session waits for the store to expire it, after its idle limit has passed twice. The store is then
-/// assumed to have lost the session (for example when a shard was re-formed), and the session is freed locally so that
-/// it does not leak.
+/// The additional time for which a session waits for the store to expire it, after twice its idle limit has passed.
+/// After this time the store is assumed to have lost the session (for example because a shard was re-formed). The
+/// session is then freed locally so that it does not leak.
 const LOST_BY_STORE_MS: u64 = 600_000;
 
-/// The maximum rate, in sessions per second, at which adoptions from a departed owner are proposed.
+/// The maximum number of adoptions that are proposed per second after an owner has stopped serving.
 const ADOPTIONS_PER_S: u64 = 20_000;
 
 /// The `replicate-after` value for a session whose listener no longer exists.
@@ -57,19 +61,19 @@ const CONCURRENT_BITS: u64 = state::FLAGS | state::ACKED | state::DETACHED | sta
 /// The cluster state on which the sweep's decisions depend. It is passed in at every step.
 #[derive(Clone, Copy, Debug)]
 pub struct SweepPolicy<'a> {
-    /// A change is planned: propose every session at once, half-open ones included.
+    /// Set during a flush. Every session is then proposed at once, including half-open sessions.
     pub flush: bool,
-    /// The shards that have a quorum. Nothing is proposed to the other shards. The expired sessions of a shard without
-    /// a quorum are freed locally if the store has recorded the close, or if they are not open connections and room is
-    /// needed. A shard without a quorum does not affect the others.
+    /// The shards that have a quorum. Nothing is proposed to a shard without a quorum. An expired session of such a
+    /// shard is freed locally in two cases: the store has recorded its close, or it is not an open connection and new
+    /// sessions need the room. A shard without a quorum does not affect the other shards.
     pub quorum: ShardSet,
-    /// The shards whose proposal queue is full. Changes to their sessions wait for a later pass, without delaying those
-    /// of other shards.
+    /// The shards whose proposal queue is full. Changes for those shards wait for a later pass, and do not delay
+    /// changes for other shards.
     pub full: ShardSet,
-    /// The directors whose sessions may be adopted at once: down, draining, drained or removed. The list is sorted, and
-    /// has every ID ever assigned that is not serving.
+    /// The departed directors, which are those that are down, draining, drained or removed. Their sessions may be
+    /// adopted at once. The list is sorted, and includes the IDs of directors that were removed long ago.
     pub departed: &'a [DirectorId],
-    /// The shards that this director leads. It probes their expiring sessions when the owner cannot.
+    /// The shards that this director leads. The leader probes a shard's timed-out sessions when their owner cannot.
     pub led_shards: &'a [ShardId],
 }
 
@@ -87,17 +91,17 @@ impl SweepPolicy<'static> {
 /// The results of one step.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct SweepProgress {
-    /// Records scanned.
+    /// The number of records scanned.
     pub scanned: usize,
-    /// Whether this step reached the end of the slab (the next one begins at its start).
+    /// Whether this step reached the end of the slab. The next step then begins at the start of the slab.
     pub pass_complete: bool,
     /// The current number of sessions in the whole table that a flush has to wait for.
     pub unreplicated: u64,
-    /// Creates proposed.
+    /// The number of sessions whose creation was proposed.
     pub created: usize,
-    /// Updates proposed.
+    /// The number of updates proposed.
     pub updated: usize,
-    /// Sessions freed.
+    /// The number of sessions freed.
     pub freed: usize,
 }
 
@@ -106,11 +110,11 @@ pub struct Sweeper {
     handle: WorkerHandle,
     cursor: u32,
     pass: PassCounts,
-    /// For each shard, the table time since which it has had a quorum without interruption.
+    /// For each shard, the time at which it last gained a quorum. `None` while the shard has no quorum.
     quorum_since: [Option<u64>; BUCKETS],
     probes: Vec<Probe>,
     probe_budget: ProbeBudget,
-    /// The table time of the last pass that probed clients of dead backends. One pass per second does that.
+    /// The time of the last pass that probed the clients of dead backends. Only one pass per second probes them.
     last_dead_backend_pass: u64,
     probe_dead_backends: bool,
 }
@@ -122,7 +126,7 @@ pub(in crate::session) struct Step<'s> {
     pub(in crate::session) policy: &'s SweepPolicy<'s>,
     pub(in crate::session) now: u64,
     quorum_since: &'s [Option<u64>; BUCKETS],
-    /// Whether every shard has a quorum, which saves looking up each session's shard.
+    /// Whether every shard has a quorum. If so, the sweep need not look up each session's shard.
     quorum_everywhere: bool,
     pub(in crate::session) probes: &'s mut Vec<Probe>,
     pub(in crate::session) probe_budget: &'s mut ProbeBudget,
@@ -133,7 +137,7 @@ pub(in crate::session) struct Step<'s> {
 }
 
 impl Sweeper {
-    /// A sweeper at the start of the slab.
+    /// Creates a sweeper that begins at the start of the slab.
     pub fn new(table: &Arc<SessionTable>) -> Sweeper {
         let handle = table.register_worker();
         handle.offline();
@@ -230,7 +234,7 @@ impl Sweeper {
 }
 
 /// Returns a session's refresh interval, which is a quarter of its idle timeout. The interval is shortened by up to an
-/// eighth, depending on the slot, so that sessions opened together are not refreshed together.
+/// eighth, depending on the slot, so that sessions that were opened together are not refreshed together.
 fn refresh_ms(record: Record<'_>, slot: Slot) -> u64 {
     let quarter = u64::from(high(record.get(word::TIMES))) / 4;
     quarter - quarter / 8 * u64::from(spread(slot)) / 256
@@ -344,7 +348,7 @@ impl Step<'_> {
     }
 
     /// Makes this director the owner if it receives the client's packets and the current owner does not. Returns true
-    /// if a departed owner was replaced; the other directors should learn of that before the next refresh.
+    /// if the previous owner had departed. The adoption should then be proposed without waiting for the next refresh.
     fn adopt(&mut self, slot: Slot, record: Record<'_>, due: u64) -> bool {
         let seen_locally = record.get(word::CLIENT + half::LOCAL);
         let seen_remotely = record.get(word::CLIENT + half::REMOTE);
@@ -357,9 +361,9 @@ impl Step<'_> {
             return false;
         }
         let departed = self.has_departed(record.owner());
-        // Adopt from a serving owner only together with a refresh, and only after the owner has had time to report a
-        // packet. Two routers that hash differently send the client's packets to both directors, and the ownership must
-        // not flap.
+        // If the owner is still serving, adopt only when a refresh is due, and only after the owner has had time to
+        // report a packet. Two routers that hash differently can send one client's packets to both directors, and the
+        // ownership must not flap in that case.
         let refreshed = record.get(word::REFRESHED) + refresh_ms(record, slot);
         let report_deadline =
             seen_remotely + u64::from(high(record.get(word::TIMES))) / 4 + OWNER_SILENT_MS;
@@ -375,13 +379,13 @@ impl Step<'_> {
         departed
     }
 
-    /// Whether this director can be sure that a session has expired everywhere: its shard has a quorum, or the session
-    /// is never replicated.
+    /// Whether this director can be sure that a session has expired on all directors. It can if the session's shard has
+    /// a quorum, or if the session is never replicated.
     fn can_confirm_expiry(&self, record: Record<'_>, bits: u64) -> bool {
         bits & state::NEVER_REPLICATE != 0 || self.has_quorum(record)
     }
 
-    /// Since when the shard of a session has had a quorum without interruption.
+    /// Returns the time at which the session's shard last gained a quorum, or `None` if the shard has no quorum now.
     pub(in crate::session) fn quorum_since(&self, record: Record<'_>) -> Option<u64> {
         let shard = self.forwarding.shard(record.bucket());
         self.quorum_since.get(usize::from(shard.0)).copied().flatten()
@@ -410,7 +414,8 @@ impl Step<'_> {
         self.policy.departed.binary_search(&director).is_ok()
     }
 
-    /// The delay before an adoption is proposed, which spreads out the proposals when there are millions.
+    /// Returns the delay before an adoption is proposed. The delay spreads out the proposals when millions of sessions
+    /// are adopted.
     fn adoption_delay(&self, slot: Slot, record: Record<'_>) -> u64 {
         let window = u64::from(self.table.sessions()) * 1_000 / ADOPTIONS_PER_S;
         window.min(refresh_ms(record, slot)) * u64::from(spread(slot)) / 256
@@ -423,10 +428,10 @@ impl Step<'_> {
         if bits & (state::DETACHED | state::NEVER_REPLICATE) != 0 {
             true
         } else if bits & state::ACKED != 0 {
-            // The store expires the session, but its clock stops without a quorum. Sessions that are not open
-            // connections need not wait for it, with two exceptions that stay while there is room. A close must first
-            // reach the store, which would otherwise report the connection as open. And a session that is half-open
-            // here may be established elsewhere, and its later updates would find no record.
+            // Normally the store expires the session, but the store's clock stops without a quorum. A session that is
+            // not an open connection is then ended locally. Two kinds are kept unless new sessions need the room:
+            // - A closed session whose close has not reached the store. The store would report the connection as open.
+            // - A half-open session. It may be established at another director, whose updates would find no record.
             let limit = u64::from(flags.idle_limit_ms(high(record.get(word::TIMES))));
             let stored = SessionFlags(record.get(word::REPORTED) as u16);
             let close_stored = flags.closing() && stored.has(flags);
@@ -435,17 +440,17 @@ impl Step<'_> {
                 Some(since) => self.now >= expires.max(since) + limit + LOST_BY_STORE_MS,
             }
         } else if open && !self.has_quorum(record) {
-            // Another director may have taken the session over and cannot report it. Keep it until the quorum returns,
-            // as long as the table and its port class have room.
+            // Another director may have taken the session over, and cannot report that without a quorum. Keep the
+            // session until the quorum returns, unless new sessions need its table slot or local port.
             self.table.blocks_new_sessions(record)
         } else {
-            // The session's create may be in flight. The store would then expire the session, and this director must
-            // not do so first.
+            // A proposal to create the session may be in flight. If the proposal succeeds, the store is responsible for
+            // expiring the session, and this director must not end the session first.
             bits & state::PROPOSED == 0 || self.now >= expires + UNCONFIRMED_MS
         }
     }
 
-    /// Sends an update for an acknowledged session if the store lacks a change or a refresh is due.
+    /// For a session that is in the store, proposes an update if the store lacks a change or a refresh is due.
     fn refresh(&mut self, slot: Slot, record: Record<'_>, due: u64) -> u64 {
         let bits = record.get(word::STATE);
         let flags = SessionFlags((bits & state::FLAGS) as u16);
@@ -478,12 +483,12 @@ impl Step<'_> {
         self.now + interval
     }
 
-    /// Emits an update. Returns the time at which to repeat it unless it is confirmed.
+    /// Proposes an update. Returns the time at which to repeat the update if the store has not confirmed it.
     fn update(&mut self, record: Record<'_>, flags: SessionFlags) -> u64 {
         // Clear the pending bits first, so that later changes cause another update.
         self.table.apply_transition(record, Transition::Updated);
-        // Report only local observations. Repeating other directors' reports would make them slightly younger each
-        // time.
+        // Report only packets that this director saw. If directors repeated each other's reports, a packet would appear
+        // slightly more recent with each repetition.
         let half = |first: usize| {
             let (seen_at, numbers) =
                 (record.get(first + half::LOCAL), record.get(first + half::LOCAL_SEQ_ACK));
@@ -507,7 +512,7 @@ impl Step<'_> {
         self.now + REPEAT_MS
     }
 
-    /// Proposes a session that the store is not known to have, once it is old enough.
+    /// Proposes a session that the store is not known to have, once the session is old enough.
     fn promote(&mut self, record: Record<'_>, bits: u64, due: u64, expires: u64) -> u64 {
         if bits & state::UNREPLICATED == 0 {
             return expires;
@@ -550,7 +555,7 @@ impl Step<'_> {
     }
 
     fn propose(&mut self, record: Record<'_>, flags: SessionFlags, change: SessionChange) {
-        // The low half has another writer (the store's calls), so only the high half is exchanged.
+        // The store's threads write the low 16 bits of this word, so replace only the higher bits, atomically.
         let cell = &record.0[word::REPORTED];
         let sent = u64::from(flags.0) << SENT_SHIFT;
         let set = |reported: u64| Some(reported & u64::from(u16::MAX) | sent);

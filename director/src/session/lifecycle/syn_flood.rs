@@ -1,14 +1,13 @@
 //! Makes room for new sessions during a SYN flood.
 //!
-//! A port class is the set of local ports for one local IP (LIP), backend and hash bucket.
+//! The total number of half-open sessions (the *pool*) is limited. Each *port class*, which is the set of local ports
+//! for one local IP, backend and hash bucket, also has a quota of half-open sessions. When the pool or the quota is
+//! full, a new session evicts the oldest of a few randomly chosen half-open sessions. A real client completes its
+//! handshake within one round trip, long before its session would be evicted, while a flood's handshakes never
+//! complete. A flood therefore evicts its own sessions, and a long flood uses no more resources than a short one.
 //!
-//! Half-open sessions have their own pool, and each port class has a quota of half-open sessions. When the pool or the
-//! quota is full, a new session evicts the oldest of a few randomly chosen half-open sessions. A real client completes
-//! its handshake within one round trip, long before it would be evicted, while a flood's handshakes never complete. So
-//! a flood evicts its own sessions, and its cost does not grow with its duration.
-//!
-//! The backend of an evicted session is sent a reset. Without it, the backend would keep retransmitting its SYN-ACK to
-//! a local port that is soon reused.
+//! The backend of an evicted session is sent a reset. Without the reset, the backend would keep retransmitting its
+//! SYN-ACK to a local port that is soon reused.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::flow::{FlowKey, Protocol};
@@ -26,11 +25,11 @@ use crate::session::table::SessionTable;
 use crate::session::{Side, Slot};
 use crate::tables::CLASS_PORTS;
 
-/// The number of half-open candidates, of which the oldest is evicted.
+/// The number of half-open sessions that are chosen as candidates for eviction. The oldest candidate is evicted.
 const CANDIDATES: usize = 4;
 
-/// The maximum number of slots or ports sampled for candidates. When an eviction is needed, a quarter of them are
-/// half-open, so the search almost never fails.
+/// The maximum number of table slots or ports that are sampled to find candidates. When an eviction is needed, a
+/// quarter of the slots or ports belong to half-open sessions, so the search almost never fails.
 const MAX_SAMPLES: u64 = 128;
 
 /// The number of half-open sessions that counts as a flood, however large the pool is.
@@ -52,14 +51,15 @@ struct Candidate {
 }
 
 impl SessionTable {
-    /// Whether the number of half-open sessions indicates a flood. During a flood, a flush (the immediate replication
-    /// before a planned change) does not wait for half-open sessions.
+    /// Whether the number of half-open sessions indicates a flood. Before a planned change such as a drain, a director
+    /// replicates all its sessions. During a flood, it does not wait for the half-open sessions to be replicated.
     pub fn is_flooded(&self) -> bool {
         let half_open = self.counts.half_open.load(Ordering::Relaxed);
         half_open >= (self.max_half_open / 2).min(FLOOD_THRESHOLD)
     }
 
-    /// Reserves room for a half-open session with this reply key, and evicts an older one if necessary.
+    /// Reserves room for a half-open session whose backend replies with the flow key `reply`. Evicts an older half-open
+    /// session if necessary.
     pub(in crate::session) fn reserve_half_open(
         &self,
         reply: &PackedKey,
@@ -123,8 +123,8 @@ impl SessionTable {
         })
     }
 
-    /// Evicts the oldest candidate, preferring the new session's protocol. Unanswered UDP flows may be old, but they
-    /// are not part of a SYN flood.
+    /// Evicts the oldest candidate, preferring candidates with the same protocol as the new session. A SYN flood should
+    /// not evict unanswered UDP flows, which also count as half-open and may be older.
     fn evict_oldest(
         &self,
         protocol: Protocol,
@@ -141,7 +141,8 @@ impl SessionTable {
         }
         count(&self.counts.half_open_evicted);
         self.count_if_failed(slot);
-        // In other modes the backend sees the client's address and port, so another session may share the connection.
+        // Send the reset only with full NAT. In other modes the backend sees the client's address and port, so another
+        // session may share the backend's connection.
         let exclusive_port = mode == ForwardingMode::FullNat;
         if exclusive_port && reply.protocol == Protocol::Tcp && self.has_room_for_optional_reset() {
             self.reset_backend(HalfOpenReset { reply, seq: isn.wrapping_add(1), counter_slot });

@@ -1,23 +1,25 @@
 //! Resolves duplicate sessions. A duplicate arises when the router sends a retransmitted SYN to another director, which
 //! opens a second session for the same connection.
 //!
-//! A witness is a director that keeps a copy of another director's session until the session is replicated. The store
-//! is the set of Raft groups (shards) that replicate sessions to all directors.
+//! The *store* is the set of Raft groups that replicate sessions to all directors. Until a new session is in the store,
+//! its director registers it with other directors, the *witnesses*, which keep a copy.
 //!
-//! Usually a witness detects the duplicate (see `state-store`) and notifies each director of the other's session. If
-//! the client's next segment arrives first and does not acknowledge the local backend's sequence number, the director
-//! queries the others for the segment's session. The fate of the local session depends on its progress:
+//! Usually a witness detects the duplicate (see `state-store`) and notifies each of the two directors of the other
+//! director's session. The client's next segment may arrive before that notification. If the segment does not
+//! acknowledge the sequence number of the local session's backend, the director queries the other directors for the
+//! segment's session. The outcome depends on how far the handshakes have progressed:
 //!
-//! - If its backend has not answered, an older duplicate replaces it at once.
-//! - If its backend has answered but the client has not, the client's next segment decides, because it acknowledges
-//!   the sequence number of one of the two backends. Until then the duplicate's record is kept aside.
-//! - If it is established, it stays. It is registered again, so that all directors prefer it to the duplicate.
-//! - If the duplicate is established, the duplicate replaces it.
+//! - If the local session's backend has not answered, an older duplicate replaces the local session at once.
+//! - If that backend has answered but the client has not, the duplicate's record is kept aside. The client's next
+//!   segment then decides, because it acknowledges the sequence number of one of the two backends.
+//! - If the local session is established, it is kept and registered again, so that all directors prefer it.
+//! - If only the duplicate is established, the duplicate replaces the local session.
 //!
-//! An expired duplicate never replaces a session. (A witness's record can outlive the director that registered it.)
+//! An expired duplicate never replaces a session. (Such duplicates occur because a witness's copy can outlive the
+//! director that registered it.)
 //!
-//! Both directors agree on which session is older ([`supersedes`]), so only one yields even if they are notified at the
-//! same time.
+//! Both directors agree on which session is older ([`supersedes`]), so only one director gives up its session, even if
+//! both are notified at the same time.
 //!
 //! The replaced session's half-open backend connection is reset. Otherwise the backend would keep retransmitting its
 //! SYN-ACK, and the client's response to that stray segment would make the backend reset the client.
@@ -44,9 +46,9 @@ use crate::session::table::SessionTable;
 use crate::session::transition::Transition;
 use crate::session::{Side, Slot};
 
-/// The minimum remaining lifetime (ms) that a half-open duplicate needs to replace a session at once. If the duplicate
-/// expired right afterwards, a late SYN-ACK could bring back the replaced session from a witness, although that
-/// session's backend was reset.
+/// The minimum remaining lifetime, in milliseconds, that a half-open duplicate needs to replace a session at once. If
+/// the duplicate expired right after the replacement, a late SYN-ACK could cause the replaced session to be fetched
+/// from a witness again, although its backend connection has been reset.
 const MIN_REMAINING_MS: u32 = 1_000;
 
 /// The result of matching a client's segment against a session's duplicate.
@@ -54,7 +56,7 @@ const MIN_REMAINING_MS: u32 = 1_000;
 pub enum DuplicateVerdict {
     /// The segment belongs to the duplicate, which has replaced the local session.
     Replaced(Slot),
-    /// The local session stays.
+    /// The local session is kept.
     Kept,
     /// Another thread holds a lock. Retry in the next batch.
     Contended,
@@ -69,7 +71,7 @@ struct LocalSession {
 }
 
 impl SessionTable {
-    /// Handles a notification that another director has `other`, which may duplicate a local session.
+    /// Handles a notification that another director has the session `other`, which may duplicate a local session.
     pub fn handle_duplicate(&self, other: &SessionRecord) {
         let _guest = self.slab.epochs.guest();
         if let Ok(Some(local)) = self.find_local_duplicate(other, Wait::Yes) {
@@ -125,7 +127,8 @@ impl SessionTable {
             }
             return true;
         }
-        // The duplicate has expired. The next sweep would free it and leave no session at all.
+        // Ignore an expired duplicate. If it replaced the local session, the next scan for expired sessions would free
+        // it and leave no session at all.
         if other.idle_ms() >= other.idle_limit_ms() {
             return true;
         }
@@ -177,9 +180,10 @@ impl SessionTable {
             .is_some_and(|candidates| candidates.get(&key).is_some_and(expects))
     }
 
-    /// Replaces the session in `slot` with its duplicate if `ack`, which does not match the session, belongs to the
-    /// duplicate. That requires the sequence number of one of the two backends. `excluded` means that the local
-    /// backend's number rules out the local session.
+    /// Replaces the session in `slot` with its duplicate if the client's acknowledgement number `ack`, which does not
+    /// match the local session, belongs to the duplicate. The decision needs the sequence number of at least one of the
+    /// two backends. `excluded` means that the local backend's sequence number is known and rules out the local
+    /// session.
     pub fn resolve_duplicate(
         &self,
         slot: Slot,
@@ -195,8 +199,8 @@ impl SessionTable {
         let matches_duplicate =
             |other: &SessionRecord| match other.flags.has(SessionFlags::BACKEND_ANSWERED) {
                 true => other.backend_seen.seq == ack,
-                // If the duplicate's backend has denied the connection, the segment belongs to a third session or to
-                // none.
+                // If the duplicate's backend has rejected the connection with a reset, the segment belongs to a third
+                // session or to no session.
                 false => excluded && !other.flags.has(SessionFlags::DENIED),
             };
         if candidates.get(&key).is_some_and(|(_, other)| !matches_duplicate(other)) {
@@ -214,7 +218,8 @@ impl SessionTable {
         other.client.age_ms = other.client.age_ms.saturating_add(elapsed);
         other.backend_seen.age_ms = other.backend_seen.age_ms.saturating_add(elapsed);
         if !other.flags.has(SessionFlags::BACKEND_ANSWERED) {
-            // The client has completed its handshake with one of the two backends, and not with the local one.
+            // The client has completed its handshake with one of the two backends. It was not the local session's
+            // backend, so the duplicate's backend must have answered.
             other.flags = other.flags.with(SessionFlags::BACKEND_ANSWERED);
             let acknowledged = other.incarnation.isn.wrapping_add(1);
             other.backend_seen = DirectionState { age_ms: 0, seq: ack, ack: acknowledged };
@@ -226,8 +231,8 @@ impl SessionTable {
         }
     }
 
-    /// Whether mismatching segments are checked for a duplicate session. Always true, except in a simulation that
-    /// verifies that it detects the resulting failures.
+    /// Whether a segment that does not match its session triggers a check for a duplicate. Always true, except when the
+    /// simulation disables the check to verify that it detects the resulting failures.
     #[inline]
     pub(crate) fn checks_duplicates(&self) -> bool {
         #[cfg(feature = "simulation")]
@@ -251,7 +256,7 @@ impl SessionTable {
     }
 
     fn queue_reregistration(&self, slot: Slot) {
-        // If the queue is full, the next full resync registers the session.
+        // If the queue is full, the session is registered later, when all sessions are next resent to the witnesses.
         let _ = self.duplicates.to_reregister.push(slot);
     }
 
@@ -267,7 +272,8 @@ impl SessionTable {
         }
     }
 
-    /// Whether an optional reset may be queued. Half of the queue is reserved for the resets of duplicates.
+    /// Whether the queue has room for a reset that is not essential, such as one for an evicted session. Half of the
+    /// queue is reserved for the resets of duplicates.
     pub(in crate::session) fn has_room_for_optional_reset(&self) -> bool {
         self.duplicates.resets.len() < QUEUE_CAPACITY / 2
     }

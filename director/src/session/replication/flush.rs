@@ -9,9 +9,10 @@ use crate::session::storage::record::{TIME_BASE_MS, state, word};
 use crate::session::table::SessionTable;
 
 impl SessionTable {
-    /// Counts the sessions created before `created_ms` that a flush has to wait for: those that the store lacks, and
-    /// those whose handshake state it lacks. While new sessions keep arriving, [`unreplicated`](Self::unreplicated) may
-    /// never reach 0, but this count reaches 0 once all older sessions are acknowledged. Scans the whole slab.
+    /// Counts the sessions created before `created_ms` that a flush has to wait for. A flush waits for a session if the
+    /// store lacks the session or its current handshake state. While new sessions keep arriving,
+    /// [`unreplicated`](Self::unreplicated) may never reach 0, but this count reaches 0 once the store has acknowledged
+    /// all older sessions. The method scans all session records.
     pub fn unreplicated_before(&self, created_ms: u64) -> u64 {
         let before = created_ms + TIME_BASE_MS;
         let ignored_bits = if self.is_flooded() { state::HALF_OPEN } else { 0 };

@@ -1,8 +1,10 @@
 //! Inserts session records from other directors. A record arrives either from the store (see `store_sink`) or in the
 //! answer to a query.
 //!
-//! The store is the set of Raft groups (shards) that replicate sessions to all directors. L2 is the index from flow
-//! keys to sessions that all threads share.
+//! The *store* is the set of Raft groups (*shards*) that replicate sessions to all directors. A *query* asks the other
+//! directors for the session of an unknown packet. *L2* is the index from flow keys to sessions that all threads share.
+//! A session's *reply key* is the flow key of the backend's packets. An *incarnation* distinguishes successive sessions
+//! with the same key.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::session::{
@@ -22,11 +24,12 @@ use crate::session::storage::sync::yield_now;
 use crate::session::table::SessionTable;
 use crate::session::transition::Transition;
 
-/// How often a worker retries an insertion while the table changes concurrently, before it defers to the next batch.
+/// The number of times that a worker tries an insertion that conflicts with concurrent changes. After that, the worker
+/// defers the insertion to its next batch of packets.
 const WORKER_ATTEMPTS: usize = 8;
 
-/// How often the store's threads retry. They wait for only a few instructions of another thread, but that thread may
-/// have been preempted, so they yield between attempts.
+/// The number of times that a store thread tries an insertion. The conflicting thread needs only a few instructions to
+/// finish, but it may have been preempted, so the store thread yields between attempts.
 const STORE_ATTEMPTS: usize = 100_000;
 
 /// The maximum number of refused records retried in one call.
@@ -51,9 +54,9 @@ enum KeyState {
 /// Where a record came from.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::session) enum Source {
-    /// The store applied it.
+    /// The store applied the record.
     Store,
-    /// Another director answered a query with it.
+    /// Another director sent the record in its answer to a query.
     Peer,
 }
 
@@ -67,9 +70,9 @@ impl Source {
 }
 
 impl SessionTable {
-    /// Runs `visit` on the record for a key. The session may be ending, but its slot is not reused, because the caller
-    /// is registered as a guest (a temporary reader of records). Returns `Err` if the index shard is locked, which
-    /// cannot happen with `Wait::Yes`.
+    /// Runs `visit` on the record for a key. The caller must be registered as a guest (a temporary reader of records),
+    /// so that the slot is not reused even if the session ends. Returns `Err` if the part of L2 that holds the key is
+    /// locked, which cannot happen with `Wait::Yes`.
     pub(in crate::session) fn with_record<T>(
         &self,
         key: &PackedKey,
@@ -93,11 +96,11 @@ impl SessionTable {
         Ok(found.unwrap_or(KeyState::Vacant))
     }
 
-    /// Inserts a session that another director returned for a query. The slot is valid until the caller's next
-    /// quiescent point.
+    /// Inserts a session that another director returned for a query. The slot is valid until the end of the calling
+    /// worker's batch (its next quiescent point).
     ///
-    /// Fails with `Exists` if a local session with that key takes precedence, with `ReplyTaken` if one has a better
-    /// claim to the reply key, and with `Removed` if the listener or backend no longer exists.
+    /// Fails with `Exists` if a local session with that key takes precedence, with `ReplyTaken` if a local session has
+    /// a better claim to the reply key, and with `Removed` if the listener or backend no longer exists.
     pub fn install(&self, record: &SessionRecord, now_ms: u64) -> Result<Slot, OpenError> {
         self.accept(record, now_ms + TIME_BASE_MS, Source::Peer)
     }
@@ -143,7 +146,8 @@ impl SessionTable {
     pub(in crate::session) fn retry_refused(&self) {
         let now = self.now();
         for _ in 0..MAX_RETRIES_PER_CALL {
-            // Hold the lock throughout, so that the store's changes to this record apply entirely before or after.
+            // Hold the lock during the retry, so that any change by the store to this record is applied either entirely
+            // before or entirely after the retry.
             let Some(mut refused) = self.refused.lock_if_nonempty() else { return };
             let Some((key, remote)) = refused.next_retry(now) else { return };
             match self.accept_with_attempts(WORKER_ATTEMPTS, &remote, now, Source::Store) {
@@ -156,14 +160,15 @@ impl SessionTable {
         }
     }
 
-    /// Whether the store should do a full resync: more records were refused than could be kept aside, and the table
-    /// now has room.
+    /// Whether the store should deliver all its sessions again. That is necessary if the table refused more records
+    /// than it could keep for a retry, and is worthwhile once the table has room again.
     pub fn needs_resync(&self) -> bool {
         let capacity = self.slab.capacity();
         self.refused.needs_resync() && self.sessions() < capacity - capacity / 8
     }
 
-    /// Makes one attempt. Returns `None` if the table changed concurrently or a conflicting session had to be removed.
+    /// Makes one attempt to insert a record. Returns `None` if another attempt is needed, because the table changed
+    /// concurrently or a conflicting session had to be removed first.
     fn try_accept(
         &self,
         (key, reply): &(PackedKey, PackedKey),
@@ -186,7 +191,8 @@ impl SessionTable {
             }
             KeyState::Session(holder) => {
                 let existing = (&holder.incarnation, holder.flags);
-                // Apply the shard's rule, so that table and shard keep the same one of two duplicate sessions.
+                // Apply the same rule as the store, so that the table and the store choose the same session when two
+                // sessions have one key.
                 if !supersedes((&remote.incarnation, remote.flags), existing) {
                     if source == Source::Store {
                         self.propose_over_stored(&holder);
@@ -243,8 +249,8 @@ impl SessionTable {
             let mut transition = Transition::QueryAnswered(remote.flags);
             if source == Source::Store {
                 transition = Transition::Stored(remote.flags);
-                // Record that the store has these flags before setting them, or the sweep would send them back to the
-                // store as a change.
+                // Record that the store has these flags before setting them on the session. Otherwise the periodic scan
+                // would send the flags back to the store as a change.
                 self.note_stored_flags(record, remote.flags);
                 if remote.generation >= record.get(word::OWNER) as u32 {
                     self.set_owner(record, remote.owner, remote.generation);
@@ -259,7 +265,7 @@ impl SessionTable {
 
     /// Proposes the local session again, because the store keeps another session under the same key. The store chose
     /// that session without knowing that the local session is established. The store now ignores updates of the local
-    /// session, but a new create would win. A session that is already expiring is not proposed.
+    /// session, but would accept a new proposal to create it. A session that has already timed out is not proposed.
     fn propose_over_stored(&self, holder: &Holder) {
         let record = self.record(holder.slot);
         let bits = record.get(word::STATE);
@@ -283,8 +289,8 @@ impl SessionTable {
         now: u64,
         source: Source,
     ) -> Result<Slot, OpenError> {
-        // Other directors' half-open sessions do not count in the local half-open pool, and must not take the room that
-        // established sessions need.
+        // The local limit on half-open sessions does not cover those of other directors. Refuse such sessions when the
+        // table is nearly full, so that they do not take the room that established sessions need.
         if !remote.flags.established() && self.is_nearly_full() {
             return Err(OpenError::HalfOpenFull);
         }
@@ -342,14 +348,15 @@ impl SessionTable {
     }
 }
 
-/// Whether a record has real data for the backend's side, and not just the creation time. This matters because the
-/// backend's sequence numbers decide which session a client's ACK belongs to.
+/// Whether a record's backend side describes a real packet, as opposed to a placeholder with the creation time. The
+/// difference matters because the backend's sequence numbers decide which session a client's ACK belongs to.
 fn backend_was_seen(remote: &SessionRecord) -> bool {
     remote.flags.has(SessionFlags::BACKEND_ANSWERED) || remote.flags.closing()
 }
 
-/// Whether a record takes a reply key from the local session that holds it. An open, established session wins, because
-/// the other session's SYN has hit its connection at the backend. Otherwise the newer session wins.
+/// Whether a remote record may take a reply key from the local session that holds the key. If exactly one of the two
+/// sessions is established and open, that session wins, because the other session's SYN ran into the existing
+/// connection at the backend. Otherwise the newer session wins.
 fn has_better_claim(remote: &SessionRecord, holder: &Holder) -> bool {
     let open = |flags: SessionFlags| flags.established() && !flags.closing();
     match (open(remote.flags), open(holder.flags)) {

@@ -1,15 +1,16 @@
 //! Recovers sessions from the memory of this director's previous process.
 //!
-//! The slab is the preallocated array of session records, and a slot is an index into it. The store is the set of Raft
-//! groups (shards) that replicate sessions to all directors. A young session is a session that has not been replicated
-//! yet.
+//! The *slab* is the preallocated array of session records. The *store* is the set of Raft groups that replicate
+//! sessions to all directors.
 //!
 //! The slab's memory outlives its process if a service manager keeps the file descriptor. The next process creates a
-//! new slab and copies the sessions that the store lacks, mainly young ones, from the old slab. All other sessions come
-//! from the store. A record's version word shows whether it was being written, and such records are skipped.
+//! new slab and copies from the old slab those sessions that the store lacks, which are mainly recently opened
+//! sessions. All other sessions come from the store. A record is skipped if its version word shows that the old process
+//! was in the middle of writing it.
 //!
-//! Meanwhile another director may have taken a session over, and its client may have reused the port. So recovered
-//! records are treated as remotely learned ([`super::remote_records`], `core/recovery/revalidation.rs`).
+//! During the restart, another director may have taken a session over, and the client may have reused its port. A
+//! recovered record may therefore be stale, and is treated like a record received from another director
+//! ([`super::remote_records`], `core/recovery/revalidation.rs`).
 //!
 //! If a process crashes soon after starting, the recovered memory may be the cause. After two such crashes in a row,
 //! the next process starts with an empty table.
@@ -32,10 +33,11 @@ use crate::session::storage::sync::Ordering;
 use crate::session::table::SessionTable;
 use crate::session::transition::Transition;
 
-/// Identifies the layout and meaning of the words in the header and the records. Increment it whenever they change.
+/// Identifies the layout and meaning of the words in the slab's header and records. Increment this value whenever the
+/// layout or a meaning changes.
 const LAYOUT: u64 = 0x686f_6c64_0000_0003;
 
-/// A crash after this much uptime is not attributed to the recovered memory.
+/// A crash counts as early, and thus as possibly caused by the recovered memory, if the uptime was below this value.
 const EARLY_CRASH_MS: u64 = 60_000;
 
 /// After this many early crashes in a row, the next process starts with an empty table.
@@ -44,7 +46,7 @@ const MAX_EARLY_CRASHES: u64 = 2;
 /// The header value that marks a clean shutdown.
 const CLEAN_SHUTDOWN: u64 = 1;
 
-/// Why no sessions are recovered from the previous process's memory.
+/// The reason why no sessions are recovered from the previous process's memory.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
     /// The memory cannot be mapped, or is not a session table.
@@ -101,7 +103,7 @@ impl SessionTable {
         self.slab.words().fd()
     }
 
-    /// Writes the director's identity and the start time into the header.
+    /// Writes the start time, and a hash that identifies this director and its cluster, into the slab's header.
     pub(in crate::session) fn write_identity(&self, key: &BucketKey) {
         let write_header =
             |word: usize, value| self.slab.header(word).store(value, Ordering::Relaxed);
@@ -116,7 +118,7 @@ impl SessionTable {
     }
 
     /// Recovers the previous process's sessions that are missing or out of date in the store, and returns their number.
-    /// Call it after `set_cluster` and before any other use of the table.
+    /// Call this method after `set_cluster` and before any other use of the table.
     pub fn recover_from(
         &self,
         previous: &PreviousSlab,
@@ -139,8 +141,8 @@ impl SessionTable {
         }
         let mut half_open = 0;
         let recover = |record: &Record<'_>| {
-            // Half-open sessions beyond this number come from a flood. Any real clients among them will retransmit
-            // their SYN.
+            // More than `FLOOD_THRESHOLD` half-open sessions indicate a SYN flood, so skip the excess. Any real clients
+            // among the skipped sessions will retransmit their SYN.
             half_open += u32::from(!record.flags().established());
             (half_open <= FLOOD_THRESHOLD || record.flags().established())
                 && self.recover_session(*record, now)
@@ -166,7 +168,8 @@ impl SessionTable {
         let Ok(slot) = self.accept(&description, now, Source::Peer) else { return false };
         let record = self.record(slot);
         record.put(word::TIMES, pack(description.idle_timeout_ms, low(old.get(word::TIMES))));
-        // Another director may have opened a duplicate session meanwhile, and no query has checked that.
+        // Another director may have opened a second session for this connection during the restart. Mark the session as
+        // not yet checked for such a duplicate.
         self.apply_transition(
             record,
             Transition::Recovered { never: bits & state::NEVER_REPLICATE != 0 },
@@ -179,8 +182,8 @@ impl SessionTable {
 mod tests {
     use super::*;
 
-    /// `record.rs` defines the meaning of a record's words. After changing that, increment [`LAYOUT`] and update the
-    /// checksum here.
+    /// `record.rs` defines the meaning of a record's words. After changing a meaning, increment [`LAYOUT`] and update
+    /// the checksum in this test.
     #[test]
     fn layout_change_requires_new_version() {
         let sources = [

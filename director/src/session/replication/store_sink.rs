@@ -1,10 +1,11 @@
-//! Applies the store's session changes to the table, and answers its lookups.
+//! Applies the store's session changes to the session table, and answers the store's lookups.
 //!
 //! The store is the set of Raft groups (shards) that replicate sessions to all directors. An incarnation distinguishes
 //! successive sessions with the same addresses and ports.
 //!
 //! The calls come from the store's apply threads (one at a time per shard) and from its network tasks. While these
-//! threads access records, they register as *guests*, which keeps the records from being reused.
+//! threads access records, they register as *guests*, which keeps the records from being reused. A record that the
+//! table cannot insert is *refused*, and is kept aside for a retry.
 #![forbid(unsafe_code)]
 
 use std::collections::HashMap;
@@ -37,7 +38,8 @@ impl SessionSink for SessionTable {
             Err(error) => {
                 let shard = self.shard_of(self.bucket_of(record));
                 let mut refused = self.refused.lock();
-                // Check under the lock that a removal holds while it discards refused records.
+                // Check the configuration while holding the lock on the refused records. The removal of a listener or
+                // backend takes the same lock to discard its refused records, so it cannot miss this record.
                 let configured = self.check_configured(record.listener, record.backend, Wait::Yes);
                 if configured.is_ok() {
                     refused.insert(record, shard, now, error == OpenError::ReplyTaken);
@@ -57,7 +59,7 @@ impl SessionSink for SessionTable {
             self.note_stored_flags(record, update.flags);
             let halves = [(word::CLIENT, &update.client), (word::BACKEND, &update.backend_seen)];
             for (first, last_packet_time) in halves {
-                // Ignore this director's own report, unless it has restarted and lost the local observation.
+                // Ignore an update that this director sent itself, unless it has since restarted and lost its own data.
                 let is_own_report = update.from == self.me && record.get(first + half::LOCAL) != 0;
                 if let Some(last_packet_time) = last_packet_time.as_ref().filter(|_| !is_own_report)
                 {
@@ -101,8 +103,8 @@ impl SessionSink for SessionTable {
             let Some(version) = record.live_version() else { continue };
             let (bits, bucket) = (record.get(word::STATE), record.bucket());
             let (key, incarnation) = (record.key(Side::Client), record.incarnation());
-            // The values belong to one session if the version is unchanged. `end_lost_session` checks the session
-            // again.
+            // If the version is unchanged, the values read above all belong to the same session. `end_lost_session`
+            // checks the session again.
             if !record.is_unchanged(version)
                 || bits & state::ACKED == 0
                 || self.shard_of(bucket) != Some(shard)
@@ -137,7 +139,7 @@ impl SessionSink for SessionTable {
         let _guest = self.slab.epochs.guest();
         let found = self.with_record(&key, Wait::Yes, |record, _| {
             record.live_version()?;
-            // The session exists, so the answer must not be a denial even if the record cannot be reported.
+            // The session exists, so the answer must not be "no such session", even if the record cannot be sent.
             self.collect_activity(record);
             let answer = record.query_answer(now);
             Some(answer.map_or(SessionLookup::Inconclusive, |answer| {
@@ -153,8 +155,8 @@ impl SessionSink for SessionTable {
 }
 
 impl SessionTable {
-    /// Whether a store change for incarnation `incarnation` applies to this record. (A simulation disables the check to
-    /// verify that it detects the resulting failures.)
+    /// Whether a store change for `incarnation` applies to this record. (The simulation can disable the check, to
+    /// verify that the resulting failures are detected.)
     pub(in crate::session) fn applies_to(
         &self,
         incarnation: &Incarnation,
@@ -167,7 +169,7 @@ impl SessionTable {
         record.incarnation() == *incarnation
     }
 
-    /// Applies store changes to the local session with the same key, whatever their incarnation.
+    /// Makes store changes apply to the local session with the same key, even if the incarnations differ.
     #[cfg(feature = "simulation")]
     pub fn disable_incarnation_check(&self) {
         self.incarnation_check_disabled.store(true, std::sync::atomic::Ordering::Relaxed);
@@ -184,8 +186,8 @@ impl SessionTable {
         last_packet_time != 0 && age(now, last_packet_time) < limit
     }
 
-    /// Ends an acknowledged session that the store no longer has, unless it is active at this director. With
-    /// `probe_ends`, its ends are probed first.
+    /// Ends a session that was in the store and no longer is, unless the session is active at this director. If
+    /// `probe_ends` is set, the client and backend are first probed to see whether they still have the connection.
     fn end_lost_session(
         &self,
         key: &PackedKey,
@@ -204,7 +206,8 @@ impl SessionTable {
                 return None;
             }
             if self.half_closed_recheck_at(record, now).is_some() {
-                // A closed session is not proposed, so only this director's copy remains.
+                // Mark the session as not stored. Because it is closed, it is not actually proposed again, so only this
+                // director keeps a copy.
                 self.propose_again(record);
                 return None;
             }

@@ -1,8 +1,8 @@
-//! Provides the records of young sessions for registration with their witnesses. A session is registered when it opens,
-//! and all young sessions are registered again in a full resync.
+//! Provides the records of young sessions, so that they can be registered with their witnesses.
 //!
-//! A young session is a session that has not been replicated yet. A witness is a director that keeps a copy of another
-//! director's session until the session is replicated.
+//! A *young session* is a session that the *store* (the Raft groups that replicate sessions) does not have yet. A
+//! *witness* is another director that keeps a copy of the session until then. A session is registered when it opens.
+//! All young sessions are registered again when a witness needs a full resync.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::session::SessionRecord;
@@ -12,11 +12,11 @@ use crate::session::storage::record::{TIME_BASE_MS, state, word};
 use crate::session::table::SessionTable;
 
 impl SessionTable {
-    /// Returns the record to register with the witnesses for the session in this slot, if the session needs
-    /// registering. That is the case if this director owns the session and the store lacks the session or its handshake
-    /// state. A session whose backend has denied the connection with a reset is registered whatever its owner, because
-    /// the owner may be gone or may never see the reset. A stale slot is safe; the result then describes the slot's
-    /// current session.
+    /// Returns the record to register with the witnesses for the session in `slot`, or `None` if the session needs no
+    /// registration. A session needs it if this director owns the session and the store lacks the session or its
+    /// handshake state. If the backend has rejected the connection with a reset, any director registers the session,
+    /// because the owner may be gone or may never see the reset. If the slot has been reused for another session, the
+    /// result describes that session.
     pub fn young_record(&self, slot: Slot, now_ms: u64) -> Option<SessionRecord> {
         let record = self.record(slot);
         let version = record.live_version()?;
@@ -38,8 +38,8 @@ pub struct YoungScan {
 }
 
 impl YoungScan {
-    /// Scans up to `slots` slots and visits at most `max_sessions` sessions. Returns whether the walk is complete.
-    /// Sessions that open in slots already scanned are not visited.
+    /// Scans up to `slots` table slots and visits at most `max_sessions` sessions. Returns whether the walk is
+    /// complete. A session that is opened in an already scanned slot is not visited.
     pub fn step(
         &mut self,
         table: &SessionTable,

@@ -1,6 +1,8 @@
 //! Holds the state for resolving duplicate sessions: the records that are kept aside, and the queues of pending work.
 //!
-//! A duplicate is a second session for one connection, opened when a retransmitted SYN reaches another director.
+//! A *duplicate* is a second session for one connection, opened when a retransmitted SYN reaches another director. The
+//! duplicate's record is *kept aside*, outside the session table, until the client's next segment shows which of the
+//! two sessions the client uses.
 #![forbid(unsafe_code)]
 
 use std::collections::HashMap;
@@ -16,13 +18,14 @@ use super::key::PackedKey;
 use crate::counter_slots::CounterSlot;
 use crate::session::Slot;
 
-/// The capacity of the queues for resets and for sessions to register again.
+/// The capacity of each of the two queues. One holds backend connections to reset, and the other holds sessions to
+/// register again with other directors.
 pub(in crate::session) const QUEUE_CAPACITY: usize = 1_024;
 
-/// The maximum number of duplicates kept aside. Further ones are discarded, and the local session then stays.
+/// The maximum number of duplicates kept aside. Any further duplicate is discarded, and the local session is kept.
 pub(in crate::session) const MAX_CANDIDATES: usize = 1_024;
 
-/// How long (ms) a duplicate is kept aside.
+/// The maximum time for which a duplicate is kept aside, in milliseconds.
 pub(in crate::session) const CANDIDATE_TIMEOUT_MS: u64 = 30_000;
 
 /// The backend's side of a half-open connection that is to be reset.
@@ -32,7 +35,7 @@ pub struct HalfOpenReset {
     pub reply: FlowKey,
     /// The sequence number that the backend expects.
     pub seq: u32,
-    /// The session's counter slot.
+    /// The index of the counters for the session's listener and backend.
     pub(crate) counter_slot: CounterSlot,
 }
 
@@ -48,7 +51,7 @@ pub(in crate::session) struct Duplicates {
 impl Duplicates {
     pub(in crate::session) fn new() -> Duplicates {
         Duplicates {
-            // Allocate twice the capacity, so that the map never grows. Workers insert here and must not allocate.
+            // Allocate twice the capacity, so that the map never grows. Workers insert into it and must not allocate.
             candidates: Mutex::new(HashMap::with_capacity_and_hasher(
                 2 * MAX_CANDIDATES,
                 RandomState::new(),
@@ -69,7 +72,7 @@ impl Duplicates {
         (candidates as u64, (self.resets.len() + self.to_reregister.len()) as u64)
     }
 
-    /// The numbers of sessions that were replaced by their duplicate, and that were kept.
+    /// Returns the number of local sessions that were replaced by their duplicate, and the number that were kept.
     pub(in crate::session) fn counts(&self) -> (u64, u64) {
         (self.adopted.load(Ordering::Relaxed), self.rejected.load(Ordering::Relaxed))
     }

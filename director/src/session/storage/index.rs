@@ -2,13 +2,13 @@
 //!
 //! The slab is the preallocated array of session records, and a slot is an index into it.
 //!
-//! The index is a dashmap of four-byte entries, used through its raw interface. Keys are stored only in the slab, where
-//! they have to be compared anyway. Omitting the keys shrinks the index to a tenth and saves one cache miss per lookup.
-//! The index is sized at startup and never grows (see [`shard_sizing`]). In this file, a shard is a separately locked
-//! part of the dashmap.
+//! The index is a `DashMap` of four-byte entries, used through the map's raw API. Keys are stored only in the slab,
+//! because a lookup has to read the slab's record anyway. Omitting the keys shrinks the index to a tenth of the size
+//! and saves one cache miss per lookup. The index is sized at startup and never grows (see [`shard_sizing`]). In this
+//! file, a *shard* is a separately locked part of the map.
 //!
-//! Every caller is registered with the quiescence protocol, which delays the reuse of freed slots, and an entry is
-//! removed before its slot is released. So a record's keys cannot change while they are being compared.
+//! A record's keys cannot change while a caller compares them, for two reasons. An entry is removed before its slot is
+//! released, and a released slot is not reused while any caller may still hold it (see `quiescence.rs`).
 #![forbid(unsafe_code)]
 
 use ahash::RandomState;
@@ -41,14 +41,14 @@ impl Target {
     }
 }
 
-/// Whether a thread may wait for another thread's short write to a shard. Workers may not.
+/// Whether a thread may wait while another thread briefly locks a shard. Packet workers normally may not.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::session) enum Wait {
     Yes,
     No,
 }
 
-/// Another thread holds the shard, and the caller may not wait.
+/// The error returned when another thread has locked the shard and the caller may not wait.
 #[derive(Debug)]
 pub(in crate::session) struct Busy;
 
@@ -57,9 +57,9 @@ pub(in crate::session) struct Index {
     map: DashMap<Target, (), RandomState>,
 }
 
-/// The number of shards and the capacity of each, chosen so that no shard ever grows. A shard is sized for its mean
-/// share plus six standard deviations. That is doubled, because a shard that is more than half full grows once
-/// tombstones use up the rest.
+/// Returns the number of shards and the capacity of each, chosen so that no shard ever grows. A shard is sized for the
+/// mean number of keys per shard plus six standard deviations. That size is then doubled, because a hash table that is
+/// more than half full grows once the tombstones of deleted entries have used up its free space.
 fn shard_sizing(max_sessions: u32) -> (usize, usize) {
     let keys = max_sessions as usize * 2;
     let shards = (keys / 1024).next_power_of_two().clamp(16, 512);
@@ -100,7 +100,7 @@ impl Index {
         Ok(shard.get(hash, |(target, _)| target.key(slab) == *key).map(|(target, _)| *target))
     }
 
-    /// Inserts `target` under its key. If the key is already present, returns its entry instead.
+    /// Inserts `target` under its key. If the key is already present, returns the existing entry and changes nothing.
     pub(in crate::session) fn insert(
         &self,
         slab: &Slab,
@@ -174,7 +174,7 @@ impl Index {
         self.shard_index(self.hasher.hash_one(one)) != self.shard_index(self.hasher.hash_one(other))
     }
 
-    /// Holds a read lock on a key's shard, so that other threads can read but not change it.
+    /// Holds a read lock on a key's shard, so that other threads can read the shard but not change it.
     #[cfg(test)]
     pub(in crate::session) fn hold_read_lock(&self, key: &PackedKey) -> impl Sized + '_ {
         self.map.shards()[self.shard_index(self.hasher.hash_one(key))].read()
@@ -186,7 +186,7 @@ impl Index {
         self.map.shards()[self.shard_index(self.hasher.hash_one(key))].write()
     }
 
-    /// The size of all shards.
+    /// The total number of hash buckets in all shards.
     #[cfg(test)]
     fn size(&self) -> usize {
         self.map.shards().iter().map(|shard| shard.read().buckets()).sum()
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn sides_of_a_slot_are_indexed_separately() {
+    fn client_and_backend_keys_are_indexed_separately() {
         let (slab, index) = (Slab::new(4), Index::new(4, RandomState::new()));
         let slot = slab.take().unwrap();
         set_keys(&slab, slot, 7);

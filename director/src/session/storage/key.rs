@@ -8,10 +8,11 @@ use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 /// The words of a packed key.
 pub(in crate::session) const KEY_WORDS: usize = 5;
 
-/// The bits of the last word that belong to the key. Records store other fields above them.
+/// The mask of the bits in the last word that belong to the key. Session records store other fields in the higher bits.
 pub(in crate::session) const LAST_WORD: u64 = (1 << 40) - 1;
 
-/// A [`FlowKey`] in words: source (2), destination (2), ports and protocol (1).
+/// A [`FlowKey`] packed into words: two for the source address, two for the destination address, and one for the ports
+/// and protocol.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(in crate::session) struct PackedKey(pub(in crate::session) [u64; KEY_WORDS]);
 

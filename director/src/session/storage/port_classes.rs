@@ -1,11 +1,12 @@
 //! Counts the local ports in use in each port class: the total, and the number that half-open sessions use.
 //!
-//! A local IP (LIP) is a source address that directors use towards backends. A bucket is one of 64 hash values of the
-//! client's address, port and protocol.
+//! A *port class* is the set of local ports for one combination of local IP, backend and bucket. A *local IP* is a
+//! source address that directors use towards backends. A *bucket* is one of 64 hash values of the client's address,
+//! port and protocol. A session's *reply key* is the flow key of the backend's packets.
 //!
-//! A class is a combination of LIP, backend and bucket. Classes are hashed into a fixed array of counters, so counting
-//! needs no allocation and no lookup. Two classes may share a counter (with 2,560 classes, about one in 25 does). They
-//! then share one half-open quota, and the free ports of both are underestimated, which is safe.
+//! Classes are hashed into a fixed array of counters, so counting needs no allocation and no lookup. Two classes may
+//! share a counter; with 2,560 classes, about one class in 25 does. Such classes share one half-open quota, and their
+//! free ports are underestimated, which is safe.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -18,13 +19,13 @@ use crate::tables::CLASS_PORTS;
 
 const COUNTERS: usize = 1 << 16;
 
-/// How many half-open sessions a class may have: a quarter of its ports.
+/// The maximum number of half-open sessions in a class, which is a quarter of the class's ports.
 pub(in crate::session) const CLASS_HALF_OPEN: u32 = CLASS_PORTS / 4;
 
 /// The counter index for modes other than full NAT. Those sessions use the client's own port, so no quota applies.
 const NO_QUOTA: usize = COUNTERS;
 
-/// The bits of the destination (local) port in the last key word that are not part of the port's bucket.
+/// The mask of the local port's upper ten bits in the last word of a reply key. The lower six bits are the bucket.
 const NON_BUCKET_BITS: u64 = 0xffc0 << 16;
 
 pub(in crate::session) struct ClassCounts {
@@ -75,8 +76,8 @@ impl ClassCounts {
     }
 
     /// Whether at least half of the ports available to new sessions are in use. If new sessions are confined to one
-    /// half of the class, ports in the other half are counted too, so closed sessions may be freed earlier than
-    /// necessary.
+    /// half of the class, used ports in the other half are counted too. The result may then be true too early, which
+    /// only causes closed sessions to be freed earlier than necessary.
     pub(in crate::session) fn is_half_used(&self, index: usize) -> bool {
         let ports = CLASS_PORTS >> u32::from(self.confined.load(Ordering::Relaxed));
         self.used(index) >= ports / 2
@@ -104,7 +105,8 @@ impl ClassCounts {
         decrement(&self.used[index % COUNTERS]);
     }
 
-    /// Counts a half-open session, unless the class already has `limit`. Returns whether it was counted.
+    /// Counts a half-open session, unless the class already has `limit` of them. Returns whether the session was
+    /// counted.
     pub(in crate::session) fn begin_half_open(&self, index: usize, limit: u32) -> bool {
         if index == NO_QUOTA {
             return true;

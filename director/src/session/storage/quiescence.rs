@@ -1,10 +1,10 @@
-//! Implements quiescent-state-based reclamation, which delays the reuse of a freed slot until no worker can still hold
-//! it.
+//! Implements quiescent-state-based reclamation, which delays the reuse of a freed slot until no worker can still be
+//! using that slot.
 //!
-//! The slab is the preallocated array of session records, and a slot is an index into it. A worker is quiescent when it
-//! holds no slot, as it does between batches.
+//! A *slot* is an index into the session table's array of records. A worker is *quiescent* when it holds no slot, which
+//! is the case between batches of packets. A *participant* is a registered thread: a worker or a temporary *guest*.
 //!
-//! The table has an epoch counter, and each worker publishes the epoch that it saw when it last held no slot. Slots
+//! The table has an epoch counter. Whenever a worker is quiescent, it publishes the counter's current value. Slots
 //! freed before the counter reached `e` may be reused once every worker has published at least `e`.
 #![forbid(unsafe_code)]
 
@@ -50,7 +50,7 @@ impl Drop for Guest<'_> {
 impl Epochs {
     pub(in crate::session) fn register(self: &Arc<Self>) -> WorkerHandle {
         let mut participants = self.participants.lock();
-        // Read the epoch under the lock, so that a thread that advances it afterwards finds this worker in the list.
+        // Read the epoch under the lock, so that a thread that later advances the epoch finds this worker in the list.
         let observed: ObservedEpoch =
             Arc::new(CachePadded::new(AtomicU64::new(self.current.load(Ordering::SeqCst))));
         participants.push(observed.clone());
@@ -75,7 +75,8 @@ impl Epochs {
         }
     }
 
-    /// Starts a new epoch. Slots freed before this call may be reused once `passed` returns true for it.
+    /// Starts a new epoch and returns it. Slots freed before this call may be reused once `passed` returns true for the
+    /// returned epoch.
     pub(in crate::session) fn advance(&self) -> u64 {
         self.current.fetch_add(1, Ordering::SeqCst) + 1
     }
@@ -101,17 +102,18 @@ pub struct WorkerHandle {
 }
 
 impl WorkerHandle {
-    /// Declares that this thread holds no slot. Called between batches; costs two plain memory accesses.
+    /// Declares that this thread holds no slot. Workers call this method between batches. It costs only two plain
+    /// memory accesses.
     #[inline]
     pub fn quiescent(&self) {
-        // The acquire makes later lookups see every removal from before that epoch began. The release makes all earlier
-        // reads of records finish before their slots are reused.
+        // The acquire load ensures that later lookups see every removal made before the loaded epoch began. The release
+        // store ensures that all earlier reads of records finish before their slots are reused.
         let epoch = self.epochs.current.load(Ordering::Acquire);
         self.observed.store(epoch, Ordering::Release);
     }
 
-    /// Declares that this thread holds no slot and will look none up until [`online`](Self::online). Call it before a
-    /// long sleep, so that freed slots need not wait for this thread.
+    /// Declares that this thread holds no slot and will not look one up until it calls [`online`](Self::online). Call
+    /// this method before a long sleep, so that the reuse of freed slots does not have to wait for this thread.
     pub fn offline(&self) {
         self.observed.store(OFFLINE, Ordering::Release);
     }
@@ -145,7 +147,10 @@ mod tests {
         b.offline();
         assert!(epochs.passed(first));
         b.online();
-        assert!(epochs.passed(first), "b came online after the epoch began");
+        assert!(
+            epochs.passed(first),
+            "a worker that came online after the epoch began must not delay that epoch"
+        );
         let guest = epochs.guest();
         let third = epochs.advance();
         a.quiescent();

@@ -1,13 +1,19 @@
 //! Defines the memory layout of a session record.
 //!
-//! The store is the set of Raft groups that replicate sessions. The sweep is the periodic scan of all records. The fast
-//! lane is the XDP program's forwarding of established sessions inside the kernel. A flush replicates all sessions at
-//! once before a planned change.
-//!
 //! Every word is an atomic, so reading a record during a rewrite gives wrong values but no undefined behaviour. The
-//! version word detects this case. The keys and the other words marked *fixed* are written before the record goes
-//! live, and do not change until the slot is reused. Each direction has its own cache line, because the two directions
-//! may arrive at different workers.
+//! reader detects such a rewrite from the version word. The keys and the other words marked *fixed* are written before
+//! the record goes live, and do not change until the record is reused for another session. Each direction has its own
+//! cache line, because the two directions may arrive at different workers.
+//!
+//! Terms used in this file:
+//!
+//! - The *store* is the set of Raft groups that replicate sessions.
+//! - The *sweep* is the periodic scan of all records.
+//! - The *fast lane* is the XDP program's forwarding of established sessions inside the kernel.
+//! - A *flush* replicates all sessions at once before a planned change, such as a drain.
+//! - An *incarnation* distinguishes successive sessions with the same key.
+//! - A *probe* is a TCP segment that makes the client or backend reply with its sequence numbers.
+//! - *Table time* is `CLOCK_MONOTONIC` in milliseconds plus `TIME_BASE_MS`.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::bucket::Bucket;
@@ -23,9 +29,9 @@ use super::sync::{AtomicU64, Ordering, fence};
 use crate::counter_slots::CounterSlot;
 use crate::session::Side;
 
-/// Indexes of words.
+/// The indexes of a record's words.
 pub(in crate::session) mod word {
-    /// How often the slot was used, and [`Phase`](super::Phase) in the two low bits.
+    /// The number of times that the record has been used, with the [`Phase`](super::Phase) in the two low bits.
     pub const VERSION: usize = 0;
     /// `SessionFlags` and the bits of [`state`](super::state).
     pub const STATE: usize = 1;
@@ -41,37 +47,39 @@ pub(in crate::session) mod word {
     pub const STAMP: usize = 14;
     /// The incarnation's counter. Fixed.
     pub const COUNTER: usize = 15;
-    /// The client's direction: four words, see [`half`](super::half).
+    /// The first of four words that describe the client's last packet; see [`half`](super::half).
     pub const CLIENT: usize = 16;
     /// Table time of creation. Fixed.
     pub const CREATED: usize = 20;
-    /// Idle timeout (high half) and replicate-after. [`LISTENER_REPLICATE_AFTER`](super::LISTENER_REPLICATE_AFTER)
-    /// selects the listener's value. Fixed.
+    /// The idle timeout (high half) and the `replicate-after` delay (low half). A delay of
+    /// [`LISTENER_REPLICATE_AFTER`](super::LISTENER_REPLICATE_AFTER) selects the listener's setting. Fixed.
     pub const TIMES: usize = 21;
-    /// The indexes plus one of the fast lane's flow entries, or 0 for none: client (high half) and backend.
+    /// The session's entries in the fast lane's table, for the client (high half) and the backend (low half). Each half
+    /// holds the entry's index plus one, or 0 if there is no entry.
     pub const FLOW_ENTRIES: usize = 22;
-    /// The owning director (high half) and the generation of its ownership (low half).
+    /// The director that owns the session (high half), and a counter of ownership changes (low half).
     pub const OWNER: usize = 23;
-    /// The backend's direction.
+    /// The first of four words that describe the backend's last packet.
     pub const BACKEND: usize = 24;
-    /// Bits 0 to 15: the flags that the store is known to have. Bits 16 to 31: the flags last sent to it. High half:
-    /// for an expiring session, the times of the client's and the backend's first idle probe reply.
+    /// Bits 0 to 15 hold the flags that the store is known to have. Bits 16 to 31 hold the flags last sent to the
+    /// store. While the session is expiring, the high half holds the times at which the client and the backend first
+    /// answered a probe.
     pub const REPORTED: usize = 28;
     /// The incarnation's creating director (high half) and the client's initial sequence number. Fixed.
     pub const CREATOR: usize = 29;
-    /// The table time of the last refresh that this director sent, or else of the record's insertion. For an expiring
-    /// session, the time of its expiry.
+    /// The table time at which this director last sent the session or an update to the store. Until then, the word
+    /// holds the time of the record's insertion. While the session is expiring, it holds the time of the expiry.
     pub const REFRESHED: usize = 30;
-    /// The next slot in a list of unused ones.
+    /// The index of the next record in a list of unused records.
     pub const NEXT: usize = 31;
 }
 
 /// Offsets of the words within a direction. Local and remote observations have separate words and separate writers (a
 /// worker and the store's apply thread), so neither can overwrite the other's update.
 pub(in crate::session) mod half {
-    /// Table time of the last packet seen here, or 0 if there was none.
+    /// The table time of the last packet that this director saw, or 0 if there was none.
     pub const LOCAL: usize = 0;
-    /// The end sequence number (high half) and acknowledgement number of the last packet seen here.
+    /// The end sequence number (high half) and acknowledgement number of the last packet that this director saw.
     pub const LOCAL_SEQ_ACK: usize = 1;
     /// Table time of the last packet that another director reported, or 0 if there was none.
     pub const REMOTE: usize = 2;
@@ -83,7 +91,7 @@ pub(in crate::session) mod half {
 pub(in crate::session) mod state {
     /// The mask of the session's flags.
     pub const FLAGS: u64 = 0xffff;
-    /// The session is counted in the pool of half-open sessions and in its port class.
+    /// The session counts towards the limits on half-open sessions, both in total and for its range of local ports.
     pub const HALF_OPEN: u64 = 1 << 16;
     /// A flush has to wait for the session. The bit is derived in `transition.rs`.
     pub const UNREPLICATED: u64 = 1 << 17;
@@ -91,48 +99,50 @@ pub(in crate::session) mod state {
     pub const NEVER_REPLICATE: u64 = 1 << 18;
     /// The store has the session.
     pub const ACKED: u64 = 1 << 19;
-    /// The session's create was proposed at least once.
+    /// The session's creation was proposed to the store at least once.
     pub const PROPOSED: u64 = 1 << 20;
     /// A newer session took the client key. This session only reserves its local port during the backend's TIME_WAIT.
     pub const DETACHED: u64 = 1 << 21;
     /// The session's owner is this director.
     pub const OWNED: u64 = 1 << 22;
-    /// This director has adopted the session and has not yet sent that change to the store.
+    /// This director has taken over the session's ownership and has not yet sent that change to the store.
     pub const ADOPTED: u64 = 1 << 23;
     /// The session was freed.
     pub const DEAD: u64 = 1 << 24;
-    /// Freed by a worker that could not lock the index. An index entry remains, and the next thread to find it removes
-    /// it.
+    /// The session was freed by a worker that could not lock the index. An index entry therefore remains, and the next
+    /// thread that finds the entry removes it.
     pub const LINKED: u64 = 1 << 25;
-    /// The session has timed out and the store no longer has it. It stays until its ends have been probed, or until it
-    /// proves to be alive.
+    /// The session has timed out and the store no longer has it. The session is kept until its client and backend have
+    /// been probed, or until the connection proves to be alive.
     pub const EXPIRING: u64 = 1 << 26;
-    /// The client was sent a reset that it accepts.
+    /// The client was sent a reset with a sequence number that the client accepts.
     pub const CLIENT_RESET: u64 = 1 << 27;
-    /// The backend was sent a reset that it accepts.
+    /// The backend was sent a reset with a sequence number that the backend accepts.
     pub const BACKEND_RESET: u64 = 1 << 28;
-    /// The lower of two bits that count how often the ends were probed.
+    /// The offset of the two bits that count how often the client and backend were probed.
     pub const PROBES_SHIFT: u32 = 29;
-    /// The session's owner departed while it was expiring.
+    /// The session's owner stopped serving while the session was expiring.
     pub const ORPHANED: u64 = 1 << 31;
-    /// Eligible for the fast lane: its packets may be forwarded without a worker. Derived, see `transition.rs`.
+    /// The session is eligible for the fast lane, so its packets may be forwarded without a worker. The bit is derived
+    /// in `transition.rs`.
     pub const FAST_LANE_ELIGIBLE: u64 = 1 << 32;
-    /// The session was entered into the fast lane.
+    /// The session was added to the fast lane.
     pub const IN_FAST_LANE: u64 = 1 << 33;
-    /// A worker has forwarded one of its packets while it was eligible for the fast lane.
+    /// A worker has forwarded one of the session's packets while the session was eligible for the fast lane.
     pub const FORWARDED_ELIGIBLE: u64 = 1 << 34;
     /// All bits that describe an expiry in progress.
     pub const EXPIRY_BITS: u64 =
         EXPIRING | CLIENT_RESET | BACKEND_RESET | 3 << PROBES_SHIFT | ORPHANED;
-    /// With any of these bits, other directors need no further updates of the session.
+    /// If any of these bits is set, other directors need no further updates of the session.
     pub const NO_UPDATES: u64 = NEVER_REPLICATE | DETACHED | DEAD | EXPIRING;
-    /// Another director has a duplicate session. The client's next segment decides which one stays.
+    /// Another director has a second session for the same connection. The client's next segment decides which session
+    /// is kept.
     pub const HAS_DUPLICATE: u64 = 1 << 40;
     /// The session came from another director, or the other directors were queried for a duplicate session.
     pub const QUERIED: u64 = 1 << 41;
-    /// The session's backend was sent a SYN with a different initial sequence number.
+    /// The session's backend was sent a SYN whose initial sequence number differs from the session's.
     pub const FOREIGN_SYN: u64 = 1 << 42;
-    /// The session's local sequence numbers are far from the replicated ones.
+    /// The sequence numbers that this director has seen are far from those in the store.
     pub const SEQ_DRIFTED: u64 = 1 << 43;
     /// The session's backend was probed for its sequence numbers.
     pub const PROBED: u64 = 1 << 44;
@@ -144,14 +154,14 @@ pub(in crate::session) mod state {
     pub const PROBED_AT: u64 = 0xffff << PROBED_AT_SHIFT;
 }
 
-/// The unit (ms) of the stored probe time. That time wraps after more than an hour, while a half-open session lives
-/// only for seconds.
+/// The unit of the stored probe time, in milliseconds. That time wraps after more than an hour, which is harmless
+/// because a half-open session lives for only seconds.
 pub(in crate::session) const PROBED_UNIT_MS: u64 = 64;
 
 /// A record's life-cycle phase, stored in the low bits of its version.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::session) enum Phase {
-    /// Never used, or freed. It is zero so that untouched memory reads as free.
+    /// The record was never used, or was freed. The value is zero so that untouched memory reads as free.
     Free = 0,
     /// Being written.
     Writing = 1,
@@ -167,11 +177,11 @@ pub(in crate::session) const SENT_SHIFT: u32 = 16;
 /// The bit offset of the counter slot in the last word of the client's key.
 const COUNTER_SLOT_SHIFT: u32 = 40;
 
-/// Replicate-after of a record that came from another director.
+/// The `replicate-after` value that means "use the listener's setting". Records from other directors have this value.
 pub(in crate::session) const LISTENER_REPLICATE_AFTER: u32 = u32::MAX;
 
-/// Table time is CLOCK_MONOTONIC plus this offset. It keeps 0 free to mean "never", and allows subtracting a 32-bit age
-/// that reaches back before the machine booted.
+/// Table time is CLOCK_MONOTONIC plus this offset. The offset keeps 0 free to mean "never", and allows subtracting a
+/// 32-bit age that reaches back to before the machine booted.
 pub(in crate::session) const TIME_BASE_MS: u64 = 1 << 32;
 
 #[inline]
@@ -209,8 +219,8 @@ impl Record<'_> {
         self.0[word].store(value, Ordering::Relaxed);
     }
 
-    /// The version, if the record is live. Later reads are valid if [`is_unchanged`](Self::is_unchanged) then returns
-    /// true.
+    /// Returns the record's version if the record is live. Values read after this call are valid if
+    /// [`is_unchanged`](Self::is_unchanged) afterwards returns true.
     #[inline]
     pub(in crate::session) fn live_version(&self) -> Option<u64> {
         let version = self.0[word::VERSION].load(Ordering::Acquire);
@@ -220,7 +230,7 @@ impl Record<'_> {
     /// Whether the record was not rewritten since its version was read.
     #[inline]
     pub(in crate::session) fn is_unchanged(&self, version: u64) -> bool {
-        // The reading half of a sequence lock: the words read before may not move below this.
+        // This is the reader's side of a sequence lock. The fence keeps earlier reads from moving after the check.
         fence(Ordering::Acquire);
         self.get(word::VERSION) == version
     }
@@ -229,7 +239,8 @@ impl Record<'_> {
     pub(in crate::session) fn begin_write(&self) {
         let version = self.get(word::VERSION);
         self.put(word::VERSION, (version | PHASE) + 1 + Phase::Writing as u64);
-        // The writing half of the sequence lock: the words written after may not move above.
+        // This is the writer's side of the sequence lock. The fence keeps later writes from moving before the version
+        // change.
         fence(Ordering::Release);
     }
 
@@ -240,7 +251,7 @@ impl Record<'_> {
         version
     }
 
-    /// Marks the session with this version as free. Returns true to exactly one caller.
+    /// Marks the session with this version as free. If several threads race, exactly one of them gets `true`.
     pub(in crate::session) fn mark_free(&self, version: u64) -> bool {
         let free = version & !PHASE | Phase::Free as u64;
         self.0[word::VERSION]
@@ -281,7 +292,7 @@ impl Record<'_> {
         self.put(word::REPLY + KEY_WORDS - 1, reply.0[KEY_WORDS - 1] | extra);
     }
 
-    /// Stores the session's counter slot. Call it after `put_keys`.
+    /// Stores the index of the session's traffic counters. Call this method after `put_keys`.
     pub(in crate::session) fn put_counter_slot(&self, counter_slot: CounterSlot) {
         let last = word::KEY + KEY_WORDS - 1;
         self.put(
@@ -305,7 +316,7 @@ impl Record<'_> {
     }
 
     pub(in crate::session) fn bucket(&self) -> Bucket {
-        // `of_local_port` takes the low six bits, which is all there is.
+        // `of_local_port` uses only the low six bits, and the stored bucket index fits in six bits.
         Bucket::of_local_port((self.get(word::REPLY + KEY_WORDS - 1) >> 48) as u16)
     }
 
@@ -314,18 +325,18 @@ impl Record<'_> {
         SessionFlags((self.get(word::STATE) & state::FLAGS) as u16)
     }
 
-    /// Whether the store has the session but lacks its current handshake state. That matters because a director that
-    /// takes over will not see the handshake. `bits` is the state word.
+    /// Whether the store has the session but lacks its current handshake state. The store needs that state because a
+    /// director that takes the session over will not see the handshake. `bits` is the state word.
     pub(in crate::session) fn handshake_unstored(&self, bits: u64) -> bool {
         self.lacks_handshake(bits, 0)
     }
 
-    /// Like `handshake_unstored`, and the handshake state has not been sent to the store either.
+    /// Whether `handshake_unstored` is true and the handshake state has not even been sent to the store.
     pub(in crate::session) fn handshake_unsent(&self, bits: u64) -> bool {
         self.lacks_handshake(bits, 0) && self.lacks_handshake(bits, SENT_SHIFT)
     }
 
-    /// Whether the backend has denied the connection with a reset, and the store has not confirmed that flag.
+    /// Whether the backend has rejected the connection with a reset, and the store has not confirmed the `DENIED` flag.
     pub(in crate::session) fn denial_unstored(&self, bits: u64) -> bool {
         let flags = SessionFlags((bits & state::FLAGS) as u16);
         let stored = || SessionFlags(self.get(word::REPORTED) as u16).has(SessionFlags::DENIED);
@@ -367,7 +378,8 @@ impl Record<'_> {
         DirectorId(high(self.get(word::OWNER)))
     }
 
-    /// The later of the local and the reported observation, as (table time, sequence numbers).
+    /// Returns the table time and sequence numbers of a direction's last packet, whether this director saw the packet
+    /// or another director reported it. `first` is the index of the direction's first word.
     pub(in crate::session) fn latest_observation(&self, first: usize) -> (u64, u64) {
         let (local, remote) = (self.get(first + half::LOCAL), self.get(first + half::REMOTE));
         if local >= remote {
@@ -382,7 +394,7 @@ impl Record<'_> {
         self.get(word::CLIENT + half::LOCAL).max(self.get(word::BACKEND + half::LOCAL))
     }
 
-    /// How long ago (ms) this director itself saw a packet of the client, or `None` if it never did.
+    /// The milliseconds since this director itself last saw a packet from the client, or `None` if it has seen none.
     pub(in crate::session) fn local_client_age(&self, now: u64) -> Option<u32> {
         match self.get(word::CLIENT + half::LOCAL) {
             0 => None,
@@ -390,7 +402,8 @@ impl Record<'_> {
         }
     }
 
-    /// The table time of the last packet of either side that any director saw, or else of creation.
+    /// The table time of the last packet in either direction that any director saw, or the creation time if there was
+    /// no packet.
     pub(in crate::session) fn last_packet(&self) -> u64 {
         self.latest_observation(word::CLIENT)
             .0
@@ -404,7 +417,7 @@ impl Record<'_> {
         self.last_packet() + u64::from(limit)
     }
 
-    /// Stores another director's report of a direction, unless it is older than the last report.
+    /// Stores another director's report of a direction's last packet, unless a more recent packet was already reported.
     pub(in crate::session) fn store_report(&self, first: usize, seen: &DirectionState, now: u64) {
         let seen_at = now.saturating_sub(u64::from(seen.age_ms)).max(1);
         if seen_at >= self.get(first + half::REMOTE) {
@@ -413,10 +426,10 @@ impl Record<'_> {
         }
     }
 
-    /// One direction as reported to other directors. A side that was never seen counts as seen at creation.
+    /// Describes a direction's last packet for other directors. If no packet was seen, the creation time is reported.
     pub(in crate::session) fn half_seen(&self, first: usize, now: u64) -> DirectionState {
         let (seen_at, numbers) = match self.latest_observation(first) {
-            // The sequence numbers are left over from the slot's previous session.
+            // No packet was seen. The stored sequence numbers belong to the record's previous session, so report zeros.
             (0, _) => (self.get(word::CREATED), 0),
             seen => seen,
         };
@@ -446,7 +459,7 @@ impl Record<'_> {
     }
 }
 
-/// Encodes replicate-after for a record, and returns whether replication is disabled.
+/// Encodes the `replicate-after` setting for a record. Also returns whether the setting disables replication.
 pub(in crate::session) fn pack_replicate_after(after: ReplicateAfter) -> (u32, bool) {
     match after {
         ReplicateAfter::Millis(ms) => (ms.min(LISTENER_REPLICATE_AFTER - 1), false),

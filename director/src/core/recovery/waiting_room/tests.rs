@@ -1,3 +1,5 @@
+//! Tests the waiting room, which holds packets of unknown sessions while the director queries other directors for
+//! those sessions. To park a packet is to put it in the waiting room.
 use super::*;
 use crate::core::packet::frame::HEADROOM;
 use holdfast_schema::flow::Protocol;
@@ -25,7 +27,7 @@ fn each_exceeded_limit_returns_its_own_drop_reason() {
     assert_eq!(park(&mut room, 1, 0, 0), Err(DropReason::WaitingFlowFull));
     let large = room.park(&key(2), MissKind::Tcp, WaitFor::Answer, 0, &[0; 5]);
     assert_eq!(large, Err(DropReason::ParkTooLarge));
-    assert_eq!(room.flows(), 1, "a refused packet leaves no flow behind");
+    assert_eq!(room.flows(), 1, "a refused packet must not create a flow");
     assert_eq!(park(&mut room, 2, 0, 0), Ok(()));
     assert_eq!(park(&mut room, 2, 0, 0), Err(DropReason::WaitingRoomFull));
     assert_eq!((room.len(), room.flows()), (3, 2));
@@ -51,7 +53,7 @@ fn query_repeats_until_flow_leaves_waiting_room() {
     room.detach(&key(1)).unwrap();
     assert_eq!(room.key_of_query(id), None);
     park(&mut room, 2, 0, 0).unwrap();
-    assert_eq!(room.key_of_query(id), None, "the record was reused with another ID");
+    assert_eq!(room.key_of_query(id), None, "a reused flow record must get a new query ID");
 }
 
 #[derive(Clone, Debug)]
@@ -65,7 +67,8 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    /// Compares the room with a map of queues: the same packets come out in the same order, and nothing leaks.
+    /// Compares the waiting room with a map of queues. Both must return the same packets in the same order, and both
+    /// must hold the same number of packets and flows.
     #[test]
     fn waiting_room_behaves_like_a_map_of_queues(steps in proptest::collection::vec(step(), 1..400)) {
         let mut room = room(16, 8, 4);
