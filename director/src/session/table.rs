@@ -3,7 +3,12 @@
 //!
 //! The slab is the preallocated array of session records, and a slot is an index into it. The store is the set of Raft
 //! groups (shards) that replicate sessions to all directors. The sweep is the periodic scan that frees ended sessions
-//! and proposes changes for replication. A worker is quiescent when it holds no slot, as it does between batches.
+//! and proposes changes for replication. A worker (forwarding thread) is quiescent when it holds no slot, as is the
+//! case between two batches of packets.
+//!
+//! A session has two flow keys: the client key matches the client's packets, and the reply key matches the backend's.
+//! A session is *detached* if it has lost its client key to a newer session and remains only to reserve its local port.
+//! A port class is the set of local ports for one local IP, backend and hash bucket.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
@@ -68,7 +73,7 @@ pub struct SessionTable {
     pub(super) max_half_open: u32,
     pub(super) next_counter: AtomicU64,
     pub(super) fast_lane: OnceLock<Arc<FastLane>>,
-    /// The number of random draws made so far for evicting half-open sessions.
+    /// The number of random samples drawn so far to choose half-open sessions for eviction.
     pub(super) samples_drawn: AtomicU64,
     now: AtomicU64,
     shards: Vec<AtomicU16>,
@@ -84,8 +89,9 @@ pub struct SessionTable {
 }
 
 impl SessionTable {
-    /// A table for `max_sessions` sessions (at most 2^31 - 1), `max_half_open` of them half-open.
-    /// Incarnation counters start from this director's boot count. All memory is allocated here.
+    /// Creates a table for `max_sessions` sessions (at most 2^31 - 1), of which `max_half_open` may be half-open. All
+    /// memory is allocated by this call. This director's boot count forms the high half of the incarnation counter,
+    /// which distinguishes successive sessions with the same key.
     pub fn new(
         max_sessions: u32,
         max_half_open: u32,
@@ -166,7 +172,8 @@ impl SessionTable {
         self.slab.epochs.register()
     }
 
-    /// Advances the table's clock, which the store's calls use. Workers call it once per batch.
+    /// Advances the table's clock, which supplies the time when the store calls into the table. Workers call this
+    /// function once per batch.
     #[inline]
     pub fn tick(&self, now_ms: u64) {
         let now = now_ms + TIME_BASE_MS;
@@ -178,7 +185,7 @@ impl SessionTable {
         }
     }
 
-    /// The latest time passed to `tick`, as table time.
+    /// The latest time passed to `tick`, as table time (that is, with `TIME_BASE_MS` added).
     pub(super) fn now(&self) -> u64 {
         self.now.load(Ordering::Relaxed)
     }
@@ -235,8 +242,8 @@ impl SessionTable {
         Session { table: self, record: self.slab.record(slot), slot }
     }
 
-    /// Returns the session in a slot if it is live and `key` is its key for that side. Use this to revalidate a slot
-    /// that was kept across a quiescent point.
+    /// Returns the session in a slot if the session is live and has `key` as its key for `side`. Use this function to
+    /// revalidate a slot that was kept across a quiescent point.
     #[inline]
     pub fn verify(&self, slot: Slot, side: Side, key: &FlowKey) -> Option<Session<'_>> {
         self.matches(slot, side, &PackedKey::new(key)).then(|| self.session(slot))
@@ -258,7 +265,8 @@ impl SessionTable {
 
     /// Makes a record due, so that the sweep examines it on its next visit.
     pub(super) fn mark_due(&self, record: Record<'_>) {
-        // Pairs with the fence in the sweep: either the sweep sees the changed state, or this zero is written last.
+        // Pairs with the fence in the sweep: either the sweep sees the changed state, or the zero written below
+        // overwrites the due time that the sweep sets.
         fence(Ordering::SeqCst);
         record.put(word::DUE, 0);
     }
@@ -272,8 +280,8 @@ impl SessionTable {
     }
 
     /// Frees the session with this version: removes its keys, releases its local port and retires its slot. If the
-    /// index is locked and the caller may not wait, the next thread to find the session finishes the work, at the
-    /// latest the sweep. Returns false if another thread freed it first.
+    /// index is locked and the caller may not wait, the next thread to find the session finishes the work. If no other
+    /// thread finds the session, the sweep does. Returns false if another thread freed the session first.
     pub(super) fn free(&self, slot: Slot, version: u64, wait: Wait) -> bool {
         let record = self.record(slot);
         if !record.mark_free(version) {
@@ -295,7 +303,7 @@ impl SessionTable {
     }
 
     /// Removes the index entries of a freed session and retires its slot. Only one thread at a time runs this for a
-    /// slot: the one that freed it, and later the one that cleared `LINKED`.
+    /// slot: first the thread that freed the session, and later the thread that cleared `LINKED`.
     fn unlink_and_retire(&self, slot: Slot, wait: Wait) {
         let client = self.unlink(slot, Side::Client, wait);
         let backend = self.unlink(slot, Side::Backend, wait);
@@ -307,7 +315,7 @@ impl SessionTable {
         }
     }
 
-    /// Removes the L2 entry of one side, and returns whether it existed.
+    /// Removes the L2 entry for one side of a session, and returns whether the entry existed.
     pub(super) fn unlink(&self, slot: Slot, side: Side, wait: Wait) -> Result<bool, Busy> {
         let removed = self.l2.remove(&self.slab, Target::new(slot, side), wait)?;
         if removed && side == Side::Backend {
@@ -344,14 +352,15 @@ impl SessionTable {
         self.slab.reclaim(budget)
     }
 
-    /// Calls `visit` with each session's record and whether the store is known to have it. This serves operators'
-    /// requests. It runs concurrently with other threads and skips records that change while being read.
+    /// Calls `visit` with each session's record and with a flag that is true if the store is known to have the session.
+    /// This function serves operators' requests. It runs concurrently with other threads and skips records that change
+    /// while being read.
     pub fn for_each(&self, now_ms: u64, mut visit: impl FnMut(&SessionRecord, bool)) {
         self.for_each_seen(now_ms, |record, acknowledged, _| visit(record, acknowledged));
     }
 
-    /// Like `for_each`, and also passes the time (ms) since this director saw a packet of the client, or `None` if it
-    /// never did.
+    /// Like `for_each`, but also passes the number of milliseconds since this director last saw a packet from the
+    /// client, or `None` if it never saw one.
     pub fn for_each_seen(
         &self,
         now_ms: u64,
@@ -370,7 +379,7 @@ impl SessionTable {
         }
     }
 
-    /// How many ports of the class of this reply key are in use.
+    /// The number of ports in use in the port class to which this reply key belongs.
     pub fn class_used(&self, reply: &FlowKey) -> u32 {
         self.classes.used(self.classes.counter_index(&PackedKey::new(reply)))
     }
@@ -421,15 +430,15 @@ impl SessionTable {
         self.classes.set_confined(confined);
     }
 
-    /// Whether the table is nearly full, so that no session is kept longer than necessary.
+    /// Whether the table is nearly full. If it is, no session is kept longer than necessary.
     pub(super) fn is_nearly_full(&self) -> bool {
         let capacity = self.slab.capacity();
         self.sessions() >= capacity - capacity / 8
     }
 
     /// Whether a lingering session takes room that new sessions need. That is the case if the table is nearly full or
-    /// the session's port class is half used. For a half-open session, it is also the case if the half-open pool or the
-    /// class's quota is half used.
+    /// the session's port class is half used. For a half-open session, it is also the case if the number of half-open
+    /// sessions has reached half of its limit, either in the table or in the port class.
     pub(super) fn blocks_new_sessions(&self, record: Record<'_>) -> bool {
         let reply = record.key(Side::Backend);
         let class = self.classes.counter_index(&reply);
@@ -443,8 +452,8 @@ impl SessionTable {
     }
 
     /// The number of sessions that a flush (the immediate replication before a planned change) has to wait for: those
-    /// that are not acknowledged, not closing and not excluded from replication. During a flood, half-open sessions are
-    /// not counted.
+    /// that the store has not acknowledged, that are not closing, and that are not excluded from replication. During a
+    /// SYN flood, half-open sessions are not counted.
     pub fn unreplicated(&self) -> u64 {
         let all = self.counts.unreplicated.load(Ordering::Relaxed);
         let flooded = self.is_flooded();

@@ -3,7 +3,9 @@
 //!
 //! The store is the set of Raft groups (shards) that replicate sessions to all directors. A flush replicates all
 //! sessions at once, because a director is about to join, drain or undrain. The fast lane is the XDP program's
-//! forwarding of established sessions inside the kernel, without a worker.
+//! forwarding of established sessions inside the kernel, without a worker. A query is one director's request to the
+//! others to look up a session. A probe is a segment that tests whether the client or backend still has a connection.
+//! A duplicate is a second session for one connection, opened when a retransmitted SYN reaches another director.
 //!
 //! A transition describes an event. Its consequences are derived in one place: whether a flush waits for the session,
 //! whether it counts as half-open, and whether it is eligible for the fast lane.
@@ -19,7 +21,7 @@ use crate::session::storage::sync::Ordering;
 /// An event that changes the state of an existing session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Transition {
-    /// Packets have set these flags, at this director or at one that reported them to the store.
+    /// Packets have set these flags, either on this director or on another director that reported them to the store.
     FlagsSet(SessionFlags),
     /// Another director has answered a query with its record of the session.
     QueryAnswered(SessionFlags),
@@ -31,11 +33,12 @@ pub(super) enum Transition {
     Updated,
     /// The session is alive, but the store does not have it or has lost it.
     NotStored,
-    /// The session's owner has changed: true for this director, false for another.
+    /// The session's owner (the director that forwards the client's packets) has changed. The value is true if this
+    /// director is the new owner.
     Owned(bool),
     /// This director has made itself the owner, and has yet to update the store.
     Adopted,
-    /// The store has named an owner since the adoption.
+    /// The store has named an owner since this director made itself the owner.
     OwnerConfirmed,
     /// The local sequence numbers are far from the replicated ones.
     SeqDrifted,
@@ -49,9 +52,10 @@ pub(super) enum Transition {
     DuplicateFound,
     /// It was decided which of the two duplicate sessions stays.
     DuplicateResolved,
-    /// The backend was probed at this time (ms). The other directors have to be queried again.
+    /// The backend was probed at this time, in milliseconds. The other directors have to be queried again.
     BackendProbed(u64),
-    /// The backend was sent a SYN with a different ISN. For an established session, this includes the time (ms).
+    /// The backend was sent a SYN whose initial sequence number differs from the session's. For an established session,
+    /// the value is the time of that SYN, in milliseconds.
     ForeignSyn(Option<u64>),
 
     /// The session has timed out. Its ends (the client and the backend) are probed before it is freed.
@@ -62,7 +66,7 @@ pub(super) enum Transition {
     Orphaned,
     /// The ends of an expiring session were probed.
     EndsProbed,
-    /// This end was sent a reset.
+    /// A reset was sent to the given end of the connection.
     Reset(Side),
 
     /// A newer session took this session's client key. This session keeps its local port.
@@ -121,11 +125,13 @@ impl Transition {
     }
 }
 
-/// The minimum interval (ms) for a second probe to count. It is measured in units of [`PROBED_UNIT_MS`], so the real
-/// threshold is between 65 and 192 ms. A burst arrives within a few milliseconds, and a client retransmits after 200.
+/// The minimum interval, in milliseconds, after which a second probe counts. Times are stored in units of
+/// [`PROBED_UNIT_MS`], so the real threshold is between 65 and 192 ms. That is longer than a burst of segments, which
+/// arrives within a few milliseconds, and shorter than the 200 ms after which a client retransmits.
 const SECOND_PROBE_MS: u64 = 2 * PROBED_UNIT_MS;
 
-/// Records a probe of the backend. Probes from one burst count once, because they may be lost together.
+/// Records a probe of the backend. Probes that are sent in quick succession count once, because they may be lost
+/// together.
 fn with_backend_probe(bits: u64, now_ms: u64) -> u64 {
     if bits & state::PROBED == 0 {
         with_probe_time(bits, now_ms) | state::PROBED
@@ -140,7 +146,7 @@ fn with_probe_time(bits: u64, now_ms: u64) -> u64 {
     bits & !state::PROBED_AT | (now_ms / PROBED_UNIT_MS) << state::PROBED_AT_SHIFT
 }
 
-/// The time (ms) since the last probe that counted.
+/// The number of milliseconds since the last probe that counted.
 pub(super) fn probe_age_ms(bits: u64, now_ms: u64) -> u64 {
     let probed_at = bits >> state::PROBED_AT_SHIFT;
     let since = (now_ms / PROBED_UNIT_MS).wrapping_sub(probed_at) & 0xffff;
@@ -162,7 +168,7 @@ fn derive(bits: u64) -> u64 {
         bits &= !state::HALF_OPEN;
     }
     let ineligible = state::EXPIRING | state::DETACHED | state::DEAD | state::HAS_DUPLICATE;
-    // Until the backend has acknowledged the PROXY header, a worker must add it to the client's first data.
+    // Until the backend has acknowledged the PROXY header, a worker must add the header to the client's first data.
     let header_acked =
         !flags.has(SessionFlags::PROXY_HEADER) || flags.has(SessionFlags::PROXY_HEADER_ACKED);
     let open = flags.established() && !flags.ending() && header_acked;
@@ -198,7 +204,8 @@ impl SessionTable {
         new
     }
 
-    /// Writes a record's initial state word and counts the session. The caller has reserved any half-open quota.
+    /// Writes a record's initial state word and counts the session. If the session counts as half-open, the caller must
+    /// already have reserved room for it under the half-open limits.
     pub(super) fn init_state(&self, record: Record<'_>, bits: u64) {
         let bits = derive(bits);
         record.put(word::STATE, bits);
@@ -222,7 +229,7 @@ impl SessionTable {
     }
 }
 
-/// Transitions that change no count.
+/// The transitions that affect none of the table's counters.
 impl Record<'_> {
     /// Marks the session as in the fast lane. Returns false if it is not eligible or already marked.
     pub(super) fn mark_in_fast_lane(&self) -> bool {
@@ -239,7 +246,8 @@ impl Record<'_> {
         self.0[word::STATE].fetch_and(!state::IN_FAST_LANE, Ordering::AcqRel);
     }
 
-    /// Records that a worker forwarded a packet eligible for the fast lane. Returns whether it had done so before.
+    /// Records that a worker forwarded a packet that was eligible for the fast lane. Returns whether a worker had
+    /// already forwarded such a packet of this session.
     #[inline]
     pub(super) fn note_eligible_packet(&self) -> bool {
         let cell = &self.0[word::STATE];
@@ -251,7 +259,7 @@ impl Record<'_> {
     }
 
     /// Claims the removal of a freed session's remaining index entries. Returns false if there are none, or if another
-    /// thread has claimed it.
+    /// thread has claimed their removal.
     pub(super) fn take_linked(&self) -> bool {
         let cell = &self.0[word::STATE];
         let is_linked = |bits: u64| bits & state::LINKED != 0;
@@ -306,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn probes_of_one_burst_count_once() {
+    fn probes_in_quick_succession_count_once() {
         let probed = |times: &[u64]| {
             let transitions: Vec<_> =
                 times.iter().map(|at| Transition::BackendProbed(*at)).collect();

@@ -54,7 +54,7 @@ pub enum AttachedMode {
     Native,
     /// SKB mode: the kernel runs the program after the driver, which is slower.
     Skb {
-        /// Why native mode is not used.
+        /// The reason why native mode is not used.
         reason: String,
     },
 }
@@ -64,13 +64,14 @@ pub enum AttachedMode {
 pub struct SteerCounters {
     /// Frames passed to the kernel.
     pub passed: u64,
-    /// Frames for a VIP or LIP, redirected to a socket. The socket counts those that it had no room for.
+    /// Frames for a VIP or LIP that were redirected to a socket. If the socket has no room for a frame, the socket
+    /// counts that loss itself.
     pub redirected: u64,
-    /// Frames for a VIP or LIP on a queue without a socket, dropped.
+    /// Frames for a VIP or LIP that were dropped because their queue has no socket.
     pub dropped_no_socket: u64,
-    /// Frames too short for their own headers, dropped.
+    /// Frames that were dropped because they are too short for their own headers.
     pub dropped_malformed: u64,
-    /// Frames for a VIP or LIP behind a VLAN tag, dropped.
+    /// Frames for a VIP or LIP that were dropped because they have a VLAN tag.
     pub dropped_vlan: u64,
     /// Frames that the program forwarded but the driver did not send, if the driver counts them.
     pub unsent: u64,
@@ -78,7 +79,8 @@ pub struct SteerCounters {
 
 /// The loaded program. It is detached when this value is dropped, or by the kernel when the process exits.
 pub struct Steering {
-    // The fields are dropped in this order. The link comes first, so that the program never runs without its maps.
+    // The fields are dropped in declaration order. The BPF links, which keep the program attached, come first, so that
+    // the program never runs without its maps.
     links: Vec<OwnedFd>,
     restore: Vec<(Interface, DisabledFeatures)>,
     ebpf: Ebpf,
@@ -101,7 +103,7 @@ impl std::fmt::Debug for Steering {
     }
 }
 
-/// Takes a map out of the object. The map always exists, because the object is embedded in this binary.
+/// Takes a map out of the loaded BPF object. The map always exists, because the object is embedded in this binary.
 fn take<T>(ebpf: &mut Ebpf, name: &'static str) -> Result<T, XdpError>
 where
     T: TryFrom<Map>,
@@ -134,13 +136,15 @@ impl Steering {
                 other => other,
             })
         };
-        // BPF has no memory barriers, so the program reads flow entries without them. That is safe only on x86-64.
+        // BPF has no memory barriers, so the program reads the fast lane's flow entries without barriers. That is safe
+        // only on x86-64.
         if !cfg!(target_arch = "x86_64") {
             let steering = load(sessions, false)?;
             steering.fast_lane.close("it is not supported on this CPU architecture yet");
             return Ok(steering);
         }
-        // A kernel that rejects the fast lane, or has no memory for it, may accept the program without it.
+        // A kernel that rejects the fast lane, or lacks the memory for it, may still accept the program with the fast
+        // lane disabled.
         let error = match load(sessions, true) {
             Ok(steering) => return Ok(steering),
             Err(error) => error,
@@ -208,7 +212,7 @@ impl Steering {
         idle
     }
 
-    /// The loaded program itself.
+    /// Duplicates the file descriptor of the loaded program.
     #[cfg(test)]
     pub(crate) fn program_fd(&mut self) -> Result<std::os::fd::OwnedFd, XdpError> {
         let failed = |reason| XdpError::Load { reason };
@@ -246,7 +250,8 @@ impl Steering {
         self.remove_obsolete(&desired)
     }
 
-    /// Replaces the sources whose packets are steered whatever their destination: backends that reply to clients.
+    /// Replaces the set of sources whose packets are steered regardless of their destination. These sources are the
+    /// backends that address their replies to clients.
     pub fn set_sources(
         &mut self,
         sources: impl IntoIterator<Item = (Addr, u16, Protocol)>,
@@ -325,8 +330,8 @@ impl Steering {
     }
 
     /// Attaches the program to an interface. With two interfaces, attach to the first interface before the second.
-    /// `Auto` mode tries native mode and falls back to SKB mode. `previous_link` is the native-mode link of a process
-    /// that has exited; it is switched to this program atomically.
+    /// `Auto` mode tries native mode and falls back to SKB mode. `previous_link` is the native-mode BPF link that an
+    /// exited process left behind. That link is switched to this program atomically.
     pub fn attach(
         &mut self,
         interface: &Interface,
@@ -335,7 +340,7 @@ impl Steering {
     ) -> Result<AttachedMode, XdpError> {
         let crashes = interface.crashes_on_xdp_tx();
         let attached = self.attach_in_mode(interface, mode, previous_link)?;
-        // Nothing has been forwarded yet: the workers start later.
+        // It is not too late to close the fast lane: it has forwarded nothing yet, because the workers start later.
         if crashes && attached == AttachedMode::Native {
             self.fast_lane.close(
                 "virtio_net would crash the kernel, because it uses more queues than there are processors",
@@ -351,7 +356,7 @@ impl Steering {
         previous_link: Option<OwnedFd>,
     ) -> Result<AttachedMode, XdpError> {
         self.fast_lane.set_mac_address(self.restore.len(), interface.mac_address()?);
-        // Record the changes before anything can fail, so that dropping `self` reverts them.
+        // Record the changes to the interface before anything can fail, so that dropping `self` reverts them.
         let disabled = interface.disable_offloads();
         self.restore.push((interface.clone(), disabled));
         match previous_link {
@@ -388,7 +393,7 @@ impl Steering {
         Ok(AttachedMode::Skb { reason })
     }
 
-    /// Switches `link` to this program if it is attached to `interface`. Returns whether it was switched.
+    /// Switches `link` to this program if the link belongs to `interface`. Returns whether the link was switched.
     fn take_over(&mut self, interface: &Interface, link: OwnedFd) -> Result<bool, XdpError> {
         let program = self.program()?.fd();
         let program = program.map_err(|e| XdpError::Load { reason: error_chain(&e) })?.as_fd();
@@ -408,8 +413,8 @@ impl Steering {
         let link = loop {
             match sys::xdp_link(program.as_fd(), interface.index(), flags) {
                 Ok(link) => break link,
-                // EEXIST means that a program is attached in the other mode, and EBUSY that one is attached in this
-                // mode.
+                // EEXIST means that another program is attached in the other mode. EBUSY means that another program is
+                // attached in the requested mode.
                 Err(e) if matches!(e.raw_os_error(), Some(libc::EBUSY | libc::EEXIST)) => {
                     // The guard of a dead daemon keeps that daemon's program attached for a moment.
                     if started.elapsed() > DETACH_TIMEOUT {
@@ -456,7 +461,7 @@ impl Drop for Steering {
     }
 }
 
-/// Maps the memory of an array that the program shares.
+/// Maps into this process the memory of a BPF array that is shared with the program.
 pub(crate) fn map_shared_array(
     ebpf: &Ebpf,
     name: &'static str,
@@ -473,13 +478,13 @@ pub(crate) fn map_shared_array(
 
 /// Returns a random hash key that clients cannot guess.
 fn random_key() -> [u32; 4] {
-    // The standard library's keys come from the operating system's random numbers.
+    // The standard library seeds `RandomState` with random numbers from the operating system.
     let random = || RandomState::new().build_hasher().finish();
     let (one, other) = (random(), random());
     [one as u32, (one >> 32) as u32, other as u32, (other >> 32) as u32]
 }
 
-/// An error with its causes, in one line.
+/// Formats an error and its causes as one line.
 fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();

@@ -63,7 +63,7 @@ fn run(program: &OwnedFd, frame: &[u8], linear: usize) -> io::Result<u32> {
         attributes.context_in = context.as_ptr() as u64;
     }
     const BPF_PROG_TEST_RUN: i32 = 10;
-    // SAFETY: the attributes are those of this command, and point to buffers that outlive the call.
+    // SAFETY: the attributes have the layout that this command expects, and point to buffers that outlive the call.
     let result = unsafe {
         libc::syscall(
             libc::SYS_bpf,
@@ -80,11 +80,12 @@ fn packet(from: u8, to: u8, is_v6: bool) -> PacketBuilderStep<IpHeaders> {
     match (address(from, is_v6), address(to, is_v6)) {
         (IpAddr::V4(from), IpAddr::V4(to)) => link.ipv4(from.octets(), to.octets(), 64),
         (IpAddr::V6(from), IpAddr::V6(to)) => link.ipv6(from.octets(), to.octets(), 64),
-        _ => unreachable!("both are of one family"),
+        _ => unreachable!("both addresses belong to one family"),
     }
 }
 
-/// Frames of one family with their verdicts. The backend serves `dnat` at UDP port 53.
+/// Returns test frames of one address family, each with a name and its expected verdict. The backend serves a `dnat`
+/// (destination NAT) listener on UDP port 53.
 fn cases(is_v6: bool) -> Vec<(&'static str, Vec<u8>, u32)> {
     let datagram = |from, to, ports: (u16, u16)| {
         let mut frame = Vec::new();
@@ -138,7 +139,7 @@ fn cases(is_v6: bool) -> Vec<(&'static str, Vec<u8>, u32)> {
 }
 
 fn privileged() -> bool {
-    // SAFETY: no arguments, cannot fail.
+    // SAFETY: `geteuid` takes no arguments and cannot fail.
     let root = unsafe { libc::geteuid() } == 0;
     assert!(
         root || std::env::var_os("HOLDFAST_SKIP_PRIVILEGED").is_some(),
@@ -147,7 +148,7 @@ fn privileged() -> bool {
     root
 }
 
-/// Calls `check` with the program for frames of this size, and with each case.
+/// Loads the program for frames of `frame_bytes` bytes, and calls `check` with that program once for each test case.
 fn for_each_case(frame_bytes: u32, check: impl Fn(&OwnedFd, &str, &[u8], u32)) {
     if !privileged() {
         return;
@@ -178,7 +179,8 @@ fn both_programs_steer_single_buffer_frames() {
     }
 }
 
-/// mlx5 leaves the first buffer empty. A test run puts at least the Ethernet header there.
+/// The mlx5 driver leaves the first buffer of a frame empty. `BPF_PROG_TEST_RUN` cannot reproduce that exactly, because
+/// it puts at least the Ethernet header into the first buffer.
 #[test]
 fn frame_with_headers_beyond_first_buffer_is_steered() {
     for_each_case(9_274, |program, name, frame, verdict| {
@@ -189,7 +191,8 @@ fn frame_with_headers_beyond_first_buffer_is_steered() {
     });
 }
 
-/// The verifier is stricter without `CAP_PERFMON`, and the daemon then runs without the fast lane.
+/// The verifier is stricter without `CAP_PERFMON`. The daemon then runs without the fast lane (forwarding inside the
+/// XDP program).
 #[test]
 fn both_programs_load_without_cap_perfmon() {
     if !privileged() {

@@ -24,8 +24,8 @@ use super::next_hops::NextHops;
 use super::ports::PortCursors;
 
 impl ForwardingTables {
-    /// Builds the tables of one director. `health` returns whether a backend is healthy. `previous` supplies the state
-    /// that survives a change (port cursors) and the results that need not be recomputed.
+    /// Builds the tables of one director. `health` returns whether a backend is healthy. `previous`, the tables that
+    /// are being replaced, supplies the cursors for allocating local ports and any results that need not be recomputed.
     pub fn build(
         cluster: &ClusterState,
         own_id: DirectorId,
@@ -185,12 +185,14 @@ fn listeners(
     all
 }
 
-/// The bytes that a listener's options add to the hash. The text is frozen, even if the Rust types are renamed.
+/// Returns the text that a listener's options contribute to `content_hash`. The text must never change, even if the
+/// Rust types are renamed.
 ///
-/// A new option must add no bytes while it has its default value, and must otherwise append its bytes after these.
+/// A new option must add no bytes while it has its default value. With any other value, it must append its bytes to the
+/// existing text.
 /// Every configuration that an older software release can read then keeps its hash.
 fn option_bytes(options: &ListenerOptions) -> String {
-    // No `..` here: a new field must not compile until it is handled.
+    // The pattern has no `..`, so that a new field causes a compile error until this function handles it.
     let ListenerOptions { fast_lane, reset_dead_after_ms, tunnel, client_address, mss } = *options;
     // The first release had no options, and behaved as these values do.
     if (fast_lane, reset_dead_after_ms, tunnel, client_address, mss)
@@ -216,8 +218,8 @@ fn option_bytes(options: &ListenerOptions) -> String {
     )
 }
 
-/// Hashes everything that determines how new sessions are handled, independent of director and time. Directors of
-/// different releases compare this hash, so its input must not change for an existing configuration.
+/// Hashes everything that determines how new sessions are handled. The hash does not depend on the director or on the
+/// time. Directors of different releases compare this hash, so its input must not change for an existing configuration.
 fn content_hash(tables: &ForwardingTables) -> u64 {
     let mut hasher = SipHasher13::new_with_key(&tables.bucket_key.0);
     for shard in holdfast_schema::bucket::Bucket::all().map(|bucket| tables.shards.shard(bucket)) {

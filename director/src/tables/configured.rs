@@ -86,10 +86,13 @@ mod tests {
             let is_gone = |configured: &ConfiguredIds| {
                 configured.is_removed(ListenerId(1), BackendId(backend))
             };
-            assert!(!is_gone(&all), "{backend}: in use, or not allocated yet");
+            assert!(!is_gone(&all), "backend ID {backend} is either in use or not allocated yet");
             assert_eq!(is_gone(&reduced), backend == 2);
         }
-        assert!(!all.is_removed(ListenerId(2), BackendId(1)), "not known yet");
+        assert!(
+            !all.is_removed(ListenerId(2), BackendId(1)),
+            "an ID that is not allocated yet does not count as removed"
+        );
         let no_listeners = configured(3, |cluster| cluster.listeners.clear());
         assert!(no_listeners.is_removed(ListenerId(1), BackendId(1)));
         assert!(!no_listeners.is_removed(ListenerId(2), BackendId(1)));
@@ -115,7 +118,8 @@ mod tests {
         let reduced = configured(3, |cluster| remove(cluster, "b2"));
         assert!(reduced.has_removals_since(&all));
         assert!(!reduced.has_removals_since(&reduced.clone()));
-        // After startup, and when a backend was added and removed between two configurations seen here.
+        // A removal is also detected right after startup, and when a backend was both added and removed between two
+        // configurations that this director saw.
         let added_and_removed = configured(4, |cluster| remove(cluster, "b4"));
         assert!(reduced.has_removals_since(&nothing));
         assert!(added_and_removed.has_removals_since(&all));

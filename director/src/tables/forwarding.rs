@@ -35,15 +35,15 @@ pub struct ListenerEntry {
     pub port: u16,
     /// TCP or UDP.
     pub protocol: Protocol,
-    /// How packets reach the backends.
+    /// The forwarding mode, which determines how packets reach the backends.
     pub mode: ForwardingMode,
     /// The age at which a session is replicated.
     pub replicate_after: ReplicateAfter,
     /// Idle timeout.
     pub idle_timeout_ms: u32,
-    /// What happens to packets of unknown TCP sessions.
+    /// The policy for packets of unknown TCP sessions.
     pub unknown_session: UnknownSession,
-    /// What happens to the first datagram of an unknown UDP flow.
+    /// The policy for the first datagram of an unknown UDP flow.
     pub new_udp: NewUdp,
     /// The listener's server group, or `None` if the configuration names a group that does not exist.
     pub group: Option<GroupId>,
@@ -81,7 +81,8 @@ impl BackendEntry {
     }
 }
 
-/// Distributes a group's new sessions: the eligible backends, sorted by ID, and their Maglev table.
+/// Distributes a group's new sessions among its backends. Holds the eligible backends, sorted by ID, and their Maglev
+/// (consistent hashing) table.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct Scheduler {
     pub(super) eligible: Vec<(BackendId, u16)>,
@@ -95,7 +96,8 @@ pub struct PortsFree {
     pub total: u64,
     /// Ports that no session uses.
     pub free: u64,
-    /// The number of free ports in the port class that has the fewest. Each bucket has its own class of ports.
+    /// The number of free ports in the port class that has the fewest. A port class is the set of local ports for one
+    /// LIP, backend and bucket.
     pub min_per_class: u64,
 }
 
@@ -110,7 +112,7 @@ pub struct ForwardingTables {
     pub hash: u64,
     pub(super) bucket_key: BucketKey,
     pub(super) shards: ShardTable,
-    /// Each member's boot count.
+    /// The number of times that each director in the cluster has started.
     pub(super) boot_counts: BTreeMap<DirectorId, u64>,
     pub(super) vips: HashMap<Addr, bool, RandomState>,
     pub(super) lips: HashSet<Addr, RandomState>,
@@ -126,7 +128,7 @@ pub struct ForwardingTables {
     pub(super) edits_segments: bool,
     /// The source addresses of `dnat` replies, which are addressed to clients.
     pub(super) dnat: HashSet<(Addr, u16, Protocol), RandomState>,
-    /// When each dead backend became dead (ms, CLOCK_MONOTONIC).
+    /// The time at which each dead backend became dead, in milliseconds of `CLOCK_MONOTONIC`.
     pub(super) dead_since: HashMap<BackendId, u64, RandomState>,
     pub(super) schedulers: HashMap<GroupId, Arc<Scheduler>, RandomState>,
     pub(super) next_hops: Arc<NextHops>,
@@ -135,7 +137,7 @@ pub struct ForwardingTables {
 }
 
 impl ForwardingTables {
-    /// Records the health version that the `health` closure represented.
+    /// Records the version of the health states that were passed to `build`.
     #[must_use]
     pub fn with_health_version(mut self, version: u64) -> ForwardingTables {
         self.health_version = version;
@@ -157,8 +159,8 @@ impl ForwardingTables {
         self
     }
 
-    /// Whether the listener resets connections to this backend, because the backend has been dead for its
-    /// `reset-dead-after`.
+    /// Whether the listener resets connections to this backend. It does so once the backend has been dead for the time
+    /// set by the listener's `reset-dead-after` option.
     pub fn resets_dead_backend(
         &self,
         listener: ListenerId,
@@ -168,7 +170,8 @@ impl ForwardingTables {
         self.resetting_for_ms(listener, backend, now_ms).is_some()
     }
 
-    /// How long ago (ms) the listener began to reset connections to this backend, if it has begun.
+    /// The number of milliseconds since the listener began to reset connections to this backend, or `None` if it has
+    /// not begun.
     pub fn resetting_for_ms(
         &self,
         listener: ListenerId,
@@ -289,8 +292,8 @@ impl ForwardingTables {
         self.schedule_nth(listener, client, client_port, 0)
     }
 
-    /// Returns the `nth` choice of backend (0 to 7) for a new session. The choices are distinct. Later choices are used
-    /// when the local ports towards the earlier ones are exhausted.
+    /// Returns the `nth` choice of backend (0 to 7) for a new session. The choices are distinct. A later choice is used
+    /// when no local port is free towards the backends of the earlier choices.
     pub fn schedule_nth(
         &self,
         listener: &ListenerEntry,
@@ -316,17 +319,17 @@ impl ForwardingTables {
         self.shards.shard(bucket)
     }
 
-    /// The key of the bucket hash and the table from buckets to shards.
+    /// The key of the bucket hash, and the table that maps buckets to shards.
     pub fn cluster_keys(&self) -> (&BucketKey, &ShardTable) {
         (&self.bucket_key, &self.shards)
     }
 
-    /// A member's boot count, as recorded in the cluster state.
+    /// The number of times that a director has started, as recorded in the cluster state.
     pub fn boot_count(&self, director: DirectorId) -> Option<u64> {
         self.boot_counts.get(&director).copied()
     }
 
-    /// The cursors over local ports; they survive rebuilds.
+    /// The cursors from which local ports are allocated. They are kept when the tables are rebuilt.
     pub fn ports(&self) -> &PortCursors {
         &self.ports
     }
@@ -337,8 +340,9 @@ impl ForwardingTables {
         self.next_hops.get(dst)
     }
 
-    /// The next hop towards an address, unless it is provisional. The fast lane must not use a provisional next hop,
-    /// because it would keep using it after the neighbour is resolved.
+    /// The next hop towards an address, unless the next hop is provisional, which means that the neighbour's MAC
+    /// address is still unconfirmed. The fast lane must not use a provisional next hop, because it would keep that next
+    /// hop after the neighbour has been resolved.
     pub fn resolved_hop(&self, dst: &Addr) -> Option<NextHop> {
         self.next_hops.resolved(dst)
     }
@@ -353,8 +357,9 @@ impl ForwardingTables {
         &self.hop_ids
     }
 
-    /// Counts the free ports of this director's LIPs over all backends. Visits every port class; meant for metrics.
-    /// `class_used` returns the number of ports in use in the class of a reply key.
+    /// Counts the free ports of this director's LIPs over all backends. This visits every port class, so it is meant
+    /// for metrics only. `class_used` takes the flow key of a backend's replies, and returns the number of ports in use
+    /// in that key's class.
     pub fn ports_free(&self, class_used: impl Fn(&FlowKey) -> u32) -> PortsFree {
         let mut free = PortsFree { min_per_class: u64::from(CLASS_PORTS), ..PortsFree::default() };
         let protocols = |id: GroupId| {

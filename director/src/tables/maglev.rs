@@ -1,6 +1,6 @@
 //! Implements Maglev hashing (Eisenbud et al., NSDI 2016, section 3.4) with weights.
 //!
-//! Each backend has a permutation of the table's slots that is derived from its identity alone. Backends take turns
+//! Each backend has a permutation of the table's slots that is derived from the backend's ID alone. Backends take turns
 //! claiming the next free slot in their permutation. Every director therefore builds the same table from the same
 //! backends, and removing a backend moves few flows of the other backends.
 
@@ -31,8 +31,8 @@ pub struct Maglev {
 /// a backend with a low weight may be thousands of slots away, and clients control how often this lookup runs.
 const MAX_STEPS: usize = 64;
 
-/// Domain separators. They make these hashes independent of the hash that assigns flows to buckets, which uses the same
-/// key.
+/// Domain separators. They make this module's hashes independent of the hash that assigns flows to replication buckets,
+/// which uses the same key.
 const DOMAIN_FLOW: u8 = 1;
 const DOMAIN_OFFSET: u8 = 2;
 const DOMAIN_STEP: u8 = 3;
@@ -65,7 +65,7 @@ impl Maglev {
     }
 
     /// Builds a table of `size` slots (a prime) from (ID, weight) pairs. A backend with weight 0 gets no slot. The
-    /// order of the backends slightly affects which one wins a slot, so callers sort them by ID.
+    /// order of the backends has a slight effect on which backend gets a slot, so callers sort them by ID.
     pub fn build(key: &BucketKey, backends: &[(BackendId, u16)], size: usize) -> Maglev {
         debug_assert!(backends.len() <= usize::from(u16::MAX));
         let max_weight = backends.iter().map(|(_, weight)| u64::from(*weight)).max().unwrap_or(0);
@@ -157,7 +157,8 @@ impl Maglev {
         None
     }
 
-    /// The search order for further choices. It is short, but includes every backend that owns a slot.
+    /// Yields the backend indexes in which `lookup_nth` searches for later choices. The sequence is short, but includes
+    /// every backend that owns a slot.
     fn search_order(&self, hash: u64) -> impl Iterator<Item = usize> {
         let from = |all: &'_ [u16]| (hash % all.len().max(1) as u64) as usize;
         let (start, first_owner) = (from(&self.slots), from(&self.owners));
@@ -186,7 +187,8 @@ mod tests {
         Maglev::build(&BucketKey([9; 16]), &backends, SMALL_TABLE_SLOTS)
     }
 
-    /// A SYN that finds no free port looks up further choices, so an attacker controls how often this runs.
+    /// If a SYN finds no free local port for its backend, the director looks up fallback backends. An attacker can
+    /// therefore control how often this search runs.
     #[test]
     fn search_for_fallback_backends_is_bounded() {
         for (weights, expected) in

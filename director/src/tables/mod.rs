@@ -1,5 +1,5 @@
 //! The forwarding tables hold the listeners, backends, local IPs (LIPs) and next hops. The tables are immutable: a
-//! change builds a new [`ForwardingTables`], which is swapped in between batches.
+//! change builds a new [`ForwardingTables`], which workers pick up between two batches of packets.
 #![forbid(unsafe_code)]
 
 mod build;

@@ -15,7 +15,7 @@ use super::next_hops::{NextHop, NextHops};
 /// The number of IDs in one generation.
 pub(crate) const MAX_NEXT_HOP_IDS: usize = 4_096;
 
-/// One generation of next-hop IDs. IDs stay valid until an address that had a resolved next hop gets a different one.
+/// One generation of next-hop IDs. The IDs stay valid until the resolved next hop of some address changes.
 #[derive(Debug)]
 pub(crate) struct NextHopIds {
     generation: u32,
@@ -24,7 +24,7 @@ pub(crate) struct NextHopIds {
 }
 
 impl NextHopIds {
-    /// Assigns IDs to `hops`, which replace the next hops in `before`.
+    /// Assigns IDs to `hops`. `before` holds the previous next hops and their IDs, which are kept if possible.
     pub(super) fn new(
         hops: &NextHops,
         before: Option<(&NextHops, &Arc<NextHopIds>)>,
@@ -45,13 +45,13 @@ impl NextHopIds {
         new.dedup();
         match before {
             Some(hop_ids) if new.is_empty() => return hop_ids.clone(),
-            // The IDs would overflow. Start a new generation to reclaim those of next hops that no longer exist.
+            // There are not enough IDs. Start a new generation, which frees the IDs of next hops that no longer exist.
             Some(_) if all.len() + new.len() > MAX_NEXT_HOP_IDS && known.len() > new.len() => {
                 return NextHopIds::new(hops, None);
             }
             _ => all.extend(new),
         }
-        // A worker forwards the sessions whose next hop has no ID.
+        // Next hops beyond the limit get no ID, so their sessions are forwarded by a worker instead of the fast lane.
         all.truncate(MAX_NEXT_HOP_IDS);
         let ids = all.iter().copied().zip(0..).collect();
         Arc::new(NextHopIds { generation, ids, hops: all })

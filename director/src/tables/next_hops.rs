@@ -11,7 +11,7 @@ use holdfast_schema::prefix::Prefix;
 
 use super::requests::NeighbourRequests;
 
-/// How a frame leaves this director.
+/// The MAC addresses and the MTU with which a frame leaves this director.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub struct NextHop {
     /// The source MAC address, which is that of the data interface.
@@ -31,10 +31,11 @@ pub enum Route {
     Gateway(NextHop),
     /// Packets go directly to the neighbour. The daemon keeps the neighbour's MAC address current.
     Neighbour(NextHop),
-    /// Packets go directly to the neighbour, by an entry in the kernel's cache that may be stale. Using this route
-    /// requests resolution.
+    /// Packets go directly to the neighbour, with a MAC address from the kernel's cache that may be stale. Using this
+    /// route requests address resolution.
     Cached(NextHop),
-    /// The prefix is on the link. Using this route requests resolution; until then packets take this gateway, if any.
+    /// The prefix is on the local link. Using this route requests address resolution. Until the address is resolved,
+    /// packets go through the given gateway, if there is one.
     OnLink(Option<NextHop>),
 }
 
@@ -57,16 +58,18 @@ impl Route {
     }
 }
 
-/// Routes of one prefix length, by masked address.
+/// The routes of one prefix length, indexed by masked address.
 struct PrefixLength {
     mask: u128,
     routes: HashMap<u128, Route, RandomState>,
 }
 
-/// Longest-prefix match over the routes of the data interface. A lookup makes one probe per prefix length in use.
+/// A longest-prefix-match table of the data interface's routes. A lookup makes one hash table access per prefix length
+/// in use.
 #[derive(Default)]
 pub struct NextHops {
-    /// Longest first. Lengths are those of mapped addresses: an IPv4 /24 is a /120 here.
+    /// The routes, grouped by prefix length with the longest first. IPv4 addresses are mapped into IPv6, so an IPv4 /24
+    /// counts as a /120.
     lengths: Vec<PrefixLength>,
     requests: Option<Arc<NeighbourRequests>>,
 }
@@ -76,8 +79,8 @@ fn to_u128(addr: &Addr) -> u128 {
 }
 
 impl NextHops {
-    /// Builds the table from next hops that need no resolution. A host route leads to a neighbour, any other route to a
-    /// gateway, and `None` marks an unusable route.
+    /// Builds the table from next hops that need no resolution. A host route leads to a neighbour, and any other route
+    /// leads to a gateway. A next hop of `None` marks an unusable route.
     pub fn new(routes: Vec<(Prefix, Option<NextHop>)>) -> NextHops {
         let route = |(prefix, hop): (Prefix, Option<NextHop>)| match hop {
             None => (prefix, Route::Unusable),
@@ -155,7 +158,8 @@ impl NextHops {
         self.route(addr)?.resolved()
     }
 
-    /// The next hop towards an address, if there is a usable one. Requests resolution of an on-link address.
+    /// The next hop towards an address, if there is a usable one. If the next hop is provisional, this function also
+    /// requests address resolution.
     #[inline]
     pub fn get(&self, addr: &Addr) -> Option<NextHop> {
         let route = self.route(addr)?;
@@ -215,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn fast_lane_is_invalidated_only_when_a_neighbour_changes() {
+    fn next_hops_are_preserved_unless_a_resolved_neighbour_changes() {
         let subnet = ("10.0.0.0/24", Route::OnLink(Some(hop(1))));
         let hops_with_route = |route| hops(&[subnet, ("10.0.0.2/32", route)], None);
         let (unknown, cached) = (hops(&[subnet], None), hops_with_route(Route::Cached(hop(9))));

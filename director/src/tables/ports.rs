@@ -2,13 +2,14 @@
 //!
 //! A local IP (LIP) is an address that directors use as the source of full-NAT and tunnel packets. A bucket is one of
 //! 64 hash values of the client's address, port and protocol. A port class belongs to a (LIP, backend, bucket) triple.
-//! The class contains the ports from 1024 up whose low six bits equal the bucket, about a thousand. A port is free if
-//! the key of the backend's replies to that port is not in the shared session index. The only state kept here is
-//! therefore a rotating cursor, which makes a recently freed port the last to be tried.
+//! The class contains the ports from 1024 up whose low six bits equal the bucket, which are about a thousand ports. A
+//! port is free if the shared session index has no entry for the backend's replies to that port. This module therefore
+//! need not track free ports. It keeps only rotating cursors, so that a recently used port is the last to be tried.
 //!
 //! Each class has two halves, and a director prefers the half that matches the parity of its incarnation, the number
-//! that distinguishes its successive starts. After an unclean shutdown it cannot determine which ports of its previous
-//! half are still in use, so it is confined to the new half until the old sessions are known or gone.
+//! that distinguishes its successive starts. After an unclean shutdown, the director cannot determine which ports of
+//! its previous half are still in use. It is therefore *confined* to the new half until it has learned of the old
+//! sessions or they have ended.
 
 use std::hash::Hasher;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -21,8 +22,8 @@ use siphasher::sip::SipHasher13;
 /// The number of ports in a class: 1024 to 65535 in steps of 64.
 pub const CLASS_PORTS: u32 = (65_536 - 1_024) / BUCKETS as u32;
 
-/// Number of ports tried first for a session on one LIP, taken equally from both halves. Usually one of them is free
-/// or the class is full. Otherwise the rest of the class is tried.
+/// The number of ports in the first round of tries for a session on one LIP. They are taken equally from both halves.
+/// Usually one of them is free unless the class is full. If none of them is free, the rest of the class is tried.
 pub const PORT_TRIES: usize = 64;
 
 /// Number of cursors. Classes are hashed to cursors; two classes that share one merely skip a port now and then.
@@ -51,8 +52,8 @@ impl PortCursors {
         }
     }
 
-    /// Raises the incarnation, but never lowers it. Until this start of the director is committed, the cluster state
-    /// may still hold an earlier incarnation, whose half must be avoided.
+    /// Raises the incarnation, but never lowers it. Until Raft has committed the director's current start, the cluster
+    /// state may still hold an earlier incarnation, whose half of the ports must be avoided.
     pub fn set_incarnation(&self, incarnation: u64) {
         self.incarnation.fetch_max(incarnation, Ordering::Relaxed);
     }
@@ -147,7 +148,10 @@ mod tests {
         assert_eq!(distinct(15).len(), 15 * PORT_TRIES);
         let all = distinct(16);
         assert_eq!(all.len(), 1_008);
-        assert!(all.contains(&1_087) && all.contains(&65_535), "both ends");
+        assert!(
+            all.contains(&1_087) && all.contains(&65_535),
+            "the lowest and the highest port of the class are included"
+        );
     }
 
     #[test]

@@ -14,7 +14,8 @@ const CAPACITY: usize = 1_024;
 #[derive(Debug)]
 pub struct NeighbourRequests {
     queue: ArrayQueue<Addr>,
-    /// Hashes of the queued addresses, so that one busy connection cannot fill the queue.
+    /// Hashes of the queued addresses. They filter out repeated requests, so that one busy connection cannot fill the
+    /// queue.
     queued: Box<[AtomicU64]>,
     hasher: RandomState,
 }
@@ -30,7 +31,7 @@ impl Default for NeighbourRequests {
 }
 
 impl NeighbourRequests {
-    /// The filter cell of an address, and the value that marks the address as queued.
+    /// Returns the cell of `queued` that belongs to an address, and the value that marks the address as queued.
     fn filter(&self, addr: &Addr) -> Option<(&AtomicU64, u64)> {
         let hash = self.hasher.hash_one(addr.0);
         Some((self.queued.get((hash >> 32) as usize % CAPACITY)?, hash | 1))
@@ -43,7 +44,7 @@ impl NeighbourRequests {
         if cell.load(Ordering::Relaxed) == mark || self.queue.is_full() {
             return;
         }
-        // The address is marked before it is queued, so that `take` cannot clear the mark before it is set.
+        // Mark the address before queueing it. Otherwise `take` could clear the cell first, and the mark would remain.
         cell.store(mark, Ordering::Relaxed);
         if self.queue.push(*addr).is_err() {
             cell.store(0, Ordering::Relaxed);

@@ -42,7 +42,7 @@ fn lookups_distinguish_vips_lips_and_listeners() {
     assert!(!tables.is_lip(&vip()));
     let lips = tables.lips();
     assert_eq!(lips.len(), 4);
-    assert!(tables.is_lip(&lips[3]), "another director's LIP");
+    assert!(tables.is_lip(&lips[3]), "another director's LIP is recognised too");
     assert_eq!(tables.own_lips(), &lips[..2]);
     assert!(tables.vip_pingable(&vip()));
     assert!(tables.listener(&vip(), 81, Protocol::Tcp).is_none());
@@ -83,8 +83,8 @@ fn hash_changes_with_table_contents() {
     assert_ne!(tables(&other, 1).hash, base);
 }
 
-/// Directors compare their hashes, so a changed value raises a false alert during a rolling upgrade. These values were
-/// computed by release abd15fa.
+/// Directors compare their table hashes, so a hash that differs between releases raises a false alert during a rolling
+/// upgrade. The expected values were computed by release abd15fa.
 #[test]
 fn hash_values_match_the_previous_release() {
     use ForwardingMode::{Dnat, DsrL2, DsrTunnel, FullNat};
@@ -144,7 +144,8 @@ fn fallback_backend_choices_are_distinct() {
     let listener = &tables.listeners()[0];
     for n in 0..200 {
         let nth = |i| tables.schedule_nth(listener, &client(n), 7, i).map(|backend| backend.id);
-        let mut all: Vec<_> = (0..4).map(|i| nth(i).expect("four backends")).collect();
+        let mut all: Vec<_> =
+            (0..4).map(|i| nth(i).expect("there are four backends to choose from")).collect();
         assert_eq!(nth(0), tables.schedule(listener, &client(n), 7).map(|b| b.id));
         all.sort();
         all.dedup();
@@ -207,8 +208,9 @@ proptest! {
         for (weight, id) in weights.iter().zip(1..) {
             let share = f64::from(counts.get(&BackendId(id)).copied().unwrap_or(0)) / f64::from(flows);
             let expected = f64::from(*weight) / f64::from(total);
-            // The tolerance covers the lightest backend's hundred slots and the sampling noise of 40,000 flows.
-            prop_assert!((share - expected).abs() < 0.01 + expected * 0.05, "{share} for {expected}");
+            // The tolerance covers two errors: rounding in the Maglev table, where the lightest backend has only about
+            // a hundred slots, and the sampling noise of 40,000 flows.
+            prop_assert!((share - expected).abs() < 0.01 + expected * 0.05, "share {share}, expected {expected}");
         }
     }
 
@@ -224,7 +226,7 @@ proptest! {
             moved += u32::from(old != Some(removed) && old != new);
         }
         // The Maglev paper reports less than 5% for this ratio of slots to backends.
-        prop_assert!(f64::from(moved) < 0.05 * f64::from(flows), "{moved} of {flows}");
+        prop_assert!(f64::from(moved) < 0.05 * f64::from(flows), "{moved} of {flows} flows moved");
     }
 
     #[test]

@@ -27,13 +27,13 @@ pub fn fold(mut total: u64) -> u16 {
     total as u16
 }
 
-/// The checksum of a sum: the complement of the fold.
+/// Converts a sum into a checksum by folding and complementing it.
 #[inline]
 pub fn finish(total: u64) -> u16 {
     !fold(total)
 }
 
-/// The UDP checksum of a sum. A computed zero is sent as all ones, because zero means "none" (RFC 768).
+/// Converts a sum into a UDP checksum. A computed zero is sent as all ones, because zero means "no checksum" (RFC 768).
 #[inline]
 pub fn finish_udp(total: u64) -> u16 {
     match finish(total) {
@@ -84,7 +84,8 @@ impl Delta {
         Delta(self.0 + u64::from(!u32::from_be_bytes(old)) + u64::from(u32::from_be_bytes(new)))
     }
 
-    /// Adds the replacement of words that sum to `old` by words that sum to `new`. All must start at even offsets.
+    /// Adds the replacement of several words, given the sum of the old words and the sum of the new words. All words
+    /// must start at even offsets.
     #[inline]
     pub fn sums(self, old: u64, new: u64) -> Delta {
         self.word(fold(old), fold(new))
@@ -102,8 +103,8 @@ impl Delta {
         finish(self.0 + u64::from(!checksum))
     }
 
-    /// The UDP checksum after the changes: zero means "none" and stays; a computed zero is sent as
-    /// all ones (RFC 768).
+    /// The UDP checksum after the changes. A checksum of zero means "no checksum" and stays zero. A computed zero is
+    /// sent as all ones (RFC 768).
     #[inline]
     pub fn apply_udp(self, checksum: u16) -> u16 {
         match (checksum, self.apply(checksum)) {
@@ -130,15 +131,15 @@ mod tests {
     }
 
     #[test]
-    fn rfc_1071_example() {
+    fn sum_matches_rfc_1071_example() {
         // Section 3 of the RFC: the words 0001 f203 f4f5 f6f7 sum to ddf2.
         let bytes = [0x00, 0x01, 0xf2, 0x03, 0xf4, 0xf5, 0xf6, 0xf7];
         assert_eq!(fold(sum(&bytes)), 0xddf2);
     }
 
     #[test]
-    fn rfc_1624_example() {
-        // Section 4: HC = dd2f, m = 5555, m' = 3285 gives 0000, where equation 4 of RFC 1141 erred.
+    fn incremental_update_matches_rfc_1624_example() {
+        // Section 4 of the RFC: HC = dd2f, m = 5555 and m' = 3285 give 0000. The formula of RFC 1141 gets this wrong.
         assert_eq!(Delta::NONE.word(0x5555, 0x3285).apply(0xdd2f), 0x0000);
     }
 
@@ -176,7 +177,7 @@ mod tests {
             quad in any::<([u8; 4], u16)>(),
         ) {
             bytes.truncate(bytes.len() & !1);
-            bytes[0] |= 1; // RFC 1624 needs some word that is not zero
+            bytes[0] |= 1; // RFC 1624 assumes that at least one word is not zero
             let before = reference(&bytes);
             let mut delta = Delta::NONE;
             for (position, new) in edits {

@@ -8,7 +8,7 @@ use super::{TcpFlags, checksum, ethernet, icmp, ipv4, ipv6, tcp};
 /// Maximum length of a frame with a bare TCP segment (no options and no data).
 pub const BARE_FRAME: usize = ethernet::HEADER_LEN + ipv6::HEADER_LEN + tcp::HEADER_LEN;
 
-/// Time to live of generated packets, as recommended by RFC 1340 and still by IANA.
+/// The time to live of generated packets. RFC 1340 recommended this value, and IANA still does.
 pub const DEFAULT_TTL: u8 = 64;
 
 /// Writes an IPv4 header without options, checksum included. DF is set and the identification is
@@ -119,8 +119,8 @@ pub fn bare_frame(
     (bytes, len)
 }
 
-/// Writes the header of an ICMP error, with a checksum that covers the quote. `mtu` is the next-hop MTU of a
-/// "fragmentation needed" error (RFC 1191 section 4), and 0 for other errors.
+/// Writes the header of an ICMP error, with a checksum that covers `quote`, the start of the offending packet. `mtu` is
+/// the next-hop MTU of a "fragmentation needed" error (RFC 1191 section 4), and 0 for other errors.
 pub fn icmp_error_header(
     header: &mut [u8; icmp::HEADER_LEN],
     icmp_type: u8,

@@ -20,7 +20,7 @@ pub const ECHO_REPLY_V6: u8 = 129;
 /// Type of time exceeded.
 pub const TIME_EXCEEDED: u8 = 11;
 
-/// The kinds of message that are treated differently.
+/// The kinds of ICMP message that the director distinguishes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum IcmpKind {
     /// An echo request.
@@ -62,7 +62,8 @@ impl<'a> Icmp<'a> {
         }
     }
 
-    /// The next-hop MTU of "fragmentation needed" (RFC 1191 section 4); 0 from old routers.
+    /// The next-hop MTU of a "fragmentation needed" error (RFC 1191 section 4), or `None` for any other message. Old
+    /// routers report an MTU of 0.
     pub fn mtu(&self) -> Option<u16> {
         (self.header[0] == UNREACHABLE && self.header[1] == CODE_FRAGMENTATION_NEEDED)
             .then(|| be16!(self.header, 6))

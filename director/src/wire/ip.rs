@@ -142,7 +142,7 @@ pub fn header_len_of(addr: &Addr) -> usize {
     if addr.is_v4() { ipv4::HEADER_LEN } else { ipv6::HEADER_LEN }
 }
 
-/// The sum over an address in a header.
+/// The ones' complement sum of an address, in the form in which the address appears in an IP header.
 fn sum_of(addr: &Addr) -> u64 {
     match addr.v4_octets() {
         Some(octets) => checksum::sum(&octets),
@@ -150,12 +150,13 @@ fn sum_of(addr: &Addr) -> u64 {
     }
 }
 
-/// The sum over the two addresses of a packet.
+/// The ones' complement sum of a packet's two addresses.
 pub fn address_sum(src: &Addr, dst: &Addr) -> u64 {
     sum_of(src) + sum_of(dst)
 }
 
-/// The sum of the pseudo header. One formula serves IPv4 (RFC 9293 section 3.1) and IPv6 (RFC 8200 section 8.1).
+/// The ones' complement sum of the pseudo header. The formula is the same for IPv4 (RFC 9293 section 3.1) and IPv6
+/// (RFC 8200 section 8.1).
 pub fn pseudo_header(src: &Addr, dst: &Addr, protocol: u8, length: usize) -> u64 {
     address_sum(src, dst) + u64::from(protocol) + length as u64
 }

@@ -151,8 +151,8 @@ fn options_len(header: &[u8; HEADER_LEN]) -> Result<usize, WireError> {
     (usize::from(header[0] & 0x0f) * 4).checked_sub(HEADER_LEN).ok_or(WireError::Ipv4HeaderLength)
 }
 
-/// Writes both addresses and the time to live, and updates the header checksum. Returns the change of the addresses,
-/// for updating upper-layer checksums.
+/// Writes both addresses and the time to live, and updates the header checksum. Returns the checksum delta of the
+/// address change, with which the caller can update upper-layer checksums.
 #[inline]
 pub fn rewrite(header: &mut [u8; HEADER_LEN], src: [u8; 4], dst: [u8; 4], ttl: u8) -> Delta {
     let [.., old_ttl, protocol, _, _, a, b, c, d, e, f, g, h] = *header;
@@ -202,7 +202,7 @@ mod tests {
         assert_eq!(view.protocol(), PROTOCOL_TCP);
         assert!(view.checksum_ok() && view.dont_fragment() && !view.is_fragment());
         bytes[21] ^= 1;
-        assert!(!Ipv4::parse(&bytes).unwrap().checksum_ok(), "options are covered");
+        assert!(!Ipv4::parse(&bytes).unwrap().checksum_ok(), "the checksum covers the options");
     }
 
     #[test]

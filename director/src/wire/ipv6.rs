@@ -91,7 +91,7 @@ impl<'a> Ipv6<'a> {
         HEADER_LEN + self.extensions
     }
 
-    /// The packet's length in bytes, or `None` if it exceeds 65,535, which is longer than any frame.
+    /// The packet's length in bytes. Returns `None` if the length exceeds 65,535, although no frame is that long.
     pub fn total_len(&self) -> Option<u16> {
         be16!(self.header, 4).checked_add(HEADER_LEN as u16)
     }
@@ -183,7 +183,11 @@ mod tests {
             let view = Ipv6::parse(&bytes).unwrap();
             (view.fragment(), view.protocol(), view.header_len())
         };
-        assert_eq!(fragment(&[6, 0, 0, 0, 0, 0, 0, 1]), (None, 6, 48), "a whole packet");
+        assert_eq!(
+            fragment(&[6, 0, 0, 0, 0, 0, 0, 1]),
+            (None, 6, 48),
+            "an atomic fragment counts as unfragmented"
+        );
         let first = Fragment { id: 0x0102_0304, id_offset: 44, offset: 0, more: true };
         let options = [60, 0, 0, 1, 1, 2, 3, 4, 17, 0, 1, 4, 0, 0, 0, 0];
         assert_eq!(fragment(&options), (Some(first), 17, 56));

@@ -27,18 +27,18 @@ pub use quote::Quote;
 pub use tcp::{Tcp, TcpFlags};
 pub use udp::Udp;
 
-/// Why a packet could not be parsed.
+/// The reason why a packet could not be parsed.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum WireError {
     /// The frame is shorter than an Ethernet header.
     EthernetShort,
-    /// The packet is shorter than an IPv4 header, or than its header length field.
+    /// The packet is shorter than a minimal IPv4 header, or shorter than its header length field claims.
     Ipv4Short,
     /// The version field is not 4.
     Ipv4Version,
     /// The header length is less than 20 bytes.
     Ipv4HeaderLength,
-    /// The total length is less than the header or more than the frame.
+    /// The total length is less than the header's length, or more than the frame contains.
     Ipv4TotalLength,
     /// The header checksum is wrong.
     Ipv4Checksum,
@@ -46,7 +46,7 @@ pub enum WireError {
     Ipv6Malformed,
     /// The IPv6 packet has extension headers that are not forwarded.
     Ipv6Extension,
-    /// The segment is shorter than a TCP header, or than its data offset.
+    /// The segment is shorter than a minimal TCP header, or shorter than its data offset claims.
     TcpShort,
     /// The data offset is less than 20 bytes.
     TcpDataOffset,
@@ -54,13 +54,13 @@ pub enum WireError {
     TcpOption,
     /// The datagram is shorter than a UDP header.
     UdpShort,
-    /// The UDP length is less than 8 or more than the packet.
+    /// The UDP length is less than 8, or more than the packet contains.
     UdpLength,
     /// The message is shorter than an ICMP header.
     IcmpShort,
     /// The ICMP checksum is wrong.
     IcmpChecksum,
-    /// The quoted packet is not IPv4, too short for its ports, or its header is damaged.
+    /// The packet that an ICMP error quotes is not IPv4, ends before its ports, or has a damaged header.
     QuoteMalformed,
     /// The quoted packet is neither TCP nor UDP.
     QuoteProtocol,

@@ -11,7 +11,8 @@ const QUOTED_L4: usize = 8;
 /// A quoted packet that is long enough to include its ports.
 #[derive(Clone, Copy, Debug)]
 pub struct Quote {
-    /// The flow of the quoted packet, as it was on the wire. Its source is the address from which a director sent it.
+    /// The flow of the quoted packet, as it was on the wire. The flow's source is the address from which a director
+    /// sent the packet.
     pub flow: FlowKey,
     /// The length in bytes of the quoted IPv4 header.
     pub header_len: usize,

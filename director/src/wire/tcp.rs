@@ -25,7 +25,7 @@ impl TcpFlags {
         self.0 & other.0 == other.0
     }
 
-    /// Whether this is the first segment of a connection: SYN without ACK, RST and FIN.
+    /// Whether this is the first segment of a connection: SYN is set, and ACK, RST and FIN are all clear.
     #[inline]
     pub fn opens(self) -> bool {
         self.0 & (Self::SYN.0 | Self::ACK.0 | Self::RST.0 | Self::FIN.0) == Self::SYN.0
@@ -103,8 +103,9 @@ impl<'a> Tcp<'a> {
     }
 }
 
-/// Whether a segment's options are only timestamps, selective acknowledgements, both or neither, in the layout that
-/// all common stacks use (RFC 7323 appendix A). `has_usual_options` in `bpf/fast_lane.h` is the same test.
+/// Whether a segment has no options other than timestamps and selective acknowledgements, in the layout that all common
+/// stacks use (RFC 7323 appendix A). Either option may be absent. `has_usual_options` in `bpf/fast_lane.h` makes the
+/// same check.
 #[inline]
 pub fn has_usual_options(segment: &[u8]) -> bool {
     let header_len = segment.get(12).map_or(0, |offset| usize::from(offset >> 4) * 4);

@@ -60,7 +60,8 @@ counters! {
     waits,
 }
 
-/// Adds to a counter that only the calling thread writes: a load and a store, no locked instruction.
+/// Adds to a counter that only the calling thread writes. A load and a store are enough, so no locked instruction is
+/// needed.
 #[inline]
 pub(crate) fn add(counter: &AtomicU64, n: u64) {
     counter.store(counter.load(Ordering::Relaxed) + n, Ordering::Relaxed);

@@ -1,8 +1,11 @@
-//! Connects the packet core to a worker: supplies the current tables, delivers answers and passes queries on.
+//! Connects the packet core to a worker. This module supplies the core with the current forwarding tables, passes its
+//! queries on to the node, and delivers the answers to those queries.
 //!
 //! The packet core is the part of a worker thread that decides what happens to each packet. A query asks the other
 //! directors for the session of an unknown packet. A young session is a session that has not been replicated yet. The
-//! node is the part of the daemon that sends the queries and registers young sessions with other directors.
+//! node is the part of the daemon that sends the queries and registers young sessions with other directors. A packet is
+//! parked while it waits for an answer. A probe is a segment that tests whether the client or backend of an idle
+//! session still has the connection.
 
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hasher};
@@ -39,7 +42,7 @@ const CLOCK_INTERVAL_NS: u64 = 1_000_000_000;
 const QUERY_RING_CAPACITY: usize = 4_096;
 const YOUNG_RING_CAPACITY: usize = 16_384;
 
-/// The worker's end of the rings to the node. Using it neither allocates nor blocks.
+/// The worker's end of the rings to the node. Pushing to the rings neither allocates nor blocks.
 pub(crate) struct Outgoing {
     queries: rtrb::Producer<MissQuery>,
     young: rtrb::Producer<Slot>,
@@ -51,8 +54,8 @@ pub(crate) struct Outgoing {
 pub(crate) struct RingConsumer(OnceLock<Thread>);
 
 impl RingConsumer {
-    /// Waits until a query is queued, for at most `timeout`. Returns at once if one was queued since the previous call.
-    /// Only one thread may call this; the first call registers it for wake-ups.
+    /// Waits until a query is queued, for at most `timeout`. Returns at once if a query was queued since the previous
+    /// call. Only one thread may call this function. The first call registers that thread for wake-ups.
     pub(crate) fn wait(&self, timeout: Duration) {
         self.0.get_or_init(std::thread::current);
         std::thread::park_timeout(timeout);
@@ -119,9 +122,9 @@ pub(crate) struct Forwarder {
     clock_read_ns: u64,
 }
 
-/// The Unix time (ms) at which the monotonic clock was 0.
+/// The Unix time, in milliseconds, at which the monotonic clock was 0.
 fn unix_ms_at_zero(now_ns: u64) -> u64 {
-    // A wall clock before 1970 only makes the timestamps of new sessions older than all others.
+    // A wall clock before 1970 counts as 0, which only makes new sessions look older than all others.
     let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     (unix.as_millis() as u64).saturating_sub(now_ns / 1_000_000)
 }
@@ -190,8 +193,8 @@ impl PacketCore for Forwarder {
             };
             self.core.answer(self.tables.load(), now_ns, &answer, release);
         }
-        // Processing a batch is a quiescent point, at which the worker holds no reference to a session. If there was no
-        // batch, this poll is the quiescent point.
+        // Freed sessions are reclaimed only after each worker has passed a point at which it references no session.
+        // Processing a batch is such a point. If there was no batch, the `poll` below provides that point.
         if self.core.parked() > 0 || received == 0 {
             let release = &mut |frame: &mut Frame<'_>, verdict| {
                 Self::send_released(send, &mut unsent, frame, verdict);
@@ -222,7 +225,7 @@ impl PacketCore for Forwarder {
         });
         if self.core.parked() > 0 {
             self.core.take_queries(now_ns, &mut self.queries);
-            // Only queries wake the consumer, because packets are waiting for the answers.
+            // Queries wake the consumer, because packets are waiting for the answers. Young sessions do not wake it.
             if !self.queries.is_empty() {
                 for query in self.queries.drain(..) {
                     if self.outgoing.queries.push(query).is_err() {
@@ -251,8 +254,8 @@ impl PacketCore for Forwarder {
 
     fn on_discarded(&mut self, frames: u64, bytes: u64) {
         self.core.count_discarded(DropReason::Stale, frames, bytes);
-        // Also discard parked packets, and answers that other directors sent before they took over this director's
-        // traffic.
+        // The worker has stalled, so other directors may have taken over this director's traffic. Also discard the
+        // parked packets, and the queued answers, which may predate that takeover.
         self.core.discard_waiting(DropReason::Stale);
         for _ in 0..self.shared.answers.len() {
             if self.shared.answers.pop().is_none() {

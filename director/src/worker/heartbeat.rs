@@ -40,7 +40,7 @@ impl Heartbeat {
         self.cell().store(now_ns, Ordering::Release);
     }
 
-    /// The time of the last heartbeat (CLOCK_MONOTONIC, ns), or 0 if there was none yet.
+    /// The time of the last heartbeat, in nanoseconds of `CLOCK_MONOTONIC`, or 0 if there has been none yet.
     pub fn last_ns(&self) -> u64 {
         self.cell().load(Ordering::Acquire)
     }

@@ -1,10 +1,10 @@
-//! Runs the workers. A worker is a thread that moves the packets of one receive queue between the rings and the packet
-//! core.
+//! Runs the workers. A worker is a thread that moves the packets of one receive queue between the AF_XDP rings and the
+//! packet core.
 //!
 //! A queue pair (`QueuePair`) owns the rings and the packet memory of one queue, and a [`PacketCore`] decides what
 //! happens to each packet. The thread in `run` drives both: it receives a batch, gets the verdicts, queues the frames
 //! to send, wakes the kernel once, and recycles chunks. It waits in poll() only when idle, and never for more than a
-//! few milliseconds, because each loop iteration records a heartbeat ([`Heartbeat`]).
+//! few milliseconds, because the loop must keep recording heartbeats ([`Heartbeat`]) to show that it is alive.
 //!
 //! A chunk is a fixed-size buffer in the packet memory that a worker shares with the kernel. A stall is a long pause of
 //! a worker's loop, during which other directors may have taken over its traffic.
@@ -35,17 +35,18 @@ pub trait PacketCore: Send {
     /// Sets a verdict for each of at most [`BATCH`](crate::core::BATCH) frames. Both slices have the same length.
     fn process(&mut self, now_ns: u64, frames: &mut [Frame<'_>], verdicts: &mut [Verdict]);
 
-    /// Handles everything other than received packets: answers, queries and timeouts. Called once per loop iteration,
-    /// after that iteration's `received` packets. `send` sends a packet.
+    /// Handles everything other than received packets: queries to other directors about unknown sessions, the answers
+    /// to those queries, and timeouts. The worker calls this method once per loop iteration, after processing that
+    /// iteration's `received` packets. `send` sends a packet.
     fn run_pending(&mut self, now_ns: u64, received: usize, send: &mut SendPacket<'_>);
 
-    /// Whether packets are waiting in the core for an answer. If so, the core must be called more often.
+    /// Whether packets are waiting in the core for the answer to a query. If so, the core must be called more often.
     fn has_waiting_packets(&self) -> bool;
 
     /// Reports that a frame with [`Verdict::Transmit`] could not be sent.
     fn on_unsent(&mut self, reason: DropReason);
 
     /// Reports that received frames were discarded unread because they were queued during a stall. The core must also
-    /// discard everything that is waiting in it.
+    /// discard all packets and answers that are waiting in the core.
     fn on_discarded(&mut self, frames: u64, bytes: u64);
 }

@@ -1,24 +1,28 @@
 //! Wake-up moderation: decides when a worker lets packets accumulate, like interrupt moderation in a network card.
 //!
 //! A worker that wakes on a busy CPU preempts the running task, which is often the task that delivers the worker's
-//! packets. Preemption is best for a single packet. Under load, preemption causes small batches and many context
-//! switches, so the worker waits for its time slice instead. On an idle CPU the worker runs at once in either case.
+//! packets. Preemption gives a single packet the lowest latency. Under load, preemption causes small batches and many
+//! context switches, so the worker waits for its time slice instead. On an idle CPU the worker runs at once, with or
+//! without moderation.
 
 use crate::core::BATCH;
 
-/// How long the load is measured before each decision.
+/// The length of the window over which the load is measured before each decision.
 const WINDOW_NS: u64 = 100_000_000;
 
-/// Below this packet rate (per second), the context switches cost little.
+/// The minimum rate for moderation, in packets per second. Below this rate, the context switches cost little.
 const MIN_RATE: u64 = 20_000;
 
-/// With fewer packets per wake-up than this, the senders are waiting for replies, so nothing would accumulate.
+/// The minimum number of packets per wake-up for moderation. Fewer packets indicate that the senders are waiting for
+/// replies, so nothing would accumulate.
 const MIN_BATCH: u64 = 3;
 
-/// The receive ring must hold the packets of a hundredth of a second, which is a few scheduler time slices.
+/// The maximum rate for moderation, in full receive rings per second. The ring must be able to hold the packets of a
+/// hundredth of a second, which is a few scheduler time slices.
 const MAX_RINGS_PER_SECOND: u64 = 100;
 
-/// How long moderation stays off after the ring was half full. The receive rate alone shows neither bursts nor drops.
+/// The time for which moderation stays off after the ring was half full. The ring's fill level is checked because the
+/// average receive rate reveals neither bursts nor drops.
 const SUSPEND_NS: u64 = 10_000_000_000;
 
 /// Measures a worker's load.
@@ -40,8 +44,8 @@ impl Moderation {
         Moderation { ring: ring.into(), ..Moderation::default() }
     }
 
-    /// Records a loop iteration; one without packets counts as a wait. If the decision changes, returns whether packets
-    /// should now accumulate.
+    /// Records a loop iteration. An iteration without packets counts as a wait. Returns `None` if the decision is
+    /// unchanged, and otherwise whether packets should now accumulate.
     #[inline]
     pub(crate) fn record_iteration(&mut self, now_ns: u64, received: usize) -> Option<bool> {
         self.packets += received as u64;
@@ -73,7 +77,8 @@ impl Moderation {
 mod tests {
     use super::*;
 
-    /// Runs each load (wake-ups, packets per wake-up) for one second and returns the decisions.
+    /// Runs each load for one second and returns the decisions. A load is a number of wake-ups and the number of
+    /// packets per wake-up.
     fn decisions(loads: &[(u64, usize)]) -> Vec<bool> {
         let (mut moderation, mut now_ns, mut all) = (Moderation::new(2048), 0, Vec::new());
         for &(wakes, packets) in loads {

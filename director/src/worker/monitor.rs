@@ -1,8 +1,8 @@
 //! Monitors the interface properties that can change while workers run. Querying them takes a kernel lock that may be
-//! held for seconds while a card resets, so a dedicated thread does it.
+//! held for seconds while a network card resets, so the queries run on a dedicated thread.
 //!
-//! The monitor also closes the fast lane if the driver does not send its packets. The fast lane is the XDP program's
-//! forwarding of established sessions inside the kernel, without a worker thread.
+//! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread.
+//! The monitor also closes (disables) the fast lane if the driver fails to send the fast lane's packets.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -15,19 +15,21 @@ use crate::xdp::{Interface, Queues};
 /// The polling interval.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// The polling interval until the fast lane starts to forward. It is short because packets that the driver fails to
-/// send are lost.
+/// The polling interval until the fast lane starts to forward. The interval is short so that a driver which fails to
+/// send is detected early, because the unsent packets are lost.
 const STARTUP_PERIOD: Duration = Duration::from_millis(10);
 
-/// Why the fast lane is closed when the driver does not send. The fast lane does not reopen by itself: the only test of
-/// the driver is to forward clients' packets again, and each failed test would lose some.
+/// The reason that is reported when the fast lane is closed because the driver does not send its packets. The fast lane
+/// does not reopen by itself: the only way to test the driver is to forward clients' packets again, and each failed
+/// test would lose some of those packets.
 const UNSENT_REASON: &str = "the driver does not send the packets that the XDP program forwards (the other end of a veth \
     device needs `ethtool -K ... gro on`); correct that, then restart holdfastd to reopen the fast lane";
 
-/// Tracks the fast lane's packets that the driver did not send, from two counters that are not read atomically.
+/// Tracks how many of the fast lane's packets the driver did not send. The inputs are two counters, which cannot be
+/// read at the same instant.
 #[derive(Default)]
 struct UnsentTracker {
-    /// The driver's error count and the forwarded count at the last successful reading.
+    /// The driver's error count and the number of forwarded packets, as of the last successful reading.
     last: Option<(u64, u64)>,
     total: u64,
 }
@@ -38,7 +40,7 @@ impl UnsentTracker {
     fn record(&mut self, errors: Option<u64>, forwarded: u64) -> bool {
         let Some(errors) = errors else { return false };
         let last = self.last.replace((errors, forwarded));
-        // The first reading may include the errors of an earlier program.
+        // The first reading may include errors from an earlier XDP program, so it serves only as a baseline.
         let Some((errors_before, forwarded_before)) = last else { return false };
         let lost = errors.saturating_sub(errors_before);
         self.total += lost;
@@ -126,12 +128,12 @@ impl InterfaceMonitor {
         Ok(InterfaceMonitor { interface: name, observations, thread })
     }
 
-    /// The interface's name, if the interface no longer exists.
+    /// Returns the interface's name if the interface no longer exists, and `None` otherwise.
     pub(super) fn removed_interface(&self) -> Option<&str> {
         self.observations.removed.load(Ordering::Relaxed).then_some(&self.interface)
     }
 
-    /// The fast lane's packets that the driver did not send, if the driver counts them.
+    /// The number of fast-lane packets that the driver did not send, or 0 if the driver does not count them.
     pub(super) fn unsent(&self) -> u64 {
         self.observations.unsent.load(Ordering::Relaxed)
     }
@@ -156,7 +158,8 @@ impl Drop for InterfaceMonitor {
 mod tests {
     use super::UnsentTracker;
 
-    /// Returns the result of each reading (driver errors, packets forwarded) and the total number of lost packets.
+    /// Records each reading, a pair of driver errors and forwarded packets. Returns the result of each reading and the
+    /// total number of lost packets.
     fn evaluate(readings: &[(Option<u64>, u64)]) -> (Vec<bool>, u64) {
         let mut unsent = UnsentTracker::default();
         let results = readings.iter().map(|(errors, sent)| unsent.record(*errors, *sent)).collect();

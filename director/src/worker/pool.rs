@@ -2,7 +2,8 @@
 //!
 //! A chunk is a fixed-size buffer in the packet memory that a worker shares with the kernel. The fast lane is the XDP
 //! program's forwarding of established sessions inside the kernel, without a worker thread. A local IP (LIP) is an
-//! address that directors use as the source of full-NAT and tunnel packets.
+//! address that directors use as the source of full-NAT and tunnel packets. A worker's packet core decides what happens
+//! to each packet.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -32,13 +33,13 @@ pub const DEFAULT_CHUNKS: u32 = 4096;
 /// The configuration of a worker pool.
 #[derive(Clone, Debug)]
 pub struct PoolConfig {
-    /// The interface.
+    /// The name of the network interface.
     pub interface: String,
-    /// A second interface. Each worker also serves the second interface's receive queue that has the worker's index.
+    /// The name of an optional second interface. Worker `n` then serves receive queue `n` of both interfaces.
     pub second_interface: Option<String>,
     /// Number of workers. They serve consecutive receive queues, starting at 0.
     pub workers: u16,
-    /// How the XDP program is attached.
+    /// The mode in which the XDP program is attached.
     pub mode: XdpMode,
     /// Chunks of packet memory per worker, a power of two; see [`DEFAULT_CHUNKS`].
     pub chunks: u32,
@@ -46,7 +47,7 @@ pub struct PoolConfig {
     pub nice: Option<i32>,
     /// The fast lane's capacity, in sessions.
     pub fast_lane_sessions: u32,
-    /// Each worker's heartbeat cell. Workers without an entry use a private cell.
+    /// The shared memory cell in which each worker records its heartbeat. Workers without an entry use a private cell.
     pub heartbeats: Vec<&'static AtomicU64>,
 }
 
@@ -66,7 +67,7 @@ impl PoolConfig {
     }
 }
 
-/// Wakes a worker at once, for example because an answer was queued for its core.
+/// Wakes a worker at once, for example because another director has answered a session lookup from that worker.
 #[derive(Clone, Debug)]
 pub struct Waker(Arc<Control>);
 
@@ -126,8 +127,8 @@ impl Pool {
 
     /// Loads the XDP program, binds a socket to each queue, attaches the program, and starts a thread per worker.
     ///
-    /// `previous_link` is the link that keeps a previous process's program attached in native mode; the new program
-    /// replaces that program. `core` creates a worker's packet core. On an error nothing is left behind.
+    /// `previous_link` is the BPF link that keeps a previous process's program attached in native mode. The new program
+    /// replaces that program. `core` creates a worker's packet core. On an error, everything that was set up is undone.
     pub fn start_replacing<C: PacketCore + 'static>(
         previous_link: Option<OwnedFd>,
         config: &PoolConfig,
@@ -200,7 +201,7 @@ impl Pool {
             |interface: &Interface| interface.queues().map_or(workers, |queues| queues.receive);
         let all_served = interfaces.iter().all(|interface| receive(interface) == workers);
         let mode = attach(&mut steering, &interfaces, config.mode, previous_link)?;
-        // Attaching makes virtio_net enable spare queues for the program, and it receives on those too.
+        // Attaching makes virtio_net enable spare queues for the program, and the driver also receives on those queues.
         let queues = interfaces.iter().map(receive).min().filter(|_| all_served);
         for queue in workers..queues.unwrap_or(workers).min(max) {
             match make_worker(queue, &mut steering) {
@@ -210,7 +211,7 @@ impl Pool {
                 ),
             }
         }
-        // Attaching may change the number of queues, too.
+        // Start the monitors only now, because attaching may have changed the number of queues.
         let monitor = |interface| {
             InterfaceMonitor::start(interface, ready.len() as u32, steering.fast_lane().clone())
         };
@@ -252,7 +253,7 @@ impl Pool {
         self.monitors.iter().map(|monitor| monitor.queues().receive.saturating_sub(workers)).sum()
     }
 
-    /// Number of workers without a transmit queue. The kernel accepts their packets and drops them.
+    /// The number of workers without a transmit queue. The kernel accepts the packets of such a worker but drops them.
     pub fn workers_without_tx_queue(&self) -> u32 {
         let workers = self.workers.len() as u32;
         self.monitors.iter().map(|monitor| workers.saturating_sub(monitor.queues().send)).sum()
@@ -268,7 +269,7 @@ impl Pool {
         &self.heartbeats
     }
 
-    /// Replaces the steered addresses.
+    /// Replaces the destination addresses whose packets the XDP program passes to the workers.
     pub fn set_addresses(
         &self,
         vips: impl IntoIterator<Item = Addr>,
@@ -277,7 +278,7 @@ impl Pool {
         self.steering.lock().set_addresses(vips, lips)
     }
 
-    /// Replaces the sources whose packets are steered to the workers whatever their destination.
+    /// Replaces the sources whose packets the XDP program passes to the workers regardless of their destination.
     pub fn set_sources(
         &self,
         sources: impl IntoIterator<Item = (Addr, u16, Protocol)>,
@@ -290,9 +291,10 @@ impl Pool {
         self.workers.iter().for_each(|w| w.control.discard());
     }
 
-    /// Why a worker exited on its own, if any did. That worker's heartbeats have stopped too.
+    /// The reason why a worker exited on its own, if any did. That worker's heartbeats have stopped too.
     pub fn failure(&self) -> Option<String> {
-        // Check for a removed interface: its sockets only go idle, and the other interface keeps the workers running.
+        // A removed interface needs its own check, because no worker exits: the sockets of that interface merely go
+        // idle, and the other interface keeps the workers running.
         if let Some(removed) = self.monitors.iter().find_map(InterfaceMonitor::removed_interface) {
             return Some(format!("the interface {removed} no longer exists"));
         }
@@ -334,7 +336,7 @@ impl Drop for Pool {
     fn drop(&mut self) {
         self.workers.iter().for_each(|w| w.control.stop());
         for worker in &mut self.workers {
-            // A panic of the thread was reported by its panic message and by `failure`.
+            // Ignore a panic of the thread, because the panic message and `failure` have already reported it.
             let _ = worker.thread.take().map(JoinHandle::join);
         }
     }

@@ -1,6 +1,7 @@
-//! Keeps aside the records from the store that the session table refused, so that queries still find them and their
-//! insertion can be retried. If there are too many records to keep, the table becomes *incomplete*. An incomplete table
-//! never answers "no such session" until the store has resent all sessions of the affected shards (a full resync).
+//! Keeps aside the records from the store that the session table refused, so that their insertion can be retried and
+//! queries (lookups requested by other directors) still find them. If there are too many records to keep, the table
+//! becomes *incomplete*. An incomplete table never answers "no such session" until the store has resent all sessions of
+//! the affected shards (a full resync).
 //!
 //! The store is the set of Raft groups (shards) that replicate sessions to all directors.
 #![forbid(unsafe_code)]
@@ -22,14 +23,15 @@ const MAX_RECORDS: u32 = 65_536;
 /// A record that is kept aside.
 struct RefusedRecord {
     record: SessionRecord,
-    /// The table time to which the record's ages are relative.
+    /// The time on the session table's clock at which the ages in the record were correct.
     as_of: u64,
-    /// Another session holds its reply key, so a director that received this record could not use it.
+    /// Whether another session holds this record's reply key (the flow key of the backend's packets). If so, a director
+    /// that received this record could not use it.
     reply_taken: bool,
 }
 
 impl RefusedRecord {
-    /// The record with ages relative to `now`.
+    /// Returns a copy of the record whose ages are relative to `now`.
     fn aged_to(&self, now: u64) -> SessionRecord {
         let elapsed = u32::try_from(now.saturating_sub(self.as_of)).unwrap_or(u32::MAX);
         let mut record = self.record.clone();
@@ -69,7 +71,8 @@ impl Records {
         }
     }
 
-    /// Removes the record that a store record supersedes. Returns false if the kept record takes precedence.
+    /// Removes the kept record that `remote`, a record from the store, supersedes. Returns false if the kept record
+    /// takes precedence over `remote`.
     pub(in crate::session) fn replace(&mut self, remote: &SessionRecord) -> bool {
         let key = PackedKey::new(&remote.key);
         let Some(RefusedRecord { record: existing, .. }) = self.by_key.get(&key) else {
@@ -143,7 +146,7 @@ pub(in crate::session) struct RefusedRecords {
     records: Mutex<Records>,
     /// The number of records. Readers skip the lock when it is 0.
     count: AtomicUsize,
-    /// A bit mask of the shards that have records which are neither here nor in the table.
+    /// A bit mask of the shards that may have records which are neither kept aside nor in the session table.
     incomplete: AtomicU64,
 }
 
@@ -232,8 +235,8 @@ impl RefusedRecords {
         self.lock().resyncing &= !shard_bit(shard);
     }
 
-    /// Answers a query for a key that the table lacks. Call it before searching the table, because records move from
-    /// here to the table and never back.
+    /// Answers a query for a key that the session table lacks. Call this function before searching the table, because
+    /// refused records move into the table and never back.
     pub(in crate::session) fn find(&self, key: &PackedKey, now: u64) -> SessionLookup {
         let incomplete = self.incomplete.load(Ordering::Acquire) != 0;
         if let Some(records) = self.lock_if_nonempty() {

@@ -1,7 +1,5 @@
-//! Provides memory for the slab that can outlive the process. The memory is a memfd, whose descriptor a service manager
-//! may keep.
-//!
-//! The slab is the preallocated array of session records, and a slot is an index into it.
+//! Provides memory for the slab, the preallocated array of session records. The memory is a memfd, so it outlives the
+//! process if a service manager keeps the descriptor.
 #![allow(unsafe_code)]
 
 use std::ffi::c_void;
@@ -15,7 +13,8 @@ use std::sync::atomic::AtomicU64;
 /// Seals that fix the file's size, so that every process that maps it can rely on that size.
 const SEALS: libc::c_int = libc::F_SEAL_SHRINK | libc::F_SEAL_GROW | libc::F_SEAL_SEAL;
 
-/// Words shared by all processes that have the descriptor. They start as zero and use memory only once touched.
+/// An array of atomic words, shared by all processes that have the descriptor. The words start as zero and use physical
+/// memory only once they are touched.
 pub(in crate::session) struct SharedWords {
     first: NonNull<AtomicU64>,
     count: usize,
@@ -24,7 +23,7 @@ pub(in crate::session) struct SharedWords {
 
 // SAFETY: the mapping belongs to this value alone and is moved with it; its contents are atomics.
 unsafe impl Send for SharedWords {}
-// SAFETY: shared access reaches nothing but atomics.
+// SAFETY: a shared reference gives access only to atomics.
 unsafe impl Sync for SharedWords {}
 
 impl SharedWords {
@@ -58,7 +57,7 @@ impl SharedWords {
     fn map(file: File) -> io::Result<SharedWords> {
         let length = usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?;
         let (access, fd) = (libc::PROT_READ | libc::PROT_WRITE, file.as_raw_fd());
-        // SAFETY: a new mapping at an address of the kernel's choice aliases nothing of ours.
+        // SAFETY: the kernel chooses the address, so the new mapping overlaps no memory that this process uses.
         let start =
             unsafe { libc::mmap(std::ptr::null_mut(), length, access, libc::MAP_SHARED, fd, 0) };
         if start == libc::MAP_FAILED {

@@ -2,10 +2,12 @@
 //! slot is the index of a record.
 //!
 //! A record is [`WORDS`] atomic words on four cache lines of its own. The memory comes zeroed from the kernel and is
-//! touched only when a slot is first used, so a large limit costs address space, not memory. It can outlive the process
-//! ([`crate::session::replication::restart_recovery`]). Unused slots form two intrusive lists, which need no allocation
-//! and cannot overflow: the *free* list, and *limbo* for slots that wait until all workers have been quiescent (have
-//! held no slot).
+//! touched only when a slot is first used, so a large capacity costs only address space. The memory can outlive the
+//! process ([`crate::session::replication::restart_recovery`]).
+//!
+//! Unused slots form two intrusive lists, which need no allocation and cannot overflow. Slots on the *free* list can be
+//! reused at once. Slots on the *limbo* list must wait until every worker (forwarding thread) has been *quiescent*,
+//! which means that it has passed a point at which it held no slot.
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;
@@ -16,21 +18,22 @@ use super::sync::{AtomicU32, AtomicU64, Mutex, Ordering, SharedWords, dummy_reco
 use crate::memory_hints::prefer_huge_pages;
 use crate::session::Slot;
 
-/// Words of a record: four cache lines of 64 bytes.
+/// The number of words in a record, which fill four cache lines of 64 bytes.
 pub(in crate::session) const WORDS: usize = 32;
 
-/// The words of the header: one cache line before the first record, which describes the memory to a later process.
+/// The number of words in the header. The header is one cache line that precedes the first record and describes the
+/// memory to a later process.
 pub(in crate::session) const HEADER_WORDS: usize = 8;
 
 /// Indexes of the header's words.
 pub(in crate::session) mod header {
-    /// Slots below this have been used at some time.
+    /// The high-water mark. Every slot below this index has been used at some time.
     pub const HIGH_WATER: usize = 0;
     /// The layout version. This and the following words belong to `restart_recovery`.
     pub const LAYOUT: usize = 1;
-    /// A hash of the director's and the cluster's identity.
+    /// A hash that identifies the director and its cluster.
     pub const IDENTITY: usize = 2;
-    /// When (ms, CLOCK_MONOTONIC) the process began.
+    /// The start time of the process, in milliseconds of `CLOCK_MONOTONIC`.
     pub const STARTED_AT: usize = 3;
     /// The number of consecutive earlier processes that crashed soon after starting.
     pub const EARLY_CRASHES: usize = 4;
@@ -44,7 +47,7 @@ const PAGE_RECORDS: usize = 4_096 / (WORDS * size_of::<u64>());
 /// The number of slots that are prefaulted beyond those in use: two huge pages.
 const PREFAULT_AHEAD: u32 = 16_384;
 
-/// Slots that were taken out of limbo together, and the epoch they wait for.
+/// Slots that were taken out of limbo together, and the epoch that all workers must reach before the slots are reused.
 #[derive(Default)]
 struct Pending {
     /// The index of the first slot plus one, or 0 if there is none.
@@ -88,7 +91,7 @@ impl Slab {
         self.capacity
     }
 
-    /// Every slot ever used is below this.
+    /// Returns the high-water mark. Every slot that has ever been used is below this index.
     pub(in crate::session) fn high_water(&self) -> u32 {
         (self.header(header::HIGH_WATER).load(Ordering::Acquire) as u32).min(self.capacity)
     }
@@ -135,7 +138,8 @@ impl Slab {
     pub(in crate::session) fn take(&self) -> Option<Slot> {
         let mut head = self.free.load(Ordering::Acquire);
         while let Some(index) = (head as u32).checked_sub(1) {
-            // If another thread has taken the slot, this word is arbitrary, but the exchange fails on the ABA counter.
+            // If another thread has taken the slot, `next` is arbitrary. The exchange below then fails, because the
+            // change counter in `head` is out of date.
             let next = self.next(Slot(index)).load(Ordering::Relaxed);
             let new = (head >> 32).wrapping_add(1) << 32 | (next & u64::from(u32::MAX));
             match self.free.compare_exchange_weak(head, new, Ordering::AcqRel, Ordering::Acquire) {
@@ -164,7 +168,7 @@ impl Slab {
         }
     }
 
-    /// Puts a slot into limbo. Its index entries must have been removed.
+    /// Puts a slot into limbo. The slot's entries in the session index must already have been removed.
     pub(in crate::session) fn retire(&self, slot: Slot) {
         let mut head = self.limbo.load(Ordering::Relaxed);
         loop {

@@ -16,8 +16,8 @@ mod real_or_model {
     pub(in crate::session) use crate::session::storage::shared_memory::SharedWords;
     use crate::session::storage::slab::WORDS;
 
-    /// The maximum number of concurrent guests (threads other than workers that access records). Further threads wait
-    /// briefly.
+    /// The maximum number of concurrent guests. A guest is a thread that accesses session records but is not a
+    /// forwarding worker. Further guests wait briefly.
     pub(in crate::session) const GUESTS: usize = 64;
 
     /// Allocates zeroed words that use memory only once they are touched. Panics if the address space cannot hold them,
@@ -28,7 +28,7 @@ mod real_or_model {
         )
     }
 
-    /// The record returned for an index outside the slab. It is never live.
+    /// The record that is returned for an index outside the slab (the array of records). It never holds a session.
     pub(in crate::session) fn dummy_record() -> &'static [AtomicU64; WORDS] {
         static DUMMY: [AtomicU64; WORDS] = [const { AtomicU64::new(0) }; WORDS];
         &DUMMY
@@ -43,7 +43,8 @@ mod real_or_model {
     use crate::session::storage::slab::WORDS;
     pub(in crate::session) use crate::session::tests::loom_models::mock_dashmap::DashMap;
 
-    /// The models have one thread without a worker handle, and it may hold two guest registrations at once.
+    /// The maximum number of concurrent guests (threads that access records but are not workers). The models have one
+    /// such thread, which may be registered twice at the same time.
     pub(in crate::session) const GUESTS: usize = 2;
 
     pub(in crate::session) type SharedWords = Vec<AtomicU64>;
@@ -56,7 +57,7 @@ mod real_or_model {
         panic!("no model uses an index outside its slab")
     }
 
-    /// loom's lock with the interface of parking_lot's.
+    /// Wraps loom's mutex so that it has the same interface as `parking_lot::Mutex`.
     #[derive(Default)]
     pub(in crate::session) struct Mutex<T>(loom::sync::Mutex<T>);
 

@@ -1,8 +1,8 @@
 //! Tests opening and looking up sessions, the table's limits, and the release of slots and ports.
 //!
-//! The slab is the preallocated array of session records, and a slot is an index into it. A port class is the set of
-//! local ports for one local IP (LIP), backend and hash bucket. An incarnation distinguishes successive sessions with
-//! the same addresses and ports.
+//! A slot is an index into the preallocated array of session records. A freed slot is reused only after every worker
+//! has been quiescent (has held no slot). A port class is the set of local ports for one local IP, backend and hash
+//! bucket. An incarnation distinguishes successive sessions with the same addresses and ports.
 
 use holdfast_schema::session::{SessionFlags, SessionSink};
 
@@ -35,13 +35,17 @@ fn lookup_finds_session_by_either_key() {
         (50, 40, 50)
     );
     assert_eq!(described.incarnation.creator, ME);
-    assert_eq!(described.incarnation.counter >> 32, 1, "the director's boot count");
+    assert_eq!(
+        described.incarnation.counter >> 32,
+        1,
+        "the high half is the director's boot count"
+    );
     assert!(table.verify(slot, Side::Client, &key(1)).is_some());
     assert!(table.verify(slot, Side::Backend, &key(1)).is_none());
 }
 
 #[test]
-fn open_with_taken_key_fails_cleanly() {
+fn open_with_key_in_use_fails_without_side_effects() {
     let (table, _handle) = table(8);
     let slot = table.open(new_session(1, 1, OPENED), 0).unwrap();
     assert_eq!(table.open(new_session(1, 2, OPENED), 0), Err(OpenError::Exists(slot)));
@@ -58,7 +62,7 @@ fn open_with_taken_key_fails_cleanly() {
 fn freeing_session_releases_its_local_port() {
     let (table, _handle) = table(8);
     let slot = table.open(new_session(1, 1, OPENED), 0).unwrap();
-    assert!(!table.remove(slot, &key(2)), "another key");
+    assert!(!table.remove(slot, &key(2)), "the key belongs to another session");
     assert!(table.remove(slot, &key(1)));
     assert!(!table.remove(slot, &key(1)));
     assert_eq!(table.class_used(&reply(1)), 0);
@@ -87,7 +91,7 @@ fn full_table_reuses_freed_slot_after_quiescence() {
 }
 
 #[test]
-fn half_open_sessions_use_a_separate_pool() {
+fn half_open_sessions_have_their_own_limit() {
     let table = std::sync::Arc::new(SessionTable::new(100, 3, ME, 1));
     let _handle = table.register_worker();
     let slots: Vec<_> = (0..3).map(|n| table.open(new_session(n, n, OPENED), 0).unwrap()).collect();
@@ -97,7 +101,7 @@ fn half_open_sessions_use_a_separate_pool() {
     assert_eq!(table.stats().half_open, 2);
     assert!(table.open(new_session(9, 9, OPENED), 0).is_ok());
     assert_eq!((table.stats().half_open, table.stats().half_open_evicted), (3, 0));
-    // A reset alone does not release the quota, or a SYN followed by a RST would bypass the pool.
+    // A reset session still counts as half-open. Otherwise a SYN followed by a RST would bypass the limit.
     table.session(slots[1]).set_flags(SessionFlags::RESET);
     assert_eq!(table.stats().half_open, 3);
     table.remove(slots[1], &key(1));
@@ -112,7 +116,10 @@ fn half_open_sessions_get_a_quarter_of_a_port_class() {
     let slots: Vec<_> =
         (0..quarter).map(|n| table.open(new_session(n, local(n), OPENED), 0).unwrap()).collect();
     let next = || new_session(1_000, local(1_000), OPENED);
-    assert!(table.open(new_session(1_001, 1, OPENED), 0).is_ok(), "another class");
+    assert!(
+        table.open(new_session(1_001, 1, OPENED), 0).is_ok(),
+        "another port class has its own limit"
+    );
     assert!(table.open(new_session(1_002, local(900), established()), 0).is_ok());
     table.session(slots[5]).set_flags(established());
     assert!(table.open(next(), 0).is_ok());
@@ -135,8 +142,8 @@ fn syn_on_closing_session_opens_newer_incarnation() {
     assert_eq!(table.stats().sessions, 1);
 }
 
-/// The old session comes from a director whose clock is ahead. The store would reject a new session with an earlier
-/// timestamp.
+/// The old session comes from a director whose clock is ahead. The new session must still get a later incarnation,
+/// because the store (the Raft groups that replicate sessions) would reject it otherwise.
 #[test]
 fn retried_replacement_still_gets_newer_incarnation() {
     let (table, _handle) = table(64);
@@ -150,7 +157,7 @@ fn retried_replacement_still_gets_newer_incarnation() {
         .unwrap();
     let reopened = || NewSession { replaces: Some(old), ..new_session(1, local, OPENED) };
     for locked_key in [reply(local), key(1)] {
-        // The keys can be looked up, but not changed.
+        // While the read lock is held, the index entries can be looked up but not changed.
         let held = table.l2.hold_read_lock(&packed(locked_key));
         assert_eq!(table.open(reopened(), 10), Err(OpenError::Contended));
         drop(held);
@@ -197,7 +204,7 @@ fn port_stays_reserved_if_backend_closed_first() {
     assert_eq!(lookup_slot(&table, &reply(1)), Some((old, Side::Backend)));
     assert!(
         table.verify(old, Side::Client, &key(1)).is_none(),
-        "a cached entry must not match the detached session"
+        "the old session must no longer match the client key"
     );
     assert_eq!(table.open(new_session(3, 1, OPENED), 10), Err(OpenError::ReplyTaken));
 }
@@ -226,9 +233,9 @@ fn flow_cache_drops_entries_of_freed_sessions() {
         assert!(pair[1].is_none_or(|found| found == (slots[n], Side::Backend)));
     }
     assert!(all.iter().flatten().count() >= 95);
-    // The slot is reused. The old session's cache entries must not match the new one.
+    // Reuse a slot. The old session's cache entries must not match the new session in that slot.
     table.remove(slots[0], &key(0));
-    // The first call starts an epoch, and the second finds that it has passed.
+    // The first `reclaim` only starts waiting for the worker. The second finds that the worker has been quiescent.
     assert_eq!(table.reclaim(64), 0);
     handle.quiescent();
     assert_eq!(table.reclaim(64), 1);
@@ -259,7 +266,7 @@ fn sessions_can_be_listed_and_removed() {
 
 /// Other directors would mistake stale sequence numbers for the backend's real ones.
 #[test]
-fn reused_slot_reports_no_stale_backend_numbers() {
+fn reused_slot_reports_no_stale_sequence_numbers() {
     let (table, handle) = table(2);
     let before = table.open(new_session(1, 1, established()), 0).unwrap();
     table.open(new_session(2, 2, established()), 0).unwrap();
@@ -276,20 +283,25 @@ fn reused_slot_reports_no_stale_backend_numbers() {
     );
 }
 
+/// A probe is a segment that a director sends to test whether an endpoint still has the connection.
 #[test]
-fn probe_age_tolerates_bursts_and_clock_skew() {
+fn probe_age_merges_close_probes_and_tolerates_clock_skew() {
     let (table, _handle) = table(4);
     let slot = table.open(new_session(1, 1, OPENED), 0).unwrap();
     let session = table.session(slot);
     let since = |now| [false, true].map(|twice| session.undenied_probe_age_ms(twice, now));
     assert_eq!(since(9_000), [None, None]);
     session.note_probed(6_400);
-    assert_eq!(since(6_399), [Some(0), None], "noted by a worker whose clock is ahead");
+    assert_eq!(
+        since(6_399),
+        [Some(0), None],
+        "the probe was noted by a worker whose clock is ahead"
+    );
     session.note_probed(6_450);
-    assert_eq!(since(6_912), [Some(512), None], "one burst counts as one probe");
+    assert_eq!(since(6_912), [Some(512), None], "probes in quick succession count as one");
     session.note_probed(12_800);
     session.note_probed(13_200);
-    assert_eq!(since(13_312), [Some(512); 2], "measured from the second probe");
+    assert_eq!(since(13_312), [Some(512); 2], "the age is measured from the second probe");
     session.set_flags(SessionFlags::DENIED);
     assert_eq!(since(20_000), [None, None]);
 }

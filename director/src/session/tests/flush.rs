@@ -26,7 +26,7 @@ fn flush_waits_only_for_earlier_sessions() {
     assert_eq!(table.unreplicated_before(300), 0);
 }
 
-/// A director that takes the session over will not see the handshake.
+/// The store needs the handshake state, because a director that takes the session over will not see the handshake.
 #[test]
 fn flush_waits_until_handshake_state_is_stored() {
     let mut bench = Bench::new();
@@ -66,7 +66,8 @@ fn flush_waits_until_handshake_state_is_stored() {
     }
 }
 
-/// The store had the session before its handshake completed, so the witnesses learn of the handshake first.
+/// The store received the session before its handshake completed. Until the store has the new handshake state, the
+/// session is registered with its witnesses again.
 #[test]
 fn unstored_handshake_is_registered_with_witnesses() {
     let mut bench = Bench::new();
@@ -87,7 +88,7 @@ fn unstored_handshake_is_registered_with_witnesses() {
         table.updated(&updates[0]);
         assert_eq!(table.young_record(slot, 4), None);
     }
-    // Another director's session is registered by its owner.
+    // This director does not register a session that another director owns.
     let remote = record(2, 2, 1_000, OPENED);
     table.created(&remote);
     let (slot, _) = lookup_slot(&table, &key(2)).unwrap();
@@ -95,8 +96,9 @@ fn unstored_handshake_is_registered_with_witnesses() {
     assert_eq!(table.young_record(slot, 5), None);
 }
 
-/// The backend denies a connection by resetting it. After the owner has died, that reset may reach a director that
-/// neither sees the client nor opened the session.
+/// The backend *denies* a connection by resetting it. After the session's owner (the director that forwards the
+/// client's packets) has died, that reset may reach a director that does not see the client's packets and did not open
+/// the session.
 #[test]
 fn backend_denial_is_registered_even_by_non_owner() {
     let bench = Bench::new();

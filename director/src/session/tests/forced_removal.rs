@@ -7,7 +7,7 @@ use super::super::{OpenError, Side};
 use super::*;
 use crate::tables::{ConfiguredIds, fixture};
 
-/// Listener 1 with backends 1 to 3, after applying `change`.
+/// Returns the IDs of a configuration that has listener 1 with backends 1 to 3, after `change` has been applied to it.
 fn configured(change: impl FnOnce(&mut ClusterState)) -> Arc<ConfiguredIds> {
     let mut cluster = fixture::cluster(&[1, 1, 1]);
     change(&mut cluster);
@@ -37,7 +37,11 @@ fn removing_a_backend_ends_its_sessions() {
     assert_eq!(table.configure(&without_backend_2()), 2);
     for n in [2, 5] {
         assert_eq!((lookup_slot(&table, &key(n)), lookup_slot(&table, &reply(n))), (None, None));
-        assert_eq!(table.find(&key(n)), SessionLookup::NotFound, "the session is denied");
+        assert_eq!(
+            table.find(&key(n)),
+            SessionLookup::NotFound,
+            "the session is reported as unknown"
+        );
     }
     for n in [1, 3] {
         assert!(lookup_slot(&table, &key(n)).is_some());
@@ -64,7 +68,10 @@ fn removing_a_listener_ends_its_sessions() {
     table.open(other, 0).unwrap();
     assert_eq!(table.configure(&configured(|cluster| cluster.listeners.clear())), 1);
     assert_eq!(lookup_slot(&table, &key(1)), None);
-    assert!(lookup_slot(&table, &key(2)).is_some(), "a session of a still unknown listener stays");
+    assert!(
+        lookup_slot(&table, &key(2)).is_some(),
+        "the session stays, because its listener is newer than the configuration"
+    );
 }
 
 #[test]
@@ -85,6 +92,7 @@ fn remote_records_of_removed_backend_are_rejected() {
     assert_eq!(table.stats().sessions, 1);
 }
 
+/// Replicated records that do not fit into the full table are *refused*, and are kept aside for a retry.
 #[test]
 fn removal_also_discards_refused_records() {
     let (table, _handle) = table(8);
@@ -105,7 +113,7 @@ fn removal_also_discards_refused_records() {
     assert!(table.find(&key(101)).session().is_some());
 }
 
-/// The worker has not switched to the new tables yet.
+/// The worker that opens the session still uses forwarding tables that contain the removed backend.
 #[test]
 fn open_with_outdated_tables_is_rejected() {
     let (table, handle) = table(2);

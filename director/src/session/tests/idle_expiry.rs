@@ -1,7 +1,9 @@
 //! Tests the expiry of idle connections: which director probes which end, and when.
 //!
-//! The two ends of a connection are the client and the backend. A session's owner is the director that forwards the
-//! client's packets. The store is the set of Raft groups (shards) that replicate sessions to all directors.
+//! The two ends of a connection are the client and the backend. A probe is a TCP segment to which an end replies if it
+//! still has the connection. Probes are requested by the sweep, the periodic scan of the session table. A session's
+//! owner is the director that forwards the client's packets. The store is the set of Raft groups (shards) that
+//! replicate sessions to all directors. A query is one director's request to another to look up a session.
 
 use holdfast_schema::bucket::ShardId;
 use holdfast_schema::flow::Protocol;
@@ -12,7 +14,7 @@ use super::sweep::{Bench, FLUSH, NO_QUORUM, OTHER_GONE, STEADY};
 use super::*;
 use crate::session::IdleVerdict;
 
-/// The idle timeout of these tests' sessions, and a time at which it has passed.
+/// `IDLE` is the idle timeout of the sessions in these tests. `END` is a time at which that timeout has passed.
 const IDLE: u64 = 900_000;
 const END: u64 = IDLE + 10_000;
 
@@ -97,12 +99,12 @@ fn leader_probes_if_owner_has_departed() {
         [],
         "only the shard's leader probes"
     );
-    // The owner dies during the expiry. The leader could die, too.
+    // The owner dies during the expiry, so the shard's leader probes. The leader could die, too.
     assert_eq!(bench.probes(END + 4_000, owner_gone(&own_shard)).len(), 1);
     assert_eq!(bench.table.stats().expired, 1);
 }
 
-/// The owner returns without the sessions that expired in its absence.
+/// When the owner returns, it no longer has the sessions that expired in its absence, so it cannot probe their ends.
 #[test]
 fn leader_probes_even_if_departed_owner_returns() {
     let mut bench = Bench::new();
@@ -158,7 +160,7 @@ fn leader_probes_if_owner_may_have_restarted() {
         let expected = if probed { (0, 2) } else { (1, 0) };
         assert_eq!((stats.sessions, stats.ends_unanswered), expected);
     }
-    // An owner that adopted the session may have done so before its latest restart.
+    // An owner that took the session over from its creator may have done so before the owner's latest restart.
     let mut bench = Bench::new();
     bench.pass(1_000, STEADY);
     let mut remote = record(1, 1, 1_000, established());
@@ -170,7 +172,7 @@ fn leader_probes_if_owner_may_have_restarted() {
     let shard = [bench.forwarding.shard(Bucket::of_local_port(reply(1).dst_port))];
     let leads = SweepPolicy { led_shards: &shard, ..STEADY };
     assert_eq!(bench.probes(END + 4_000, leads).len(), 1);
-    // The owner counts the outcome, because it has most likely probed the ends itself.
+    // The leader leaves it to the owner to count the outcome, because the owner has most likely probed the ends too.
     for now in [END + 5_000, END + 6_000, END + 7_000] {
         bench.probes(now, leads);
     }
@@ -196,7 +198,7 @@ fn query_returns_expiring_session_after_delay() {
     // The reported idle time exceeds every timeout.
     assert_eq!(answer.idle_ms(), u32::MAX);
 
-    // The querying director installs it as expiring, and accepts probe replies at once.
+    // The querying director installs the session as expiring, and accepts replies to probes at once.
     let (other, worker) = table(256);
     let mut querier = Bench { table: other, worker, ..Bench::new() };
     querier.sweeper = super::super::Sweeper::new(&querier.table);
@@ -209,10 +211,10 @@ fn query_returns_expiring_session_after_delay() {
     assert!(session.accepts_probe_replies(END + 1_000));
     assert_eq!(session.seq_numbers(Side::Client), Some((answer.client.seq, answer.client.ack)));
     assert_eq!((table.unreplicated(), table.stats().expired), (0, 1));
-    // The querying director is the owner, which had lost the session.
+    // The querying director is the owner and had lost the session, so it probes the ends.
     assert_eq!(querier.probes(END + 1_999, STEADY), []);
     assert_eq!(querier.probes(END + 2_000, STEADY).len(), 1);
-    // A packet revives the session, with realistic ages.
+    // A packet revives the session, which then reports realistic ages again.
     session.revive();
     session.touch(Side::Client, END + 2_100, 9, 9);
     let creates = querier.creates(END + 2_100, FLUSH);
@@ -223,12 +225,12 @@ fn query_returns_expiring_session_after_delay() {
 }
 
 #[test]
-fn expiring_record_is_ignored_if_session_exists_or_table_is_crowded() {
+fn expiring_record_is_ignored_if_session_exists_or_table_is_nearly_full() {
     let mut bench = Bench::new();
     bench.expired(1);
     bench.table.tick(END + 1_000);
     let answer = bench.table.find(&key(1)).session().unwrap();
-    // A director that already has the session follows its own replica of the store.
+    // A director that already has the session ignores the answer to the query and relies on its own store replica.
     let (other, _worker) = table(256);
     other.tick(END);
     other.created(&SessionRecord {
@@ -245,7 +247,7 @@ fn expiring_record_is_ignored_if_session_exists_or_table_is_crowded() {
     }
     assert!(!crowded.learn(&answer, END + 1_000));
     assert_eq!(crowded.sessions(), 7);
-    // A session that closes while expiring is neither reported nor denied.
+    // If a session closes while it is expiring, a query gets neither the session nor "no such session".
     let (slot, _) = lookup_slot(&bench.table, &key(1)).unwrap();
     bench.table.session(slot).set_flags(SessionFlags::RESET);
     assert_eq!(bench.table.find(&key(1)), SessionLookup::Inconclusive);
@@ -292,7 +294,7 @@ fn create_from_another_director_cancels_expiry() {
 }
 
 #[test]
-fn idle_reply_is_undecided_until_peer_replies_or_probe_repeats() {
+fn verdict_waits_for_reply_from_other_end_or_reply_to_later_probe() {
     for (side, other) in [(Side::Client, Side::Backend), (Side::Backend, Side::Client)] {
         let mut bench = Bench::new();
         let first = bench.expired(1);
@@ -306,8 +308,8 @@ fn idle_reply_is_undecided_until_peer_replies_or_probe_repeats() {
         session.note_reset(other);
         assert_eq!(session.note_idle_reply(side, END + 3_001), IdleVerdict::PeerReset);
         assert_eq!(session.describe(END).flags, flags_before);
-        // A duplicated reply does not count as the reply to a later probe, nor does one that another worker's clock
-        // dates earlier. Linux replies at most every half second.
+        // A duplicated reply does not count as the reply to a later probe. Neither does a reply that has an earlier
+        // timestamp because another worker's clock is behind. Linux replies at most once every half second.
         let session = bench.table.session(second);
         for now in [2_001, 2_001, 2_380, 1_900, 2_200] {
             assert_eq!(
@@ -435,7 +437,7 @@ fn mass_expiry_limits_probe_rate_and_table_use() {
         peak = peak.max(if step == 0 { 0 } else { ends });
         probed += ends;
     }
-    assert!(peak <= 100, "{peak} in 10 ms");
-    assert!((10_000..=11_000).contains(&probed), "{probed} in a second");
+    assert!(peak <= 100, "{peak} ends were probed in 10 ms");
+    assert!((10_000..=11_000).contains(&probed), "{probed} ends were probed in a second");
     assert_eq!(out, []);
 }

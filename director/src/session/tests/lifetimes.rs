@@ -1,7 +1,8 @@
 //! Tests how long half-open and closed sessions are kept, and which sessions wait for their shard's quorum.
 //!
 //! The store is the set of Raft groups (shards) that replicate sessions to all directors. A port class is the set of
-//! local ports for one local IP (LIP), backend and hash bucket.
+//! local ports for one local IP, backend and hash bucket. `Bench::pass` runs one pass of the sweep, the periodic scan
+//! that frees ended sessions and proposes changes to the store.
 
 use holdfast_schema::bucket::{ShardId, ShardSet};
 use holdfast_schema::session::{
@@ -21,7 +22,7 @@ fn half_open_sessions_time_out() {
     table.session(slot).touch(Side::Client, 1_000, 8, 0);
     let limit = u64::from(HALF_OPEN_LINGER_MS);
     bench.pass(limit, STEADY);
-    assert_eq!(bench.progress.freed, 0, "the SYN was repeated");
+    assert_eq!(bench.progress.freed, 0, "the retransmitted SYN restarted the timeout");
     bench.pass(limit + 1_000, STEADY);
     assert_eq!(bench.progress.freed, 1);
     assert_eq!((table.stats().half_open, table.unreplicated()), (0, 0));
@@ -57,7 +58,7 @@ fn closed_sessions_are_evicted_for_new_ones() {
         .with(SessionFlags::BACKEND_FIN)
         .with(SessionFlags::BACKEND_CLOSED_FIRST);
     let linger_ms = u64::from(CLOSE_LINGER_MS);
-    // First the table fills up, then one port class.
+    // In the first case the table fills up, and in the second case one port class does.
     for (capacity, sessions, step) in [(256, 230, 1), (4_096, 510, 64)] {
         let (table, worker) = super::table(capacity);
         let mut bench = Bench { table, worker, ..Bench::new() };
@@ -103,7 +104,8 @@ fn closed_sessions_are_evicted_sooner_with_half_the_ports() {
     assert_eq!(bench.progress.freed, 9, "only enough sessions to make room are freed");
 }
 
-/// Other directors keep the session just as long, and would send the next session's packets to the old client.
+/// Other directors keep the stored session until its linger time ends. If this director reused the local port earlier,
+/// they would send the new session's packets to the old client.
 #[test]
 fn stored_closed_session_is_not_evicted() {
     let closed = SessionFlags::CLIENT_FIN
@@ -127,13 +129,14 @@ fn stored_closed_session_is_not_evicted() {
     bench.pass(end - 1, STEADY);
     assert!(
         [1, 2].iter().all(|n| lookup_slot(&table, &reply(*n)).is_some()),
-        "other directors still have it"
+        "both sessions stay, because other directors still have them"
     );
     bench.pass(end, STEADY);
     assert_eq!(lookup_slot(&table, &reply(2)), None);
 }
 
-/// No director sees whether the backend has closed too, so the backend may still be sending.
+/// With direct server return (DSR), the backend's packets bypass the directors. No director sees whether the backend
+/// has closed too, so the backend may still be sending.
 #[test]
 fn closed_dsr_session_is_not_evicted() {
     let mut bench = Bench::new();
@@ -148,7 +151,7 @@ fn closed_dsr_session_is_not_evicted() {
     bench.pass(u64::from(TIME_WAIT_LINGER_MS) - 1, STEADY);
     assert_eq!(bench.progress.freed, 0);
     bench.pass(u64::from(TIME_WAIT_LINGER_MS), STEADY);
-    // The other sessions may be half-closed, and stay while the table is less than half full.
+    // The remaining sessions may be only half-closed, so they stay while the table is less than half full.
     assert_eq!(bench.table.sessions(), bench.table.stats().capacity / 2 - 1);
 }
 
@@ -169,7 +172,7 @@ fn without_quorum_only_closed_sessions_expire() {
     assert_eq!(bench.pass(4_000, NO_QUORUM), [], "nothing is proposed");
     bench.pass(u64::from(TIME_WAIT_LINGER_MS) - 1, NO_QUORUM);
     assert_eq!(table.stats().sessions, 2);
-    // Add one millisecond, because the packet ages in the session's own create have passed through the store.
+    // Add one millisecond, because the session's packet ages made a round trip through the store when it was created.
     bench.pass(u64::from(TIME_WAIT_LINGER_MS) + 1, NO_QUORUM);
     assert_eq!(table.stats().sessions, 1);
     bench.pass(2_000_000, NO_QUORUM);
@@ -178,8 +181,8 @@ fn without_quorum_only_closed_sessions_expire() {
     assert_eq!(bench.updates(2_002_000, STEADY).len(), 1);
 }
 
-/// If the session were freed first, the store would still have the session as open when the quorum returns, and answer
-/// queries accordingly.
+/// If the session were freed before its close was reported, the store would still consider the session open when the
+/// quorum returns, and would report it as open to directors that look it up.
 #[test]
 fn unreported_close_waits_for_quorum() {
     let mut bench = Bench::new();
@@ -192,12 +195,12 @@ fn unreported_close_waits_for_quorum() {
     assert!(updates[0].flags.has(SessionFlags::RESET));
     table.updated(&updates[0]);
     assert_eq!(bench.pass(2_002_000, STEADY), []);
-    // Normally the store would expire it. Without a quorum, the director frees it itself.
+    // Normally the store would expire the closed session. Without a quorum, the director frees the session itself.
     bench.pass(2_003_000, NO_QUORUM);
     assert_eq!(table.sessions(), 0);
 }
 
-/// The session may have been established elsewhere before this director was partitioned.
+/// The handshake may have completed on another director before this director was partitioned from the cluster.
 #[test]
 fn stored_half_open_session_waits_for_quorum() {
     let mut bench = Bench::new();
@@ -267,7 +270,7 @@ fn sessions_awaiting_quorum_are_evicted_for_new_sessions() {
     bench.pass(2_000_002, NO_QUORUM);
     assert_eq!(bench.table.class_used(&reply(64)), 503);
 
-    // The half-open pool fills up, and then the class's half-open quota.
+    // Half-open sessions approach their limit for the table in the first case, and for one port class in the second.
     for (step, sessions, limit) in [(1, 256, 128), (64, 4_096, 126)] {
         let (table, worker) = super::table(sessions);
         let mut bench = Bench { table, worker, ..Bench::new() };
@@ -301,13 +304,13 @@ fn session_lost_by_store_eventually_expires() {
     assert_eq!(table.stats().expired, 1);
 }
 
-/// The shard of the first session, and the number of a session in another shard.
+/// Returns the shard of session 1, and the number of a session that belongs to another shard.
 fn shard_and_other_session(bench: &Bench) -> (ShardId, u32) {
     let shard = |n: u32| bench.forwarding.shard(Bucket::of_local_port(reply(n).dst_port));
     (shard(1), (2..64).find(|n| shard(*n) != shard(1)).unwrap())
 }
 
-/// Opens the first session and `other`, and checks that under the policy `policy` only `other` is proposed.
+/// Opens session 1 and session `other`, and checks that only `other` is proposed under `policy`.
 fn assert_only_other_is_proposed(
     bench: &mut Bench,
     other: u32,
@@ -316,7 +319,8 @@ fn assert_only_other_is_proposed(
     let flush = SweepPolicy { flush: true, ..policy };
     let table = bench.table.clone();
     let slots = [1, other].map(|n| bench.open(n, established(), 0));
-    // New sessions are proposed only to the available shard, both by age and in a flush.
+    // New sessions are proposed only to the available shard, whether they have reached the age for replication or a
+    // flush replicates all sessions at once.
     let created =
         |records: Vec<SessionRecord>| records.into_iter().map(|r| r.key).collect::<Vec<_>>();
     assert_eq!(created(bench.creates(3_000, policy)), [key(other)]);
@@ -324,7 +328,7 @@ fn assert_only_other_is_proposed(
     let creates = bench.creates(5_000, STEADY);
     assert_eq!(creates.len(), 2);
     creates.iter().for_each(|record| table.created(record));
-    // The same holds for refreshes, without which the store would expire the session.
+    // Refreshes, without which the store would expire a session, are also proposed only to the available shard.
     slots.iter().for_each(|slot| table.session(*slot).touch(Side::Client, 6_000, 1, 1));
     let updates = bench.updates(300_000, policy);
     assert_eq!(updates.iter().map(|u| u.key).collect::<Vec<_>>(), [key(other)]);
@@ -364,5 +368,8 @@ fn shard_without_quorum_does_not_affect_others() {
     updates.iter().for_each(|update| table.updated(update));
     bench.pass(301_000 + 2 * u64::from(TIME_WAIT_LINGER_MS), policy);
     assert_eq!(bench.progress.freed, 1);
-    assert!(table.find(&key(other)).session().is_some(), "the store decides when it expires");
+    assert!(
+        table.find(&key(other)).session().is_some(),
+        "the store decides when this session expires"
+    );
 }

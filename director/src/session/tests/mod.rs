@@ -1,6 +1,4 @@
-//! Tests the session table as a whole.
-//!
-//! A local IP (LIP) is a source address that directors use towards backends.
+//! Tests the session table as a whole, and provides the helpers that these tests share.
 
 mod basics;
 mod flush;
@@ -40,7 +38,7 @@ fn established() -> SessionFlags {
     OPENED.with(SessionFlags::BACKEND_ANSWERED).with(SessionFlags::ESTABLISHED)
 }
 
-/// The client key of the `n`th flow.
+/// The client key (the flow key of the client's packets) of the `n`th flow.
 fn key(n: u32) -> FlowKey {
     FlowKey {
         src: Addr::from_v4_octets((0x0a00_0000 + n).to_be_bytes()),
@@ -51,7 +49,8 @@ fn key(n: u32) -> FlowKey {
     }
 }
 
-/// The reply key with the `n`th local port, counted from 1024. The LIP changes every 64,512 ports.
+/// The reply key (the flow key of the backend's packets) with the `n`th local port, counted from 1024. The director's
+/// local IP address changes every 64,512 ports.
 fn reply(n: u32) -> FlowKey {
     FlowKey {
         src: Addr::from_v4_octets([198, 51, 100, 1]),

@@ -10,7 +10,7 @@ use crate::session::storage::record::{LISTENER_REPLICATE_AFTER, pack, word};
 const ISN: u32 = 0x8000_0000;
 
 #[test]
-fn port_reuse_moves_both_keys_after_contention() {
+fn port_reuse_moves_both_keys_to_new_session_once_index_is_unlocked() {
     let (table, handle) = table(8);
     let remote = record(1, 1, 5_000, established());
     table.created(&remote);

@@ -11,7 +11,7 @@ use super::super::{OpenError, Side};
 use super::*;
 use crate::session::storage::key::PackedKey;
 
-/// The number of flows and of local ports. It is small, so that they collide.
+/// The number of flows, and also of local ports. The number is small, so that sessions often compete for one key.
 const SPACE: u32 = 6;
 
 #[derive(Clone, Debug)]
@@ -57,7 +57,8 @@ impl Entry {
     }
 }
 
-/// The table's expected contents: sessions by flow, and detached sessions that only reserve a port.
+/// The table's expected contents. `sessions` is indexed by flow. `detached` holds the sessions that were replaced by a
+/// newer session of their client and now only reserve a local port.
 #[derive(Default)]
 struct Model {
     sessions: HashMap<u32, Entry>,
@@ -102,12 +103,13 @@ impl Model {
                 _ => remote.incarnation > entry.incarnation,
             };
             if !prevails {
-                // The store keeps the other session, so it no longer has this session.
+                // The store keeps the remote session, so the store no longer has the existing one.
                 entry.acked &= !acked;
                 return;
             }
         }
-        // The session under the client key is removed first, even if the reply key then rejects the new one.
+        // The session that holds the client key is removed first, even if the new session is then rejected because its
+        // reply key is in use.
         self.supersede(n);
         let detached_at = self.detached.iter().position(|entry| entry.local == local);
         let other = self.holder(local);
@@ -202,7 +204,7 @@ fn apply(table: &SessionTable, model: &mut Model, op: &Op) {
             if let Some(entry) = model.sessions.get_mut(&n) {
                 table.expired(&key(n), &entry.incarnation);
                 // Local sessions saw a packet at time 0, which is now, so their expiry is cancelled.
-                // Other open sessions stay until their ends have been probed.
+                // Other open sessions stay until their client and backend have been probed for signs of life.
                 if entry.is_local || entry.open() {
                     (entry.acked, entry.expiring) = (false, !entry.is_local);
                 } else {
@@ -233,7 +235,7 @@ fn check(table: &SessionTable, model: &Model) {
     let class = |local| table.classes.counter_index(&PackedKey::new(&reply(local)));
     for local in 0..SPACE {
         assert_eq!(lookup_slot(table, &reply(local)).is_some(), taken(local), "port {local}");
-        // Several port classes may share one counter.
+        // Several port classes (subsets of the local ports) may share one counter.
         let used =
             (0..SPACE).filter(|other| taken(*other) && class(*other) == class(local)).count();
         assert_eq!(table.class_used(&reply(local)) as usize, used, "class of port {local}");

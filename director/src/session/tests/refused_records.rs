@@ -1,6 +1,7 @@
 //! Tests records from the store that the session table refuses, and the answers to queries for their keys.
 //!
-//! The store is the set of Raft groups (shards) that replicate sessions to all directors.
+//! The store is the set of Raft groups (shards) that replicate sessions to all directors. A query is another director's
+//! request to look up a session, and `find` answers it.
 
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use holdfast_schema::session::{SessionFlags, SessionLookup, SessionSink, Session
 
 use super::*;
 
-/// A table that is full of its own sessions.
+/// Creates a table that is full of sessions which this director opened.
 fn full_table(max_sessions: u32) -> (Arc<SessionTable>, WorkerHandle) {
     let (table, handle) = table(max_sessions);
     table.set_cluster(&BucketKey([1; 16]), &ShardTable::spread(2));
@@ -46,7 +47,8 @@ fn refused_record_is_findable_and_inserted_later() {
         assert_eq!(answer.incarnation, remote.incarnation);
         assert_eq!(answer.client.age_ms, remote.client.age_ms + 1_000, "the record has aged");
     }
-    // The second director forwards the backend's packets, and has not learned of the adoption.
+    // Director 3 makes itself the session's owner. Director 4 forwards the backend's packets and still names the old
+    // owner, because it has not learned of the change.
     for (from, owner) in [(DirectorId(3), DirectorId(3)), (DirectorId(4), remote.owner)] {
         table.updated(&SessionUpdate {
             key: remote.key,
@@ -59,7 +61,7 @@ fn refused_record_is_findable_and_inserted_later() {
         });
     }
     retry(&table);
-    assert_eq!(lookup_slot(&table, &remote.key), None, "still no room");
+    assert_eq!(lookup_slot(&table, &remote.key), None, "the table still has no room");
     remove_and_reclaim(&table, &handle, 0);
     retry(&table);
     let (slot, _) = lookup_slot(&table, &remote.key).unwrap();
@@ -91,7 +93,7 @@ fn expired_or_replaced_record_is_not_retried() {
 }
 
 #[test]
-fn refused_duplicates_keep_the_established_session() {
+fn established_record_wins_among_refused_duplicates() {
     let (table, handle) = full_table(8);
     let (half_open, open) = (record(100, 100, 2, OPENED), record(100, 101, 1, established()));
     table.created(&half_open);
@@ -105,7 +107,7 @@ fn refused_duplicates_keep_the_established_session() {
 }
 
 #[test]
-fn query_for_record_with_taken_port_is_inconclusive() {
+fn query_is_inconclusive_if_another_session_uses_the_port() {
     let (table, _handle) = table(8);
     table.tick(10_000);
     table.open(new_session(1, 1, established()), 10_000).unwrap();
@@ -121,7 +123,7 @@ fn query_for_record_with_taken_port_is_inconclusive() {
 }
 
 #[test]
-fn too_many_refused_records_suspend_denials_until_resync() {
+fn too_many_refused_records_make_queries_inconclusive_until_resync() {
     let (table, handle) = full_table(8);
     let shard_0 = |n: u32| record(n, n * 2, 1, established());
     let refused: Vec<_> = (100..110).map(shard_0).collect();
@@ -148,7 +150,7 @@ fn too_many_refused_records_suspend_denials_until_resync() {
 }
 
 #[test]
-fn detached_session_is_not_reported() {
+fn query_does_not_return_replaced_session_that_only_reserves_its_port() {
     let (table, _handle) = table(8);
     table.tick(10_000);
     let closed = established()

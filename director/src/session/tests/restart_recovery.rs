@@ -24,7 +24,7 @@ fn slab_of(table: &SessionTable) -> PreviousSlab {
     PreviousSlab::open(table.memory().try_clone_to_owned().unwrap()).unwrap()
 }
 
-/// The next process's table, and the number of sessions that it recovered.
+/// Simulates a restart. Returns the new process's table, and the number of sessions that it recovered.
 fn restart(
     before: &SessionTable,
     now_ms: u64,
@@ -46,7 +46,7 @@ fn unreplicated_sessions_are_recovered_after_restart() {
     let stored = record(3, 3, 900, established());
     table.created(&stored);
     let (next, recovered) = restart(&table, 3_000);
-    assert_eq!(recovered.unwrap(), 2, "the third session comes from the store");
+    assert_eq!(recovered.unwrap(), 2, "the third session is replicated, so it needs no recovery");
     let Lookup::Found(slot, Side::Backend) = next.lookup(&reply(1)) else {
         panic!("the session was not recovered")
     };
@@ -74,7 +74,11 @@ fn ended_or_half_written_sessions_are_skipped() {
     table.record(half).begin_write();
     table.session(idle).touch(Side::Client, 1_500, 8, 0);
     assert_eq!(restart(&table, 31_499).1.unwrap(), 1);
-    assert_eq!(restart(&table, 31_500).1.unwrap(), 0, "half-open for 30 s");
+    assert_eq!(
+        restart(&table, 31_500).1.unwrap(),
+        0,
+        "the session has timed out after 30 s in the half-open state"
+    );
 }
 
 #[test]
@@ -89,7 +93,7 @@ fn memory_of_another_director_is_rejected() {
 }
 
 #[test]
-fn two_early_crashes_discard_the_memory() {
+fn memory_is_discarded_after_two_crashes_soon_after_start() {
     let first = start_process(ME, 0);
     first.open(new_session(1, 1, established()), 0).unwrap();
     let (second, recovered) = restart(&first, 59_000);
@@ -97,7 +101,7 @@ fn two_early_crashes_discard_the_memory() {
     let (third, recovered) = restart(&second, 60_000);
     assert!(matches!(recovered, Err(RecoveryError::CrashLoop)));
     assert_eq!(third.sessions(), 0);
-    // A crash after a long uptime is not attributed to the memory, and a clean shutdown is not a crash.
+    // A crash after a long uptime is not blamed on the recovered sessions, and a clean shutdown is not a crash.
     assert_eq!(restart(&second, 59_000 + 60_000).1.unwrap(), 1);
     second.mark_clean_shutdown();
     assert_eq!(restart(&second, 60_000).1.unwrap(), 1);

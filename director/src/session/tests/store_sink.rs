@@ -1,7 +1,8 @@
 //! Tests how the session table applies the store's changes and answers the store's lookups.
 //!
 //! The store is the set of Raft groups (shards) that replicate sessions to all directors. An incarnation distinguishes
-//! successive sessions with the same addresses and ports.
+//! successive sessions with the same addresses and ports. A session's owner is the director that forwards the client's
+//! packets, and a director *adopts* a session by making itself the owner.
 
 use holdfast_schema::bucket::{BucketKey, ShardId, ShardTable};
 use holdfast_schema::session::{SessionFlags, SessionLookup, SessionSink, SessionUpdate};
@@ -34,13 +35,13 @@ fn session_from_store_is_found_by_either_key() {
     table.created(&remote);
     let stats = table.stats();
     assert_eq!((stats.sessions, stats.unreplicated, stats.received), (1, 0, 1));
-    // Ages may reach back before the clock's start.
+    // A session may be older than the table's clock has been running.
     table.created(&SessionRecord { created_age_ms: 60_000, ..record(2, 2, 1, established()) });
     assert_eq!(table.find(&key(2)).session().unwrap().created_age_ms, 60_000);
 }
 
 #[test]
-fn listing_separates_local_from_remote_packets() {
+fn listing_reports_packet_age_only_for_locally_seen_client() {
     let (table, _handle) = table(8);
     table.tick(10_000);
     let slot = table.open(new_session(1, 1, established()), 9_000).unwrap();
@@ -92,10 +93,10 @@ fn own_update_from_before_restart_is_applied() {
     let (slot, _) = lookup_slot(&table, &key(1)).unwrap();
     let session = table.session(slot);
     assert_eq!(session.seq_numbers(Side::Client), Some((100, 7)));
-    // Of two reports within one tick of the store's clock, the later one wins.
+    // If two updates fall within one tick of the store's clock, the later update wins.
     table.updated(&own_update(200, 0));
     assert_eq!(session.seq_numbers(Side::Client), Some((200, 7)));
-    // Once the director has seen a packet itself, it ignores its own reports.
+    // Once the director has seen a packet itself, it ignores its own updates when the store returns them.
     session.touch(Side::Client, 4_000, 300, 8);
     table.updated(&own_update(250, 0));
     assert_eq!(session.describe(5_000).client, DirectionState { age_ms: 0, seq: 200, ack: 7 });
@@ -120,7 +121,7 @@ fn the_newer_incarnation_wins() {
 }
 
 /// A SYN was retransmitted to another director, and the client completed its handshake with one of the two sessions.
-/// That session stays, whichever record arrives first. The shard decides the same way.
+/// The established session stays, whichever record arrives first. The store's shard applies the same rule.
 #[test]
 fn established_duplicate_wins_in_any_order() {
     let closed = established().with(SessionFlags::RESET);
@@ -160,7 +161,7 @@ fn established_duplicate_wins_in_any_order() {
     }
 }
 
-/// A client's ACK must be compared only with a real sequence number of the backend.
+/// A client's ACK must be compared only with a sequence number that the backend really sent.
 #[test]
 fn unseen_backend_has_no_sequence_numbers() {
     let (table, _handle) = table(8);
@@ -179,25 +180,37 @@ fn reply_key_conflict_favours_established_then_newer_session() {
     let (table, _handle) = table(8);
     table.open(new_session(1, 1, OPENED), 0).unwrap();
     table.created(&record(2, 1, 500, established()));
-    assert_eq!(table.find(&reply(1)).session().unwrap().key, key(2), "established beats half-open");
+    assert_eq!(
+        table.find(&reply(1)).session().unwrap().key,
+        key(2),
+        "the established session wins"
+    );
     assert_eq!(lookup_slot(&table, &key(1)), None);
     table.created(&record(3, 1, 600, OPENED));
     assert_eq!(table.find(&reply(1)).session().unwrap().key, key(2));
     table.created(&record(4, 1, 700, established()));
-    assert_eq!(table.find(&reply(1)).session().unwrap().key, key(4), "otherwise the newer wins");
+    assert_eq!(
+        table.find(&reply(1)).session().unwrap().key,
+        key(4),
+        "the newer of two established sessions wins"
+    );
     assert_eq!(table.stats().sessions, 1);
     assert_eq!(table.class_used(&reply(1)), 1);
 }
 
 #[test]
-fn query_answer_is_installed_as_unreplicated() {
+fn record_fetched_from_another_director_is_installed_as_unreplicated() {
     let (table, _handle) = table(8);
     let remote = record(1, 1, 1_000, OPENED);
     let slot = table.install(&remote, 9_000).unwrap();
     assert_eq!(table.install(&remote, 9_000), Ok(slot));
     assert!(!table.session(slot).replicated());
     assert_eq!(table.unreplicated(), 1);
-    assert_eq!(table.stats().half_open, 0, "not in the pool of this director");
+    assert_eq!(
+        table.stats().half_open,
+        0,
+        "a remote session does not count as half-open on this director"
+    );
     assert_eq!(table.session(slot).owner(), OTHER);
 }
 
@@ -226,7 +239,10 @@ fn updates_keep_newest_values_and_change_owner() {
     other.incarnation.stamp += 1;
     other.flags = SessionFlags::RESET;
     table.updated(&other);
-    assert!(!session.flags().has(SessionFlags::RESET), "another incarnation");
+    assert!(
+        !session.flags().has(SessionFlags::RESET),
+        "an update for another incarnation is ignored"
+    );
     table.updated(&update(&record(5, 5, 5, OPENED), OTHER));
     assert_eq!(lookup_slot(&table, &key(5)), None);
 }
@@ -244,7 +260,8 @@ fn expiry_frees_only_the_matching_incarnation() {
     table.expired(&remote.key, &remote.incarnation);
     assert!(table.find(&remote.key).session().is_none());
     assert_eq!(lookup_slot(&table, &reply(1)), None);
-    // An open session stays until its ends have been probed (tests/idle_expiry.rs), but is not reported yet.
+    // An open session stays until its client and backend have been probed (tests/idle_expiry.rs). For now, a lookup
+    // does not return the session.
     let open = record(2, 2, 1_000, established());
     table.created(&open);
     table.expired(&open.key, &open.incarnation);
@@ -288,23 +305,27 @@ fn snapshot_is_applied_as_a_diff() {
     table.installed(ShardId(0), &[record(0, 0, 1_000, established()), renewed.clone(), fresh]);
     let stamp_of = |n| table.find(&key(n)).session().map(|answer| answer.incarnation.stamp);
     assert_eq!(stamp_of(0), Some(1_000));
-    assert_eq!(stamp_of(1), Some(1_000), "active locally");
+    assert_eq!(stamp_of(1), Some(1_000), "a locally active session stays");
     assert!(!table.session(alive).replicated());
     assert_eq!(stamp_of(2), Some(2_000));
-    assert_eq!(stamp_of(3), None, "gone");
-    assert_eq!(stamp_of(10), Some(1_000), "another shard");
-    assert_eq!(stamp_of(11), Some(1_000), "never acknowledged");
+    assert_eq!(stamp_of(3), None, "a session that the snapshot lacks is removed");
+    assert_eq!(stamp_of(10), Some(1_000), "a session of another shard stays");
+    assert_eq!(stamp_of(11), Some(1_000), "a session that the store never had stays");
     assert_eq!(stamp_of(30), Some(1_000));
     assert_eq!(table.stats().sessions, 6);
     assert_eq!(table.unreplicated(), 2);
 }
 
 #[test]
-fn never_replicated_sessions_are_not_reported() {
+fn lookup_of_never_replicated_session_is_inconclusive() {
     let (table, _handle) = table(8);
     let never = NewSession { replicate_after: ReplicateAfter::Never, ..new_session(1, 1, OPENED) };
     table.open(never, 0).unwrap();
-    assert_eq!(table.find(&key(1)), SessionLookup::Inconclusive, "neither reported nor denied");
+    assert_eq!(
+        table.find(&key(1)),
+        SessionLookup::Inconclusive,
+        "the lookup neither returns the session nor denies that it exists"
+    );
     assert_eq!(table.find(&reply(1)), SessionLookup::Inconclusive);
     assert_eq!(table.find(&key(2)), SessionLookup::NotFound);
     assert_eq!(table.unreplicated(), 0);
@@ -324,9 +345,9 @@ fn remote_half_open_sessions_cannot_fill_table() {
     assert_eq!((stats.sessions, stats.refused), (80, 20));
 }
 
-/// The reporting director had not yet learned of the adoption.
+/// Director 4 names the old owner in its update, because it has not yet learned that director 3 adopted the session.
 #[test]
-fn stale_report_does_not_undo_adoption() {
+fn stale_update_does_not_undo_adoption() {
     let (table, _handle) = table(8);
     let remote = record(1, 1, 1_000, established());
     table.created(&remote);

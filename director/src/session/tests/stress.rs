@@ -1,8 +1,8 @@
 //! Stresses the session table from several threads. A slot that a worker looked up must hold the same, correct session
 //! until the worker's next quiescent point.
 //!
-//! The slab is the preallocated array of session records, and a slot is an index into it. A worker is quiescent when it
-//! holds no slot, as it does between batches.
+//! A slot is an index into the preallocated array of session records. A worker is quiescent when it holds no slot, as
+//! is the case between two batches of packets.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -19,12 +19,13 @@ use crate::tables::fixture;
 const FLOWS: u32 = 48;
 const SLOTS: u32 = 512;
 
-/// Derives the backend from flow and stamp, so that a record mixed from two sessions is detected.
+/// Derives the backend from the flow number and the session's timestamp, so that a record which mixes the fields of two
+/// sessions is detected.
 fn backend_of(n: u32, stamp: u64) -> BackendId {
     BackendId(n.wrapping_mul(2_654_435_761) ^ stamp as u32)
 }
 
-/// Derives the idle timeout from the stamp, for the same purpose.
+/// Derives the idle timeout from the session's timestamp, so that mixed records are detected.
 fn idle(stamp: u64) -> u32 {
     1 << 30 | stamp as u32
 }
@@ -182,13 +183,15 @@ fn slot_is_not_reused_while_a_worker_holds_it() {
     assert!(shared.replaced.load(Ordering::Relaxed) > 100, "sessions were replaced");
     // Nothing leaked: all sessions can be removed and all slots come back.
     let table = &shared.table;
-    // Without this step, the sweep would insert the refused records again.
+    // Discard the records that the table refused earlier. Otherwise the sweep (the periodic scan of the table) would
+    // insert them again.
     table.refused.lock().remove_where(|_| true);
     table.remove_where(|_| true);
     assert_eq!(table.sessions(), 0);
     assert_eq!(table.unreplicated(), 0);
     assert_eq!(table.stats().half_open, 0);
-    // The sweep finishes what workers left undone. Each round ends one epoch.
+    // The sweep finishes freeing the sessions that workers left half freed. Each round ends one epoch of slot
+    // reclamation.
     let mut sweeper = Sweeper::new(table);
     let policy = SweepPolicy::STEADY;
     for _ in 0..4 {

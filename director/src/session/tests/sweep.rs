@@ -2,7 +2,9 @@
 //!
 //! The sweep is the periodic scan that frees ended sessions and proposes changes for replication. The store is the set
 //! of Raft groups (shards) that replicate sessions to all directors. A session's owner is the director that forwards
-//! the client's packets.
+//! the client's packets, and a director *adopts* a session by making itself the owner. A *create* is a proposal to
+//! store a new session. A *refresh* is a periodic update that keeps the store from expiring a session. A *flush*
+//! replicates all sessions at once, regardless of their age.
 
 use holdfast_schema::bucket::{ShardId, ShardSet};
 use holdfast_schema::session::{
@@ -88,7 +90,7 @@ impl Bench {
 fn session_is_proposed_when_established_and_old_enough() {
     let mut bench = Bench::new();
     let slot = bench.open(1, OPENED, 0);
-    assert_eq!(bench.pass(5_000, STEADY), [], "half-open");
+    assert_eq!(bench.pass(5_000, STEADY), [], "a half-open session is not proposed");
     bench.table.session(slot).set_flags(established());
     bench.open(2, established(), 4_000);
     let all = bench.pass(6_000, STEADY);
@@ -99,7 +101,7 @@ fn session_is_proposed_when_established_and_old_enough() {
     assert_eq!(*shard, bench.forwarding.shard(Bucket::of_local_port(reply(1).dst_port)));
     assert_eq!(bench.progress.unreplicated, 2);
     let creates = bench.creates(7_000, STEADY);
-    assert_eq!(creates.len(), 2, "the second is old enough, the first was not confirmed");
+    assert_eq!(creates.len(), 2, "session 2 is now old enough, and session 1 is still unconfirmed");
 }
 
 #[test]
@@ -124,7 +126,7 @@ fn replicate_after_falls_back_to_listener_setting() {
     };
     bench.table.open(at_once, 10).unwrap();
     assert_eq!(bench.creates(10, STEADY).len(), 1);
-    // A session from a query's answer uses the listener's setting of three seconds.
+    // A session that was fetched from another director uses the listener's setting of three seconds.
     let found = SessionRecord { created_age_ms: 2_000, ..record(2, 2, 1, established()) };
     bench.table.install(&found, 20).unwrap();
     assert_eq!(bench.pass(900, STEADY), []);
@@ -199,8 +201,12 @@ fn close_is_proposed_until_confirmed() {
     assert_eq!(updates[0].backend_seen, Some(DirectionState { age_ms: 1, seq: 5, ack: 6 }));
     assert_eq!(updates[0].client, Some(DirectionState { age_ms: 9_001, seq: 8, ack: 0 }));
     assert_eq!(bench.pass(9_002, STEADY), []);
-    assert_eq!(bench.updates(10_001, STEADY).len(), 1, "not confirmed");
-    assert_eq!(bench.updates(60_000, STEADY).len(), 1, "still repeated after the linger time");
+    assert_eq!(bench.updates(10_001, STEADY).len(), 1, "the unconfirmed update is repeated");
+    assert_eq!(
+        bench.updates(60_000, STEADY).len(),
+        1,
+        "the update is still repeated after the linger time"
+    );
     table.updated(&updates[0]);
     assert_eq!(bench.pass(70_000, STEADY), []);
     assert_eq!(table.stats().sessions, 1, "the session stays until the store expires it");
@@ -213,7 +219,7 @@ fn refresh_is_sent_every_quarter_timeout() {
     let mut bench = Bench::new();
     let slot = bench.replicated(1);
     let quarter = 900_000 / 4;
-    assert_eq!(bench.pass(3_000 + quarter, STEADY), [], "no packet since");
+    assert_eq!(bench.pass(3_000 + quarter, STEADY), [], "no packet has arrived since the create");
     let table = bench.table.clone();
     table.session(slot).touch(Side::Client, 300_000, 1, 2);
     let early = 3_000 + quarter + quarter * 7 / 8 - 1_000;
@@ -221,7 +227,7 @@ fn refresh_is_sent_every_quarter_timeout() {
     let updates = bench.updates(3_000 + 2 * quarter, STEADY);
     assert_eq!(updates.len(), 1);
     assert_eq!(updates[0].client.unwrap().age_ms, 153_000);
-    assert_eq!(updates[0].backend_seen, None, "never seen here");
+    assert_eq!(updates[0].backend_seen, None, "this director has seen no packet from the backend");
     assert_eq!((updates[0].from, updates[0].owner), (ME, ME));
     assert_eq!(bench.pass(3_001 + 2 * quarter, STEADY), []);
 }
@@ -249,7 +255,7 @@ fn refreshes_are_spread_over_time() {
 }
 
 #[test]
-fn session_is_adopted_only_after_serving_owner_stops_reporting() {
+fn session_of_live_owner_is_adopted_only_after_owner_stops_reporting_packets() {
     let mut bench = Bench::new();
     let remote = record(1, 1, 1_000, established());
     bench.table.tick(1_000);
@@ -260,8 +266,8 @@ fn session_is_adopted_only_after_serving_owner_stops_reporting() {
     session.touch(Side::Client, 5_000, 1, 1);
     assert_eq!(bench.pass(60_000, STEADY), []);
     assert_eq!(session.owner(), OTHER);
-    // At the refresh, the local packet is only five seconds later than the owner's last, which is too soon for an
-    // adoption.
+    // At the time of the refresh, this director's last packet is only five seconds newer than the owner's last packet.
+    // That difference is too small for an adoption.
     let updates = bench.updates(226_000, STEADY);
     assert_eq!((updates[0].owner, updates[0].from), (OTHER, ME));
     session.touch(Side::Client, 226_100, 1, 1);
@@ -277,7 +283,11 @@ fn session_is_adopted_only_after_serving_owner_stops_reporting() {
     assert_eq!(session.owner(), ME);
     assert_eq!(table.stats().adopted, 1);
     assert_eq!(gauges(), (1, 1, 0));
-    assert_eq!(table.stats().pass.owned, 0, "counted from the next pass on");
+    assert_eq!(
+        table.stats().pass.owned,
+        0,
+        "the session is counted as owned only in the next pass"
+    );
     bench.pass(451_001, STEADY);
     assert_eq!(table.stats().pass.owned, 1);
 }
@@ -324,7 +334,7 @@ fn session_of_departed_owner_is_adopted_on_client_packet() {
     let table = bench.table.clone();
     let session = |n| table.session(lookup_slot(&table, &key(n)).unwrap().0);
     assert_eq!(bench.pass(2_000, OTHER_GONE), []);
-    assert_eq!(session(1).owner(), OTHER, "its client was not seen here");
+    assert_eq!(session(1).owner(), OTHER, "this director has seen no packet from the client");
     session(1).touch(Side::Client, 2_500, 1, 1);
     session(2).touch(Side::Backend, 2_500, 1, 1);
     let updates = bench.updates(2_501, OTHER_GONE);
@@ -362,7 +372,8 @@ fn cancelled_expiry_proposes_session_again() {
     assert_eq!(bench.creates(11_001, STEADY).len(), 1);
 }
 
-/// The store applied the duplicate's create before it received the update that marks the local session as established.
+/// A retransmitted SYN has opened a duplicate session on another director. The store applies the duplicate's create
+/// before it receives the update that marks the local session as established.
 #[test]
 fn session_replaced_in_store_is_proposed_again() {
     let mut bench = Bench::new();
@@ -388,7 +399,7 @@ fn session_replaced_in_store_is_proposed_again() {
     table.created(&reproposed);
     assert!(session.replicated());
     assert_eq!(bench.pass(1_011, FLUSH), [], "the store is up to date");
-    // But a duplicate that is established too wins permanently.
+    // If the duplicate is established too, it wins permanently.
     duplicate.flags = established();
     table.created(&duplicate);
     assert_eq!(table.find(&key(1)).session().unwrap().incarnation, duplicate.incarnation);
@@ -431,6 +442,7 @@ fn reserved_port_is_freed_after_time_wait() {
     assert_eq!(lookup_slot(&table, &reply(1)), None);
 }
 
+/// An unlink removes the index entries of a freed session. It is deferred if the index is locked.
 #[test]
 fn sweep_finishes_a_deferred_unlink() {
     let mut bench = Bench::new();
@@ -441,7 +453,7 @@ fn sweep_finishes_a_deferred_unlink() {
     assert!(table.free(slot, version, Wait::No));
     drop(held);
     assert_eq!(table.sessions(), 0);
-    // The key still maps to the freed session, so it cannot be reused yet.
+    // The reply key still maps to the freed session, so the key cannot be reused yet.
     assert_eq!(table.open(new_session(2, 1, OPENED), 0), Err(OpenError::ReplyTaken));
     bench.pass(1, STEADY);
     assert_eq!(table.lookup(&reply(1)), Lookup::Absent);
@@ -449,7 +461,7 @@ fn sweep_finishes_a_deferred_unlink() {
     assert!(table.open(new_session(2, 1, OPENED), 0).is_ok());
 }
 
-/// Other threads need not wait for the sweep.
+/// A thread that finds the index entries of a freed session removes them itself, instead of waiting for the sweep.
 #[test]
 fn next_access_finishes_a_deferred_unlink() {
     let freed = |held: FlowKey| {

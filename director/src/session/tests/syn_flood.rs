@@ -1,11 +1,12 @@
 //! Tests that during a SYN flood new sessions find room, and that clients that complete their handshake in time keep
 //! their sessions.
 //!
-//! A port class is the set of local ports for one local IP (LIP), backend and hash bucket.
+//! A port class is the set of local ports for one local IP, backend and hash bucket.
 
 use super::*;
 
-/// The sessions opened during one client's handshake: 100 ms of a flood of 10,000 per second.
+/// The number of sessions that are opened during one client's handshake, which lasts 100 ms in a flood of 10,000 SYNs
+/// per second.
 const ROUND_TRIP: u32 = 1_000;
 
 const HALF_OPEN: u32 = 16_384;
@@ -41,7 +42,7 @@ fn flood(table: &SessionTable, sessions: u32, ports: impl Fn(u32) -> u32) -> (u3
 fn real_clients_survive_a_syn_flood() {
     let table = SessionTable::new(4 * HALF_OPEN, HALF_OPEN, ME, 1);
     let (clients, lost) = flood(&table, 60_000, |n| n % 400_000);
-    assert!(lost * 100 <= clients, "{lost} of {clients}");
+    assert!(lost * 100 <= clients, "{lost} of {clients} real clients lost their session");
     let stats = table.stats();
     assert!(stats.half_open <= HALF_OPEN && stats.half_open_full == 0, "{stats:?}");
     assert!(stats.half_open_evicted >= u64::from(60_000 - HALF_OPEN - clients - 20), "{stats:?}");
@@ -60,13 +61,13 @@ fn full_port_class_evicts_half_open_sessions() {
         worker.quiescent();
     }
     assert_eq!((table.stats().half_open, table.stats().half_open_evicted), (252, 900 - 252));
-    let reset = table.next_reset().expect("a reset for the evicted session's backend");
+    let reset = table.next_reset().expect("a reset is queued for the evicted session's backend");
     assert_eq!(reset.seq, 8);
 }
 
 /// With DNAT and direct server return, all clients behind one shared address fall into a few port classes.
 #[test]
-fn dnat_sessions_have_no_class_quota() {
+fn half_open_dnat_sessions_are_not_limited_per_port_class() {
     let table = SessionTable::new(4 * HALF_OPEN, HALF_OPEN, ME, 1);
     for n in 0..900 {
         let new = NewSession { mode: ForwardingMode::Dnat, ..new_session(n, 64 * n, OPENED) };
@@ -75,8 +76,9 @@ fn dnat_sessions_have_no_class_quota() {
     assert_eq!((table.stats().half_open, table.stats().half_open_evicted), (900, 0));
 }
 
+/// A flush replicates all sessions at once, before a planned change to the cluster.
 #[test]
-fn flush_does_not_wait_for_flood() {
+fn flush_does_not_wait_for_half_open_sessions_during_flood() {
     let table = SessionTable::new(4 * HALF_OPEN, HALF_OPEN, ME, 1);
     table.tick(1_000);
     table.open(new_session(0, 0, established()), 1_000).unwrap();

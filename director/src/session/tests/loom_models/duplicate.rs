@@ -1,7 +1,7 @@
 //! Uses loom to model a session that is replaced by its duplicate while a worker forwards its packets.
 //!
-//! A duplicate is a second session for one connection, opened when a retransmitted SYN reaches another director. The
-//! slab is the preallocated array of session records, and a slot is an index into it.
+//! A duplicate is a second session for one connection, opened when a retransmitted SYN reaches another director. A slot
+//! is an index into the preallocated array of session records.
 
 use holdfast_schema::session::SessionSink;
 use loom::thread;
@@ -22,7 +22,8 @@ fn duplicate() -> SessionRecord {
     SessionRecord { incarnation, idle_timeout_ms: idle(2), ..remote }
 }
 
-/// Applies the duplicate's create until there is room for it, and checks that it is the only session.
+/// Offers the duplicate's record to the table until there is room for it. Then checks that the duplicate is the only
+/// session.
 fn assert_replaced(table: &SessionTable, worker: &WorkerHandle) {
     let new_slot = loop {
         worker.quiescent();
@@ -74,7 +75,7 @@ fn models_duplicate_replaces_session_without_torn_reads() {
 /// The table has one slot, so the duplicate gets the slot and the key of the session that it replaces. The worker's
 /// cache entry thus becomes valid again, but only after the worker has released the old session.
 #[test]
-fn models_duplicate_reuses_same_slot_without_mixing() {
+fn models_duplicate_reuses_same_slot_without_torn_reads() {
     let (before, after) = (CoveragePoint::default(), CoveragePoint::default());
     let coverage = (before.clone(), after.clone());
     check(move || {
@@ -85,7 +86,7 @@ fn models_duplicate_reuses_same_slot_without_mixing() {
         let other = table.clone();
         let notifier = thread::spawn(move || {
             other.handle_duplicate(&duplicate());
-            // Reclaim twice, because the first call only starts the epoch.
+            // Reclaim twice, because the first `reclaim` only starts waiting for the worker to release the slot.
             other.reclaim(1);
             other.reclaim(1);
             other.created(&duplicate());

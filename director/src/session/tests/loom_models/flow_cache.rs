@@ -5,7 +5,7 @@ use loom::thread;
 
 use super::*;
 
-/// Looks up a key as the packet core does: first in L1, then in L2, whose result is cached in L1.
+/// Looks up a key as the forwarding code does: first in L1, then in L2. A hit in L2 is cached in L1.
 pub(super) fn forward(table: &SessionTable, cache: &mut FlowCache, key: &FlowKey) -> Option<Slot> {
     let mut out = [None];
     cache.lookup_batch(table, std::slice::from_ref(key), &mut out);
@@ -17,7 +17,8 @@ pub(super) fn forward(table: &SessionTable, cache: &mut FlowCache, key: &FlowKey
     Some(slot)
 }
 
-/// The cache holds a session's slot, and the slot is reused for another flow.
+/// The cache holds a session's slot (its index in the array of session records) while the slot is reused for another
+/// flow.
 #[test]
 fn models_cache_detects_a_reused_slot() {
     let reused = CoveragePoint::default();

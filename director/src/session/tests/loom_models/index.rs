@@ -1,7 +1,7 @@
 //! Uses loom to model lookups in L2 while sessions are opened, freed and replaced.
 //!
-//! L2 is the index from flow keys to sessions that all threads share. The slab is the preallocated array of session
-//! records, and a slot is an index into it.
+//! L2 is the index from flow keys to sessions that all threads share. A slot is a position in the preallocated array of
+//! session records.
 
 use loom::thread;
 
@@ -93,7 +93,7 @@ fn models_concurrent_opens_create_one_session() {
         let there = opening.join().unwrap();
         coverage.0.reached_if(here.is_ok());
         coverage.1.reached_if(there.is_ok());
-        assert!(here.is_err() || there.is_err(), "one key, two sessions");
+        assert!(here.is_err() || there.is_err(), "two sessions were opened for one key");
         assert_eq!(lookup_settled(&table, &key(1)), here.or(there).ok());
         assert_eq!(lookup_settled(&table, &reply(1)), here.ok());
         assert_eq!(lookup_settled(&table, &reply(2)), there.ok());
@@ -103,8 +103,8 @@ fn models_concurrent_opens_create_one_session() {
     second.assert_reached();
 }
 
-/// A worker frees a session while a lookup holds the index lock, and may not wait. The next thread to find the session
-/// finishes the work exactly once, so the slot is released only once.
+/// A worker that may not wait frees a session while a lookup holds the index lock, so the index entries remain. The
+/// next thread to find the session removes them. This happens exactly once, so the slot is released only once.
 #[test]
 fn models_deferred_unlink_is_finished_once() {
     let deferred = CoveragePoint::default();
@@ -126,7 +126,7 @@ fn models_deferred_unlink_is_finished_once() {
         coverage.reached_if(record.get(word::STATE) & state::LINKED != 0);
         table.lookup(&key(1));
         looking.join().unwrap();
-        // The sweep would do this on its next visit.
+        // The sweep (the periodic scan of all sessions) would make this call on its next visit.
         table.finish_free(slot, Wait::Yes);
         wait_for_reclaim(&table, &worker);
         assert_eq!(lookup_settled(&table, &key(1)), None);

@@ -1,9 +1,9 @@
 //! Stands in for dashmap, whose lock loom cannot see.
 //!
-//! The map is one list behind one lock, whatever the number of shards. Every entry is compared, whatever its hash, so
-//! all keys collide. The lock has exactly the ordering of dashmap's: acquire on lock, release on unlock, and none when
-//! a try fails. (loom's own lock orders more, and does not treat unlocking as a step, so no model would ever find it
-//! held.)
+//! The map is one list behind one lock, regardless of the number of shards. A lookup ignores the hash and compares
+//! every entry, so all keys collide. The lock has exactly the memory ordering of dashmap's lock: acquire on lock,
+//! release on unlock, and no ordering when a try-lock fails. loom's own lock is unsuitable: its ordering is stronger,
+//! and loom does not treat unlocking as a scheduling step, so no model would ever find that lock held.
 #![forbid(unsafe_code)]
 
 use std::marker::PhantomData;
@@ -41,7 +41,7 @@ impl<K, V, S> DashMap<K, V, S> {
     }
 }
 
-/// Entries in no order.
+/// An unordered list of entries.
 pub(in crate::session) struct Table<T>(Vec<T>);
 
 impl<T> Table<T> {
@@ -77,7 +77,8 @@ impl<T> Table<T> {
     }
 }
 
-/// A lock built on a loom atomic. The inner lock only holds the data, and is free whenever the atomic is.
+/// A lock that is built on a loom atomic. The inner `parking_lot` lock only holds the data, and is free whenever the
+/// atomic shows no holder.
 pub(in crate::session) struct RwLock<T> {
     /// The number of readers, or [`WRITER`].
     holders: AtomicU32,
@@ -100,13 +101,13 @@ impl<T> RwLock<T> {
             }
             readers = seen;
         }
-        let data = self.data.try_read().expect("no writer");
+        let data = self.data.try_read().expect("no writer holds the inner lock");
         Some(Guard { data, _held: Held { holders: &self.holders, by: 1 } })
     }
 
     pub(in crate::session) fn try_write(&self) -> Option<WriteGuard<'_, T>> {
         self.take(0, WRITER).ok()?;
-        let data = self.data.try_write().expect("no reader or writer");
+        let data = self.data.try_write().expect("no reader or writer holds the inner lock");
         Some(Guard { data, _held: Held { holders: &self.holders, by: WRITER } })
     }
 
@@ -133,7 +134,7 @@ impl<T> RwLock<T> {
     }
 }
 
-/// `data` is declared first, so that the inner lock is released before the atomic.
+/// A lock guard. `data` is declared first, so that the inner lock is released before the atomic is updated.
 pub(in crate::session) struct Guard<'l, G> {
     data: G,
     _held: Held<'l>,

@@ -4,21 +4,21 @@
 //! The slab is the preallocated array of session records, and a slot is an index into it. L2 is the index from flow
 //! keys to sessions that all threads share. L1 is a worker's private cache of that index.
 //!
-//! - `slab`: records, versions and epochs by themselves.
+//! - `slab`: the slab without an index, including record versions and the epochs that delay the reuse of slots.
 //! - `index`: [`SessionTable`] with its real L2 ([`Index`](crate::session::storage::index::Index)).
 //! - `flow_cache`: the real L1 ([`FlowCache`]) over such a table.
-//! - `duplicate`: a session that is replaced by its duplicate.
+//! - `duplicate`: a session that is replaced by another director's session for the same connection.
 //!
 //! loom cannot instrument dashmap, so [`mock_dashmap`] replaces it with one list behind a lock made of loom's atomics.
-//! The code around it is the production code: trying or waiting for the lock, comparing keys in the slab, and removing
-//! the entries of freed sessions. Counters, and locks that are never held across a step of the protocol, are ordinary
-//! ones, whose orderings are not explored.
+//! The code that uses the map is the production code, which tries or waits for the lock, compares keys in the slab, and
+//! removes the entries of freed sessions. Counters use ordinary atomics, and locks that are never held across a step of
+//! the protocol are ordinary locks, so loom does not explore their orderings.
 //!
-//! The models have limits. loom lets a load see any earlier store that it may legally see, but never a later one. So no
-//! model fails without the release in `WorkerHandle::quiescent` and the acquire in `Epochs::passed`, which keep reads
-//! of a record from seeing the next session's words. A model also has few sessions, two threads and a bounded number of
-//! preemptions. `tests/stress.rs` has many sessions, threads and preemptions, but covers only the orders that happen to
-//! occur.
+//! The models have limits. loom lets a load see any earlier store that the memory model permits, but never a later
+//! store. The release in `WorkerHandle::quiescent` and the acquire in `Epochs::passed` keep a read of a record from
+//! seeing such a later store, made for the slot's next session. No model would therefore fail if these two orderings
+//! were removed. A model also has only a few sessions, two threads and a bounded number of preemptions.
+//! `tests/stress.rs` has many sessions, threads and preemptions, but covers only the orders that happen to occur.
 
 mod duplicate;
 mod flow_cache;
@@ -37,8 +37,8 @@ use super::*;
 /// The maximum number of steps in one execution. Opening a session alone takes about a hundred.
 const STEPS: usize = 20_000;
 
-/// The maximum number of preemptions in one execution. One preemption is needed to start, and another for each point at
-/// which the other thread must run next.
+/// The maximum number of preemptions in one execution. One preemption is needed to start the second thread, and one
+/// more for each point at which the execution must switch threads.
 const PREEMPTIONS: usize = 4;
 
 /// Runs a model in all orders.
@@ -49,7 +49,7 @@ fn check(model: impl Fn() + Sync + Send + 'static) {
     builder.check(model);
 }
 
-/// A coverage point: records whether any execution reached a condition. A model verifies only the cases it reaches.
+/// Records whether any execution reached a condition. This matters because a model verifies only the cases it reaches.
 #[derive(Clone, Default)]
 struct CoveragePoint(Arc<AtomicBool>);
 
@@ -81,17 +81,17 @@ fn flow(n: u32) -> NewSession {
     NewSession { backend: BackendId(n), idle_timeout_ms: idle(n), ..new }
 }
 
-/// Removes the first flow, and opens the second if the slot can be reused by then. Returns whether it was opened.
+/// Removes flow 1, and opens flow 2 if the slot can be reused by then. Returns whether flow 2 was opened.
 fn replace_first_flow(table: &SessionTable, slot: Slot) -> bool {
     assert!(table.remove(slot, &key(1)));
-    // Reclaim twice, because the first call only starts the epoch.
+    // Reclaim twice, because the first `reclaim` only starts the epoch that the workers must reach.
     table.reclaim(1);
     table.reclaim(1);
     table.open(flow(2), 1).is_ok()
 }
 
-/// Panics unless the slot holds one consistent session with the client key of flow `client`, built like those of
-/// `flow`. Returns the session's number.
+/// Panics unless the slot holds one consistent session that has the client key of flow `client`. Consistent means that
+/// its reply key, backend and idle timeout all encode the same number, as in `flow(n)`. Returns that number.
 fn check_consistent(table: &SessionTable, slot: Slot, client: u32) -> u32 {
     let read_flow = || {
         let session = table.session(slot);
@@ -106,7 +106,8 @@ fn check_consistent(table: &SessionTable, slot: Slot, client: u32) -> u32 {
     n
 }
 
-/// Looks up a key while no other thread is running. The first lookup finishes any deferred unlink.
+/// Looks up a key while no other thread is running. An extra lookup comes first, to remove any index entries that a
+/// freed session left behind.
 fn lookup_settled(table: &SessionTable, key: &FlowKey) -> Option<Slot> {
     table.lookup(key);
     lookup_slot(table, key).map(|(slot, _)| slot)

@@ -1,9 +1,10 @@
-//! Uses loom to model the slab alone: records, versions and epochs. The index is reduced to one atomic word that holds
-//! a slot or none. The slab's protocol must hold with weaker ordering than the real index's locks provide.
+//! Uses loom to model the slab alone: its records, their versions, and the epochs that delay the reuse of slots. The
+//! session index is reduced to one atomic word that holds a slot or none. This word gives weaker memory ordering than
+//! the locks of the real index do, and the slab must be correct nevertheless.
 //!
 //! The slab is the preallocated array of session records, and a slot is an index into it. A worker is quiescent when it
-//! holds no slot, as it does between batches. A guest is a thread other than a worker that has registered to access
-//! records briefly.
+//! holds no slot, as is the case between two batches of packets. A guest is a thread that is not a worker and has
+//! registered to access records briefly.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -62,7 +63,7 @@ impl Bench {
         assert!(self.slab.record(slot).mark_free(version));
         self.entry.store(0, Ordering::Release);
         self.slab.retire(slot);
-        // Reclaim twice, because the first call only starts the epoch.
+        // Reclaim twice, because the first `reclaim` only starts the epoch that the workers must reach.
         self.slab.reclaim(1);
         self.slab.reclaim(1);
         if let Some(again) = self.slab.take() {
@@ -117,8 +118,8 @@ fn models_slot_in_use_is_not_reused() {
     });
 }
 
-/// A worker's cache keeps a slot across quiescent points. The key shows whether the slot still holds the session, and
-/// that result stays valid until the next quiescent point.
+/// A worker's cache keeps a slot across quiescent points. Comparing the key shows whether the slot still holds the
+/// session, and the result of that comparison stays valid until the next quiescent point.
 #[test]
 fn models_stale_slot_never_matches_another_session() {
     check(|| {
@@ -205,7 +206,8 @@ fn models_concurrent_frees_succeed_only_once() {
     });
 }
 
-/// Two threads take and release slots, and never hold the same one. The counter in the list's head prevents ABA.
+/// Two threads take and release slots, and never hold the same slot. A counter in the head of the free list prevents
+/// the ABA problem.
 #[test]
 fn models_a_free_slot_is_taken_once() {
     check(|| {
