@@ -1,10 +1,14 @@
 //! Runs the loop of a worker thread, which forwards the packets of one receive queue.
 //!
-//! Each loop iteration records a heartbeat for the guard. The guard is the process that withdraws a director's routes
-//! when its daemon crashes or hangs. A stall is a long pause of a worker's loop, during which other directors may have
-//! taken over its traffic. The fast lane is the XDP program's forwarding of established sessions inside the kernel,
-//! without a worker thread. A ticket is a number that the XDP program puts in front of a packet for the worker. The
-//! worker reports the number once the packet has left, so that the fast lane does not overtake the packet.
+//! The worker passes received frames to its packet core, which decides what happens to each frame.
+//!
+//! Each loop iteration records a heartbeat for the guard, the process that withdraws a director's routes when the
+//! daemon crashes or hangs. A stall is a long pause of a worker's loop, during which other directors may have taken
+//! over this director's traffic.
+//!
+//! The XDP program forwards established sessions inside the kernel (the fast lane) and passes other packets to the
+//! worker. It may put a number, called a ticket, in front of a packet that it passes. The worker reports the ticket
+//! once the packet has left, so that later packets in the fast lane do not overtake that packet.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -20,10 +24,11 @@ use crate::fast_lane::FastLane;
 use crate::xdp::Socket;
 use crate::xdp::sys::{self, EventFd, Ready};
 
-/// The longest wait of an idle worker. The wait is short because the guard monitors the heartbeats.
+/// The maximum time that an idle worker sleeps. The time is short because the guard expects regular heartbeats.
 const IDLE_WAIT_MS: i32 = 5;
 
-/// The longest wait while packets wait for an answer or for the driver.
+/// The maximum time that a worker sleeps while packets are waiting, either for another director's answer about their
+/// session or for the driver to send them.
 const BUSY_WAIT_MS: i32 = 1;
 
 /// A gap this long between loop iterations is a stall, and everything queued for the worker is then stale.
@@ -69,7 +74,7 @@ impl Control {
         self.wake();
     }
 
-    /// Why the worker exited on its own, if it did.
+    /// The error that made the worker exit, or `None` if the worker has not failed.
     pub(crate) fn failure(&self) -> Option<&str> {
         self.failure.get().map(String::as_str)
     }
@@ -81,7 +86,7 @@ pub(crate) struct Port {
     pub(crate) socket: Arc<Socket>,
 }
 
-/// A worker: a packet core, and the receive queue with the worker's index on each interface.
+/// A worker: a packet core and one receive queue on each interface. The queue index equals the worker's index.
 pub(crate) struct Worker<C> {
     pub(crate) queue: u32,
     pub(crate) ports: Vec<Port>,
@@ -89,13 +94,14 @@ pub(crate) struct Worker<C> {
     pub(crate) core: C,
     /// The fast lane, to which the worker reports the tickets of sent packets.
     pub(crate) fast_lane: Arc<FastLane>,
-    /// Nice value of the thread, if it is to be changed.
+    /// The nice value to set for the thread. `None` leaves the nice value unchanged.
     pub(crate) nice: Option<i32>,
     pub(crate) moderation: Moderation,
 }
 
 impl Port {
-    /// Whether a packet leaves through this interface, that is, whether its source MAC address is the interface's.
+    /// Whether a packet must leave through this interface, that is, whether the packet's source MAC address is the
+    /// address of this interface.
     fn is_egress_for(&self, packet: &[u8], fast_lane: &FastLane) -> bool {
         packet.get(6..12) == Some(&fast_lane.mac_address(self.socket.port())[..])
     }
@@ -136,7 +142,8 @@ impl<C: PacketCore> Worker<C> {
         }
     }
 
-    /// Discards packets received before a stall, because other directors have taken over in the meantime.
+    /// Discards the receive rings' packets after a stall or on request. Packets from before a stall are stale, because
+    /// other directors have taken over the traffic in the meantime.
     fn discard_stale(&mut self, now_ns: u64, last_ns: u64) {
         let counters = &self.control.counters;
         let stalled = u128::from(now_ns - last_ns) >= STALL_THRESHOLD.as_nanos();
@@ -183,7 +190,8 @@ impl<C: PacketCore> Worker<C> {
             let _ = sys::set_thread_preempts(!accumulates);
         }
         if received > 0 {
-            return Ok(()); // More may be waiting; an empty iteration is cheaper than a system call.
+            // More packets may be waiting. Skip `poll()`, because an empty iteration is cheaper than a system call.
+            return Ok(());
         }
         let timeout_ms =
             if tx_pending || self.core.has_waiting_packets() { BUSY_WAIT_MS } else { IDLE_WAIT_MS };
@@ -220,7 +228,7 @@ impl<C: PacketCore> Worker<C> {
             return Ok(());
         }
         // When an interface is unregistered, its sockets get ENETDOWN, but on some kernels poll() never reports the
-        // error. If the device returns, it is a new interface.
+        // error. The error is fatal: if the device comes back, the kernel treats it as a new interface.
         match self.ports.iter().find_map(|port| port.socket.take_error()) {
             Some(error) => Err(error),
             None if ready.failed => {

@@ -2,7 +2,7 @@
 
 use std::io;
 
-/// Why XDP could not be set up on an interface.
+/// The reason why XDP could not be set up on an interface.
 #[derive(Debug, thiserror::Error)]
 pub enum XdpError {
     /// There is no such interface in this network namespace.
@@ -23,7 +23,7 @@ pub enum XdpError {
         /// The interface.
         interface: String,
     },
-    /// The interface is a member of a bond, which receives its packets.
+    /// The interface is a member of a bond, so its packets are delivered to the bond.
     #[error("interface `{interface}` is part of a bond: name the bond itself in the node file")]
     BondMember {
         /// The interface.
@@ -40,7 +40,7 @@ pub enum XdpError {
         /// The first interface.
         other: String,
     },
-    /// Fewer receive queues than workers.
+    /// The interface has fewer queues than there are workers.
     #[error(
         "interface `{interface}` has {available} queue(s) to receive and send on, but {requested} worker(s) are configured; \
          lower `workers` in the node file, or add queues with \
@@ -97,12 +97,12 @@ pub enum XdpError {
         /// The interface.
         interface: String,
     },
-    /// Attaching failed.
+    /// The XDP program could not be attached to the interface.
     #[error("interface `{interface}`: attaching the XDP program in {mode} mode failed: {reason}")]
     Attach {
         /// The interface.
         interface: String,
-        /// "native" or "SKB".
+        /// The attach mode: "native" or "SKB".
         mode: &'static str,
         /// The kernel's error.
         reason: String,
@@ -121,7 +121,7 @@ pub enum XdpError {
         /// The kernel's error.
         reason: String,
     },
-    /// There are more VIPs and local IPs (LIPs) than the program's map holds.
+    /// There are more virtual IPs (VIPs) and local IPs (LIPs) than the XDP program's address map can hold.
     #[error("{requested} VIPs and LIPs, but the XDP program supports at most {max}")]
     TooManyAddresses {
         /// The total number of VIPs and LIPs.

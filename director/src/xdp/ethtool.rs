@@ -42,7 +42,7 @@ struct Channels {
     combined: u32,
 }
 
-/// How many queues an interface uses.
+/// The numbers of queues that an interface uses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Queues {
     /// Receive queues.
@@ -51,16 +51,16 @@ pub struct Queues {
     pub send: u32,
 }
 
-/// Requests about one interface.
+/// A handle for making ioctl requests about one interface.
 pub(super) struct Request {
     control: Arc<OwnedFd>,
     request: libc::ifreq,
 }
 
-/// Opens a socket for requests. Requests apply to the network namespace of the thread that opened the socket,
-/// whichever thread makes them.
+/// Opens a socket for ioctl requests. The requests always apply to the network namespace in which the socket was
+/// opened, even if a thread in another namespace makes them.
 pub(super) fn control_socket() -> io::Result<Arc<OwnedFd>> {
-    // SAFETY: takes integers, creates a descriptor.
+    // SAFETY: the call takes only integers and creates a new descriptor.
     sys::owned(unsafe { libc::socket(libc::AF_INET, libc::SOCK_DGRAM | libc::SOCK_CLOEXEC, 0) })
         .map(Arc::new)
 }
@@ -71,7 +71,7 @@ impl Request {
         if name.len() >= libc::IFNAMSIZ || name.is_empty() || name.contains('\0') {
             return Err(io::Error::from_raw_os_error(libc::ENODEV));
         }
-        // SAFETY: ifreq is plain old data, for which all zeroes is a value.
+        // SAFETY: ifreq is plain old data, so all zeroes is a valid value.
         let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
         for (to, from) in request.ifr_name.iter_mut().zip(name.bytes()) {
             *to = from as libc::c_char;
@@ -80,8 +80,8 @@ impl Request {
     }
 
     fn call(&mut self, number: libc::c_ulong) -> io::Result<()> {
-        // SAFETY: `request` is a valid ifreq; where the kernel follows a pointer in it
-        // (SIOCETHTOOL), `ethtool` has set it to a value that outlives this call.
+        // SAFETY: `request` is a valid ifreq. For SIOCETHTOOL the kernel follows a pointer in the ifreq, and `ethtool`
+        // has pointed it at a value that outlives this call.
         sys::check(unsafe {
             libc::ioctl(self.control.as_raw_fd(), number as _, &raw mut self.request)
         })
@@ -137,12 +137,12 @@ impl Request {
 
     /// The numbers of receive and transmit queues in use.
     pub(super) fn queues(&mut self) -> io::Result<Queues> {
-        // A card has dedicated queues, combined queues, or both.
+        // A network card has separate receive and transmit queues, combined queues, or both kinds.
         let Channels { rx, tx, combined, .. } = self.channels()?;
         Ok(Queues { receive: rx + combined, send: tx + combined })
     }
 
-    /// The number of combined queues in use, and the card's maximum.
+    /// The number of combined queues in use, and the maximum number that the card supports.
     pub(super) fn combined_queues(&mut self) -> io::Result<(u32, u32)> {
         let Channels { combined, max: [.., max_combined], .. } = self.channels()?;
         Ok((combined, max_combined))

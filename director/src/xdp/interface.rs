@@ -13,7 +13,7 @@ const LINK_HEADER_LEN: u32 = 18;
 /// The headroom that the kernel reserves before every received packet (XDP_PACKET_HEADROOM).
 pub(crate) const KERNEL_HEADROOM: u32 = 256;
 
-/// The largest supported MTU. Most switches support no more.
+/// The largest supported MTU. Most switches do not support a larger MTU either.
 const MAX_MTU: u32 = 9216;
 
 /// A network interface, in the network namespace in which it was looked up.
@@ -26,7 +26,7 @@ pub struct Interface {
 }
 
 impl Interface {
-    /// Looks up an interface, and rejects it if it cannot carry an AF_XDP socket.
+    /// Looks up an interface. Fails if an AF_XDP socket cannot be bound to the interface.
     pub fn open(name: &str) -> Result<Interface, XdpError> {
         let control = control_socket().map_err(|source| XdpError::Query {
             interface: name.to_owned(),
@@ -69,7 +69,7 @@ impl Interface {
         Ok(Interface { name: name.to_owned(), index, is_bond, control })
     }
 
-    /// Whether this is a bond. A bond's packets arrive on its members, so it has no native XDP.
+    /// Whether this interface is a bond. A bond has no native XDP, because its packets arrive on its member interfaces.
     pub fn is_bond(&self) -> bool {
         self.is_bond
     }
@@ -117,15 +117,15 @@ impl Interface {
             let members = self.lower_interfaces();
             let member_queues =
                 members.iter().filter_map(|lower| Some(lower.queues()?.receive)).max()?;
-            // An index that the bond does not have maps to the bond's first queue.
+            // If the bond has no queue with that index, the packet goes to the bond's first queue.
             let receive = member_queues.min(self.listed_queues("rx-")?);
             return Some(Queues { receive, send: self.listed_queues("tx-")? });
         }
         let listed = self.listed_queues("rx-").zip(self.listed_queues("tx-"));
         let reported = self.query("counting its queues", Request::queues).ok();
         match (reported.filter(|queues| queues.receive > 0), listed) {
-            // virtio_net includes the queues that it enabled for an XDP program, but the kernel does not send from
-            // sockets on those.
+            // The count that virtio_net reports includes the transmit queues that it enabled for an XDP program.
+            // Sockets cannot send on those queues, so the count in sysfs is the limit.
             (Some(Queues { receive, send }), Some((_, listed))) => {
                 Some(Queues { receive, send: send.min(listed) })
             }
@@ -134,8 +134,8 @@ impl Interface {
         }
     }
 
-    /// Whether `XDP_TX` would crash the kernel with this driver. virtio_net does so when it uses more queues than there
-    /// are CPUs and lacks a spare queue for each CPU.
+    /// Whether `XDP_TX` would crash the kernel with this driver. The crash occurs with virtio_net if the device uses
+    /// more queues than there are CPUs and does not have a spare queue for each CPU.
     pub(crate) fn crashes_on_xdp_tx(&self) -> bool {
         let driver = std::fs::read_link(format!("/sys/class/net/{}/device/driver", self.name));
         let is_virtio = driver.is_ok_and(|path| path.ends_with("virtio_net"));
@@ -152,7 +152,7 @@ impl Interface {
         u32::try_from(count).ok().filter(|count| *count > 0)
     }
 
-    /// How many frames of XDP programs the driver did not send, if it counts them.
+    /// The number of `XDP_TX` frames that the driver failed to send, or `None` if the driver does not count them.
     pub fn program_errors(&self) -> Option<u64> {
         self.query("reading its counters", Request::program_errors).ok().flatten()
     }
@@ -172,10 +172,11 @@ impl Interface {
         })
     }
 
-    /// Disables the offloads that modify received packets. Some drivers accept no XDP program until then.
+    /// Disables the offloads that modify received packets. Some drivers reject XDP programs while these are enabled.
     pub(crate) fn disable_offloads(&self) -> DisabledFeatures {
         let mut disabled = DisabledFeatures::default();
-        // Lower interfaces come first: a change to this interface may propagate to them and hide their old state.
+        // Handle the lower interfaces first. A change to this interface may propagate to them, and their original
+        // settings could then no longer be read.
         for lower in self.lower_interfaces() {
             let mut lower_changes = DisabledFeatures::default();
             lower.turn_off(&mut lower_changes, Offload::Lro, "lro", "merged packets are dropped");
@@ -216,7 +217,8 @@ impl Interface {
         }
     }
 
-    /// Disables GRO, for SKB mode. Lower interfaces are included, because the kernel merges packets where they arrive.
+    /// Disables GRO, as SKB (generic XDP) mode requires. GRO is also disabled on the lower interfaces, because the
+    /// kernel merges packets on the interface where they arrive.
     pub(crate) fn disable_gro(&self, disabled: &mut DisabledFeatures) {
         disabled.lower.iter_mut().for_each(|(lower, disabled)| lower.disable_gro(disabled));
         let warn = |e: XdpError| {
@@ -277,7 +279,7 @@ pub struct FrameLayout {
     /// The size in bytes of a chunk (one buffer of the packet memory), 2048 or 4096. A chunk must not be larger than a
     /// page (xdp_umem_reg).
     pub chunk_bytes: u32,
-    /// The longest frame, including headroom. A frame longer than a chunk arrives in several buffers.
+    /// The maximum frame length, including headroom. A frame longer than a chunk arrives in several buffers.
     pub frame_bytes: u32,
 }
 

@@ -1,9 +1,10 @@
 //! Wraps the kernel's AF_XDP objects in a thin layer that depends only on libc.
 //!
-//! [`Socket`] is an AF_XDP socket bound to one receive queue, `Umem` the packet memory that it shares with the kernel,
-//! and `ring` the four rings between the two. [`Interface`] queries and configures the network interface.
+//! [`Socket`] is an AF_XDP socket that is bound to one receive queue. `Umem` is the packet memory that the socket
+//! shares with the kernel, and `ring` implements the four rings between the process and the kernel. [`Interface`]
+//! queries and configures the network interface.
 //!
-//! Apart from the modules that map and prefetch the session table, this is the only place in this crate with `unsafe`.
+//! In this crate, `unsafe` appears only in this module and in the modules that map and prefetch the session table.
 
 mod error;
 mod ethtool;

@@ -1,13 +1,14 @@
 //! Implements the AF_XDP rings that are shared with the kernel. Each ring is an array of entries with a producer index
-//! and a consumer index, which only increase and wrap at 2^32.
+//! and a consumer index. Both indices only increase, and they wrap at 2^32.
 //!
-//! One [`Cursor`] type does all the index work, for either role; [`FillRing`], [`CompletionRing`],
-//! [`RxRing`] and [`TxRing`] give it the right entry type and the right half of its methods.
-//! `pair` makes the two ends of a ring without a kernel, so that the I/O loop is tested in memory.
+//! [`Cursor`] does all the index arithmetic, for both producers and consumers. [`FillRing`], [`CompletionRing`],
+//! [`RxRing`] and [`TxRing`] each wrap a cursor, fix its entry type, and expose only its producer methods or only its
+//! consumer methods. `testing::pair` creates both ends of a ring without a kernel, so that the I/O loop can be tested
+//! in memory.
 //!
-//! The memory model is that of the kernel's net/xdp/xsk_queue.h: entries are written before the
-//! producer index is stored with release, and read after it was loaded with acquire; the same holds for
-//! the consumer index in the other direction.
+//! The memory ordering follows the kernel's net/xdp/xsk_queue.h. The producer writes entries and then stores its index
+//! with release ordering. The consumer loads that index with acquire ordering and then reads the entries. The consumer
+//! index is handled likewise, with the roles reversed.
 
 use std::io;
 use std::ptr::NonNull;
@@ -16,7 +17,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::sys::Mapping;
 
-/// A packet in a chunk of the UMEM: `struct xdp_desc`.
+/// Describes a packet in a chunk (a fixed-size buffer) of the packet memory (UMEM). Matches `struct xdp_desc`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Descriptor {
@@ -52,8 +53,8 @@ struct Cursor<T> {
     other: u32,
 }
 
-// SAFETY: the pointers lead into `_memory`, which is Send and lives as long as the cursor. The
-// indices are atomics, and an entry is touched by one side at a time (module documentation).
+// SAFETY: the pointers point into `_memory`, which is Send and lives as long as the cursor. The indices are atomics,
+// and only one end of the ring accesses an entry at a time (see the module documentation).
 unsafe impl<T: Send> Send for Cursor<T> {}
 
 impl<T: Copy> Cursor<T> {
@@ -107,14 +108,14 @@ impl<T: Copy> Cursor<T> {
                 return false;
             }
         }
-        // SAFETY: the consumer is past this entry (checked above) and does not touch it until
-        // `publish` passes it on.
+        // SAFETY: the consumer has released this slot (checked above) and does not access it again until `publish`
+        // hands it over.
         unsafe { self.entry(self.own).write(value) };
         self.own = self.own.wrapping_add(1);
         true
     }
 
-    /// Producer: makes everything written visible.
+    /// Producer: makes all written entries visible to the consumer.
     fn publish(&mut self) {
         // SAFETY: points to an aligned index inside `_memory` (checked in `new`).
         unsafe { self.producer.as_ref() }.store(self.own, Ordering::Release);
@@ -184,7 +185,7 @@ impl FillRing {
     }
 }
 
-/// Chunks whose packets were sent, by address.
+/// The addresses of chunks whose packets the kernel has sent.
 #[derive(Debug)]
 pub(crate) struct CompletionRing(Cursor<u64>);
 
@@ -359,10 +360,10 @@ mod tests {
         assert_eq!(consumer.pop(), None);
         producer.publish();
         assert!(producer.push(2));
-        assert!(!producer.push(3), "full");
+        assert!(!producer.push(3), "the ring is full");
         assert_eq!(consumer.pop(), Some(1));
-        assert_eq!(consumer.pop(), None, "2 is not published");
-        assert!(!producer.push(3), "1 is not released");
+        assert_eq!(consumer.pop(), None, "entry 2 has not been published");
+        assert!(!producer.push(3), "the slot of entry 1 has not been released");
         consumer.release();
         assert!(producer.push(3));
         producer.publish();
@@ -423,7 +424,7 @@ mod tests {
     }
 
     proptest! {
-        /// Compares the ring with a plain queue, from any start index, but most often from one near the wrap.
+        /// Compares the ring with a plain queue. The start index is arbitrary, but is often just below the wrap-around.
         #[test]
         fn ring_behaves_like_a_bounded_queue(
             start in prop_oneof![any::<u32>(), (0u32..64).prop_map(|n| u32::MAX - n)],

@@ -4,8 +4,10 @@ use std::sync::atomic::AtomicU64;
 
 use super::sys::Mapping;
 
-/// The memory of a BPF array, or private memory if there is no program (simulations and tests). It is page-aligned, so
-/// that each flow entry (the XDP program's record of one direction of a session) is one cache line.
+/// The memory of a BPF array, or private memory if no XDP program is loaded (in simulations and tests).
+///
+/// The memory is page-aligned, so that each flow entry stored in it occupies one cache line. A flow entry is the XDP
+/// program's record of one direction of a session.
 #[derive(Debug)]
 pub(crate) struct SharedWords(pub(crate) Mapping);
 
@@ -19,7 +21,7 @@ impl SharedWords {
         SharedWords(memory)
     }
 
-    /// The words.
+    /// Returns the memory as a slice of atomic words.
     #[inline]
     pub(crate) fn get(&self) -> &[AtomicU64] {
         let (first, bytes) = (self.0.address().as_ptr().cast::<AtomicU64>(), self.0.length());

@@ -1,4 +1,5 @@
-//! Opens and operates an AF_XDP socket on one receive queue, in copy mode with wake-ups on demand.
+//! Opens and operates an AF_XDP socket on one receive queue. The socket uses copy mode (`XDP_COPY`), and the kernel is
+//! woken only when it asks for a wake-up (`XDP_USE_NEED_WAKEUP`).
 //!
 //! A chunk is a fixed-size buffer in the packet memory that a worker shares with the kernel.
 
@@ -16,30 +17,30 @@ use super::umem::{Chunk, Umem};
 /// Maximum number of queues. Must match `bpf/steer.bpf.c`.
 pub const MAX_QUEUES: u32 = 256;
 
-/// `XDP_MAX_TX_SKB_BUDGET` of linux/if_xdp.h (Linux 6.18): packets sent by one wake-up.
+/// The socket option that limits the number of packets sent per wake-up (linux/if_xdp.h, Linux 6.18).
 const XDP_MAX_TX_SKB_BUDGET: libc::c_int = 9;
 
-/// How many packets one wake-up may send; by default the kernel stops at 32.
+/// The maximum number of packets that one wake-up may send. The kernel's default is 32.
 const TX_BUDGET: u32 = 128;
 
 /// Buffer space for packets that were sent but not yet completed by the driver. The default holds about 200 packets.
 const SEND_BUFFER_BYTES: libc::c_int = 8 << 20;
 
-/// How long a queue may stay busy after its last socket was closed.
+/// The maximum time to wait for the kernel to release a queue after the queue's previous socket was closed.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The size of a socket's packet memory.
 #[derive(Clone, Copy, Debug)]
 pub struct SocketConfig {
-    /// Chunks of packet memory, a power of two.
+    /// The number of chunks in the packet memory. It must be a power of two.
     pub chunks: u32,
     /// The layout of packets in that memory.
     pub layout: FrameLayout,
 }
 
 impl SocketConfig {
-    /// Entries of the receive, transmit and fill rings. Half of the chunks can wait for packets,
-    /// the other half is for those being sent.
+    /// The number of entries in each of the receive, transmit and fill rings. Half of the chunks can wait for incoming
+    /// packets, and the other half can hold packets that are being sent.
     fn ring_entries(self) -> u32 {
         self.chunks / 2
     }
@@ -51,7 +52,7 @@ const XDP_USE_SG: u16 = 1 << 4;
 /// The kernel's counters for a socket: `struct xdp_statistics`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KernelStatistics {
-    /// Packets dropped on receive for a reason other than a full ring (too long for a chunk).
+    /// Received packets that were dropped for a reason other than a full ring, such as being too long for a chunk.
     pub rx_dropped: u64,
     /// Invalid chunk addresses in the fill ring.
     pub rx_invalid: u64,
@@ -59,7 +60,7 @@ pub struct KernelStatistics {
     pub tx_invalid: u64,
     /// Packets dropped because the receive ring was full: the worker is too slow.
     pub rx_ring_full: u64,
-    /// Packets dropped because the fill ring was empty: too many packets are being sent.
+    /// Packets dropped because the fill ring was empty, which happens when outgoing packets occupy too many chunks.
     pub fill_ring_empty: u64,
     /// Wake-ups that found nothing to send.
     pub tx_ring_empty: u64,
@@ -80,7 +81,7 @@ impl std::ops::AddAssign for KernelStatistics {
 #[derive(Debug)]
 pub(crate) struct Rings {
     pub(crate) umem: Umem,
-    /// The longest frame, including headroom.
+    /// The maximum frame length, including headroom.
     pub(crate) frame_bytes: u32,
     /// All chunks of the packet memory. None of them has been lent to the kernel yet.
     pub(crate) chunks: Vec<Chunk>,
@@ -90,7 +91,7 @@ pub(crate) struct Rings {
     pub(crate) tx: TxRing,
 }
 
-/// The socket itself. Any thread may poll it, kick it or read its statistics.
+/// An AF_XDP socket without its rings. Any thread may poll it, wake the kernel through it, or read its statistics.
 #[derive(Debug)]
 pub struct Socket {
     fd: OwnedFd,
@@ -122,14 +123,14 @@ impl Socket {
         Ok((socket, rings))
     }
 
-    /// A socket that is not bound yet, with its packet memory and all of its chunks.
+    /// Creates an unbound socket. Returns the socket, its packet memory and all chunks of that memory.
     pub(crate) fn with_memory(
         (port, queue): (u32, u32),
         config: SocketConfig,
     ) -> Result<(Socket, Umem, Vec<Chunk>), XdpError> {
         let failed = |operation| move |source| XdpError::Socket { queue, operation, source };
         let (umem, chunks) = Umem::new(config.chunks, config.layout.chunk_bytes)?;
-        // SAFETY: takes integers, creates a descriptor.
+        // SAFETY: the call takes only integers and creates a new descriptor.
         let fd = sys::owned(unsafe {
             libc::socket(libc::AF_XDP, libc::SOCK_RAW | libc::SOCK_CLOEXEC, 0)
         })
@@ -177,7 +178,7 @@ impl Socket {
     }
 
     fn set<T>(&self, level: libc::c_int, option: libc::c_int, value: &T) -> io::Result<()> {
-        // SAFETY: `value` is valid for reads of its size for the length of the call.
+        // SAFETY: `value` is valid for reads of its size for the duration of the call.
         sys::check(unsafe {
             libc::setsockopt(
                 self.fd.as_raw_fd(),
@@ -190,15 +191,15 @@ impl Socket {
         .map(drop)
     }
 
-    /// A socket option whose type `T` is plain old data, for which all zeroes is a value.
+    /// Reads a socket option of type `T`.
     ///
     /// # Safety
-    /// `T` must be such a type.
+    /// `T` must be plain old data for which all zeroes is a valid value.
     unsafe fn get<T>(&self, level: libc::c_int, option: libc::c_int) -> io::Result<T> {
-        // SAFETY: promised by the caller.
+        // SAFETY: the caller guarantees that all zeroes is a valid `T`.
         let mut value: T = unsafe { std::mem::zeroed() };
         let mut length = size_of::<T>() as libc::socklen_t;
-        // SAFETY: `value` and `length` are valid for writes for the length of the call.
+        // SAFETY: `value` and `length` are valid for writes for the duration of the call.
         sys::check(unsafe {
             libc::getsockopt(
                 self.fd.as_raw_fd(),
@@ -215,7 +216,7 @@ impl Socket {
         }
     }
 
-    /// Raises the send buffer size and the transmit budget. A failure only reduces speed.
+    /// Raises the send buffer size and the number of packets sent per wake-up. A failure only reduces speed.
     fn raise_limits(&self) {
         let forced = self.set(libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, &SEND_BUFFER_BYTES);
         if forced
@@ -281,7 +282,7 @@ impl Socket {
             sxdp_queue_id: self.queue,
             sxdp_shared_umem_fd: 0,
         };
-        // SAFETY: `address` is a valid sockaddr_xdp for the length of the call.
+        // SAFETY: `address` is a valid sockaddr_xdp for the duration of the call.
         sys::check(unsafe {
             libc::bind(
                 self.fd.as_raw_fd(),
@@ -310,7 +311,7 @@ impl Socket {
 
     /// Takes the socket's pending error, if it has one.
     pub(crate) fn take_error(&self) -> Option<io::Error> {
-        // SAFETY: an integer.
+        // SAFETY: the option's type is an integer, for which all zeroes is a valid value.
         match unsafe { self.get::<libc::c_int>(libc::SOL_SOCKET, libc::SO_ERROR) } {
             Ok(0) => None,
             Ok(number) => Some(io::Error::from_raw_os_error(number)),

@@ -1,8 +1,9 @@
 //! Reads a driver's statistics through ethtool requests (linux/ethtool.h).
 //!
-//! A reading takes three requests: the number of counters, their names and their values. That number changes when the
-//! card is reconfigured (`ethtool -L`), and many kernels then write the new number of entries whatever the caller
-//! allocated. So the buffer ends in a guard page, and a reading whose counts differ is discarded.
+//! Reading the statistics takes three requests: one for the number of counters, one for their names and one for their
+//! values. The number of counters can change between the requests if the card is reconfigured (`ethtool -L`). Many
+//! kernels then write the new number of entries, even if the caller's buffer is too small. Each buffer therefore ends
+//! in an inaccessible guard page, and the result is discarded if the three replies disagree on the number of counters.
 
 use std::io;
 
@@ -14,13 +15,14 @@ const ETHTOOL_GSSET_INFO: u32 = 0x37;
 
 /// The set of strings that names a driver's counters.
 const ETH_SS_STATS: u32 = 1;
-/// Bytes of a counter's name.
+/// The length of a counter's name, in bytes.
 const NAME_BYTES: usize = 32;
 /// An upper limit on the number of counters. No driver has this many.
 const MAX_COUNTERS: u32 = 1 << 16;
 
 /// Sums the driver's `XDP_TX` error counters. Returns `None` if the driver has no such counter or was reconfigured
-/// during the reading. `ethtool` sends the request in a buffer, and the reply overwrites it.
+/// between the requests. The callback `ethtool` sends the request that is in the buffer and overwrites the buffer with
+/// the reply.
 pub(super) fn program_errors(
     mut ethtool: impl FnMut(&mut GuardedBuffer) -> io::Result<()>,
 ) -> io::Result<Option<u64>> {
@@ -34,7 +36,8 @@ pub(super) fn program_errors(
         let words = header.as_chunks().0.iter().map(|word| u32::from_ne_bytes(*word));
         Ok((words.collect(), rest[..body].to_vec()))
     };
-    // Command, reserved, the mask of sets (two words), and the size of the set. That stays 0 if there is no such set.
+    // The request's words are the command, a reserved word, the mask of string sets (two words), and the size of the
+    // set. The kernel leaves the size at 0 if the driver has no such set.
     let [a, b, c, d, e, f, g, h] = (1u64 << ETH_SS_STATS).to_ne_bytes();
     let mask = [[a, b, c, d], [e, f, g, h]].map(u32::from_ne_bytes);
     let count = request(&[ETHTOOL_GSSET_INFO, 0, mask[0], mask[1], 0], 0)?.0[4];
@@ -61,7 +64,7 @@ mod tests {
 
     use super::*;
 
-    /// Has the kernel copy a reply into the buffer without regard to its size, as the ioctl does.
+    /// Makes the kernel copy a reply into the buffer without regard to the buffer's size, as the ioctl does.
     fn copy_to_user(buffer: &mut GuardedBuffer, reply: &[u8]) -> io::Result<()> {
         let mut file = tempfile::tempfile()?;
         file.write_all(reply)?;

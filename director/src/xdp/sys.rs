@@ -101,7 +101,7 @@ impl Drop for Mapping {
     }
 }
 
-/// A zeroed buffer followed by an inaccessible page. A system call that writes past its end fails with `EFAULT`.
+/// A zeroed buffer followed by an inaccessible page. A system call that overruns the buffer fails with `EFAULT`.
 #[derive(Debug)]
 pub(super) struct GuardedBuffer {
     mapping: Mapping,
@@ -111,7 +111,7 @@ pub(super) struct GuardedBuffer {
 impl GuardedBuffer {
     /// A buffer of at least `length` bytes.
     pub(super) fn new(length: usize) -> io::Result<GuardedBuffer> {
-        // SAFETY: takes an integer.
+        // SAFETY: the call takes only an integer.
         let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize;
         let length = length.next_multiple_of(page);
         let mapping = Mapping::anonymous(length + page)?;
@@ -145,13 +145,14 @@ pub(crate) fn owned(result: libc::c_int) -> io::Result<OwnedFd> {
 /// How an XDP program runs on an interface (linux/if_link.h).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum XdpFlags {
-    /// In the kernel, after the driver.
+    /// In the kernel's network stack, after the driver has received the packet (generic XDP).
     Skb = 1 << 1,
     /// In the driver.
     Driver = 1 << 2,
 }
 
-/// Attaches an XDP program to an interface for as long as a copy of the descriptor is open (`BPF_LINK_CREATE`).
+/// Attaches an XDP program to an interface (`BPF_LINK_CREATE`). The program stays attached as long as the returned
+/// descriptor, or a duplicate of it, is open.
 pub(crate) fn xdp_link(
     program: BorrowedFd<'_>,
     interface: u32,
@@ -161,7 +162,8 @@ pub(crate) fn xdp_link(
     const BPF_XDP: u32 = 37;
     let attributes =
         [program.as_raw_fd().cast_unsigned(), interface, BPF_XDP, flags as u32, 0, 0, 0, 0];
-    // SAFETY: the attributes are those of this command, and outlive the call, which creates a descriptor.
+    // SAFETY: the attributes have the layout that this command expects, and they outlive the call. The call creates a
+    // new descriptor.
     let result = unsafe {
         libc::syscall(libc::SYS_bpf, BPF_LINK_CREATE, attributes.as_ptr(), size_of_val(&attributes))
     };
@@ -172,7 +174,7 @@ pub(crate) fn xdp_link(
 pub(crate) fn replace_program(link: BorrowedFd<'_>, program: BorrowedFd<'_>) -> io::Result<()> {
     const BPF_LINK_UPDATE: libc::c_int = 29;
     let attributes = [link.as_raw_fd().cast_unsigned(), program.as_raw_fd().cast_unsigned(), 0, 0];
-    // SAFETY: the attributes are those of this command, and outlive the call.
+    // SAFETY: the attributes have the layout that this command expects, and they outlive the call.
     let result = unsafe {
         libc::syscall(libc::SYS_bpf, BPF_LINK_UPDATE, attributes.as_ptr(), size_of_val(&attributes))
     };
@@ -224,7 +226,7 @@ pub(crate) struct EventFd(File);
 
 impl EventFd {
     pub(crate) fn new() -> io::Result<EventFd> {
-        // SAFETY: takes two integers, and creates a descriptor.
+        // SAFETY: the call takes only integers and creates a new descriptor.
         let fd = owned(unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK) })?;
         Ok(EventFd(fd.into()))
     }
@@ -239,7 +241,7 @@ impl EventFd {
     /// Clears the signal.
     pub(crate) fn clear(&self) {
         use io::Read;
-        // Nothing to read means nothing to clear.
+        // The read fails if the event is not signalled, and then there is nothing to clear.
         let _ = (&self.0).read(&mut [0; 8]);
     }
 
@@ -252,7 +254,7 @@ impl EventFd {
 /// Maximum number of sockets that one thread waits for.
 const MAX_SOCKETS: usize = 2;
 
-/// What ended a [`wait`].
+/// The events that ended a [`wait`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Ready {
     /// One of the sockets can be read.
@@ -273,7 +275,7 @@ pub(crate) fn wait<'f>(
     let mut fds = [entry(-1); MAX_SOCKETS + 1]; // poll() ignores negative descriptors
     fds[0] = entry(wake.as_raw_fd());
     fds[1..].iter_mut().zip(sockets).for_each(|(to, socket)| *to = entry(socket.as_raw_fd()));
-    // SAFETY: `fds` is a valid array of `fds.len()` entries for the length of the call.
+    // SAFETY: `fds` is a valid array of `fds.len()` entries for the duration of the call.
     let result =
         check(unsafe { libc::poll(fds.as_mut_ptr(), fds.len() as libc::nfds_t, timeout_ms) });
     let reports = |fd: &libc::pollfd, events: i16| fd.revents & events != 0;
@@ -292,7 +294,7 @@ pub(crate) fn wait<'f>(
 
 /// Sets the nice value of the calling thread.
 pub(crate) fn set_thread_nice(nice: i32) -> io::Result<()> {
-    // SAFETY: takes integers only; thread 0 is the calling one.
+    // SAFETY: the call takes only integers. Thread ID 0 means the calling thread.
     check(unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, nice) }).map(drop)
 }
 
@@ -306,52 +308,52 @@ pub(crate) fn set_thread_preempts(preempts: bool) -> io::Result<()> {
 }
 
 fn thread_policy() -> io::Result<i32> {
-    // SAFETY: takes an integer only; thread 0 is the calling one.
+    // SAFETY: the call takes only an integer. Thread ID 0 means the calling thread.
     check(unsafe { libc::sched_getscheduler(0) })
 }
 
 fn set_thread_policy(policy: i32) -> io::Result<()> {
     let parameters = libc::sched_param { sched_priority: 0 };
-    // SAFETY: `parameters` is valid for the length of the call.
+    // SAFETY: `parameters` is valid for the duration of the call.
     check(unsafe { libc::sched_setscheduler(0, policy, &raw const parameters) }).map(drop)
 }
 
-/// Lifts the limit of locked memory of this process.
+/// Removes this process's limit on locked memory.
 pub(crate) fn lift_memlock_limit() -> io::Result<()> {
     let all = libc::rlimit { rlim_cur: libc::RLIM_INFINITY, rlim_max: libc::RLIM_INFINITY };
-    // SAFETY: `all` is a valid rlimit for the length of the call.
+    // SAFETY: `all` is a valid rlimit for the duration of the call.
     check(unsafe { libc::setrlimit(libc::RLIMIT_MEMLOCK, &raw const all) }).map(drop)
 }
 
 /// All addresses of this machine.
 pub(crate) fn own_addresses() -> io::Result<Vec<Addr>> {
     let mut first = std::ptr::null_mut();
-    // SAFETY: writes one pointer, to a list that is ours until it is freed below.
+    // SAFETY: the call writes one pointer to `first`. This function owns that list until it frees the list below.
     check(unsafe { libc::getifaddrs(&raw mut first) })?;
     let (mut all, mut next) = (Vec::new(), first);
     while !next.is_null() {
-        // SAFETY: a node of that list, which nothing else modifies.
+        // SAFETY: `next` points to a node of the list, and nothing else modifies the list.
         let link = unsafe { &*next };
         next = link.ifa_next;
         if link.ifa_addr.is_null() {
             continue;
         }
-        // SAFETY: not null, so it is a socket address, and its family field gives its type.
+        // SAFETY: `ifa_addr` is not null, so it points to a socket address, whose family field gives its type.
         match i32::from(unsafe { (*link.ifa_addr).sa_family }) {
             libc::AF_INET => {
-                // SAFETY: as above; the list aligns its addresses for all kinds.
+                // SAFETY: the family is AF_INET, and the addresses in the list are aligned for every address type.
                 let at = unsafe { &*link.ifa_addr.cast::<libc::sockaddr_in>() };
                 all.push(Addr::from_v4_octets(at.sin_addr.s_addr.to_ne_bytes()));
             }
             libc::AF_INET6 => {
-                // SAFETY: as above.
+                // SAFETY: the family is AF_INET6, and the addresses in the list are aligned for every address type.
                 let at = unsafe { &*link.ifa_addr.cast::<libc::sockaddr_in6>() };
                 all.push(Addr(at.sin6_addr.s6_addr));
             }
             _ => {}
         }
     }
-    // SAFETY: the list from above, of which nothing is kept.
+    // SAFETY: `first` is the list that getifaddrs returned, and no reference into the list remains.
     unsafe { libc::freeifaddrs(first) };
     Ok(all)
 }
@@ -401,7 +403,7 @@ mod tests {
         let mapping = Mapping::anonymous(4096).unwrap();
         assert!(mapping.at::<u64>(0, 512).is_some());
         assert!(mapping.at::<u64>(8, 512).is_none());
-        assert!(mapping.at::<u64>(4, 1).is_none(), "not aligned");
-        assert!(mapping.at::<u64>(usize::MAX - 7, 1).is_none(), "overflow");
+        assert!(mapping.at::<u64>(4, 1).is_none(), "the offset is misaligned");
+        assert!(mapping.at::<u64>(usize::MAX - 7, 1).is_none(), "the end offset overflows");
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! A [`Chunk`] is an ownership token for one buffer, and each buffer has exactly one token. Lending a buffer to the
 //! kernel consumes its token, and only a lent buffer can be reclaimed. Two tokens therefore never refer to the same
-//! bytes, whatever a descriptor contains.
+//! bytes, even if the kernel returns a wrong address.
 
 use super::error::XdpError;
 use super::sys::Mapping;
@@ -61,10 +61,10 @@ impl Umem {
         let size = self.chunk_bytes as usize;
         let start = chunk.0 as usize * size;
         assert!(start + size <= self.mapping.length(), "the chunk belongs to another UMEM");
-        // SAFETY: the range lies inside the mapping (asserted), which lives as long as `self`. The
-        // chunk is exclusively borrowed and the only one of its index (module documentation), and
-        // the kernel does not have it, since lending consumes the chunk. Chunks never leave the
-        // queue pair that owns their memory.
+        // SAFETY: the range lies inside the mapping (asserted above), which lives as long as `self`. The chunk is
+        // borrowed exclusively and is the only token for its buffer (see the module documentation). The kernel does not
+        // have the buffer, because lending consumes the token. A chunk is never used outside the worker queue that owns
+        // this memory.
         unsafe { std::slice::from_raw_parts_mut(self.mapping.address().as_ptr().add(start), size) }
     }
 
@@ -96,11 +96,12 @@ impl Umem {
     #[cfg(test)]
     pub(crate) fn kernel_reads(&self, address: u64, length: usize) -> Vec<u8> {
         let at = self.lent_to_kernel(address, length);
-        // SAFETY: as above.
+        // SAFETY: the bytes lie inside a lent chunk (asserted by `lent_to_kernel`), so nothing else uses them.
         unsafe { std::slice::from_raw_parts(at, length) }.to_vec()
     }
 
-    /// Reclaims the chunk that contains `address`, if it was lent. Returns it with the address's offset in it.
+    /// Reclaims the chunk that contains `address`, if that chunk was lent. Returns the chunk and the offset of
+    /// `address` within the chunk.
     #[inline]
     pub(crate) fn reclaim(&mut self, address: u64) -> Option<(Chunk, usize)> {
         let index = usize::try_from(address / u64::from(self.chunk_bytes)).ok()?;
@@ -122,13 +123,13 @@ mod tests {
         assert_eq!(umem.count(), 4);
         let mut third = chunks.remove(2);
         umem.bytes(&mut third)[0] = 7;
-        assert!(umem.reclaim(2 * 2048).is_none(), "it was not lent");
+        assert!(umem.reclaim(2 * 2048).is_none(), "the chunk was not lent");
         let address = umem.lend(third);
         assert_eq!(address, 2 * 2048);
         let (mut third, offset) = umem.reclaim(address + 256).unwrap();
         assert_eq!((umem.bytes(&mut third)[0], offset), (7, 256));
-        assert!(umem.reclaim(address).is_none(), "reclaimed twice");
-        assert!(umem.reclaim(4 * 2048).is_none(), "outside");
-        assert!(umem.reclaim(u64::MAX).is_none(), "outside");
+        assert!(umem.reclaim(address).is_none(), "a chunk cannot be reclaimed twice");
+        assert!(umem.reclaim(4 * 2048).is_none(), "the address is outside the memory");
+        assert!(umem.reclaim(u64::MAX).is_none(), "the address is outside the memory");
     }
 }

@@ -1,8 +1,8 @@
-//! Builds the smallest cluster that a director can forward for: one member, one backend group, and TCP and UDP
-//! listeners.
+//! Builds the smallest cluster state with which a director can forward packets: one member, one backend group, a TCP
+//! listener and a UDP listener.
 //!
 //! A local IP (LIP) is a source address that directors use towards backends.
-#![allow(dead_code)] // the tests and each benchmark use only a part
+#![allow(dead_code)] // each test or benchmark uses only part of this module
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

@@ -2,7 +2,7 @@
 //!
 //! The namespaces are unnamed, so the kernel removes them when their last descriptor is closed, even if the test is
 //! killed.
-#![allow(dead_code)] // the tests and each benchmark use only a part
+#![allow(dead_code)] // each test or benchmark uses only part of this module
 
 pub mod reflector;
 
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 /// Whether tests that need root can run. Without root they fail, unless `HOLDFAST_SKIP_PRIVILEGED` is set.
 pub fn privileged() -> bool {
-    // SAFETY: no arguments, cannot fail.
+    // SAFETY: the call takes no arguments and cannot fail.
     if unsafe { libc::geteuid() } == 0 {
         return true;
     }
@@ -31,13 +31,13 @@ fn check(result: libc::c_int) -> io::Result<()> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// A network namespace. It exists as long as this value does, or anything runs in it.
+/// A network namespace. It exists as long as this value exists or a thread runs in the namespace.
 pub struct Namespace(File);
 
 impl Namespace {
     pub fn new() -> Namespace {
         std::thread::spawn(|| {
-            // SAFETY: takes an integer; moves this short-lived thread alone.
+            // SAFETY: the call takes only an integer, and it moves only this short-lived thread to the new namespace.
             check(unsafe { libc::unshare(libc::CLONE_NEWNET) })
                 .expect("cannot create a network namespace");
             Namespace(
@@ -45,14 +45,14 @@ impl Namespace {
             )
         })
         .join()
-        .expect("a thread in a new network namespace")
+        .expect("the thread that creates the network namespace panicked")
     }
 
     /// Runs `work` on a thread inside the namespace. Threads and processes that it spawns are inside too.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         std::thread::scope(|scope| {
             let inside = scope.spawn(|| {
-                // SAFETY: the descriptor is an open network namespace; moves this thread alone.
+                // SAFETY: the descriptor refers to an open network namespace, and the call moves only this thread.
                 check(unsafe { libc::setns(self.0.as_raw_fd(), libc::CLONE_NEWNET) })
                     .expect("cannot enter the network namespace");
                 work()
@@ -64,7 +64,7 @@ impl Namespace {
         })
     }
 
-    /// Runs `ip ARGUMENTS` inside.
+    /// Runs `ip` with these arguments inside the namespace.
     pub fn ip(&self, arguments: &str) {
         self.command("ip", arguments);
     }
@@ -95,14 +95,14 @@ impl Namespace {
         self.run(|| {
             #[repr(C)]
             struct Value(u32, u32);
-            // SAFETY: takes integers, creates a descriptor that is owned from here on.
+            // SAFETY: the call takes only integers and creates a descriptor that has no other owner.
             let socket = unsafe {
                 let fd = libc::socket(libc::AF_INET, libc::SOCK_DGRAM | libc::SOCK_CLOEXEC, 0);
                 check(fd).expect("cannot open a socket");
                 OwnedFd::from_raw_fd(fd)
             };
             let mut argument = Value(command, value);
-            // SAFETY: plain old data.
+            // SAFETY: the struct is plain old data, so all zeroes is a valid value.
             let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
             for (to, from) in request.ifr_name.iter_mut().zip(interface.bytes()) {
                 *to = from as libc::c_char;
@@ -115,14 +115,15 @@ impl Namespace {
     }
 }
 
-/// `ETHTOOL_SGRO`: sets whether received packets are merged. A veth device also needs this to accept frames that an
-/// XDP program at the other end sends.
+/// `ETHTOOL_SGRO`: sets whether received packets are merged (GRO). A veth device also needs GRO enabled in order to
+/// accept frames from an XDP program at the other end.
 pub const ETHTOOL_SGRO: u32 = 0x2c;
 
 /// `ETHTOOL_STXCSUM`: whether the stack leaves checksums to the device.
 pub const ETHTOOL_STXCSUM: u32 = 0x17;
 
-/// The director's end `d0` (192.0.2.1/24, 02::d0) and its peer's end `p0` (192.0.2.2/24, 02::70).
+/// A veth link between the director's interface `d0` (192.0.2.1/24, MAC address `DIRECTOR_MAC`) and the peer's
+/// interface `p0` (192.0.2.2/24, MAC address `PEER_MAC`).
 pub struct Link {
     pub director: Namespace,
     pub peer: Namespace,
@@ -144,7 +145,7 @@ impl Link {
         link.peer.ethtool("p0", ETHTOOL_STXCSUM, 0);
         for (end, device, address) in [(&link.director, "d0", 1), (&link.peer, "p0", 2)] {
             end.run(|| {
-                // Otherwise IPv6 router solicitations would disturb the packet counts.
+                // Disable IPv6, because router solicitations would disturb the packet counts.
                 let path = format!("/proc/sys/net/ipv6/conf/{device}/disable_ipv6");
                 let _ = std::fs::write(path, "1");
             });
@@ -172,10 +173,10 @@ impl RawSocket {
     pub fn open(interface: &str) -> RawSocket {
         let all = (libc::ETH_P_ALL as u16).to_be();
         let name = std::ffi::CString::new(interface).expect("the interface name has no NUL byte");
-        // SAFETY: a valid C string.
+        // SAFETY: `name` is a valid C string.
         let index = unsafe { libc::if_nametoindex(name.as_ptr()) }.cast_signed();
-        assert!(index > 0, "interface {interface}");
-        // SAFETY: takes integers, creates a descriptor that is owned from here on.
+        assert!(index > 0, "interface {interface} does not exist");
+        // SAFETY: the call takes only integers and creates a descriptor that has no other owner.
         let fd = unsafe {
             let kind = libc::SOCK_RAW | libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK;
             let fd = libc::socket(libc::AF_PACKET, kind, i32::from(all));
@@ -184,7 +185,7 @@ impl RawSocket {
         };
         let socket = RawSocket { fd, index };
         let address = socket.address();
-        // SAFETY: a valid address of its own size.
+        // SAFETY: `address` is a valid sockaddr_ll, and its size is passed with it.
         check(unsafe {
             libc::bind(
                 socket.fd.as_raw_fd(),
@@ -197,7 +198,7 @@ impl RawSocket {
     }
 
     fn address(&self) -> libc::sockaddr_ll {
-        // SAFETY: plain old data.
+        // SAFETY: the struct is plain old data, so all zeroes is a valid value.
         let mut address: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
         address.sll_family = libc::AF_PACKET as u16;
         address.sll_protocol = (libc::ETH_P_ALL as u16).to_be();
@@ -216,7 +217,7 @@ impl RawSocket {
     pub fn receive(&self) -> Option<Vec<u8>> {
         loop {
             let mut frame = vec![0u8; 16_384];
-            // SAFETY: plain old data.
+            // SAFETY: the struct is plain old data, so all zeroes is a valid value.
             let mut from: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
             let mut length = size_of::<libc::sockaddr_ll>() as u32;
             // SAFETY: both buffers are valid for their lengths.
@@ -240,7 +241,7 @@ impl RawSocket {
         }
     }
 
-    /// The first frame that satisfies `predicate`, within five seconds.
+    /// Waits up to five seconds for a frame that satisfies `predicate`, and returns that frame.
     pub fn receive_matching(
         &self,
         description: &str,
@@ -256,7 +257,7 @@ impl RawSocket {
             }
             false
         });
-        found.expect("wait_for panics otherwise")
+        found.expect("wait_for returns only after a frame was found")
     }
 }
 

@@ -17,13 +17,13 @@ use super::{DIRECTOR_MAC, Link, PEER_MAC};
 pub const VIP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 10);
 pub const LIP: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
 
-/// Swaps the MAC addresses and sends the frame back; when woken, it may send a frame of its own.
+/// Swaps each frame's MAC addresses and sends the frame back. The reflector can also send one frame of its own.
 pub struct Reflector {
-    /// Whether the reflector sends a frame of its own first.
+    /// Whether the reflector sends `GREETING` at the next call of `run_pending`.
     pub announce: bool,
 }
 
-/// The frame that the reflector sends on its own.
+/// The frame that the reflector sends unprompted if `announce` is set.
 pub const GREETING: [u8; 60] = {
     let mut frame = [0x5a; 60];
     let mut i = 0;

@@ -1,7 +1,5 @@
-//! Sends arbitrary input in every mode and for both address families. Nothing may panic, etherparse must be able to
-//! parse every frame that is sent, and a valid checksum must stay valid.
-//!
-//! A parked packet is held in memory, usually while the director queries other directors for its session.
+//! Sends arbitrary input to a director in every forwarding mode and for both address families. The director must not
+//! panic, etherparse must be able to parse every frame that the director sends, and a valid checksum must stay valid.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -54,7 +52,8 @@ enum Input {
     Error { about: Index, kind: u8, code: u8, word: u32, quoted: u16 },
     /// Arbitrary bytes.
     Noise(Vec<u8>),
-    /// All pending queries are denied.
+    /// The director has asked other directors about unknown sessions. All pending queries get the answer that the
+    /// session does not exist.
     Denied,
 }
 
@@ -70,7 +69,7 @@ struct Damage {
 
 fn inputs() -> impl Strategy<Value = Input> {
     let flags = vec![SYN, SYN | ACK, ACK, ACK, ACK, FIN | ACK, RST, RST | ACK, 0xff];
-    // Most sequence numbers belong to the same connection.
+    // Most sequence numbers come from a narrow range, so that the packets appear to belong to one connection.
     let number = || prop_oneof![6 => 100u32..140, 1 => any::<u32>()];
     let known = vec![
         vec![2, 4, 5, 180],
@@ -139,7 +138,7 @@ fn extend(frame: &mut Vec<u8>, extensions: &[(u8, u8)]) {
         let mut header = vec![0; 8 + usize::from(units) * 8];
         (header[0], header[1]) = (next, units);
         if matches!(kind, 0 | 60) {
-            // One option that fills the rest (PadN).
+            // Fill the rest of the header with one padding option (PadN).
             (header[2], header[3]) = (1, units * 8 + 4);
         }
         frame.splice(54..54, header);
@@ -209,7 +208,7 @@ fn transport_sum(frame: &[u8]) -> Option<(usize, u16)> {
     };
     let mut covered = body[..length].to_vec();
     covered.get_mut(checksum_offset..checksum_offset + 2)?.fill(0);
-    // One formula serves the IPv4 and IPv6 pseudo headers. ICMP for IPv4 has none.
+    // The IPv4 and IPv6 pseudo headers can be summed in the same way. ICMPv4 has no pseudo header.
     let [high, low] = (length as u16).to_be_bytes();
     let pseudo =
         if protocol == 1 { Vec::new() } else { [&ends[..], &[0, protocol, high, low]].concat() };
@@ -226,7 +225,7 @@ fn has_valid_checksum(frame: &[u8]) -> Option<bool> {
     let actual = u16::from_be_bytes([frame[at], frame[at + 1]]);
     let udp =
         matches!(SlicedPacket::from_ethernet(frame).ok()?.transport, Some(TransportSlice::Udp(_)));
-    // Ones' complement zero has two forms, but in UDP 0 means that there is no checksum.
+    // In ones' complement, 0 and 0xffff are equal. UDP is the exception, because there 0 means "no checksum".
     let same = actual == sum || !udp && [actual, sum].iter().all(|n| matches!(n, 0 | 0xffff));
     (!udp || actual != 0).then_some(same)
 }
@@ -333,7 +332,8 @@ proptest! {
         let mut all = Vec::<Vec<u8>>::new();
         for (input, damage) in script {
             if matches!(input, Input::Denied) {
-                // A released packet may be any earlier frame, including a damaged one.
+                // The answers release packets that were held during the queries. A released packet may be any
+                // earlier frame, including a damaged one.
                 let damaged = all.iter().find(|frame| has_valid_checksum(frame) == Some(false));
                 let before = damaged.cloned().unwrap_or_default();
                 for query in case.lab.take_queries() {

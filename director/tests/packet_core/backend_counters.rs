@@ -1,7 +1,7 @@
-//! Tests the counters per listener and backend. Every other packet core test also checks that these counters include
-//! every packet.
+//! Tests the counters that are kept per listener and per backend. In addition, all other packet core tests check that
+//! these counters account for every packet.
 //!
-//! A `Lab` is one director's packet core and tables, in memory and without I/O.
+//! A `Lab` holds one director's packet-processing core and tables, in memory and without I/O.
 
 use std::net::SocketAddrV4;
 
@@ -69,7 +69,7 @@ fn connection_is_counted_for_listener_and_backend() {
     };
     send(&mut lab, Packet::tcp(backend, local, SYN | ACK, 500, 101));
     send(&mut lab, Packet::tcp(client, vip, ACK, 101, 501));
-    // Enough packets to enter the fast lane and then use it.
+    // Send enough packets for the XDP program's in-kernel forwarding (the fast lane) to take over the session.
     for _ in 0..20 {
         send(&mut lab, Packet::tcp(client, vip, ACK, 101, 501));
         send(&mut lab, Packet::tcp(backend, local, ACK, 501, 101).payload(b"more"));
@@ -80,7 +80,7 @@ fn connection_is_counted_for_listener_and_backend() {
     }
     assert_eq!(listener_sums(&lab, "quiet"), Totals::default());
 
-    // The client resets it.
+    // The client resets the connection.
     lab.sent(&Packet::tcp(client, vip, RST, 101, 0).bytes());
     for sums in [listener_sums(&lab, "web"), backend_sums(&lab, backend)] {
         assert_eq!((sums.sessions(), sums.opened()), (0, 1), "the session is closing");
@@ -97,7 +97,7 @@ fn failures_are_counted_by_their_cause() {
     let (local, backend) = open(&mut lab, &Packet::tcp(at(CLIENT, 1), vip, SYN, 100, 0));
     let refusal = Packet::tcp(backend, local, RST | ACK, 0, 101).bytes();
     lab.sent(&refusal);
-    lab.sent(&refusal); // a duplicate
+    lab.sent(&refusal); // The same reset arrives a second time.
     assert_only_failure(&listener_sums(&lab, "web"), Failure::Refused, 1);
     assert_only_failure(&backend_sums(&lab, backend), Failure::Refused, 1);
     assert_eq!(backend_sums(&lab, backend).resets(Sender::Backend), 2);
@@ -116,7 +116,7 @@ fn failures_are_counted_by_their_cause() {
     assert_only_failure(&listener_sums(&lab, "web"), Failure::Unfinished, 1);
     assert_eq!(listener_sums(&lab, "web").sessions(), 0);
 
-    // No session was opened.
+    // These SYNs are dropped before a session is opened.
     let mut refused = |vip, listener: &str, reason, cause| {
         let syn = Packet::tcp(at(CLIENT, 4), vip, SYN, 100, 0);
         assert_eq!(lab.process_one(&syn.bytes()).0, Verdict::Drop(reason));
@@ -137,7 +137,7 @@ fn evicted_half_open_session_counts_as_failed() {
 }
 
 #[test]
-fn resets_of_unknown_connections_are_counted_per_director() {
+fn reset_of_unknown_connection_is_counted_as_sent_by_director() {
     let mut lab = Lab::new();
     let packet = Packet::tcp(at(CLIENT, 5), at(VIP, WEB), ACK, 101, 501).bytes();
     for _ in 0..2 {

@@ -1,6 +1,9 @@
 //! Tests listener options that modify segments: the MSS limit, and passing the client's address to backends.
 //!
-//! TOA is a TCP option (kind 254) that passes the client's address to the backend.
+//! There are two ways to pass the address. TOA is a TCP option (kind 254) that carries the address. A PROXY header
+//! (version 2) is inserted in front of the client's data, so the director has to shift the sequence numbers.
+//!
+//! A probe is an ACK with an old sequence number, which the director sends to make the backend reply.
 
 use holdfast_director::core::{DropReason, Verdict};
 use holdfast_schema::config::{ClientAddress, ListenerOptions};
@@ -63,7 +66,7 @@ fn toa_is_added_until_data_is_acknowledged() {
     for (ipv6, len) in [((false, false), 8), ((true, false), 20), ((false, true), 8)] {
         let mut case = case(ClientAddress::Toa, None, ipv6);
         let (_, syn) = case.client((SYN, 100, 0), b"");
-        assert_eq!(options(&syn), [], "a SYN has no room for it");
+        assert_eq!(options(&syn), [], "a SYN has no room for the TOA option");
         let (_, answer) = case.backend((SYN | ACK, 900, 101), b"", &MSS);
         let [high, low] = (1_460 - len as u16).to_be_bytes();
         assert_eq!(options(&answer), [2, 4, high, low]);
@@ -77,7 +80,8 @@ fn toa_is_added_until_data_is_acknowledged() {
             let (seen, frame) = case.client(tcp, payload);
             assert_eq!((options(&frame), seen.payload), (expected.clone(), payload.to_vec()));
         }
-        // The client's own TOA option is removed, and its options can neither hide nor crowd out the director's.
+        // A TOA option sent by the client is removed. The client's other options can neither hide the director's TOA
+        // option nor use up the space for it.
         let forged = [254, 8, 0, 80, 1, 2, 3, 4];
         let stamps = [8, 10, 1, 2, 3, 4, 5, 6, 7, 8];
         for (sent_options, remaining) in [
@@ -110,7 +114,11 @@ fn toa_is_added_after_port_reuse() {
             case.client((SYN, isn, 0), b"");
         }
         let (_, frame) = case.client((ACK, isn + 1, 70_001), b"");
-        assert_eq!(options(&frame)[..2], [254, 8], "numbers from {isn}");
+        assert_eq!(
+            options(&frame)[..2],
+            [254, 8],
+            "the TOA option is added for initial sequence number {isn}"
+        );
     }
 }
 
@@ -127,7 +135,7 @@ fn toa_replaces_other_options_when_header_is_full() {
 }
 
 #[test]
-fn malformed_client_options_are_dropped() {
+fn segment_with_malformed_options_is_dropped() {
     let mut case = case(ClientAddress::None, None, (false, false));
     case.client((SYN, 100, 0), b"");
     case.backend((SYN | ACK, 900, 101), b"", &[]);
@@ -138,7 +146,7 @@ fn malformed_client_options_are_dropped() {
 }
 
 #[test]
-fn syn_loses_its_data_and_with_toa_its_multipath_option() {
+fn syn_data_is_removed_and_toa_also_removes_multipath_option() {
     let multipath = [30, 4, 1, 1];
     for (method, remaining) in [(ClientAddress::Toa, &[][..]), (ClientAddress::ProxyV2, &multipath)]
     {
@@ -149,7 +157,8 @@ fn syn_loses_its_data_and_with_toa_its_multipath_option() {
     }
 }
 
-/// Data in a SYN would precede the PROXY header, so the Fast Open option is removed along with TOA.
+/// Data in a SYN would precede the PROXY header, so the director removes the Fast Open option. It also removes a TOA
+/// option that the client sent.
 #[test]
 fn fast_open_and_toa_are_removed_from_syn() {
     for client_address in [ClientAddress::Toa, ClientAddress::ProxyV2] {
@@ -185,7 +194,7 @@ fn reported_mtu_leaves_room_for_toa() {
     let sum = etherparse::Ipv4Header::from_slice(&frame[14..]).unwrap().0.calc_header_checksum();
     frame[24..26].copy_from_slice(&sum.to_be_bytes());
     let answer = case.lab.sent(&frame);
-    assert_eq!(answer[34..36], [3, 4], "fragmentation needed");
+    assert_eq!(answer[34..36], [3, 4], "the reply is an ICMP fragmentation-needed error");
     assert_eq!(answer[40..42], 1_492u16.to_be_bytes());
 }
 
@@ -260,9 +269,9 @@ fn proxy_header_precedes_data_and_shifts_sequence_numbers() {
     }
 }
 
-/// The director may have missed the end of the connection that used the port before.
+/// The director may have missed the end of the previous connection from the same client port.
 #[test]
-fn reused_port_gets_a_new_session_and_header() {
+fn reused_port_gets_new_session_and_proxy_header() {
     let mut case = case(ClientAddress::ProxyV2, None, (false, false));
     let header = proxy_header(&case);
     case.client((SYN, 100, 0), b"");
@@ -291,7 +300,7 @@ fn proxied() -> Case {
 }
 
 #[test]
-fn challenge_ack_after_backend_reset_is_answered_with_matching_reset() {
+fn client_challenge_ack_after_backend_reset_gets_matching_reset() {
     let mut case = proxied();
     case.backend((ACK, 901, 129), b"lost", &[]);
     case.backend((RST | ACK, 905, 129), b"", &[]);
@@ -300,7 +309,7 @@ fn challenge_ack_after_backend_reset_is_answered_with_matching_reset() {
 }
 
 #[test]
-fn probe_delivers_client_reset_to_backend_after_data_loss() {
+fn client_reset_reaches_backend_despite_lost_data() {
     let mut case = proxied();
     for seq in [101, 105, 101] {
         case.client((ACK, seq, 901), b"lost");
@@ -313,7 +322,7 @@ fn probe_delivers_client_reset_to_backend_after_data_loss() {
 }
 
 #[test]
-fn keep_alive_is_answered_when_the_header_ack_was_lost() {
+fn keep_alive_is_answered_when_ack_of_proxy_header_was_lost() {
     let mut case = case(ClientAddress::ProxyV2, None, (false, false));
     case.client((SYN, 100, 0), b"");
     case.backend((SYN | ACK, 900, 101), b"", &[]);
@@ -325,7 +334,7 @@ fn keep_alive_is_answered_when_the_header_ack_was_lost() {
 
 /// Both FINs have passed the director, but the backend still lacks data that precede the client's FIN.
 #[test]
-fn lost_data_are_retransmitted_after_both_fins() {
+fn retransmitted_data_is_forwarded_after_both_fins() {
     let mut case = case(ClientAddress::ProxyV2, None, (false, false));
     case.client((SYN, 100, 0), b"");
     case.backend((SYN | ACK, 900, 101), b"", &[]);
@@ -337,7 +346,7 @@ fn lost_data_are_retransmitted_after_both_fins() {
     assert_eq!((seen.tcp.1, &seen.payload[..]), (129, &b"question"[..]));
 }
 
-/// The fast lane shifts sequence numbers in the same way as the worker.
+/// The fast lane (the XDP program's in-kernel forwarding) must shift sequence numbers exactly as a worker thread does.
 #[test]
 fn fast_lane_also_shifts_sequence_numbers() {
     let mut case = case(ClientAddress::ProxyV2, None, (false, false));

@@ -1,7 +1,7 @@
-//! Tests what happens to a client whose session's backend has failed its health checks.
+//! Tests what happens to a session when its backend is dead, that is, has failed its health checks.
 //!
-//! A `Lab` is one director's packet core and tables, in memory and without I/O. The fast lane is the XDP program's
-//! forwarding of established sessions inside the kernel, without a worker.
+//! A `Lab` holds one director's packet-processing core and tables, in memory and without I/O. The fast lane is the XDP
+//! program's forwarding of established sessions inside the kernel, without a worker thread.
 
 use holdfast_director::core::Verdict;
 use holdfast_director::session::{SweepPolicy, Sweeper};
@@ -31,14 +31,18 @@ fn open_session(
 fn unanswered_syn_moves_to_a_healthy_backend() {
     let syn = Packet::tcp(at(CLIENT, 40_000), at(VIP, WEB), SYN, 100, 0);
     let (mut lab, _, dead, id) = open_session(&syn);
-    assert_eq!(verified_endpoints(&lab.sent(&syn.bytes())).1, dead, "not marked dead yet");
+    assert_eq!(
+        verified_endpoints(&lab.sent(&syn.bytes())).1,
+        dead,
+        "the backend is not marked dead yet"
+    );
     set_health(&mut lab, &[id]);
     lab.advance_ms(1_000);
     let (local, other) = verified_endpoints(&lab.sent(&syn.bytes()));
     assert_ne!(other, dead);
     lab.sent(&Packet::tcp(other, local, SYN | ACK, 7, 101).bytes());
     assert_eq!(lab.table.sessions(), 1);
-    // Once the backend has answered, the session stays with it even if it dies.
+    // Once a backend has answered the SYN, the session stays on that backend even if the backend dies.
     let id = lab.table.session_of(syn.src, syn.dst).backend;
     set_health(&mut lab, &[id]);
     assert_eq!(verified_endpoints(&lab.sent(&syn.bytes())).1, other);
@@ -55,8 +59,8 @@ fn client_port_is_reusable_after_backend_death() {
     lab.advance_ms(3_000);
     let again = Packet::tcp(client, vip, SYN, 900_000, 0);
     let chosen_backend = |lab: &mut Lab| {
-        // Other directors might have a later connection, so the SYN is held while they are queried. No director has
-        // such a connection.
+        // Another director might have a newer session for this client port, so the SYN is held while the other
+        // directors are queried. In this test, no director has such a session.
         assert_eq!(lab.process_one(&again.bytes()).0, Verdict::Parked);
         lab.advance_ms(100);
         let (verdict, sent) = lab.poll().remove(0);
@@ -110,7 +114,8 @@ fn dead_backend_connections_are_reset_after_configured_delay() {
         let send_data = |lab: &mut Lab| lab.sent(&data.bytes());
         assert_eq!(verified_endpoints(&send_data(&mut lab)).1, dead, "the backend may recover");
         lab.advance_ms(1_000);
-        // A probe makes a client that only receives send a segment, which can then be reset.
+        // The director sends the client a probe (an ACK with an old sequence number). The probe makes even a client
+        // that only receives data send a segment, which the director can answer with a reset.
         let probes = set_health(&mut lab, false);
         let old = Packet::tcp(vip, client, ACK, 7, 105).generated_by_director(true).bytes();
         assert_eq!(probes, reset_after.map(|_| old).into_iter().collect::<Vec<_>>());
@@ -144,11 +149,15 @@ fn udp_flow_moves_away_from_a_dead_backend() {
     sweeper.step(&lab.table, &lab.tables, now_ms, &policy, 64, &mut Vec::new());
     let other = verified_endpoints(&lab.sent(&first.bytes())).1;
     assert_ne!(other, dead);
-    assert_eq!(verified_endpoints(&lab.sent(&first.bytes())).1, other, "the flow stays there");
+    assert_eq!(
+        verified_endpoints(&lab.sent(&first.bytes())).1,
+        other,
+        "the flow stays on the new backend"
+    );
 }
 
 #[test]
-fn sessions_stay_when_no_backend_is_healthy() {
+fn sessions_keep_their_backend_when_no_backend_is_healthy() {
     for first in [
         Packet::udp(at(CLIENT, 40_000), at(VIP, DNS)),
         Packet::tcp(at(CLIENT, 40_000), at(VIP, WEB), SYN, 100, 0),

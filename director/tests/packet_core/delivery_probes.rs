@@ -1,6 +1,5 @@
-//! Tests delivery probes, the echo requests that directors send through a router to VIPs and LIPs.
-//!
-//! A local IP (LIP) is a source address that directors use towards backends.
+//! Tests how a director handles delivery probes. A delivery probe is an ICMP echo request that a director sends through
+//! a router to a virtual IP (VIP) or a local IP (LIP). A LIP is a source address that directors use towards backends.
 
 use std::net::Ipv4Addr;
 
@@ -11,7 +10,7 @@ use holdfast_director::core::{DropReason, Verdict};
 use super::support::packet::*;
 use super::support::*;
 
-/// An address without a next hop, like the director's own.
+/// The source address of the probes. Like the director's own address, it has no next hop in the tables.
 const PROBER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 const ECHO: IcmpEchoHeader = IcmpEchoHeader { id: 1, seq: 2 };
 
@@ -28,7 +27,7 @@ fn probe(router: [u8; 6], ends: (Ipv4Addr, Ipv4Addr)) -> Vec<u8> {
 }
 
 #[test]
-fn probe_is_answered_through_the_delivering_router() {
+fn probe_reply_returns_through_the_same_router() {
     let (mut lab, router) = (Lab::new(), [2, 0, 0, 0, 0, 0x77]);
     for dst in [VIP, UNHEALTHY_VIP, OWN_LIPS[0], FOREIGN_LIP] {
         let reply = Icmpv4Type::EchoReply(ECHO);

@@ -44,7 +44,7 @@ fn direct_server_return_preserves_packets() {
     }
 }
 
-/// The director never sees the backend's packets, so it derives the connection's state from the client's.
+/// The director never sees the backend's packets, so it derives the connection's state from the client's packets.
 #[test]
 fn dsr_session_state_follows_client_segments() {
     let mut case = Case::new(ForwardingMode::DsrTunnel, (false, false), ListenerOptions::default());
@@ -88,7 +88,7 @@ fn dsr_session_state_follows_client_segments() {
     assert_eq!(case.lab.process_one(&write(&reply)).0, Verdict::Drop(DropReason::DirectReply));
 }
 
-/// Returns a packet's final verdict when no other director answers the query.
+/// Returns a packet's final verdict. If the director asks other directors about the session, none of them answers.
 fn verdict_without_answer(case: &mut Case, tcp: (u8, u32, u32), payload: &[u8]) -> Verdict {
     let frame = write(&case.to_vip(Protocol::Tcp, tcp, payload));
     let verdict = case.lab.process_one(&frame).0;
@@ -100,7 +100,7 @@ fn verdict_without_answer(case: &mut Case, tcp: (u8, u32, u32), payload: &[u8]) 
     case.lab.poll().pop().expect("the packet is released").0
 }
 
-/// Another director saw the end of a connection, but cannot report it.
+/// The previous connection from this client port ended at another director, which is unable to report that.
 #[test]
 fn dsr_port_reuse_gets_a_new_session() {
     let mut case = Case::new(ForwardingMode::DsrL2, (false, false), ListenerOptions::default());
@@ -135,9 +135,10 @@ fn active_dsr_session_is_not_replaced_by_forged_handshake() {
     }
 }
 
-/// Two directors saw the same SYN and chose different backends, because a backend change was propagating.
+/// Two directors saw the same SYN and chose different backends, because a backend change had reached only one of them.
+/// This director replaces its session with the other director's older session, and resets the backend that it chose.
 #[test]
-fn backend_of_replaced_dnat_duplicate_is_reset() {
+fn replaced_dnat_session_resets_its_backend() {
     let mut case = Case::new(ForwardingMode::Dnat, (false, false), ListenerOptions::default());
     case.lab.sent(&write(&case.to_vip(Protocol::Tcp, (SYN, 100, 0), b"")));
     let mut first = case.session(Protocol::Tcp).unwrap();
@@ -152,7 +153,7 @@ fn backend_of_replaced_dnat_duplicate_is_reset() {
     assert_eq!((reset.src, reset.dst, reset.tcp), (case.client, case.server, (RST, 101, 0)));
 }
 
-/// After a connection has been idle at a director, that director's sequence numbers for it may be out of date.
+/// When a director has seen no packet of a connection for a while, its recorded sequence numbers may be out of date.
 #[test]
 fn repeated_forged_fin_does_not_close_idle_session() {
     let mut case = Case::new(ForwardingMode::DsrL2, (false, false), ListenerOptions::default());
@@ -168,7 +169,7 @@ fn repeated_forged_fin_does_not_close_idle_session() {
     case.lab.sent(&write(&case.to_vip(Protocol::Tcp, (ACK, 101, 901), b"goes on")));
 }
 
-/// The network may have lost all acknowledgements of a window except the one in the FIN segment.
+/// The network may have lost all of the client's ACKs for a whole window of data, except the ACK in the FIN segment.
 #[test]
 fn fin_acknowledging_a_whole_window_closes_the_session() {
     let mut case = Case::new(ForwardingMode::DsrL2, (false, false), ListenerOptions::default());
@@ -274,7 +275,8 @@ fn icmp_errors_about_direct_replies_reach_the_backend() {
     }
 }
 
-/// Only a check over the clients' path shows whether the backend decapsulates the tunnel and has the VIP.
+/// A reach check is a test connection from the director to the VIP on one backend. It must take the same path as client
+/// packets, because only that path shows whether the backend decapsulates tunnel packets and has the VIP configured.
 #[test]
 fn reach_check_uses_client_path_and_resets_its_connection() {
     for ipv6 in family_pairs() {
@@ -308,8 +310,8 @@ fn reach_check_uses_client_path_and_resets_its_connection() {
             tcp: (SYN | ACK, 40, ack),
             payload: b"",
         };
-        // A connection left from an earlier check is reset. Without the reset, that connection would answer instead of
-        // the new one.
+        // A SYN-ACK with the wrong acknowledgement number belongs to a connection left from an earlier check. The
+        // director resets that connection, which would otherwise keep answering in place of the new connection.
         let reset = case.lab.sent(&write(&answer(9)));
         assert_eq!((parse_inner(&reset).dst, parse_inner(&reset).tcp), (case.vip, (RST, 9, 0)));
         assert_eq!(case.lab.table.reach().result(&check), None);

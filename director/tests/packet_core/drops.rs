@@ -1,6 +1,7 @@
 //! Tests which packets are dropped, and with which reason.
 //!
-//! A port class is the set of local ports for one local IP (LIP), backend and hash bucket.
+//! A local IP (LIP) is a source address that directors use towards backends. Each flow hashes to one of 64 buckets. For
+//! a given LIP and backend, the flows of a bucket can use only a subset of the source ports, called a port class.
 
 use holdfast_director::core::{CoreConfig, Count, DropReason, Verdict};
 
@@ -85,7 +86,7 @@ fn each_malformation_has_its_drop_reason() {
 }
 
 #[test]
-fn each_failed_open_has_its_drop_reason() {
+fn each_failure_to_open_a_session_has_its_drop_reason() {
     let from = |a, b, c, d| at(std::net::Ipv4Addr::new(a, b, c, d), 999);
     let flags = |flags| Packet::tcp(at(CLIENT, 7), at(VIP, WEB), flags, 1, 0);
     for (name, packet, reason) in [
@@ -156,11 +157,11 @@ fn full_table_refuses_new_sessions_and_keeps_existing_ones() {
     let first = syn(1);
     let (local, backend) = open(&mut lab, &first);
     for port in 2..11 {
-        open(&mut lab, &syn(port)); // half of the sessions may be half-open
+        open(&mut lab, &syn(port)); // At most half of the table's sessions may be half-open.
     }
     let mut refused = 0;
     for port in 1..20 {
-        // An answer establishes a UDP flow, so that it leaves the half-open pool.
+        // The backend's reply establishes a UDP flow, so that the flow no longer counts as half-open.
         let (client, vip) = (at(CLIENT, port), at(VIP, DNS));
         for (local, backend) in [local, backend].chunks(2).map(|_| (local, backend)) {
             let answer = Packet::tcp(backend, local, SYN | ACK, 5, 2);
@@ -178,14 +179,14 @@ fn full_table_refuses_new_sessions_and_keeps_existing_ones() {
             }
         }
     }
-    assert_eq!(refused, 9, "ten half-open or established TCP and ten UDP sessions fit");
+    assert_eq!(refused, 9, "the table holds only ten TCP sessions and ten UDP sessions");
     let up = Packet::tcp(at(CLIENT, 1), at(VIP, WEB), ACK, 2, 6).payload(b"still there");
     assert_eq!(lab.sent(&up.bytes()), up.forwarded(local, backend).bytes());
 }
 
 #[test]
 fn port_exhaustion_tries_next_lip_then_next_backend() {
-    // Use only clients whose flows hash to one bucket, so that its port class is exhausted quickly.
+    // Use only clients whose flows hash to the same bucket, so that the bucket's port class is exhausted quickly.
     let target = KEY.bucket(holdfast_schema::flow::Protocol::Udp, &CLIENT.into(), 1);
     let clients = (1..=255u8)
         .flat_map(|host| (1..=u16::MAX).map(move |port| (host, port)))
@@ -199,7 +200,7 @@ fn port_exhaustion_tries_next_lip_then_next_backend() {
         match lab.process_one(&Packet::udp(client, at(VIP, DNS)).bytes()) {
             (Verdict::Transmit, out) => {
                 let (local, backend) = verified_endpoints(&out);
-                lab.sent(&Packet::udp(backend, local).bytes()); // established
+                lab.sent(&Packet::udp(backend, local).bytes()); // The reply establishes the flow.
                 opened += 1;
             }
             (verdict, _) => {
@@ -211,14 +212,15 @@ fn port_exhaustion_tries_next_lip_then_next_backend() {
             }
         }
     }
-    // 2 LIPs x 3 backends x 1008 ports per class. Classes that share a usage counter leave a few ports unused.
+    // The maximum is 2 LIPs x 3 backends x 1008 ports per class. A few ports may stay unused, because some port classes
+    // share a usage counter.
     assert!((6_000..=6_048).contains(&opened), "{opened}");
     assert_eq!(refused, 50);
     assert!(lab.counters().count(Count::OpenedNextLip) > 0);
     assert!(lab.counters().count(Count::OpenedNextBackend) > 0);
 }
 
-/// Long-lived sessions hold adjacent ports, and the cursor eventually returns to them.
+/// Long-lived sessions occupy a run of adjacent ports, and the search for a free port eventually starts in that run.
 #[test]
 fn free_port_is_found_after_long_run_of_used_ports() {
     const RUN: u16 = 800;
@@ -270,7 +272,7 @@ fn no_session_is_opened_for_a_packet_that_cannot_be_sent() {
 }
 
 #[test]
-fn oversized_packet_without_df_is_fragmented_unless_it_has_options() {
+fn oversized_packet_without_df_is_fragmented_unless_it_has_ip_options() {
     let mut lab = Lab::new();
     let (client, vip) = (at(CLIENT, 50), at(VIP, SMALL_MTU_WEB));
     open_answered(&mut lab, &Packet::tcp(client, vip, SYN, 1, 0), 1);
@@ -279,7 +281,7 @@ fn oversized_packet_without_df_is_fragmented_unless_it_has_options() {
     let (verdict, first) = lab.process_one(&big.bytes());
     let (rest, whole) = (lab.poll(), big.bytes().len());
     assert_eq!((verdict, rest.len(), rest[0].0), (Verdict::Transmit, 1, Verdict::Transmit));
-    assert_eq!(first.len() + rest[0].1.len(), whole + 34, "each has its own headers");
+    assert_eq!(first.len() + rest[0].1.len(), whole + 34, "each fragment has its own headers");
     let mut bytes = big.bytes();
     // Insert four bytes of no-operation IP options.
     bytes[14] = 0x46;

@@ -1,5 +1,5 @@
-//! Provides helpers that build and parse IPv4 and IPv6 packets with etherparse, and a director with listeners for these
-//! packets.
+//! Provides helpers that build and parse IPv4 and IPv6 packets with etherparse. `Case` sets up a director whose
+//! listeners accept these packets.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -45,7 +45,7 @@ pub(super) struct PacketSpec<'p> {
     pub(super) payload: &'p [u8],
 }
 
-/// DSCP and ECN of all packets built here.
+/// The traffic class byte (DSCP and ECN) of all packets that this module builds.
 pub(super) const CLASS: u8 = 0xb9;
 
 pub(super) fn write(sent: &PacketSpec<'_>) -> Vec<u8> {
@@ -99,11 +99,15 @@ pub(super) fn write_with(sent: &PacketSpec<'_>, options: &[u8]) -> Vec<u8> {
 
 #[track_caller]
 pub(super) fn read(frame: &[u8]) -> ParsedPacket {
-    let sliced = SlicedPacket::from_ethernet(frame).expect("lengths fit");
+    let sliced = SlicedPacket::from_ethernet(frame).expect("the length fields match the frame");
     let (src, dst, ttl, class) = match sliced.net.as_ref().unwrap() {
         NetSlice::Ipv4(ip) => {
             let header = ip.header().to_header();
-            assert_eq!(header.header_checksum, header.calc_header_checksum(), "IP checksum");
+            assert_eq!(
+                header.header_checksum,
+                header.calc_header_checksum(),
+                "the IP checksum is wrong"
+            );
             let class = header.dscp.value() << 2 | header.ecn.value();
             let ends = (IpAddr::from(header.source), IpAddr::from(header.destination));
             (ends.0, ends.1, header.time_to_live, class)
@@ -126,7 +130,7 @@ pub(super) fn read(frame: &[u8]) -> ParsedPacket {
                 }
                 other => panic!("{other:?}"),
             };
-            assert_eq!(tcp.checksum(), sum.unwrap(), "TCP checksum");
+            assert_eq!(tcp.checksum(), sum.unwrap(), "the TCP checksum is wrong");
             let bit = |set: bool, bit: u8| if set { bit } else { 0 };
             let flags = bit(tcp.syn(), SYN) | bit(tcp.ack(), ACK) | bit(tcp.fin(), FIN);
             let flags = flags | bit(tcp.rst(), RST);
@@ -145,7 +149,7 @@ pub(super) fn read(frame: &[u8]) -> ParsedPacket {
                 }
                 other => panic!("{other:?}"),
             };
-            assert_eq!(udp.checksum(), sum.unwrap(), "UDP checksum");
+            assert_eq!(udp.checksum(), sum.unwrap(), "the UDP checksum is wrong");
             let ports = (udp.source_port(), udp.destination_port());
             (ports.0, ports.1, Protocol::Udp, (0, 0, 0), udp.payload().to_vec())
         }
@@ -239,7 +243,7 @@ pub(super) fn decapsulate(
 ) -> (IpAddr, IpAddr, Vec<u8>) {
     let (net, rest) = etherparse::IpSlice::from_slice(&frame[14..])
         .map(|ip| (ip.clone(), ip.payload().payload.to_vec()))
-        .expect("lengths fit");
+        .expect("the length fields match the frame");
     if let Some(header) = net.ipv4().map(|ip| ip.header().to_header()) {
         assert_eq!(header.header_checksum, header.calc_header_checksum());
         assert!(header.dont_fragment);

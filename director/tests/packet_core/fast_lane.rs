@@ -1,6 +1,8 @@
 //! Tests when the fast lane starts to forward a session, using a model of the XDP program.
 //!
-//! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker.
+//! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread.
+//! It uses one flow entry for each direction of a session. A packet in the fast lane must not overtake an earlier
+//! packet that the worker still holds.
 
 use holdfast_director::core::Count;
 use holdfast_director::fast_lane::XdpOutcome;
@@ -10,7 +12,7 @@ use super::misses::remote_session;
 use super::support::packet::*;
 use super::support::*;
 
-/// The worker's progress with the last segment of a handshake.
+/// How far the worker has got with sending the last segment of a handshake.
 #[derive(PartialEq)]
 enum Worker {
     Sending,
@@ -18,7 +20,8 @@ enum Worker {
     Done,
 }
 
-/// How the program handles the client's and the backend's first segment after a handshake whose SYN carried `early`.
+/// Completes a handshake whose SYN carries the data `early`. Returns how the XDP program then handles the client's
+/// first segment and the backend's first segment.
 fn after_handshake(early: &[u8], worker: Worker) -> [XdpOutcome; 2] {
     let mut lab = Lab::new();
     let (client, vip) = (at(CLIENT, 20_000), at(VIP, WEB));
@@ -51,7 +54,8 @@ fn after_handshake(early: &[u8], worker: Worker) -> [XdpOutcome; 2] {
 
 #[test]
 fn first_backend_reply_uses_the_fast_lane() {
-    // The client may have sent more segments after its handshake, and those must not be overtaken.
+    // The client's segment goes to the worker. The client may have sent other segments after the handshake, and the
+    // fast lane must not overtake them.
     assert_eq!(
         after_handshake(b"", Worker::Sending),
         [XdpOutcome::ToWorker(Some(2)), XdpOutcome::Forwarded]
@@ -73,7 +77,7 @@ fn new_flow_entry_forwards_at_once_if_worker_is_idle() {
 }
 
 #[test]
-fn remote_session_enters_fast_lane_on_first_tcp_or_second_udp_packet() {
+fn replicated_session_enters_fast_lane_on_first_tcp_or_second_udp_packet() {
     for udp in [false, true] {
         let (f, mut lab) = (remote_session(44_000, udp), Lab::new());
         let mut record = f.record.clone();

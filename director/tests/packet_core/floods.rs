@@ -1,13 +1,14 @@
-//! Tests that floods of new sessions and of unknown packets do not affect known sessions.
+//! Tests that floods of SYNs and of packets without a session do not affect existing sessions.
 //!
-//! A `Lab` is one director's packet core and tables, in memory and without I/O.
+//! A packet without a session is parked (held in memory) while the director queries other directors for the session.
+//! Queries are rate-limited. A `Lab` holds one director's packet-processing core and tables, in memory and without I/O.
 
 use holdfast_director::core::{BATCH, CoreConfig, Count, DropReason, Verdict};
 
 use super::support::packet::*;
 use super::support::*;
 
-/// A lab with an established session, and the next packet of its client.
+/// Returns a lab with an established session, and the next packet of that session's client.
 fn with_session(config: CoreConfig) -> (Lab, Vec<u8>) {
     let mut lab = Lab::with_config(4_000, config);
     let (client, vip) = (at(CLIENT, 40_000), at(VIP, WEB));
@@ -19,17 +20,17 @@ fn with_session(config: CoreConfig) -> (Lab, Vec<u8>) {
     (lab, known)
 }
 
-/// Processes a batch with one packet of the known session among many others. Returns the others' verdicts.
+/// Processes a batch of flood packets plus one packet of the known session. Returns the flood packets' verdicts.
 fn batch_with(lab: &mut Lab, known: &[u8], other: impl Fn(u16) -> Vec<u8>) -> Vec<Verdict> {
     let mut packets: Vec<Vec<u8>> = (1..BATCH as u16).map(other).collect();
     packets.push(known.to_vec());
     let mut verdicts: Vec<Verdict> = lab.batch(&packets).into_iter().map(|(v, _)| v).collect();
-    assert_eq!(verdicts.pop(), Some(Verdict::Transmit), "the known session's packet");
+    assert_eq!(verdicts.pop(), Some(Verdict::Transmit), "the known session's packet is forwarded");
     verdicts
 }
 
 #[test]
-fn unknown_packet_flood_respects_budget_and_spares_known_sessions() {
+fn unknown_packet_flood_is_rate_limited_and_spares_known_sessions() {
     let config = CoreConfig {
         waiting_packets: 256,
         waiting_flows: 256,
@@ -55,11 +56,11 @@ fn unknown_packet_flood_respects_budget_and_spares_known_sessions() {
                 };
                 Packet::tcp(at(ip, 1_024 + number % 60_000), at(VIP, WEB), ACK, 1, 1).bytes()
             });
-            assert!(lab.take_queries().len() <= 256, "at most one query per parked flow");
+            assert!(lab.take_queries().len() <= 256, "each parked flow causes at most one query");
             lab.poll();
             assert!(lab.core.parked() <= 256);
         }
-        // The queries use one second's budget plus the burst, and no more.
+        // The flood lasts one second, so the number of queries is at most the rate limit plus the allowed burst.
         let counters = lab.counters();
         let queries = counters.count(Count::Questions);
         assert!(budget.contains(&queries), "{queries} queries");
@@ -67,7 +68,7 @@ fn unknown_packet_flood_respects_budget_and_spares_known_sessions() {
         assert_eq!(
             counters.count(Count::ToBackendPackets),
             1_002,
-            "all packets of the known session"
+            "all packets of the known session were forwarded"
         );
     }
 }
@@ -85,8 +86,9 @@ fn syn_flood_does_not_delay_known_sessions() {
         });
         let not_sent = verdicts.iter().find(|v| !matches!(v, Verdict::Transmit));
         assert_eq!(not_sent, None);
-        lab.table.reclaim(1_024); // as the sweep does
-        // The thread that registers sessions with their witnesses (the directors that keep a copy) does not keep up.
+        lab.table.reclaim(1_024); // The periodic scan of the session table normally does this.
+        // New sessions are queued to be registered with other directors, which keep a copy. Simulate a registration
+        // queue that fills up after 500 entries.
         lab.core.take_young(|_| {
             let fits = room > 0;
             queued += u64::from(fits);

@@ -1,7 +1,7 @@
 //! Tests that an idle connection survives forged segments with the right addresses and ports but random sequence
 //! numbers.
 //!
-//! A `Lab` is one director's packet core and tables, in memory and without I/O.
+//! A `Lab` holds one director's packet-processing core and tables, in memory and without I/O.
 
 use std::net::SocketAddrV4;
 
@@ -36,7 +36,8 @@ impl Connection {
         connection
     }
 
-    /// Asserts that a packet from each endpoint arrives. The client may have to retransmit if its backend was probed.
+    /// Asserts that a packet from each endpoint is forwarded. The client gets three attempts, because the director may
+    /// first check the backend's sequence numbers instead of forwarding the client's packet.
     #[track_caller]
     fn assert_alive(&self, lab: &mut Lab) {
         let (client_seq, backend_seq) = self.numbers;
@@ -59,7 +60,7 @@ impl Connection {
     }
 }
 
-/// Returns a packet's final verdict and frame when no other director answers the query.
+/// Returns a packet's final verdict and frame. If the director asks other directors about the session, none answers.
 fn process_without_answer(lab: &mut Lab, packet: &Packet) -> (Verdict, Vec<u8>) {
     let (verdict, bytes) = lab.process_one(&packet.bytes());
     if verdict != Verdict::Parked {
@@ -70,7 +71,8 @@ fn process_without_answer(lab: &mut Lab, packet: &Packet) -> (Verdict, Vec<u8>) 
     lab.poll().pop().expect("the packet is released")
 }
 
-/// Forges segments from these endpoints, idles for `idle_ms`, and checks that the connections still work.
+/// Forges segments, lets the connections idle for `idle_ms`, and checks that they still work. `ends` lists the
+/// endpoints to impersonate: `true` is the client and `false` is the backend.
 fn attack(ends: &[bool], flags: [u8; 2], idle_ms: u64) {
     let mut random = StdRng::seed_from_u64(7);
     let mut lab = Lab::new();

@@ -1,7 +1,9 @@
-//! Tests fragmented datagrams in any order. etherparse builds the fragments and checks the output.
+//! Tests the forwarding of IP fragments that arrive in any order. The tests build the fragments and check the output
+//! with etherparse.
 //!
-//! A `Lab` is one director's packet core and tables, in memory and without I/O. A parked packet is held in memory,
-//! usually while the director queries other directors for its session.
+//! Only a datagram's first fragment contains its ports. A fragment that arrives before the first one is parked (held in
+//! memory), and the director queries other directors in case one of them has seen the first fragment. A `Lab` holds one
+//! director's packet-processing core and tables, in memory and without I/O.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -22,7 +24,7 @@ use super::dual_stack::{Case, PacketSpec, ParsedPacket, read, write};
 use super::support::packet::{ACK, SYN};
 use super::support::*;
 
-/// Bytes of a packet's payload in each fragment.
+/// The number of payload bytes in each fragment.
 const FRAGMENT_BYTES: usize = 1_400;
 
 /// Splits a frame into fragments.
@@ -65,7 +67,7 @@ pub(super) fn split(frame: &[u8], id: u32, part: usize) -> Vec<Vec<u8>> {
 #[derive(Default)]
 struct Reassembler(BTreeMap<(IpAddr, IpAddr, u32), FragmentMap>);
 
-/// A packet's fragments by offset: the more-fragments flag, the data and the headers.
+/// A packet's fragments, by offset. Each entry holds the more-fragments flag, the data and the headers.
 type FragmentMap = BTreeMap<usize, (bool, Vec<u8>, Vec<u8>)>;
 
 impl Reassembler {
@@ -84,7 +86,11 @@ impl Reassembler {
             (ends, fragment.identification, offset, fragment.more_fragments, payload, whole)
         } else {
             let (mut header, payload) = Ipv4Header::from_slice(packet).unwrap();
-            assert_eq!(header.header_checksum, header.calc_header_checksum(), "IP checksum");
+            assert_eq!(
+                header.header_checksum,
+                header.calc_header_checksum(),
+                "the IP checksum is wrong"
+            );
             assert_eq!(header.payload_len().unwrap() as usize, payload.len());
             let (id, offset, more) = (
                 header.identification.into(),
@@ -126,7 +132,7 @@ impl Reassembler {
     }
 }
 
-/// Passes these frames in one at a time, and returns all frames that are sent.
+/// Passes these frames to the director one at a time, and returns all frames that the director sends.
 fn forward_all(lab: &mut Lab, frames: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let mut out = Vec::new();
     for frame in frames {
@@ -135,7 +141,7 @@ fn forward_all(lab: &mut Lab, frames: &[Vec<u8>]) -> Vec<Vec<u8>> {
     out.into_iter().filter(|(verdict, _)| *verdict == Verdict::Transmit).map(|(_, f)| f).collect()
 }
 
-/// Passes these fragments in, and returns the single packet that is reassembled from the output.
+/// Passes these fragments to the director, and returns the single packet that is reassembled from its output.
 #[track_caller]
 fn forward_and_reassemble(lab: &mut Lab, frames: &[Vec<u8>]) -> ParsedPacket {
     let (out, mut receiver) = (forward_all(lab, frames), Reassembler::default());
@@ -190,7 +196,11 @@ fn datagrams_reassemble_in_any_order_and_both_directions() {
                 (&at_backend.payload, at_backend.dst, at_backend.ttl),
                 (&payload, case.server, 59)
             );
-            assert_eq!(*lip.get_or_insert(at_backend.src), at_backend.src, "one session");
+            assert_eq!(
+                *lip.get_or_insert(at_backend.src),
+                at_backend.src,
+                "all datagrams use the same session"
+            );
             let answer = PacketSpec {
                 src: case.server,
                 dst: at_backend.src,
@@ -264,7 +274,8 @@ fn direct_server_return_preserves_fragments() {
     }
 }
 
-/// IPv6 routers do not fragment, and IPv6 headers are longer, so a full-sized IPv4 packet does not fit.
+/// A full-sized IPv4 packet exceeds the MTU once it is translated to IPv6 or wrapped in a tunnel. The director has to
+/// fragment the packet itself, because IPv6 routers do not fragment.
 #[test]
 fn packet_too_large_for_next_hop_is_fragmented() {
     let payload = payload();
@@ -275,7 +286,7 @@ fn packet_too_large_for_next_hop_is_fragmented() {
     ] {
         let mut case = Case::new(mode, ipv6, options);
         let full = write(&case.to_vip(Protocol::Udp, (0, 0, 0), &payload));
-        // First a full-sized unfragmented packet, then full-sized fragments.
+        // Send a full-sized unfragmented packet first, and then full-sized fragments.
         let whole = write(&case.to_vip(Protocol::Udp, (0, 0, 0), &payload[..1_472]));
         let whole = split(&whole, 5, 1_480);
         assert_eq!((whole.len(), whole[0].len()), (1, 1_514));
@@ -293,7 +304,7 @@ fn packet_too_large_for_next_hop_is_fragmented() {
             };
             let mut receiver = Reassembler::default();
             let mut got = output.into_iter().filter_map(|frame| receiver.add(&inside(frame)));
-            assert_eq!(got.next().expect("a reassembled packet").payload, expected, "{mode:?}");
+            assert_eq!(got.next().expect("the fragments reassemble").payload, expected, "{mode:?}");
         }
         let sums = case.lab.counters();
         assert_eq!((sums.count(Count::PacketsDivided), sums.dropped_packets()), (3, 0));
@@ -301,7 +312,8 @@ fn packet_too_large_for_next_hop_is_fragmented() {
     }
 }
 
-/// A link beyond the next hop may have a smaller IPv6 MTU, and a sender that leaves DF clear does not adapt to it.
+/// A link beyond the next hop may have a smaller MTU, and an IPv4 sender that does not set DF never adapts to that MTU.
+/// The director therefore fragments such packets to the minimum IPv6 MTU of 1280 bytes.
 #[test]
 fn ipv4_without_df_is_fragmented_at_1280_for_ipv6() {
     let payload = payload();
@@ -315,20 +327,25 @@ fn ipv4_without_df_is_fragmented_at_1280_for_ipv6() {
         let datagram = |bytes| write(&PacketSpec { payload: &payload[..bytes], ..ends });
         let largest_whole = case.lab.sent(&split(&datagram(1_232), 1, 1_480)[0]);
         assert_eq!((largest_whole.len(), read(&largest_whole).payload.len()), (14 + 1_280, 1_232));
-        assert_eq!(case.lab.sent(&datagram(1_400)).len(), 14 + 1_448, "DF is set");
+        assert_eq!(
+            case.lab.sent(&datagram(1_400)).len(),
+            14 + 1_448,
+            "a DF packet is not fragmented"
+        );
         for (id, (bytes, part)) in (2..).zip([(1_233, 1_480), (1_472, 1_480), (4_000, 1_400)]) {
             let out = forward_all(&mut case.lab, &split(&datagram(bytes), id, part));
             assert!(out.iter().all(|frame| frame.len() <= 14 + 1_280), "{bytes}");
             let mut receiver = Reassembler::default();
             let whole = out.iter().find_map(|frame| receiver.add(frame));
-            assert_eq!(whole.expect("a reassembled packet").payload, payload[..bytes]);
+            assert_eq!(whole.expect("the fragments reassemble").payload, payload[..bytes]);
         }
     }
 }
 
-/// These segments cannot be fragmented, so the smallest IPv6 MTU would drop them although they fit.
+/// A segment into which the director inserts the client's address cannot be fragmented. Applying the minimum IPv6 MTU
+/// would drop such a segment even though it fits the next hop's MTU.
 #[test]
-fn modified_segments_without_df_use_next_hop_mtu() {
+fn segment_with_inserted_client_address_uses_next_hop_mtu() {
     for client_address in [ClientAddress::Toa, ClientAddress::ProxyV2] {
         let options = ListenerOptions { client_address, ..ListenerOptions::default() };
         let mut case = Case::new(ForwardingMode::FullNat, (false, true), options);
@@ -350,7 +367,8 @@ fn missing_udp_checksum_is_computed_before_fragmenting() {
     let (output, mut receiver) = (forward_all(&mut case.lab, &whole), Reassembler::default());
     let got: Vec<ParsedPacket> = output.iter().filter_map(|frame| receiver.add(frame)).collect();
     assert_eq!((output.len(), &got[0].payload[..]), (2, &payload[..1_472]));
-    // A fragment that cannot be forwarded leaves nothing parked.
+    // If the datagram arrives in fragments, the checksum cannot be computed. The first fragment is dropped, and nothing
+    // stays parked.
     let mut parts = split(&write(&case.to_vip(Protocol::Udp, (0, 0, 0), &payload)), 6, 1_480);
     parts[0][40..42].fill(0);
     assert_eq!(drop_reason(&mut case.lab, &parts[0]), DropReason::FragmentGrows);
@@ -377,7 +395,11 @@ fn untranslatable_fragments_are_dropped() {
     let mut parts =
         split(&write(&case.to_vip(Protocol::Udp, (0, 0, 0), &payload)), 9, FRAGMENT_BYTES);
     parts[0][14 + 20 + 6..][..2].fill(0);
-    assert_eq!(drop_reason(&mut case.lab, &parts[0]), DropReason::FragmentGrows, "no checksum");
+    assert_eq!(
+        drop_reason(&mut case.lab, &parts[0]),
+        DropReason::FragmentGrows,
+        "the UDP checksum is missing"
+    );
     let options =
         ListenerOptions { client_address: ClientAddress::ProxyV2, ..ListenerOptions::default() };
     let mut case = Case::new(ForwardingMode::FullNat, (false, false), options);
@@ -390,7 +412,7 @@ fn untranslatable_fragments_are_dropped() {
 }
 
 #[test]
-fn a_fragment_that_hides_a_header_is_dropped() {
+fn tiny_tcp_fragments_and_icmp_fragments_are_dropped() {
     for ipv6 in [false, true] {
         let mut case = Case::new(ForwardingMode::FullNat, (ipv6, ipv6), ListenerOptions::default());
         let syn = write(&case.to_vip(Protocol::Tcp, (SYN, 100, 0), &[7; 100]));
@@ -399,7 +421,7 @@ fn a_fragment_that_hides_a_header_is_dropped() {
         assert_eq!(
             drop_reason(&mut case.lab, &tiny[1]),
             DropReason::FragmentTiny,
-            "overlaps the TCP flags"
+            "the second fragment overlaps the TCP header"
         );
         assert_eq!(case.session(Protocol::Tcp), None);
     }
@@ -434,7 +456,7 @@ fn wait_for_first_fragment_is_limited_in_time_and_space() {
     assert_eq!(gone.len(), 64);
     assert!(gone.iter().all(|(verdict, _)| *verdict == Verdict::Drop(DropReason::FragmentAlone)));
     assert_eq!(lab.process_one(&last(7, 64)).0, Verdict::Parked);
-    // Each source prefix has a budget.
+    // Parking is also rate-limited for each source prefix.
     let config = CoreConfig {
         prefix_queries_per_second: 1,
         prefix_query_burst: 2,
@@ -445,7 +467,11 @@ fn wait_for_first_fragment_is_limited_in_time_and_space() {
         assert_eq!(lab.process_one(&last(7, id)).0, Verdict::Parked);
     }
     assert_eq!(drop_reason(&mut lab, &last(7, 2)), DropReason::FragmentBudget);
-    assert_eq!(lab.process_one(&last(7, 1)).0, Verdict::Parked, "more of the same packet");
+    assert_eq!(
+        lab.process_one(&last(7, 1)).0,
+        Verdict::Parked,
+        "further fragments of a parked packet are not rate-limited"
+    );
 }
 
 #[test]
@@ -490,7 +516,7 @@ fn fragment_without_first_fragment_triggers_query() {
     let first_fragment = first.sent(&parts[0]);
     second.advance_ms(5);
     assert_eq!(second.take_queries(), queries, "the query is repeated");
-    let record = first.table.find(&key).session().expect("the first fragment's session");
+    let record = first.table.find(&key).session().expect("the first fragment opened a session");
     let rest = second.answer(MissAnswer::Found { id, record });
     let mut receiver = Reassembler::default();
     assert_eq!(receiver.add(&first_fragment), None);
@@ -501,7 +527,7 @@ fn fragment_without_first_fragment_triggers_query() {
     assert_eq!(second.process_one(&parts[2]).0, Verdict::Transmit);
 }
 
-/// Clients that use the same identification send datagrams of many sizes, and their fragments are interleaved.
+/// Several clients send datagrams of many sizes with the same IP identification, and their fragments are interleaved.
 #[test]
 fn interleaved_fragments_of_many_flows_reassemble() {
     let mut state = 0x5eed_u64;
@@ -544,9 +570,10 @@ fn interleaved_fragments_of_many_flows_reassemble() {
     }
 }
 
-/// Clients that use the same identification share one local address.
+/// Several clients use the same IP identification. After translation their fragments share a source address, so the
+/// director must give them different identifications.
 #[test]
-fn colliding_identifications_are_made_distinct() {
+fn colliding_ip_identifications_are_made_distinct() {
     let mut lab = Lab::new();
     let payload = payload();
     let mut receiver = Reassembler::default();

@@ -1,7 +1,7 @@
 //! Tests full NAT in both directions, byte for byte.
 //!
-//! A `Lab` is one director's packet core and tables, in memory and without I/O. A local IP (LIP) is a source address
-//! that directors use towards backends.
+//! A `Lab` holds one director's packet-processing core and tables, in memory and without I/O. A local IP (LIP) is a
+//! source address that directors use towards backends. A session's local endpoint is its LIP and source port.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -15,7 +15,7 @@ use holdfast_schema::session::SessionSink;
 use super::support::packet::*;
 use super::support::*;
 
-/// Opens a session by its first packet and returns (local endpoint, backend) as they were chosen.
+/// Opens a session with its first packet. Returns the local endpoint and the backend that the director chose.
 #[track_caller]
 pub fn open(lab: &mut Lab, first: &Packet) -> (std::net::SocketAddrV4, std::net::SocketAddrV4) {
     let out = lab.sent(&first.bytes());
@@ -32,7 +32,7 @@ pub fn open_answered(
     isn: u32,
 ) -> (std::net::SocketAddrV4, std::net::SocketAddrV4) {
     let (local, backend) = open(lab, first);
-    let L4::Tcp { seq, .. } = first.l4 else { panic!("no SYN") };
+    let L4::Tcp { seq, .. } = first.l4 else { panic!("the first packet must be a TCP SYN") };
     lab.sent(&Packet::tcp(backend, local, SYN | ACK, isn, seq + 1).bytes());
     (local, backend)
 }
@@ -149,7 +149,10 @@ fn sessions_spread_over_backends_lips_and_ports() {
     for port in 20_000..20_600 {
         let syn = Packet::tcp(at(CLIENT, port), at(VIP, WEB), SYN, 1, 0);
         let (local, backend) = open(&mut lab, &syn);
-        assert!(locals.insert((local, backend)), "a local port towards a backend is used once");
+        assert!(
+            locals.insert((local, backend)),
+            "no two sessions share a local endpoint and backend"
+        );
         *backends.entry(backend).or_insert(0) += 1;
     }
     assert_eq!(backends.len(), 3);
@@ -166,7 +169,7 @@ fn batch_of_many_flows_is_forwarded_in_order() {
     for port in 30_000..30_100 {
         let (client, vip) = (at(CLIENT, port), at(VIP, WEB));
         packets.push(Packet::tcp(client, vip, SYN, 7, 0));
-        // No real client sends data this early, but it must find the session that its SYN just opened.
+        // No real client sends data this early, but the data must find the session that the SYN has just opened.
         packets.push(Packet::tcp(client, vip, PSH, 8, 0).payload(b"first data"));
     }
     let bytes: Vec<_> = packets.iter().map(Packet::bytes).collect();
@@ -221,10 +224,11 @@ fn new_next_hop_applies_from_the_next_batch() {
     assert_eq!(lab.sent(&up.bytes()), expected.bytes());
 }
 
-/// Workers contend for locks with each other and with the store. A packet that meets a held lock is parked. It is lost
-/// only if it exceeds its waiting time, which can happen when the lock's holder is preempted.
+/// Workers contend for the session table's locks with each other and with session replication. A packet that finds a
+/// lock held is parked (kept in memory and retried). The packet is dropped only if it stays parked for too long, which
+/// can happen when the lock's holder is preempted.
 #[test]
-fn lock_contention_parks_packets() {
+fn packets_wait_and_retry_under_lock_contention() {
     const SYNS: u16 = 4_000;
     let mut source = Lab::new();
     let mut records = Vec::new();
@@ -239,7 +243,7 @@ fn lock_contention_parks_packets() {
     let (begin, stop) = (Instant::now(), AtomicBool::new(false));
     let (mut sent, mut dropped) = (0, 0);
     std::thread::scope(|scope| {
-        // Stops the other thread even on a panic. Otherwise a failing test would wait for it forever.
+        // Stops the other thread even on a panic. Otherwise a failing test would wait for that thread forever.
         struct Stop<'s>(&'s AtomicBool);
         impl Drop for Stop<'_> {
             fn drop(&mut self) {

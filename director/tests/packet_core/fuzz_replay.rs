@@ -1,7 +1,8 @@
 //! Replays the fuzz corpus on the stable compiler. The corpus files run through the same functions as the libFuzzer
 //! targets in director/fuzz.
 //!
-//! `HOLDFAST_WRITE_CORPUS=1 cargo test -p holdfast-director fuzz_replay` regenerates the seeds.
+//! `HOLDFAST_WRITE_CORPUS=1 cargo test -p holdfast-director fuzz_replay` regenerates the seeds, which are the corpus's
+//! initial inputs.
 
 use std::path::{Path, PathBuf};
 
@@ -20,7 +21,7 @@ fn corpus_dir(target: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(target)
 }
 
-/// Runs every file of a target's corpus; returns how many there were.
+/// Runs `check` on every file of a fuzz target's corpus, and returns the number of files.
 fn replay(target: &str, check: fn(&[u8])) -> usize {
     let corpus_dir = corpus_dir(target);
     let files =
@@ -49,9 +50,9 @@ fn core_corpus_replays_without_panic() {
     assert!(replay("core", |data| _ = script::core(data)) >= 8);
 }
 
-/// If the seeds stopped at the first packet, the fuzzer would check almost nothing.
+/// The seeds must get past the handshake. Otherwise the fuzzer, which starts from them, would check almost nothing.
 #[test]
-fn seeds_reach_established_sessions_in_every_setup() {
+fn seeds_establish_sessions_in_every_listener_configuration() {
     for bytes in setups() {
         let setup = Setup::decode(&bytes);
         let [tcp, udp, takeover] = session_seeds(bytes).map(|(_, seed)| script::core(&seed));
@@ -64,7 +65,8 @@ fn seeds_reach_established_sessions_in_every_setup() {
     }
 }
 
-/// The encoded setup of every listener variant, with every pair of address families that it supports.
+/// Returns the three-byte encoding of every listener configuration under test, combined with every pair of client and
+/// backend address families that the configuration supports.
 fn setups() -> impl Iterator<Item = [u8; 3]> {
     (0..).zip(VARIANTS).flat_map(|(variant, (mode, ..))| {
         let same_only = matches!(mode, ForwardingMode::Dnat | ForwardingMode::DsrL2);
@@ -73,7 +75,8 @@ fn setups() -> impl Iterator<Item = [u8; 3]> {
     })
 }
 
-/// Scripts for one setup: a TCP connection with a hostile client, a UDP flow, and a takeover.
+/// Returns three fuzz scripts for one listener configuration: a TCP connection with a hostile client, a UDP flow, and a
+/// connection that moves to another director.
 fn session_seeds(setup: [u8; 3]) -> [(&'static str, Vec<u8>); 3] {
     use script::{ADVANCE, ANSWER, ERROR, MUTATE, OPEN, SEND, SETUP, TAKEOVER};
     let send = |spec: Spec<'_>| step(SEND, &spec.encode());
@@ -118,7 +121,7 @@ fn session_seeds(setup: [u8; 3]) -> [(&'static str, Vec<u8>); 3] {
         .map(|(name, steps)| (name, [step(SETUP, &setup), steps.concat()].concat()))
 }
 
-/// IPv6 packets for the parsers: whole, behind extension headers, and in fragments.
+/// Returns IPv6 packets for the parser target: plain packets, packets with extension headers, and fragments.
 fn ipv6_packets() -> impl Iterator<Item = (String, Vec<u8>)> {
     let setup = Setup::decode(&[0, 3]);
     let kinds = [(0, 0, 0), (Spec::UDP, 0x01, 0), (0, 0x11, 0), (0, 0x30, 0), (Spec::UDP, 0x22, 3)];

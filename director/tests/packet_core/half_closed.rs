@@ -1,8 +1,8 @@
-//! Tests direct server return with a client that closes its direction of the connection and then waits for a slow
-//! answer.
+//! Tests a client that closes its direction of a connection and then waits for a slow response. The tests use direct
+//! server return, so the director sees only the client's packets.
 //!
-//! The store is the set of Raft groups (shards) that replicate sessions to all directors. The sweep is the periodic
-//! scan that frees ended sessions and proposes changes for replication.
+//! The store is the set of Raft groups that replicate sessions to all directors. The sweep is the periodic scan of the
+//! session table, which frees ended sessions and proposes changes to the store.
 
 use holdfast_director::session::{SweepPolicy, Sweeper};
 use holdfast_schema::config::ListenerOptions;
@@ -57,7 +57,7 @@ fn half_closed_session_stays_for_the_idle_timeout() {
 }
 
 #[test]
-fn replicated_session_outlives_its_expiry_in_the_store() {
+fn half_closed_session_is_kept_after_the_store_expires_it() {
     let (mut owner, mut other) = (director(), director());
     half_close(&mut owner);
     let record = owner.session(TCP).unwrap();
@@ -85,7 +85,7 @@ fn half_closed_session_with_ongoing_reply_is_replicated() {
 }
 
 #[test]
-fn acknowledged_backend_fin_leaves_the_session_closed() {
+fn session_stays_closing_when_client_acks_backend_fin() {
     let mut case = director();
     half_close(&mut case);
     sweep_after(&mut case, 10_000);

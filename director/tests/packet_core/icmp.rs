@@ -1,6 +1,7 @@
-//! Tests ICMP: echo, errors that the director generates, and errors translated in both directions.
+//! Tests ICMP: echo replies, errors that the director generates, and errors that it translates in either direction.
 //!
-//! A `Lab` is one director's packet core and tables, in memory and without I/O.
+//! An ICMP error's *quote* is the part of the original packet that the error contains. A `Lab` holds one director's
+//! packet-processing core and tables, in memory and without I/O.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
@@ -49,7 +50,7 @@ fn echo_to_a_served_vip_is_answered() {
 }
 
 #[test]
-fn unserved_echo_is_dropped_with_its_reason() {
+fn unanswerable_echo_request_is_dropped_with_reason() {
     let echo = Icmpv4Type::EchoRequest(IcmpEchoHeader { id: 1, seq: 1 });
     for (src, dst, reason) in [
         (CLIENT, UNHEALTHY_VIP, DropReason::EchoUnserved),
@@ -63,7 +64,7 @@ fn unserved_echo_is_dropped_with_its_reason() {
     }
 }
 
-/// An open flow, for building its packets in either direction as they leave the director.
+/// An open flow and its endpoints. The tests use it to build the packets that ICMP errors quote.
 struct Flow {
     lab: Lab,
     client: SocketAddrV4,
@@ -92,8 +93,8 @@ impl Flow {
     }
 }
 
-/// Each kind of error is translated to exactly what the other side would receive without a director. The quotes range
-/// from the RFC 792 minimum to the whole packet.
+/// Each kind of error is translated to exactly the error that the original packet's sender would receive without a
+/// director. The quote's length ranges from the minimum of RFC 792 to the whole packet.
 #[test]
 fn errors_are_translated_in_both_directions() {
     for udp in [false, true] {
@@ -105,7 +106,7 @@ fn errors_are_translated_in_both_directions() {
                     let bytes = packet.ip_bytes();
                     bytes[..quoted.min(bytes.len())].to_vec()
                 };
-                // A router on the client's side, about a packet to the client.
+                // A router on the client's side reports an error about a packet to the client.
                 let quote = cut(f.packet(vip, client));
                 let expected = icmp_frame(
                     MAC_ME,
@@ -117,7 +118,7 @@ fn errors_are_translated_in_both_directions() {
                     |_| (),
                 );
                 assert_eq!(f.lab.sent(&icmp(ROUTER, VIP, error.clone(), &quote)), expected);
-                // A router on the backends' side, about a packet to the backend.
+                // A router on the backend's side reports an error about a packet to the backend.
                 let quote = cut(f.packet(local, backend));
                 let expected = icmp_frame(
                     MAC_ME,
@@ -280,7 +281,7 @@ fn error_about_unknown_flow_causes_query_but_no_reset() {
     let released = lab.answer(MissAnswer::Denied { id: queries[0].id });
     assert_eq!(released.len(), 1);
     assert_eq!(released[0].0, Verdict::Drop(DropReason::IcmpDenied));
-    // The "no such session" answer is cached, so there is no second query.
+    // The other directors' answer that no such session exists is cached, so the director does not query them again.
     assert_eq!(lab.process_one(&error).0, Verdict::Drop(DropReason::IcmpDenied));
 }
 

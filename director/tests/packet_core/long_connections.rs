@@ -1,6 +1,5 @@
-//! Tests connections that start near the wrap of their sequence numbers and carry more than 4 GiB in each direction.
-//!
-//! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker.
+//! Tests connections whose sequence numbers start just below the wrap-around and that carry more than 4 GiB in each
+//! direction.
 
 use holdfast_schema::config::{ClientAddress, ListenerOptions};
 use holdfast_schema::flow::Protocol;
@@ -19,7 +18,7 @@ const STEP: u32 = 1 << 19;
 /// Enough steps for 4.5 GiB.
 const STEPS: u32 = 9 << 10;
 
-/// Sends a client's segment, and returns it as the backend reads it, with its options.
+/// Sends a client segment. Returns the segment as the backend receives it, and the segment's TCP options.
 fn upload(case: &mut Case, mode: ForwardingMode, tcp: (u8, u32, u32)) -> (ParsedPacket, Vec<u8>) {
     let mut frame = case.lab.sent(&write(&case.to_vip(TCP, tcp, b"")));
     if mode == ForwardingMode::DsrTunnel {
@@ -50,7 +49,8 @@ fn carry_past_the_wrap(mode: ForwardingMode, ipv6: (bool, bool), listener: Liste
         if !mode.is_direct() {
             let edges = |shift| [1, 9].map(|n| sent.wrapping_add(n + shift).to_be_bytes()).concat();
             let sack = [&[1, 1, 5, 10][..], &edges(shift)].concat();
-            // With PROXY, a SACK takes the segment out of the fast lane.
+            // If a PROXY header shifts the sequence numbers, a segment with a SACK option goes to a worker thread
+            // instead of being forwarded by the XDP program. Alternate, so that both paths are tested.
             let sack = if step % 2 == 0 { &sack[..] } else { &[] };
             let (seen, frame) =
                 case.backend((flags, received, sent.wrapping_add(shift)), b"", sack);
@@ -63,7 +63,8 @@ fn carry_past_the_wrap(mode: ForwardingMode, ipv6: (bool, bool), listener: Liste
         let (seen, options) = upload(&mut case, mode, (flags, sent, received));
         assert_eq!(seen.tcp, (flags, sent.wrapping_add(shift), received), "{name}, step {step}");
         assert_eq!(seen.payload, [], "{name}, step {step}");
-        // The option reappears only while the sequence numbers are about to wrap to their initial value.
+        // The TCP option with the client's address (TOA) is meant only for the start of a connection. It may reappear
+        // only while the sequence numbers are about to wrap around to their initial value.
         let near_start = (step + 33) % (1 << 13) < 34;
         assert!(options.is_empty() || near_start, "{name}, step {step}");
         if step % 3_000 == 2_999 {

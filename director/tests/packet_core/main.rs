@@ -1,5 +1,5 @@
-//! Tests the packet core by passing packets in and checking the packets that come out. etherparse builds and parses
-//! them.
+//! Tests the packet core by passing packets in and checking the packets that come out. The tests build and parse the
+//! packets with etherparse.
 //!
 //! The packet core is the part of a worker that decides what happens to each frame; it performs no I/O.
 

@@ -1,8 +1,11 @@
 //! Tests misses, which are packets of sessions that this director does not know.
 //!
-//! A parked packet is held in memory, usually while the director queries other directors for its session. A denial is
-//! the authoritative answer that no such session exists. A stall is a long pause of a worker thread. A `Lab` is one
-//! director's packet core and tables, in memory and without I/O.
+//! On a miss, the director parks the packet (holds it in memory) and sends a query for its session to other directors.
+//! A denial is their authoritative answer that no such session exists. A director that opens a session sends a copy to
+//! other directors, which is called a registration.
+//!
+//! A stall is a long pause of a worker thread. A `Lab` holds one director's packet-processing core and tables, in
+//! memory and without I/O.
 
 use std::net::SocketAddrV4;
 
@@ -72,9 +75,10 @@ pub(super) fn found(query: &MissQuery, record: &SessionRecord) -> MissAnswer {
     MissAnswer::Found { id: query.id, record: record.clone() }
 }
 
-/// Packets may arrive faster than the core polls for parked flows whose session has become known.
+/// A flow's queue of parked packets may still be full just after its session has become known, because the core checks
+/// parked flows only periodically. A new packet must then be forwarded rather than dropped.
 #[test]
-fn full_queue_of_parked_packets_drops_nothing_once_session_is_known() {
+fn packet_bypasses_full_parked_queue_once_session_is_known() {
     let remote = remote_session(44_030, false);
     let config = CoreConfig { waiting_packets_per_flow: 2, ..CoreConfig::for_workers(1_000, 1) };
     let mut lab = Lab::with_config(1_000, config);
@@ -111,7 +115,7 @@ fn packets_wait_for_the_answer_and_leave_in_order() {
             assert_eq!(lab.process_one(&packet.bytes()).0, Verdict::Parked);
         }
         let queries = lab.take_queries();
-        assert_eq!(queries.len(), 1, "one query per flow");
+        assert_eq!(queries.len(), 1, "the packets of one flow share one query");
         assert_eq!(queries[0].kind, if reply { MissKind::LipReply } else { MissKind::Tcp });
         assert_eq!(queries[0].key, if reply { remote.record.reply } else { remote.record.key });
         let released = lab.answer(found(&queries[0], &remote.record));
@@ -150,7 +154,7 @@ fn queries_are_repeated_until_the_timeout() {
         assert_eq!(lab.poll(), []);
         repeated.extend(lab.take_queries());
     }
-    assert_eq!(repeated, vec![first[0]; 3], "at 5, 10 and 15 ms");
+    assert_eq!(repeated, vec![first[0]; 3], "the query is repeated after 5, 10 and 15 ms");
     lab.advance_ms(1);
     assert_eq!(lab.poll(), [(Verdict::Drop(DropReason::MissTimeout), packet)]);
     assert_eq!(lab.core.parked(), 0);
@@ -174,8 +178,8 @@ fn late_answer_still_installs_the_session() {
     assert_eq!(lab.sent(&up.bytes()), up.forwarded(remote.local, remote.backend).bytes());
 }
 
-/// After a stall, a worker finds answers that are as old as its parked packets. Other directors have taken over those
-/// sessions by now, so a reset would end a live connection.
+/// After a stall, the answers that a worker reads are as old as its parked packets. Other directors have taken over the
+/// sessions by then, so a reset based on an old denial would end a live connection.
 #[test]
 fn denial_after_worker_stall_causes_no_reset() {
     let remote = remote_session(44_020, false);
@@ -213,7 +217,7 @@ fn parked_packets_are_discarded_after_a_stall() {
     assert_eq!(lab.answer(MissAnswer::Denied { id: queries[0].id }), []);
 }
 
-/// The worker's loop runs much more often than sessions change.
+/// The worker's loop runs much more often than sessions change, so a lookup in every iteration would be wasted work.
 #[test]
 fn parked_flows_are_looked_up_once_per_millisecond() {
     let mut remote = remote_session(44_021, false);
@@ -239,15 +243,15 @@ fn datagram_too_large_to_park_opens_session_at_once() {
     let game = |port, size| Packet::udp(at(CLIENT, port), at(VIP, GAME)).payload(&vec![1; size]);
     open(&mut lab, &game(1, 1_000));
     assert_eq!(lab.counters().count(Count::UdpScheduledUnasked), 1);
-    // The datagram is not assigned a backend if a query for its flow is pending, because the answer may arrive at any
-    // moment.
+    // If a query for the flow is already pending, the oversized datagram is dropped instead of opening a session,
+    // because the answer may arrive at any moment.
     assert_eq!(lab.process_one(&game(2, 10).bytes()).0, Verdict::Parked);
     let large = lab.process_one(&game(2, 1_000).bytes()).0;
     assert_eq!(large, Verdict::Drop(DropReason::ParkTooLarge));
 }
 
 #[test]
-fn session_from_the_store_releases_parked_packets() {
+fn replicated_session_releases_parked_packets() {
     let mut remote = remote_session(44_003, false);
     remote.record.flags = SessionFlags::CLIENT_OPENED.with(SessionFlags::ESTABLISHED);
     let mut lab = Lab::new();
@@ -263,7 +267,7 @@ fn session_from_the_store_releases_parked_packets() {
     assert_eq!(released, expected);
 }
 
-/// Sends a packet of an unknown session, denies the query with authority, and returns the released packets.
+/// Sends a packet of an unknown session, answers the query with a denial, and returns the released packets.
 pub(super) fn send_and_deny(lab: &mut Lab, packet: &[u8]) -> Vec<(Verdict, Vec<u8>)> {
     assert_eq!(lab.process_one(packet).0, Verdict::Parked);
     let id = lab.take_queries()[0].id;
@@ -295,7 +299,7 @@ fn second_denial_resets_the_connection() {
                 assert_eq!(
                     (&released[0], &direct),
                     (&once, &once),
-                    "a registration may be in flight"
+                    "the first denial causes no reset, because a registration may be in flight"
                 );
                 lab.advance_ms(200);
                 let released = send_and_deny(&mut lab, &packet.bytes());
@@ -348,7 +352,7 @@ fn registration_clears_a_cached_denial() {
     let mut lab = Lab::new();
     send_and_deny(&mut lab, &packet);
     lab.advance_ms(200);
-    assert_eq!(send_and_deny(&mut lab, &packet)[0].0, Verdict::Transmit, "a reset");
+    assert_eq!(send_and_deny(&mut lab, &packet)[0].0, Verdict::Transmit, "a reset is sent");
     lab.advance_ms(10);
     assert_eq!(lab.process_one(&packet).0, Verdict::Transmit, "the denial is cached");
     lab.table.registered(std::slice::from_ref(&remote.record));
@@ -364,7 +368,8 @@ fn registration_clears_a_cached_denial() {
     assert_eq!(send_and_deny(&mut lab, &packet)[0].0, Verdict::Transmit);
 }
 
-/// A connection's first packets arrived here while its registration was in flight, so all directors denied it.
+/// A connection's first packets reach this director while the session's registration is still in flight, so the query
+/// is denied although the connection is alive.
 #[test]
 fn single_denial_causes_no_reset() {
     let remote = remote_session(44_015, false);
@@ -395,7 +400,8 @@ fn single_denial_causes_no_reset() {
     lab.check_counters();
 }
 
-/// A late segment of a finished connection is denied, and then the first segment of the port's next connection.
+/// A late segment of a finished connection is denied. Then a segment of the next connection from the same port is
+/// denied. The two denials must not add up to a reset.
 #[test]
 fn denial_does_not_carry_over_to_the_next_connection() {
     let (client, vip) = (at(CLIENT, 44_016), at(VIP, WEB));
@@ -447,7 +453,7 @@ fn inconclusive_answer_never_causes_a_reset() {
 }
 
 #[test]
-fn new_udp_flow_is_queried_in_ask_mode_or_after_cluster_change() {
+fn new_udp_flow_causes_query_if_configured_or_after_cluster_change() {
     let mut lab = Lab::new();
     let dns = |port| Packet::udp(at(CLIENT, port), at(VIP, DNS));
     let game = |port| Packet::udp(at(CLIENT, port), at(VIP, GAME));
@@ -478,7 +484,7 @@ fn new_udp_flow_is_queried_in_ask_mode_or_after_cluster_change() {
 }
 
 #[test]
-fn exhausted_query_budget_stops_queries_but_admits_udp() {
+fn exhausted_query_budget_stops_queries_but_not_new_udp_flows() {
     let config = CoreConfig {
         queries_per_second: 1_000,
         query_burst: 10,
@@ -498,10 +504,14 @@ fn exhausted_query_budget_stops_queries_but_admits_udp() {
     assert_eq!(first[..4], [Verdict::Parked; 4]);
     assert_eq!(first[4..], [Verdict::Drop(DropReason::AskBudgetPrefix); 8]);
     let second = verdicts(&mut lab, 2);
-    assert_eq!(second[..4], [Verdict::Parked; 4], "another prefix has its own share");
+    assert_eq!(second[..4], [Verdict::Parked; 4], "another prefix has its own query budget");
     let third = verdicts(&mut lab, 3);
     assert_eq!(third[..2], [Verdict::Parked; 2]);
-    assert_eq!(third[2..4], [Verdict::Drop(DropReason::AskBudget); 2], "the total is limited too");
+    assert_eq!(
+        third[2..4],
+        [Verdict::Drop(DropReason::AskBudget); 2],
+        "the total query rate is limited too"
+    );
     // Further packets of a flow with a pending query use no budget.
     assert_eq!(lab.process_one(&ack(1, 0)).0, Verdict::Parked);
     // Known and new sessions are unaffected.
@@ -518,8 +528,8 @@ fn exhausted_query_budget_stops_queries_but_admits_udp() {
     );
 }
 
-/// A local session has a better claim to the local port in the answer. The parked packets then repeat the query, as one
-/// flow, until their original timeout.
+/// The answer's record is rejected, because its local port belongs to a local session that takes precedence. The parked
+/// packets then share one new query, and still time out at their original deadline.
 #[test]
 fn rejected_record_is_queried_again_within_original_timeout() {
     let config = CoreConfig { query_burst: 2, ..CoreConfig::for_workers(1_000, 1) };

@@ -1,4 +1,7 @@
 //! Tests every forwarding mode that translates addresses, for TCP and UDP and for every pair of address families.
+//!
+//! `full-nat` rewrites the source and the destination of a client's packet. `dnat` rewrites only the destination, so
+//! the backend sees the client's address. A director sends a query to other directors when it lacks a packet's session.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -61,7 +64,8 @@ fn translation_to_ipv6_adds_missing_udp_checksum() {
     assert_same_except_endpoints(&sent, &got, got.src, case.server);
 }
 
-/// The packet sizes are at the limit set by the difference between the IPv4 and IPv6 header lengths.
+/// Translation changes the length of the IP header by 20 bytes. The test sends the largest packet that fits the MTU
+/// after translation, and then a packet that is one byte longer.
 #[test]
 fn packet_oversized_by_translation_reports_adjusted_mtu() {
     for (ipv6, largest, reported_mtu) in
@@ -99,7 +103,7 @@ fn packet_oversized_by_translation_reports_adjusted_mtu() {
     }
 }
 
-/// An ICMP error about a packet, from a router on its path.
+/// Builds an ICMP error about `packet`, as a router on the packet's path would send it.
 fn error_about(packet: &[u8], router: IpAddr, icmp_types: (Icmpv4Type, Icmpv6Type)) -> Vec<u8> {
     let quote = &packet[14..];
     let link = PacketBuilder::ethernet2(MAC_ROUTER, MAC_ME);
@@ -179,17 +183,17 @@ fn icmp_errors_are_translated_between_families() {
                 _ => 0,
             };
             assert_eq!(i64::from(mtu), 1_400 + header_difference, "{ipv6:?}");
-            // A quote may end before its packet does.
+            // The error may quote only the start of the original packet, so parse the quote leniently.
             let quoted = etherparse::LaxSlicedPacket::from_ip(&quote).unwrap();
             let Some(TransportSlice::Tcp(tcp)) = quoted.transport else { panic!("{quoted:?}") };
             let ports = (tcp.source_port(), tcp.destination_port());
-            assert_eq!(ports, (sender.port(), peer.port()), "as its sender sent it");
+            assert_eq!(ports, (sender.port(), peer.port()), "the quote has the original ports");
         }
     }
 }
 
-/// With `dnat`, a router on the path to a backend addresses its error to the client, but quotes the backend's address,
-/// which the client does not know.
+/// With `dnat`, a router on the path to a backend addresses its ICMP error to the client. The packet quoted in the
+/// error carries the backend's address, which the client does not know, so the director has to translate the quote.
 #[test]
 fn errors_on_dnat_backend_path_reach_the_client() {
     for (ipv6, protocol) in
@@ -221,7 +225,11 @@ fn errors_on_dnat_backend_path_reach_the_client() {
         };
         let kind = if ipv6 { [0x86, 0xdd] } else { [8, 0] };
         let quoted = read(&[&[0; 12], &kind[..], &quote].concat());
-        assert_eq!((quoted.src, quoted.dst), (case.client, case.vip), "as its client sent it");
+        assert_eq!(
+            (quoted.src, quoted.dst),
+            (case.client, case.vip),
+            "the quote has the addresses that the client used"
+        );
         // An error about a session that this director does not have causes a query.
         let mut other = Case::new(ForwardingMode::Dnat, (ipv6, ipv6), ListenerOptions::default());
         assert_eq!(other.lab.process_one(&error).0, Verdict::Parked);
@@ -306,7 +314,7 @@ fn dnat_client_never_gets_backend_on_its_own_host() {
         };
         assert_eq!(case.lab.process_one(&syn(999)).0, Verdict::Drop(DropReason::NoBackend));
 
-        // The client's host has more backends than the director tries for a session.
+        // Add so many backends on the client's host that they outnumber the director's attempts to choose a backend.
         let others =
             if ipv6 { ["2001:db8:1::2", "2001:db8:1::3"] } else { ["10.1.0.2", "10.1.0.3"] };
         let others = others.map(ip);
@@ -322,11 +330,11 @@ fn dnat_client_never_gets_backend_on_its_own_host() {
             (1_000..1_100).map(|port| read(&director.sent(&syn(port))).dst.ip()).collect::<Vec<_>>()
         };
         assert_eq!(BTreeSet::from_iter(choices()), others.into());
-        assert_eq!(choices(), choices(), "all directors choose alike");
+        assert_eq!(choices(), choices(), "all directors choose the same backends");
     }
 }
 
-/// Returns a `dnat` director with a second VIP for the same backend, and that VIP.
+/// Creates a `dnat` director with a second VIP for the same backend. Returns the director and the second VIP.
 fn dnat_with_two_vips(ipv6: bool) -> (Case, SocketAddr) {
     let mut case = Case::new(ForwardingMode::Dnat, (ipv6, ipv6), ListenerOptions::default());
     let mut spec = case.cluster.listeners["modes-tcp"].spec.clone();
@@ -350,7 +358,7 @@ fn from_backend(case: &Case, tcp: (u8, u32, u32)) -> Vec<u8> {
     })
 }
 
-/// The segments of a connection whose backend closes first, and whether the backend sends each.
+/// The segments of a connection that the backend closes first. The flag is true if the backend sends the segment.
 const CONNECTION: [(bool, (u8, u32, u32)); 5] = [
     (false, (SYN, 100, 0)),
     (true, (SYN | ACK, 900, 101)),
@@ -366,7 +374,7 @@ fn send(case: &mut Case, (backend, tcp): (bool, (u8, u32, u32))) {
 }
 
 #[test]
-fn closed_dnat_session_yields_its_port_to_another_vip() {
+fn client_port_is_reusable_for_another_vip_after_dnat_session_closes() {
     for ipv6 in [false, true] {
         let (mut case, second) = dnat_with_two_vips(ipv6);
         let syn =
@@ -386,7 +394,7 @@ fn closed_dnat_session_yields_its_port_to_another_vip() {
         let answer = from_backend(&case, (SYN | ACK, 50_000, 7_001));
         assert_eq!(read(&case.lab.sent(&answer)).src, second);
         assert_eq!(case.session(Protocol::Tcp), None);
-        // The store may still distribute the closed session.
+        // Replication may still deliver the closed session, but it must not be installed again.
         assert!(case.lab.table.install(&closed, case.lab.now_ns / MS).is_err());
         assert_eq!(read(&case.lab.sent(&answer)).src, second);
     }
@@ -414,9 +422,10 @@ fn tunnels_over_ipv6_have_one_flow_label_per_flow() {
     }
 }
 
-/// The SYN for the second VIP and the backend's answer reach different directors.
+/// The client's SYN for the second VIP reaches one director. The backend's SYN-ACK reaches another director, which
+/// still has the closed session for the first VIP.
 #[test]
-fn dnat_reply_matching_closed_session_uses_new_vip() {
+fn dnat_reply_uses_new_session_despite_matching_closed_session() {
     let ((mut case, second), (mut other, _)) =
         (dnat_with_two_vips(false), dnat_with_two_vips(false));
     CONNECTION.into_iter().for_each(|segment| send(&mut case, segment));

@@ -1,7 +1,7 @@
-//! Tests new UDP flows during the period after a cluster change, when directors query each other about every unknown
-//! flow.
+//! Tests new UDP flows in the period after a cluster change. In that period an unknown flow may have moved from another
+//! director, so a director asks the others for the flow's session (a query) before it chooses a backend.
 //!
-//! A `Lab` is one director's packet core and tables, in memory and without I/O.
+//! A `Lab` holds one director's packet-processing core and tables, in memory and without I/O.
 
 use std::net::SocketAddrV4;
 
@@ -18,7 +18,8 @@ fn datagram(from: u16, to: u16) -> Vec<u8> {
     Packet::udp(SocketAddrV4::new(CLIENT, from), SocketAddrV4::new(VIP, to)).bytes()
 }
 
-/// A director just after a cluster change. Both of its UDP listeners normally schedule new flows without a query.
+/// Returns a director just after a cluster change. At other times, both of its UDP listeners would choose a backend for
+/// a new flow without a query.
 fn after_a_change(change: impl FnOnce(&mut ClusterState)) -> Lab {
     let (mut lab, mut cluster) = (Lab::new(), cluster());
     cluster.listeners.get_mut("game").unwrap().spec.new_udp = NewUdp::Schedule;
@@ -46,7 +47,7 @@ fn new_flow_is_forwarded_for_every_query_outcome() {
     }
 }
 
-/// Sends 4,000 new flows within half a second, and denies every query.
+/// Sends 4,000 new flows within half a second, and answers every query with "no such session".
 fn flood_with_new_flows(lab: &mut Lab) {
     for port in 1..=4_000 {
         lab.process_one(&datagram(port, DNS));
@@ -58,7 +59,7 @@ fn flood_with_new_flows(lab: &mut Lab) {
 }
 
 #[test]
-fn listener_with_only_new_flows_stops_querying() {
+fn listener_stops_querying_when_queries_find_no_sessions() {
     let mut lab = after_a_change(|_| {});
     flood_with_new_flows(&mut lab);
     let count = |count| lab.counters().count(count);
@@ -83,7 +84,8 @@ fn moved_flows_keep_sessions_during_flood_of_new_flows() {
         let key = FlowKey::new(Protocol::Udp, (CLIENT, port).into(), (VIP, DNS).into());
         let released = lab.answer(match previous.table.find(&key).session() {
             Some(mut record) => {
-                // Both directors of this test allocate from the same local IPs (LIPs).
+                // Both directors in this test use the same source addresses towards backends, so give the record a
+                // different address to tell the sessions apart.
                 record.reply.dst = std::net::IpAddr::from(FOREIGN_LIP).into();
                 record.reply.dst_port = port;
                 record.flags = record.flags.with(SessionFlags::ESTABLISHED);
@@ -97,7 +99,7 @@ fn moved_flows_keep_sessions_during_flood_of_new_flows() {
 }
 
 #[test]
-fn unreplicated_listener_never_queries() {
+fn listener_without_replication_never_queries() {
     let never = |cluster: &mut ClusterState| {
         cluster.listeners.get_mut("dns").unwrap().spec.replicate_after = ReplicateAfter::Never;
     };

@@ -1,11 +1,13 @@
 //! Tests that the packet path does not allocate after startup. This covers known sessions, new sessions, parked
 //! packets, dropped packets, and the probes and resets of expired sessions.
 //!
-//! A parked packet is held in memory, usually while the director queries other directors for its session. A duplicate
-//! is a second session for one connection, opened when a retransmitted SYN reaches another director.
+//! A packet of an unknown session is parked (held in memory) while the director queries other directors for the
+//! session. A denial is the answer that no such session exists. A probe is an ACK that the director sends to make an
+//! endpoint reply. A duplicate is a second session for one connection, opened when a retransmitted SYN reaches another
+//! director.
 
 mod counting {
-    #![allow(unsafe_code)] // a global allocator cannot be written otherwise
+    #![allow(unsafe_code)] // a global allocator cannot be written without `unsafe`
 
     use std::alloc::{GlobalAlloc, Layout, System};
     use std::cell::Cell;
@@ -21,7 +23,7 @@ mod counting {
 
     struct Counting;
 
-    // SAFETY: every call is handed to the system's allocator as it is.
+    // SAFETY: every call is passed unchanged to the system allocator.
     unsafe impl GlobalAlloc for Counting {
         unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
             // The counter may already be destroyed while its thread exits. Nothing reads it then.
@@ -51,7 +53,8 @@ use holdfast_schema::session::{SessionFlags, SessionRecord, SessionSink};
 const CHUNK: usize = 2048;
 const FLOWS: u16 = 400;
 
-/// Sessions opened by another director. This director learns some of them and opens duplicates of the others.
+/// Returns sessions that another director opened. The director under test learns some of them through queries, and
+/// opens duplicates of the others.
 fn remote_sessions() -> Vec<SessionRecord> {
     let mut other = Lab::new();
     let mut cluster = cluster();
@@ -84,7 +87,7 @@ struct Bench {
     chunks: Vec<Vec<u8>>,
     verdicts: Vec<Verdict>,
     queries: Vec<MissQuery>,
-    /// Allocations inside the core so far.
+    /// The number of allocations that the packet core has made so far.
     allocated: u64,
 }
 
@@ -144,7 +147,7 @@ impl Bench {
             .iter()
             .map(|query| {
                 let record =
-                    known.iter().find(|r| r.key == query.key).expect("a record for the key");
+                    known.iter().find(|r| r.key == query.key).expect("a record exists for the key");
                 MissAnswer::Found { id: query.id, record: record.clone() }
             })
             .collect();
@@ -160,7 +163,7 @@ impl Bench {
         released
     }
 
-    /// Moves the new sessions into the ring that leads to their witnesses (the directors that keep a copy).
+    /// Queues the new sessions for registration, which sends a copy of each session to other directors.
     fn queue_registrations(&mut self, opened: &mut rtrb::Producer<Slot>) {
         let before = counting::count();
         self.lab.core.take_young(|slot| opened.push(slot).is_ok());
@@ -212,7 +215,7 @@ fn the_packet_path_allocates_nothing() {
     for round in 0..3u32 {
         bench.lab.advance_ms(1_000);
         let isn = round * 1_000;
-        // New sessions, established ones, and ones that are opened again after a reset.
+        // Open sessions, establish them and reset them. The next round opens them again.
         let syn = |port| Packet::tcp(at(CLIENT, port), at(VIP, WEB), SYN, isn, 0);
         let opened = bench.process(&flows(&syn));
         let replies: Vec<Vec<u8>> = opened
@@ -236,8 +239,8 @@ fn the_packet_path_allocates_nothing() {
             assert_eq!(bench.answer_all(&known), usize::from(FLOWS));
         }
         assert!(bench.process(&flows(&moved)).iter().all(Option::is_some));
-        // Unknown sessions: their packets are parked and cause queries. They are reset after a second denial, or
-        // dropped when they time out.
+        // Packets of unknown sessions are parked and cause queries. The connections are reset after a second denial. If
+        // no answer arrives in time, the packets are dropped.
         let denied = |port| Packet::tcp(at(CLIENT, port + 30_000), at(VIP, WEB), ACK, 1, 1);
         for _ in 0..2 {
             bench.process(&flows(&denied));
@@ -254,13 +257,13 @@ fn the_packet_path_allocates_nothing() {
         bench.process(&flows(&unknown));
         bench.lab.advance_ms(25);
         assert_eq!(bench.poll(), usize::from(FLOWS));
-        // Packets without a listener, and garbage.
+        // Send packets for which there is no listener, and garbage frames.
         let nowhere = |port| Packet::tcp(at(CLIENT, port), at(VIP, 9), SYN, 1, 0);
         assert!(bench.process(&flows(&nowhere)).iter().all(Option::is_none));
         assert!(bench.process(&[vec![], vec![0; 60], vec![0xff; 200]]).iter().all(Option::is_none));
     }
-    // Packets that do not match their session are parked and cause queries. They are then forwarded, or trigger a probe
-    // of the backend. A SYN-ACK starts a new incarnation of the session.
+    // Packets whose sequence numbers do not match their session are parked and cause queries. Each is then either
+    // forwarded or replaced by a probe of the backend. A SYN-ACK starts a new connection with the same ports.
     let known_segment =
         |port, ack| Packet::tcp(at(CLIENT, port + 10_000), at(VIP, WEB), ACK, 1 << 30, ack);
     let far = |port| known_segment(port, 1);
@@ -298,7 +301,7 @@ fn the_packet_path_allocates_nothing() {
         .collect();
     bench.process(&replies);
     bench.queue_registrations(&mut opened_ring);
-    // Half of the duplicates are reported in advance, and the other half only in answer to a query.
+    // The director is notified of half of the duplicates in advance. It learns of the others only through a query.
     known.iter().skip(known.len() / 2).for_each(|first| bench.lab.table.duplicate_found(first));
     let acked = |port| Packet::tcp(at(CLIENT, port + 20_000), at(VIP, WEB), ACK, 101, 1 << 30);
     let half = usize::from(FLOWS / 2);
@@ -313,11 +316,12 @@ fn the_packet_path_allocates_nothing() {
     }
     assert_eq!(registered, 600, "the ring is full");
     let lost = bench.lab.counters().count(Count::RegistrationsDropped);
-    // Three rounds had a complete handshake (three registrations), and two an incomplete one (two registrations).
+    // Each flow completed three handshakes, which cause three registrations each. It also left two handshakes
+    // incomplete, which cause two registrations each.
     assert_eq!(lost, u64::from(FLOWS) * (3 * 3 + 2 * 2) - 600);
     assert_eq!(bench.lab.table.stats().opened, u64::from(FLOWS) * 5);
     assert_eq!(bench.allocated, 0);
-    assert!(counting::count() > 0, "the allocator counts");
+    assert!(counting::count() > 0, "the counting allocator is in use");
 }
 
 /// A datagram's second fragment is parked, its first fragment opens a session, and both are forwarded.
@@ -385,7 +389,7 @@ fn probing_and_resetting_expired_sessions_allocates_nothing() {
     bench.lab.advance_ms(1_000);
     bench.process(&backends);
     assert_eq!(bench.take_queries(), ends.len());
-    // No answer arrives to show that another director has received packets from the clients.
+    // The queries get no answer, so nothing shows that another director has received packets from the clients.
     bench.lab.advance_ms(20);
     bench.poll();
     bench.process(&clients.collect::<Vec<_>>());

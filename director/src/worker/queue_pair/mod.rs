@@ -1,12 +1,13 @@
 //! Moves frames through a queue pair, which consists of the rings and the packet memory of one receive queue.
 //!
-//! A chunk is a fixed-size buffer in the packet memory that a worker shares with the kernel. It is in one of four
+//! A chunk is a fixed-size buffer in the packet memory that a worker shares with the kernel. A chunk is in one of four
 //! states: in the free list, lent to the kernel for receiving (fill ring, receive ring), held by the worker during a
-//! batch, or lent to the kernel for sending (transmit ring, completion ring). A forwarded frame is rewritten in place
-//! and sent from the same chunk.
+//! batch, or lent to the kernel for sending (transmit ring, completion ring). The packet core, which decides what
+//! happens to each frame, rewrites a forwarded frame in place. The frame is then sent from the same chunk.
 //!
-//! A ticket is a number that the XDP program puts in front of a packet for the worker. The worker reports the number
-//! once the packet has left, so that the fast lane does not overtake the packet.
+//! The XDP program forwards some packets inside the kernel (the fast lane) and passes the others to the worker. It may
+//! put a number, called a ticket, in front of a packet that it passes. The worker reports the ticket once the packet
+//! has left, so that later packets in the fast lane do not overtake that packet.
 
 mod reassembly;
 
@@ -22,14 +23,16 @@ use crate::xdp::Rings;
 use crate::xdp::ring::{CompletionRing, Descriptor, FillRing, RxRing, TxRing};
 use crate::xdp::umem::{Chunk, Umem};
 
-/// Sends a packet through another interface if it has to leave there. Returns `None` otherwise.
+/// A callback that sends a packet if the packet must leave through another interface. It returns the result of
+/// sending, or `None` if the packet does not belong on another interface.
 pub(crate) type OtherInterface<'e> = dyn FnMut(&[u8]) -> Option<Result<(), DropReason>> + 'e;
 
-/// The size of a typical small batch. Such a batch gets smaller arrays, because setting up full-size arrays would
-/// dominate its cost.
+/// The number of frames in a typical small batch. Such a batch is processed with smaller arrays, because initialising
+/// full-size arrays would take most of the processing time.
 const SMALL_BATCH: usize = 4;
 
-/// Maximum number of transmit wake-ups per flush. Remaining frames wait for the next loop iteration.
+/// The maximum number of kicks (system calls that make the kernel send) per flush. Any remaining frames wait for the
+/// worker's next loop iteration.
 const MAX_KICKS: u32 = 32;
 
 /// A received frame that the worker holds.
@@ -64,7 +67,7 @@ impl QueuePair {
         let Rings { umem, frame_bytes, chunks: free, fill, completion, rx, tx } = rings;
         let held = [const { None }; BATCH];
         let reassembler = match frame_bytes > umem.chunk_bytes() {
-            // One more than a full batch, because the next packet may be partly received.
+            // Allocate for one packet more than a full batch, because the next packet may be partly received.
             true => Reassembler::new(BATCH + 1, frame_bytes as usize),
             false => Reassembler::default(),
         };
@@ -168,7 +171,7 @@ impl QueuePair {
                     if let Err(reason) = sent {
                         core.on_unsent(reason);
                     }
-                    // The frame was copied, so free its memory as for a dropped frame.
+                    // The other interface sent a copy of the frame. `Parked` makes the code below free the original.
                     verdict = Verdict::Parked;
                 }
             }
@@ -370,8 +373,8 @@ impl QueuePair {
             let result = kick();
             let before = std::mem::replace(&mut left, self.tx.outstanding());
             match result {
-                // EAGAIN after progress means that the kernel used up its budget for one call. In the other cases the
-                // driver's queue is temporarily full.
+                // If the kernel sent some frames, EAGAIN means that it reached its limit of frames per call, so kick
+                // again. If it sent none, the driver's queue is temporarily full.
                 Err(e) if is_temporary(&e) => {
                     if left == before {
                         add(&self.counters.kicks_busy, 1);
@@ -395,12 +398,12 @@ impl QueuePair {
         self.tx.outstanding() == 0
     }
 
-    /// Takes the last ticket among the received packets.
+    /// Takes the ticket of the most recently received packet that had a ticket.
     pub(crate) fn take_ticket(&mut self) -> Option<u32> {
         self.ticket.take()
     }
 
-    /// Chunks in the free list.
+    /// The number of chunks in the free list.
     #[cfg(test)]
     fn free_chunks(&self) -> usize {
         self.free.len()

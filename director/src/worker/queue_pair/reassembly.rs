@@ -1,6 +1,8 @@
-//! Reassembles multi-buffer packets, which are longer than a chunk. They are received in several buffers, copied into
-//! contiguous memory for processing, and sent in several buffers. A chunk is a fixed-size buffer in the packet memory
-//! that a worker shares with the kernel.
+//! Reassembles multi-buffer packets.
+//!
+//! A chunk is a fixed-size buffer in the packet memory that a worker shares with the kernel. A packet that is longer
+//! than a chunk is received in several buffers, copied into contiguous memory for processing, and sent in several
+//! buffers again.
 
 use crate::xdp::KERNEL_HEADROOM;
 use crate::xdp::umem::{Chunk, Umem};
@@ -12,7 +14,7 @@ pub(super) const XDP_PKT_CONTD: u32 = 1;
 #[derive(Debug)]
 struct PartialPacket {
     bytes: Box<[u8]>,
-    /// The offset after the last byte. It exceeds the length of `bytes` if the packet is too long.
+    /// The offset just past the last received byte. If the packet is too long, this offset lies beyond `bytes`.
     end: usize,
     /// The chunk of the first buffer. The packet keeps this chunk and is sent from it.
     chunk: Chunk,
@@ -72,7 +74,8 @@ impl Reassembler {
         spare
     }
 
-    /// Returns the packet after its last buffer was added. If the packet is too long, returns its chunk as the error.
+    /// Returns the packet once its last buffer has been added. If the packet is too long, the error holds the packet's
+    /// chunk.
     pub(super) fn finish(&mut self) -> Option<Result<ReassembledPacket, Chunk>> {
         let PartialPacket { bytes, end, chunk } = self.partial.take()?;
         if end > bytes.len() {
@@ -94,9 +97,9 @@ impl Reassembler {
         !self.free.is_empty()
     }
 
-    /// Returns a packet's memory to the pool.
+    /// Puts a packet's memory back on the free list.
     pub(super) fn recycle(&mut self, bytes: Box<[u8]>) {
-        // If the pool was exhausted, `add` used an empty placeholder, which must not enter the pool.
+        // If the free list was empty, `add` used a zero-length placeholder, which must not be put on the list.
         if !bytes.is_empty() {
             self.free.push(bytes);
         }

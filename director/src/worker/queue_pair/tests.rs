@@ -2,7 +2,7 @@
 //!
 //! A queue pair consists of the AF_XDP rings and the packet memory of one receive queue. A chunk is a fixed-size buffer
 //! in the packet memory that a worker shares with the kernel. A kick is the system call that makes the kernel send the
-//! transmit ring.
+//! packets in the transmit ring.
 
 use std::collections::BTreeSet;
 
@@ -85,12 +85,13 @@ impl Kernel {
     }
 
     fn complete(&mut self, address: u64) {
-        assert!(self.completion.push(address), "the completion ring has room for all");
+        assert!(self.completion.push(address), "the completion ring has room for all chunks");
         self.completion.publish();
     }
 }
 
-/// A core that forwards frames of even length, shortened by two bytes, and drops the others.
+/// A mock of the packet-processing core. It shortens frames of even length by two bytes and forwards them, and it drops
+/// all other frames.
 #[derive(Default)]
 struct EvenLengthCore {
     unsent: u64,
@@ -141,7 +142,7 @@ fn frame_is_sent_from_its_receive_chunk() {
 #[test]
 fn full_transmit_ring_counts_drops_and_leaks_no_chunk() {
     let (mut queue_pair, mut kernel, counters) = queue_pair(7);
-    // The kernel sends nothing, so only 8 packets fit.
+    // The kernel sends nothing, so the transmit ring is full after 8 packets.
     let mut core = EvenLengthCore::default();
     for _ in 0..3 {
         while kernel.deliver(60) {}
@@ -152,7 +153,7 @@ fn full_transmit_ring_counts_drops_and_leaks_no_chunk() {
     assert_eq!(snapshot.transmitted, u64::from(CHUNKS / 2));
     assert_eq!(snapshot.tx_ring_full, snapshot.received - snapshot.transmitted);
     assert!(snapshot.tx_ring_full > 0);
-    assert_eq!(core.unsent, snapshot.tx_ring_full, "the core counts it as a drop");
+    assert_eq!(core.unsent, snapshot.tx_ring_full, "the core is notified of every unsent frame");
     let lent = kernel.fill.waiting() as usize + CHUNKS as usize / 2;
     assert_eq!(queue_pair.free_chunks() + lent, CHUNKS as usize);
 }
@@ -169,11 +170,11 @@ fn copied_packet_is_sent_or_counted_as_dropped() {
     assert_eq!(
         none,
         Err(DropReason::NoFreeChunk),
-        "half of the chunks wait for packets, half are sent"
+        "half of the chunks are in the fill ring, and the rest are in the transmit ring"
     );
     assert_eq!(counters.snapshot().no_free_chunk, 1);
     assert_eq!(counters.snapshot().bad_length, 2);
-    assert!(queue_pair.flush(|| Ok(())), "the kernel takes nothing");
+    assert!(queue_pair.flush(|| Ok(())), "frames remain, because the kernel has consumed none");
     assert_eq!(kernel.sent(99).len(), CHUNKS as usize / 2);
 }
 
@@ -195,7 +196,8 @@ fn long_packet_is_received_and_sent_in_several_buffers() {
     queue_pair.recycle();
     assert_eq!(queue_pair.free_chunks() + kernel.fill.waiting() as usize, CHUNKS as usize);
 
-    // An odd-length packet is dropped, an oversized one is counted, and a partial one is discarded after a stall.
+    // The mock core drops an odd-length packet, and an oversized packet is counted as `bad_length`. Then `discard`
+    // removes a partly received packet.
     kernel.deliver_multi_buffer(&queue_pair, &packet[..4_499]);
     assert_eq!(queue_pair.forward(0, &mut EvenLengthCore::default(), None), 1);
     queue_pair.recycle();
@@ -238,7 +240,7 @@ fn discarding_empties_the_receive_ring() {
 fn invalid_descriptor_is_counted() {
     let (mut queue_pair, mut kernel, counters) = queue_pair(0);
     for address in [u64::MAX, u64::from(CHUNKS * CHUNK_BYTES), 15 * u64::from(CHUNK_BYTES)] {
-        // The last address is that of a chunk that was either never lent or is returned twice.
+        // The last address is in range, but its chunk was either never lent to the kernel or is returned twice.
         kernel.rx.push(Descriptor { address, length: 60, options: 0 });
         kernel.rx.push(Descriptor { address, length: 60, options: 0 });
     }

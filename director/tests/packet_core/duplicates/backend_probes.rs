@@ -1,7 +1,9 @@
-//! Tests client ACKs for a backend whose sequence number no director knows. The director then probes that backend. A
-//! backend that does not have the connection *denies* it by replying with a reset.
+//! Tests client ACKs that arrive while no director knows the initial sequence number (ISN) of the session's backend.
 //!
-//! A duplicate is a second session for one connection, opened when a retransmitted SYN reaches another director.
+//! A retransmitted SYN can open a second session for one connection on another director, so such an ACK may be meant
+//! for the other session's backend. To find out, the director sends its own backend a *probe*: an ACK with an old
+//! sequence number and the client's acknowledgement number. A backend that does not have that connection *denies* it by
+//! replying with a reset. A bare ACK is an ACK without data.
 
 use holdfast_director::core::{DropReason, MissAnswer, Verdict};
 use holdfast_schema::session::{SessionFlags, SessionRecord};
@@ -10,7 +12,8 @@ use super::super::support::Lab;
 use super::super::support::packet::*;
 use super::{FIRST_ISN, OWN_ISN, SecondDirector, backend_segment};
 
-/// The SYN was lost on its way to the local backend, or the SYN-ACK passed through another director.
+/// The director has seen no SYN-ACK, because either the SYN was lost on its way to this director's backend or the
+/// SYN-ACK passed through another director.
 #[test]
 fn ack_for_unknown_backend_isn_triggers_a_probe() {
     for answer in ["own", "no", "unknown", "nothing"] {
@@ -26,7 +29,8 @@ fn ack_for_unknown_backend_isn_triggers_a_probe() {
             };
             second.lab.advance_ms(20);
             released.extend(second.lab.poll());
-            // For the last segment of a handshake, Linux checks the acknowledgement number before the window.
+            // The probe carries the client's acknowledgement number. While a handshake is incomplete, Linux checks that
+            // number before it checks whether the sequence number is in the window.
             let probe = Packet::tcp(second.local, second.backend, ACK, 100, FIRST_ISN + 1);
             let probe = vec![(Verdict::Transmit, probe.generated_by_director(false).bytes())];
             assert_eq!(released, probe, "{answer}");
@@ -46,7 +50,7 @@ fn ack_for_unknown_backend_isn_triggers_a_probe() {
                 "{reply_kind}"
             );
             if reply_kind == "reset" {
-                // The backend's own SYN-ACK may still be in flight. The client's ACK will show which backend it chose.
+                // This backend's SYN-ACK may still be in flight. The client's next ACK shows which backend it chose.
                 let syn_ack = backend_segment(&second, SYN | ACK, OWN_ISN, 101);
                 let to_client = syn_ack.forwarded(second.first.vip, second.first.client).bytes();
                 assert_eq!(second.lab.sent(&syn_ack.bytes()), to_client);
@@ -58,10 +62,11 @@ fn ack_for_unknown_backend_isn_triggers_a_probe() {
     }
 }
 
-/// After two probes, the backend would have retransmitted its SYN-ACK if the client had not answered it, so its packets
-/// most likely pass through another director. But a backend that denies the connection never gets the client's data.
+/// A backend with an incomplete handshake would have retransmitted its SYN-ACK by the time of the second probe. If the
+/// director has seen no such packet, the backend's packets most likely pass through another director, so the director
+/// forwards the client's data. A backend that has denied the connection never gets the data.
 #[test]
-fn backend_is_accepted_after_two_probes_unless_it_resets() {
+fn data_is_forwarded_after_two_probes_unless_backend_resets() {
     for (early, late) in [
         ("nothing", "nothing"),
         ("earlier", "nothing"),
@@ -95,9 +100,10 @@ fn backend_is_accepted_after_two_probes_unless_it_resets() {
     }
 }
 
-/// The client has retransmitted its data from the start, at growing intervals, so no further time may be lost.
+/// The client has been retransmitting its data at growing intervals, and each retransmission triggered a probe. The
+/// director must not make the client wait for yet another retransmission.
 #[test]
-fn repeatedly_probed_backend_is_accepted_without_extra_delay() {
+fn data_is_forwarded_without_extra_delay_after_repeated_probes() {
     let mut second = SecondDirector::new(46_026);
     let data = second.ack(FIRST_ISN).payload(b"data");
     for pause in [200, 400, 800, 1_600, 3_200] {
@@ -109,16 +115,17 @@ fn repeatedly_probed_backend_is_accepted_without_extra_delay() {
     second.lab.check_counters();
 }
 
-/// The client sent a burst. Tests the segments that follow the one that triggered the probe.
+/// The client sends two segments back to back. The first triggers a probe, and the second must not be forwarded either.
 #[test]
-fn data_is_held_until_backend_could_answer_probe() {
+fn data_is_not_forwarded_before_backend_can_answer_probe() {
     let mut second = SecondDirector::new(46_022);
     second.lab.advance_ms(7_500);
     let data = [b"more", b"data"].map(|bytes| second.ack(FIRST_ISN).payload(bytes));
     for verdict in second.lab.batch(&[data[0].bytes(), data[1].bytes()]) {
         assert_eq!(verdict.0, Verdict::Parked);
     }
-    let id = second.lab.take_queries().last().expect("a query for the segment").id;
+    let id =
+        second.lab.take_queries().last().expect("the segment caused a query to other directors").id;
     let mut released = second.lab.answer(MissAnswer::Unknown { id });
     second.lab.advance_ms(20);
     released.extend(second.lab.poll());
@@ -133,7 +140,8 @@ fn data_is_held_until_backend_could_answer_probe() {
     second.lab.check_counters();
 }
 
-/// The backend that denies the connection has already been sent data, because it did not reply for too long.
+/// The backend was silent for so long that the director forwarded the client's data to it. Only then does the backend
+/// deny the connection.
 #[test]
 fn backend_denial_is_not_forwarded_to_client() {
     let mut second = SecondDirector::new(46_023);
@@ -152,7 +160,7 @@ fn backend_denial_is_not_forwarded_to_client() {
     second.lab.check_counters();
 }
 
-/// The client waits for the backend's first data, and only acknowledges its SYN-ACKs.
+/// The client waits for the backend to send data first, so it sends only bare ACKs in reply to SYN-ACKs.
 #[test]
 fn bare_acks_trigger_only_one_probe() {
     for (reply_kind, then_ms, to_own) in
@@ -177,8 +185,8 @@ fn bare_acks_trigger_only_one_probe() {
     }
 }
 
-/// The router sends the client's packets to a third director, but the replies still go to the director that opened the
-/// session. That director therefore receives the backend's denial of the third director's probe.
+/// The router sends the client's packets to a third director, while the backend's packets still go to the director that
+/// opened the session. So when the third director probes the backend, the opening director receives the denial.
 #[test]
 fn backend_denial_is_shared_between_directors() {
     for bare in [false, true] {
@@ -196,7 +204,10 @@ fn backend_denial_is_shared_between_directors() {
                 registered += 1;
                 true
             });
-            assert_eq!(registered, 2, "registered when opened and when denied");
+            assert_eq!(
+                registered, 2,
+                "the session is reported to other directors when opened and when denied"
+            );
 
             second.lab = Lab::new();
             let answer_with = |second: &mut SecondDirector, known: &SessionRecord| {
@@ -228,7 +239,7 @@ fn backend_denial_is_shared_between_directors() {
     }
 }
 
-/// A backend whose sequence number is known only from a probe resets its connection.
+/// The backend resets its connection. The director knows the backend's sequence number only from the reply to a probe.
 #[test]
 fn reset_with_probed_sequence_number_ends_the_session() {
     let mut second = SecondDirector::new(46_025);

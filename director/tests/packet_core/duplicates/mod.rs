@@ -1,7 +1,10 @@
 //! Tests duplicate sessions, which arise when a retransmitted SYN opens a session on a second director.
 //!
-//! A parked packet is held in memory, usually while the director queries other directors for its session. A witness is
-//! a director that keeps a copy of another director's session until the session is replicated.
+//! The tests run the second director. Its session and backend are called "local" or "own", and the first director's
+//! session is "the duplicate". A session is "answered" once its backend has sent a SYN-ACK. The client's ACK shows
+//! which session is in use, because it acknowledges the initial sequence number (ISN) of one of the backends.
+//!
+//! A query asks other directors for a packet's session. The packet is parked (held in memory) in the meantime.
 
 mod backend_probes;
 
@@ -45,20 +48,21 @@ impl SecondDirector {
         second
     }
 
-    /// Returns a segment's verdicts and frames when no other director has more information.
+    /// Processes a segment, and returns the resulting verdicts and frames. Any query is answered with `Unknown`.
     fn process_without_answer(&mut self, segment: &Packet) -> Vec<(Verdict, Vec<u8>)> {
         let sent = self.lab.process_one(&segment.bytes());
         if sent.0 != Verdict::Parked {
             return vec![sent];
         }
-        let id = self.lab.take_queries().last().expect("a query for the segment").id;
+        let id = self.lab.take_queries().last().expect("the segment caused a query").id;
         let mut released = self.lab.answer(MissAnswer::Unknown { id });
         self.lab.advance_ms(20);
         released.extend(self.lab.poll());
         released
     }
 
-    /// Delivers the local backend's reply to a probe. `reply_kind` selects the kind of reply.
+    /// Delivers the local backend's reply to a probe (an ACK that the director sends to make the backend reply).
+    /// `reply_kind` selects the kind of reply.
     fn receive_probe_reply(&mut self, reply_kind: &str) {
         let reply = match reply_kind {
             // The backend has sent data since the handshake.
@@ -152,7 +156,7 @@ fn older_duplicate_replaces_unanswered_session_at_once() {
     second.lab.table.duplicate_found(&second.first.record);
     assert_eq!(second.record().incarnation, second.first.record.incarnation);
     second.assert_own_backend_reset();
-    // The client's packets follow the first director's session if they match that session's backend.
+    // The client's packets now use the first director's session, provided that they acknowledge its backend's ISN.
     let ack = second.ack(FIRST_ISN);
     let id = second.assert_queried(&ack).id;
     let answered = second.first_answered();
@@ -164,15 +168,15 @@ fn older_duplicate_replaces_unanswered_session_at_once() {
     assert_eq!(
         second.lab.table.stats().half_open,
         0,
-        "the pool counts only locally opened sessions"
+        "only locally opened sessions count as half-open"
     );
-    // A repeated notification has no effect.
+    // A second notification of the same duplicate has no effect.
     second.lab.table.duplicate_found(&second.first.record);
     assert!(second.resets().is_empty());
 }
 
-/// If the expired duplicate replaced the session, both would soon be freed, and the client's next segment would find
-/// neither.
+/// If the expired duplicate replaced the local session, the duplicate would soon be freed as well, and the client's
+/// next segment would find no session.
 #[test]
 fn expired_duplicate_does_not_replace_the_session() {
     let mut second = SecondDirector::new(46_020);
@@ -184,20 +188,21 @@ fn expired_duplicate_does_not_replace_the_session() {
     second.lab.table.learn(&expired, second.lab.now_ns / 1_000_000);
     assert_eq!(second.record().incarnation, local_incarnation);
     assert!(second.resets().is_empty());
-    // A duplicate that is about to expire does not replace it either.
+    // A duplicate that is about to expire does not replace the local session either.
     expired.client.age_ms -= 1_000;
     second.lab.table.duplicate_found(&expired);
     assert_eq!(second.record().incarnation, local_incarnation);
-    // Expiry is measured by the half-open limit, from the latest packet of either side.
+    // The time left is computed from the half-open timeout and the latest packet of either side. With one more
+    // millisecond left, the duplicate replaces the local session.
     expired.client.age_ms -= 1;
     second.lab.table.duplicate_found(&expired);
     assert_eq!(second.record().incarnation, expired.incarnation);
     second.assert_own_backend_reset();
 }
 
-/// An expired duplicate is also not kept as a candidate for the client's ACK to select.
+/// The director does not remember an expired duplicate as a session that the client's ACK could select later.
 #[test]
-fn expired_duplicate_is_not_a_candidate() {
+fn expired_duplicate_is_ignored_when_client_ack_arrives() {
     let mut second = SecondDirector::answered(46_021);
     let local_incarnation = second.record().incarnation;
     let mut expired = second.first.record.clone();
@@ -212,13 +217,17 @@ fn expired_duplicate_is_not_a_candidate() {
 }
 
 #[test]
-fn client_ack_decides_when_both_backends_answered() {
+fn client_ack_selects_session_when_both_backends_answered() {
     for local_incarnation in [true, false] {
         let mut second = SecondDirector::answered(46_001);
         let before = second.record().incarnation;
         second.lab.table.duplicate_found(&second.first_answered());
-        assert_eq!(second.record().incarnation, before, "not decided yet");
-        // A retransmitted SYN decides nothing.
+        assert_eq!(
+            second.record().incarnation,
+            before,
+            "the local session is kept until the client's ACK arrives"
+        );
+        // A retransmitted SYN selects neither session.
         let syn = Packet::tcp(second.first.client, second.first.vip, SYN, 100, 0);
         let to = syn.forwarded(second.local, second.backend);
         assert_eq!(second.lab.sent(&syn.bytes()), to.bytes());
@@ -243,10 +252,10 @@ fn client_ack_decides_when_both_backends_answered() {
     }
 }
 
-/// The client may belong to a third duplicate, so a mismatch with the local session does not select the duplicate whose
-/// backend has denied the connection.
+/// The duplicate's backend has denied the connection by answering with a reset. An ACK that does not match the local
+/// session must not select that duplicate, because the client may be using a third session.
 #[test]
-fn denied_duplicate_is_not_chosen_by_elimination() {
+fn unmatched_ack_does_not_select_duplicate_denied_by_its_backend() {
     let mut second = SecondDirector::answered(46_028);
     let local_incarnation = second.record().incarnation;
     let mut denied = second.first.record.clone();
@@ -263,7 +272,7 @@ fn denied_duplicate_is_not_chosen_by_elimination() {
 
 /// A client sends its request directly after its ACK, and both arrive in one batch.
 #[test]
-fn segment_after_the_deciding_ack_uses_the_same_session() {
+fn next_segment_in_batch_uses_session_selected_by_ack() {
     let mut second = SecondDirector::answered(46_013);
     second.lab.table.duplicate_found(&second.first_answered());
     let ack = second.ack(FIRST_ISN);
@@ -274,7 +283,7 @@ fn segment_after_the_deciding_ack_uses_the_same_session() {
 }
 
 #[test]
-fn established_session_wins_and_is_registered_again() {
+fn established_session_is_kept_and_registered_again() {
     let mut second = SecondDirector::answered(46_002);
     second.lab.sent(&second.ack(OWN_ISN).bytes());
     let local_incarnation = second.record().incarnation;
@@ -295,7 +304,7 @@ fn half_open_session_yields_to_established_duplicate() {
 }
 
 #[test]
-fn different_isn_is_not_a_duplicate() {
+fn session_with_different_client_isn_is_not_a_duplicate() {
     let mut second = SecondDirector::new(46_004);
     let local_incarnation = second.record().incarnation;
     let mut other = second.first.record.clone();
@@ -306,7 +315,7 @@ fn different_isn_is_not_a_duplicate() {
 }
 
 #[test]
-fn ack_for_another_backend_waits_for_its_session() {
+fn ack_for_another_backend_is_parked_until_its_session_is_found() {
     let mut second = SecondDirector::answered(46_005);
     let ack = second.ack(FIRST_ISN);
     let query = second.assert_queried(&ack);
@@ -352,7 +361,7 @@ fn ack_for_another_backend_is_not_sent_to_local_backend() {
         assert_eq!(released, [dropped], "{answer}");
         assert!(
             (1..=3).contains(&queries_sent),
-            "{answer}: repeated at most every 5 ms: {queries_sent}"
+            "{answer}: the query is repeated at most every 5 ms, but was sent {queries_sent} times"
         );
         assert_eq!(second.lab.core.parked(), 0);
         assert_eq!(second.record().incarnation, local_incarnation.incarnation);
@@ -368,9 +377,10 @@ fn backend_segment(second: &SecondDirector, bits: u8, seq: u32, ack: u32) -> Pac
     Packet::tcp(second.backend, second.local, bits, seq, ack)
 }
 
-/// The handshake was completed at a director that died before it could report that.
+/// The handshake was completed at another director, which died before it could report the completion. The client's ACK
+/// number may therefore be somewhat ahead of the local backend's ISN.
 #[test]
-fn slightly_advanced_ack_matches_local_session_without_duplicate() {
+fn ack_slightly_past_local_isn_is_accepted_if_no_duplicate_exists() {
     const SENT: u32 = 100_000;
     for (isn, local_incarnation) in
         [(OWN_ISN + SENT, true), (OWN_ISN - 1, false), (OWN_ISN + (1 << 21), false)]
@@ -397,7 +407,7 @@ fn slightly_advanced_ack_matches_local_session_without_duplicate() {
     }
 }
 
-/// A single blind segment must not decide which of two connections survives.
+/// A single segment with a guessed acknowledgement number must not decide which of the two sessions survives.
 #[test]
 fn segment_matching_neither_duplicate_selects_neither() {
     let mut second = SecondDirector::answered(46_015);
@@ -413,9 +423,9 @@ fn segment_matching_neither_duplicate_selects_neither() {
     assert_eq!(second.lab.sent(&ack.bytes()), second.to_first(&ack)[0].1);
 }
 
-/// In one of 4,096 cases, the sequence numbers of two backends are close to each other.
+/// In one of 4,096 cases, the ISNs of two backends are so close that one ACK is plausible for both backends.
 #[test]
-fn exact_match_of_duplicate_beats_near_local_match() {
+fn ack_matching_duplicate_exactly_selects_it_despite_close_local_isn() {
     let mut second = SecondDirector::answered(46_018);
     let mut first = second.first_answered();
     first.backend_seen.seq = OWN_ISN + 500;
@@ -426,7 +436,7 @@ fn exact_match_of_duplicate_beats_near_local_match() {
 
 /// The client's ACK for the local backend's SYN-ACK was lost, and the client has received that backend's first data.
 #[test]
-fn slightly_advanced_ack_does_not_select_unanswered_duplicate() {
+fn ack_slightly_past_local_isn_does_not_select_unanswered_duplicate() {
     let mut second = SecondDirector::answered(46_016);
     second.lab.table.duplicate_found(&second.first.record);
     let later = second.ack(OWN_ISN + 500);
@@ -486,7 +496,8 @@ fn ack_selects_duplicate_when_local_backend_is_silent() {
     older.assert_own_backend_reset();
 }
 
-/// The ACK reaches a director without a session, and the witnesses return the older duplicate first.
+/// The client's ACK reaches a third director, which has no session. Its first query returns the older of the two
+/// sessions, but the client chose the newer one.
 #[test]
 fn third_director_queries_again_with_the_ack_number() {
     let mut second = SecondDirector::answered(46_030);
@@ -495,7 +506,7 @@ fn third_director_queries_again_with_the_ack_number() {
     second.lab = Lab::new();
     assert_eq!(second.lab.process_one(&ack.bytes()).0, Verdict::Parked);
     let [plain] = second.lab.take_queries()[..] else { panic!("expected exactly one query") };
-    assert_eq!(plain.ack, None, "only a plain query can be denied");
+    assert_eq!(plain.ack, None, "only a query without an ACK number can be answered with `Denied`");
     assert_eq!(second.found(&plain, &older), []);
     second.lab.advance_ms(5);
     let [by_ack] = second.lab.take_queries()[..] else { panic!("expected exactly one query") };
@@ -504,7 +515,8 @@ fn third_director_queries_again_with_the_ack_number() {
     assert!(second.record().flags.established());
 }
 
-/// Three directors opened a session. The known duplicate has no SYN-ACK, and the client chose the third one.
+/// Three directors each opened a session. This director knows of one duplicate, whose backend has sent no SYN-ACK. The
+/// client chose the third session, which only a query can find.
 #[test]
 fn unanswered_duplicate_is_not_selected_during_query() {
     let mut second = SecondDirector::answered(46_031);

@@ -1,14 +1,17 @@
-//! Tests the expiry of a connection whose endpoints answer a director other than the one that probed them.
+//! Tests the expiry of an idle connection when several directors are involved.
 //!
-//! A session's owner is the director that forwards the client's packets. The store is the set of Raft groups (shards)
-//! that replicate sessions to all directors.
+//! The store is the set of Raft groups (shards) that replicate sessions to all directors. When the store expires a
+//! session, the session's owner (the director that forwards the client's packets) sends a probe to both endpoints. A
+//! probe is an ACK with an old sequence number, which a live endpoint answers with an ACK. The connection is kept if
+//! both endpoints answer, but their answers may arrive at other directors. A query asks other directors for a session,
+//! and the packet that caused the query is parked (held in memory) in the meantime.
 
 use super::*;
 
-/// The director that created the session has died, and this director has the session only from the store. Its sequence
-/// numbers may be one packet old, like those of a refresh.
+/// The director that created the session has died, so this director, as the shard's leader, sends the probes. It knows
+/// the session only from the store, where the sequence numbers may be one packet out of date.
 #[test]
-fn leader_probes_both_endpoints_after_owner_departs() {
+fn shard_leader_probes_both_endpoints_after_owner_departs() {
     let mut case = Case::new((100, 5_000));
     let mut remote = case.record();
     remote.owner = OTHER;
@@ -45,14 +48,14 @@ fn probe_answer_is_accepted_at_another_director() {
     other.table.expired(&remote.key, &remote.incarnation);
     let [from_client, _] = case.answers();
     assert_eq!(other.process_one(&from_client.bytes()).0, Verdict::Drop(DropReason::EndAtRest));
-    // The other endpoint's answer may have arrived elsewhere, so a reset needs a second answer from this endpoint.
+    // The backend's answer may have arrived at another director, so the client is reset only at its second answer.
     other.advance_ms(1_000);
     let reset =
         Packet::tcp(case.vip, case.client, RST, case.backend_next, 0).generated_by_director(true);
     assert_eq!(sent_after_unknown_answer(&mut other, &from_client), reset.bytes());
 }
 
-/// The router sends the client's packets to one director and the backend's to another one.
+/// The router sends the client's packets to one director and the backend's packets to another director.
 #[test]
 fn connection_survives_answers_at_different_directors() {
     let mut case = Case::new((100, 5_000));
@@ -75,7 +78,10 @@ fn connection_survives_answers_at_different_directors() {
         let query = lab.take_queries()[0];
         assert_eq!(query.known, Some(remote.incarnation));
         lab.table.tick(lab.now_ns / MS);
-        (query.id, lab.table.find(&remote.key).session().expect("the session is reported"))
+        (
+            query.id,
+            lab.table.find(&remote.key).session().expect("the lookup returns the expiring session"),
+        )
     };
     let (client_query, client_idle) = query_from(&mut case.lab, &from_client);
     let (backend_query, backend_idle) = query_from(&mut other, &from_backend);
@@ -87,12 +93,13 @@ fn connection_survives_answers_at_different_directors() {
         assert_eq!(lab.counters().count(Count::IdleKept), 1);
         assert_eq!(lab.counters().count(Count::ExpiredClientsReset), 0);
         assert_eq!(lab.counters().count(Count::ExpiredBackendsReset), 0);
-        assert_eq!(lab.table.unreplicated(), 1, "the session must be proposed again");
+        assert_eq!(lab.table.unreplicated(), 1, "the session must be proposed to the store again");
     }
     assert!(!case.expiring());
 }
 
-/// The record that a director receives shows which endpoint answered elsewhere, and that the session is still expiring.
+/// The record that a query returns shows that the session is still expiring, and which endpoint has already answered a
+/// probe at the other director.
 #[test]
 fn remote_and_local_probe_answers_are_combined() {
     for from_other_end in [true, false] {
@@ -102,7 +109,12 @@ fn remote_and_local_probe_answers_are_combined() {
         case.assert_consumed(&from_client);
         case.lab.advance_ms(500);
         case.sweep();
-        let record = case.lab.table.find(&case.key()).session().expect("the session is reported");
+        let record = case
+            .lab
+            .table
+            .find(&case.key())
+            .session()
+            .expect("the lookup returns the expiring session");
         let mut other = Lab::new();
         other.now_ns = case.lab.now_ns;
         let packet = if from_other_end { &from_backend } else { &from_client };
@@ -115,15 +127,21 @@ fn remote_and_local_probe_answers_are_combined() {
     }
 }
 
-/// A director that missed the expiry has to query, and then treats the packet as the other directors would.
+/// A director that missed the expiry has to query for the session. It then handles the packet in the same way as a
+/// director that knew of the expiry.
 #[test]
-fn parked_packets_are_checked_against_queried_expiring_session() {
+fn expiring_session_found_by_query_is_handled_like_a_local_one() {
     for active in [true, false] {
         let mut case = Case::new((100, 5_000));
         case.expire();
         case.lab.advance_ms(1_000);
         case.sweep();
-        let record = case.lab.table.find(&case.key()).session().expect("the session is reported");
+        let record = case
+            .lab
+            .table
+            .find(&case.key())
+            .session()
+            .expect("the lookup returns the expiring session");
         let mut other = Lab::new();
         other.now_ns = case.lab.now_ns;
         let [mut packet, _] = case.answers();
@@ -136,11 +154,15 @@ fn parked_packets_are_checked_against_queried_expiring_session() {
         if active {
             let forwarded = packet.forwarded(case.local, case.backend).bytes();
             assert_eq!(released, [(Verdict::Transmit, forwarded)]);
-            assert_eq!(other.table.unreplicated(), 1, "the session must be proposed again");
+            assert_eq!(
+                other.table.unreplicated(),
+                1,
+                "the session must be proposed to the store again"
+            );
             continue;
         }
         assert_eq!(released[0].0, Verdict::Drop(DropReason::EndAtRest));
-        // An answer to a later probe.
+        // The same packet now arrives as the answer to a later probe, and the client is reset.
         other.advance_ms(1_000);
         let reset = Packet::tcp(case.vip, case.client, RST, case.backend_next, 0)
             .generated_by_director(true);

@@ -1,7 +1,11 @@
-//! Tests the expiry of idle connections: probes of both endpoints, their answers, resets, and signs of life.
+//! Tests the expiry of idle connections.
 //!
-//! The store is the set of Raft groups (shards) that replicate sessions to all directors. The sweep is the periodic
-//! scan that frees ended sessions and proposes changes for replication.
+//! The store is the set of Raft groups (shards) that replicate sessions to all directors. When the store expires a
+//! session, a director sends a probe to both endpoints. A probe is an ACK with an old sequence number, which a live
+//! endpoint answers with an ACK. The connection is kept if both endpoints answer, or if either shows new activity.
+//!
+//! The sweep is the periodic scan of the session table. It frees ended sessions, requests probes, and proposes changes
+//! to the store.
 
 use holdfast_director::core::{Count, DropReason, MissAnswer, Verdict};
 use holdfast_director::session::{SweepPolicy, Sweeper};
@@ -20,7 +24,8 @@ mod across_directors;
 
 const IDLE_MS: u64 = 900_000;
 
-/// All shards. A shard's leader sends the probes for sessions whose owner has departed.
+/// All shards. Normally a session's owner (the director that forwards the client's packets) sends the probes. If the
+/// owner has departed, the leader of the session's shard sends them.
 const ALL_SHARDS: [ShardId; 16] = {
     let mut all = [ShardId(0); 16];
     let mut at = 0;
@@ -127,7 +132,7 @@ impl Case {
         frames
     }
 
-    /// Lets the idle timeout pass and the store expire the session.
+    /// Advances the clock past the idle timeout, and then reports that the store has expired the session.
     fn expire(&mut self) {
         let (key, incarnation) = (self.key(), self.record().incarnation);
         self.lab.advance_ms(4_000);
@@ -137,7 +142,7 @@ impl Case {
         self.lab.table.expired(&key, &incarnation);
     }
 
-    /// Expires the session, waits for the time in which others may cancel the expiry, and returns the probes.
+    /// Expires the session, waits as long as other directors may still cancel the expiry, and returns the probes.
     fn expire_and_probe(&mut self) -> Vec<Vec<u8>> {
         self.expire();
         self.lab.advance_ms(1_999);
@@ -172,7 +177,8 @@ impl Case {
         (count(Count::ExpiredClientsReset), count(Count::ExpiredBackendsReset))
     }
 
-    /// Returns the frame sent for an answer after a query shows that no director knows about the other endpoint.
+    /// Delivers an endpoint's answer to a probe, and returns the frame that the director sends. The director first asks
+    /// the other directors whether the other endpoint has answered, and none of them knows.
     #[track_caller]
     fn sent_after_unknown_answer(&mut self, answer: &Packet) -> Vec<u8> {
         sent_after_unknown_answer(&mut self.lab, answer)
@@ -226,10 +232,10 @@ fn connection_is_kept_when_both_endpoints_answer() {
     }
 }
 
-/// One endpoint answers as idle before the other shows a sign of life. The other has sent data that was lost, is still
-/// in flight, or passed through a director that this one did not know about.
+/// One endpoint answers the probe without showing new activity. Then the other endpoint's answer shows that it has sent
+/// more data. That data was lost, is still in flight, or passed through another director without this one knowing.
 #[test]
-fn endpoint_that_answers_first_is_not_reset_early() {
+fn idle_endpoint_is_not_reset_when_its_peer_answers_later() {
     for backend_first in [true, false] {
         let mut case = Case::new((100, 5_000));
         assert_eq!(case.expire_and_probe().len(), 2);
@@ -238,7 +244,7 @@ fn endpoint_that_answers_first_is_not_reset_early() {
             std::mem::swap(&mut idle, &mut active);
         }
         case.assert_consumed(&idle);
-        // A duplicate made by the network does not count as a second answer.
+        // A copy of the answer that the network duplicated does not count as a second answer.
         case.lab.advance_ms(300);
         case.assert_consumed(&idle);
         let active = with_numbers(active, 582, 0);
@@ -254,9 +260,9 @@ fn endpoint_that_answers_first_is_not_reset_early() {
     }
 }
 
-/// The silent endpoint is dead.
+/// One endpoint answers the probes twice while its peer stays silent, so the director assumes that the peer is dead.
 #[test]
-fn endpoint_with_silent_peer_is_reset_at_second_answer() {
+fn endpoint_with_silent_peer_is_reset_after_answering_two_probes() {
     // Ordinary sequence numbers, and ones that wrap during the connection.
     let isns = [(100, 5_000), (u32::MAX - 20, u32::MAX - 500), (u32::MAX, u32::MAX - 1_001)];
     for (isns, client_answers) in isns.into_iter().flat_map(|isns| [(isns, true), (isns, false)]) {
@@ -320,8 +326,8 @@ impl Case {
 /// Builds a packet from an active endpoint.
 type SignOfLife = fn(&Case) -> Packet;
 
-/// A packet is a sign of life if the endpoint sent it unprompted, or if it shows traffic since the last packet seen
-/// here. That traffic may have passed through a partitioned director.
+/// A packet is a sign of life if the endpoint sent it unprompted, or if its sequence numbers show traffic that this
+/// director has not seen. That traffic may have passed through a director that is cut off from the others.
 #[test]
 fn packet_from_active_endpoint_is_forwarded_and_cancels_expiry() {
     for isns in [(100, 5_000), (u32::MAX - 20, u32::MAX - 500)] {
@@ -375,11 +381,11 @@ fn packet_from_active_endpoint_is_forwarded_and_cancels_expiry() {
             assert_eq!(case.lab.counters().count(Count::ExpiriesRefuted), 1, "{name}");
             assert!(!case.expiring(), "{name}");
             assert_eq!(case.lab.table.stats().expiries_cancelled, 1, "{name}");
-            // It is proposed to the store again.
+            // The session is proposed to the store again.
             let slot = case.lab.table.lookup(&case.key());
             let holdfast_director::session::Lookup::Found(slot, _) = slot else { panic!("{name}") };
             assert!(case.lab.table.session(slot).replicated(), "{name}");
-            // The other endpoint's answer is now forwarded too, even if it looks idle.
+            // The other endpoint's answer to the probe is now forwarded too, although it shows no new activity.
             let [from_client, from_backend] = case.answers();
             let late = if packet.src == case.client { from_backend } else { from_client };
             let (src, dst) = match late.src == case.client {
@@ -404,11 +410,12 @@ fn with_flags(packet: Packet, flags: u8) -> Packet {
 }
 
 #[test]
-fn no_reset_while_others_may_still_cancel_expiry() {
+fn ack_before_first_probe_is_forwarded_and_cancels_expiry() {
     let mut case = Case::new((100, 5_000));
     case.expire();
     case.lab.advance_ms(500);
-    // An endpoint sends such an ACK unprompted when its application reads after a long pause.
+    // This ACK looks like the answer to a probe, but no probe has been sent yet. An endpoint sends such an ACK
+    // unprompted when its application reads after a long pause.
     let [from_client, _] = case.answers();
     let forwarded = from_client.forwarded(case.local, case.backend).bytes();
     assert_eq!(case.lab.sent(&from_client.bytes()), forwarded);
@@ -421,7 +428,7 @@ fn a_packet_within_the_timeout_keeps_the_session() {
     let (key, incarnation) = (case.key(), case.record().incarnation);
     case.lab.advance_ms(4_000);
     case.sweep();
-    // A packet arrives just before the timeout, and the store decides without learning of it.
+    // A packet arrives just before the timeout, but the store expires the session without learning of the packet.
     case.lab.advance_ms(IDLE_MS - 4_001);
     let [from_client, _] = case.answers();
     case.lab.sent(&from_client.bytes());
@@ -435,8 +442,8 @@ fn a_packet_within_the_timeout_keeps_the_session() {
     assert!(case.record().flags.established());
 }
 
-/// One endpoint's host has lost the connection. It answers the probe with a reset, which must reach the other
-/// endpoint.
+/// One endpoint's host no longer has the connection. The host answers the probe with a reset, which must reach the
+/// other endpoint.
 #[test]
 fn reset_in_answer_to_a_probe_is_forwarded() {
     let mut case = Case::new((100, 5_000));
@@ -464,7 +471,8 @@ fn syn_replaces_an_expired_session() {
     assert_eq!(case.lab.sent(&answer.bytes()), answer.forwarded(case.vip, case.client).bytes());
 }
 
-/// If no director saw one direction, its sequence numbers come only from the other endpoint's acknowledgements.
+/// If no director has seen an endpoint's packets, that endpoint's sequence number is known only from the other
+/// endpoint's acknowledgements.
 #[test]
 fn no_probes_without_known_sequence_numbers() {
     let mut case = Case::new((100, 5_000));
@@ -494,7 +502,8 @@ fn no_probes_without_known_sequence_numbers() {
     assert_eq!(probes_with(&neither, &case), Vec::<Vec<u8>>::new());
 }
 
-/// The fast lane's observations are copied into the session's record only when something needs them.
+/// The fast lane is the XDP program's in-kernel forwarding. The activity that it records is copied into the session's
+/// record only on demand, but must still cancel an expiry.
 #[test]
 fn fast_lane_packet_cancels_expiry() {
     let mut case = Case::new((100, 5_000));

@@ -17,14 +17,15 @@ pub(super) const URG: u8 = 0x20;
 
 const WINDOW: u32 = 1 << 16;
 
-/// A cookie is the client's sequence number, a secret, and an index below this number that encodes the MSS.
+/// The number of MSS values that a SYN cookie can encode. A cookie is the sum of the client's sequence number, a secret
+/// and the index of the MSS.
 const MSS_CLASSES: u32 = 4;
 
 #[derive(Default)]
 struct Connection {
     /// The sequence number of the first byte.
     first: u32,
-    /// Received bytes by offset. The first copy of a byte wins.
+    /// The received bytes, by offset. If a byte arrives twice, the first copy is kept.
     bytes: BTreeMap<u32, u8>,
     /// Offsets of urgent bytes.
     urgent: Vec<u32>,
@@ -33,7 +34,7 @@ struct Connection {
     next: u32,
     established: bool,
     fin_sent: bool,
-    /// The backend sent its FIN before it received the client's, so it ends in TIME_WAIT.
+    /// Whether the backend sent its FIN before it received the client's FIN. If so, the connection ends in TIME_WAIT.
     closed_first: bool,
 }
 
@@ -68,16 +69,17 @@ impl Connection {
 #[derive(Default)]
 pub(super) struct Backend {
     pub(super) cookies: bool,
-    /// Every option of kind 254 that has arrived.
+    /// Every TOA option that the backend has received.
     pub(super) toa_options: Vec<Vec<u8>>,
     connections: BTreeMap<SocketAddr, Connection>,
     /// The streams of connections that have ended.
     ended: Vec<Vec<u8>>,
-    /// Fragments by identification, in order of arrival: offset, whether more follow, and data.
+    /// The received fragments by IP identification, in order of arrival. Each entry holds the fragment's offset, its
+    /// more-fragments flag and its data.
     fragments: BTreeMap<u32, Vec<(usize, bool, Vec<u8>)>>,
-    /// The endpoints of the last segment: peer and backend.
+    /// The source and destination of the last received segment.
     last: Option<(SocketAddr, SocketAddr)>,
-    /// The client's first sequence number in the latest SYN.
+    /// The sequence number of the client's first data byte, according to the latest SYN.
     offered: Option<u32>,
     handshakes: u32,
 }
@@ -96,7 +98,7 @@ impl Backend {
         self.ended.iter().cloned().chain(self.connections.values().map(Connection::stream))
     }
 
-    /// The sequence numbers that the latest connection expects next and sends next.
+    /// The next sequence number that the latest connection expects to receive, and the next one that it will send.
     pub(super) fn numbers(&self) -> Option<(u32, u32)> {
         let (peer, _) = self.last?;
         match self.connections.get(&peer) {
@@ -105,8 +107,8 @@ impl Backend {
         }
     }
 
-    /// The acknowledgement with which a segment at `seq` opens a connection by cookie. A client that has received one
-    /// cookie can compute it for every `seq`.
+    /// The acknowledgement number that a segment with sequence number `seq` needs in order to pass as a valid SYN
+    /// cookie. A client that has received one cookie can compute this number for every `seq`.
     pub(super) fn cookie_for(&self, seq: u32) -> u32 {
         let secret =
             self.last.map_or(0, |(peer, _)| u32::from(peer.port()).wrapping_mul(0x9e37_79b9));
@@ -136,7 +138,7 @@ impl Backend {
         Some(write(&PacketSpec { src, dst, protocol: Protocol::Tcp, tcp, payload: b"" }))
     }
 
-    /// The source and the TCP bytes of a frame for `address`, once its packet is complete.
+    /// Returns the source address and the TCP segment of a packet for `address`, once all its fragments have arrived.
     fn reassemble(&mut self, frame: &[u8], address: IpAddr) -> Option<(IpAddr, Vec<u8>)> {
         let (src, dst, fragment, data): (IpAddr, IpAddr, _, _) = if frame[14] >> 4 == 6 {
             let (header, rest) = Ipv6Header::from_slice(&frame[14..]).unwrap();
@@ -171,7 +173,7 @@ impl Backend {
         Some((src, whole))
     }
 
-    /// Records options of kind 254. Unlike Linux, it continues after a malformed option.
+    /// Records the TOA options among `options`. Unlike Linux, this parser continues after a malformed option.
     fn record_options(&mut self, mut options: &[u8]) {
         while let [kind @ 1..=255, rest @ ..] = options {
             let len = if *kind == 1 { 1 } else { rest.first().map_or(1, |len| usize::from(*len)) };
@@ -243,7 +245,7 @@ impl Backend {
         self.reply(tcp)
     }
 
-    /// Answers a SYN. With cookies the backend keeps no connection.
+    /// Answers a SYN. With SYN cookies, the backend stores no state for the connection.
     fn accept(&mut self, peer: SocketAddr, first: u32, payload: &[u8]) -> Option<Vec<u8>> {
         self.offered = Some(first);
         if self.cookies {

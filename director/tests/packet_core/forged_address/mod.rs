@@ -1,7 +1,8 @@
 //! Tests that a hostile client cannot choose the client address that its backend sees. The simulated backend
 //! reassembles fragments and streams.
 //!
-//! TOA is a TCP option (kind 254) that passes the client's address to the backend.
+//! The director passes the client's address either in a PROXY header at the start of the stream or in a TCP option of
+//! kind 254, called TOA.
 
 mod backend;
 
@@ -25,7 +26,8 @@ const SEEDS: u64 = 100;
 const CONNECTIONS: u16 = 40;
 const STEPS: usize = 30;
 
-/// The byte that the client writes wherever it can. No genuine header or option has it more than twice in a row.
+/// The byte with which the client fills its payloads and forged options. No genuine header or option contains this byte
+/// more than twice in a row.
 const FORGED: u8 = 0x66;
 
 /// One director between a hostile client and a backend.
@@ -37,7 +39,7 @@ struct Attack {
     isns: Vec<u32>,
     /// Frames of the backend that have not reached the director yet.
     replies: Vec<Vec<u8>>,
-    /// Frames that the client has sent from its current port, for replays.
+    /// The frames that the client has sent from its current port. They are kept so that the client can replay them.
     sent: Vec<Vec<u8>>,
 }
 
@@ -70,7 +72,8 @@ impl Attack {
         }
     }
 
-    /// Generates the client's next frames. It has full knowledge of the backend's connection and targets edge cases.
+    /// Generates the client's next frames. The client knows the state of the backend's connection and favours sequence
+    /// numbers at edge cases.
     fn next_frames(&mut self) -> Vec<Vec<u8>> {
         let shift = proxy_header(&self.case).len() as u32;
         let first = self.isns.choose(&mut self.rng).unwrap().wrapping_add(1);
@@ -130,7 +133,7 @@ impl Attack {
         let payload = vec![FORGED; *[0, 0, 1, 60, 120].choose(&mut self.rng).unwrap()];
         let mut frame = write_with(&self.case.to_vip(Protocol::Tcp, tcp, &payload), &options);
         if self.rng.random_ratio(1, 8) {
-            // The backend does not verify checksums, so this checksum may stay wrong.
+            // These changes make the checksum wrong, which does not matter because the backend does not verify it.
             let start = if self.case.client.is_ipv6() { 54 } else { 34 };
             frame[start + 13] |= URG;
             frame[start + 19] = self.rng.random_range(0..60);
@@ -139,7 +142,8 @@ impl Attack {
         frame
     }
 
-    /// Splits a frame. Half of the time an extra fragment overlaps the options with a TOA option.
+    /// Splits a frame into fragments. Half of the time, adds a fragment that overwrites the TCP options with a forged
+    /// TOA option.
     fn fragments(&mut self, frame: &[u8]) -> Vec<Vec<u8>> {
         let id = self.rng.random::<u16>().into();
         let mut parts = split(frame, id, *[24, 64, 72].choose(&mut self.rng).unwrap());
@@ -155,7 +159,7 @@ impl Attack {
         parts
     }
 
-    /// Passes frames through the director, and then the backend's replies.
+    /// Passes the client's frames through the director to the backend, and the backend's replies back to the director.
     fn deliver(&mut self, frames: Vec<Vec<u8>>) {
         let lab = &mut self.case.lab;
         let mut out = lab.batch(&frames);
@@ -173,7 +177,8 @@ impl Attack {
         if self.rng.random_ratio(1, 10) {
             self.replies.extend(self.backend.close(self.rng.random()));
         }
-        // With SYN cookies, the director has to see the end of a connection before the client's next segment.
+        // Replies are sometimes delayed, but never with SYN cookies. In that case the director must see the end of a
+        // connection before it sees the client's next segment.
         if self.backend.cookies || self.rng.random_ratio(2, 3) {
             for reply in std::mem::take(&mut self.replies) {
                 lab.process_one(&reply);
@@ -229,5 +234,5 @@ fn client_toa_option_never_reaches_a_backend() {
             });
         }
     }
-    assert!(genuine > 100, "only {genuine} options of the director arrived");
+    assert!(genuine > 100, "only {genuine} genuine TOA options reached the backend");
 }
