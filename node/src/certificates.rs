@@ -14,14 +14,14 @@ use crate::peers::Summary;
 
 const DAY_S: i64 = 86_400;
 
-/// Remaining validity (s) below which a certificate causes a warning.
+/// A certificate causes a warning if it expires in less than this many seconds.
 const WARNING_THRESHOLD_S: i64 = 30 * DAY_S;
 
 fn remaining_s(expires_s: i64) -> i64 {
     expires_s - (unix_ms() / 1_000) as i64
 }
 
-/// Remaining validity (s) of this director's certificate and of the CA certificate.
+/// Returns the number of seconds until this director's certificate expires, and the same for the CA certificate.
 pub fn own_remaining_validity(node: &Node) -> Vec<(&'static str, i64)> {
     let authority = node.cluster().and_then(|cluster| authority_expiry_s(&cluster));
     let known = [("director", node.store.certificate_expiry_s()), ("authority", authority)];

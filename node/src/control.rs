@@ -17,12 +17,12 @@ use crate::shm::SharedPage;
 /// Interval between heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A gap between heartbeats that is longer than this (ms) is a stall. By then the other directors have taken over this
-/// director's traffic.
+/// A gap of more than this many milliseconds between heartbeats is a stall. After such a gap, the other directors have
+/// taken over this director's traffic.
 const STALL_MS: u64 = 300;
 
-/// Real-time priority of the heartbeat thread, below the guard's. The thread does too little work to starve other
-/// threads.
+/// The real-time priority of the heartbeat thread. It is lower than the guard's priority. The thread does too little
+/// work to starve other threads.
 const PRIORITY: i32 = 2;
 
 /// If the async runtime makes no progress for this long, watchdog notifications to the service manager stop.
@@ -44,9 +44,9 @@ impl Heartbeat {
     }
 }
 
-/// Starts the heartbeat thread. The thread runs until it is explicitly stopped, because the guard must keep its TUN
-/// device open while a stopping daemon withdraws the routes. After a stall, `on_stall` is called with the stall's
-/// duration (ms).
+/// Starts the heartbeat thread. The thread runs until it is explicitly stopped, so that the guard still sees heartbeats
+/// and keeps the routes' TUN device open while a stopping daemon withdraws the routes. After a stall, `on_stall` is
+/// called with the stall's duration in milliseconds.
 pub fn start(
     page: Option<&'static SharedPage>,
     runtime_heartbeat: Arc<AtomicU64>,
@@ -57,7 +57,7 @@ pub fn start(
     let thread = std::thread::Builder::new().name("hf-control".to_owned()).spawn(move || {
         if let Err(error) = os::realtime_priority(PRIORITY) {
             tracing::warn!(%error, "the heartbeat has no real-time priority: grant CAP_SYS_NICE");
-            // Best effort; the warning above names the missing capability.
+            // A failure is ignored, because the warning above already names the missing capability.
             let _ = os::nice_thread(-10);
         }
         let watchdog = sd_notify::watchdog_enabled().map(|every| every / 2);
@@ -89,8 +89,8 @@ pub fn start(
     Ok(Heartbeat { thread, stop_requested })
 }
 
-/// Handles a stall. Unless this is the only director, the packets queued in the rings are discarded, because
-/// other directors have taken over their connections.
+/// Handles a stall. Unless this is the only director, the packets queued in the receive rings are discarded, because
+/// other directors have taken over the connections to which those packets belong.
 pub fn handle_stall(node: &Node, gap_ms: u64) {
     if node.guard.as_ref().is_some_and(|guard| guard.is_alone()) {
         node.counters.stalls.fetch_add(1, Ordering::Relaxed);

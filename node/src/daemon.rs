@@ -39,14 +39,14 @@ use crate::{
 /// How long in-flight packets are still forwarded after the routes are withdrawn.
 const LINGER: Duration = Duration::from_millis(300);
 
-/// How long the final replication may continue without progress.
+/// The replication of sessions during shutdown is abandoned if it makes no progress for this long.
 const REPLICATION_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The time limit of one run of the final replication. A shutdown has two runs, and together they must leave time for
-/// the other shutdown steps within the systemd unit's `TimeoutStopSec`.
+/// The time limit for one pass of replicating sessions during shutdown. A shutdown makes two passes. Both passes and
+/// the other shutdown steps must fit within the systemd unit's `TimeoutStopSec`.
 const MAX_REPLICATION_TIME: Duration = Duration::from_secs(5);
 
-/// How long the withdrawal may take to reach BIRD.
+/// How long a shutdown waits for the withdrawal of the routes to reach BIRD.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the daemon until it receives a stop signal or fails.
@@ -121,7 +121,7 @@ async fn serve(
     std::future::pending().await
 }
 
-/// Opens all resources that can fail, before any service starts.
+/// Opens the daemon's resources before any service starts, because opening them can fail.
 async fn prepare(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Arc<Node>> {
     let netlink = Netlink::open()?;
     let interfaces = spec.interfaces().map(str::to_owned).collect();
@@ -244,7 +244,8 @@ async fn start_services(
     Ok(())
 }
 
-/// Marks work whose termination is fatal unless the daemon is already stopping.
+/// Creates a marker for a task or thread that must not end. If the marker is dropped before the daemon has begun to
+/// stop, the daemon exits with an error.
 fn essential(
     node: &Arc<Node>,
     name: &'static str,
@@ -273,7 +274,7 @@ async fn watch(node: Arc<Node>, fail: mpsc::Sender<anyhow::Error>) {
     }
 }
 
-/// Waits for membership, starts the forwarder and runs the announcer.
+/// Waits until this director is a cluster member, then starts the packet forwarder and runs the announcer.
 async fn serve_when_member(node: Arc<Node>, fail: mpsc::Sender<anyhow::Error>) {
     if let Err(error) = start_forwarder(&node, &fail).await {
         let _ = fail.send(error).await;
@@ -328,7 +329,8 @@ async fn start_forwarder(
             heartbeats,
             previous_link,
         )
-        // Nothing has used the sessions yet, so they did not cause this failure, and the next process may inherit them.
+        // Nothing has used the inherited sessions yet, so they did not cause this failure. The next process may
+        // therefore inherit them too.
         .inspect_err(|_| sessions.mark_clean_shutdown())
         .with_context(|| {
             let interfaces: Vec<&str> = spec.interfaces().collect();
@@ -373,8 +375,8 @@ async fn start_forwarder(
 }
 
 /// Replicates the sessions that only this director has, so that the other directors can continue them. In a
-/// single-director cluster, the next daemon continues them. While other directors are up, this waits even if a quorum
-/// is missing, because the session Raft groups may still be electing leaders during a rolling restart.
+/// single-director cluster, the next daemon continues them. While other directors are up, the function waits even if a
+/// quorum is missing, because the Raft groups that store sessions may be electing leaders during a rolling restart.
 async fn replicate_all(node: &Node, time_limit: Duration) {
     node.leaving.store(true, Ordering::Release);
     let Some(forwarder) = node.forwarder.get() else { return };
@@ -386,7 +388,7 @@ async fn replicate_all(node: &Node, time_limit: Duration) {
     let (mut deadline, mut fewest_remaining) =
         (Instant::now() + REPLICATION_STALL_TIMEOUT, u64::MAX);
     loop {
-        // Each check scans the whole table.
+        // Each iteration scans the whole session table.
         let table = forwarder.sessions().clone();
         let scan = tokio::task::spawn_blocking(move || table.unreplicated_before(since_ms));
         match scan.await {
@@ -410,8 +412,8 @@ async fn replicate_all(node: &Node, time_limit: Duration) {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    // In a two-director cluster only one director votes, so its committed entries exist nowhere else until the
-    // other director has applied them.
+    // In a two-director cluster only one director is a Raft voter. The entries that the voter commits exist nowhere
+    // else until the other director has applied them.
     if let Err(error) = node.store.applied_everywhere(REPLICATION_STALL_TIMEOUT).await {
         tracing::warn!(%error, "the other directors may not have applied all of this director's sessions");
     }
@@ -420,7 +422,7 @@ async fn replicate_all(node: &Node, time_limit: Duration) {
 /// Withdraws the routes, forwards in-flight packets, records a clean shutdown and stops the guard.
 ///
 /// All sessions are replicated before the traffic moves to the other directors, and again afterwards, because
-/// new connections keep arriving here until the router has processed the withdrawal.
+/// new connections keep arriving at this director until the router has processed the withdrawal.
 async fn stop(node: &Arc<Node>, running: Running, clean: bool) {
     tracing::info!("stopping");
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
@@ -428,7 +430,7 @@ async fn stop(node: &Arc<Node>, running: Running, clean: bool) {
     let time_limit = if clean { MAX_REPLICATION_TIME } else { REPLICATION_STALL_TIMEOUT };
     replicate_all(node, time_limit).await;
     node.withdrawing.store(true, Ordering::Release);
-    // The announcer withdraws the routes before it returns. It must not block the shutdown indefinitely.
+    // The announcer withdraws the routes before it returns. The timeout keeps it from blocking the shutdown forever.
     if let Some(announcer) = running.announcer {
         let _ = tokio::time::timeout(WITHDRAWAL_TIMEOUT, announcer).await;
     }
@@ -436,13 +438,14 @@ async fn stop(node: &Arc<Node>, running: Running, clean: bool) {
         guard.command_release();
     }
     if let Some(forwarder) = node.forwarder.get() {
-        // A sole director keeps its routes, so packets arrive until it exits and lingering is pointless.
+        // The only director of a cluster keeps its routes. Packets therefore arrive until the daemon exits, and there
+        // is no point in waiting for the last ones.
         if !node.guard.as_ref().is_some_and(|guard| guard.is_alone()) {
             tokio::time::sleep(LINGER).await;
         }
         replicate_all(node, time_limit).await;
-        // After a failure, do not mark the shutdown as clean: the cause may be in the session memory that the next
-        // process inherits.
+        // After a failure, do not mark the shutdown as clean. The cause of the failure may be in the session table's
+        // memory, which the next process inherits.
         if clean {
             forwarder.sessions().mark_clean_shutdown();
         }

@@ -5,8 +5,8 @@ use std::future::Future;
 use tokio::sync::mpsc;
 
 /// A marker that a thread or task holds while it runs. Dropping the marker, also during a panic, stops the daemon with
-/// an error unless the daemon is already stopping. A director that silently stops replicating is worse than no
-/// director.
+/// an error unless the daemon is already stopping. Stopping is safer than running on without the task: a director that
+/// has silently stopped replicating, for example, does more harm than one that is down.
 pub struct Essential {
     name: &'static str,
     stopping: Box<dyn Fn() -> bool + Send>,
@@ -14,8 +14,8 @@ pub struct Essential {
 }
 
 impl Essential {
-    /// Creates the marker for the work named `name`. The work's termination is reported to `fail` unless `stopping`
-    /// returns true.
+    /// Creates the marker for the thread or task named `name`. When the marker is dropped, an error is sent to `fail`
+    /// unless `stopping` returns true.
     pub fn new(
         name: &'static str,
         stopping: impl Fn() -> bool + Send + 'static,
@@ -55,6 +55,6 @@ mod tests {
         drop(fail);
         let message = failures.recv().await.map(|e| e.to_string());
         assert_eq!(message.as_deref(), Some("two terminated unexpectedly"));
-        assert!(failures.recv().await.is_none(), "nothing else failed");
+        assert!(failures.recv().await.is_none(), "only the task that panicked is reported");
     }
 }

@@ -1,6 +1,6 @@
 //! Serves `GET /v1/backend-facts` over HTTPS. The *facts* are the parts of the cluster's configuration that the agent
-//! on a backend needs, such as the VIPs and the directors' addresses. The endpoint is read-only and requires a client
-//! certificate issued by the cluster's CA.
+//! (the program `holdfast-backend`) needs on a backend, such as the VIPs and the directors' addresses. The endpoint is
+//! read-only and requires a client certificate issued by the cluster's CA.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -25,7 +25,7 @@ use tokio_rustls::server::TlsStream;
 
 use crate::node::Node;
 
-/// How long a handshake may take.
+/// The time limit for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of concurrent handshakes. Further connections wait.
@@ -61,7 +61,7 @@ pub fn from_cluster(cluster: &ClusterState) -> BackendFacts {
     }
 }
 
-/// Binds the address.
+/// Opens the endpoint's listening socket.
 pub async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::bind(address).await
 }

@@ -1,8 +1,9 @@
 //! Stores file descriptors with the service manager, so that the next daemon process inherits them.
 //!
 //! systemd keeps the descriptors that a service hands over (`FileDescriptorStoreMax=`) across crashes and restarts, and
-//! closes them when the service is stopped. This lets unreplicated sessions outlive the daemon. If the director is the
-//! [only member](crate::announce::sole_director) of its cluster, its routes and XDP program outlive the daemon too.
+//! closes them when the service is stopped. The stored descriptors let unreplicated sessions outlive the daemon. If the
+//! director is the [only member](crate::announce::sole_director) of its cluster, its routes and XDP program outlive the
+//! daemon too.
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd, OwnedFd};
@@ -19,9 +20,9 @@ use crate::os;
 pub enum StoredFd {
     /// The memory of the session table.
     Sessions,
-    /// The device with the announced routes.
+    /// The TUN device that carries the announced routes.
     Routes,
-    /// The link that attaches the XDP program in native mode.
+    /// The BPF link that attaches the XDP program in native mode.
     Program,
 }
 
@@ -46,8 +47,8 @@ pub struct FdStorage {
 }
 
 impl FdStorage {
-    /// Receives the descriptors from the service manager. Call this once, before opening anything else. If the service
-    /// manager lists a descriptor that is not actually open, a file opened earlier could have taken its number.
+    /// Receives the descriptors from the service manager. Call this once, before opening any file. The service manager
+    /// may list a descriptor number that is not actually open, and a file opened earlier could have taken that number.
     pub fn receive() -> FdStorage {
         let has_manager = std::env::var_os("NOTIFY_SOCKET").is_some();
         let inherited = match sd_notify::listen_fds_with_names() {
@@ -58,7 +59,7 @@ impl FdStorage {
             }
         };
         let adopted = inherited.filter_map(|(fd, name)| Some((os::adopt_fd(fd).ok()?, name)));
-        // Adopt all descriptors, so that those with unknown names are closed.
+        // Take ownership of all descriptors, so that those with unknown names are dropped and closed.
         let all: Vec<_> = adopted.collect();
         let known = |name: &str| StoredFd::ALL.into_iter().find(|item| item.name() == name);
         let inherited = all.into_iter().filter_map(|(fd, name)| Some((known(&name)?, fd)));
@@ -79,7 +80,7 @@ impl FdStorage {
 
     /// Stores a descriptor with the service manager.
     pub fn store(&self, item: StoredFd, fd: impl AsFd) {
-        // Turn polling off: the descriptor cannot be polled and has no events of interest.
+        // `FDPOLL=0` tells systemd not to poll the descriptor, which cannot be polled and has no events of interest.
         let message = [FdStore, FdName(item.name()), Custom("FDPOLL=0")];
         if let Err(error) = sd_notify::notify_with_fds(&message, &[fd.as_fd()]) {
             tracing::warn!(%error, "{} will not outlive this process", item.name());

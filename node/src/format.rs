@@ -18,7 +18,7 @@ use holdfast_state_store::control::format::FormatSwitch;
 use crate::clock::mono_ms;
 use crate::node::Node;
 
-/// Interval between the leader's checks.
+/// The interval at which the members' supported formats are checked.
 const TICK: Duration = Duration::from_secs(1);
 
 /// An operator's request to keep the cluster at its current format. The request is stored in the data directory.
@@ -28,14 +28,14 @@ pub struct FormatHold {
 }
 
 impl FormatHold {
-    /// Reads the hold from the data directory.
+    /// Reads from the data directory whether a hold is set.
     pub fn read(data_dir: &Path) -> FormatHold {
         let file = data_dir.join("hold-format");
         let held = file.exists().into();
         FormatHold { file, held }
     }
 
-    /// Whether this director holds the cluster at its current format.
+    /// Whether a hold is set on this director.
     pub fn is_held(&self) -> bool {
         self.held.load(Ordering::Relaxed)
     }
@@ -96,14 +96,15 @@ pub fn status(node: &Node, cluster: &ClusterState) -> FormatStatus {
     FormatStatus { in_use: cluster.format, newest: Format::NEWEST, waits_for }
 }
 
-/// Tracks the formats that members can read. On the control leader, raises the cluster's format when it is due.
+/// Tracks the formats that members can read. If this director leads the control group, the task also switches the
+/// cluster to a newer format when the switch is due.
 pub async fn run(node: Arc<Node>) {
     let mut readiness = FormatSwitch::default();
     loop {
         tokio::time::sleep(TICK).await;
         let Some(cluster) = node.cluster() else { continue };
-        // Followers track the formats too, so that a new leader has a record of how long each member has supported its
-        // format.
+        // Followers track the formats too, so that a newly elected leader already knows how long each member has been
+        // able to read the newer format.
         readiness.observe(&cluster, mono_ms(), |director| newest_readable(&node, director));
         if node.control_term().is_none() || !holders(&node, &cluster).is_empty() {
             continue;

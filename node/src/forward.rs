@@ -1,5 +1,5 @@
 //! Wraps the packet forwarder for the rest of the daemon, and creates the session table that the forwarder shares with
-//! the store.
+//! the store (the Raft groups that replicate sessions).
 //!
 //! The forwarder consists of the XDP program and the worker threads. The fast lane is the XDP program's forwarding of
 //! established sessions without a worker thread. A witness is another director that keeps a copy of a young (not yet
@@ -27,9 +27,9 @@ use crate::announce::view::TrafficTotals;
 /// The nice value of the workers, which lets them run before ordinary processes.
 const WORKER_NICE: i32 = -10;
 
-/// Gives the calling thread the workers' priority. With a lower priority on a busy machine, sessions would be
-/// registered with their witnesses long after the workers opened them, and would be lost if the director died in
-/// between.
+/// Gives the calling thread the workers' priority. The threads that register sessions with their witnesses need this
+/// priority. Without it, a busy machine would register sessions long after the workers opened them, and those sessions
+/// would be lost if the director died in the meantime.
 pub fn use_worker_priority() {
     // Ignore a failure: without `CAP_SYS_NICE`, the workers do not get the higher priority either.
     let _ = crate::os::nice_thread(WORKER_NICE);
@@ -46,7 +46,7 @@ pub fn session_table(spec: &NodeSpec, me: DirectorId, incarnation: u64) -> Arc<S
     Arc::new(SessionTable::new(spec.max_sessions, half_open, me, incarnation))
 }
 
-/// The rate limits on queries to other directors about unknown sessions.
+/// Returns the rate limits for queries. A query asks other directors about a session that this director does not know.
 pub fn query_limits(spec: &NodeSpec) -> QueryLimits {
     QueryLimits {
         per_second: spec.asks_per_second,
@@ -55,7 +55,7 @@ pub fn query_limits(spec: &NodeSpec) -> QueryLimits {
 }
 
 impl Forwarder {
-    /// Attaches the XDP program and starts the workers. Blocks for a moment.
+    /// Attaches the XDP program and starts the workers. This call blocks briefly.
     pub fn start(
         spec: &NodeSpec,
         (me, incarnation): (DirectorId, u64),
@@ -93,7 +93,8 @@ impl Forwarder {
         self.director.sessions()
     }
 
-    /// Blocks until a worker queues a query, for at most `timeout`. Must always be called from the same thread.
+    /// Blocks until a worker queues a query about an unknown session, for at most `timeout`. Must always be called from
+    /// the same thread.
     pub fn wait_for_queries(&self, timeout: Duration) {
         self.director.wait_for_queries(timeout);
     }
@@ -114,12 +115,13 @@ impl Forwarder {
         self.director.count(count)
     }
 
-    /// Answers a worker's query.
+    /// Passes the answer to a query back to the worker that queued the query.
     pub fn answer(&self, worker: WorkerId, answer: MissAnswer) {
         self.director.answer(worker, answer);
     }
 
-    /// Requests a probe of the endpoints of an expired session.
+    /// Requests a probe, which checks whether the client and the backend of an expired session still have the
+    /// connection.
     pub fn probe(&self, probe: Probe) {
         self.director.probe(probe);
     }
@@ -130,7 +132,7 @@ impl Forwarder {
         self.director.check_reach(check);
     }
 
-    /// Discards the packets queued in the rings.
+    /// Discards the packets that are queued in the workers' receive rings.
     pub fn discard_rings(&self) {
         self.director.discard_rings();
     }
@@ -140,8 +142,8 @@ impl Forwarder {
         self.director.set_query_udp(ask);
     }
 
-    /// Sets whether new sessions use only one half of the local ports. After a crash, sessions of the previous daemon
-    /// process may still use the other half.
+    /// Sets whether new sessions use only half of the local ports (the source ports for connections to backends). After
+    /// a crash, sessions of the previous daemon process may still use the other half.
     pub fn set_confined_ports(&self, confined: bool) {
         self.director.set_confined_ports(confined);
     }
@@ -156,7 +158,7 @@ impl Forwarder {
         TrafficTotals::from_counters(&self.director.packets())
     }
 
-    /// A duplicate of the link descriptor that keeps the XDP program attached.
+    /// Returns a duplicate of the BPF link descriptor that keeps the XDP program attached.
     pub fn link(&self) -> Option<OwnedFd> {
         self.director.link()
     }
@@ -166,13 +168,13 @@ impl Forwarder {
         self.link().filter(|_| self.director.mode() == &AttachedMode::Native)
     }
 
-    /// Sets how long the XDP program keeps forwarding after this process has exited. With `None`, it forwards only for
-    /// as long as the routers need to detect the failure.
+    /// Sets how long the XDP program keeps forwarding after this process has exited. With `None`, the program forwards
+    /// only for as long as the routers need to detect the failure.
     pub fn set_grace_period(&self, grace_period: Option<Duration>) {
         self.director.set_fast_lane_lease(grace_period);
     }
 
-    /// The XDP mode, `native` or `skb`. For `skb`, also the reason why native mode is not used.
+    /// Returns the XDP mode, `native` or `skb`. For `skb`, the second value is the reason why native mode is not used.
     pub fn mode(&self) -> (&'static str, Option<String>) {
         match self.director.mode() {
             AttachedMode::Native => ("native", None),
@@ -180,7 +182,7 @@ impl Forwarder {
         }
     }
 
-    /// Returns how much traffic the fast lane forwards and, if it is not in use, the reason.
+    /// Returns how much traffic the fast lane forwards. If the fast lane is not in use, the status gives the reason.
     pub fn fast_lane(&self) -> FastLaneStatus {
         let (counters, closed) = self.director.fast_lane();
         let packets = counters.to_backend_packets + counters.to_client_packets;

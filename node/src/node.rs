@@ -30,38 +30,38 @@ use crate::peers::{Request, Response, Summaries};
 use crate::sessions::flushes::Flushes;
 
 /// After a change of membership or announcements, a *denial* (another director's answer that a session does not exist)
-/// is not trusted for this long (ms).
+/// is not trusted for this many milliseconds.
 pub const NO_DENIAL_MS: u64 = 10_000;
 
 /// The status that the announcer last published.
 #[derive(Clone, Debug, Default)]
 pub struct AnnouncerStatus {
-    /// Whether this director is ready.
+    /// Whether this director is ready to attract traffic.
     pub ready: bool,
     /// The reasons why this director is not ready.
     pub not_ready: Vec<String>,
-    /// Current problems on this machine. They do not cause a withdrawal once the director is serving.
+    /// Current problems on this machine. They do not cause a withdrawal of the routes once the director is serving.
     pub local_problems: Vec<String>,
-    /// The name of the current stage.
+    /// The name of the announcer's current stage.
     pub stage: String,
-    /// `announced`, `worse` or `withdrawn`; `None` if unknown.
+    /// How BIRD announces the VIPs: `announced`, `worse` (with lowered preference) or `withdrawn`. `None` if unknown.
     pub announcement: Option<String>,
-    /// The step of a drain and its notes.
+    /// The name of the current drain step, and notes for the operator. `None` if no drain is in progress.
     pub drain: Option<(&'static str, Vec<String>)>,
-    /// Milliseconds since the last packet of a client.
+    /// The number of milliseconds since the last packet from a client.
     pub quiet_ms: u64,
-    /// Number of routes on the TUN device.
+    /// The number of routes that are installed for BIRD to announce.
     pub routes: usize,
 }
 
 /// Counters maintained by the node itself.
 #[derive(Debug, Default)]
 pub struct NodeCounters {
-    /// Times the control loop found that it had been stalled.
+    /// The number of stalls that the heartbeat thread has detected.
     pub stalls: AtomicU64,
-    /// Queries from the packet path that were dropped for lack of capacity.
+    /// The number of queries about unknown sessions that were dropped because too many were in progress.
     pub misses_overflow: AtomicU64,
-    /// Queries in progress.
+    /// The number of queries to other directors about unknown sessions that are in progress.
     pub misses_pending: AtomicU64,
     /// Session changes that the store refused for lack of capacity.
     pub proposals_refused: AtomicU64,
@@ -79,21 +79,21 @@ pub struct NodeCounters {
 
 /// Everything that lives as long as the daemon.
 pub struct Node {
-    /// The node file.
+    /// The contents of the node file, this director's local configuration.
     pub spec: NodeSpec,
     /// This director's handle to the replicated store.
     pub store: Store,
     /// Descriptors inherited from the previous process.
     pub fd_store: FdStorage,
-    /// The packet forwarder, once this director is a member.
+    /// The packet forwarder. It is set once this director is a cluster member.
     pub forwarder: OnceLock<Forwarder>,
-    /// The guard, if routes are announced.
+    /// The guard. `None` if this director is not configured to announce routes.
     pub guard: Option<Arc<Guard>>,
     /// The netlink connection to the kernel.
     pub netlink: Netlink,
     /// Next hops and gateways.
     pub network: watch::Receiver<Arc<Network>>,
-    /// BIRD, if routes are announced.
+    /// BIRD's latest state. `None` if this director is not configured to announce routes.
     pub bird: Option<BirdWatch>,
     /// Health of backends.
     pub health: Health,
@@ -105,15 +105,16 @@ pub struct Node {
     pub announced: Mutex<Arc<AnnouncerStatus>>,
     /// The progress of this director's flush for each planned change.
     pub flushes: Mutex<Flushes>,
-    /// Missing routing rules and blackhole routes.
+    /// Descriptions of the routing rules and blackhole routes that are missing.
     pub rule_problems: Mutex<Vec<String>>,
     /// The outage reports of all directors.
     pub outages: Reports,
-    /// Counters.
+    /// The daemon's own counters.
     pub counters: NodeCounters,
-    /// When membership, planned changes or this director's announcements last changed (ms).
+    /// The monotonic time, in milliseconds, of the last change to the membership, the planned changes or this
+    /// director's announcements.
     pub changed_ms: AtomicU64,
-    /// Set when the control loop detects a stall. The announcer must then start over.
+    /// Set when the heartbeat thread detects a stall. The announcer must then repeat the steps of a join.
     pub stalled: AtomicBool,
     /// Set when the daemon is about to stop. All sessions are then replicated immediately.
     pub leaving: AtomicBool,
@@ -127,7 +128,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// The cluster state as last applied locally, or else as saved by the previous run.
+    /// Returns the cluster state as last applied locally. If there is none yet, returns the state that the previous run
+    /// saved.
     pub fn cluster(&self) -> Option<Arc<ClusterState>> {
         self.store.cluster().borrow().clone().or_else(|| self.saved_cluster.clone())
     }
@@ -137,7 +139,8 @@ impl Node {
         self.store.me()
     }
 
-    /// The current term if this director leads the control group, otherwise `None`.
+    /// Returns the current term if this director leads the control group (the Raft group that stores membership and
+    /// configuration), otherwise `None`.
     pub fn control_term(&self) -> Option<u64> {
         let control = self.store.groups().into_iter().next()?;
         (control.leader.is_some() && control.leader == self.me()).then_some(control.term)
@@ -148,15 +151,16 @@ impl Node {
         self.changed_ms.store(mono_ms(), Ordering::Relaxed);
     }
 
-    /// Milliseconds since the last change that could move flows or session ownership; 0 during a planned change.
+    /// Returns the milliseconds since the last change that could move flows or session ownership. Returns 0 during a
+    /// planned change.
     pub fn stable_for_ms(&self) -> u64 {
         let planned = self.cluster().is_some_and(|c| c.change_planned());
         let since = self.changed_ms.load(Ordering::Relaxed);
         if planned { 0 } else { mono_ms().saturating_sub(since) }
     }
 
-    /// Whether a session can be assumed not to exist when all queried directors deny it. This is false for ten seconds
-    /// after a change.
+    /// Whether a session can be assumed not to exist when all queried directors deny it. The result is false for ten
+    /// seconds after any change that can move flows or session ownership.
     pub fn denial_is_authoritative(&self) -> bool {
         self.stable_for_ms() >= NO_DENIAL_MS
     }
@@ -205,7 +209,7 @@ impl Node {
         groups.iter().filter(|g| director.is_some_and(|d| g.voters.contains(&d))).count() as u32
     }
 
-    /// Sends a request to another director's node and waits for the response.
+    /// Sends a request to another director's daemon and waits for the response.
     pub async fn request(
         &self,
         to: DirectorId,

@@ -25,13 +25,13 @@ pub fn adopt_fd(number: i32) -> io::Result<OwnedFd> {
     if number < 3 || unsafe { libc::fcntl(number, libc::F_GETFD) } < 0 {
         return Err(io::Error::from(io::ErrorKind::InvalidInput));
     }
-    // SAFETY: it is open (checked above), it was inherited from the daemon or the service manager, and
-    // this is called once per number at the very start, before anything else opens descriptors.
+    // SAFETY: the descriptor is open (checked above) and was inherited from the daemon or the service manager. This
+    // function is called once per descriptor at the very start, before anything else opens descriptors.
     Ok(unsafe { OwnedFd::from_raw_fd(number) })
 }
 
-/// Closes every descriptor above 2 except those in `keep`, so that a child does not keep its parent's sockets
-/// alive. Call it only at the very start of a program, before the program owns any other descriptor.
+/// Closes every descriptor above 2 except those in `keep`, so that a child does not keep its parent's sockets alive.
+/// Call this function only at the very start of a program, before the program owns any other descriptor.
 pub fn close_all_but<const N: usize>(mut keep: [i32; N]) {
     keep.sort_unstable();
     let close = |from: i32, to: i32| {
@@ -68,17 +68,17 @@ pub fn realtime_priority(priority: i32) -> io::Result<()> {
 
 /// Sets the calling thread's nice value (-20 to 19).
 pub fn nice_thread(nice: i32) -> io::Result<()> {
-    // SAFETY: takes and returns integers; on Linux, PRIO_PROCESS with a thread id concerns that thread.
+    // SAFETY: the call has no arguments and returns an integer.
     let tid = unsafe { libc::gettid() };
-    // SAFETY: as above.
+    // SAFETY: the call takes only integers. On Linux, PRIO_PROCESS with a thread ID affects only that thread.
     match unsafe { libc::setpriority(libc::PRIO_PROCESS, tid as libc::id_t, nice) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
 }
 
-/// Raises the priority of the session's scheduling group above that of ordinary sessions. With autogroups
-/// (Linux's default outside of cgroups), a nice value only has an effect within its own group.
+/// Raises the priority of this process's autogroup. Outside of cgroups, Linux by default schedules the processes of
+/// each session (see setsid(2)) as one autogroup, and a thread's nice value has an effect only within its group.
 pub fn raise_autogroup() -> io::Result<()> {
     std::fs::write("/proc/self/autogroup", "-10")
 }
@@ -109,13 +109,13 @@ pub fn raise_file_limit() -> io::Result<()> {
     }
 }
 
-/// How many files this process may have open.
+/// Returns the maximum number of files that this process may have open.
 pub fn file_limit() -> usize {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: `limit` is a valid rlimit that the call fills in.
     match unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &mut limit) } {
         0 => usize::try_from(limit.rlim_cur).unwrap_or(usize::MAX),
-        // The usual default limit.
+        // If the limit cannot be read, assume the usual default.
         _ => 1_024,
     }
 }

@@ -1,7 +1,8 @@
 //! Checks whether the other directors could take over the traffic of a draining director.
 //!
-//! The replicated cluster state records only the state that operators have set for a director. Whether the director
-//! actually announces routes is known only from its summary, the status message that it broadcasts.
+//! The replicated cluster state records only the state that operators have set for a director. It does not show whether
+//! the director actually announces routes. That information comes from the director's *summary*, the status message
+//! that each director broadcasts.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use holdfast_schema::cluster::{ClusterState, DirectorId, MemberState};
 use crate::node::Node;
 use crate::peers::Summary;
 
-/// The local view of another director.
+/// This director's information about another director.
 #[derive(Clone, Debug)]
 pub struct OtherDirector {
     /// The director's name.
@@ -24,7 +25,7 @@ pub struct OtherDirector {
 }
 
 impl OtherDirector {
-    /// Why the director cannot serve, or `None` if it can.
+    /// Returns the reason why the director cannot serve traffic, or `None` if it can.
     fn unavailable_reason(&self) -> Option<String> {
         let name = &self.name;
         if !self.up {
@@ -43,7 +44,7 @@ impl OtherDirector {
     }
 }
 
-/// All directors except `excluded`.
+/// Returns information about all directors except `excluded`.
 pub fn all_except(node: &Node, cluster: &ClusterState, excluded: DirectorId) -> Vec<OtherDirector> {
     let peers = node.store.peers();
     let others = cluster.members.values().filter(|m| m.id != excluded);

@@ -2,7 +2,7 @@
 //!
 //! The guard is the process that withdraws a director's routes when its daemon crashes or hangs. The guard does so by
 //! closing the TUN device that carries the routes, which is called a *release*. A local IP (LIP) is a source address
-//! that directors use for packets to backends.
+//! that directors use for packets to backends. A *level* is the preference with which a set of routes is announced.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -36,13 +36,13 @@ const IDLE_INTERVAL: Duration = Duration::from_millis(50);
 /// The interval at which the kernel's routes are compared with the desired routes, even if those have not changed.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a command may take.
+/// The time limit for a command that is proposed to the cluster.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A guard whose heartbeat is older than this counts as frozen.
 const GUARD_FROZEN_AFTER: Duration = Duration::from_secs(2);
 
-/// The delay (ms) before another attempt to start the guard after a failure.
+/// The delay in milliseconds between a failed attempt to start the guard and the next attempt.
 const GUARD_RETRY_MS: u64 = 1_000;
 
 /// Runs the announcement state machine of one director and carries out its decisions.
@@ -98,7 +98,7 @@ fn exported_levels(
 impl Announcer {
     /// Creates the announcer for this node.
     pub fn new(node: Arc<Node>) -> Announcer {
-        // Use a separate netlink socket, so that a route change does not wait for another task's dump.
+        // Use a separate netlink socket, so that a route change does not wait for another task's netlink dump request.
         let open_netlink = || Netlink::open().unwrap_or_else(|_| node.netlink.clone());
         let announcements =
             node.spec.announce.as_ref().map(|a| Announcements::new(open_netlink(), a.table));
@@ -140,8 +140,9 @@ impl Announcer {
         self.sole_director.update(&self.node, cluster.as_deref());
         let inputs = self.inputs(now_ms, cluster.as_deref(), &withheld);
         let out = self.machine.step(&inputs);
-        // The state machine does not request a guard in two cases where a guard is still needed: after a failed attempt
-        // to start the guard, and when a sole director's routes have outlived their guard.
+        // The state machine does not request a guard in two cases where a guard is still needed. The first is after a
+        // failed attempt to start the guard. The second is when this director is the cluster's only member and has kept
+        // its routes although the guard has exited.
         if out.guard || self.guard_error.is_some() || self.sole_director.routes_kept() {
             self.ensure_guard(now_ms).await;
         }
@@ -201,8 +202,8 @@ impl Announcer {
         withheld: &BTreeSet<IpAddr>,
     ) -> Inputs {
         let node = &self.node;
-        // If another machine started later with the same identity, that machine has replaced this director as the
-        // member.
+        // If another machine was started later under this director's ID, that machine is now the cluster member, and
+        // this process no longer is.
         let is_current_member = |id: &DirectorId| {
             let member = cluster.and_then(|c| c.members.get(id));
             member.is_some_and(|m| m.incarnation <= node.store.incarnation())
@@ -218,7 +219,7 @@ impl Announcer {
                 }
                 Err(_) => None,
             },
-            // This director is not configured to announce, so the desired levels count as reached immediately.
+            // This director is not configured to announce routes, so the desired levels count as reached immediately.
             (None, ..) => Some(self.last_desired),
             _ => None,
         };
@@ -326,8 +327,8 @@ impl Announcer {
         });
     }
 
-    /// Names an address that BIRD was given but does not announce. If that applies to a whole address family, BIRD
-    /// has no channel for the family.
+    /// Returns a message that names an address for which a route is installed but which BIRD does not announce. If all
+    /// addresses of one family are missing, BIRD's configuration has no channel for that family.
     fn describe_missing_route(&self) -> Option<String> {
         let seen = self.node.bird.as_ref()?.latest();
         let (_, routes) = self.applied.as_ref()?;

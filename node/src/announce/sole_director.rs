@@ -1,9 +1,10 @@
 //! Keeps the routes and the XDP program across a restart of the daemon if this director is the cluster's only member.
 //!
 //! Normally the guard, a separate process that holds the routes' TUN device, withdraws the routes when the daemon
-//! exits. With a single member that gains nothing, because no other director can take over. The service manager
-//! therefore keeps the routes and the XDP program (see [`fd_store`](crate::fd_store)), and the program forwards
-//! established sessions until the next daemon runs. The routes and the program are removed when the service is stopped.
+//! exits. In a cluster with a single member, the withdrawal is useless, because no other director can take over. The
+//! service manager therefore keeps the routes and the XDP program (see [`fd_store`](crate::fd_store)), and the program
+//! forwards established sessions until the next daemon runs. The routes and the program are removed when the service is
+//! stopped.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use super::desired::{DesiredLevels, Level};
 use crate::fd_store::StoredFd;
 use crate::node::Node;
 
-/// How long the XDP program keeps forwarding without a daemon. This allows for a few start attempts.
+/// How long the XDP program keeps forwarding without a daemon. The period covers a few attempts to start the daemon.
 const XDP_GRACE_PERIOD: Duration = Duration::from_secs(15);
 
 /// How long inherited routes are kept while the new daemon is not yet ready to announce them.
@@ -37,8 +38,8 @@ impl SoleDirector {
         }
     }
 
-    /// Checks whether this director is the only member, and updates the guard and the descriptors that the service
-    /// manager stores accordingly.
+    /// Checks whether this director is the cluster's only member. Passes the result to the guard, and adds or removes
+    /// the descriptors that the service manager keeps for the next daemon.
     pub fn update(&mut self, node: &Node, cluster: Option<&ClusterState>) {
         if let Some(guard) = &node.guard
             && self.inherited_until.is_some_and(|until| Instant::now() > until)
@@ -53,7 +54,8 @@ impl SoleDirector {
         let (Some(guard), Some(cluster)) = (&node.guard, cluster) else { return };
         let is_only_member =
             cluster.members.len() == 1 && cluster.members.keys().next() == node.me().as_ref();
-        // A device that only the guard holds cannot be kept: it disappears when the guard exits.
+        // If only the guard has a descriptor of the TUN device, the routes cannot be kept, because the device
+        // disappears when the guard exits.
         let alone = is_only_member
             && node.fd_store.has_manager()
             && (guard.has_device() || !guard.is_holding());

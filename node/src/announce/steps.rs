@@ -2,7 +2,8 @@
 //!
 //! The drain is recorded in the cluster as a *planned change*. All directors then *flush*, that is, replicate their
 //! unreplicated sessions. The draining director lowers the preference of the VIPs, then that of the local IPs (LIPs,
-//! the source addresses of packets to backends), and finally withdraws all routes.
+//! the source addresses of packets to backends), and finally withdraws all routes. A *level* is the preference with
+//! which routes are announced. With the lowest preference, the director is the routers' *last resort*.
 
 use super::desired::{DesiredLevels, Level};
 use super::machine::{ClusterRequest, Inputs, Outputs};
@@ -12,7 +13,8 @@ use holdfast_schema::cluster::PlannedKind;
 /// continues, and the director remains a voter.
 const VOTER_REPLACEMENT_TIMEOUT_MS: u64 = 5_000;
 
-/// How long the routers have to react to the lowered preference. If client traffic continues, the VIPs are withdrawn.
+/// The time that the routers have to react to the lowered preference. If client traffic continues after this time, the
+/// VIPs are withdrawn.
 const ROUTER_REACTION_TIMEOUT_MS: u64 = 2_000;
 
 /// The `VipsWorse` step can end once no new session has been opened for this long and all sessions are replicated.
@@ -24,10 +26,10 @@ const QUIET_MS: u64 = 300;
 /// The time limit for each of the steps `VipsWorse`, `LipsWorse` and `Quiet`.
 const STEP_TIMEOUT_MS: u64 = 8_000;
 
-/// The current step of a drain. The names are part of the admin API.
+/// The current step of a drain. The names of the steps are part of the admin API.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DrainStep {
-    /// The drain waits for an earlier drain to finish, or for the cluster to commit its planned change.
+    /// The drain waits for an earlier drain to finish, or for the cluster to commit this drain's planned change.
     Waiting,
     /// Every director replicates its unreplicated sessions.
     Flushing,
@@ -58,21 +60,21 @@ impl DrainStep {
     }
 }
 
-/// A drain in progress. It never announces more than was announced when it began. It withdraws nothing while no
-/// other director could serve, or while this director has unreplicated sessions.
+/// A drain in progress. A drain never announces more than the director announced when the drain began. It withdraws no
+/// routes while no other director could serve, or while this director has unreplicated sessions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Drain {
     step: DrainStep,
     since_ms: u64,
     /// The levels announced when the drain began.
     initial: DesiredLevels,
-    /// When BIRD first showed the levels that this step requires.
+    /// The time at which BIRD first reported the levels that the current step requires.
     exported_at_ms: Option<u64>,
     /// Set if the routers ignored the lower preference. The VIPs are then withdrawn while forwarding continues.
     withdrawn: bool,
-    /// The planned change for which all directors have flushed.
+    /// The ID of the planned change for which all directors have flushed.
     flushed: Option<u64>,
-    /// What the drain is currently waiting for.
+    /// A description of the condition that the drain is currently waiting for.
     blocked_on: Option<String>,
     notes: Vec<String>,
 }
@@ -97,7 +99,7 @@ impl Drain {
         self.step
     }
 
-    /// What the drain is waiting for, followed by notes for the operator.
+    /// Returns the condition that the drain is waiting for, if any, followed by notes for the operator.
     pub fn notes(&self) -> Vec<String> {
         self.blocked_on.iter().chain(&self.notes).cloned().collect()
     }
@@ -241,8 +243,8 @@ impl Drain {
         true
     }
 
-    /// Whether all directors have flushed for the planned change. If the change timed out while the drain was blocked,
-    /// this requests a new planned change, because unreplicated sessions may have appeared in the meantime.
+    /// Returns whether all directors have flushed for the planned change. If the change timed out while the drain was
+    /// blocked, the method requests a new planned change, because more unreplicated sessions may have appeared since.
     fn all_flushed(&mut self, inputs: &Inputs, planned: Option<u64>, out: &mut Outputs) -> bool {
         match planned {
             None => out.requests.push(ClusterRequest::Begin(PlannedKind::Drain)),

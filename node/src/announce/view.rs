@@ -1,5 +1,5 @@
-//! Builds the inputs of the [`machine`](super::machine) and translates its outputs into cluster commands. There is
-//! no I/O here, so the daemon and the simulation share this code.
+//! Builds the inputs of the announcement state [`machine`](super::machine) and translates its outputs into cluster
+//! commands. This module does no I/O, so the daemon and the simulation can share it.
 //!
 //! A planned change is a director's join, drain or undrain. To flush is to replicate all of a director's unreplicated
 //! sessions immediately. The guard is the process that withdraws a director's routes when its daemon crashes or hangs.
@@ -14,7 +14,7 @@ use super::desired::DesiredLevels;
 use super::machine::{ClusterRequest, Inputs};
 use super::others::{self, OtherDirector};
 
-/// The totals that the packet path has forwarded so far.
+/// The total traffic that this director has forwarded so far.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct TrafficTotals {
     /// The number of packets from clients.
@@ -26,7 +26,7 @@ pub struct TrafficTotals {
 }
 
 impl TrafficTotals {
-    /// Extracts the totals from the packet cores' counters.
+    /// Extracts the totals from the packet forwarder's counters.
     pub fn from_counters(counters: &Counters) -> TrafficTotals {
         let opened = [Count::SessionsOpenedTcp, Count::SessionsOpenedUdp];
         TrafficTotals {
@@ -71,15 +71,15 @@ pub struct Observations<'a> {
     pub cluster: Option<&'a ClusterState>,
     /// Whether this director is in contact with the leader of every Raft group.
     pub quorum: bool,
-    /// Whether the replicas have caught up, with the reason if they have not.
+    /// `Ok` if this director's Raft replicas have caught up. Otherwise, the error gives the reason.
     pub caught_up: Result<(), String>,
-    /// Local problems that prevent announcing, apart from the guard.
+    /// Local problems that prevent this director from announcing routes. A missing guard is reported in `guard`.
     pub local_problems: Vec<String>,
     /// Whether the guard holds the TUN device that carries the routes. Also true if no guard is needed.
     pub guard: bool,
     /// The ID of the planned change whose flush is complete on all directors, if any.
     pub flushed: Option<u64>,
-    /// The levels that BIRD announces; `None` if unknown.
+    /// The preferences with which BIRD announces the routes, or `None` if they are unknown.
     pub exported: Option<DesiredLevels>,
     /// The number of Raft groups in which this director votes.
     pub votes: u32,
@@ -87,7 +87,7 @@ pub struct Observations<'a> {
     pub traffic_totals: Option<TrafficTotals>,
     /// The number of unreplicated sessions.
     pub unreplicated: u64,
-    /// Whether this director announces anything at all.
+    /// Whether this director is configured to announce routes.
     pub announces: bool,
     /// Returns the state of all other directors.
     pub others: &'a dyn Fn() -> Vec<OtherDirector>,
@@ -124,7 +124,7 @@ impl InputBuilder {
                 && draining(p.director)
                 && own_drain.is_some_and(|id| p.id < id)
         });
-        // Only a draining director that announces routes needs this check.
+        // Only a draining director that announces routes needs to know whether another director can serve.
         let others_serve = match state {
             Some(MemberState::Draining) if observed.announces => {
                 others::check_any_serves(&(observed.others)())
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn drains_run_in_order_of_id() {
+    fn drain_waits_for_drain_with_lower_planned_change_id() {
         let (mut view, mut cluster) = (InputBuilder::default(), three_directors());
         let drain = |id, director| PlannedChange {
             id,

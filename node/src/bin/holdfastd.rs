@@ -44,7 +44,7 @@ struct Arguments {
 }
 
 /// The exit code when the data directory is lost. A restart would not help, so the systemd unit does not restart the
-/// daemon after this code.
+/// daemon after it exits with this code.
 const EXIT_DATA_LOST: u8 = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]

@@ -21,7 +21,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Polling interval while a change is expected.
 const FAST_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Why BIRD's state is unknown.
+/// The reason why BIRD's state could not be read.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum BirdError {
     /// The socket is missing or the connection failed.
@@ -122,7 +122,7 @@ fn socket_error(path: &Path, cause: &dyn std::fmt::Display) -> BirdError {
     BirdError::Socket { path: path.to_owned(), cause: cause.to_string() }
 }
 
-/// Reads what BIRD announces now.
+/// Asks BIRD which routes it currently announces.
 pub async fn exported(path: &Path) -> Result<Exported, BirdError> {
     let poll = async {
         let mut client = Client::connect(path).await?;
@@ -131,8 +131,9 @@ pub async fn exported(path: &Path) -> Result<Exported, BirdError> {
         let mut exported = Exported { sessions: sessions.len(), ..Exported::default() };
         for (name, established) in sessions {
             if established {
-                // `export` shows the metrics that the current filters assign, and `exported` shows which routes were
-                // actually sent. A session that disappears between the requests exports nothing.
+                // `show route export` lists the metrics that the current filters assign, and `show route exported`
+                // lists the routes that were actually sent. A BGP session that disappears between these requests is
+                // treated as exporting no routes.
                 let announced = client.request(&format!("show route export {name} all")).await;
                 let sent = client.request(&format!("show route exported {name}")).await;
                 let (announced, sent) = match (announced, sent) {
@@ -165,7 +166,7 @@ pub async fn exported(path: &Path) -> Result<Exported, BirdError> {
     }
 }
 
-/// The latest view of BIRD, refreshed by a task.
+/// Provides BIRD's latest state, which a background task polls.
 #[derive(Clone)]
 pub struct BirdWatch {
     view: watch::Receiver<Arc<Result<Exported, BirdError>>>,
@@ -210,7 +211,7 @@ impl BirdWatch {
         self.view.borrow().clone()
     }
 
-    /// Sets whether a change is expected. If so, BIRD is polled more often.
+    /// Sets whether BIRD's routes are expected to change. While a change is expected, BIRD is polled more often.
     pub fn expect_change(&self, expected: bool) {
         if self.fast_polling.swap(expected, Ordering::Relaxed) != expected && expected {
             self.wake.notify_one();
@@ -223,7 +224,7 @@ mod tests {
     use super::*;
     use tokio::net::UnixListener;
 
-    /// A fake BIRD that supports three requests.
+    /// Starts a fake BIRD that supports three requests.
     fn fake_bird(listener: UnixListener, routes: &'static str) {
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
@@ -251,7 +252,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn reads_what_is_exported_over_established_sessions() {
+    async fn only_routes_sent_over_established_sessions_count_as_exported() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("bird.ctl");
         fake_bird(

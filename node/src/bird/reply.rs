@@ -1,8 +1,9 @@
-//! Parses the replies of BIRD's control protocol, which consist of lines with four-digit codes.
+//! Parses the replies of BIRD's control protocol. A reply consists of lines that begin with a four-digit code.
 //!
-//! `dddd-text` is followed by more lines, and `dddd text` is the last line of a reply. ` text` continues with the
-//! code of the previous line, and `+text` is an asynchronous message. The first digit of a code means: 0 success,
-//! 1 and 2 data, 8 the request failed, 9 the request was not understood (bird doc/reply_codes).
+//! A line of the form `dddd-text` is followed by more lines, and `dddd text` is the last line of a reply. A line that
+//! begins with a space has the same code as the previous line, and `+text` is an asynchronous message. The first digit
+//! of a code is 0 for success, 1 or 2 for data, 8 for a failed request, and 9 for a request that BIRD did not
+//! understand (see `doc/reply_codes` in BIRD's source).
 
 /// Maximum size of one reply.
 pub const MAX_REPLY_BYTES: usize = 16 << 20;
@@ -101,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn continued_lines_keep_their_code() {
+    fn continuation_line_has_code_of_previous_line() {
         let replies = parse("0001 BIRD 2.0.12 ready.\n1007-a\n b\n+log\n2002-c\n0000 \n").unwrap();
         assert_eq!(replies.len(), 2);
         assert_eq!(replies[0].last(), "BIRD 2.0.12 ready.");

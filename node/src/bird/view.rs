@@ -1,4 +1,4 @@
-//! Interprets BIRD's replies: which sessions are established, and which routes are exported over them.
+//! Interprets BIRD's replies to find the established BGP sessions and the routes that are exported over them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -7,14 +7,14 @@ use holdfast_schema::prefix::Prefix;
 
 use super::reply::Reply;
 
-/// What BIRD announces now.
+/// The routes that BIRD currently announces, and the state of its BGP and BFD sessions.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Exported {
     /// The names of the BGP sessions that are established.
     pub established: Vec<String>,
     /// The number of BGP sessions, whether established or not.
     pub sessions: usize,
-    /// Host routes exported over at least one established session, with the best metric (MED).
+    /// The host routes that are exported over at least one established session, each with its lowest metric (MED).
     pub routes: BTreeMap<IpAddr, u32>,
     /// BGP sessions that are not established.
     pub down: Vec<DownSession>,
@@ -42,13 +42,13 @@ impl DownSession {
         };
         let state = field("BGP state:").unwrap_or("Down");
         let info = field("Last error:").map_or_else(|| state.to_owned(), str::to_owned);
-        // A link-local address has its interface appended.
+        // BIRD prints a link-local address with a suffix such as `%eth0`.
         let neighbor = field("Neighbor address:").and_then(|a| a.split('%').next()?.parse().ok());
         DownSession { name, neighbor, info: info.chars().take(MAX_INFO_CHARS).collect() }
     }
 }
 
-/// The maximum number of characters that are kept of an error text.
+/// The maximum length of `DownSession::info`, in characters. Longer texts are truncated.
 const MAX_INFO_CHARS: usize = 200;
 
 /// A BFD session.
@@ -92,12 +92,12 @@ pub fn bfd_sessions(reply: &Reply) -> Vec<BfdSession> {
 }
 
 impl Exported {
-    /// Whether every address is announced, each with a metric of at most `worst`.
+    /// Whether every address is announced, each with a metric of at most `max_metric`.
     pub fn has_all(&self, addresses: impl IntoIterator<Item = IpAddr>, max_metric: u32) -> bool {
         addresses.into_iter().all(|a| self.routes.get(&a).is_some_and(|m| *m <= max_metric))
     }
 
-    /// Whether no address is announced with a metric below `best`.
+    /// Whether none of the addresses is announced with a metric below `min_metric`.
     pub fn none_better(
         &self,
         addresses: impl IntoIterator<Item = IpAddr>,
@@ -114,8 +114,8 @@ impl Exported {
         addresses.into_iter().find(|a| !self.routes.contains_key(a)).copied()
     }
 
-    /// Adds the routes that one BGP session exports. A route counts if it is both in `reply`, which lists the routes
-    /// that pass the session's filters now, and in `sent`.
+    /// Adds the routes that one BGP session exports. `reply` lists the routes that currently pass the session's
+    /// filters, and `sent` lists those that BIRD has sent. Only routes that appear in both are added.
     pub fn add(&mut self, reply: &Reply, sent: &BTreeSet<IpAddr>) {
         let mut current: Option<IpAddr> = None;
         let (mut med, mut metric) = (None, None);
@@ -133,7 +133,7 @@ impl Exported {
                 close(current, med, metric);
                 (med, metric) = (None, None);
                 current = host(prefix);
-            // The names `bgp_med` and `krt_metric` are those of BIRD 3.
+            // BIRD 3 names these attributes `bgp_med` and `krt_metric`.
             } else if ["BGP.med:", "bgp_med:"].contains(&first) {
                 med = med.or(rest.trim().parse().ok());
             } else if ["Kernel.metric:", "krt_metric:"].contains(&first) {

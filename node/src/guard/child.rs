@@ -2,7 +2,8 @@
 //! withdrawn the routes.
 //!
 //! The guard is the process that withdraws a director's routes when its daemon crashes or hangs. The guard does so by
-//! closing the TUN device that carries the routes, which is called a *release*.
+//! closing the TUN device that carries the routes, which is called a *release*. The daemon and the guard communicate
+//! through a shared memory *page*.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,7 +26,7 @@ use crate::shm::{Command, GuardState, SharedPage};
 /// How long a new guard may take to open its TUN device.
 const START_DEADLINE: Duration = Duration::from_secs(3);
 
-/// Why a guard could not be started.
+/// The reason why a guard could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum GuardError {
     /// The program could not be started.
@@ -38,7 +39,7 @@ pub enum GuardError {
         /// The cause.
         source: io::Error,
     },
-    /// The guard exited before it held its device.
+    /// The guard exited before it had opened the TUN device.
     #[error(
         "the guard exited immediately ({0}); its message is in the log above (CAP_NET_ADMIN and /dev/net/tun are \
          needed)"
@@ -47,7 +48,7 @@ pub enum GuardError {
     /// The previous guard released the routes, and `poll` has not reported that yet.
     #[error("the previous guard's release has not been handled yet")]
     ReleasePending,
-    /// The guard did not hold its device within the deadline.
+    /// The guard did not open the TUN device within the deadline.
     #[error("the guard did not hold its device within {} s", START_DEADLINE.as_secs())]
     StartTimeout,
     /// An operating system call failed.
@@ -112,7 +113,8 @@ impl Guard {
         })
     }
 
-    /// Sets the link descriptor that keeps the XDP program attached. Guards that are started later hold a copy of it.
+    /// Sets the BPF link descriptor that keeps the XDP program attached. Guards that are started later hold a copy of
+    /// the descriptor.
     pub fn set_xdp_link(&self, link: OwnedFd) {
         // The link is never set twice, because the daemon starts its forwarder only once.
         let _ = self.link.set(link);
@@ -139,8 +141,8 @@ impl Guard {
         *self.device.lock() = None;
     }
 
-    /// Sets whether this director is the only member of its cluster. If so, the guard releases the device only on
-    /// command or when this daemon exits, and the service manager may keep the device open for the next daemon.
+    /// Sets whether this director is the only member of its cluster. The guard of an only member releases the routes
+    /// only on command or when this daemon exits, and the service manager may keep the device open for the next daemon.
     pub fn set_alone(&self, alone: bool) {
         self.page.alone.store(alone.into(), Ordering::Relaxed);
         if !alone {
@@ -153,7 +155,7 @@ impl Guard {
         self.page.alone.load(Ordering::Relaxed) != 0
     }
 
-    /// Whether this daemon itself holds the device.
+    /// Whether this daemon has its own descriptor of the TUN device.
     pub fn has_device(&self) -> bool {
         self.device.lock().is_some()
     }
@@ -168,11 +170,11 @@ impl Guard {
         self.page
     }
 
-    /// Starts a guard unless one holds the device, waits until it holds the device, and returns the device's index.
-    /// Fails while [`Guard::poll`] has a release to report, because replacing the guard first would hide that
-    /// release.
+    /// Starts a guard, waits until the guard has opened the TUN device, and returns the device's interface index. If a
+    /// guard already holds the device, no new guard is started. The call fails while [`Guard::poll`] has a release to
+    /// report, because replacing the guard first would hide that release.
     ///
-    /// Blocks for up to three seconds, so the control loop must not call it.
+    /// The call blocks for up to three seconds, so the heartbeat thread must not make it.
     pub fn start(&self) -> Result<u32, GuardError> {
         let mut state = self.state.lock();
         if state.child.is_some() {
@@ -265,15 +267,15 @@ impl Guard {
         Some(self.pid.load(Ordering::Relaxed)).filter(|pid| *pid != 0)
     }
 
-    /// Returns the reason for a guard's release, once per guard. Does not block.
+    /// Returns the reason if the guard has released the routes. Each release is reported only once. Does not block.
     pub fn poll(&self) -> Option<ReleaseReason> {
         let mut state = self.state.try_lock()?;
         if state.exiting.as_mut().is_some_and(has_exited) {
             state.exiting = None;
         }
-        // Check for the exit before reading the state: a guard records its release before it exits, so the reverse
-        // order could miss the reason. A recorded release is reported even before the exit, because the routes are
-        // already gone.
+        // Check whether the guard has exited before reading its state from the page. A guard records its release before
+        // it exits, so the reverse order could miss the reason for the release. A recorded release is reported even if
+        // the guard is still running, because the routes are already gone.
         let exited = has_exited(state.child.as_mut()?);
         let released = self.page.guard_state() == GuardState::Released;
         if !exited && !released {

@@ -1,10 +1,10 @@
 //! Implements the guard, a small process that withdraws the director's routes when the daemon crashes or hangs.
 //!
-//! The announced routes are attached to a TUN device, which disappears with its routes when the guard closes it or
-//! dies. Closing the device is called a *release*. The daemon does not hold the device itself: a dying process frees
-//! its memory before it closes its descriptors, which takes seconds, and a frozen process never closes them. The guard
-//! locks its memory and allocates nothing after startup. It watches a pidfd of the daemon and the heartbeats of the
-//! daemon's threads in shared memory.
+//! The announced routes are attached to a TUN device. When the guard closes the device or dies, the kernel removes the
+//! device and its routes. Closing the device is called a *release*. The daemon does not hold the device itself, for two
+//! reasons. A dying process closes its descriptors only after freeing its memory, which takes seconds, and a frozen
+//! process never closes them. The guard locks its memory and allocates nothing after startup. The guard watches a pidfd
+//! of the daemon, and the heartbeats that the daemon's threads write to shared memory.
 //!
 //! [`watch`] decides when to release the routes, [`run`] is the guard process, [`tun`] creates the device, and
 //! [`child`] manages the guard from within the daemon.
@@ -14,7 +14,7 @@ pub mod run;
 pub mod tun;
 pub mod watch;
 
-/// Why the guard released the routes.
+/// The reason why the guard released the routes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[repr(u64)]
 pub enum ReleaseReason {
@@ -22,7 +22,7 @@ pub enum ReleaseReason {
     Command = 1,
     /// The daemon is dead.
     DaemonDied = 2,
-    /// The control loop's heartbeat stopped for longer than the guard timeout.
+    /// The daemon's heartbeat thread (the control loop) wrote no heartbeat for longer than the guard timeout.
     ControlSilent = 3,
     /// A worker's heartbeat stopped for longer than the guard timeout.
     WorkerSilent = 4,
@@ -63,7 +63,7 @@ impl ReleaseReason {
             .unwrap_or(ReleaseReason::GuardFailed)
     }
 
-    /// Whether the release is part of an orderly stop. Every other release deserves attention.
+    /// Whether the release is part of an orderly stop. Any other release should be investigated.
     pub fn is_orderly(self) -> bool {
         self == ReleaseReason::Command
     }

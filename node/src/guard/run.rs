@@ -1,8 +1,8 @@
 //! Implements the guard process, which holds the TUN device that carries the director's routes and monitors the daemon.
 //!
-//! When the daemon crashes, hangs or requests it, the guard *releases* the routes: it closes the device, and the kernel
-//! deletes the routes. The two processes communicate through a shared memory page, which has one heartbeat slot for
-//! each monitored thread.
+//! When the daemon crashes, hangs or asks for a withdrawal, the guard *releases* the routes: the guard closes the
+//! device, and the kernel deletes the routes. The two processes communicate through a shared memory page, which has one
+//! heartbeat slot for each monitored thread.
 
 use std::io::Write;
 use std::os::fd::AsFd;
@@ -26,7 +26,7 @@ const POLL_MS: u16 = 5;
 /// How long the XDP program keeps forwarding after the daemon has died.
 const LINGER: Duration = Duration::from_millis(500);
 
-/// The guard's real-time priority: above all ordinary processes, below the kernel's own threads.
+/// The guard's real-time priority. It is higher than that of ordinary processes and lower than that of kernel threads.
 const PRIORITY: i32 = 5;
 
 /// The command-line arguments that the daemon passes to its guard.
@@ -34,13 +34,13 @@ const PRIORITY: i32 = 5;
 pub struct Arguments {
     /// Name of the TUN device.
     pub device: String,
-    /// How long (ms) a heartbeat may stop before the guard releases the routes.
+    /// The time in milliseconds for which a heartbeat may stop before the guard releases the routes.
     pub timeout_ms: u64,
     /// Descriptor of the shared page.
     pub page_fd: i32,
     /// Pidfd of the daemon.
     pub pid_fd: i32,
-    /// Descriptor of the XDP program's attachment, if there is one.
+    /// Descriptor of the BPF link that keeps the XDP program attached, if there is one.
     pub link_fd: Option<i32>,
     /// Descriptor of the TUN device, if the daemon has created it.
     pub device_fd: Option<i32>,
@@ -104,7 +104,8 @@ macro_rules! log_line {
 
 /// Runs the guard until it releases the routes. An error means that the guard never held the TUN device.
 pub fn run(args: &Arguments) -> Result<ReleaseReason, String> {
-    // The page's descriptor stands in for an absent link or device, so it may be listed more than once.
+    // `close_all_but` takes a fixed-size array. If there is no link or no device, the page's descriptor fills that
+    // place in the array, so it may be listed more than once.
     let [link, device] = [args.link_fd, args.device_fd].map(|fd| fd.unwrap_or(args.page_fd));
     os::close_all_but([args.page_fd, args.pid_fd, link, device]);
     let explain = |name: &str, e: &dyn std::fmt::Display| format!("{name}: {e}");
@@ -136,7 +137,7 @@ pub fn run(args: &Arguments) -> Result<ReleaseReason, String> {
     if let Err(e) = os::realtime_priority(PRIORITY) {
         log_line!("holdfast-guard: warning: no real-time priority ({e}); needs CAP_SYS_NICE");
     }
-    // Best effort: needs CAP_SYS_RESOURCE.
+    // Exempt the guard from the OOM killer. This needs CAP_SYS_RESOURCE, and a failure is ignored.
     let _ = std::fs::write("/proc/self/oom_score_adj", "-1000");
 
     page.ifindex.store(u64::from(tun.ifindex()), Ordering::Relaxed);
@@ -159,8 +160,8 @@ pub fn run(args: &Arguments) -> Result<ReleaseReason, String> {
         }
         _ => log_line!("holdfast-guard: released {}: {}", args.device, reason.label()),
     }
-    // The routers need a moment to react. Keep the link open until then, so that the XDP program continues to forward
-    // established sessions.
+    // The routers need a moment to react to the withdrawal. Keep the BPF link open in the meantime, so that the XDP
+    // program stays attached and continues to forward established sessions.
     let alone = page.alone.load(Ordering::Relaxed) != 0;
     if link.is_some() && reason == ReleaseReason::DaemonDied && !alone {
         std::thread::sleep(LINGER);
@@ -216,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_arguments_are_explained() {
+    fn invalid_arguments_produce_descriptive_errors() {
         let parse = |args: &[&str]| Arguments::parse(args.iter().map(|a| (*a).to_owned()));
         assert!(parse(&["--device=hf0"]).unwrap_err().contains("--timeout-ms is missing"));
         assert!(parse(&["--colour=red"]).unwrap_err().contains("unknown option"));

@@ -21,7 +21,8 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Creates a watch that is polled every `poll_ns` and reports a heartbeat that stops for over `timeout_ns`.
+    /// Creates a watch that expects to be polled every `poll_ns`. It reports any heartbeat that stays unchanged for
+    /// longer than `timeout_ns`.
     pub fn new(timeout_ns: u64, poll_ns: u64) -> Watch {
         Watch {
             timeout_ns,
@@ -30,7 +31,7 @@ impl Watch {
         }
     }
 
-    /// Checks the heartbeats, `elapsed_ns` after the last check. Returns a slot that has timed out, if any.
+    /// Checks the heartbeats. `elapsed_ns` is the time since the last check. Returns a slot that has timed out, if any.
     pub fn check(
         &mut self,
         elapsed_ns: u64,
@@ -84,7 +85,7 @@ mod tests {
     fn pause_of_whole_machine_causes_no_timeout() {
         let mut watch = Watch::new(50 * MS, 5 * MS);
         assert_eq!(watch.check(5 * MS, |_| 1), None);
-        // The whole machine was paused for ten seconds, and the guard happens to run first.
+        // The whole machine was paused for ten seconds. Afterwards, the guard happens to run before the daemon.
         assert_eq!(watch.check(10_000 * MS, |_| 1), None);
         assert_eq!(watch.check(5 * MS, |_| 2), None);
         // A daemon whose heartbeat does not resume afterwards is still detected.

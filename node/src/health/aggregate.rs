@@ -1,31 +1,35 @@
 //! Aggregates the directors' health reports into health versions by majority vote. A health version is a numbered,
 //! cluster-wide record of which backends are healthy. The leader of the control group (the Raft group that stores
 //! membership and configuration) produces the versions. This module does no I/O.
+//!
+//! A backend *flaps* each time it changes from healthy to unhealthy. A backend that flaps repeatedly is *held*
+//! unhealthy for a while, even if the reports say that it has recovered.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_schema::cluster::{BackendId, DirectorId};
 use serde::{Deserialize, Serialize};
 
-/// The shortest time (ms) between two versions.
+/// The minimum time between two versions, in milliseconds.
 const VERSION_INTERVAL_MS: u64 = 100;
 
-/// A report that has not been repeated for this long (ms) no longer counts.
+/// A report no longer counts if it has not been repeated for this many milliseconds.
 const REPORT_LIFETIME_MS: u64 = 6_000;
 
-/// Base time (ms) for which a flapping backend is held unhealthy. It doubles with each flap.
+/// The base time for which a flapping backend is held unhealthy, in milliseconds. The time doubles with each flap.
 const FIRST_HOLD_MS: u64 = 500;
 
-/// Maximum time (ms) for which a flapping backend is held unhealthy.
+/// The maximum time for which a flapping backend is held unhealthy, in milliseconds.
 const MAX_HOLD_MS: u64 = 30_000;
 
-/// A backend's flap count is reset if its last flap was longer ago than this (ms).
+/// A backend's flap count is reset if its last flap was more than this many milliseconds ago.
 const FLAP_MEMORY_MS: u64 = 60_000;
 
-/// The cluster-wide health of all backends. Versions are ordered by the leader's term, then by its counter.
+/// The cluster-wide health of all backends. Versions are ordered by the leader's Raft term, then by a counter that
+/// restarts in each term.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct HealthVersion {
-    /// The leader's term in the upper 32 bits, and its counter in the lower 32 bits.
+    /// The version number. The upper 32 bits hold the leader's term, and the lower 32 bits hold the counter.
     pub version: u64,
     /// Whether each backend with a known state is healthy.
     pub healthy: BTreeMap<BackendId, bool>,
@@ -55,7 +59,7 @@ pub struct Aggregator {
     reports: BTreeMap<DirectorId, ReceivedReport>,
     damping: BTreeMap<BackendId, Damping>,
     last_version_ms: u64,
-    /// Set if the next version may differ, because a report has changed or a backend is being held unhealthy.
+    /// Set if a new version may be needed, because a report has changed or a backend is being held unhealthy.
     due: bool,
 }
 
@@ -66,8 +70,8 @@ impl Aggregator {
         self.reports.insert(from, ReceivedReport { report, at_ms: now_ms });
     }
 
-    /// Whether there are changes that [`Aggregator::next`] has not processed. This does not cover changes of members
-    /// or backends, or the expiry of reports, so the caller must also call `next` periodically.
+    /// Whether there are changes that [`Aggregator::next`] has not processed. The result ignores changes to the sets of
+    /// members and backends, and the expiry of reports, so the caller must also call `next` periodically.
     pub fn due(&self) -> bool {
         self.due
     }
@@ -202,7 +206,11 @@ mod tests {
     fn majority_of_reports_decides_backend_health() {
         let mut cluster = Cluster::with_directors(3);
         cluster.report(1, true).next(5);
-        assert_eq!(cluster.health(), Some(true), "the first report decides");
+        assert_eq!(
+            cluster.health(),
+            Some(true),
+            "a single report decides the health if there are no others"
+        );
         cluster.report(2, false).next(5);
         assert_eq!(cluster.health(), Some(true), "a tie changes nothing");
         cluster.report(3, false).next(5);
@@ -213,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn only_changes_and_new_terms_create_versions() {
+    fn only_health_changes_and_new_raft_terms_create_versions() {
         let mut cluster = Cluster::with_directors(1);
         assert!(cluster.report(1, true).next(5));
         assert!(!cluster.report(1, true).next(5));
@@ -250,14 +258,17 @@ mod tests {
         cluster.report(1, true);
         assert!(cluster.aggregator.due());
         cluster.next(1);
-        assert!(!cluster.report(1, true).aggregator.due(), "nothing new");
+        assert!(
+            !cluster.report(1, true).aggregator.due(),
+            "an unchanged report needs no aggregation"
+        );
         for healthy in [false, true, false, true] {
             cluster.report(1, healthy).next(1);
         }
-        assert_eq!(cluster.health(), Some(false), "held down");
+        assert_eq!(cluster.health(), Some(false), "the flapping backend is held unhealthy");
         assert!(cluster.aggregator.due());
         while cluster.health() == Some(false) {
-            assert!(cluster.aggregator.due(), "the end of the hold would be missed");
+            assert!(cluster.aggregator.due(), "aggregation must stay due until the hold ends");
             cluster.next(1);
         }
         assert!(!cluster.aggregator.due());

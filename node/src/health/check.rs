@@ -1,7 +1,7 @@
 //! Runs one TCP or HTTP health check against one backend.
 //!
-//! A check has two *forms*: with and without a PROXY protocol header. If the backend may expect the header and one form
-//! fails, the other form is tried.
+//! A check has two *forms*: one with a PROXY protocol header and one without. For a backend that may expect the header,
+//! a check that fails in one form is repeated in the other form.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,19 +20,19 @@ const MAX_HEAD_BYTES: usize = 16 * 1024;
 /// The maximum number of bytes of a response body that are read and discarded in order to close the connection cleanly.
 const MAX_PAGE_BYTES: usize = 256 * 1024;
 
-/// Why a check did not succeed.
+/// The reason why a check did not succeed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Failure {
     /// The backend failed the check.
     Backend(String),
     /// A local error prevented the check, so the backend's state is unknown.
     Local(String),
-    /// The backend failed an earlier reachability check, which follows the path of the clients' packets, and that check
-    /// cannot be repeated now.
+    /// The backend failed an earlier reachability check, and that check cannot be repeated now. A reachability check
+    /// tests the backend along the path that clients' packets take.
     Unverifiable,
 }
 
-/// The result of a check, and the connection to [`close`].
+/// The result of a check, together with the connection that the caller should pass to [`close`].
 pub struct CheckOutcome {
     /// Whether the backend passed.
     pub result: Result<(), Failure>,
@@ -47,7 +47,7 @@ struct Attempt {
     timed_out: bool,
 }
 
-/// Checks a backend, and records in `header` which form of the check it accepted.
+/// Checks a backend, and records in `header` which form of the check the backend accepted.
 pub async fn check(
     method: &HealthCheck,
     backend: SocketAddr,
@@ -60,7 +60,7 @@ pub async fn check(
         header.confirm(send);
         return first.outcome;
     }
-    // Without a connection, the header cannot have been the cause.
+    // If no connection was established, the header cannot have caused the failure.
     if !first.connected || !header.retries(first.timed_out) {
         return first.outcome;
     }
@@ -194,7 +194,7 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(5);
 
-    /// A server that reads a request, if there is one, sends this response and reports how the connection ended.
+    /// Starts a server that reads a request, if there is one, sends `answer`, and reports how the connection ended.
     async fn server(answer: &'static [u8]) -> (SocketAddr, mpsc::UnboundedReceiver<&'static str>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -273,16 +273,28 @@ mod tests {
         });
         let (address, mut ended) = server(&PAGE).await;
         assert_eq!(result(&http(None), address).await, Ok(()));
-        assert_eq!(ended.recv().await, Some("closed"), "after a page");
+        assert_eq!(
+            ended.recv().await,
+            Some("closed"),
+            "a check that read a large page must close cleanly"
+        );
         assert!(result(&http(Some(404)), address).await.is_err());
-        assert_eq!(ended.recv().await, Some("closed"), "after a page with the wrong status");
+        assert_eq!(
+            ended.recv().await,
+            Some("closed"),
+            "a check that got the wrong status must close cleanly"
+        );
         let (greeting_server, mut ended) = server(b"220 mail.example.com ESMTP\r\n").await;
         assert_eq!(result(&HealthCheck::Tcp { port: None }, greeting_server).await, Ok(()));
-        assert_eq!(ended.recv().await, Some("closed"), "after a greeting");
+        assert_eq!(
+            ended.recv().await,
+            Some("closed"),
+            "a TCP check that got a greeting must close cleanly"
+        );
     }
 
     #[tokio::test]
-    async fn timeout_is_a_failure() {
+    async fn timeout_counts_as_backend_failure() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let mut header = ProxyHeader::new(false);
@@ -339,11 +351,15 @@ mod tests {
             assert_eq!((outcome.result, reports.recv().await), (Ok(()), Some(true)));
         }
         assert_eq!(result(&http(None), address).await.unwrap_err(), "HTTP status 400");
-        assert_eq!(drain(&mut reports), [false], "other checks never send it");
+        assert_eq!(
+            drain(&mut reports),
+            [false],
+            "the header is sent only if the backend may expect it"
+        );
     }
 
     #[tokio::test]
-    async fn server_that_rejects_header_stays_healthy() {
+    async fn server_that_rejects_proxy_header_stays_healthy() {
         for (rejection, timeout) in [(BAD_REQUEST, TIMEOUT), (None, Duration::from_secs(1))] {
             let (address, mut reports) = selective_server(rejection, OK).await;
             let mut header = ProxyHeader::new(true);
@@ -363,7 +379,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn timeout_is_not_retried_once_header_choice_is_confirmed() {
+    async fn timeout_with_proxy_header_is_not_retried_if_header_worked_before() {
         let (address, _reports) = selective_server(None, OK).await;
         let (mut header, timeout) = (ProxyHeader::new(true), Duration::from_secs(1));
         header.confirm(true);

@@ -3,11 +3,12 @@
 
 use holdfast_schema::config::limits;
 
-/// Maximum number of checks started per second: enough for the maximum number of backends at the default 2 s interval.
+/// The maximum number of checks that are started per second. This rate is enough to check the maximum number of
+/// backends at the default interval of 2 s.
 pub const MAX_CHECKS_PER_SECOND: usize = limits::BACKENDS / 2;
 
-/// Maximum number of concurrent checks of one group's unhealthy backends. An unresponsive backend occupies a slot
-/// for its whole timeout.
+/// The maximum number of concurrent checks of one group's unhealthy backends. The check of an unresponsive backend
+/// counts towards this limit until the check times out.
 pub const MAX_UNHEALTHY_CHECKS: usize = 512;
 
 /// The per-group limit on checks per second that keeps the total within [`MAX_CHECKS_PER_SECOND`]. Groups that need
@@ -30,12 +31,13 @@ pub fn required_rate(backends: usize, interval_ms: u32) -> f64 {
     backends as f64 * 1_000.0 / f64::from(interval_ms.max(1))
 }
 
-/// The shortest check interval (ms) at which this many backends stay within `rate_limit` checks per second.
+/// Returns the shortest check interval, in milliseconds, at which checking `backends` backends stays within
+/// `rate_limit` checks per second.
 pub fn shortest_interval_ms(backends: usize, rate_limit: f64) -> u32 {
     (backends as f64 * 1_000.0 / rate_limit).ceil() as u32
 }
 
-/// The period (ms) over which the first checks are spread when this many backends are added.
+/// Returns the period, in milliseconds, over which the first checks of `new_backends` added backends are spread.
 pub fn first_checks_ms(new_backends: usize) -> u64 {
     (new_backends * 1_000 / MAX_CHECKS_PER_SECOND).max(20) as u64
 }
@@ -44,7 +46,8 @@ pub fn first_checks_ms(new_backends: usize) -> u64 {
 mod tests {
     use super::*;
 
-    /// Returns the effective check interval of each group, given its number of backends and configured interval (ms).
+    /// Returns each group's effective check interval. A group is given as its number of backends and its configured
+    /// interval in milliseconds.
     fn intervals(groups: &[(usize, u32)]) -> Vec<u32> {
         let rate_limit =
             group_rate_limit(groups.iter().map(|(n, ms)| required_rate(*n, *ms)).collect());
@@ -52,9 +55,13 @@ mod tests {
     }
 
     #[test]
-    fn only_the_groups_with_the_most_checks_are_slowed() {
+    fn rate_limit_slows_only_groups_with_highest_check_rates() {
         assert_eq!(intervals(&[(100, 50), (1_000, 2_000)]), [50, 2_000]);
-        assert_eq!(intervals(&[(limits::BACKENDS, 2_000)]), [2_000], "the default");
+        assert_eq!(
+            intervals(&[(limits::BACKENDS, 2_000)]),
+            [2_000],
+            "the default interval is never lengthened"
+        );
         assert_eq!(intervals(&[(limits::BACKENDS, 50)]), [2_000]);
         assert_eq!(intervals(&[(10, 50), (9_990, 2_000)]), [50, 2_082]);
         assert_eq!(intervals(&[(10, 50), (1_000, 50), (1_000, 100)]), [50, 417, 417]);

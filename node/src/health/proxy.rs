@@ -1,11 +1,11 @@
-//! Decides whether a health check starts with a PROXY protocol header. No I/O.
+//! Decides whether a health check starts with a PROXY protocol header. This module does no I/O.
 
 use holdfast_schema::cluster::ClusterState;
 use holdfast_schema::config::{ClientAddress, HealthCheck};
 use holdfast_schema::flow::Protocol;
 
-/// A version 2 header with the command LOCAL and no addresses. LOCAL means that the director opened the connection on
-/// its own behalf.
+/// A PROXY protocol version 2 header with the command LOCAL and no addresses. LOCAL means that the director opened the
+/// connection on its own behalf.
 pub const LOCAL_HEADER: &[u8; 16] = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
 
 /// Whether every TCP connection to the backends of a group starts with a PROXY header. If a listener without `proxy-v2`
@@ -26,11 +26,12 @@ pub fn checks_service_port(check: &HealthCheck, service_port: u16) -> bool {
     }
 }
 
-/// Whether the checks of one backend send the header.
+/// Tracks whether the health checks of one backend send the PROXY header.
 ///
 /// A server may expect the header only from the local IPs (LIPs), which are the source addresses of forwarded
-/// connections, and reject it from a director's own address. A failed HTTP check is therefore repeated in the other
-/// *form*, that is, with the header added or removed. The form that succeeded is used first from then on.
+/// connections. Such a server may reject the header in a health check, which comes from the director's own address. A
+/// failed HTTP check is therefore repeated in the other *form*, that is, with the header added or removed. The form
+/// that succeeded is used first from then on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ProxyHeader {
     expected: bool,
@@ -95,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn separate_check_port_gets_no_header() {
+    fn check_on_other_port_does_not_count_as_service_port_check() {
         let on = |port| checks_service_port(&HealthCheck::Tcp { port }, 443);
         assert_eq!([on(None), on(Some(443)), on(Some(8080))], [true, true, false]);
     }

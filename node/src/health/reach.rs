@@ -1,8 +1,9 @@
 //! Runs an additional health check for backends that use direct server return. The check takes the same path as the
 //! clients' packets, and verifies that the backend decapsulates tunnelled packets and accepts packets for the VIP.
 //!
-//! The reply is addressed to one of this director's local IPs (LIPs), which all directors announce. While announcements
-//! are changing, another director may receive the reply, so a result counts only if nothing has changed for a while.
+//! The backend's reply is addressed to one of this director's local IPs (LIPs), which all directors announce. While
+//! announcements are changing, another director may receive the reply. A result therefore counts only if the
+//! announcements have been stable for a while.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -27,7 +28,7 @@ pub type Service = (IpAddr, u16);
 /// there is no request that every UDP server answers.
 ///
 /// The result is empty if the group also has listeners in other modes. Health is tracked per backend and not per
-/// listener, so a failed check would also take the backend away from those listeners, although it works for them.
+/// listener, so a failed check would also remove the backend from those listeners, although they can still use it.
 pub fn services(cluster: &ClusterState, group: &str) -> Vec<Service> {
     let specs = cluster.listeners.values().map(|listener| &listener.spec);
     let specs: Vec<_> = specs.filter(|spec| spec.group == group).collect();
@@ -41,14 +42,16 @@ pub fn services(cluster: &ClusterState, group: &str) -> Vec<Service> {
 /// The conclusion from a backend's replies at its VIPs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Reachability {
-    /// The backend accepts connections at one or more VIPs. If it fails at other VIPs, the value is the reason.
+    /// The backend accepts connections at one or more VIPs. If it fails at another VIP, the value gives the reason for
+    /// that failure.
     Reachable(Option<String>),
     /// The backend accepts no connections.
     Unreachable(Failure),
 }
 
-/// Classifies a backend by its replies, or returns `None` if there are no results. Answering at one VIP is enough to
-/// be healthy: backends pick up a new VIP one after another, and must not lose the other VIPs' connections meanwhile.
+/// Classifies a backend by its replies, or returns `None` if there are no results. A backend that answers at one VIP
+/// is healthy. The reason is that a new VIP is configured on the backends one after another, and a backend that lacks
+/// the new VIP must not lose its connections at the other VIPs.
 pub fn classify(answers: Vec<Result<(), Failure>>) -> Option<Reachability> {
     let total = answers.len();
     let mut failures: Vec<Failure> = answers.into_iter().filter_map(Result::err).collect();
@@ -76,13 +79,13 @@ impl Drop for PendingCheck<'_> {
     }
 }
 
-/// The forwarder, if replies to checks currently reach this director.
+/// Returns the packet forwarder, or `None` if replies to checks might currently not reach this director.
 fn receiving_forwarder(node: &Node) -> Option<&Forwarder> {
     let announced = node.announced.lock().announcement.as_deref() == Some("announced");
     node.forwarder.get().filter(|_| announced && node.denial_is_authoritative())
 }
 
-/// Checks a backend at a VIP. Returns `None` if the result would currently be meaningless.
+/// Checks a backend at a VIP. Returns `None` if the check cannot be sent or its reply might not reach this director.
 pub async fn check(
     node: &Node,
     (vip, port): Service,
@@ -94,13 +97,13 @@ pub async fn check(
     let check = table.reach().begin((vip.into(), port), backend, rand::random())?;
     let pending = PendingCheck { table, check };
     let started = Instant::now();
-    // Send a second time in case the first packet is lost.
+    // Send the check a second time after half of the timeout, in case the first packet is lost.
     for until in [timeout / 2, timeout] {
         forwarder.check_reach(check);
         while started.elapsed() < until {
             match pending.table.reach().result(&check) {
                 Some(ReachResult::Accepted) => return Some(Ok(())),
-                // The probe could not be sent, which is a local problem and no evidence about the backend.
+                // The check could not be sent. That is a local problem and says nothing about the backend.
                 Some(ReachResult::Unsent) => return None,
                 Some(ReachResult::Refused) => {
                     let reason = format!("the backend refuses connections to {vip} port {port}");
@@ -144,7 +147,11 @@ mod tests {
         let mut plain = first.unwrap().clone();
         plain.spec.mode = ForwardingMode::FullNat;
         cluster.listeners.insert("plain".to_owned(), plain);
-        assert_eq!(services(&cluster, &group), [], "the full-nat listener would lose its backends");
+        assert_eq!(
+            services(&cluster, &group),
+            [],
+            "a group with a full-nat listener is not checked"
+        );
     }
 
     #[test]

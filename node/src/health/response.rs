@@ -1,4 +1,4 @@
-//! Parses the status of a possibly incomplete HTTP response. No I/O.
+//! Parses the status of a possibly incomplete HTTP response. This module does no I/O.
 
 /// The result of parsing the start of a response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -18,14 +18,14 @@ pub fn status(bytes: &[u8], expected: Option<u16>) -> Status {
     config
         .allow_multiple_spaces_in_response_status_delimiters(true)
         .ignore_invalid_headers_in_responses(true);
-    // Every header ends a line, so the parser cannot run out of space.
+    // Each header occupies at least one line, so one array element per line is always enough for the parser.
     let line_count = bytes.iter().filter(|byte| **byte == b'\n').count();
     let mut headers = vec![httparse::EMPTY_HEADER; line_count];
     let mut rest = bytes;
     loop {
         let mut response = httparse::Response::new(&mut headers);
         let parsed = config.parse_response(&mut response, rest);
-        // `reason` is set as soon as the status line is complete, whatever follows it.
+        // The parser sets `reason` as soon as the status line is complete, even if the bytes after it are invalid.
         if let (Some(code), Some(_)) = (response.code, response.reason)
             && (!is_interim(code) || Some(code) == expected)
         {
@@ -93,7 +93,7 @@ mod tests {
     }
 
     proptest! {
-        /// Once a prefix of the response yields a result, further bytes do not change it.
+        /// Once a prefix of the response yields a result, further bytes do not change that result.
         #[test]
         fn further_bytes_do_not_change_parsed_status(
             pieces in proptest::collection::vec(

@@ -27,7 +27,7 @@ use super::tracker::HealthTracker;
 use crate::clock::mono_ms;
 use crate::node::Node;
 
-/// The minimum interval (ms) between two warnings that a local error prevented a check.
+/// The minimum interval, in milliseconds, between two warnings that a local error prevented a check.
 const WARNING_INTERVAL_MS: u64 = 10_000;
 
 /// This director's own health result for one backend.
@@ -35,7 +35,7 @@ const WARNING_INTERVAL_MS: u64 = 10_000;
 pub struct LocalHealth {
     /// Whether the backend is healthy; `None` if it has not been checked yet.
     pub healthy: Option<bool>,
-    /// Why the last check failed.
+    /// The reason why the last check failed.
     pub reason: Option<String>,
     /// A problem of a backend that still counts as healthy, such as not answering at one of its VIPs.
     pub warning: Option<String>,
@@ -45,7 +45,7 @@ pub struct LocalHealth {
 struct Target {
     address: SocketAddr,
     health: HealthSpec,
-    /// The direct-return VIPs and ports at which clients reach the backend.
+    /// The VIPs and ports of the direct-server-return listeners that use the backend.
     services: Vec<Service>,
     /// Whether the checked port expects a PROXY header.
     proxied: bool,
@@ -57,7 +57,7 @@ struct BackendState {
     tracker: HealthTracker,
     reason: Option<String>,
     warning: Option<String>,
-    /// Whether the backend failed its latest check along the clients' path.
+    /// Whether the backend failed its latest reachability check.
     unreachable: bool,
 }
 
@@ -65,7 +65,7 @@ struct BackendState {
 struct GroupPace {
     /// Limits the concurrent checks of the group's unhealthy backends.
     unhealthy: Semaphore,
-    /// A lower limit for the group's check interval.
+    /// The minimum interval between two checks of one backend, in milliseconds.
     shortest_interval_ms: AtomicU32,
 }
 
@@ -73,15 +73,15 @@ struct GroupPace {
 pub struct Runner {
     backends: Mutex<BTreeMap<BackendId, BackendState>>,
     groups: Mutex<BTreeMap<String, Arc<GroupPace>>>,
-    /// Limits all concurrent checks, because each needs a descriptor.
+    /// Limits the total number of concurrent checks, because each check needs a file descriptor.
     permits: Semaphore,
-    /// The counter behind [`Runner::generation`].
+    /// The counter that [`Runner::generation`] returns.
     generation: AtomicU64,
-    /// The number of unchecked backends, preceded by the value of `generation` at which it was counted. The number is
+    /// A cached pair: a value of `generation`, and the number of unchecked backends at that generation. The number is
     /// cached because the readiness check reads it twenty times a second.
     unchecked: Mutex<(u64, usize)>,
     warned_ms: AtomicU64,
-    /// The node whose forwarder sends the checks along the clients' path.
+    /// The node whose packet forwarder sends the reachability checks.
     node: OnceLock<Weak<Node>>,
     /// Notified when a backend's health changes.
     pub changed: Notify,
@@ -102,12 +102,12 @@ impl Runner {
         })
     }
 
-    /// Enables the additional checks of direct-return backends through this node's forwarder.
+    /// Enables the reachability checks, which are sent through this node's packet forwarder.
     pub fn attach_node(&self, node: &Arc<Node>) {
         let _ = self.node.set(Arc::downgrade(node));
     }
 
-    /// Checks exactly the backends of this configuration. Must be called within a tokio runtime.
+    /// Starts checks for the backends in `cluster` and stops all other checks. Must be called within a tokio runtime.
     pub fn configure(self: &Arc<Self>, cluster: &ClusterState) {
         let checked = cluster.groups.values().filter(|g| g.spec.health.check != HealthCheck::None);
         let checks =
@@ -145,7 +145,7 @@ impl Runner {
         targets.retain(|id, (target, _)| backends.get(id).is_none_or(|c| c.target != *target));
         let spread_ms = pace::first_checks_ms(targets.len());
         for (id, (target, pace)) in targets {
-            // Changed parameters restart the check but keep the backend's health state.
+            // If a backend's check parameters have changed, restart its check task but keep its health state.
             let (tracker, unreachable) = match backends.get(&id) {
                 Some(checked) => {
                     checked.task.abort();
@@ -182,8 +182,8 @@ impl Runner {
             if health.check == HealthCheck::None && healthy == Some(true) {
                 return;
             }
-            // A backend that passed its last check needs no permit from its group, so unresponsive backends do not
-            // delay its recovery.
+            // An unhealthy backend that passed its last check needs no permit from its group. Its recovery is therefore
+            // not delayed by checks of unresponsive backends.
             let _group_permit = match healthy {
                 Some(false) if failed => pace.unhealthy.acquire().await.ok(),
                 _ => None,
@@ -237,7 +237,7 @@ impl Runner {
                 (checked.unreachable, checked.warning) = (true, None);
                 Err(failure)
             }
-            // An earlier failure stands until a check succeeds.
+            // This check gave no result, so an earlier failure remains in effect until a check succeeds.
             None if checked.unreachable => Err(Failure::Unverifiable),
             None => Ok(()),
         }
@@ -257,7 +257,7 @@ impl Runner {
             Err(Failure::Backend(reason)) => Some(reason),
             Err(Failure::Unverifiable) => return,
             Err(Failure::Local(reason)) => {
-                // A local error is no evidence about the backend, so its state stays.
+                // A local error says nothing about the backend, so the backend's health state is not changed.
                 self.warn(&reason);
                 checked.reason = Some(reason);
                 return;
@@ -350,13 +350,13 @@ mod tests {
     async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
         let end = Instant::now() + Duration::from_secs(30);
         while !condition() {
-            assert!(Instant::now() < end, "not within 30 s: {description}");
+            assert!(Instant::now() < end, "this condition was not met within 30 s: {description}");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 
     #[tokio::test]
-    async fn checks_send_header_once_listener_has_proxy_v2() {
+    async fn checks_send_proxy_header_after_listener_enables_proxy_v2() {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = server.local_addr().unwrap();
         tokio::spawn(async move {
@@ -373,7 +373,10 @@ mod tests {
         cluster.listeners.values_mut().for_each(|l| l.spec.group = "web".to_owned());
         let runner = Runner::new(8);
         runner.configure(&cluster);
-        eventually("a plain check fails", || runner.local()[&WEB].healthy == Some(false)).await;
+        eventually("the check without a header fails", || {
+            runner.local()[&WEB].healthy == Some(false)
+        })
+        .await;
         for listener in cluster.listeners.values_mut() {
             listener.spec.options.client_address = ClientAddress::ProxyV2;
         }
@@ -400,7 +403,7 @@ mod tests {
         let health_of = |id: BackendId| runner.local()[&id].healthy;
         let in_progress = || limits::BACKENDS - runner.permits.available_permits();
 
-        // At first all other backends refuse connections and become unhealthy.
+        // At first, the backends of the group `silent` refuse connections and become unhealthy.
         let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
         let mut cluster = cluster();
         cluster.groups = [
@@ -412,7 +415,7 @@ mod tests {
         eventually("all backends are checked", || runner.unchecked() == 0).await;
         assert_eq!((health_of(WEB), health_of(BackendId(2))), (Some(true), Some(false)));
 
-        // Now each of their checks takes a minute to fail, twice as long as any wait in this test.
+        // Now those backends stop answering. Each check takes a minute to fail, twice as long as any wait in this test.
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = silent.local_addr().unwrap();
         cluster.groups.insert("silent".to_owned(), group(BackendId(2), count, address, 60_000));
@@ -433,7 +436,7 @@ mod tests {
             in_progress()
         );
 
-        // New backends have no health state yet, so their checks are not queued either.
+        // The limit on checks of unhealthy backends does not apply to new backends, which have no health state yet.
         let new = group(BackendId(10_000), 300, address, 60_000);
         cluster.groups.insert("new".to_owned(), new);
         runner.configure(&cluster);

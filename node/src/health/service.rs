@@ -27,10 +27,11 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the leader checks whether a new version is due.
 const TICK: Duration = Duration::from_millis(100);
 
-/// How long changes are batched before they are reported, because a failing rack causes thousands of them.
+/// How long health changes are collected before they are reported. A failing rack can cause thousands of changes.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
 
-/// A VIP is withdrawn once this director's own checks have found no healthy backend for it for this long (ms).
+/// A VIP is withdrawn once this director's own checks have found no healthy backend for the VIP for this many
+/// milliseconds.
 const UNSERVED_MS: u64 = 3_000;
 
 /// This director's view of the backends' health.
@@ -55,7 +56,7 @@ impl Health {
     /// Creates the state without any results.
     pub fn new() -> Health {
         Health {
-            // The other half of the descriptors is left for connections, files and requests.
+            // Checks may use half of the file descriptors. The other half is left for connections, files and requests.
             runner: Runner::new(os::file_limit() / 2),
             aggregator: Mutex::default(),
             version: watch::Sender::new(Arc::default()),
@@ -90,8 +91,9 @@ impl Health {
         self.version.borrow().clone()
     }
 
-    /// Whether each backend is healthy, for the forwarding tables. Without a leader, and until the first version
-    /// arrives after a start, backends that are missing from the current version use this director's own results.
+    /// Returns the current version number and each backend's health, for building the forwarding tables. While there is
+    /// no leader, or no version has arrived since the start, this director's own results are used for backends that the
+    /// current version does not list.
     pub fn view(&self, leaderless: bool) -> (u64, BTreeMap<BackendId, bool>) {
         let version = self.current();
         let mut healthy = version.healthy.clone();
@@ -128,8 +130,8 @@ impl Health {
         vips
     }
 
-    /// The VIPs that this director should not announce, because it has reached none of their backends for a while and
-    /// another ready director can reach at least one.
+    /// Returns the VIPs that this director should not announce. A VIP is withheld if this director has reached none of
+    /// the VIP's backends for a while, but another ready director can reach at least one of them.
     pub fn withheld(&self, node: &Node, cluster: &Arc<ClusterState>) -> BTreeSet<IpAddr> {
         let now_ms = mono_ms();
         let served = self.healthy_vips(cluster);
@@ -152,7 +154,8 @@ impl Default for Health {
     }
 }
 
-/// Sends this director's reports and, on the control leader, produces and broadcasts health versions.
+/// Sends this director's reports. If this director leads the control group, the task also produces and broadcasts
+/// health versions.
 pub async fn run(node: Arc<Node>) {
     let mut cluster = node.store.cluster();
     let health = &node.health;

@@ -1,4 +1,4 @@
-//! Derives one backend's health on one director from consecutive successes and failures.
+//! Derives a backend's health, as seen by one director, from consecutive successes and failures of health checks.
 
 /// One director's health state for one backend.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -6,8 +6,8 @@ pub struct HealthTracker {
     healthy: Option<bool>,
     /// The number of consecutive results that contradict the current state.
     contrary_results: u8,
-    /// Whether the backend has ever been healthy. Until then one success is enough, so that a new backend serves
-    /// as soon as it passes a check.
+    /// Whether the backend has ever been healthy. If it has not, a single success makes it healthy, so that a new
+    /// backend serves as soon as it passes a check.
     ever_healthy: bool,
 }
 
@@ -17,7 +17,8 @@ impl HealthTracker {
         self.healthy
     }
 
-    /// Records a check result. Returns whether the state changed.
+    /// Records a check result and returns whether the state changed. A backend becomes healthy again after `rise`
+    /// consecutive successes, and unhealthy after `fall` consecutive failures.
     pub fn record(&mut self, success: bool, rise: u8, fall: u8) -> bool {
         if self.healthy == Some(success) {
             self.contrary_results = 0;
@@ -64,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn rise_and_fall_count_consecutive_results() {
+    fn health_changes_only_after_enough_consecutive_results() {
         let (up, down) = (Some(true), Some(false));
         assert_eq!(run("+--+---", 2, 3), [up, up, up, up, up, up, down]);
         assert_eq!(run("+---+-++", 2, 3), [up, up, up, down, down, down, down, up]);

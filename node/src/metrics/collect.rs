@@ -118,8 +118,8 @@ fn limits(node: &Node, out: &mut Scrape) {
     }
 }
 
-/// Returns the metric name and label for a counter that has its own metric. All other counters are exported under
-/// `holdfast_core_events_total`.
+/// Returns the metric name and label for a counter that has its own metric. Returns `None` for all other counters,
+/// which are exported under `holdfast_core_events_total`.
 fn dedicated_metric(count: Count) -> Option<(&'static str, &'static str)> {
     Some(match count {
         Count::ReceivedPackets => ("holdfast_packets_total", "received"),
@@ -215,7 +215,7 @@ fn packets(forwarder: &Forwarder, out: &mut Scrape) {
     }
 }
 
-/// Packets that the XDP program and the kernel have dropped, by reason.
+/// Returns the number of packets that the XDP program and the kernel have dropped, for each reason.
 pub fn dropped_outside_the_core(counted: &CounterSnapshot) -> Vec<(&'static str, u64)> {
     let (steer, kernel) = (&counted.steer, || counted.queues.iter().map(|queue| &queue.kernel));
     vec![
@@ -381,8 +381,8 @@ fn store(node: &Node, out: &mut Scrape) {
     out.histogram("holdfast_store_commit_seconds", &bounds, &buckets, sum_us as f64 / 1e6);
 }
 
-/// Adds the counters of the connections to other directors. Every reason is included even at zero, so that rates
-/// have a baseline.
+/// Adds the counters of the connections to other directors. Counters that are zero are included, so that Prometheus
+/// can compute a rate from their first increase.
 fn peer_network(net: &NetMetrics, out: &mut Scrape) {
     let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     for (class, counted) in net.classes() {
@@ -417,7 +417,7 @@ mod tests {
     use crate::announce::desired::tests::cluster;
 
     #[test]
-    fn listener_backends_counts_only_eligible_backends() {
+    fn listener_backends_metric_counts_only_eligible_backends() {
         let mut cluster = cluster();
         let listener = cluster.listeners.values().next().unwrap().spec.clone();
         let backend = |n: u32, weight, draining| {
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_drops_are_exported_by_reason() {
+    fn peer_network_counters_are_exported_even_if_zero() {
         let mut scrape = Scrape::new(names::all());
         let net = NetMetrics::default();
         net.heartbeats_malformed.store(3, Ordering::Relaxed);

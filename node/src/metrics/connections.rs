@@ -12,8 +12,8 @@ use hyper_util::service::TowerToHyperService;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
-/// The maximum number of open connections. At the limit, a new connection replaces the oldest, so that idle connections
-/// cannot block a scrape.
+/// The maximum number of open connections. At the limit, a new connection replaces the oldest one, so that idle
+/// connections cannot block a Prometheus scrape.
 const MAX_CONNECTIONS: usize = 128;
 
 /// Serves one request on each connection, and closes a connection that is still open after `timeout`.
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn scrape_evicts_oldest_idle_connection() {
+    async fn new_connection_at_limit_evicts_oldest_connection() {
         let address = server(Duration::from_secs(3_600)).await;
         let mut silent = Vec::new();
         for _ in 0..MAX_CONNECTIONS {

@@ -16,11 +16,11 @@ pub enum Kind {
     Counter,
     /// A value that can increase and decrease.
     Gauge,
-    /// Observations in buckets.
+    /// A distribution of observed values, counted in ranges.
     Histogram,
 }
 
-/// A metric.
+/// The definition of one metric.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Definition {
     /// The metric's name.
@@ -550,7 +550,7 @@ pub fn all() -> Vec<Definition> {
     all
 }
 
-/// The metric name of one of the peer network's counters that have no labels.
+/// Returns the metric name for an unlabelled counter of the network between directors.
 pub fn peer_counter(name: &str) -> String {
     format!("holdfast_peer_{name}_total")
 }
@@ -570,13 +570,16 @@ mod tests {
         let mut names: Vec<&str> = all.iter().map(|d| d.name.as_str()).collect();
         names.sort_unstable();
         names.dedup();
-        assert_eq!(names.len(), all.len(), "no name twice");
+        assert_eq!(names.len(), all.len(), "metric names must be unique");
         for metric in &all {
             let name = &metric.name;
             assert!(name.starts_with("holdfast_"), "{name}");
             assert_eq!(name.ends_with("_total"), metric.kind == Counter, "{name}");
             assert!(metric.help.ends_with('.'), "{name}");
-            assert!(!name.split('_').any(|w| w == "ms" || w == "us"), "{name}: base units");
+            assert!(
+                !name.split('_').any(|w| w == "ms" || w == "us"),
+                "{name} must use seconds as its unit"
+            );
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Collects the per-listener and per-backend metrics, which are labelled with the listener's or backend's name.
+//! Collects the per-listener and per-backend metrics, which are labelled with the name of the listener or backend.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -45,7 +45,8 @@ const BACKEND: Names = Names {
     failures: Failure::BACKEND_FAILURES,
 };
 
-/// Adds the metrics of every configured listener and backend. Zero values are included, so that rates have a baseline.
+/// Adds the metrics of every configured listener and backend. Counters that are zero are included, so that Prometheus
+/// can compute a rate from their first increase.
 pub fn collect(
     cluster: &ClusterState,
     (counted, others): &(Vec<PairTotals>, Totals),

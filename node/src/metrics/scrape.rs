@@ -80,7 +80,8 @@ impl Scrape {
         self.put(name, labels, f64::from(u8::from(value)));
     }
 
-    /// Adds a histogram from its upper bounds and the observations in each bucket. The last bucket has no bound.
+    /// Adds a histogram. `bounds` holds the buckets' upper bounds, and `buckets` holds the number of observations in
+    /// each bucket. The last bucket has no upper bound.
     pub fn histogram(&mut self, name: &str, bounds: &[f64], buckets: &[u64], sum: f64) {
         let mut cumulative = 0;
         let mut rows = Vec::new();
@@ -100,7 +101,7 @@ impl Scrape {
         self.add(name, &[], metric);
     }
 
-    /// Encodes the values in the text format, followed by the families in `more`.
+    /// Encodes the values in the text format, followed by the additional metrics in `more`.
     pub fn text(self, more: Vec<MetricFamily>) -> prometheus::Result<String> {
         let families: Vec<MetricFamily> = self.families.into_values().chain(more).collect();
         let mut text = Vec::new();

@@ -25,7 +25,7 @@ struct Exporter {
     permits: Arc<Semaphore>,
 }
 
-/// Binds the address.
+/// Opens the endpoint's listening socket.
 pub async fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
     TcpListener::bind(address).await
 }
@@ -49,7 +49,7 @@ async fn metrics(State(exporter): State<Arc<Exporter>>) -> Response {
     let work = exporter.clone();
     // Counting the free local ports scans large tables, so the scrape must not run on an async task.
     let text = tokio::task::spawn_blocking(move || {
-        // Hold the permit here, because the scan continues even if the client disconnects.
+        // The blocking task holds the permit, because the task continues even if the client disconnects.
         let _permit = permit;
         collect::scrape(&work.node).text(work.process.collect())
     });

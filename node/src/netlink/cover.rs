@@ -1,4 +1,4 @@
-//! Computes the smallest set of prefixes that covers exactly a set of addresses. No I/O.
+//! Computes the smallest set of prefixes that covers a set of addresses and no other address. This module does no I/O.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -8,7 +8,7 @@ use holdfast_schema::prefix::Prefix;
 /// Aggregates addresses into prefixes (RFC 4632, section 5) by repeatedly merging the two halves of a prefix.
 pub fn cover(addresses: &BTreeSet<IpAddr>) -> BTreeSet<Prefix> {
     let mut found: Vec<Prefix> = Vec::new();
-    // The addresses are sorted, so the other half of a prefix is always the most recently found prefix.
+    // The addresses are sorted, so a new prefix can be merged only with the most recently found prefix.
     for address in addresses {
         let mut next = Prefix::host(*address);
         while let Some(merged) = found.last().and_then(|before| parent(before, &next)) {
@@ -44,7 +44,7 @@ mod tests {
     }
 
     #[test]
-    fn pool_is_aggregated_into_its_prefix() {
+    fn all_addresses_of_prefix_are_merged_into_that_prefix() {
         let pool: Prefix = "198.18.0.0/16".parse().unwrap();
         let mut addresses: BTreeSet<IpAddr> = pool.addresses(u64::MAX).collect();
         addresses.insert("203.0.113.10".parse().unwrap());

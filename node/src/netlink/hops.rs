@@ -1,4 +1,4 @@
-//! Computes next hops from routes, neighbours and the data interfaces. No I/O.
+//! Computes next hops from routes, neighbours and the data interfaces. This module does no I/O.
 //!
 //! A *data interface* is a network interface on which the director forwards traffic.
 
@@ -66,14 +66,14 @@ pub use holdfast_director::tables::NextHop as Hop;
 /// The director's forwarding information about the surrounding network.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Hops {
-    /// Prefixes and how to reach them, longest first.
+    /// The prefixes and how to reach each of them, sorted with the longest prefix first.
     pub table: Vec<(Prefix, Route)>,
-    /// Gateways on the data interfaces, and whether they are resolved now.
+    /// The gateways on the data interfaces, each with its resolution state.
     pub gateways: BTreeMap<NeighbourKey, Gateway>,
 }
 
 impl Hops {
-    /// The longest route that matches an address.
+    /// Returns the route with the longest prefix that matches the address.
     pub fn route(&self, to: IpAddr) -> Route {
         let found = self.table.iter().find(|(prefix, _)| prefix.contains(to));
         found.map_or(Route::Unusable, |(_, route)| *route)
@@ -101,7 +101,7 @@ pub struct Routes {
 }
 
 impl Routes {
-    /// Selects the best of these routes.
+    /// Keeps the unicast route with the lowest metric for each prefix.
     pub fn new(routes: &[RouteEntry], own_addresses: BTreeSet<IpAddr>) -> Routes {
         let mut best: BTreeMap<Prefix, RouteEntry> = BTreeMap::new();
         for route in routes.iter().filter(|r| r.unicast) {
@@ -144,8 +144,8 @@ impl Routes {
         })
     }
 
-    /// Returns the interface and address with which to resolve `ip`, or `None` if `ip` is not on-link on a data
-    /// interface.
+    /// Returns the neighbour key (interface index and address) for resolving `ip`, or `None` if `ip` is not on-link on
+    /// a data interface.
     pub fn locate(&self, links: &[Link], ip: IpAddr) -> Option<NeighbourKey> {
         self.on_link(links, ip).next().map(|(link, _)| (link.index, ip))
     }
@@ -167,12 +167,13 @@ fn hop(link: &Link, mac: [u8; 6], mtu: Option<u32>) -> Hop {
 
 /// Computes the next hops.
 ///
-/// `neighbours` is the kernel's cache. `tracked` holds the neighbours that the
-/// [`Resolver`](super::resolver::Resolver) keeps current; an entry without a MAC address is an unresponsive backend.
+/// `neighbours` is the kernel's neighbour cache. `tracked` holds the neighbours whose MAC addresses the
+/// [`Resolver`](super::resolver::Resolver) keeps up to date. A `tracked` entry without a MAC address is an unresponsive
+/// backend.
 ///
-/// `last_macs` holds the last MAC address of each gateway, which stays in use if the kernel fails to resolve the
-/// gateway. This is harmless, because a router that is down has no BGP session and sends no traffic. When the router
-/// returns, no packet has to wait for the resolution.
+/// `last_macs` holds the last known MAC address of each gateway. That address stays in use if the kernel fails to
+/// resolve the gateway. Using the old address is harmless, because a router that is down has no BGP session and sends
+/// the director no traffic. When the router returns, no packet has to wait for address resolution.
 pub fn compute(
     links: &[Link],
     routes: &Routes,
@@ -184,7 +185,8 @@ pub fn compute(
     let gateways_towards =
         |prefix| routes.covering(prefix).filter_map(|route| routed.get(&route.prefix).copied());
     let mut table = BTreeMap::new();
-    // A worker can only transmit, so packets for this machine go to the router, which sends them back.
+    // A worker thread can only send packets out of an interface. It cannot hand them to the local kernel. Packets for
+    // this machine's own addresses therefore go to the router, which sends them back.
     for own in routes.own_addresses.iter().copied().map(Prefix::host) {
         table.insert(own, gateways_towards(own).next().map_or(Route::Unusable, Route::Gateway));
     }
@@ -229,7 +231,7 @@ fn through_gateways(
     for (prefix, route) in &routes.best {
         let data_gateways =
             || exits(links, route).filter_map(|(link, ip)| Some((link, (link.index, ip?))));
-        // Prefer a resolved gateway, and fall back to the remembered MAC address of an unresponsive one.
+        // Prefer a resolved gateway. If there is none, use the last known MAC address of an unresponsive gateway.
         let (mut found, mut fallback) = (None, None);
         let blocks_route =
             !data_gateways().any(|(_, key)| neighbours.get(&key).is_some_and(|n| n.mac.is_some()));
@@ -341,14 +343,26 @@ mod tests {
         let hops = compute(&[LINK], &routes, &neighbours(Some(ROUTER)), &mut BTreeMap::new());
         let expected = Hop { src_mac: LINK.mac, dst_mac: ROUTER, mtu: 1500 };
         assert_eq!(lookup(&hops, "192.0.2.1"), Some(expected));
-        assert_eq!(lookup(&hops, "10.0.0.1"), Some(expected), "a neighbour on the link");
-        assert_eq!(lookup(&hops, "10.0.0.77"), Some(expected), "unresolved: through the router");
-        assert_eq!(lookup(&hops, "10.9.0.5"), None, "out of another interface");
+        assert_eq!(
+            lookup(&hops, "10.0.0.1"),
+            Some(expected),
+            "an on-link neighbour is reached directly"
+        );
+        assert_eq!(
+            lookup(&hops, "10.0.0.77"),
+            Some(expected),
+            "an unresolved on-link address is reached through the router"
+        );
+        assert_eq!(
+            lookup(&hops, "10.9.0.5"),
+            None,
+            "a route through a non-data interface has no next hop"
+        );
         assert_eq!(hops.gateways.len(), 1);
     }
 
     #[test]
-    fn unresponsive_gateway_keeps_mac_but_is_unresolved() {
+    fn unresponsive_gateway_keeps_last_mac_but_is_marked_unresolved() {
         let routes = [route("0.0.0.0/0", 0, via(7, Some("10.0.0.1")))];
         let mut last_macs = BTreeMap::new();
         compute(&[LINK], &routes, &neighbours(Some(ROUTER)), &mut last_macs);
@@ -383,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_metric_wins_and_mtus_are_respected() {
+    fn next_hop_has_mtu_of_route_with_lowest_metric() {
         let mut low = route("0.0.0.0/0", 10, via(7, Some("10.0.0.1")));
         low.mtu = Some(1400);
         let routes = [route("0.0.0.0/0", 100, via(3, Some("10.8.0.1"))), low];
@@ -392,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn a_neighbour_has_the_mtu_of_its_longest_route() {
+    fn neighbour_has_mtu_of_longest_matching_route() {
         for longer in ["10.0.0.0/28", "10.0.0.1/32"] {
             let narrow = RouteEntry { mtu: Some(1400), ..route(longer, 0, via(7, None)) };
             let routes = [route("10.0.0.0/24", 0, via(7, None)), narrow];
@@ -419,7 +433,8 @@ mod tests {
         );
     }
 
-    /// Clients are behind one interface, backends behind the other. Both routers may have the same address.
+    /// Clients are behind one interface, and backends are behind the other. The routers on the two interfaces may have
+    /// the same link-local address.
     #[test]
     fn each_interface_has_its_own_next_hops() {
         let inside = Link { index: 9, mac: [2, 0, 0, 0, 0, 2], mtu: 9000, up: true };
@@ -442,6 +457,10 @@ mod tests {
             assert_eq!((hop.src_mac, hop.dst_mac[5]), (link.mac, last), "{ip}");
             assert_eq!(u32::from(hop.mtu), link.mtu, "{ip}");
         }
-        assert_eq!(lookup(&hops, "10.1.0.6"), None, "seen on the other interface only");
+        assert_eq!(
+            lookup(&hops, "10.1.0.6"),
+            None,
+            "a neighbour on the wrong interface is not used"
+        );
     }
 }

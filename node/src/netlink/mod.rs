@@ -2,7 +2,8 @@
 //!
 //! [`hops`] turns the kernel's state into next hops, and [`watch`] keeps them up to date. [`resolver`] decides which
 //! neighbours to resolve, and when. [`routes`] installs the routes that the director announces. [`rules`] checks the
-//! routing rule and maintains the blackhole routes, which [`cover`] aggregates.
+//! routing rule and maintains the blackhole routes, which make the kernel drop packets that are meant for the daemon.
+//! [`cover`] aggregates the addresses of those routes into prefixes.
 
 pub mod cover;
 pub mod hops;
@@ -72,7 +73,7 @@ fn hint(error: &rtnetlink::Error) -> &'static str {
 #[derive(Clone)]
 pub struct Netlink {
     handle: Handle,
-    /// Serialises dumps. The kernel serves one dump per socket at a time and refuses a second one with EBUSY.
+    /// Allows only one dump request at a time. The kernel refuses a second concurrent dump on a socket with EBUSY.
     dumping: Arc<Mutex<()>>,
 }
 
@@ -90,7 +91,7 @@ pub struct KernelRoute {
 }
 
 impl KernelRoute {
-    /// The local address that this route delivers to, if it is a local host route other than loopback.
+    /// Returns the route's address if this is a local host route for one of this machine's non-loopback addresses.
     fn own_address(&self) -> Option<IpAddr> {
         let (prefix, local) = (self.entry.prefix, self.message.header.kind == RouteType::Local);
         let address = prefix.address();
@@ -104,14 +105,14 @@ impl KernelRoute {
 }
 
 impl Netlink {
-    /// Opens a connection, served by a task of the current runtime.
+    /// Opens a connection. A task on the current tokio runtime handles its messages.
     pub fn open() -> Result<Netlink, NetlinkError> {
         let (connection, handle, _) = rtnetlink::new_connection()?;
         tokio::spawn(connection);
         Ok(Netlink { handle, dumping: Arc::default() })
     }
 
-    /// The interface of this name.
+    /// Looks up the interface with the given name.
     pub async fn link(&self, name: &str) -> Result<Link, NetlinkError> {
         let mut found = self.handle.link().get().match_name(name.to_owned()).execute();
         let message = match found.try_next().await {
@@ -195,21 +196,22 @@ impl Netlink {
             let confirmed = matches!(state, S::Reachable | S::Permanent | S::Noarp);
             let is_static = matches!(state, S::Permanent | S::Noarp)
                 || message.header.flags.contains(NeighbourFlags::ExtLearned);
-            // A forged source may be the subnet's broadcast address, which resolves to a group address.
+            // A packet's forged source address may be the subnet's broadcast address, which resolves to a broadcast MAC
+            // address. Broadcast and multicast MAC addresses are therefore ignored unless the entry is permanent.
             let mac = mac.filter(|mac| usable && (mac[0] & 1 == 0 || state == S::Permanent));
             found.push((address, Neighbour { mac, confirmed, is_static }));
         }
         Ok(found)
     }
 
-    /// Makes the kernel resolve a neighbour, as if it had a packet to send to that neighbour.
+    /// Makes the kernel resolve a neighbour, as if the kernel had a packet to send to that neighbour.
     pub async fn resolve(&self, ifindex: u32, neighbour: IpAddr) -> Result<(), NetlinkError> {
         let query = self.handle.neighbours().add(ifindex, neighbour);
         let query = query.state(NeighbourState::None).flags(NeighbourFlags::Use).replace();
         query.execute().await.map_err(request_error(format!("resolve {neighbour}")))
     }
 
-    /// Makes the kernel verify a neighbour's MAC address by unicast now, however recently it was confirmed.
+    /// Makes the kernel verify a neighbour's MAC address by unicast now, even if the address was confirmed recently.
     pub async fn probe(&self, ifindex: u32, neighbour: IpAddr) -> Result<(), NetlinkError> {
         let probe = self.handle.neighbours().add(ifindex, neighbour).state(NeighbourState::Probe);
         probe.replace().execute().await.map_err(request_error(format!("probe {neighbour}")))
@@ -292,7 +294,7 @@ fn blackhole(prefix: Prefix, table: u32, writer: RouteProtocol) -> RouteMessage 
 }
 
 fn with_destination(prefix: Prefix, build: RouteMessageBuilder<IpAddr>) -> RouteMessage {
-    // The length always fits the family, so the builder cannot refuse it.
+    // The prefix length is always valid for the address family, so the builder cannot fail.
     let addressed = build.clone().destination_prefix(prefix.address(), prefix.length());
     addressed.unwrap_or(build).build()
 }

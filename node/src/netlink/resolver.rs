@@ -1,29 +1,31 @@
 //! Decides which on-link backends and clients the kernel should resolve, and when. This module does no I/O.
 //!
-//! XDP traffic bypasses the kernel, so the kernel neither resolves its destinations nor notices a stale MAC address.
-//! Backends are always tracked. Clients are tracked on request and within [`Limits`], because their addresses can be
-//! forged.
+//! XDP traffic bypasses the kernel, so the kernel neither resolves the destinations of that traffic nor notices a stale
+//! MAC address. The resolver therefore *tracks* neighbours: it has the kernel resolve them, and then periodically has
+//! the kernel *probe* them, that is, verify their MAC addresses by unicast. Backends are always tracked. Clients are
+//! tracked only on request and within [`Limits`], because their addresses can be forged. A client that has not answered
+//! yet is *pending*.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::hops::{Neighbour, NeighbourKey};
 
-/// The interval between probes of each neighbour. All neighbours are probed together, so that one netlink dump reads
-/// all results.
+/// The interval between two probes of a neighbour. All neighbours are probed at the same time, so that a single read of
+/// the kernel's neighbour table returns all results.
 const PROBE_INTERVAL_MS: u64 = 5_000;
 
 /// How long a neighbour has to answer. By default the kernel sends three requests, one second apart.
 const ANSWER_TIMEOUT_MS: u64 = 4_000;
 
-/// Minimum interval between removals of clients. A removal is expensive, because every session must then be added again
-/// to the fast lane (the XDP program's forwarding of established sessions).
+/// The minimum interval between cleanups, which remove clients. A removal is expensive, because it interrupts the XDP
+/// program's forwarding of established sessions until each session has been added to the program again.
 const CLEANUP_INTERVAL_MS: u64 = 60_000;
 
-/// The number of resolutions and probes that may be started in a burst. The allowance is refilled by one each
-/// millisecond.
+/// The maximum number of resolutions and probes that may be started at once. Each request uses up one unit of this
+/// allowance, and one unit is restored per millisecond.
 const MAX_BURST_REQUESTS: u64 = 256;
 
-/// How many clients are tracked in each address family.
+/// The limits on the number of tracked clients. They apply to each address family separately.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
     /// The maximum number of clients, including those that have not answered yet.
@@ -33,7 +35,7 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// Returns limits under which clients use at most a quarter of a kernel neighbour table of this size.
+    /// Returns limits under which clients use at most a quarter of a kernel neighbour table that has `entries` entries.
     pub fn for_table_size(entries: usize) -> Limits {
         let clients = (entries / 4).clamp(4, 1_024);
         Limits { clients, pending: (clients / 4).min(64) }
@@ -57,9 +59,10 @@ struct Entry {
     /// The last known MAC address. The address is kept here because the kernel may evict its own entry at any time.
     mac: Option<[u8; 6]>,
     added_ms: u64,
-    /// The time since which the kernel has had no MAC address for this neighbour.
+    /// The time at which the kernel's cache was first seen to lack this neighbour's MAC address. `None` while the cache
+    /// has the address.
     missing_ms: Option<u64>,
-    /// When the next action is due.
+    /// The time at which the next action is due.
     due_ms: u64,
 }
 
@@ -77,12 +80,12 @@ impl Entry {
     }
 }
 
-/// The clients of one address family.
+/// The number of tracked clients in one address family.
 #[derive(Clone, Copy, Default, Debug)]
 struct Usage {
     clients: usize,
     pending: usize,
-    /// Whether a request was refused for lack of room since the last cleanup.
+    /// Whether a request to track a client has been refused for lack of room since the last cleanup.
     overflowed: bool,
 }
 
@@ -91,7 +94,7 @@ struct Usage {
 pub struct Resolver {
     limits: Limits,
     entries: BTreeMap<NeighbourKey, Entry>,
-    /// IPv4, then IPv6.
+    /// The usage for IPv4 at index 0, and for IPv6 at index 1.
     usage: [Usage; 2],
     allowance: u64,
     stepped_ms: u64,
@@ -137,7 +140,7 @@ impl Resolver {
         self.recount();
     }
 
-    /// Drops the neighbours that are no longer on their link.
+    /// Stops tracking the neighbours for which `on_link` returns false.
     pub fn retain(&mut self, on_link: impl Fn(NeighbourKey) -> bool) {
         self.entries.retain(|key, _| on_link(*key));
         self.recount();
@@ -150,7 +153,8 @@ impl Resolver {
             return;
         }
         if usage.clients >= self.limits.clients {
-            // Forged sources only ever hold pending entries, so they cannot cause an eviction by themselves.
+            // Record the overflow, which leads to evictions, only if no client is pending. Forged source addresses
+            // never get beyond pending, so they cannot cause an eviction by themselves.
             usage.overflowed |= usage.pending == 0;
             return;
         }
@@ -165,7 +169,7 @@ impl Resolver {
         now_ms >= self.due_ms
     }
 
-    /// Takes MAC addresses from the kernel's cache, and returns the actions that are due.
+    /// Updates the tracked MAC addresses from the kernel's cache, and returns the actions that are due.
     pub fn step(
         &mut self,
         kernel: &BTreeMap<NeighbourKey, Neighbour>,
@@ -187,7 +191,7 @@ impl Resolver {
                 Some(_) => (Action::Resolve, now_ms + ANSWER_TIMEOUT_MS),
             };
             entry.due_ms = due_ms;
-            // Either action would turn a static entry into a dynamic one.
+            // Skip static entries, because resolving or probing would turn them into dynamic entries.
             if !kernel.get(key).is_some_and(|neighbour| neighbour.is_static) {
                 self.allowance -= 1;
                 actions.push((*key, action));
@@ -216,7 +220,7 @@ impl Resolver {
                 // A probe failed, or the kernel evicted the entry.
                 (None, None) => (entry.missing_ms, entry.due_ms) = (Some(now_ms), now_ms),
                 (None, Some(_)) if !entry.is_unreachable(now_ms) => {}
-                // Without a next hop, new sessions go to another backend.
+                // Forget the backend's MAC address. It then has no next hop, so new sessions go to other backends.
                 (None, Some(_)) if entry.backend => entry.mac = None,
                 (None, Some(_)) if entry.is_pending() => {
                     let dynamic = cached.filter(|neighbour| !neighbour.is_static);
@@ -293,7 +297,7 @@ mod tests {
             Link { resolver, kernel: BTreeMap::new(), machines, now_ms: 1, sent: 0 }
         }
 
-        /// Lets time pass; `traffic` runs before each tick.
+        /// Simulates `ms` milliseconds. The function `traffic` is called before each tick.
         fn run(&mut self, ms: u64, mut traffic: impl FnMut(&mut Link)) {
             for _ in 0..ms / TICK_MS {
                 self.now_ms += TICK_MS;
@@ -335,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn unresponsive_backend_is_retried_but_client_is_removed() {
+    fn unresponsive_backend_is_retried_but_unresponsive_client_is_removed() {
         let mut link = Link::with([1, 2]);
         link.resolver.set_backends(&[key(1)].into(), 0);
         link.run(100, |link| link.request(2));
@@ -386,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn static_entry_is_used_and_left_alone() {
+    fn static_neighbour_entry_is_used_but_never_probed() {
         let mut link = Link::with([]);
         link.kernel
             .insert(key(1), Neighbour { mac: Some([9; 6]), confirmed: true, is_static: true });

@@ -1,5 +1,5 @@
-//! Installs the routes that the director announces, for the VIPs and the local IPs (LIPs). The routes point to a TUN
-//! device and are in a kernel table that BIRD imports.
+//! Installs the routes that the director announces for the VIPs and the local IPs (LIPs, the source addresses of
+//! packets to backends). The routes point to a TUN device and are in a kernel table that BIRD imports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use super::{Netlink, NetlinkError, host_route};
 
-/// How many routes are changed before a pause: BIRD's netlink buffer overflows when a thousand
-/// change at once, and catching up costs it seconds.
+/// The number of routes that are changed before a pause. If a thousand routes change at once, BIRD's netlink buffer
+/// overflows, and BIRD needs seconds to catch up.
 const ROUTES_PER_BATCH: usize = 100;
 
 /// The pause between batches.
@@ -47,7 +47,7 @@ fn steps(existing: &BTreeSet<(IpAddr, u32)>, desired: &DesiredRoutes) -> Vec<Ste
 }
 
 impl Announcements {
-    /// Manages the routes in this table.
+    /// Creates a manager for the routes in the kernel routing table `table`.
     pub fn new(netlink: Netlink, table: u32) -> Announcements {
         Announcements { netlink, table }
     }
@@ -67,7 +67,8 @@ impl Announcements {
             .await?
             .into_iter()
             .filter(|r| r.entry.via.iter().any(|v| v.ifindex == ifindex))
-            // Keep only host routes, which are Holdfast's. The kernel itself adds ff00::/8 and fe80::/64 to the device.
+            // Consider only host routes, which Holdfast installed. The kernel itself adds the routes ff00::/8 and
+            // fe80::/64 to the device.
             .filter(|r| {
                 r.entry.prefix == holdfast_schema::prefix::Prefix::host(r.entry.prefix.address())
             })
@@ -113,7 +114,8 @@ mod tests {
     }
 
     proptest! {
-        /// The steps produce exactly the desired routes, and an address that stays always has a route.
+        /// The steps produce exactly the desired routes. An address that has a route before and after the steps also
+        /// has one after each step.
         #[test]
         fn steps_reach_desired_routes_without_gap(
             existing in proptest::collection::btree_set((0u8..6, 0u32..4), 0..12),

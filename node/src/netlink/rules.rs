@@ -1,9 +1,9 @@
-//! Manages the routing rule and the blackhole routes that make the kernel drop the packets for VIPs and local IPs
-//! (LIPs) which the daemon did not take.
+//! Manages the routing rule and the blackhole routes. Together they make the kernel drop any packet for a VIP or a
+//! local IP (LIP, a source address of packets to backends) that reaches the kernel instead of the daemon.
 //!
-//! The rule and the routes outlive the daemon, because they are needed when it is not running. The system installs the
-//! rule (see deploy/, or `holdfastd --install-rules`), and the daemon does not become ready without the rule. The
-//! blackhole routes depend on the configuration, so the daemon maintains them itself.
+//! The rule and the routes outlive the daemon, because they are needed while the daemon is not running. The rule is
+//! installed outside the daemon (see deploy/, or `holdfastd --install-rules`), and the daemon does not become ready
+//! without the rule. The blackhole routes depend on the configuration, so the daemon maintains them itself.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -22,15 +22,15 @@ use super::{KernelRoute, Netlink, NetlinkError, blackhole, errno, request_error}
 /// destination.
 const MAIN_TABLE_RULE: u32 = 32_766;
 
-/// Marks Holdfast's routes (`rtm_protocol`), so that an operator's routes are left alone.
+/// The `rtm_protocol` value that marks Holdfast's routes and distinguishes them from an operator's routes.
 const HOLDFAST_PROTOCOL: RouteProtocol = RouteProtocol::Other(72);
 
-/// The location of the rule and the blackhole routes.
+/// The interfaces that need the routing rule, and the table to which the rule points.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Rules {
     /// The interfaces on which the director forwards traffic. Each interface needs its own rule.
     pub interfaces: Vec<String>,
-    /// The table with the blackholes.
+    /// The routing table that contains the blackhole routes.
     pub table: u32,
 }
 
@@ -134,7 +134,7 @@ impl Rules {
         Ok(routes.into_iter().filter(|r| r.blackhole).collect())
     }
 
-    /// Adds the rules that are missing. For `holdfastd --install-rules`.
+    /// Adds the rules that are missing. This method is used by `holdfastd --install-rules`.
     pub async fn install(&self, netlink: &Netlink) -> Result<(), NetlinkError> {
         for interface in &self.interfaces {
             self.install_rule(netlink, interface).await?;
@@ -177,8 +177,9 @@ impl Rules {
         Ok(())
     }
 
-    /// Adds missing blackhole routes, then removes the unneeded ones that Holdfast installed or that are host routes.
-    /// Any other blackhole route is left alone, because an operator added it on purpose.
+    /// Adds the missing blackhole routes, then removes unneeded ones. An unneeded route is removed only if Holdfast
+    /// installed it or if it is a host route. Any other blackhole route is kept, because an operator added it on
+    /// purpose.
     pub async fn sync_blackholes(
         &self,
         netlink: &Netlink,
@@ -227,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn shadowed_or_inverted_rule_is_rejected() {
+    fn inverted_rule_or_rule_after_main_table_is_rejected() {
         let at = |priority| {
             let iif = RuleAttribute::Iifname("eth0".to_owned());
             rule(vec![iif, RuleAttribute::Table(4243), RuleAttribute::Priority(priority)])
@@ -235,9 +236,12 @@ mod tests {
         assert!(is_required_rule(&at(32_765), "eth0", 4243));
         assert!(
             !is_required_rule(&at(32_766), "eth0", 4243),
-            "same priority as the main table's rule"
+            "a rule with the same priority as the main table's rule is rejected"
         );
-        assert!(!is_required_rule(&at(40_000), "eth0", 4243), "after the main table's rule");
+        assert!(
+            !is_required_rule(&at(40_000), "eth0", 4243),
+            "a rule that comes after the main table's rule is rejected"
+        );
         let mut inverted = at(100);
         inverted.header.flags |= RuleFlags::Invert;
         assert!(!is_required_rule(&inverted, "eth0", 4243));

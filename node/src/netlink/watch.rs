@@ -1,4 +1,5 @@
-//! Watches routes, neighbours and the data interfaces, and keeps gateways, backends and clients resolved.
+//! Watches the kernel's routes, neighbours and *data interfaces* (the interfaces on which the director forwards
+//! traffic). Also makes the kernel keep the MAC addresses of gateways, backends and clients resolved.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,10 +19,12 @@ use super::resolver::{Action, Limits, Resolver};
 use super::{KernelRoute, Netlink, NetlinkError};
 use crate::clock::mono_ms;
 
-/// How often the workers' neighbour requests are polled. Workers make no system call to signal them.
+/// The interval for polling the worker threads' requests to resolve neighbours. Polling is needed because workers make
+/// no system call to signal a request.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The kernel's default size of a neighbour table. Only the initial network namespace shows the actual size.
+/// The kernel's default size of a neighbour table. This value is used outside the initial network namespace, where the
+/// actual size cannot be read.
 const DEFAULT_TABLE_SIZE: usize = 1_024;
 
 /// The time for which changes are collected before the kernel's state is read, because changes come in bursts.
@@ -48,7 +51,7 @@ pub struct Network {
     pub demand: ResolutionRequests,
 }
 
-/// The addresses that the watcher resolves if they are on a link. Clones refer to the same watcher.
+/// The addresses that the watcher resolves if they are on-link. Clones refer to the same watcher.
 #[derive(Clone, Debug, Default)]
 pub struct ResolutionRequests {
     /// Addresses that workers have sent packets to.
@@ -57,7 +60,7 @@ pub struct ResolutionRequests {
 }
 
 impl ResolutionRequests {
-    /// Sets the backends, which are resolved whether or not they get packets.
+    /// Sets the backends' addresses. Backends are resolved even if no packets are sent to them.
     pub fn set_backends(&self, backends: BTreeSet<IpAddr>) {
         self.backends.send_if_modified(|current| {
             let changed = *current != backends;
@@ -76,8 +79,9 @@ impl PartialEq for ResolutionRequests {
 impl Eq for ResolutionRequests {}
 
 impl Network {
-    /// The problems that prevent packets from being sent, if any. The clients of these VIPs must be reachable, so
-    /// each of the VIPs' address families needs a router. Without VIPs, a router of either family is enough.
+    /// Returns the problems that prevent packets from being sent. The clients of `vips` must be reachable, so a router
+    /// is needed for each address family that occurs in `vips`. If `vips` is empty, a router of either family is
+    /// enough.
     pub fn problems(&self, vips: &[IpAddr]) -> Vec<String> {
         let down = self.links.iter().filter(|(_, link)| !link.up);
         let mut problems: Vec<String> = down
@@ -121,7 +125,7 @@ impl Network {
     }
 }
 
-/// Starts the watcher; fails when an interface does not exist.
+/// Starts the watcher. Fails if one of the interfaces does not exist.
 pub async fn start(
     netlink: Netlink,
     interfaces: Vec<String>,
@@ -210,8 +214,8 @@ struct Watcher {
 }
 
 impl Watcher {
-    /// Waits briefly for a change, reads the state that is due, and publishes it. Returns false if the subscription
-    /// is broken.
+    /// Waits briefly for a change notification, reads the kernel's state if necessary, and publishes the result.
+    /// Returns false if the subscription to notifications is broken.
     async fn follow(
         &mut self,
         sender: &watch::Sender<Arc<Network>>,
@@ -254,14 +258,14 @@ impl Watcher {
             Err(error) => {
                 let interfaces = &self.interfaces;
                 tracing::warn!(%error, ?interfaces, "cannot read the network's state");
-                // The update is still due, so pause to avoid flooding the log.
+                // The update will be retried, so pause to avoid flooding the log.
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }
         true
     }
 
-    /// Reads the kernel's state, computes the next hops, and sends the resolutions that are due.
+    /// Reads the kernel's state, computes the next hops, and sends the kernel the neighbour requests that are due.
     async fn update(&mut self, change: Change) -> Result<Network, NetlinkError> {
         if change == Change::Routes {
             self.read_routes().await?;
@@ -296,7 +300,7 @@ impl Watcher {
         let mut links = Vec::new();
         for name in &self.interfaces {
             links.push(match self.netlink.link(name).await {
-                // The interface has disappeared since the start. The other interface is still used.
+                // The interface has disappeared since the start. Mark it as missing and keep using any other interface.
                 Err(NetlinkError::NoInterface(_)) if !self.links.is_empty() => {
                     Link { index: 0, mac: [0; 6], mtu: 0, up: false }
                 }
@@ -329,8 +333,8 @@ mod tests {
         Link { index, mac: [2, 0, 0, 0, 0, index as u8], mtu: 1500, up: true }
     }
 
-    /// Two interfaces with a router behind each, and these routes over them. `answering` lists the interfaces
-    /// whose router responds.
+    /// Builds a network of two interfaces, each with its own router. `routes` gives each prefix with the interfaces
+    /// that lead to it. `answering` lists the interfaces whose router responds.
     fn network(routes: &[(&str, &[u32])], answering: &[u32]) -> Network {
         let router = |on: u32| IpAddr::from([192, 0, on as u8, 1]);
         let entries: Vec<RouteEntry> = routes

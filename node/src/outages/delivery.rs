@@ -3,10 +3,11 @@
 //! once a second, in *rounds*. This module does no I/O.
 //!
 //! A lost probe alone proves nothing, because the network may filter ICMP. So every conclusion needs a *control*: a
-//! similar probe that was answered in the same round. Real traffic for an address also overrules its lost probes.
+//! similar probe that was answered in the same round. If real traffic arrives for an address, lost probes to that
+//! address do not count as an outage.
 //!
-//! A router's rate limit drops the last probes of a round. A control therefore counts only if it was sent after the
-//! lost probe.
+//! A router with an ICMP rate limit drops the last probes of a round. An answered control therefore counts only if it
+//! was sent after the lost probe.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -23,21 +24,22 @@ const ADDRESSES_PER_ROUND: usize = 200;
 /// The maximum number of addresses that are probed again in a round because their last probe was lost.
 const RETRIES_PER_ROUND: usize = 50;
 
-/// The number of consecutive lost probes that count as an outage. A new route reaches the routers in less time.
+/// The number of consecutive lost probes that count as an outage. A newly announced route reaches the routers in fewer
+/// rounds, so it causes no false alarm.
 const OUTAGE_LOSSES: u32 = 6;
 
-/// Real traffic overrules lost probes only after this many losses. Traffic that is observed earlier may predate the
-/// first loss.
+/// Real traffic counts as proof of delivery only after this many probes have been lost. Traffic that is observed
+/// earlier may have arrived before the first loss.
 const LOSSES_BEFORE_TRAFFIC: u32 = 4;
 
-/// The number of probes that must be lost after real traffic has arrived before an ICMP filter is reported. At the end
-/// of an outage, traffic arrives before the next probe does, and that must not cause a warning.
+/// An ICMP filter is reported only if this many further probes are lost after real traffic has arrived. At the end of
+/// an outage, real traffic can arrive before the next probe is answered, and that order must not cause a warning.
 const LOSSES_AFTER_TRAFFIC: u32 = 2;
 
 /// The MTU that clients and backends usually have.
 const ETHERNET_MTU: u16 = 1_500;
 
-/// A router on a data interface, for one address family.
+/// A router for one address family on a data interface (an interface on which the director forwards traffic).
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Router {
     /// The data interface.
@@ -54,23 +56,24 @@ pub struct Router {
     pub mtu: u16,
 }
 
-/// What a probe tests.
+/// The property that a probe tests.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Test {
     /// The router delivers this VIP or LIP to a director.
     Address(IpAddr),
-    /// Control: the router forwards an echo request to this address, which is a backend's or the director's own.
+    /// The router forwards an echo request to this address, which belongs to a backend or to this director. This test
+    /// is the control for `Address`.
     Control(IpAddr),
-    /// The router returns a packet that has this LIP as its source.
+    /// The router forwards a packet back to this director although the packet has this LIP as its source address.
     Source(IpAddr),
-    /// The gateway's reply of this length arrives. The request is sent in fragments.
+    /// The gateway's echo reply of this length reaches the director. The echo request is sent in fragments.
     Length(u16),
 }
 
 /// One probe of a round.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Probe {
-    /// What it tests.
+    /// The property that the probe tests.
     pub test: Test,
     /// The router that the probe is sent to.
     pub router: Router,
@@ -88,8 +91,8 @@ impl Probe {
         }
     }
 
-    /// Whether a received message with this probe's token counts as the answer. A probe to the director's own address
-    /// comes back unchanged rather than as an echo reply.
+    /// Whether a received ICMP message that matches this probe counts as the answer. Normally the message must be an
+    /// echo reply, but a probe to the director's own address comes back unchanged.
     pub fn accepts(&self, is_reply: bool) -> bool {
         is_reply || self.echo().dst == self.router.source
     }
@@ -104,7 +107,7 @@ pub struct Targets {
     pub vips: Vec<IpAddr>,
     /// This director's LIPs.
     pub lips: Vec<IpAddr>,
-    /// LIPs of other directors that are in service.
+    /// The LIPs of the other directors, limited to directors that are in service.
     pub other_lips: Vec<IpAddr>,
     /// Addresses of healthy backends.
     pub backends: Vec<IpAddr>,
@@ -115,7 +118,7 @@ pub struct Targets {
 pub struct Traffic {
     /// VIPs for which any director forwarded a client's packet.
     pub vips: BTreeSet<IpAddr>,
-    /// Whether this director forwarded a full-NAT reply from an IPv4 backend, and from an IPv6 backend.
+    /// Whether this director forwarded a backend's reply to a LIP (full-NAT mode). Index 0 is IPv4, and 1 is IPv6.
     pub replies: [bool; 2],
 }
 
@@ -124,7 +127,7 @@ struct Address {
     losses: u32,
     /// The index of the router for the next probe. The index advances after a loss.
     router: usize,
-    /// The last round with an answer.
+    /// The last round in which a probe to this address was answered.
     answered: usize,
     /// Set if real traffic arrived while probes were lost, which indicates an ICMP filter.
     filtered: Option<Filtered>,
@@ -132,14 +135,14 @@ struct Address {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Filtered {
-    /// Losses since traffic first arrived.
+    /// The number of probes lost since real traffic first arrived.
     losses: u32,
-    /// The last round with traffic.
+    /// The last round in which real traffic arrived.
     traffic: usize,
 }
 
-/// Describes a number of rounds as an age. The steps are coarse, so that different directors produce the same warning
-/// text, which is then shown only once.
+/// Describes a number of rounds as an age. The age ranges are coarse, so that different directors produce the same
+/// warning text, which is then shown only once.
 fn age(rounds: usize) -> &'static str {
     match rounds {
         0..10 => "less than 10 s ago",
@@ -157,11 +160,12 @@ pub struct Delivery {
     /// The last address that got its regular probe. The next round continues after this address.
     last_probed: Option<IpAddr>,
     addresses: BTreeMap<IpAddr, Address>,
-    /// For each family, the consecutive rounds in which probes and their controls were lost.
+    /// For each address family, the number of consecutive rounds in which both probes and their controls were lost.
     unverified_rounds: [u32; 2],
-    /// Consecutive rounds in which a router dropped another director's LIP as a source.
+    /// For each router, the number of consecutive rounds in which it dropped a probe whose source address was another
+    /// director's LIP.
     source_losses: BTreeMap<Router, u32>,
-    /// Consecutive rounds in which a router's full-sized reply was lost.
+    /// For each router, the number of consecutive rounds in which its 1,500-byte reply was lost.
     length_losses: BTreeMap<Router, u32>,
 }
 
@@ -183,7 +187,7 @@ impl Delivery {
         let routers = |family_index| {
             targets.routers.iter().filter(move |r| family(r.gateway) == family_index)
         };
-        // A director without a router for a family reports that as a local problem.
+        // Skip address families without a router. The director reports a missing router as a local problem instead.
         let all = targets.vips.iter().chain(&targets.lips);
         let all = all.filter(|address| routers(family(**address)).next().is_some());
         let state = |address| self.addresses.get(address).copied().unwrap_or_default();
@@ -278,8 +282,8 @@ impl Delivery {
         } else {
             0
         };
-        // Backend replies are not counted per LIP. They overrule lost probes only if the probes to all LIPs of the
-        // family are being lost, because the replies could otherwise have gone to a LIP that works.
+        // Replies from backends are not counted per LIP. They count as proof of delivery only if the probes to all LIPs
+        // of the family are being lost. If some LIP still works, the replies could all have gone to that LIP.
         let mut lips = targets.lips.iter().filter(|lip| family(**lip) == family_index);
         let replies = traffic.replies[family_index]
             && lips.all(|lip| self.addresses.get(lip).is_some_and(|state| state.losses > 0));
@@ -408,7 +412,8 @@ pub(super) mod tests {
         }
     }
 
-    /// Runs rounds in a network that loses the probes for which `loses` holds. Returns the kinds of outage found.
+    /// Runs `rounds` rounds in a network that loses each probe for which `loses` returns true. Returns the kinds of
+    /// outage that were found.
     fn run(
         delivery: &mut Delivery,
         (targets, traffic): (&Targets, &Traffic),
@@ -452,7 +457,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn traffic_overrules_lost_probes() {
+    fn lost_probes_are_no_outage_if_real_traffic_arrives() {
         let (mut delivery, targets) = (Delivery::default(), targets());
         let busy = Traffic { vips: targets.vips.iter().copied().collect(), replies: [true, false] };
         assert_eq!(run(&mut delivery, (&targets, &busy), OUTAGE_LOSSES, any_address), [""; 0]);
@@ -460,7 +465,11 @@ pub(super) mod tests {
         assert_eq!(delivery.warnings().len(), 1);
         let one_lip = |probe: &Probe| probe.test == Test::Address(targets.lips[0]);
         let found = run(&mut Delivery::default(), (&targets, &busy), OUTAGE_LOSSES, one_lip);
-        assert_eq!(found, ["lip_undelivered"], "the replies may be those of the other LIP");
+        assert_eq!(
+            found,
+            ["lip_undelivered"],
+            "the backends' replies may have gone to the other LIP"
+        );
     }
 
     #[test]
@@ -488,7 +497,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn rate_limit_neither_causes_nor_hides_an_outage() {
+    fn icmp_rate_limit_neither_causes_nor_hides_outage_report() {
         let vips = (0..40u32).map(|n| IpAddr::from((0xc612_0000 + n).to_be_bytes())).collect();
         let mut targets = Targets { vips, ..targets() };
         targets.routers[0].mtu = 1400;
@@ -510,7 +519,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn earlier_traffic_does_not_hide_outage() {
+    fn traffic_during_first_probe_losses_does_not_hide_outage() {
         let (mut delivery, targets) = (Delivery::default(), targets());
         let busy = Traffic { vips: targets.vips.iter().copied().collect(), replies: [true; 2] };
         run(&mut delivery, (&targets, &busy), LOSSES_BEFORE_TRAFFIC - 1, any_address);
@@ -531,7 +540,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn one_delivering_router_is_enough() {
+    fn no_outage_is_reported_if_one_router_delivers() {
         let mut targets = targets();
         targets.routers.push(router(6, "192.0.3.2", "192.0.3.1"));
         let first = |probe: &Probe| any_address(probe) && probe.router == targets.routers[0];

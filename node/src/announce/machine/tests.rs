@@ -1,19 +1,20 @@
 //! Tests the announcement state machine against a simulated cluster, BIRD and guard.
 //!
 //! The guard is the process that withdraws (*releases*) the routes when the daemon crashes or hangs. A planned change
-//! is a join, drain or undrain, for which all directors first *flush*, that is, replicate their sessions. A local IP
-//! (LIP) is a source address that directors use for packets to backends.
+//! is a join, drain or undrain. Before such a change, all directors *flush*, that is, replicate their sessions. A local
+//! IP (LIP) is a source address that directors use for packets to backends. A *level* is the preference with which
+//! routes are announced. The lowest preference, `Level::Draining`, makes a director the routers' *last resort*.
 
 use super::*;
 use holdfast_schema::cluster::DirectorId;
 
 const FULL: DesiredLevels = DesiredLevels { vips: Level::Normal, lips: Level::Normal };
 
-/// A machine's simulated environment. The cluster, BIRD and the guard carry out requests immediately.
+/// The state machine and its simulated environment. The cluster, BIRD and the guard carry out requests immediately.
 struct World {
     machine: Machine,
     inputs: Inputs,
-    /// Whether the routers stop sending as soon as the VIPs are announced as the last resort.
+    /// Whether the routers stop sending traffic as soon as the VIPs are announced with the lowest preference.
     routers_honour_preference: bool,
     requests: Vec<ClusterRequest>,
     level_history: Vec<DesiredLevels>,
@@ -110,7 +111,7 @@ fn join_announces_lips_then_vips_then_ends_planned_change() {
     assert_eq!(world.level_history, [DesiredLevels::default(), lips_first, FULL]);
     assert_eq!(world.requests, [ClusterRequest::Begin(PlannedKind::Join), ClusterRequest::Active]);
     world.run(8_500);
-    assert_eq!(world.requests.len(), 2, "not before ten seconds have passed");
+    assert_eq!(world.requests.len(), 2, "the planned change must last for ten seconds");
     world.run(2_000);
     assert_eq!(world.requests.last(), Some(&ClusterRequest::End(7)));
     assert!(world.inputs.planned.is_empty());
@@ -149,8 +150,8 @@ fn join_waits_for_all_directors_to_flush() {
 #[test]
 fn flush_of_earlier_join_is_not_reused() {
     let mut world = World::new(MemberState::Active);
-    // The previous daemon process began a planned change and exited before ending it. All directors flushed for that
-    // change at the time.
+    // The previous daemon process began a planned change and exited before ending it. All directors had already flushed
+    // for that old change.
     let (director, kind) = (DirectorId(1), PlannedKind::Join);
     world.inputs.planned.push(PlannedChange { id: 3, director, kind });
     world.run(2_000);
@@ -162,7 +163,7 @@ fn flush_of_earlier_join_is_not_reused() {
 }
 
 #[test]
-fn leaderless_start_announces_low_preference_until_quorum_returns() {
+fn start_without_quorum_announces_low_preference_until_quorum_returns() {
     let mut world = World::new(MemberState::Active);
     world.inputs.quorum = false;
     world.run(9_000);
@@ -172,7 +173,11 @@ fn leaderless_start_announces_low_preference_until_quorum_returns() {
     assert_eq!(world.level_history, [DesiredLevels::default(), worse]);
     world.inputs.quorum = true;
     world.tick();
-    assert_eq!(world.machine.stage(), &Stage::Down, "the quorum must be stable first");
+    assert_eq!(
+        world.machine.stage(),
+        &Stage::Down,
+        "the director must wait until the quorum is stable"
+    );
     world.run(2_000);
     assert_eq!(world.machine.stage(), &Stage::Serving);
     assert!(
@@ -202,7 +207,7 @@ fn only_long_quorum_loss_lowers_vip_preference() {
 }
 
 #[test]
-fn a_local_fault_while_serving_does_not_withdraw() {
+fn local_fault_while_serving_does_not_withdraw_routes() {
     let mut world = World::serving();
     world.inputs.local_problems = vec!["the router does not answer ARP".to_owned()];
     world.run(2_000);
@@ -223,7 +228,7 @@ fn director_rejoins_after_guard_withdraws_routes() {
 }
 
 #[test]
-fn drain_withdraws_in_steps_and_undrain_restores() {
+fn drain_withdraws_routes_in_steps_and_undrain_restores_them() {
     let mut world = World::serving();
     world.run(12_000);
     world.requests.clear();
@@ -241,7 +246,10 @@ fn drain_withdraws_in_steps_and_undrain_restores() {
         [ClusterRequest::Begin(PlannedKind::Drain), ClusterRequest::Drained]
     );
     world.run(12_000);
-    assert!(world.inputs.planned.is_empty(), "ended ten seconds after the withdrawal");
+    assert!(
+        world.inputs.planned.is_empty(),
+        "the planned change ends ten seconds after the withdrawal"
+    );
     world.inputs.state = Some(MemberState::Active);
     world.run(2_000);
     assert!(world.requests.contains(&ClusterRequest::Begin(PlannedKind::Undrain)));
@@ -292,14 +300,18 @@ fn drain_waits_for_voter_replacement_only_if_possible() {
     world.inputs.votes = 17;
     world.inputs.state = Some(MemberState::Draining);
     world.run(3_000);
-    assert_eq!(world.level_history.last(), Some(&FULL), "the votes must move first");
+    assert_eq!(
+        world.level_history.last(),
+        Some(&FULL),
+        "the director must first be replaced as a Raft voter"
+    );
     world.inputs.votes_movable = false;
     world.run(4_000);
     assert_eq!(world.machine.stage(), &Stage::Drained);
 }
 
 #[test]
-fn a_drain_interrupted_by_a_restart_ends_without_announcing() {
+fn drain_interrupted_by_restart_finishes_without_announcing_routes() {
     let mut world = World::new(MemberState::Draining);
     world.run(10_000);
     assert_eq!(world.machine.stage(), &Stage::Drained);
@@ -319,7 +331,7 @@ fn routes_lost_during_drain_are_not_announced_again() {
 }
 
 #[test]
-fn an_undrain_in_the_middle_of_a_drain_never_withdraws() {
+fn undrain_during_drain_never_withdraws_routes() {
     let mut world = World::serving();
     world.level_history.clear();
     world.inputs.state = Some(MemberState::Draining);
@@ -347,7 +359,7 @@ fn drain_keeps_routes_while_no_other_director_serves() {
     world.inputs.state = Some(MemberState::Draining);
     world.run(200);
     assert_eq!(drain_of(&world).0, DrainStep::VipsWorse);
-    // The only other director dies, so the router sends its traffic here.
+    // The only other director dies, so the router sends all traffic to the draining director.
     world.inputs.others_serve = Err("d2 is down".to_owned());
     world.routers_honour_preference = false;
     world.run(60_000);
@@ -389,7 +401,7 @@ fn draining_director_announces_again_when_other_directors_die() {
 }
 
 #[test]
-fn blocked_drain_flushes_again_after_change_expires() {
+fn blocked_drain_flushes_again_after_its_planned_change_expires() {
     let mut world = World::serving();
     world.inputs.state = Some(MemberState::Draining);
     world.run(200);
@@ -423,7 +435,11 @@ fn drain_blocks_on_unreplicated_sessions() {
     assert!(notes.contains("5 sessions"), "{notes}");
     world.inputs.quorum = true;
     world.run(20_000);
-    assert_eq!(drain_of(&world).0, DrainStep::VipsWorse, "a leader alone replicates nothing");
+    assert_eq!(
+        drain_of(&world).0,
+        DrainStep::VipsWorse,
+        "the sessions are still unreplicated although the quorum is back"
+    );
     world.inputs.unreplicated = 0;
     world.run(3_000);
     assert_eq!(world.machine.stage(), &Stage::Drained);
@@ -487,8 +503,9 @@ mod any_order {
         ]
     }
 
-    /// Runs one tick and checks two rules of a drain. While another director serves, the drain never raises a level.
-    /// While no other director serves, the drain withdraws nothing and may raise a level only to the last resort.
+    /// Runs one tick and checks two rules of a drain. While another director serves, the drain never raises the
+    /// preference of a route. While no other director serves, the drain withdraws no route, and it may raise a
+    /// preference to `Level::Draining` at most.
     fn tick_and_check_drain(world: &mut World) -> Result<Outputs, TestCaseError> {
         let before = world.machine.last_desired;
         let out = world.tick();
