@@ -14,16 +14,16 @@ use crate::node::Node;
 /// Interval between the leader's checks.
 const TICK: Duration = Duration::from_secs(1);
 
-/// Maximum duration (ms) of a planned change. The initiating director normally ends its change, and `DOWN_MS` covers a
-/// director that is down, so this limit applies to a director that is up but stuck. The limit must leave enough time to
-/// replicate millions of sessions.
+/// The maximum duration of a planned change, in milliseconds. Normally the initiating director ends its own change, and
+/// `DOWN_MS` applies if that director is down. This limit is therefore for a director that is up but stuck. The limit
+/// must leave enough time to replicate millions of sessions.
 const MAX_DURATION_MS: u64 = 600_000;
 
-/// The delay (ms) between a director going down and the end of its planned change. The delay lets the traffic finish
-/// moving to other directors.
+/// The delay between a director going down and the end of its planned change, in milliseconds. The delay lets the
+/// traffic finish moving to other directors.
 const DOWN_MS: u64 = 10_000;
 
-/// Records when each planned change was first seen, and since when its director has been down.
+/// Records, for each planned change, the time at which it was first seen and the time at which its director went down.
 #[derive(Default)]
 pub struct Watch {
     seen_ms: BTreeMap<u64, u64>,
@@ -31,7 +31,7 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// The planned changes to end now.
+    /// Returns the IDs of the planned changes that are overdue and must be ended now.
     pub fn overdue(&mut self, cluster: &ClusterState, now_ms: u64) -> Vec<u64> {
         let exists = |id: &u64| cluster.planned.iter().any(|p| p.id == *id);
         self.seen_ms.retain(|id, _| exists(id));
@@ -59,7 +59,7 @@ pub async fn run(node: Arc<Node>) {
     loop {
         tokio::time::sleep(TICK).await;
         let Some(cluster) = node.cluster() else { continue };
-        // Followers track the changes too, so that a new leader already has their ages.
+        // Followers track the changes too, so that a newly elected leader already knows how old each change is.
         let overdue = watch.overdue(&cluster, mono_ms());
         if node.control_term().is_none() {
             continue;
@@ -117,7 +117,7 @@ pub(crate) mod tests {
         assert_eq!(watch.overdue(&down, 41_000), [5]);
         assert!(
             watch.overdue(&up, 1_000 + MAX_DURATION_MS - 1).is_empty(),
-            "its own director ends it"
+            "until the timeout, the change is left to the director that began it"
         );
         assert_eq!(watch.overdue(&up, 1_000 + MAX_DURATION_MS), [5]);
     }

@@ -1,9 +1,11 @@
 //! Turns two temporary precautions on and off.
 //!
-//! After a change in the cluster, the other directors are queried about an unknown UDP flow before a session is created
-//! for it. After an unclean shutdown, new sessions are *confined* to one half of the local ports (the source ports of
-//! full NAT), because sessions of the previous daemon process may still use the other half. A director's incarnation is
-//! a number that increases with each start of its daemon.
+//! 1. For a while after a change in the cluster, this director queries the other directors about an unknown UDP flow
+//!    before it creates a session for the flow.
+//! 2. For a while after an unclean shutdown, new sessions are *confined* to one half of the local ports (the source
+//!    ports of full NAT), because sessions of the previous daemon process may still use the other half.
+//!
+//! A director's incarnation is a number that increases with each start of its daemon.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,8 +20,8 @@ use crate::node::Node;
 /// Polling interval.
 const TICK: Duration = Duration::from_millis(100);
 
-/// How long (ms) local ports stay confined after an unclean shutdown. After that time, no unreplicated session can
-/// still be open or lingering on a port of the other half.
+/// The time for which local ports stay confined after an unclean shutdown, in milliseconds. After that time, no
+/// unreplicated session of the previous process can still be open or in TIME-WAIT on a port of the other half.
 pub fn confinement_ms(cluster: &ClusterState) -> u64 {
     let after = cluster.listeners.values().map(|l| match l.spec.replicate_after {
         ReplicateAfter::Millis(ms) => u64::from(ms),
@@ -28,9 +30,9 @@ pub fn confinement_ms(cluster: &ClusterState) -> u64 {
     after.max().unwrap_or(0) + u64::from(TIME_WAIT_LINGER_MS)
 }
 
-/// Whether a director is confined to its half of the ports, `up_ms` after it started as `incarnation`. The director is
-/// also confined until its start is committed, because the cluster state does not show before then whether the previous
-/// incarnation shut down cleanly.
+/// Whether director `me` is confined to one half of the local ports. The director started `up_ms` milliseconds ago with
+/// the given `incarnation`. Until the cluster has committed that start, the previous shutdown is assumed to be unclean,
+/// because the cluster state does not yet show whether it was clean.
 pub fn is_confined(cluster: &ClusterState, me: DirectorId, incarnation: u64, up_ms: u64) -> bool {
     let member = cluster.members.get(&me);
     let unclean = member.is_none_or(|m| m.unclean || m.incarnation < incarnation);
@@ -96,7 +98,7 @@ mod tests {
             assert!(confined(Some((3, true)), up_ms));
             assert!(
                 confined(Some((2, false)), up_ms),
-                "how incarnation 2 ended is not committed yet"
+                "the cluster state does not yet show whether incarnation 2 shut down cleanly"
             );
             assert!(confined(None, up_ms));
         }

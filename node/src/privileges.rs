@@ -13,7 +13,7 @@ const REQUIRED: [(Capability, &str); 3] = [
 pub fn missing() -> Option<String> {
     let has = |cap| {
         let held = |c| caps::has_cap(None, CapSet::Effective, c).unwrap_or(false);
-        // Before Linux 5.8, CAP_SYS_ADMIN granted what CAP_BPF grants now, and it still implies CAP_BPF.
+        // Before Linux 5.8 there was no CAP_BPF, and BPF required CAP_SYS_ADMIN. CAP_SYS_ADMIN is still sufficient.
         held(cap) || (cap == Capability::CAP_BPF && held(Capability::CAP_SYS_ADMIN))
     };
     let absent: Vec<String> = REQUIRED

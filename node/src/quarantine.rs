@@ -1,5 +1,6 @@
-//! Returns the local IPs (LIPs) of removed directors to the pool once no session uses them. A LIP is a source address
-//! for packets to backends. Until it is returned, it is *quarantined* and cannot be assigned to another director.
+//! Returns the local IPs (LIPs) of removed directors to the pool of unassigned LIPs once no session uses them. A LIP is
+//! a source address for packets to backends. Until a LIP is returned, it is *quarantined* and cannot be assigned to
+//! another director.
 //!
 //! Only the leader of the control group (the Raft group that stores membership and configuration) returns LIPs.
 
@@ -18,11 +19,11 @@ use crate::sessions::gather;
 /// Interval between the leader's checks.
 const TICK: Duration = Duration::from_secs(5);
 
-/// How long (ms) a LIP must have had no sessions before it is returned. This is longer than a closed session's port
-/// stays reserved.
+/// The time for which a LIP must have had no sessions before it is returned, in milliseconds. This time is longer than
+/// the time for which the port of a closed session stays reserved.
 const MIN_IDLE_MS: u64 = 90_000;
 
-/// The time since which each LIP has had no sessions.
+/// For each LIP without sessions, the time at which it was first seen to have none.
 #[derive(Default)]
 struct IdleLips(BTreeMap<IpAddr, u64>);
 
@@ -53,7 +54,7 @@ pub async fn run(node: Arc<Node>) {
         for lip in quarantined {
             let uses = ResourceSet { lips: [lip].into(), ..ResourceSet::default() };
             let count = gather::live(&node, uses).await;
-            // A director that does not respond may have unreplicated sessions.
+            // A director that does not respond may have unreplicated sessions on this LIP, so the LIP counts as in use.
             let sessions = if count.missing.is_empty() { count.total } else { u64::MAX };
             if idle.record(lip, sessions, mono_ms()) {
                 tracing::info!(%lip, "no session uses this LIP any more; returning it to the pool");
@@ -75,7 +76,7 @@ mod tests {
         let lip = "198.51.100.1".parse().unwrap();
         let mut idle = IdleLips::default();
         assert!(!idle.record(lip, 0, 1_000));
-        assert!(!idle.record(lip, 1, 80_000), "used again");
+        assert!(!idle.record(lip, 1, 80_000), "a session uses the LIP again");
         assert!(!idle.record(lip, 0, 100_000));
         assert!(!idle.record(lip, 0, 189_000));
         assert!(idle.record(lip, 0, 190_000));

@@ -1,4 +1,4 @@
-//! Checks the local conditions that must hold before this director attracts traffic.
+//! Checks the local conditions that must hold before this director announces its routes and so attracts traffic.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::netlink::rules::{Rules, blackhole_prefixes};
 use crate::node::Node;
 
-/// How often rules and blackhole routes are checked when the configuration has not changed.
+/// The interval between checks of the routing rules and blackhole routes while the configuration is unchanged.
 const RULES_REFRESH: Duration = Duration::from_secs(1);
 
 /// The routing rules that this director needs, or `None` if it announces no routes.
@@ -15,7 +15,7 @@ pub fn rules(node: &Node) -> Option<Rules> {
     Some(Rules::from_spec(&node.spec, announce))
 }
 
-/// The local problems that prevent this director from announcing, if any.
+/// Returns the local problems that prevent this director from announcing its routes.
 pub fn local_problems(node: &Node) -> Vec<String> {
     let mut problems = Vec::new();
     let Some(cluster) = node.cluster() else {
@@ -40,7 +40,7 @@ pub fn local_problems(node: &Node) -> Vec<String> {
     problems
 }
 
-/// Keeps the blackhole routes in line with the configuration, and checks that the routing rule exists.
+/// Updates the blackhole routes to match the configuration, and checks that the routing rule exists.
 pub async fn watch_rules(node: Arc<Node>) {
     let Some(rules) = rules(&node) else {
         node.rule_problems.lock().clear();

@@ -13,7 +13,7 @@ use holdfast_state_store::control::recovery::{RecoveryReport, Survey};
 use crate::node::Node;
 use crate::peers::{Request, Response};
 
-/// How long a director may take to answer.
+/// The maximum time to wait for another director's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Answers another director's request for this director's state in the control group.
@@ -24,7 +24,7 @@ pub async fn answer(node: &Node, recovers: Option<DirectorId>) -> Response {
     }
 }
 
-/// The responses of the members, including members that are declared down.
+/// The responses of the members to a request for their state. Members that are declared down are asked too.
 #[derive(Default)]
 struct Responses {
     standings: BTreeMap<DirectorId, RecoveryReport>,
@@ -55,8 +55,8 @@ async fn query_all(node: &Node, recovers: Option<DirectorId>) -> Responses {
 }
 
 impl Responses {
-    /// Returns the reported states. Fails if a member responded without reporting its state, because no live member may
-    /// be left out.
+    /// Returns the reported states. Fails if a member responded without reporting its state, because a recovery must
+    /// take the state of every running member into account.
     fn complete(
         self,
         cluster: &ClusterState,
@@ -119,8 +119,9 @@ pub async fn recover(node: &Arc<Node>, lost: &[String], reason: &str) -> Result<
     let cluster = node.cluster().ok_or(StoreError::NotMember)?;
     let others = query_all(node, None).await.complete(&cluster)?;
     node.store.check_recovery(lost, &others, None).await?;
-    // Claim the recovery on this director before claiming it on the other directors. If two directors start a recovery
-    // at the same time, at least one of them then sees the other's claim.
+    // A claim records that this director intends to re-create the group. Record the claim locally before sending it to
+    // the other directors. If two directors start a recovery at the same time, at least one of them then sees the
+    // other's claim.
     node.store.recovery_report(node.me()).await?;
     let others = query_all(node, node.me()).await.complete(&cluster)?;
     node.store.recover(lost, reason, &others).await

@@ -1,5 +1,6 @@
-//! Saves a copy of the latest cluster state in the data directory. The copy is used by `--install-rules`, and during a
-//! cold start while the store has no state yet. The copy holds no secrets: the CA's key is never written to it.
+//! Saves a copy of the latest cluster state in the data directory. `holdfastd --install-rules` reads the copy. The
+//! daemon also reads it during a cold start, while the replicated store has no cluster state yet. The copy holds no
+//! secrets: the private key of the cluster's certificate authority is never written to it.
 
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -11,14 +12,14 @@ use holdfast_schema::cluster::ClusterState;
 
 use crate::node::Node;
 
-/// The minimum interval between writes of the file, because changes come in bursts.
+/// The minimum interval between writes of the file. Writes are limited because changes often come in quick succession.
 const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(500);
 
 fn file(data_dir: &Path) -> PathBuf {
     data_dir.join("last-cluster.json")
 }
 
-/// Reads the saved state. Returns `None` if the file is missing or this version cannot parse it.
+/// Reads the saved state. Returns `None` if the file is missing or this software release cannot parse it.
 pub fn read(data_dir: &Path) -> Option<ClusterState> {
     let path = file(data_dir);
     let text = std::fs::read(&path).ok()?;

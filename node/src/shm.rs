@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::mman::{MapFlags, ProtFlags, mmap};
 
-/// The number of heartbeat slots. Slot 0 belongs to the control loop, and the other slots to the workers, of which a
-/// node file allows at most 64.
+/// The number of heartbeat slots. Slot 0 belongs to the daemon's control loop. The other slots belong to the forwarding
+/// workers, of which a director can have at most 64.
 pub const SLOTS: usize = 1 + 64;
 
 /// Identifies the page's layout. Change this value when the layout or the meaning of a word changes, so that a daemon
@@ -34,19 +34,20 @@ pub struct SharedPage {
     magic: AtomicU64,
     /// The daemon's [`Command`] to the guard.
     pub command: AtomicU64,
-    /// A [`GuardState`].
+    /// The guard's current [`GuardState`].
     pub state: AtomicU64,
     /// The [`crate::guard::ReleaseReason`], once the guard has released the routes.
     pub reason: AtomicU64,
-    /// After a release, the slot whose heartbeat stopped. If the guard could not open the TUN device, the errno.
+    /// After a release, this field holds the index of the slot whose heartbeat stopped. If the guard could not open the
+    /// TUN device, the field holds the errno instead.
     pub detail: AtomicU64,
-    /// When the guard released the routes (monotonic ns).
+    /// The time at which the guard released the routes, in nanoseconds of the monotonic clock.
     pub released_ns: AtomicU64,
-    /// Index of the TUN device.
+    /// The interface index of the TUN device.
     pub ifindex: AtomicU64,
     /// Nonzero if no other director could take over. The guard then keeps the routes even if a heartbeat stops.
     pub alone: AtomicU64,
-    /// The guard's own heartbeat (monotonic ns).
+    /// The time of the guard's own last heartbeat, in nanoseconds of the monotonic clock.
     pub guard_heartbeat_ns: AtomicU64,
     slots: [Slot; SLOTS],
 }
@@ -59,7 +60,7 @@ pub enum Command {
     Hold = 0,
     /// Release the routes and exit.
     Release = 1,
-    /// Release the routes and exit, because the daemon detected that it had not run for too long.
+    /// Release the routes and exit, because the daemon has detected that it was itself stalled for too long.
     Stalled = 2,
 }
 
@@ -124,7 +125,7 @@ impl SharedPage {
 
     fn map(fd: &OwnedFd) -> io::Result<&'static SharedPage> {
         let length = NonZeroUsize::new(size_of::<SharedPage>()).unwrap_or(NonZeroUsize::MIN);
-        // SAFETY: a new mapping at an address of the kernel's choice aliases nothing of ours.
+        // SAFETY: the kernel chooses the address of this new mapping, so the mapping overlaps no existing memory.
         let start = unsafe {
             mmap(
                 None,
@@ -135,10 +136,10 @@ impl SharedPage {
                 0,
             )
         }?;
-        // SAFETY: the mapping is page-aligned (more than the 64 bytes we need), as long as
-        // SharedPage (both callers have made sure of the file's size), readable and writable, and
-        // never unmapped, so 'static holds. Every field is an atomic for which all bit patterns
-        // are valid, so stores of the other process are no data race.
+        // SAFETY: the mapping is page-aligned, which satisfies the 64-byte alignment of `SharedPage`. The mapping has
+        // the size of `SharedPage`, and both callers ensure that the file has that size too. The mapping is readable,
+        // writable and never unmapped, so the `'static` lifetime is valid. Every field is an atomic for which all bit
+        // patterns are valid, so stores by the other process cannot cause a data race.
         Ok(unsafe { start.cast::<SharedPage>().as_ref() })
     }
 
@@ -157,7 +158,7 @@ impl SharedPage {
         GuardState::from_word(self.state.load(Ordering::Acquire))
     }
 
-    /// Makes the page ready for a new guard. No guard may be alive.
+    /// Resets the page for a new guard process. Call this only while no guard process is running.
     pub fn reset_guard(&self) {
         for word in
             [&self.reason, &self.detail, &self.released_ns, &self.ifindex, &self.guard_heartbeat_ns]

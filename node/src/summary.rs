@@ -1,5 +1,5 @@
-//! Broadcasts this director's *summary*, a short status message, to the other directors twice a second and whenever it
-//! changes.
+//! Broadcasts this director's *summary*, a short status message, to the other directors. The summary is sent twice a
+//! second, and also whenever its content changes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

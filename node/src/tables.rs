@@ -12,25 +12,26 @@ use crate::clock::mono_ms;
 use crate::netlink::hops::Hops;
 use crate::node::Node;
 
-/// Delay before a rebuild, because changes come in bursts.
+/// The delay before a rebuild. Changes often come in quick succession, and the delay lets one rebuild cover several.
 const REBUILD_DELAY: Duration = Duration::from_millis(2);
 
 /// Polling interval. Polling is needed because there is no notification when a leader is lost or elected.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Polling interval after a start, until the first health version arrives. The director announces its VIPs as soon as
-/// its own checks have results, so those results must be in the tables by then.
+/// The polling interval from the daemon's start until the first health version arrives. The interval is short because
+/// the director announces its VIPs as soon as its own health checks have results, and those results must be in the
+/// tables by then.
 const STARTING_REFRESH: Duration = Duration::from_millis(10);
 
-/// The maximum time (ms) for which `STARTING_REFRESH` is used. A limit is needed because no health version arrives
-/// without a leader.
+/// The maximum time for which `STARTING_REFRESH` is used, in milliseconds. A limit is needed because no health version
+/// arrives while the cluster has no leader.
 const STARTING_MS: u64 = 30_000;
 
-/// After this many refreshes without a leader, this director's own check results are used for backends that the health
-/// version does not cover.
+/// After this many polls without a leader, the results of this director's own health checks are used for the backends
+/// that the health version does not cover.
 const LEADERLESS_REFRESHES: u32 = 6;
 
-/// The inputs from which tables were built.
+/// The inputs from which the tables were built.
 #[derive(Clone, PartialEq)]
 struct Inputs {
     hops: Arc<Hops>,
@@ -49,7 +50,7 @@ pub fn build(
     build_with(cluster, me, health, NextHops::from_routes(hops.table.clone(), None), previous)
 }
 
-/// Builds tables. This takes milliseconds with many listeners, so it must not run on an async task.
+/// Builds the tables. With many listeners the build takes milliseconds, so it must not run on an async task.
 fn build_with(
     cluster: &ClusterState,
     me: DirectorId,

@@ -1,4 +1,4 @@
-//! Measures session changes per second through three replicas in one process.
+//! Measures how many session changes per second can be replicated to three stores that run in one process.
 //!
 //! The three stores are real: they use raft-rs, RocksDB in temporary directories, and the wire encodings. Only the
 //! network is in memory. One director proposes changes in batches of a given size, and a change counts when all three
@@ -20,7 +20,7 @@ use holdfast_state_store::memory::MemoryNetwork;
 use holdfast_state_store::metrics::LATENCY_BOUNDS_US;
 use holdfast_state_store::{PeerCalls, Store, StoreConfig};
 
-/// Counts the session changes that a store has applied. A sink is the interface through which the store delivers them.
+/// Counts the session changes that a store has applied. The store reports each change through the `SessionSink` trait.
 #[derive(Default)]
 struct CountingSink(AtomicU64);
 
@@ -52,7 +52,7 @@ const DIRECTORS: usize = 3;
 const SHARDS: u16 = 16;
 /// Maximum number of changes in flight.
 const MAX_IN_FLIGHT: u64 = 50_000;
-/// Number of distinct sessions. Further creates repeat sessions that already exist.
+/// The number of distinct sessions. Once all have been created, further `Create` changes repeat existing sessions.
 const SESSIONS: u32 = 200_000;
 
 fn key(n: u32) -> FlowKey {
@@ -97,7 +97,7 @@ fn refresh(n: u32) -> SessionChange {
     })
 }
 
-/// Builds the change with a given number.
+/// A function that builds a change for the session with the given number.
 type MakeChange = fn(u32) -> SessionChange;
 
 struct Row {
@@ -111,8 +111,8 @@ struct Row {
     p99_us: u64,
 }
 
-/// The upper bound of the histogram bucket that contains the quantile `share` of the observations between `before` and
-/// `after`.
+/// Returns the upper bound of the histogram bucket that contains the quantile `share`. `before` and `after` are two
+/// snapshots of the histogram, and only the observations made between them are counted.
 fn quantile(before: &[u64], after: &[u64], share: f64) -> u64 {
     let counts: Vec<u64> = after.iter().zip(before).map(|(a, b)| a - b).collect();
     let rank = (counts.iter().sum::<u64>() as f64 * share) as u64;
@@ -130,9 +130,9 @@ fn applied(counts: &[Arc<CountingSink>]) -> u64 {
     counts.iter().map(|c| c.0.load(Ordering::Relaxed)).min().unwrap_or(0)
 }
 
-/// Waits until all but `max_pending` of `expected` changes have been applied everywhere. Changes can be lost when a new
-/// leader is elected (a director would propose them again). After two seconds without progress, returns the number of
-/// lost changes.
+/// Waits until every store has applied all but `max_pending` of the `expected` changes, and then returns 0. Changes can
+/// be lost when a new leader is elected (a real director would propose them again). After two seconds without
+/// progress, the function therefore gives up and returns the number of lost changes.
 async fn wait_until_applied(counts: &[Arc<CountingSink>], expected: u64, max_pending: u64) -> u64 {
     let (mut seen, mut since) = (applied(counts), Instant::now());
     while expected.saturating_sub(seen) > max_pending {
@@ -191,7 +191,7 @@ async fn measure(
             } else {
                 tokio::time::sleep(Duration::from_micros(500)).await;
             }
-            // Closed loop: keep the changes in flight below the capacity of the queues.
+            // Wait for the stores to catch up, so that the changes in flight stay below the capacity of the queues.
             lost += wait_until_applied(counts, start + proposed - lost, MAX_IN_FLIGHT).await;
             if started.elapsed() >= time {
                 break 'time;

@@ -9,7 +9,7 @@ use holdfast_schema::admin::{LeadingDrop, OutageKind};
 
 use super::report::Finding;
 
-/// The number of recent rounds that are evaluated, called the window.
+/// The length of the *window*, which is the number of recent rounds that are evaluated.
 const WINDOW_ROUNDS: usize = 10;
 
 /// Drops count as an outage only if they occur in at least this many rounds of the window. When a director takes over
@@ -19,12 +19,13 @@ const MIN_ROUNDS_WITH_DROPS: usize = 4;
 /// The minimum number of drops in the window for a reason in [`HARMFUL`] to count as an outage.
 const MIN_HARMFUL_DROPS: u64 = 100;
 
-/// The minimum number of drops in a round that count as a flood. This threshold applies to the reasons that are in
-/// neither [`FAULTS`] nor [`HARMFUL`]. Any sender can cause such drops without harming clients, and scanners do so on
-/// every idle director.
+/// The minimum number of drops in one round that counts as a flood. This threshold applies to the drop reasons that
+/// are in neither [`FAULTS`] nor [`HARMFUL`]. Any sender can cause such drops without harming clients. Port scanners,
+/// for example, cause them even on an idle director.
 const FLOOD_DROPS_PER_ROUND: u64 = 1_000;
 
-/// Reasons that point to a fault of the director or its network even when they are rare, with their remedies.
+/// The drop reasons that indicate a fault of the director or its network even when they are rare. Each reason is
+/// paired with its remedy.
 const FAULTS: [(&str, &str); 8] = [
     (
         "transport_checksum",
@@ -42,7 +43,8 @@ const FAULTS: [(&str, &str); 8] = [
     ("xdp_vlan", "deliver VIP and LIP traffic untagged"),
 ];
 
-/// Reasons that mean the loss of clients' packets but also occur briefly in normal operation, with their remedies.
+/// The drop reasons that mean that clients' packets are lost, but that also occur briefly in normal operation. Each
+/// group of reasons is paired with its remedy.
 const HARMFUL: [(&[&str], &str); 5] = [
     (
         &["no_backend"],
@@ -76,8 +78,8 @@ const HARMFUL: [(&[&str], &str); 5] = [
 /// A snapshot of the packet counters.
 #[derive(Clone, Debug, Default)]
 pub struct Sample {
-    /// The number of packets received for VIPs and local IPs (LIPs), excluding echo requests that the director
-    /// answered.
+    /// The number of packets received for VIPs and for local IPs (LIPs, the source addresses of packets to backends).
+    /// Echo requests that the director answered are not counted.
     pub packets: u64,
     /// Dropped packets by reason.
     pub dropped: BTreeMap<&'static str, u64>,
@@ -94,7 +96,8 @@ impl Sample {
         let mut packets = core.count(Count::ReceivedPackets);
         for (reason, count) in crate::metrics::collect::dropped_outside_the_core(counted) {
             match reason {
-                // This reason counts failed attempts, not packets. The packets are counted in `xsk_rx_dropped`.
+                // This reason counts failed attempts to get a receive buffer, not packets. The packets that are lost as
+                // a result are counted in `xsk_rx_dropped`.
                 "xsk_fill_ring_empty" => continue,
                 // The XDP program has already counted these packets as received.
                 "xdp_unsent" => {}
@@ -137,7 +140,8 @@ impl Drops {
         })
     }
 
-    /// Returns an outage if most packets are persistently dropped for the most frequent reason.
+    /// Returns an outage if the most frequent drop reason accounts for more than half of all packets, and the drops
+    /// persist for several rounds.
     pub fn finding(&self) -> Option<Finding> {
         let LeadingDrop { reason, packets, of_packets, .. } = self.leading()?;
         let fault = FAULTS.iter().find(|(fault, _)| *fault == reason);
@@ -174,8 +178,8 @@ impl Drops {
 mod tests {
     use super::*;
 
-    /// Returns the state after a series of rounds. Each item is a round's number of packets and how many of them were
-    /// dropped.
+    /// Returns the `Drops` that result from a series of rounds. Each item of `rounds` holds the number of packets
+    /// received in one round and the number of those packets that were dropped.
     fn drops_after(reason: &'static str, rounds: &[(u64, u64)]) -> Drops {
         let (mut drops, mut sample) = (Drops::default(), Sample::default());
         drops.record(sample.clone());

@@ -1,11 +1,12 @@
 //! Finds outages that health checks and Raft do not show.
 //!
-//! Once a second (a *round*) every director examines itself and broadcasts a [`report::Report`]. Any director
-//! [merges](report::merge) the reports into the outages of the cluster. All delays count rounds, not time, so a director
-//! that was stalled draws no conclusion from the pause.
+//! Once a second, every director runs its outage checks and broadcasts a [`report::Report`]. One such run is a *round*.
+//! Any director can [merge](report::merge) the reports into a list of the cluster's outages. All delays are measured in
+//! rounds instead of elapsed time, so a director that was stalled does not mistake its own pause for an outage.
 //!
 //! [`delivery`], [`drops`], [`redirects`], [`sessions`], [`unanswered`] and [`report`] make the decisions and do no
-//! I/O. [`packet`] encodes probes, `socket` sends them, and [`watch`] is the thread that runs the rounds.
+//! I/O. [`packet`] encodes the ICMP probes that test delivery through the routers, `socket` sends the probes, and
+//! [`watch`] is the thread that runs the rounds.
 
 pub mod delivery;
 pub mod drops;
@@ -17,7 +18,7 @@ mod socket;
 pub mod unanswered;
 pub mod watch;
 
-/// Joins the first three items and counts the rest.
+/// Formats the first three items as a comma-separated list, followed by the number of remaining items.
 fn list<T: ToString>(items: &[T]) -> String {
     let first: Vec<String> = items.iter().take(3).map(T::to_string).collect();
     match items.len() - first.len() {

@@ -1,5 +1,5 @@
-//! Encodes the ICMP probes that test delivery through the routers as Ethernet frames, and parses the frames that come
-//! back. Each probe carries a *token*, a number that identifies it in the reply. This module does no I/O.
+//! Builds the Ethernet frames of ICMP probes, which test whether the routers deliver packets, and parses the frames
+//! that come back. Each probe carries a *token*, a number that matches a reply to its probe. This module does no I/O.
 
 use std::net::IpAddr;
 
@@ -17,7 +17,7 @@ pub const PROTOCOL_OFFSETS: [usize; 2] = [ethernet::HEADER_LEN + 9, ethernet::HE
 const FRAGMENT_V6: u8 = 44;
 const FRAGMENT_HEADER_LEN: usize = 8;
 
-/// Where the ICMP header of a probe begins in a frame: IPv4, IPv6, and IPv6 with a fragment header.
+/// The offset of a probe's ICMP header in a frame, for IPv4, for IPv6, and for IPv6 with a fragment header.
 pub const ICMP_OFFSETS: [usize; 3] = [
     ethernet::HEADER_LEN + ipv4::HEADER_LEN,
     ethernet::HEADER_LEN + ipv6::HEADER_LEN,
@@ -88,9 +88,10 @@ impl Echo {
             (false, true) => icmp::ECHO_REPLY_V6,
         };
         let token = token.to_be_bytes();
-        // Identifier and sequence number are the token's low half.
+        // The ICMP identifier and sequence number are the low 32 bits of the token.
         let mut message = [&[kind, 0, 0, 0], &token[4..], &DELIVERY_PROBE_MAGIC, &token].concat();
-        // A stateful router must not match an unsolicited reply with a request of the same round.
+        // An echo reply that is sent as a probe gets a different identifier. Otherwise a stateful router could match it
+        // with an echo request that is sent at about the same time.
         if self.is_reply {
             message[4] ^= 0x80;
         }
@@ -119,7 +120,7 @@ pub struct Redirect {
     pub destination: IpAddr,
 }
 
-/// The redirect in a received frame, which may be truncated.
+/// Parses a received frame as a redirect, or returns `None` if it is not one. The frame may be truncated.
 pub fn redirect(frame: &[u8]) -> Option<Redirect> {
     let family_index = usize::from(is_ipv6(frame));
     let message = frame.get(ICMP_OFFSETS[family_index]..)?;
@@ -127,7 +128,8 @@ pub fn redirect(frame: &[u8]) -> Option<Redirect> {
     if found != ([ipv4::PROTOCOL_ICMP, ICMP_V6][family_index], REDIRECT[family_index]) {
         return None;
     }
-    // The destination follows 16 bytes of the quoted IPv4 header, or the IPv6 target address.
+    // In both families, the destination begins 16 bytes after the ICMP header. Those 16 bytes are the start of the
+    // quoted IP header in IPv4, and the target address in IPv6.
     let rest = message.get(icmp::HEADER_LEN + 16..)?;
     let destination = match family_index {
         0 => IpAddr::from(*rest.first_chunk::<4>()?),
@@ -136,10 +138,10 @@ pub fn redirect(frame: &[u8]) -> Option<Redirect> {
     Some(Redirect { to_mac: *frame.first_chunk()?, destination })
 }
 
-/// The token in a received frame, and whether the message is an echo reply.
+/// Returns the token in a received frame, and whether the frame's ICMP message is an echo reply.
 pub fn token(frame: &[u8]) -> Option<(u64, bool)> {
-    // Check only the offsets of the frame's own family. An ICMPv4 error quotes the probe at the offset that is used for
-    // IPv6 fragments, and must not be mistaken for an answer.
+    // Check only the offsets that apply to the frame's address family. An ICMPv4 error quotes the probe at the same
+    // offset at which an IPv6 fragment carries it, and such an error must not be mistaken for a reply to the probe.
     let offsets = if is_ipv6(frame) { &ICMP_OFFSETS[1..] } else { &ICMP_OFFSETS[..1] };
     offsets.iter().find_map(|&offset| {
         let (header, data) = frame.get(offset..)?.split_at_checked(icmp::HEADER_LEN)?;
@@ -176,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn unsolicited_reply_has_its_own_identifier() {
+    fn unsolicited_echo_reply_does_not_share_identifier_with_requests() {
         let address = "192.0.2.2".parse().unwrap();
         let identifier = |is_reply, token| {
             Echo { src: address, dst: address, is_reply, padded_to: None }.message(token)[4..6]

@@ -1,19 +1,21 @@
-//! Records ICMP redirects for VIPs and local IPs (LIPs), and warns about them. A round is one run of the outage checks,
-//! which happens once a second. This module does no I/O.
+//! Records ICMP redirects for VIPs and local IPs (LIPs, the source addresses of packets to backends), and warns about
+//! the redirects. A round is one run of the outage checks, which happens once a second. This module does no I/O.
 //!
-//! A router that redirects a director's probes also redirects clients and backends in that subnet. Those hosts then
-//! send to one director for minutes, regardless of the routes.
+//! Directors send ICMP probes to these addresses through the routers. A router that redirects the probes also redirects
+//! the clients and backends in the director's subnet. Those hosts then send to one director for minutes, regardless of
+//! the routes.
 
 use std::collections::BTreeMap;
 
 use super::delivery::Targets;
 use super::packet::Redirect;
 
-/// The number of rounds for which a redirect is reported. Linux stops after nine redirects to a host that ignores them,
-/// and the director's probes do ignore them. The absence of further redirects therefore does not prove a repair.
+/// The number of rounds for which a redirect is reported. A Linux router stops sending redirects to a host that has
+/// ignored nine of them, and the director ignores them when it sends probes. The absence of further redirects therefore
+/// does not prove that the router has been fixed.
 const REPORT_ROUNDS: u32 = 3_600;
 
-/// For each data interface, the rounds since its last redirect.
+/// For each data interface, the number of rounds since the last redirect arrived on it.
 #[derive(Debug, Default)]
 pub struct Redirects(BTreeMap<String, u32>);
 
@@ -35,7 +37,7 @@ impl Redirects {
         }
     }
 
-    /// One warning for each interface.
+    /// Returns one warning for each interface that has recently received a redirect.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
         self.0.keys().map(|interface| {
             format!(

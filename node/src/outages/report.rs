@@ -1,5 +1,5 @@
-//! Defines the outage report that each director broadcasts about itself, and merges all reports into the cluster's
-//! outages. A director produces one report in each *round*, once a second. This module does no I/O.
+//! Defines the outage report that each director broadcasts about itself, and merges the reports of all directors into a
+//! list of the cluster's outages. A director produces one report per *round* (once a second). This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -20,11 +20,11 @@ const MTU_GRACE_ROUNDS: u32 = 5;
 /// An outage that one director has found by itself.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Finding {
-    /// An [`OutageKind`]'s label. This is a string because a later software release may have more kinds.
+    /// The label of an [`OutageKind`]. The field is a string because a later software release may have more kinds.
     pub kind: String,
-    /// The cause, without the director's name.
+    /// A description of the cause. It does not include the director's name.
     pub message: String,
-    /// What the operator should do.
+    /// The action that the operator should take.
     pub remedy: String,
 }
 
@@ -45,18 +45,18 @@ pub struct Report {
     pub warnings: Vec<String>,
     /// The smallest MTU of the director's data interfaces, or `None` if the director is not in service.
     pub mtu: Option<u32>,
-    /// The MTU has just changed and is not compared yet.
+    /// Whether the MTU has changed too recently to be compared with the MTUs of the other directors.
     pub mtu_is_new: bool,
     /// The VIPs for which the director has forwarded a client's packet in this round.
     pub receiving: BTreeSet<IpAddr>,
-    /// The listener-backend pairs whose new connections get no answer on this director.
+    /// The listener-backend pairs for which this director sees new connections but no answer from the backend.
     pub suspects: Vec<Suspect>,
-    /// The pairs that other directors suspect but for which this director has forwarded a backend's answer, each with
-    /// the number of rounds since that answer.
+    /// The pairs that other directors list in `suspects`, but for which this director has forwarded an answer from the
+    /// backend. Each pair comes with the number of rounds since that answer.
     pub answered: BTreeSet<(Pair, u32)>,
 }
 
-/// How long this director has had its MTU.
+/// Tracks the number of rounds for which this director's MTU has been unchanged.
 #[derive(Debug, Default)]
 pub struct MtuAge {
     mtu: Option<u32>,
@@ -75,11 +75,11 @@ impl MtuAge {
 /// The result of merging the reports of all directors.
 #[derive(Clone, Debug, Default)]
 pub struct Merged {
-    /// The outages, causes before their consequences.
+    /// The outages, ordered so that causes come before their consequences.
     pub outages: Vec<Outage>,
     /// Warnings about conditions that the directors cannot verify.
     pub warnings: Vec<String>,
-    /// Listeners whose connections get no answer.
+    /// The listeners whose connections get no answer from a backend.
     pub unanswered: BTreeSet<ListenerId>,
 }
 
@@ -163,7 +163,8 @@ fn unanswered_finding(
     };
     let (health, running) = match group.spec.health.check {
         HealthCheck::None => (", and the group has no health check", "the backends run, that "),
-        // A slow health check may already be failing without having reached `fall` consecutive failures.
+        // The remedy still asks whether the backends run, because a slow health check may be failing without having
+        // reached the `fall` consecutive failures that mark a backend as unhealthy.
         _ if silent.len() == 1 => {
             (", which is still counted as healthy", "the backends run, that ")
         }
@@ -185,7 +186,7 @@ mod tests {
     use crate::announce::desired::tests::cluster;
 
     #[test]
-    fn equal_findings_merge_and_mtus_are_compared() {
+    fn equal_findings_are_merged_and_differing_mtus_are_reported() {
         let finding = Finding::new(OutageKind::BgpDown, "it is\u{1b}down".to_owned(), "repair it");
         let report = |mtu| Report { findings: vec![finding.clone()], mtu, ..Report::default() };
         let (wide, narrow, drained) = (report(Some(1500)), report(Some(1400)), Report::default());

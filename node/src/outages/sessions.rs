@@ -20,13 +20,13 @@ pub struct Sessions(BTreeMap<String, Down>);
 struct Down {
     rounds: u32,
     finding: Finding,
-    /// Whether the finding quotes a BGP protocol error. Such a finding is kept even if later attempts fail with less
-    /// informative socket errors.
+    /// Whether the finding quotes a BGP protocol error. Such a finding is kept even if later connection attempts fail
+    /// with less informative socket errors.
     specific: bool,
 }
 
 impl Sessions {
-    /// Records BIRD's state in this round.
+    /// Records the state that the routing daemon BIRD reports in this round.
     pub fn record(&mut self, bird: &Result<Exported, BirdError>) {
         let mut before = std::mem::take(&mut self.0);
         for (name, finding, specific) in down(bird) {
@@ -124,7 +124,7 @@ mod tests {
             r#"BGP session r1 is down: BIRD reports "Idle Received: Bad\u{1b}[2J peer AS""#;
         assert_eq!(finding.message, expected);
         sessions.record(&bird(None, "Init"));
-        assert_eq!(sessions.findings(), [], "BFD comes up after BGP");
+        assert_eq!(sessions.findings(), [], "BFD gets time to come up after BGP is established");
         (1..MIN_DOWN_ROUNDS).for_each(|_| sessions.record(&bird(None, "Down")));
         assert_eq!(sessions.findings()[0].kind, "bfd_down");
         sessions.record(&bird(None, "Up"));

@@ -21,7 +21,8 @@ use super::delivery::{Probe, Router};
 use super::packet::{self, ICMP_OFFSETS, ICMP_V6, PROTOCOL_OFFSETS, REDIRECT, Redirect};
 use crate::netlink::watch::Network;
 
-/// The number of probes that are sent without a pause. The replies to one burst fit into the receive buffer.
+/// The number of probes in one *burst*, a series that is sent without a pause. The replies to one burst fit into the
+/// receive buffer.
 const PROBES_PER_BURST: usize = 25;
 
 /// The pause after a burst.
@@ -30,8 +31,8 @@ const BURST_PAUSE: Duration = Duration::from_millis(20);
 /// The maximum number of routers that are probed in each address family.
 const MAX_ROUTERS: usize = 4;
 
-/// The number of bytes that are received of each frame. This covers a probe's identifying token and a redirect's
-/// destination.
+/// The maximum number of bytes that are read from each received frame. This length includes the token that identifies
+/// a probe, and the destination address in a redirect.
 const SNAP_LEN: usize = 128;
 
 /// Sends and receives probes, with one packet socket for each address family.
@@ -61,8 +62,8 @@ fn filter(ether_type: u16) -> Vec<SockFilter> {
         ]
     };
     let family_index = usize::from(ether_type == ethernet::TYPE_IPV6);
-    // Test for redirects first. The other tests load from larger offsets, and a load beyond the end of a frame rejects
-    // the frame.
+    // Test for redirects first. The tests for the magic number load from larger offsets, and BPF rejects a frame as
+    // soon as a load goes beyond its end.
     let redirects = [
         SockFilter::new(LOAD_BYTE, 0, 0, PROTOCOL_OFFSETS[family_index] as u32),
         SockFilter::new(EQUALS, 0, 3, [ipv4::PROTOCOL_ICMP, ICMP_V6][family_index].into()),
@@ -101,8 +102,8 @@ impl Prober {
         Ok(Prober { sockets, links: BTreeMap::new() })
     }
 
-    /// Lists the resolved gateways on the data interfaces, ordered by the prefix length of their routes, shortest
-    /// first.
+    /// Lists the gateways on the data interfaces whose MAC addresses are resolved. The gateways are ordered by the
+    /// prefix length of their routes, shortest first.
     pub fn routers(&mut self, network: &Network) -> io::Result<Vec<Router>> {
         let mut addresses = Vec::new();
         self.links.clear();
@@ -182,8 +183,8 @@ impl Prober {
         (answered, redirects)
     }
 
-    /// Sends one probe. A probe that cannot be sent counts as lost. This causes no false outage, because the control
-    /// probes that it is compared with are then lost too.
+    /// Sends one probe. A probe that cannot be sent counts as lost. A send failure causes no false outage, because lost
+    /// probes are compared with control probes, and the control probes cannot be sent either.
     fn send(&self, probe: &Probe, token: u64) {
         let Router { interface, own_mac, mac, mtu, .. } = &probe.router;
         let Some(link) = self.links.get(interface) else { return };

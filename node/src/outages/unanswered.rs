@@ -1,12 +1,14 @@
 //! Finds backends that pass their health checks but do not answer clients. A round is one run of the outage checks,
 //! which happens once a second. This module does no I/O.
 //!
-//! Health checks come from a director's own address, whereas answers to clients take another route. A TCP backend
-//! answers every SYN, even during a flood. A listener-backend pair whose new connections get no packet in return
-//! therefore becomes a [`Suspect`]. UDP is not evaluated, because many UDP services never answer.
+//! Health checks are sent from a director's own address, so a backend's answers to them take a different route than its
+//! answers to clients. A TCP backend answers every SYN, even during a flood. If the new connections of a
+//! listener-backend pair get no packet from the backend, the pair therefore becomes a [`Suspect`]. UDP is not
+//! evaluated, because many UDP services never answer.
 //!
-//! With `dnat`, an answer may pass through any director. Each director therefore publishes its suspects, and the other
-//! directors report when they last forwarded an answer for each suspect. A recent answer refutes the suspect.
+//! In the forwarding mode `dnat`, a backend's answer may pass through any director. Each director therefore publishes
+//! its suspects, and the other directors report when they last forwarded an answer for each suspect. A recent answer
+//! *refutes* the suspect, which is then forgotten.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -22,43 +24,45 @@ const MAX_SUSPECTS: usize = 256;
 /// The number of rounds that other directors get to refute a suspect.
 const REFUTATION_ROUNDS: u32 = 3;
 
-/// The minimum number of unanswered attempts through a listener, summed over all directors, that count as an outage.
+/// The minimum number of unanswered connection attempts that counts as an outage of a listener. The attempts are summed
+/// over all directors.
 const MIN_ATTEMPTS: u64 = 3;
 
-/// A suspect is forgotten after this many rounds without an attempt.
+/// A suspect is forgotten after this many rounds without a connection attempt.
 const EXPIRY_ROUNDS: u32 = 20;
 
 /// This director's totals for one pair since the daemon started.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Counts {
-    /// Sessions opened.
+    /// The number of sessions that were opened.
     pub opened: u64,
-    /// Packets from clients.
+    /// The number of packets from clients.
     pub requests: u64,
-    /// Packets from the backend.
+    /// The number of packets from the backend.
     pub answers: u64,
 }
 
-/// How a pair is evaluated.
+/// The parameters with which a pair is evaluated.
 #[derive(Clone, Copy, Debug)]
 pub struct Rule {
-    /// Whether answers may pass through other directors. If so, only new connections count as attempts. If not,
-    /// retransmissions count too.
+    /// Whether the backend's answers may pass through other directors. If so, only new connections count as connection
+    /// attempts. If not, the clients' retransmissions count too.
     pub shared: bool,
-    /// Rounds to wait, so that the health check can find a dead backend first.
+    /// The number of rounds to wait before the pair is reported, so that the health check can detect a dead backend
+    /// first.
     pub grace_rounds: u32,
 }
 
-/// A pair whose new connections get no answer on one director.
+/// A pair for which one director sees new connections but no answer from the backend.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Suspect {
     /// The listener and the backend.
     pub pair: Pair,
-    /// Unanswered attempts.
+    /// The number of unanswered connection attempts.
     pub attempts: u64,
-    /// Rounds since the first attempt.
+    /// The number of rounds since the first unanswered attempt.
     pub rounds: u32,
-    /// Whether the health check has had time to fail.
+    /// Whether the pair has been a suspect for so long that the health check would have detected a dead backend.
     pub overdue: bool,
 }
 
@@ -67,7 +71,7 @@ pub struct Suspect {
 pub struct Tracker {
     round: u32,
     counts: HashMap<Pair, Counts>,
-    /// The last round with an answer.
+    /// For each pair, the last round in which the backend answered.
     answered: HashMap<Pair, u32>,
     /// Each suspect, with the round of its last attempt.
     suspects: BTreeMap<Pair, (Suspect, u32)>,
@@ -75,8 +79,8 @@ pub struct Tracker {
 
 impl Tracker {
     /// Records the totals of one round and returns their increase since the previous round. `rule` returns `None` for
-    /// pairs that are not evaluated now. `remote_answer_ages` has the number of rounds since another director last
-    /// forwarded an answer.
+    /// pairs that are not evaluated now. `remote_answer_ages` holds, for each pair, the number of rounds since another
+    /// director last forwarded an answer from the backend.
     pub fn record(
         &mut self,
         counts: HashMap<Pair, Counts>,
@@ -132,7 +136,7 @@ impl Tracker {
         self.suspects.values().map(|(suspect, _)| suspect.clone()).collect()
     }
 
-    /// The rounds since this director last forwarded an answer.
+    /// The number of rounds since this director last forwarded an answer from the pair's backend.
     pub fn last_answer(&self, pair: &Pair) -> Option<u32> {
         self.answered.get(pair).map(|round| self.round - round)
     }
@@ -156,8 +160,8 @@ mod tests {
     const FULL_NAT: Option<Rule> = Some(Rule { shared: false, grace_rounds: 5 });
     const DNAT: Option<Rule> = Some(Rule { shared: true, grace_rounds: 5 });
 
-    /// Runs one round. `new` has the numbers of new sessions, client packets and answers. Returns whether there is an
-    /// outage.
+    /// Runs one round, and returns whether there is an outage. `new` holds the round's numbers of new sessions, client
+    /// packets and backend packets.
     fn round(tracker: &mut Tracker, rule: Option<Rule>, new: [u64; 3], age: Option<u32>) -> bool {
         let Counts { opened, requests, answers } =
             tracker.counts.get(&PAIR).copied().unwrap_or_default();
@@ -175,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn one_retransmitting_client_is_reported_until_answered() {
+    fn unanswered_syns_of_one_client_are_an_outage_until_backend_answers() {
         let mut tracker = Tracker::default();
         let syns = [[1, 1, 0], [0, 1, 0], [0; 3], [0, 1, 0], [0; 3], [0; 3], [0, 0, 1]];
         let found = syns.map(|new| round(&mut tracker, FULL_NAT, new, None));
@@ -192,9 +196,9 @@ mod tests {
     }
 
     #[test]
-    fn floods_and_exempt_pairs_are_not_reported() {
-        // The cases are a flood with few answers, an exempt pair (one-way UDP or an unhealthy backend), and packets
-        // that belong to old connections.
+    fn floods_exempt_pairs_and_old_connections_are_not_outages() {
+        // There are three cases: a flood of which few packets are answered; a pair that is exempt from evaluation, such
+        // as one-way UDP or an unhealthy backend; and client packets that all belong to old connections.
         for (rule, new) in [(FULL_NAT, [9_999, 9_999, 1]), (None, [9, 9, 0]), (DNAT, [0, 99, 0])] {
             let mut tracker = Tracker::default();
             assert!((0..30).all(|_| !round(&mut tracker, rule, new, None)));

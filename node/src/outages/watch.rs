@@ -1,6 +1,6 @@
 //! Runs the outage checks on a dedicated thread, and shares the resulting reports with the rest of the daemon. A round
 //! is one run of the outage checks, which happens once a second. A local IP (LIP) is a source address that directors
-//! use for packets to backends.
+//! use for packets to backends. A probe is an ICMP message that tests whether the routers deliver packets.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -112,7 +112,8 @@ struct RoundContext<'a> {
     others: BTreeMap<DirectorId, Arc<Report>>,
     /// Whether this director is active and ready.
     serving: bool,
-    /// Whether some running director sends no reports, because it runs an older software release or has just started.
+    /// Whether another running director sends no reports. Such a director either runs an older software release or has
+    /// just started.
     mixed_releases: bool,
 }
 
@@ -153,8 +154,8 @@ impl Watch {
         let peers = context.node.store.peers();
         let alone = !peers.is_empty() && peers.iter().all(|peer| !peer.up);
         match &*bird {
-            // This director is cut off from the network, and the other directors report it as down. Reset the counts,
-            // so that its BGP sessions get the usual time to come up when the network returns.
+            // This director is cut off from the network, and the other directors report it as down. Forget how long the
+            // BGP sessions have been down, so that they get the usual time to come up when the network returns.
             Ok(bird) if alone && bird.established.is_empty() => {
                 self.sessions = Sessions::default();
                 report.warnings.extend(bird.down.iter().map(|session| {
@@ -169,7 +170,8 @@ impl Watch {
         report.findings.extend(self.sessions.findings());
     }
 
-    /// Looks for unanswered connections. Returns the traffic that has arrived.
+    /// Looks for connections that the backends do not answer. Returns a summary of the traffic that the directors have
+    /// received in this round.
     fn check_connections(
         &mut self,
         context: &RoundContext<'_>,
@@ -192,7 +194,8 @@ impl Watch {
             let (listener, (_, health)) = (listeners.get(listener)?, backends.get(backend)?);
             let healthy = [&cluster_health.healthy, &local_health.healthy]
                 .map(|all| all.get(backend).copied());
-            // Without BGP the routers do not know which director owns a LIP.
+            // Without BGP, the routers do not know which director owns a LIP. A backend's answer may then pass through
+            // any director, as it does with `dnat`.
             let shared = listener.mode == ForwardingMode::Dnat || node.spec.announce.is_none();
             let applies = context.serving
                 && listener.protocol == Protocol::Tcp
@@ -229,7 +232,7 @@ impl Watch {
         traffic
     }
 
-    /// Evaluates the last round's probes, and chooses the next targets.
+    /// Evaluates the probes of the last round, and chooses the addresses to probe next.
     fn check_delivery(
         &mut self,
         context: &RoundContext<'_>,
@@ -263,7 +266,7 @@ impl Watch {
         let announced = node.spec.announce.is_none()
             || announces(node.announced.lock().announcement.as_deref())
             || context.others.keys().any(peer_announces);
-        // If no director announces routes, probes are pointless: the cause of their loss is already known.
+        // If no director announces routes, the probes would be lost for a known reason, so none are sent.
         if !context.serving || !announced {
             return None;
         }
@@ -316,8 +319,8 @@ fn counts(counted: &PairTotals) -> Option<(Pair, Counts)> {
     Some(((counted.listener?, counted.backend?), counts))
 }
 
-/// The number of rounds that a health check needs to detect a dead backend, limited so that the outage is still
-/// reported promptly.
+/// The number of rounds that a health check needs to detect a dead backend. The result is capped, so that an outage is
+/// reported promptly even if the health check is slow.
 fn grace_rounds(health: &HealthSpec) -> u32 {
     let ms = u32::from(health.fall) * health.interval_ms + health.timeout_ms;
     (ms.div_ceil(1_000) + 1).clamp(5, 9)

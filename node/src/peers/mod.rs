@@ -1,5 +1,5 @@
-//! Defines and handles the messages that the directors' daemons exchange over the store's connections. The messages are
-//! JSON, because they are infrequent and a new field must not break an old peer.
+//! Defines and handles the messages that the directors' daemons exchange over the state store's connections. The
+//! messages are JSON, because they are infrequent and a new field must not break a peer that runs an older release.
 //!
 //! A planned change is a director's join, drain or undrain. The control group is the Raft group that stores membership
 //! and configuration. A health version is a numbered, cluster-wide record of which backends are healthy.
@@ -24,7 +24,7 @@ use crate::node::Node;
 use crate::outages::report::Report;
 use crate::recovery;
 
-/// A summary older than this (ms) is stale and ignored.
+/// A director's `Summary` is ignored once it is older than this many milliseconds.
 pub const SUMMARY_LIFETIME_MS: u64 = 3_000;
 
 /// Best-effort broadcast messages.
@@ -33,7 +33,7 @@ pub const SUMMARY_LIFETIME_MS: u64 = 3_000;
 pub enum Message {
     /// The results of the sender's health checks.
     HealthReport(HealthReport),
-    /// The backends' health as decided by the control group's leader.
+    /// The health of the backends, as decided by the leader of the control group.
     HealthVersion(HealthVersion),
     /// The sender's status.
     Summary(Box<Summary>),
@@ -51,8 +51,8 @@ pub struct Summary {
     /// The reasons why the director is not ready.
     #[serde(default)]
     pub not_ready: Vec<String>,
-    /// The state of the director's VIPs in BIRD: `announced`, `worse` (lowered preference) or `withdrawn`. `None` if
-    /// the state is unknown or announcements are not configured.
+    /// The state of the director's VIPs in the routing daemon BIRD: `announced`, `worse` (lowered preference) or
+    /// `withdrawn`. `None` if the state is unknown or announcements are not configured.
     pub announcement: Option<String>,
     /// Whether the director is configured to announce routes at all.
     pub announces: bool,
@@ -75,13 +75,13 @@ pub struct Summary {
     /// Whether an operator has configured this director to keep the cluster at its current data format.
     #[serde(default)]
     pub holds_format: bool,
-    /// When the director's certificate expires (Unix time, s).
+    /// The expiry time of the director's certificate, in seconds since the Unix epoch.
     #[serde(default)]
     pub certificate_ends_s: Option<i64>,
 }
 
 impl Summary {
-    /// Why this director cannot take traffic, or `None` if it is ready and BIRD announces its VIPs.
+    /// Returns the reason why this director cannot take traffic, or `None` if it is ready and BIRD announces its VIPs.
     pub fn unavailable_reason(&self) -> Option<String> {
         if !self.ready {
             return Some(format!("not ready ({})", self.not_ready.join(", ")));
@@ -95,7 +95,7 @@ impl Summary {
     }
 }
 
-/// Explains an announcement other than `announced`.
+/// Explains, for the operator, a value of `Summary::announcement` other than `announced`.
 pub fn announcement_problem(announcement: Option<&str>) -> &'static str {
     match announcement {
         Some("withdrawn") => "BIRD announces none of its VIPs",
@@ -126,12 +126,13 @@ pub enum Request {
     Drain,
     /// Queries the director's state in the control group, which may have lost its majority.
     Standing {
-        /// Set if the sender intends to re-create the group. No other director may do so for a while.
+        /// The sender's ID, if the sender intends to re-create the control group. No other director may then re-create
+        /// the group for a while.
         recovers: Option<DirectorId>,
     },
 }
 
-/// Resources that sessions use.
+/// A set of listeners, backends and local IPs that sessions may be using.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ResourceSet {
     /// Listeners.
@@ -165,7 +166,7 @@ impl ResourceSet {
 pub enum Response {
     /// The director's progress in replicating its sessions for a planned change.
     Flush {
-        /// Whether all sessions that existed here when the planned change began are replicated.
+        /// Whether the responding director has replicated all sessions that it had when the planned change began.
         flushed: bool,
         /// The number of sessions that are currently unreplicated.
         unreplicated: u64,
@@ -185,17 +186,17 @@ pub enum Response {
 /// The sessions one director holds.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct HeldSessions {
-    /// The sessions, and whether the store has acknowledged each.
+    /// The sessions, each with a flag that is true if the state store has acknowledged the session.
     pub sessions: Vec<(SessionRecord, bool)>,
-    /// For each session, how long ago (ms) this director last received a packet from the client; `None` if never.
-    /// The first releases do not send this field.
+    /// For each session, the number of milliseconds since this director last received a packet from the client, or
+    /// `None` if it has received no such packet. The first software releases do not send this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_seen_ms: Option<Vec<Option<u32>>>,
     /// Whether the list was truncated at the limit.
     pub truncated: bool,
 }
 
-/// How many sessions one director holds, by owner and state.
+/// The number of sessions that one director holds, broken down by owner and by session state.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct HeldCount {
     /// Session counts by owner, then by state.
@@ -220,7 +221,7 @@ impl Summaries {
         (mono_ms() < at_ms + SUMMARY_LIFETIME_MS).then(|| summary.clone())
     }
 
-    /// Whether another director that is ready and announced has healthy backends for this VIP.
+    /// Whether another director is ready, announces its routes, and has healthy backends for this VIP.
     pub fn any_serves(&self, vip: IpAddr) -> bool {
         let now_ms = mono_ms();
         let received = self.received.lock();
@@ -231,8 +232,8 @@ impl Summaries {
     }
 }
 
-/// Receives messages and requests from other directors. The inbox is created before the `Node`, because the store
-/// cannot be opened without an inbox.
+/// Receives messages and requests from other directors. The inbox is created before the `Node`, because the `Node`
+/// needs the state store, and the store cannot be opened without an inbox.
 #[derive(Default)]
 pub struct Inbox {
     node: OnceLock<Arc<Node>>,
@@ -241,7 +242,7 @@ pub struct Inbox {
 impl Inbox {
     /// Connects the inbox to the node that handles messages and requests from now on.
     pub fn connect(&self, node: Arc<Node>) {
-        // A second call would be a defect; the first node stays.
+        // A second call of `connect` would be a bug. In that case the inbox keeps the first node.
         let _ = self.node.set(node);
     }
 }
@@ -266,7 +267,7 @@ impl PeerCalls for Inbox {
             Ok(Message::HealthVersion(version)) => node.health.apply(version),
             Ok(Message::Summary(summary)) => node.summaries.put(from, *summary),
             Ok(Message::Outages(report)) => node.outages.put(from, *report),
-            // Probably a message from a newer release. Ignore it.
+            // The message probably comes from a newer software release, so it is ignored.
             Err(error) => tracing::debug!(%from, %error, "cannot parse a peer message"),
         }
     }
@@ -314,10 +315,11 @@ mod tests {
     }
 
     #[test]
-    fn only_ready_announced_director_serves_vip() {
+    fn director_serves_vip_only_when_ready_and_announcing() {
         assert!(serves(true, Some("announced")));
         assert!(!serves(false, Some("announced")));
-        // In order: the director is draining, its BGP sessions are down, its BIRD does not respond.
+        // The three cases are a draining director, a director whose BGP sessions are down, and a director whose BIRD
+        // does not respond.
         for announcement in [Some("worse"), Some("withdrawn"), None] {
             assert!(!serves(true, announcement), "{announcement:?}");
         }

@@ -1,7 +1,7 @@
 //! Tests that the peer messages of different software releases are compatible.
 //!
-//! `tests/messages/9c75bef.txt` holds the messages of commit `9c75bef` (release 0.1.0), one per line. That commit's
-//! code generated the file from the values below.
+//! `tests/messages/9c75bef.txt` holds the messages as commit `9c75bef` (release 0.1.0) serialized them, one per line.
+//! The code of that commit generated the file from the values that this module defines.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -145,7 +145,11 @@ fn add_unknown_fields(value: &mut Value, within: &str) {
 #[track_caller]
 fn assert_compatible<T: Serialize + DeserializeOwned + Debug>(old_json: &str, value: &T) {
     let read = |text: &str| format!("{:?}", serde_json::from_str::<T>(text).expect(text));
-    assert_eq!(read(old_json), format!("{value:?}"), "a message from an older release");
+    assert_eq!(
+        read(old_json),
+        format!("{value:?}"),
+        "a message from an older release must be parsed correctly"
+    );
     let (old, new) =
         (serde_json::from_str(old_json).unwrap(), serde_json::to_value(value).unwrap());
     assert!(
@@ -157,7 +161,7 @@ fn assert_compatible<T: Serialize + DeserializeOwned + Debug>(old_json: &str, va
     assert_eq!(
         read(&later.to_string()),
         format!("{value:?}"),
-        "a message with fields from a later release"
+        "unknown fields from a later release must be ignored"
     );
 }
 

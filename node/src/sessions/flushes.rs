@@ -11,7 +11,7 @@ use holdfast_schema::cluster::PlannedChange;
 /// The flush state of one planned change.
 #[derive(Clone, Copy, Debug)]
 struct FlushState {
-    /// When this director first saw the planned change.
+    /// The time at which this director first saw the planned change.
     since_ms: u64,
     /// The number of sweep passes completed since `since_ms`.
     passes: u64,
@@ -24,7 +24,7 @@ struct FlushState {
 pub struct Flushes(BTreeMap<u64, FlushState>);
 
 impl Flushes {
-    /// Updates the set of planned changes.
+    /// Starts a flush for each new planned change, and forgets the changes that have ended.
     pub fn begin(&mut self, planned: &[PlannedChange], now_ms: u64) {
         if self.0.is_empty() && planned.is_empty() {
             return;
@@ -39,9 +39,9 @@ impl Flushes {
         }
     }
 
-    /// Records a completed sweep pass. The first pass to complete may have started before the flush, so only after
-    /// the second has every session been visited under the flush policy. `unreplicated_before` counts the sessions
-    /// that existed at a given time and are not replicated yet.
+    /// Records a completed sweep pass. A flush needs at least two completed passes, because the first of them may have
+    /// started before the flush began and so may have skipped sessions. `unreplicated_before` counts the sessions that
+    /// existed at a given time and are not replicated yet.
     pub fn pass_complete(&mut self, unreplicated_before: impl Fn(u64) -> u64) {
         for state in self.0.values_mut().filter(|state| !state.done) {
             state.passes += 1;
@@ -68,7 +68,7 @@ mod tests {
         let mut flushes = Flushes::default();
         flushes.begin(&planned, 1_000);
         flushes.pass_complete(|_| 0);
-        assert!(!flushes.done(7), "this pass may have begun earlier");
+        assert!(!flushes.done(7), "the first pass may have begun before the flush");
         flushes.begin(&planned, 1_500);
         flushes.pass_complete(|since_ms| if since_ms == 1_000 { 3 } else { 0 });
         assert!(!flushes.done(7));

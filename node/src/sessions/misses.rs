@@ -1,6 +1,6 @@
-//! Handles *misses*, which are packets whose session is unknown or possibly stale on this director. The worker holds
-//! such a packet while this module queries the other directors. A *denial* is their answer that the session does not
-//! exist.
+//! Handles *misses*, which are packets whose session on this director is either unknown or possibly stale. The worker
+//! (a forwarding thread) holds such a packet while this module sends a *query* to ask the other directors for the
+//! session. A *denial* is their answer that the session does not exist.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -19,8 +19,8 @@ use crate::node::Node;
 /// Maximum number of concurrent queries.
 pub const MAX_CONCURRENT_QUERIES: usize = 1_024;
 
-/// How long the other directors may take to answer. A worker holds a packet for only 20 ms and a later answer is
-/// useless, so this deadline is slightly shorter.
+/// The maximum time to wait for the other directors' answers. A worker holds a packet for only 20 ms, and a later
+/// answer is useless, so this deadline is slightly shorter than 20 ms.
 const DEADLINE: Duration = Duration::from_millis(18);
 
 /// Sends queries to the other directors and passes their answers to the workers.
@@ -28,8 +28,8 @@ pub struct MissHandler {
     node: Arc<Node>,
     runtime: Handle,
     permits: Arc<Semaphore>,
-    /// The queries in progress, which are tracked in order to drop duplicates. A worker repeats its query after 5 ms,
-    /// but the store already retries the query at the same interval.
+    /// The queries in progress, which are tracked so that duplicates can be dropped. A worker repeats its query after
+    /// 5 ms. The repetition is unnecessary, because the store already retries the query at the same interval.
     in_progress: Arc<Mutex<HashSet<(WorkerId, u64)>>>,
 }
 
@@ -44,10 +44,11 @@ impl MissHandler {
         }
     }
 
-    /// Queries the other directors, unless the same query is in progress, and answers the worker.
+    /// Queries the other directors and passes the result to the worker. Does nothing if the same query is already in
+    /// progress.
     pub fn handle(&self, worker: WorkerId, query: MissQuery) {
-        // Fragments are easy to forge, so their queries must leave capacity for queries about sessions. A refused
-        // fragment query is repeated later.
+        // IP fragments are easy to forge, so queries about fragments are refused once half of the capacity is in use.
+        // The other half remains for queries about sessions. A refused fragment query is repeated later.
         let crowded = self.permits.available_permits() < MAX_CONCURRENT_QUERIES / 2;
         if crowded && query.kind == MissKind::Fragment {
             return reply(&self.node, worker, MissAnswer::Unknown { id: query.id });
@@ -81,7 +82,7 @@ impl MissHandler {
     }
 }
 
-/// Converts the store's verdict into the answer for a worker.
+/// Converts the result of the store's query into the answer for a worker.
 pub fn answer(
     query: &MissQuery,
     verdict: MissVerdict,

@@ -17,21 +17,21 @@ use parking_lot::Mutex;
 
 use super::flushes::Flushes;
 
-/// The minimum number of records visited per step during a planned change, so that new sessions do not wait for the
-/// rest of a slow pass.
+/// The minimum number of records that one step visits during a planned change. This minimum speeds up each pass, so
+/// that new sessions do not have to wait for the rest of a slow pass before they are replicated.
 const FLUSH_BUDGET: usize = 65_536;
 
-/// Minimum number of records visited per step, however many changes are pending.
+/// The minimum number of records that one step visits, regardless of the number of pending changes.
 const MIN_BUDGET: usize = 64;
 
 /// The number of changes that the store accepts or refuses as one batch.
 const CHANGES_PER_BATCH: usize = 512;
 
-/// How long (ms) a shard's pending changes are kept while the store accepts none of them.
+/// A shard's pending changes are dropped once the store has accepted none of them for this many milliseconds.
 const PENDING_TIMEOUT_MS: u64 = 1_000;
 
-/// Minimum interval (ms) between full resyncs from the store. A resync is needed when more sessions failed to fit
-/// into the table than could be remembered individually.
+/// The minimum interval between full resyncs, in milliseconds. A full resync reloads all sessions from the store. It is
+/// needed when so many sessions did not fit into the table that they could not all be noted for individual reloading.
 const RESYNC_INTERVAL_MS: u64 = 10_000;
 
 /// The inputs of one step.
@@ -48,7 +48,7 @@ pub struct StepInputs<'a> {
     pub flush: bool,
     /// The shards that have a quorum.
     pub quorum: ShardSet,
-    /// Shards that this director leads.
+    /// The shards whose Raft leader is this director.
     pub leads: &'a [ShardId],
     /// The progress of the flushes.
     pub flushes: &'a Mutex<Flushes>,
@@ -57,9 +57,9 @@ pub struct StepInputs<'a> {
 /// The actions that a step requests from its caller.
 #[derive(Debug, Default)]
 pub struct StepActions {
-    /// Sessions whose endpoints must be probed.
+    /// The sessions whose client and backend must be probed to find out whether the connection still exists.
     pub probes: Vec<Probe>,
-    /// Whether a full resync from the store is needed.
+    /// Whether all sessions must be reloaded from the store.
     pub resync: bool,
 }
 
@@ -104,8 +104,8 @@ impl Pass {
             SweepPolicy { flush, quorum: inputs.quorum, full, departed, led_shards: inputs.leads };
         let usual = Sweeper::budget(table, inputs.interval_ms);
         let budget = if flush { usual.max(FLUSH_BUDGET) } else { usual };
-        // Subtract the pending changes, so that pending and new changes together stay near one step's budget. The
-        // minimum keeps the sweep moving.
+        // The budget is the number of records to visit. Subtract the pending changes from it, so that pending and new
+        // changes together stay near one step's budget. `MIN_BUDGET` ensures that the sweep still makes progress.
         let budget = budget.saturating_sub(self.pending.count()).max(MIN_BUDGET);
         let mut out = Vec::new();
         let progress = self.sweeper.step(table, inputs.tables, now_ms, &policy, budget, &mut out);
@@ -124,9 +124,9 @@ impl Pass {
     }
 }
 
-/// Caches the list of directors that are not serving, whose sessions other directors may take over immediately. The
-/// list is recomputed when the cluster state changes. While this director drains, it is in the list itself and takes
-/// over no sessions.
+/// Caches the list of directors that are not serving. Other directors may take over the sessions of these directors
+/// immediately. The list is recomputed when the cluster state changes. While the local director drains, it is itself
+/// in the list and takes over no sessions.
 #[derive(Default)]
 pub struct Departed {
     computed_for: Option<Arc<ClusterState>>,
@@ -152,11 +152,12 @@ impl Departed {
 }
 
 /// The changes that the store had no room for. One step can find more changes than a shard's queue holds. The sweep has
-/// already marked their sessions as proposed, so these changes must be proposed before it collects more for that shard.
+/// already marked the affected sessions as proposed, so these changes must be proposed before the sweep collects more
+/// changes for the same shard.
 #[derive(Default)]
 pub struct PendingChanges(BTreeMap<ShardId, ShardQueue>);
 
-/// Changes of one shard.
+/// The pending changes of one shard.
 #[derive(Default)]
 struct ShardQueue {
     changes: Vec<SessionChange>,
@@ -233,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn pending_changes_are_proposed_later_exactly_once() {
+    fn changes_that_did_not_fit_are_proposed_exactly_once_in_later_steps() {
         let mut pending = PendingChanges::default();
         pending.add(changes(4_000));
         let mut proposed = Vec::new();
@@ -254,14 +255,14 @@ mod tests {
                 break;
             }
         }
-        assert_eq!(steps, 4, "2,000 changes of a shard, 512 a step");
+        assert_eq!(steps, 4, "shard 0 has 2,000 changes and accepts 512 of them per step");
         let expected: Vec<_> = changes(4_000).into_iter().map(|(_, change)| change).collect();
         assert_eq!(proposed.len(), expected.len());
         assert!(expected.iter().all(|change| proposed.contains(change)));
     }
 
     #[test]
-    fn stuck_shard_times_out_without_blocking_others() {
+    fn changes_of_stuck_shard_expire_and_do_not_block_other_shards() {
         let mut pending = PendingChanges::default();
         pending.add(changes(10));
         let stuck = ShardSet::NONE.with(ShardId(0));

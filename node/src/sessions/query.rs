@@ -11,7 +11,7 @@ use crate::clock::mono_ms;
 use crate::node::Node;
 use crate::peers::{HeldCount, HeldSessions, ResourceSet};
 
-/// A query with its names resolved to IDs.
+/// An operator's session query, with its backend name resolved to backend IDs.
 pub struct Filter {
     query: SessionQuery,
     /// The selected backends; `None` selects all.
@@ -48,7 +48,7 @@ impl Filter {
     }
 }
 
-/// The local sessions that match, up to the query's limit.
+/// Lists the local sessions that match the query, up to the query's limit.
 pub fn list(node: &Node, query: &SessionQuery) -> HeldSessions {
     let mut lowest = LowestKeys::new(query.effective_limit());
     if let Some(forwarder) = node.forwarder.get() {
@@ -62,8 +62,9 @@ pub fn list(node: &Node, query: &SessionQuery) -> HeldSessions {
     lowest.into()
 }
 
-/// Keeps the sessions with the lowest flow keys, up to a limit. All directors use this selection. A session that
-/// appears in the merged list is therefore reported by every director that holds it, however low the limit is.
+/// Keeps the sessions with the lowest flow keys, up to a limit. The lists of all directors are later merged into one.
+/// Because every director selects sessions in the same way, a session that appears in the merged list is reported by
+/// every director that holds it, however low the limit is.
 struct LowestKeys {
     limit: usize,
     kept: BTreeMap<FlowKey, (SessionRecord, bool, Option<u32>)>,

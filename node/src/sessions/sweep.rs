@@ -11,11 +11,11 @@ use super::pass::{Pass, StepInputs};
 use crate::clock::mono_ms;
 use crate::node::Node;
 
-/// Time between two steps.
+/// The interval between two steps of the sweep. Each step scans a part of the session table.
 pub const STEP: Duration = Duration::from_millis(10);
 
-/// Runs until the daemon stops. Call this on a dedicated thread, so that the sweep and network tasks do not delay each
-/// other.
+/// Runs the sweep until the daemon stops. Call this function on a dedicated thread, so that the sweep and the network
+/// tasks do not delay each other.
 pub fn run(node: &Arc<Node>) {
     let Some(forwarder) = node.forwarder.get() else { return };
     let table = forwarder.sessions().clone();

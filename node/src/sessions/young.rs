@@ -1,6 +1,6 @@
-//! Runs the thread that empties the workers' queues. The thread handles queries about unknown sessions and registers
-//! new sessions with their witnesses. A query wakes the thread, because a packet is waiting for the answer. New
-//! sessions are found by polling.
+//! Runs the thread that empties the queues of the workers (the forwarding threads). This thread handles the workers'
+//! queries about unknown sessions, and registers new sessions with their witnesses. A query wakes the thread, because a
+//! packet is waiting for the answer. New sessions do not wake the thread; it finds them by polling.
 //!
 //! A witness is another director that keeps a copy of a young (not yet replicated) session in memory. If a witness may
 //! have missed registrations, a *full resync* scans the session table and sends all young sessions again.
@@ -24,7 +24,8 @@ use crate::node::Node;
 const BUSY_INTERVAL: Duration = Duration::from_micros(500);
 const IDLE_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Maximum queries and new sessions taken per poll, so that neither kind starves the other.
+/// The maximum numbers of queries and of new sessions that one poll takes from the queues. The limits prevent either
+/// kind of work from starving the other.
 const MAX_QUERIES: usize = 256;
 const MAX_NEW_SESSIONS: usize = 512;
 
@@ -83,8 +84,8 @@ impl Registration {
         if any {
             registrar.on_opened(&self.records);
         }
-        // Check for dropped registrations before sending anything. A witness that missed a registration must not answer
-        // that a session does not exist.
+        // Check whether the workers have dropped any registrations before sending anything to the witnesses. A witness
+        // that missed a registration must not tell other directors that a session does not exist.
         let lost = forwarder.count(Count::RegistrationsDropped);
         if lost != self.lost {
             self.lost = lost;

@@ -33,7 +33,7 @@ fn promtool_accepts_config_and_rules() {
     promtool(&["test", "rules"], "deploy/prometheus/holdfast-rules-test.yml");
 }
 
-/// Returns the name and the label names of every series that the daemon exports.
+/// Returns the name of every time series that the daemon exports, each with the names of its labels.
 fn exported() -> BTreeMap<String, BTreeSet<String>> {
     let mut exported = BTreeMap::new();
     for metric in names::all() {
@@ -142,7 +142,7 @@ fn every_alert_has_severity_documentation_and_test() {
 }
 
 #[test]
-fn alerts_keep_their_names() {
+fn existing_alert_names_are_still_defined() {
     // Operators route and silence alerts by name, so a renamed alert would break their configuration.
     let rules = read_file("deploy/prometheus/holdfast-rules.yml");
     let defined: BTreeSet<&str> = alerts(&rules).into_iter().map(|(name, _)| name).collect();

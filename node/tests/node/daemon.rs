@@ -177,7 +177,7 @@ fn spec(backend: &str) -> Value {
 }
 
 #[test]
-fn single_director_initialises_configures_and_restarts() {
+fn single_director_can_be_initialised_configured_and_restarted() {
     if !root() {
         return;
     }
@@ -185,7 +185,7 @@ fn single_director_initialises_configures_and_restarts() {
     let daemon = machine.start();
     let status = daemon.try_get("/v1/status").unwrap();
     assert_eq!((&status["phase"], &status["director"]), (&json!("waiting"), &json!("d1")));
-    // Without a cluster, requests fail with an error that gives the remedy.
+    // Before a cluster exists, requests fail with an error that tells the operator how to create one.
     let (code, error) = daemon.request("GET", "/v1/config", &json!(null));
     assert_eq!((code, &error["code"]), (503, &json!("unavailable")));
     assert!(error["message"].as_str().unwrap().contains("holdfast cluster init"), "{error}");
@@ -196,7 +196,7 @@ fn single_director_initialises_configures_and_restarts() {
     assert_eq!(code, 412, "{again}");
     check_bad_requests(&daemon);
 
-    // A server listens on the router, so the backend becomes healthy.
+    // Start a server at the backend's address, which is in the router's namespace, so that the backend becomes healthy.
     let server = machine.listen(&machine.router(), "0.0.0.0:80");
     let revision = daemon.try_get("/v1/config").unwrap()["revision"].clone();
     let change = json!({"expected_revision": revision, "spec": spec("10.78.0.1:80")});
@@ -209,7 +209,8 @@ fn single_director_initialises_configures_and_restarts() {
     );
     let (code, done) = daemon.request("PUT", "/v1/config", &change);
     assert_eq!(code, 200, "{done}");
-    // The dry run and the real change return identical errors.
+    // For a stale revision and for a VIP inside a connected subnet, the dry run returns the same error as the real
+    // change.
     let connected = spec("10.78.0.1:80").to_string().replace("203.0.113.10", "10.78.0.77");
     let spec: Value = serde_json::from_str(&connected).unwrap();
     let connected = json!({"expected_revision": done["revision"], "spec": spec, "force": "tested"});
@@ -234,7 +235,11 @@ fn single_director_initialises_configures_and_restarts() {
     let cluster = &daemon.try_get("/v1/status").unwrap()["cluster"];
     let problem = &cluster["listeners"][0]["problem"];
     assert_eq!(problem, &json!("no backend of group web is healthy"));
-    assert_eq!(cluster["settled"], json!(true), "the directors are healthy");
+    assert_eq!(
+        cluster["settled"],
+        json!(true),
+        "an unhealthy backend does not make the cluster unsettled"
+    );
 
     // A second daemon on the same data directory is refused and does not affect the first.
     let second = machine.run(&[]);
@@ -258,7 +263,8 @@ fn check_bad_requests(daemon: &Daemon<'_>) {
     overlap["lip_pool"] = json!(["203.0.113.0/28"]);
     let mut connected = spec("10.78.0.1:80");
     connected["lip_pool"] = json!(["10.78.0.128/29"]);
-    // This configuration is invalid: `dsr-l2` cannot translate ports, but the backend uses a different port.
+    // This configuration is invalid, because the mode `dsr-l2` cannot translate ports and the backend's port differs
+    // from the listener's port.
     let mut mode = spec("10.78.0.1:8080");
     mode["listeners"][0]["mode"] = json!("dsr-l2");
     let change = |spec: &Value| json!({"expected_revision": before["revision"], "spec": spec});
@@ -282,7 +288,11 @@ fn check_bad_requests(daemon: &Daemon<'_>) {
         assert_eq!(got, code, "{method} {path}: {error}");
         assert!(message.contains(expected_text), "{method} {path}: {error}");
     }
-    assert_eq!(daemon.try_get("/v1/config").unwrap(), before, "nothing changed");
+    assert_eq!(
+        daemon.try_get("/v1/config").unwrap(),
+        before,
+        "the refused requests must not change the configuration"
+    );
 }
 
 /// A daemon that fails after opening its data directory must still shut down cleanly. If it did not, every restart
@@ -338,7 +348,7 @@ fn joining_daemon_stops_on_sigterm() {
     let token = added["token"].as_str().unwrap();
     assert_eq!(daemon.stop(), Some(0));
 
-    // The cluster is gone, so the new director keeps retrying until it is stopped.
+    // The cluster's only director has stopped, so the new director retries its join until it is stopped too.
     let text = std::fs::read_to_string(machine.node_file()).unwrap();
     let other = machine.path("d2.toml");
     let text = text.replace("\"d1\"", "\"d2\"").replace("/data\"", "/data2\"");

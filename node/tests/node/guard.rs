@@ -17,7 +17,7 @@ use crate::privileges;
 
 const TIMEOUT_MS: u64 = 60;
 
-/// How long a release may take on a busy machine.
+/// The maximum time that a release may take, with allowance for a busy machine.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(600);
 
 fn root() -> bool {
@@ -105,12 +105,12 @@ impl Daemon {
     }
 }
 
-/// The text after `name` in the first line that contains it.
+/// Reads lines until one contains `name`, and returns the text that follows `name` in that line.
 fn read_value(output: &mut Lines<BufReader<ChildStdout>>, name: &str) -> String {
     output
         .map(Result::unwrap)
         .find_map(|line| line.split_once(name).map(|(_, value)| value.trim().to_owned()))
-        .expect("the helper prints the value")
+        .expect("the stand-in daemon prints the value")
 }
 
 impl Drop for Daemon {
@@ -228,9 +228,10 @@ fn routes_are_withdrawn_on_command_or_when_guard_is_killed() {
     assert_eq!(daemon.next_release_reason(), "guard-failed");
 }
 
-/// No director could take over from a sole member, so its routes stay even if a worker hangs or the guard dies.
+/// If a cluster has only one director, no other director could take over. The routes of that director therefore stay
+/// even if a worker thread hangs or the guard dies.
 #[test]
-fn sole_director_keeps_its_routes() {
+fn sole_director_keeps_routes_when_worker_hangs_or_guard_dies() {
     if !root() {
         return;
     }
@@ -252,8 +253,8 @@ fn sole_director_keeps_its_routes() {
     ns.wait_for_device_removal(RELEASE_TIMEOUT);
 }
 
-/// The daemon requests a release both when it stops and after a stall (a period in which it did not run). The two cases
-/// must be reported with different reasons.
+/// The daemon requests a release in two cases: when it shuts down, and when it notices that it was stalled (did not run
+/// for a while). The two cases must be reported with different reasons.
 #[test]
 fn withdrawal_after_stall_is_reported_as_stalled() {
     if !root() {

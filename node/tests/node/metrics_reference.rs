@@ -1,4 +1,4 @@
-//! Checks that docs/metrics.md matches the metric definitions. Regenerate it with
+//! Checks that docs/metrics.md matches the metric definitions. Regenerate that page with
 //! `HOLDFAST_WRITE_DOCS=1 cargo test -p holdfast-node metrics_reference`, or with
 //! `holdfastd --print-metrics-reference > docs/metrics.md`.
 

@@ -66,7 +66,7 @@ fn kernel_routes_match_desired_routes() {
             "{ipv4_routes}"
         );
         assert!(ip("-6 route show table 4242").contains("2001:db8::1"));
-        // A route that is deleted externally is restored by the next reconciliation.
+        // A route that another program deletes is restored by the next call of `apply`.
         ip("route del 203.0.113.10 table 4242");
         assert_eq!(routes.apply(tun.ifindex(), &desired).await.unwrap(), 1);
         drop(tun);
@@ -107,7 +107,7 @@ fn thousand_routes_are_installed_in_paced_batches() {
 }
 
 #[test]
-fn missing_rules_are_reported_with_working_commands() {
+fn missing_rules_are_reported_with_commands_that_install_them() {
     in_namespace(|| async {
         ip("link add eth0 type veth peer name eth1");
         let netlink = Netlink::open().unwrap();
@@ -119,7 +119,11 @@ fn missing_rules_are_reported_with_working_commands() {
         rules.install(&netlink).await.unwrap();
         for family in ["-4", "-6"] {
             let shown = ip(&format!("{family} rule show table 4243"));
-            assert_eq!(shown.lines().count(), 1, "a second installation adds no rule");
+            assert_eq!(
+                shown.lines().count(),
+                1,
+                "installing the rules twice must not add a second rule"
+            );
         }
         // Each interface has a rule of its own.
         let both = Rules { interfaces: vec!["eth0".to_owned(), "eth1".to_owned()], table: 4243 };
@@ -154,7 +158,7 @@ async fn missing_rules(netlink: &Netlink, rules: &Rules, vip: IpAddr, lip: IpAdd
 }
 
 #[test]
-fn large_pool_is_covered_by_few_blackholes() {
+fn large_address_pool_is_covered_by_few_blackhole_routes() {
     in_namespace(|| async {
         let netlink = Netlink::open().unwrap();
         let rules = Rules { interfaces: vec!["lo".to_owned()], table: 4243 };
@@ -173,7 +177,7 @@ fn large_pool_is_covered_by_few_blackholes() {
         ip("route del blackhole 198.18.0.0/20 table 4243");
         let missing = rules.missing(&netlink, &pool(6_000)).await.unwrap();
         assert!(missing.len() == 1 && missing[0].contains("198.18.0.0/20"), "{missing:?}");
-        // As the pool shrinks and grows, exactly the needed routes exist.
+        // Whether the pool of local IPs shrinks or grows, the table holds exactly the blackhole routes that are needed.
         for n in [3, 4_096, 5_000] {
             rules.sync_blackholes(&netlink, &pool(n)).await.unwrap();
             assert_eq!(rules.missing(&netlink, &pool(n)).await.unwrap(), Vec::<String>::new());
@@ -209,7 +213,7 @@ fn forged_sources_leave_neighbours_and_kernel_table_intact() {
     in_namespace(|| with_router("flood", flood));
 }
 
-/// Runs a test on a link to a router, which has a namespace of its own.
+/// Runs a test after connecting the current namespace to a router. The router has a namespace of its own.
 async fn with_router(test: &str, work: impl AsyncFnOnce(&str)) {
     let router = format!("hf-node-{test}-{}", std::process::id());
     ip(&format!("netns add {router}"));
@@ -254,12 +258,14 @@ async fn flood(router: &str) {
         demand.requests.add(&client.into());
         tick().await;
     }
-    // This limit applies to the kernel's default neighbour table size and to all larger sizes.
+    // `pending` is the maximum number of unresolved clients. It has this value if the kernel's neighbour table has
+    // the default size or any larger size.
     let pending = Limits::for_table_size(usize::MAX).pending;
     let mut forged = (0..).map(|n: u128| IpAddr::V6((0xfd00_0007 << 96 | 1 << 32 | n).into()));
     let forged_entries = || ip("neigh show nud all to fd00:7::1:0:0/96");
     let mut seen = std::collections::BTreeSet::new();
-    // Keep flooding until the first forged entries have timed out and new forged entries have replaced them.
+    // Keep requesting the resolution of forged source addresses until their first neighbour entries have timed out and
+    // been replaced by new ones.
     while seen.len() <= pending || !resolved(late_backend) {
         forged.by_ref().take(5_000).for_each(|source| demand.requests.add(&source.into()));
         tick().await;
@@ -274,7 +280,7 @@ async fn flood(router: &str) {
     while !forged_entries().is_empty() {
         tick().await;
     }
-    // The subnet's broadcast address resolves without a reply, but is not a neighbour.
+    // The kernel resolves the subnet's broadcast address without ARP, but that address must not count as a neighbour.
     let broadcast = address("10.7.0.255");
     while !ip("neigh show nud noarp").contains("10.7.0.255") {
         demand.requests.add(&broadcast.into());
@@ -292,7 +298,7 @@ async fn follow_gateway(_router: &str) {
     assert!(matches!(netlink.link("eth9").await, Err(NetlinkError::NoInterface(_))));
     let mut network = watch::start(netlink.clone(), vec!["eth0".to_owned()]).await.unwrap();
     let limit = Duration::from_secs(10);
-    // No packet has been sent, so the watcher itself must have the gateway resolved.
+    // No packet has been sent, so the gateway is resolved only if the network watcher triggers the resolution itself.
     let vips = [address("203.0.113.10"), address("2001:db8::10")];
     let resolved = network.wait_for(|n| n.problems(&vips).is_empty());
     let seen = tokio::time::timeout(limit, resolved)
@@ -321,7 +327,7 @@ async fn follow_gateway(_router: &str) {
     let lost = network.wait_for(|n| n.problems(&vips).iter().any(|p| p.contains("gateway")));
     tokio::time::timeout(limit, lost).await.expect("the lost route is noticed in time").unwrap();
     let now = network.borrow();
-    assert_eq!(now.problems(&vips).len(), 1, "IPv6 has a router");
+    assert_eq!(now.problems(&vips).len(), 1, "only IPv4 has lost its router");
     assert_eq!(now.problems(&vips[1..]), Vec::<String>::new());
     assert_eq!(now.problems(&[]), Vec::<String>::new(), "without VIPs, one router is enough");
 }

@@ -16,14 +16,15 @@ use crate::flow::{Addr, Protocol};
 /// The number of buckets. This number can never change, because local ports carry the bucket in their low bits.
 pub const BUCKETS: usize = 64;
 
-/// A bucket, `0..BUCKETS`.
+/// A bucket number in the range `0..BUCKETS`.
 #[derive(
     Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Encode, Decode, Serialize, Deserialize,
 )]
 pub struct Bucket(u8);
 
 impl Bucket {
-    /// The bucket of a full-NAT reply, which is the low bits of the local port that the reply is addressed to.
+    /// Returns the bucket of a backend's reply with full NAT. The bucket is the low bits of the local port to which the
+    /// reply is addressed.
     #[inline]
     pub fn of_local_port(port: u16) -> Bucket {
         Bucket((port & (BUCKETS as u16 - 1)) as u8)
@@ -57,7 +58,7 @@ impl BucketKey {
     }
 }
 
-/// A session group (Raft shard), `0..shard_count`.
+/// The ID of a shard, in the range `0..shard_count`.
 #[derive(
     Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Encode, Decode, Serialize, Deserialize,
 )]
@@ -135,7 +136,8 @@ mod tests {
 
     #[test]
     fn bucket_hash_matches_pinned_values() {
-        // Two versions of Holdfast in one cluster must agree, so the value may never change.
+        // Different releases of Holdfast in one cluster must compute the same buckets, so these values must never
+        // change.
         let key = BucketKey([7; 16]);
         let client = Addr::from_v4_octets([192, 0, 2, 1]);
         let a = key.bucket(Protocol::Tcp, &client, 40000).index();

@@ -19,10 +19,10 @@ use super::query;
 use crate::node::Node;
 use crate::peers::{HeldCount, HeldSessions, Request, ResourceSet, Response};
 
-/// How long a director may take to answer.
+/// The maximum time to wait for another director's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The answers by director, and the directors that did not answer.
+/// The response of each director that responded to a request, and the IDs of the directors that did not respond.
 type Answers<T> = (Vec<(DirectorId, T)>, Vec<DirectorId>);
 
 async fn query_all<T>(
@@ -94,7 +94,8 @@ struct Merged {
     holders: Vec<DirectorId>,
     /// The director that last received a packet from the client, and therefore forwards the client's side.
     forwarder: DirectorId,
-    /// How long ago the client's last packet arrived; `None` if no responding director has received a packet.
+    /// The number of milliseconds since the client's last packet arrived. `None` if none of the responding directors
+    /// has received a packet from the client.
     seen_ms: Option<u32>,
 }
 
@@ -107,12 +108,12 @@ fn merge(names: &Names<'_>, answers: Vec<(DirectorId, HeldSessions)>, limit: usi
         for (index, (record, replicated)) in held.sessions.into_iter().enumerate() {
             let seen_ms = match &seen {
                 Some(seen) => seen.get(index).copied().flatten(),
-                // An older release does not send this field. Assume that the owner received the client's packets.
+                // An older release does not send `client_seen_ms`. Assume that the owner received the client's packets.
                 None => (record.owner == from).then_some(record.client.age_ms),
             };
-            // A replica's record has the approximate age of the client's last packet, but does not identify the
-            // director that received the packet. Unless the responding director received packets itself, assume that
-            // the owner did.
+            // A replicated record has the approximate age of the client's last packet, but does not identify the
+            // director that received the packet. If the responding director has received no packet from the client,
+            // assume that the owner receives the client's packets.
             let forwarder = if seen_ms.is_some() { from } else { record.owner };
             let fresh = Merged { holders: vec![from], forwarder, seen_ms, record, replicated };
             match sessions.get_mut(&fresh.record.key) {
@@ -141,8 +142,8 @@ fn merge(names: &Names<'_>, answers: Vec<(DirectorId, HeldSessions)>, limit: usi
 }
 
 impl Merged {
-    /// Returns the sort key of a record; the lowest key is best. The best record is that of the director which most
-    /// recently received a packet from the client. In a tie, the most recently adopted record is best.
+    /// Returns the sort key of a record; the lowest key is best. The best record comes from the director that most
+    /// recently received a packet from the client. In a tie, the record with the most recent adoption is best.
     fn rank(&self) -> (u32, Reverse<u32>, u32) {
         let SessionRecord { generation, client, .. } = &self.record;
         (self.seen_ms.unwrap_or(u32::MAX), Reverse(*generation), client.age_ms)
@@ -198,8 +199,8 @@ async fn total(node: &Arc<Node>, local: JoinHandle<HeldCount>, request: Request)
     total
 }
 
-/// Sums the counts per owner. An owner's own count takes precedence. For an owner that did not respond, this uses the
-/// highest count that any other director reports for that owner.
+/// Sums the session counts of all owners. For each owner, the count that the owner itself reports is used. If the owner
+/// did not respond, the highest count that any other director reports for that owner is used.
 fn sum_counts(names: &Names<'_>, answers: Vec<(DirectorId, HeldCount)>) -> SessionCount {
     let mut owned: BTreeMap<DirectorId, (bool, u64, BTreeMap<String, u64>)> = BTreeMap::new();
     for (from, held) in answers {

@@ -32,12 +32,14 @@ pub fn record(client_port: u16, owner: u32, client_age_ms: u32) -> SessionRecord
     }
 }
 
-/// A response from an older release, which does not report when it last received the clients' packets itself.
+/// A response from an older software release. Such a response does not say when the responding director last received
+/// a packet from each client.
 fn legacy_response(sessions: Vec<(SessionRecord, bool)>) -> HeldSessions {
     HeldSessions { sessions, ..HeldSessions::default() }
 }
 
-/// A response with one session, whose client's last packet reached the sender `seen_ms` ago (`None`: never).
+/// A response with one session. The responding director received the client's last packet `seen_ms` milliseconds ago,
+/// or has received no packet from the client if `seen_ms` is `None`.
 fn response_with_age(record: SessionRecord, seen_ms: Option<u32>) -> HeldSessions {
     let sessions = vec![(record, true)];
     HeldSessions { sessions, client_seen_ms: Some(vec![seen_ms]), truncated: false }
@@ -45,7 +47,8 @@ fn response_with_age(record: SessionRecord, seen_ms: Option<u32>) -> HeldSession
 
 #[test]
 fn idle_session_is_listed_at_its_owner() {
-    // Replicas receive updates slightly later and respond at different times, so they report different packet ages.
+    // Directors 1 and 2 hold replicas of the session. They receive updates slightly later than the owner and respond at
+    // different times, so they report different packet ages.
     let (owner, replicas) = (record(1, 3, 5_010), [record(1, 3, 5_002), record(1, 3, 4_998)]);
     let listed_at = |seen: [Option<u32>; 3]| {
         let [a, b] = replicas.clone();
@@ -57,10 +60,15 @@ fn idle_session_is_listed_at_its_owner() {
         merge(&Names(None), answers, 10).sessions.remove(0).director
     };
     assert_eq!(listed_at([None, None, Some(5_010)]), "director 3");
-    assert_eq!(listed_at([None, None, None]), "director 3", "the owner was restarted");
-    // The client's packets arrive at another director, which has not adopted the session yet.
+    assert_eq!(
+        listed_at([None, None, None]),
+        "director 3",
+        "the session is listed at its owner even after the owner was restarted"
+    );
+    // The client's packets now arrive at director 2, which has not adopted the session yet.
     assert_eq!(listed_at([None, Some(40), Some(5_010)]), "director 2");
-    // The result is the same with older software releases, which do not report which packets they received themselves.
+    // The session is also listed at its owner if the directors run an older software release, which does not report
+    // the packets that a director received itself.
     let [a, b] = replicas.clone();
     let answers = vec![
         (DirectorId(1), legacy_response(vec![(a, true)])),
@@ -82,7 +90,7 @@ fn session_without_client_packets_is_listed_at_newest_owner() {
 }
 
 #[test]
-fn session_is_listed_once_at_latest_forwarder() {
+fn session_is_listed_once_at_director_with_latest_client_packet() {
     let mut moved = record(1, 2, 20);
     moved.flags = moved.flags.with(SessionFlags::BACKEND_ANSWERED).with(SessionFlags::ESTABLISHED);
     let answers = vec![
@@ -126,7 +134,7 @@ fn list_over_limit_is_marked_truncated() {
 }
 
 #[test]
-fn replicas_are_not_counted_twice() {
+fn session_held_by_several_directors_is_counted_once() {
     let states = |n: u64| -> BTreeMap<String, u64> { [("established".to_owned(), n)].into() };
     let count = |rows: &[(u32, u64)]| HeldCount {
         by_owner: rows.iter().map(|(owner, n)| (DirectorId(*owner), states(*n))).collect(),

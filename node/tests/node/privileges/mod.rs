@@ -1,6 +1,7 @@
 //! Checks for root privileges at the start of every test that uses network namespaces.
 
-/// Whether a test that needs root may run. Without root the test fails, unless skipping was requested.
+/// Returns whether a test that needs root may run. Without root, this function panics, unless the environment variable
+/// `HOLDFAST_SKIP_PRIVILEGED` is set to skip such tests.
 pub fn root() -> bool {
     if nix::unistd::geteuid().is_root() {
         return true;

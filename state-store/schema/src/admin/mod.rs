@@ -22,9 +22,9 @@
 //! | `GET /v1/sessions?client=&vip=&backend=&state=&limit=` ([`SessionQuery`]) | | [`SessionList`], of all live directors |
 //! | `GET /v1/sessions/count?client=&vip=&backend=&state=` ([`SessionQuery`]) | | [`SessionCount`] |
 //!
-//! Listener keys added after 0.1.0 ([`ListenerOptions`](crate::config::ListenerOptions)) may be absent from a
-//! [`ConfigChange`]. An existing listener of the same name then keeps its values, and a new listener gets the defaults.
-//! `null` counts as a value, not as absent.
+//! Listener keys that were added after release 0.1.0 ([`ListenerOptions`](crate::config::ListenerOptions)) may be
+//! absent from a [`ConfigChange`]. If a listener of the same name exists, it keeps its current values for the absent
+//! keys. A new listener gets the defaults. A key that is set to `null` does not count as absent.
 //!
 //! Every error is an [`ErrorBody`], with an HTTP status that indicates its class.
 //!
@@ -59,14 +59,14 @@ use crate::session::SessionRecord;
 pub struct ErrorBody {
     /// The error class.
     pub code: ErrorCode,
-    /// Where the error occurred and why.
+    /// A description of where the error occurred and why.
     pub message: String,
     /// The remedy; may be empty.
     #[serde(default)]
     pub hint: String,
 }
 
-/// Classes of error; each has an HTTP status and an exit code of `holdfast`.
+/// The classes of error. Each class has an HTTP status and an exit code for the command `holdfast`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ErrorCode {
@@ -84,7 +84,7 @@ pub enum ErrorCode {
     Invalid,
     /// The feature is not supported yet (HTTP 501, exit code 1).
     Unsupported,
-    /// There is no cluster yet or no leader, or the request timed out (HTTP 503, exit code 5).
+    /// No cluster exists yet, the cluster has no leader, or the request timed out (HTTP 503, exit code 5).
     Unavailable,
     /// The director had an internal error (HTTP 500, exit code 1).
     Internal,
@@ -126,7 +126,7 @@ impl ErrorCode {
 pub struct ChangeResponse {
     /// Configuration revision after the change.
     pub revision: u64,
-    /// What was done, in a sentence.
+    /// One sentence that describes what was done.
     pub message: String,
 }
 
@@ -137,7 +137,7 @@ pub struct InitRequest {
     pub shards: u16,
 }
 
-/// Request to hold the cluster at its current format, or to allow the upgrade to a newer format.
+/// Request to keep the cluster at its current data format, or to allow the upgrade to a newer format.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HoldRequest {
     /// Whether the director that receives the request blocks the upgrade.
@@ -165,9 +165,9 @@ pub struct BackendCertificate {
 /// Request to issue a token with which a new director can join.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NodeAddRequest {
-    /// The director's name: `id` in its node file.
+    /// The director's name, which must match the key `id` in the director's node file.
     pub name: String,
-    /// Lifetime of the token (s).
+    /// The lifetime of the token, in seconds.
     pub expires_in_s: u64,
 }
 
@@ -180,14 +180,15 @@ pub struct NodeAdded {
     pub token: String,
     /// The command to run on the new machine.
     pub command: String,
-    /// Lifetime of the token (s).
+    /// The lifetime of the token, in seconds.
     pub expires_in_s: u64,
 }
 
 /// Request body that can force an operation despite a failed precondition.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ForceRequest {
-    /// The operator's reason, which is recorded. If absent, the operation is not forced.
+    /// The operator's reason for forcing the operation. The reason is recorded. If this field is absent, the operation
+    /// is not forced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub force: Option<String>,
 }
@@ -204,7 +205,7 @@ pub struct ConfigDocument {
 /// Request to replace the configuration.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ConfigChange {
-    /// The revision the change was made against.
+    /// The revision on which the change is based. The change is refused if the current revision is different.
     pub expected_revision: u64,
     /// The whole new configuration.
     pub spec: ClusterSpec,
@@ -228,10 +229,10 @@ pub struct Status {
     pub cluster: Option<ClusterStatus>,
     /// Reasons why this director is not ready; empty if it is ready.
     pub not_ready: Vec<String>,
-    /// The forwarding tables in use, once the director has any.
+    /// The forwarding tables in use. `None` until the director has built its first tables.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tables: Option<TablesStatus>,
-    /// How the XDP program is attached: `native`, `skb`.
+    /// The mode in which the XDP program is attached: `native` or `skb`.
     pub xdp_mode: String,
     /// Statistics of the fast lane, in which the XDP program forwards packets by itself. The first releases of Holdfast
     /// do not report them.
@@ -240,20 +241,21 @@ pub struct Status {
     /// The director's most frequent drop reason, if the director has recently dropped packets.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leading_drop: Option<LeadingDrop>,
-    /// Warnings for the operator. They include the entries of [`ClusterStatus::outages`], for clients that are older
-    /// than that field.
+    /// Warnings for the operator. The entries of [`ClusterStatus::outages`] are repeated here, for older API clients
+    /// that do not know that field.
     pub warnings: Vec<String>,
 }
 
-/// Statistics of a director's fast lane, in which the XDP program forwards packets without a worker.
+/// Statistics of a director's fast lane, in which the XDP program forwards packets inside the kernel instead of passing
+/// them to a worker thread.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct FastLaneStatus {
     /// Packets forwarded by the fast lane since the director started.
     pub packets: u64,
-    /// Packets of established sessions forwarded by the fast lane or by a worker. (Packets that open or close a session
-    /// always need a worker.)
+    /// The total to compare `packets` with: all forwarded packets of established sessions, whether the fast lane or a
+    /// worker forwarded them. Packets that open or close a session always need a worker.
     pub of_packets: u64,
-    /// Why the fast lane is disabled, if it is.
+    /// The reason why the fast lane is disabled. `None` if it is enabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub closed: Option<String>,
 }
@@ -296,14 +298,15 @@ pub struct ClusterStatus {
     pub planned: Vec<PlannedStatus>,
     /// Backends and their cluster-wide health state.
     pub backends: Vec<BackendStatus>,
-    /// Listeners and whether they accept new connections. Earlier releases do not report this.
+    /// The listeners, and whether each accepts new connections. Earlier releases do not report this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listeners: Option<Vec<ListenerStatus>>,
-    /// The outages that any director has detected, with causes before their consequences. Outages do not affect
-    /// `settled`. Earlier releases report `None`.
+    /// The outages that any director has detected, ordered so that causes come before their consequences. Outages do
+    /// not affect `settled`. Earlier releases do not report this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outages: Option<Vec<Outage>>,
-    /// Whether all members are up, caught up and announced, all voters are in place, and no planned change is running.
+    /// Whether the cluster is stable: every member is up, has caught up and announces its routes, every Raft group has
+    /// its intended voters, and no planned change is running.
     pub settled: bool,
     /// Reasons why the cluster is not settled.
     pub unsettled: Vec<String>,
@@ -325,7 +328,8 @@ pub struct FormatStatus {
 pub struct CertificateStatus {
     /// The director that the certificate names; `None` for the CA certificate.
     pub director: Option<String>,
-    /// Seconds until expiry, by the responding director's clock; negative if the certificate has expired.
+    /// The number of seconds until the certificate expires, according to the responding director's clock. The number is
+    /// negative if the certificate has expired.
     pub ends_in_s: i64,
 }
 
@@ -404,7 +408,7 @@ pub struct BackendStatus {
     pub draining: bool,
     /// The cluster-wide health state; `None` if it has not been determined yet.
     pub healthy: Option<bool>,
-    /// Why the backend is unhealthy, according to the responding director.
+    /// The reason why the backend is unhealthy, according to the responding director.
     pub reason: Option<String>,
 }
 
@@ -421,7 +425,7 @@ pub struct ListenerStatus {
     pub group: String,
     /// Number of backends that accept new connections.
     pub backends: u32,
-    /// The reason, if no backend accepts new connections.
+    /// The reason why no backend accepts new connections. `None` if at least one backend does.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
@@ -443,11 +447,11 @@ pub struct DrainStatus {
     pub votes: u32,
     /// Milliseconds since the director last received a client's packet.
     pub quiet_ms: u64,
-    /// What the drain is waiting for, and other notes for the operator.
+    /// Notes for the operator, such as the condition that the drain is waiting for.
     pub notes: Vec<String>,
 }
 
-/// Sessions of all live directors.
+/// A list of the sessions on all running directors.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct SessionList {
     /// The sessions, without duplicates.
@@ -471,7 +475,7 @@ pub struct SessionEntry {
     pub backend: String,
     /// The director that forwards the client's side, which is the director that last received a packet from the client.
     pub director: String,
-    /// Whether the session's shard has acknowledged its replication.
+    /// Whether the session's shard has confirmed that the session is replicated.
     pub replicated: bool,
     /// The directors that have a copy of the session.
     pub holders: Vec<String>,

@@ -9,19 +9,19 @@ use serde::{Deserialize, Serialize};
 /// The kinds of outage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OutageKind {
-    /// A BGP session is down, or BIRD does not answer.
+    /// A BGP session is down, or the routing daemon BIRD does not respond.
     BgpDown,
     /// The routers do not deliver packets for a VIP to a director.
     VipUndelivered,
     /// The routers do not deliver packets for a LIP to a director.
     LipUndelivered,
-    /// Directors differ in MTU from each other or from their router.
+    /// The directors' MTUs differ from each other or from the MTU of their router.
     Mtu,
     /// A director drops most of its traffic for a single reason.
     Drops,
     /// Backends pass their health checks, but connections through a listener get no answer.
     ListenerUnanswered,
-    /// BFD is configured and not up.
+    /// A BFD session is configured but is not up.
     BfdDown,
     /// A router drops packets whose source is another director's LIP.
     SourceFilter,
@@ -43,7 +43,7 @@ impl OutageKind {
         OutageKind::Flood,
     ];
 
-    /// The name in the API and in metrics.
+    /// The name of this kind of outage in the API and in metrics.
     pub const fn label(self) -> &'static str {
         match self {
             OutageKind::BgpDown => "bgp_down",
@@ -68,7 +68,7 @@ pub struct Outage {
     pub directors: Vec<String>,
     /// The cause.
     pub message: String,
-    /// What the operator can do about the outage.
+    /// The action that the operator can take to end the outage.
     pub remedy: String,
 }
 
@@ -81,12 +81,12 @@ impl fmt::Display for Outage {
 /// The reason for which a director has recently dropped the most packets.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LeadingDrop {
-    /// The reason, as in `holdfast_dropped_packets_total`.
+    /// The drop reason, as it appears in the labels of the metric `holdfast_dropped_packets_total`.
     pub reason: String,
-    /// Packets dropped for this reason.
+    /// The number of packets that were dropped for this reason during the measurement period.
     pub packets: u64,
-    /// All packets for VIPs and LIPs in the same period.
+    /// The number of all packets that arrived for VIPs and LIPs during the measurement period.
     pub of_packets: u64,
-    /// The length of that period.
+    /// The length of the measurement period, in seconds.
     pub seconds: u32,
 }

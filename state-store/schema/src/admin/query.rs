@@ -31,8 +31,8 @@ pub struct SessionQuery {
     /// One of [`SESSION_STATES`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<String>,
-    /// The number of sessions to list: [`DEFAULT_SESSION_LIMIT`] if absent, and at most [`MAX_SESSION_LIMIT`]. A
-    /// request for a count ignores this field.
+    /// The maximum number of sessions to list. The default is [`DEFAULT_SESSION_LIMIT`], and larger values than
+    /// [`MAX_SESSION_LIMIT`] are reduced to that limit. A request for a count ignores this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<usize>,
 }
@@ -54,7 +54,7 @@ impl SessionQuery {
         .join("&")
     }
 
-    /// How many sessions to list.
+    /// The maximum number of sessions to list, after the default and the upper limit have been applied.
     pub fn effective_limit(&self) -> usize {
         self.limit.unwrap_or(DEFAULT_SESSION_LIMIT).min(MAX_SESSION_LIMIT)
     }
@@ -77,7 +77,7 @@ impl Endpoint {
     }
 }
 
-/// The error for a text that is neither an address nor `CONSOLES_URL_FILE:PORT`.
+/// The error for a text that has neither the form `ADDRESS` nor the form `ADDRESS:PORT`.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("`{0}` is neither ADDRESS nor ADDRESS:PORT")]
 pub struct EndpointError(String);
@@ -116,7 +116,7 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// Percent-encodes every character that is not unreserved, for use in a query (RFC 3986 section 3.4).
+/// Percent-encodes a text for use in a URL's query (RFC 3986 section 3.4). Only unreserved characters stay unchanged.
 fn percent_encoded(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {

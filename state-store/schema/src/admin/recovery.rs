@@ -15,10 +15,11 @@ pub struct RecoverRequest {
     pub force: Option<String>,
 }
 
-/// Which directors respond, and whether the control group needs recovery.
+/// A report that lists the directors that respond, and states whether the control group needs recovery.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RecoveryPlan {
-    /// Directors that respond, or whose heartbeats a responding director receives.
+    /// The directors that are known to be running. Each of them either responded, or sends heartbeats to a director
+    /// that responded.
     pub answering: Vec<String>,
     /// The directors that neither respond nor send heartbeats to a responding director.
     pub silent: Vec<String>,

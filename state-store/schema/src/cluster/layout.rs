@@ -1,8 +1,8 @@
 //! Implements the binary encoding of [`ClusterState`] for each format. A format is a version of the data that directors
 //! store and exchange.
 //!
-//! The state is embedded in many records and messages, so its encoding begins with its own version, the *layout*
-//! ([`crate::layout`]).
+//! The state is embedded in many records and messages, so its encoding begins with a version marker of its own. That
+//! version is called the *layout* (see [`crate::layout`]).
 
 use bincode::de::Decoder;
 use bincode::enc::Encoder;
@@ -14,7 +14,7 @@ use crate::format::Format;
 use crate::layout;
 
 impl ClusterState {
-    /// The oldest format whose members can read this state.
+    /// The oldest format that can represent this state. Directors that support that format can read the state.
     pub fn layout(&self) -> Format {
         self.format.min(Format::SECOND).max(self.spec.layout())
     }

@@ -37,7 +37,7 @@ macro_rules! id {
 }
 
 id!(
-    /// A director's ID. It is assigned at `node add` and never reused. Operators use names instead.
+    /// A director's ID. The ID is assigned at `node add` and never reused. Operators refer to directors by name.
     DirectorId, u32
 );
 id!(
@@ -67,9 +67,9 @@ pub struct ClusterState {
     pub bucket_key: BucketKey,
     /// The shard that stores the sessions of each bucket.
     pub shards: ShardTable,
-    /// How many session groups there are.
+    /// The number of session groups.
     pub shard_count: u16,
-    /// The configuration's revision. It is the only counter that operators use in compare-and-set updates.
+    /// The configuration's revision. Operators' compare-and-set updates compare this counter and no other.
     pub revision: u64,
     /// A counter that increases when `members` or the state of a member changes.
     pub membership_epoch: u64,
@@ -85,7 +85,7 @@ pub struct ClusterState {
     pub groups: BTreeMap<String, Group>,
     /// The outstanding join tokens, by the name of the director that may join.
     pub tokens: BTreeMap<String, JoinSlot>,
-    /// The planned changes in progress.
+    /// The planned changes (joins, drains and undrains of directors) that are in progress.
     pub planned: Vec<PlannedChange>,
     /// The next IDs to allocate.
     pub next: NextIds,
@@ -105,15 +105,16 @@ pub struct ClusterState {
     pub control: ControlFormation,
 }
 
-/// How the control group was last formed, and which of its replicas have been replaced.
+/// Records how the control group was last created, and which of its replicas have been replaced.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct ControlFormation {
     /// The group's generation. A group that permanently loses its majority is re-created as the next generation.
     pub generation: u32,
     /// The ID of the replica that began this generation.
     pub first: u64,
-    /// The seats of directors whose control replica lost its data and was replaced. A *seat* distinguishes a director's
-    /// successive replicas: it is the director's boot count at the time of the replacement.
+    /// The seat of each director whose replica in the control group lost its data and was replaced. A *seat* is a
+    /// number that distinguishes a director's successive replicas. Its value is the director's boot count at the time
+    /// of the replacement.
     pub seats: BTreeMap<DirectorId, u32>,
 }
 
@@ -125,8 +126,8 @@ impl Default for ControlFormation {
 
 impl ControlFormation {
     /// The ID of a director's replica in the control group. The lower 32 bits are the director ID, and the upper 32
-    /// bits are its seat. A replacement thus has a new ID, so the votes and acknowledgements of the lost replica are
-    /// not attributed to it.
+    /// bits are the director's seat. A replacement replica therefore has a new ID, and the votes and acknowledgements
+    /// of the lost replica are not attributed to the replacement.
     pub fn replica(&self, director: DirectorId) -> u64 {
         let seat = self.seats.get(&director).copied().unwrap_or_default();
         ControlFormation::replica_with_seat(director, seat)
@@ -184,7 +185,7 @@ pub struct Member {
     pub down: bool,
     /// Whether the director's previous run ended without a clean shutdown.
     pub unclean: bool,
-    /// The SHA-256 hash of the director's public key (SubjectPublicKeyInfo), pinned when the director joined.
+    /// The SHA-256 hash of the director's public key (SubjectPublicKeyInfo), recorded when the director joined.
     pub key_fingerprint: [u8; 32],
     /// The prefixes of the director's directly connected subnets, as the director reported them.
     pub connected: Vec<Prefix>,
@@ -207,7 +208,7 @@ pub enum MemberState {
 /// The assignment of one LIP to a director.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct LipAssignment {
-    /// The director that opens sessions from this LIP; `None` if the LIP is free or quarantined.
+    /// The director that opens sessions from this LIP. `None` if the LIP is unassigned or `quarantined`.
     pub owner: Option<DirectorId>,
     /// Whether the LIP is withheld from reuse because it has lost its owner and may still have sessions.
     pub quarantined: bool,
@@ -247,12 +248,13 @@ pub struct Backend {
 pub struct JoinSlot {
     /// SHA-256 of the token's secret.
     pub secret_hash: [u8; 32],
-    /// The token's expiry in Unix time (s), by the clock of the issuing leader. The leader checks the expiry; the state
-    /// machine does not.
+    /// The token's expiry time in seconds since the Unix epoch, according to the clock of the leader that issued the
+    /// token. The leader checks the expiry; the replicated state machine does not.
     pub expires_at_s: u64,
 }
 
-/// A join, drain or undrain. While it is in progress, all directors replicate every session immediately.
+/// A director's join, drain or undrain. While such a change is in progress, all directors replicate every session
+/// immediately.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct PlannedChange {
     /// ID of the change.
@@ -284,7 +286,7 @@ pub struct RequestId(pub u128);
 pub enum ControlCommand {
     /// Replace the configuration if its revision is still `expected`.
     Configure {
-        /// The revision the change was made against.
+        /// The revision on which the change is based.
         expected: u64,
         /// The whole new configuration.
         spec: Box<ClusterSpec>,
@@ -292,19 +294,19 @@ pub enum ControlCommand {
         /// forced. The reason is logged.
         force: Option<String>,
     },
-    /// Open a slot for a new director.
+    /// Create a join slot, which lets one new director join with a token.
     IssueToken {
         /// The name of the new director.
         name: String,
-        /// The slot.
+        /// The hash of the token's secret, and the token's expiry time.
         slot: JoinSlot,
-        /// Unix time (s) by the clock of the proposing leader, which overwrites the sender's value. Slots that expired
-        /// before this time are dropped.
+        /// The current time in seconds since the Unix epoch. The leader that proposes the command overwrites the
+        /// sender's value with the time of its own clock. Join slots that expired before this time are dropped.
         now_s: u64,
     },
-    /// A new director consumes its slot. The leader has already checked the secret and the expiry.
+    /// A new director joins and uses up its join slot. The leader has already checked the token's secret and expiry.
     Join {
-        /// The name of the slot.
+        /// The name of the new director, which also identifies its join slot.
         name: String,
         /// SHA-256 of the secret that the director presented.
         secret_hash: [u8; 32],
@@ -328,12 +330,13 @@ pub enum ControlCommand {
         /// The prefixes of the member's directly connected subnets.
         connected: Vec<Prefix>,
     },
-    /// Declare a member down or up, based on whether a majority of observers receives its heartbeats.
+    /// Declare a member down or up, depending on whether a majority of the directors that observe the member receive
+    /// its heartbeats.
     SetDown {
         /// The member.
         director: DirectorId,
-        /// The member's boot count when it was observed. The command has no effect if the member has another boot
-        /// count.
+        /// The member's boot count at the time of the observation. The command has no effect if the member's boot count
+        /// has changed since then.
         incarnation: u64,
         /// `true` declares the member down, and `false` declares it up.
         down: bool,
@@ -344,7 +347,7 @@ pub enum ControlCommand {
         director: DirectorId,
         /// The new state.
         state: MemberState,
-        /// Proceed even if a precondition fails. The reason is logged.
+        /// If set, the command proceeds even if a precondition fails. The value is the operator's reason and is logged.
         force: Option<String>,
     },
     /// Begin a planned change.
@@ -363,16 +366,16 @@ pub enum ControlCommand {
     Remove {
         /// The member.
         director: DirectorId,
-        /// Proceed even if a precondition fails. The reason is logged.
+        /// If set, the command proceeds even if a precondition fails. The value is the operator's reason and is logged.
         force: Option<String>,
     },
-    /// Return a quarantined LIP to the pool.
+    /// Make a quarantined LIP available for assignment again.
     ReleaseLip {
         /// The LIP.
         lip: IpAddr,
     },
-    /// A member has finished the work of one state and advances to the next. The command may arrive late: it has no
-    /// effect if the member is no longer in `from`, for example because an operator has started a drain.
+    /// A member has finished the work of its current state and advances to the next state. The command may arrive late,
+    /// so it has no effect if the member has left the state `from`, for example because an operator started a drain.
     Proceed {
         /// The member.
         director: DirectorId,
@@ -381,22 +384,25 @@ pub enum ControlCommand {
         /// The new state.
         to: MemberState,
     },
-    /// Make members write this format from now on, because all of them can read it. (Since format 2.)
+    /// Make the members write a newer format from now on, because all of them can read it. This command was added in
+    /// format 2.
     RaiseFormat {
         /// The new format.
         to: Format,
-        /// The value of the next director ID when all members were found to support the format. A different value
-        /// reveals that a director has joined since then, and that director may not support the format.
+        /// The next unallocated director ID at the time when all members were found to support the format. If that ID
+        /// has changed, a director has joined since then, and the new director may not support the format.
         next_director: u32,
     },
-    /// A member's control replica has lost its data and is re-created with a new ID. (Since format 2.)
+    /// A member's replica in the control group has lost its data and is re-created with a new ID. This command was
+    /// added in format 2.
     TakeSeat {
         /// The member.
         director: DirectorId,
         /// The member's boot count when the replica was re-created.
         seat: u32,
     },
-    /// Replace the cluster's CA. Outstanding join tokens name the old CA and become invalid. (Since format 2.)
+    /// Replace the cluster's CA. Outstanding join tokens refer to the old CA and become invalid. This command was added
+    /// in format 2.
     ReplaceAuthority {
         /// The new CA's certificate in PEM form.
         certificate: String,
@@ -417,7 +423,7 @@ impl ControlCommand {
         }
     }
 
-    /// The oldest format whose members can carry out this command.
+    /// The oldest format that the members must support in order to carry out this command.
     pub fn required_format(&self) -> Format {
         match self {
             ControlCommand::Configure { spec, .. } => spec.required_format(),
@@ -429,7 +435,7 @@ impl ControlCommand {
 /// The outcome of a command.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub enum ControlOutcome {
-    /// The command succeeded. The fields hold the values after it was applied.
+    /// The command succeeded. The fields hold the cluster's values after the command was applied.
     Done {
         /// Configuration revision.
         revision: u64,
@@ -447,7 +453,7 @@ pub enum ControlOutcome {
 pub struct Refusal {
     /// The kind of refusal.
     pub code: RefusalCode,
-    /// One sentence with the location and the cause, including any calculation behind the refusal.
+    /// One sentence that says what was refused and why, including any calculation that led to the refusal.
     pub message: String,
     /// The remedy.
     pub hint: String,
@@ -468,7 +474,8 @@ pub enum RefusalCode {
     Precondition,
     /// The configuration is inconsistent, or conflicts with the directors' networks.
     Invalid,
-    /// The token is wrong, used or expired, or the director's key is not pinned.
+    /// The join token is wrong, already used or expired, or the director's key is not the one that the cluster has
+    /// recorded.
     NotAllowed,
     /// The feature is not supported yet.
     Unsupported,

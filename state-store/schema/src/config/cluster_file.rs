@@ -20,7 +20,7 @@ use crate::session::{ForwardingMode, default_idle_timeout_ms};
 pub struct CheckedCluster {
     /// The configuration in the file.
     pub spec: ClusterSpec,
-    /// The revision that the file is based on, if it names one.
+    /// The configuration revision that the file is based on. `None` if the file names no revision.
     pub revision: Option<u64>,
     /// Settings that are valid but probably unintended.
     pub warnings: Vec<ConfigError>,
@@ -36,7 +36,8 @@ pub fn check_cluster(text: &str, file: &str) -> Result<CheckedCluster, ConfigErr
     read_file(text, file, FileKind::Cluster, |top| {
         let mut reader = Reader::default();
         reader.cluster(top);
-        // Skip validation after a syntax error: items that seem to be missing may follow the error.
+        // Skip validation after a syntax error. The parser may have missed items that follow the error, and validation
+        // would report them as missing.
         let rules = if top.report.has_syntax_error() { Vec::new() } else { validate(&reader.spec) };
         for error in rules.into_iter().filter(|error| !reader.is_follow_up_error(error)) {
             top.report.invalid(&reader.span(&error), error.text(), error.hint);
@@ -49,8 +50,8 @@ pub fn check_cluster(text: &str, file: &str) -> Result<CheckedCluster, ConfigErr
     })
 }
 
-/// The parts of a file that have been parsed so far: the valid listeners and backends, and the groups that at least
-/// have a name. Keeping these parts allows the validation rules to run even when the file has other errors.
+/// Collects the parts of a file that have been parsed so far. It keeps each valid listener and backend, and each group
+/// that has at least a name. With these parts, the validation rules can run even when the file has other errors.
 #[derive(Default)]
 struct Reader {
     spec: ClusterSpec,

@@ -62,7 +62,7 @@ mod tests {
     use crate::config::{ClusterSpec, parse_cluster};
 
     #[test]
-    fn constructors_match_key_table_defaults() {
+    fn constructors_use_same_defaults_as_file_parser() {
         let text = r#"
             kind = "cluster"
             lip-pool = ["198.51.100.0/28"]

@@ -1,6 +1,6 @@
 //! Parses and formats human-readable durations, such as `"500ms"`, `"3s"`, `"15m"`, `"1h"`, `"2d"`, `"1m30s"` and `0`.
 
-/// Why a text is not a duration.
+/// The reason why a text is not a valid duration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DurationError {
     /// The text is a number without a unit.
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn rejects_ambiguous_durations() {
+    fn rejects_unitless_malformed_and_too_long_durations() {
         assert_eq!(parse_millis("30"), Err(DurationError::Unit("30".into())));
         for text in ["", "s", "3 s", "-3s", "1.5s", "3x", "30s1m", "1s1s", "3s4", "3S"] {
             assert_eq!(parse_millis(text), Err(DurationError::Syntax), "{text}");

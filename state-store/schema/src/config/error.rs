@@ -8,15 +8,15 @@ use serde::Serialize;
 /// One error or warning in a file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct ConfigError {
-    /// The file, as the operator named it.
+    /// The file's name, as the operator gave it.
     pub file: String,
-    /// Line, from 1.
+    /// The line number, starting at 1.
     pub line: usize,
-    /// Column in characters, from 1.
+    /// The column number, counted in characters and starting at 1.
     pub column: usize,
-    /// What is wrong.
+    /// A description of the problem.
     pub message: String,
-    /// What to do about it; may be empty.
+    /// The suggested remedy; may be empty.
     pub hint: String,
     /// The source line; empty if quoting it would not help.
     pub source: String,
@@ -66,8 +66,8 @@ impl fmt::Display for ConfigErrors {
 /// The maximum length of a source line that an error quotes.
 const MAX_QUOTED_LINE_BYTES: usize = 160;
 
-/// The block size in bytes. The characters of each block are counted in advance, so that a column in a long line is
-/// cheap to find.
+/// The size of the blocks into which the text is divided, in bytes. The characters of each block are counted in
+/// advance, so that finding a column in a long line is cheap.
 const BLOCK_BYTES: usize = 256;
 
 /// Counts the characters that start in these bytes of UTF-8.
@@ -80,7 +80,7 @@ pub(super) struct Source<'t> {
     file: &'t str,
     text: &'t str,
     line_starts: Vec<usize>,
-    /// The number of characters before each block. The last entry is the number in the whole text.
+    /// The number of characters before each block. The last entry is the number of characters in the whole text.
     before_block: Vec<usize>,
 }
 
@@ -105,7 +105,7 @@ impl<'t> Source<'t> {
         self.before_block[block] + characters(&self.text.as_bytes()[block * BLOCK_BYTES..offset])
     }
 
-    /// The line (from 0) that a byte offset lies on.
+    /// Returns the zero-based number of the line that contains a byte offset.
     pub(super) fn line_of(&self, offset: usize) -> usize {
         self.line_starts.partition_point(|start| *start <= offset).saturating_sub(1)
     }

@@ -1,8 +1,8 @@
 //! Defines the *key table*, which lists every key of the two kinds of configuration file. A node file configures one
 //! machine, and a cluster file configures the services of the whole cluster.
 //!
-//! The parsers take each key's allowed values and default from this table, and the reference (docs/configuration.md) is
-//! generated from the same table, so the parsers and the reference cannot disagree.
+//! The parsers take each key's allowed values and default from this table. The configuration reference
+//! (docs/configuration.md) is generated from the same table, so the parsers and the reference cannot disagree.
 
 use std::ops::RangeInclusive;
 
@@ -45,15 +45,15 @@ pub enum Kind {
     Bool,
     /// A whole number.
     Integer(RangeInclusive<u32>),
-    /// A duration (ms).
+    /// A duration. The range is in milliseconds.
     Millis(RangeInclusive<u32>),
-    /// A duration (ms) or `"never"`.
+    /// Either a duration or `"never"`. The range is in milliseconds.
     MillisOrNever(RangeInclusive<u32>),
     /// One of the words in the first list. The second list has words that are recognised but not supported yet.
     OneOf(&'static [&'static str], &'static [Unsupported]),
     /// An IP address.
     Address,
-    /// `CONSOLES_URL_FILE:PORT`.
+    /// A socket address in the form `ADDRESS:PORT`.
     Socket,
     /// A list of prefixes.
     Prefixes,
@@ -70,11 +70,11 @@ pub enum Kind {
 /// The behaviour when a key is absent.
 #[derive(Debug)]
 pub enum Presence {
-    /// The absence is an error.
+    /// The key must be present.
     Required,
-    /// This default value (TOML) applies.
+    /// The key takes this default value, which is written in TOML syntax.
     Default(&'static str),
-    /// There is no fixed default. The text describes the behaviour.
+    /// The key has no fixed default. The text describes what happens when the key is absent.
     Absent(&'static str),
 }
 

@@ -36,7 +36,8 @@ pub const REPLICATE_AFTER_MS: RangeInclusive<u32> = 0..=3_600_000;
 pub const IDLE_TIMEOUT_MS: RangeInclusive<u32> = 100..=604_800_000;
 /// The range of `reset-dead-after` (ms).
 pub const RESET_DEAD_MS: RangeInclusive<u32> = 0..=604_800_000;
-/// The range of `mss`, from the size that every host must accept (RFC 9293 section 3.7.1) to the MSS of jumbo frames.
+/// The range of `mss`. The minimum is the segment size that every host must accept (RFC 9293 section 3.7.1), and the
+/// maximum is the MSS of jumbo frames.
 pub const MSS: RangeInclusive<u32> = 536..=8_960;
 /// The range of a backend's weight.
 pub const WEIGHT: RangeInclusive<u32> = 0..=1_000;
@@ -52,10 +53,11 @@ pub const HTTP_STATUS: RangeInclusive<u32> = 100..=599;
 pub const WORKERS: RangeInclusive<u32> = 1..=64;
 /// The range of a director's session capacity.
 pub const MAX_SESSIONS: RangeInclusive<u32> = 1_024..=64_000_000;
-/// The range of the rate limits on queries for unknown sessions (per second).
+/// The range of the limits on the number of queries per second that a director sends to other directors about unknown
+/// sessions.
 pub const ASKS_PER_SECOND: RangeInclusive<u32> = 1..=10_000_000;
-/// The range of `max-young-sessions`, the number of other directors' unreplicated sessions that a director keeps copies
-/// of.
+/// The range of `max-young-sessions`. That key limits how many copies a director keeps of sessions that other directors
+/// have not replicated yet.
 pub const MAX_YOUNG_SESSIONS: RangeInclusive<u32> = 256..=64_000_000;
 /// The range of `guard-timeout` (ms).
 pub const GUARD_TIMEOUT_MS: RangeInclusive<u32> = 10..=5_000;

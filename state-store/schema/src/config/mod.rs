@@ -3,7 +3,7 @@
 //!
 //! [`spec`] holds the types. [`keys`] is the table of all keys, from which the parsers, the defaults and the reference
 //! in docs/configuration.md are derived. [`mod@validate`] checks the rules that involve more than one key. The parsers
-//! report every error with its line and a hint, not just the first.
+//! do not stop at the first error: they report every error, each with its line and a hint.
 
 mod cluster_file;
 mod defaults;

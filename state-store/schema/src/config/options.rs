@@ -17,14 +17,14 @@ use crate::layout;
 pub struct ListenerOptions {
     /// Whether the XDP program may forward the listener's established sessions by itself.
     pub fast_lane: bool,
-    /// The delay (ms) between marking a backend unhealthy and resetting its established TCP connections. With `None`
-    /// they are never reset.
+    /// The delay between marking a backend unhealthy and resetting its established TCP connections, in milliseconds.
+    /// With `None`, the connections are never reset.
     pub reset_dead_after_ms: Option<u32>,
-    /// The tunnel to the backends (`dsr-tunnel`).
+    /// The kind of tunnel to the backends. Only the forwarding mode `dsr-tunnel` uses a tunnel.
     pub tunnel: Tunnel,
-    /// How backends learn the client's address.
+    /// The method by which backends learn the client's address.
     pub client_address: ClientAddress,
-    /// Largest MSS that either side may announce; `None` leaves the announced values unchanged.
+    /// The largest MSS that the client or the backend may announce. `None` leaves the announced values unchanged.
     pub mss: Option<u16>,
 }
 
@@ -52,13 +52,13 @@ pub enum Tunnel {
     Gue,
 }
 
-/// How backends learn the client's address.
+/// The methods by which backends can learn the client's address.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ClientAddress {
     /// The address is not passed on. With full NAT, backends see only a local IP (LIP) of the directors.
     None,
-    /// The address is passed in TCP option 254 on the first packets.
+    /// The address is passed in TCP option 254 on the first packets of a connection.
     Toa,
     /// The address is passed in a PROXY protocol header, version 2, in front of the client's data.
     ProxyV2,

@@ -134,9 +134,9 @@ pub(super) struct Report<'t> {
 }
 
 impl Report<'_> {
-    /// Reports a TOML syntax error. If the line has a lookalike character, such as a curly quote, a message about that
-    /// character replaces the parser's message. `lookalikes` records, by the offset of each line searched so far,
-    /// whether the line has such a character.
+    /// Reports a TOML syntax error. If the line has a character that only looks like an ASCII character, such as a
+    /// curly quote, a message about that character replaces the parser's message. `lookalikes` is a cache that maps the
+    /// offset of each line searched so far to whether the line has such a character.
     fn syntax(&self, span: &Range<usize>, message: &str, lookalikes: &mut HashMap<usize, bool>) {
         let (start, line) = self.source.line_at(span.start);
         let explained = lookalikes.entry(start).or_insert_with(|| {
@@ -163,7 +163,7 @@ impl Report<'_> {
         self.errors.borrow_mut().push((span.start, class, error));
     }
 
-    /// How many errors there are so far.
+    /// The number of errors that have been reported so far.
     pub(super) fn count(&self) -> usize {
         self.errors.borrow().len()
     }
@@ -202,9 +202,10 @@ pub(super) struct Table<'r, 'd> {
     table: &'d DeTable<'d>,
     span: Range<usize>,
     section: &'static keys::Section,
-    /// The table's description in error messages: ` in [[listener]] "web"`.
+    /// The text that identifies the table in error messages, for example ` in [[listener]] "web"`.
     context: String,
-    /// Bitmap of the keys that have been read, by position. Debug builds assert that all keys are read.
+    /// A bitmap of the keys that have been read, indexed by each key's position in the section. Debug builds assert
+    /// that all keys are read.
     keys_read: Cell<u64>,
 }
 
@@ -470,7 +471,7 @@ impl<'r, 'd> Table<'r, 'd> {
         Some(prefixes)
     }
 
-    /// The table under a key, if present.
+    /// Returns the nested table that is the value of a key, or `None` if there is no such table.
     pub(super) fn table(&self, name: &str) -> Option<Table<'r, 'd>> {
         let Kind::Table(section) = self.key(name).kind else {
             unreachable!("{name} is not a table")
@@ -488,7 +489,7 @@ impl<'r, 'd> Table<'r, 'd> {
         }
     }
 
-    /// The tables under a key.
+    /// Returns the list of nested tables that is the value of a key.
     pub(super) fn tables(&self, name: &str) -> Vec<Table<'r, 'd>> {
         let Kind::Tables(section) = self.key(name).kind else {
             unreachable!("{name} is not a list of tables")
