@@ -1,5 +1,5 @@
-//! Writes and reads a cluster's backup file, which holds the members, configuration and keys, encrypted with a
-//! passphrase.
+//! Writes and reads a cluster's backup file. The file holds the members, configuration and keys, and is encrypted with
+//! a passphrase.
 //!
 //! | bytes | field |
 //! |---|---|
@@ -8,9 +8,9 @@
 //! | 4 | iterations of PBKDF2-HMAC-SHA256 |
 //! | 16 | salt |
 //! | 12 | nonce |
-//! | 8 | length of what follows, without the checksum |
-//! | n | a [`ControlRecord`] frame, sealed with ChaCha20-Poly1305; everything before it is authenticated |
-//! | 32 | SHA-256 of everything before it, to distinguish a damaged file from a wrong passphrase |
+//! | 8 | length of the next field |
+//! | n | an encoded [`ControlRecord`], encrypted with ChaCha20-Poly1305, which also authenticates the fields above |
+//! | 32 | SHA-256 of all fields above, to distinguish a damaged file from a wrong passphrase |
 
 use std::num::NonZeroU32;
 
@@ -25,16 +25,16 @@ const MAGIC: &[u8; 16] = b"holdfast-backup\n";
 const VERSION: u16 = 1;
 /// The number of PBKDF2 iterations. Each guess at the passphrase then takes about a quarter of a second.
 const ITERATIONS: u32 = 600_000;
-/// Higher iteration counts are rejected, so that a damaged file cannot keep a director busy.
+/// The maximum iteration count that a file may specify. The limit prevents a damaged file from keeping a director busy.
 const MAX_ITERATIONS: u32 = 10_000_000;
 const SALT_LEN: usize = 16;
 const HEADER_LEN: usize = MAGIC.len() + 2 + 4 + SALT_LEN + NONCE_LEN + 8;
 const CHECKSUM_LEN: usize = 32;
 
-/// The minimum passphrase length for a new backup (bytes).
+/// The minimum length of the passphrase for a new backup, in bytes.
 pub const MIN_PASSPHRASE_LEN: usize = 8;
 
-/// Why a backup cannot be written or read.
+/// The reason why a backup cannot be written or read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BackupError {
     /// The passphrase for a new backup is too short.
@@ -163,19 +163,23 @@ mod tests {
     }
 
     #[test]
-    fn backup_round_trips_and_shows_no_plaintext() {
+    fn backup_round_trips_and_contains_no_plaintext() {
         let (record, file) = sealed();
         assert_eq!(open(&file, SECRET).unwrap(), record);
         let shows = |text: &[u8]| file.windows(text.len()).any(|w| w == text);
         // Search only for long strings, because short ones can occur in random bytes.
         assert!(!shows(b"certificate") && !shows(record.cluster.cluster_id.as_bytes()));
-        assert_ne!(file, seal_with(&record, SECRET, 10).unwrap(), "salt and nonce are new");
+        assert_ne!(
+            file,
+            seal_with(&record, SECRET, 10).unwrap(),
+            "each backup gets a new salt and nonce"
+        );
         assert_eq!(seal(&record, "short").unwrap_err(), BackupError::PassphraseTooShort);
         assert_eq!(open(&seal(&record, SECRET).unwrap(), SECRET).unwrap(), record);
     }
 
     #[test]
-    fn each_open_failure_has_its_own_error() {
+    fn each_kind_of_unreadable_backup_has_distinct_error() {
         let (_, file) = sealed();
         assert_eq!(open(&file, "wrong horse").unwrap_err(), BackupError::Passphrase);
         assert_eq!(open(b"", SECRET).unwrap_err(), BackupError::NotABackup);

@@ -4,22 +4,22 @@
 //! in memory.
 //!
 //! [`Store`] is the handle that the rest of the daemon uses. Sessions are submitted through [`Store::propose`]. On
-//! every director, the store delivers them to the attached [`holdfast_schema::session::SessionSink`]. The store does
-//! not handle packets.
+//! every director, the store delivers the sessions to the director's [`holdfast_schema::session::SessionSink`]. The
+//! store does not handle packets.
 //!
 //! | module | what it is |
 //! |---|---|
 //! | [`codec`] | the byte format of everything on the wire and on disk |
-//! | [`control`], [`shard`] | the two state machines: pure, deterministic |
+//! | [`control`], [`shard`] | the deterministic state machines of the control group and of the shards |
 //! | [`backup`] | the encrypted backup file of a cluster |
 //! | [`membership`] | the choice of voters: a pure function |
-//! | [`witness`] | witnesses of young sessions (registration, storage, queries): pure cores |
-//! | [`liveness`] | failure detection: a pure core |
-//! | [`raft`] | groups on raft-rs, their logs, the threads that drive them |
+//! | [`witness`] | the logic that registers, stores and queries young sessions, without I/O |
+//! | [`liveness`] | the logic of failure detection, without I/O |
+//! | [`raft`] | the Raft groups (built on raft-rs), their logs and the threads that drive them |
 //! | [`storage`] | RocksDB, the director's identity |
 //! | [`peer`], [`pki`] | QUIC between directors, keys and certificates |
-//! | `simulation` | what a deterministic simulation needs (feature `simulation`) |
-//! | `store` | the handle; finds leaders, queries peers, joins a cluster |
+//! | `simulation` | support for deterministic simulation (feature `simulation`) |
+//! | `store` | the `Store` handle, which finds leaders, queries peers and joins a cluster |
 #![forbid(unsafe_code)]
 
 pub mod backup;

@@ -1,5 +1,5 @@
-//! Implements an in-memory network that connects several stores in one process, for tests and benchmarks. Tests can cut
-//! its links.
+//! Implements an in-memory network that connects the state stores of several directors in one process, for tests and
+//! benchmarks. Tests can cut the links between directors.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -102,7 +102,7 @@ impl Inner {
 }
 
 impl Inner {
-    /// A peer of this node that has removed the node from its members.
+    /// Returns a reachable peer that has removed `node` from its member list, if there is one.
     fn removed_by(&self, node: &Node) -> Option<DirectorId> {
         let members: Vec<DirectorId> = node.members.lock().iter().copied().collect();
         members.into_iter().find(|to| {
@@ -211,7 +211,7 @@ impl Transport for MemoryTransport {
         let from = self.node.id;
         let mut queues = self.node.queues.lock();
         let queue = queues.entry((to, class)).or_insert_with(|| deliver(from, peer.clone()));
-        // Best effort: a full queue loses messages.
+        // Delivery is best effort: the message is dropped if the queue is full.
         if let Err(mpsc::error::TrySendError::Closed(message)) = queue.try_send(message) {
             *queue = deliver(from, peer);
             let _ = queue.try_send(message);

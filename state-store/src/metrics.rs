@@ -4,7 +4,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Upper bounds (us) of the commit latency buckets. One further bucket has no upper bound.
+/// The upper bounds of the commit latency buckets, in microseconds. One further bucket has no upper bound.
 pub const LATENCY_BOUNDS_US: [u64; 12] =
     [250, 500, 1_000, 2_000, 5_000, 10_000, 20_000, 50_000, 100_000, 250_000, 1_000_000, 5_000_000];
 
@@ -23,7 +23,8 @@ impl Latency {
         self.sum_us.fetch_add(us, Ordering::Relaxed);
     }
 
-    /// Observations per bucket (not cumulative; the last has no upper bound) and the sum (us).
+    /// Returns the number of observations in each bucket, and the sum of all observations in microseconds. The counts
+    /// are not cumulative, and the last bucket has no upper bound.
     pub fn read(&self) -> ([u64; LATENCY_BOUNDS_US.len() + 1], u64) {
         let buckets = std::array::from_fn(|i| self.buckets[i].load(Ordering::Relaxed));
         (buckets, self.sum_us.load(Ordering::Relaxed))
@@ -111,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn observations_land_in_the_first_bucket_that_holds_them() {
+    fn latency_is_counted_in_first_bucket_with_sufficient_bound() {
         let latency = Latency::default();
         for us in [1, 250, 251, 10_000_000] {
             latency.observe_us(us);

@@ -19,8 +19,8 @@ pub struct BackendFacts {
     /// A counter that increases with every change.
     #[serde(default)]
     pub revision: u64,
-    /// The pool of local IPs (LIPs), which directors use as source addresses. Whole prefixes are listed so that a new
-    /// director is trusted at once.
+    /// The pool of local IPs (LIPs), which directors use as source addresses. Whole prefixes are listed so that
+    /// backends trust the LIPs of a new director immediately.
     #[serde(default)]
     pub lips: Vec<Prefix>,
     /// The directors' own addresses.
@@ -34,7 +34,7 @@ pub struct BackendFacts {
     pub groups: BTreeMap<String, Vec<SocketAddr>>,
 }
 
-/// One listener, as its backends see it.
+/// The facts that backends need about one listener.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct VipFacts {
@@ -50,12 +50,13 @@ pub struct VipFacts {
     /// listener.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group: Option<String>,
-    /// The listener's `mss`. With direct server return only the backend can apply it to the SYN-ACK.
+    /// The listener's TCP maximum segment size. With direct server return, the SYN-ACK bypasses the directors, so only
+    /// the backend can apply this limit to the SYN-ACK.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mss: Option<u16>,
-    /// The listener's idle timeout. A backend that no longer serves the VIP by direct server return keeps the VIP until
-    /// the VIP has been idle for this long. Existing sessions still need it, because they keep the mode and the backend
-    /// that they began with.
+    /// The listener's idle timeout. When a backend stops serving the VIP by direct server return, the backend keeps the
+    /// VIP configured until the VIP has been idle for this long. Existing sessions still need the VIP there, because a
+    /// session never changes its forwarding mode or its backend.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idle_timeout_ms: Option<u32>,
 }

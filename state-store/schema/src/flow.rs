@@ -52,7 +52,7 @@ impl fmt::Display for Protocol {
 pub struct Addr(pub [u8; 16]);
 
 impl Addr {
-    /// The mapped form of four IPv4 address bytes.
+    /// Builds the IPv4-mapped address from the four bytes of an IPv4 address.
     #[inline]
     pub fn from_v4_octets(octets: [u8; 4]) -> Addr {
         let [a, b, c, d] = octets;
@@ -72,7 +72,7 @@ impl Addr {
         self.v4_octets().is_some()
     }
 
-    /// The address as the standard library's type.
+    /// Converts the address to the standard library's `IpAddr`.
     pub fn to_ip(self) -> IpAddr {
         match self.v4_octets() {
             Some(octets) => IpAddr::V4(Ipv4Addr::from(octets)),
@@ -113,8 +113,9 @@ const MULTICAST_FIRST_BYTE: u8 = 0xff;
 
 /// One direction of a session as it appears on the wire: source, destination, protocol.
 ///
-/// A full-NAT session has two keys. The *client* key leads from the client to the VIP. The *reply* key leads from the
-/// backend to the local IP (LIP) and port that the director uses as source. Ports are in host byte order.
+/// A full-NAT session has two keys. The *client* key matches packets from the client to the VIP. The *reply* key
+/// matches packets from the backend to the local IP (LIP) and port that the director uses as its source. Ports are in
+/// host byte order.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Encode, Decode)]
 pub struct FlowKey {
     /// Source address.
@@ -155,8 +156,8 @@ impl FlowKey {
     }
 
     /// Builds the key that all fragments of a packet share. Fragments need such a key because only the first fragment
-    /// has ports. The key cannot collide with a flow's key, because its destination is changed to a multicast address.
-    /// For IPv6 the key does not include the protocol (RFC 8200 section 4.5).
+    /// has ports. The destination in a fragment key is changed to a multicast address, so a fragment key cannot collide
+    /// with a flow's key. For IPv6, a fragment key does not include the protocol (RFC 8200 section 4.5).
     #[must_use]
     pub fn of_fragment(src: Addr, dst: Addr, protocol: Protocol, identification: u32) -> FlowKey {
         let mut marked = dst;
@@ -241,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn reversing_key_twice_restores_it() {
+    fn reversing_twice_restores_key() {
         let key = FlowKey::new(
             Protocol::Tcp,
             "192.0.2.1:40000".parse().unwrap(),

@@ -2,9 +2,9 @@
 //! each other.
 //!
 //! The whole cluster has a single format ([`ClusterState::format`](crate::cluster::ClusterState)). A release of
-//! Holdfast reads every format up to its [`Format::NEWEST`], and each member advertises that limit to the others. The
-//! cluster upgrades to a newer format once all members can read it. Until then, no member writes anything that the
-//! member with the oldest release cannot read.
+//! Holdfast reads every format up to its [`Format::NEWEST`], and each member advertises the newest format that it can
+//! read. The cluster upgrades to a newer format once all members can read that format. Until then, members write only
+//! data that the member with the oldest release can read.
 
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -19,8 +19,8 @@ pub struct Format(pub u16);
 impl Format {
     /// The first format. A member that advertises no format reads only this format.
     pub const FIRST: Format = Format(1);
-    /// Adds the cluster state's `format` field, and commands that replace the cluster's CA or a replica of the control
-    /// group. The control group is the Raft group that stores the membership and the configuration.
+    /// Adds the `format` field to the cluster state. Also adds the commands that replace the cluster's certificate
+    /// authority or a replica of the control group (the Raft group that stores the membership and the configuration).
     pub const SECOND: Format = Format(2);
     /// Adds IPv6, the forwarding modes other than full NAT, and listener options.
     pub const THIRD: Format = Format(3);

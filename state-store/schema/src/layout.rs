@@ -1,9 +1,9 @@
-//! Encodes and decodes layout versions. A *layout* is one version of the binary encoding of a type that is embedded in
-//! many records and messages and gains fields over time.
+//! Encodes and decodes layout versions. Some types are embedded in many records and messages, and gain fields over
+//! time. A *layout* is one version of the binary encoding of such a type.
 //!
-//! The first layout of such a type begins with a string, and therefore with the string's length. Later layouts begin
-//! with a marker that cannot be a valid length, followed by the string. A value that uses no newer fields is written in
-//! the first layout, which every release of Holdfast can read.
+//! The first layout of such a type begins with a string, so its first encoded value is the string's length. Later
+//! layouts begin with a marker that cannot be a valid length, followed by the string. A value that uses no newer fields
+//! is written in the first layout, which every release of Holdfast can read.
 
 use bincode::de::Decoder;
 use bincode::de::read::Reader;
@@ -13,8 +13,8 @@ use bincode::{Decode, Encode};
 
 use crate::format::Format;
 
-/// The marker that later layouts write where the first layout has the string's length. The lowest 16 bits hold the
-/// layout version.
+/// The marker that later layouts write in the position where the first layout has the string's length. The lowest 16
+/// bits hold the layout version.
 const MARKER: u64 = 0xffff_ffff_ffff_0000;
 
 /// Writes the layout marker, unless the layout is the first one.
@@ -25,7 +25,7 @@ pub(crate) fn write_marker<E: Encoder>(layout: Format, to: &mut E) -> Result<(),
     }
 }
 
-/// Reads the layout version (at most `newest`) and the leading string.
+/// Reads the layout version and the string with which the value begins. Fails if the layout is newer than `newest`.
 pub(crate) fn read_header<D: Decoder>(
     newest: Format,
     type_name: &str,

@@ -18,7 +18,7 @@ pub struct Prefix {
     length: u8,
 }
 
-/// Why a text is not a prefix.
+/// The reason why a text is not a valid prefix.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PrefixError {
     /// The text does not have the form `ADDRESS/LENGTH`.
@@ -54,13 +54,13 @@ impl Prefix {
         Ok(Prefix { address, length })
     }
 
-    /// The prefix of this length that holds `address`.
+    /// Returns the prefix of the given `length` that contains `address`.
     pub fn containing(address: IpAddr, length: u8) -> Prefix {
         let length = length.min(Prefix::host(address).length);
         Prefix { address: IpNet::new_assert(address, length).network(), length }
     }
 
-    /// The prefix that holds just this address.
+    /// Returns the prefix that contains only `address`.
     pub fn host(address: IpAddr) -> Prefix {
         Prefix { address, length: IpNet::from(address).prefix_len() }
     }
@@ -104,7 +104,7 @@ impl Prefix {
 impl FromStr for Prefix {
     type Err = PrefixError;
 
-    /// Reads `ADDRESS/LENGTH`, or `CONSOLES_URL_FILE` alone as a host prefix.
+    /// Parses `ADDRESS/LENGTH`. An `ADDRESS` without a length is parsed as a host prefix.
     fn from_str(text: &str) -> Result<Prefix, PrefixError> {
         let syntax = || PrefixError::Syntax(text.to_owned());
         match text.split_once('/') {

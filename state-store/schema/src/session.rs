@@ -4,8 +4,8 @@
 //! unknown sessions, and in snapshots. The packet path uses a different representation, in the director's session
 //! table.
 //!
-//! No wall clock is involved. A record states how long ago (`age_ms`) each side was last seen, as of the moment the
-//! record was built. The receiver subtracts that age from its own clock.
+//! Records contain ages instead of wall-clock times. For each side, `age_ms` is the age of the last packet at the
+//! moment when the record was built. The director that receives the record subtracts that age from its own clock.
 //!
 //! The *store* consists of the Raft groups that replicate sessions, and each of these groups is a *shard*. Until a
 //! session is replicated, other directors keep copies of it as its *witnesses*. A director *adopts* a session when it
@@ -19,17 +19,18 @@ use crate::bucket::{Bucket, BucketKey, ShardId};
 use crate::cluster::{BackendId, DirectorId, ListenerId};
 use crate::flow::{FlowKey, Protocol};
 
-/// How long a closing session lingers when the client closed first or a reset was seen.
+/// The time for which a closing session is kept if the client closed first or a reset was seen.
 pub const CLOSE_LINGER_MS: u32 = 5_000;
 
-/// How long a closing session lingers, keeping its local port reserved, when the backend closed first or the order is
-/// unknown. It matches the backend's TIME_WAIT (RFC 9293 section 3.6.1; Linux: 60 s).
+/// The time for which a closing session is kept, with its local port reserved, if the backend closed first or it is
+/// unknown which side did. The time matches the backend's TIME_WAIT (RFC 9293 section 3.6.1; Linux: 60 s).
 pub const TIME_WAIT_LINGER_MS: u32 = 60_000;
 
 /// How long a session may stay half-open, that is, without a completed TCP handshake or a UDP reply.
 pub const HALF_OPEN_LINGER_MS: u32 = 30_000;
 
-/// Distinguishes successive uses of one flow key. Clients reuse 4-tuples, so a key alone does not identify a session.
+/// Distinguishes successive uses of one flow key (a 5-tuple). Clients reuse their addresses and ports, so a key alone
+/// does not identify a session.
 ///
 /// The newer incarnation has the greater `stamp` or, for equal stamps, the greater `(creator, counter)`. The fields are
 /// declared in this order so that the derived `Ord` implements the rule.
@@ -37,8 +38,9 @@ pub const HALF_OPEN_LINGER_MS: u32 = 30_000;
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Encode, Decode, Serialize, Deserialize,
 )]
 pub struct Incarnation {
-    /// The creator's Unix time in ms at creation. If the session replaces a record whose stamp is not smaller, the
-    /// stamp is that record's stamp plus one. The stamp only orders the uses of one key and plays no part in expiry.
+    /// The Unix time in milliseconds at which the session was created, on its creator's clock. If the session replaces
+    /// a record with an equal or greater stamp, this field is that record's stamp plus one. The stamp only orders the
+    /// uses of one key and plays no part in expiry.
     pub stamp: u64,
     /// The director that created the session.
     pub creator: DirectorId,
@@ -217,7 +219,8 @@ pub struct SessionRecord {
     pub idle_timeout_ms: u32,
     /// Reserved and always 0. The field remains because it is part of the stored and transmitted record.
     pub isn_delta: u32,
-    /// The offset that is added to the client's TCP timestamps towards the backend. With 0 they are not rewritten.
+    /// The offset that is added to the client's TCP timestamps before they are forwarded to the backend. If the offset
+    /// is 0, the timestamps are not rewritten.
     pub timestamp_delta: u32,
     /// The last packet seen from the client.
     pub client: DirectionState,
@@ -231,18 +234,19 @@ impl SessionRecord {
         key.bucket(self.key.protocol, &self.key.src, self.key.src_port)
     }
 
-    /// Whether this record replaces another record with the same key. Normally the newer incarnation wins.
+    /// Whether this record replaces `existing`, which has the same key. Normally the newer incarnation wins.
     ///
     /// A retransmitted SYN can open duplicate sessions on two directors. The established duplicate wins, because the
-    /// client and a backend have agreed on it. If neither is established, the older duplicate wins, so that only one
-    /// director yields when both learn of the conflict at the same time.
+    /// client and a backend have completed its handshake. If neither duplicate is established, the older one wins, so
+    /// that only one director gives up its session when both directors learn of the conflict at the same time.
     pub fn supersedes(&self, existing: &SessionRecord) -> bool {
         supersedes((&self.incarnation, self.flags), (&existing.incarnation, existing.flags))
     }
 
-    /// Merges another director's more recent observations of the same incarnation. The ages in both records must be
-    /// relative to the same moment. The owner is taken from the record that saw the client last. A side that has never
-    /// been seen has zero sequence and acknowledgement numbers.
+    /// Merges the more recent observations from `other`, which is another director's record of the same incarnation.
+    /// The ages in both records must be relative to the same moment. The owner is taken from the record with the more
+    /// recent client packet. If no packet of a side has been seen, that side's sequence and acknowledgement numbers
+    /// are zero.
     pub fn merge(&mut self, other: &SessionRecord) {
         let seen = |half: &DirectionState| (half.seq, half.ack) != (0, 0);
         let later =
@@ -288,8 +292,8 @@ pub fn supersedes(
     }
 }
 
-/// Ranks a duplicate session by its progress. A session that was established still outranks a half-open duplicate
-/// after it has closed, because the client will never complete the other handshake.
+/// Ranks a duplicate session by its progress. A session that was established and has since closed still outranks a
+/// half-open duplicate, because the client will never complete the handshake of the half-open duplicate.
 fn duplicate_rank(flags: SessionFlags) -> u8 {
     match (flags.established(), flags.closing()) {
         (true, false) => 3,
@@ -321,7 +325,8 @@ pub struct SessionUpdate {
 
 impl SessionUpdate {
     /// The owner that this update assigns, if any. Only an update from the director that forwards the client's side
-    /// changes the owner. Other directors report the owner they last knew, and may be unaware of an ongoing adoption.
+    /// changes the owner. Other directors report the last owner that they knew of, and that report may be stale because
+    /// a new owner is adopting the session.
     pub fn new_owner(&self) -> Option<DirectorId> {
         (self.owner == self.from).then_some(self.owner)
     }
@@ -340,7 +345,8 @@ pub enum SessionChange {
         key: FlowKey,
         /// Distinguishes the session from other sessions that have used the same `key`.
         incarnation: Incarnation,
-        /// The time of the last packet in ms on the shard's clock, as known to the leader when it proposed the expiry.
+        /// The time of the session's last packet, as the leader knew it when it proposed the expiry. The time is in
+        /// milliseconds on the shard's clock.
         last_seen_ms: u64,
     },
 }
@@ -352,8 +358,8 @@ pub enum SessionLookup {
     Session(Box<SessionRecord>),
     /// There is no session with that key.
     NotFound,
-    /// The director either has a session that it does not report, or may have lacked room to store the session. It must
-    /// therefore not answer that the session does not exist.
+    /// The session may exist: either the director has the session but does not report it, or the director may have had
+    /// no room to store it. The director must therefore not answer that the session does not exist.
     Inconclusive,
 }
 
@@ -373,8 +379,8 @@ impl SessionLookup {
 /// The store calls these methods from its apply threads and from its network tasks, so implementations must not wait
 /// for the network or for the store.
 pub trait SessionSink: Send + Sync {
-    /// A `Create` change was applied, or the creation of another session with the same key was rejected in favour of
-    /// `record`. The record's ages are relative to the time of the call.
+    /// Reports that the store now holds `record`. Either a `Create` change for `record` was applied, or a `Create` for
+    /// another session with the same key lost to `record`. The record's ages are relative to the time of the call.
     fn created(&self, record: &SessionRecord);
     /// A `Create` change was rejected because the session has already ended.
     fn refused(&self, _key: &FlowKey, _incarnation: &Incarnation) {}
@@ -385,16 +391,16 @@ pub trait SessionSink: Send + Sync {
     /// A snapshot of a whole shard was installed. The sink removes the shard's sessions that are missing from
     /// `records`, unless they are still active on this director or the store never acknowledged them.
     fn installed(&self, shard: ShardId, records: &[SessionRecord]);
-    /// Another director has registered `first` with a witness. `first` duplicates a session that this director opened
-    /// from the same SYN, and takes precedence because it was registered earlier or because its handshake is complete.
-    /// One of the two sessions has to yield.
+    /// Reports that another director opened the session `first` from the same SYN as a session of this director, and
+    /// registered `first` with a witness. `first` takes precedence, either because it was registered earlier or because
+    /// its handshake is complete. One of the two sessions has to be given up.
     fn duplicate_found(&self, first: &SessionRecord);
-    /// These sessions were registered with this director as a witness. The sink may discard earlier answers that the
-    /// sessions do not exist.
+    /// Reports that `records` were registered with this director as their witness. If the sink remembers earlier
+    /// answers that these sessions do not exist, it may discard those answers.
     fn registered(&self, _records: &[SessionRecord]) {}
-    /// Finds the session for a packet with this key, in either direction. `NotFound` guarantees that the key matches no
-    /// session that was delivered to the sink and not yet reported as ended. Sessions whose listener or backend was
-    /// removed from the configuration always count as ended.
+    /// Finds the session for a packet with this key, in either direction. `NotFound` is a guarantee: any session with
+    /// this key that the store delivered to the sink has since been reported as ended. Sessions whose listener or
+    /// backend was removed from the configuration always count as ended.
     fn find(&self, key: &FlowKey) -> SessionLookup;
 }
 
@@ -434,7 +440,8 @@ mod flow_text {
 mod tests {
     use super::*;
 
-    /// A SYN was retransmitted to another director. The same session must win in either order of comparison.
+    /// A retransmitted SYN has opened a second session on another director. The same session must win, whichever of the
+    /// two is compared against the other.
     #[test]
     fn duplicate_resolution_is_independent_of_comparison_order() {
         type F = SessionFlags;
@@ -463,7 +470,8 @@ mod tests {
             assert_eq!(supersedes((&older, old), (&newer, new)), old_stays, "{old:?} {new:?}");
             assert_eq!(supersedes((&newer, new), (&older, old)), !old_stays, "{new:?} {old:?}");
         }
-        // The newer session wins if the SYN differs, if the same director created both, or for UDP.
+        // The newer session wins if the two sessions come from different SYNs, if the same director created both, or if
+        // they are UDP sessions.
         for newer in [incarnation(6, 1, 8), incarnation(6, 2, 7)] {
             assert!(supersedes((&newer, half), (&older, half)));
             assert!(!supersedes((&older, half), (&newer, half)));

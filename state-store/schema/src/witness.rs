@@ -3,10 +3,10 @@
 //! values of a session's client address, port and protocol, and a session's *owner* is the director that forwards it.
 //!
 //! Witnesses are selected by rendezvous hashing (Thaler and Ravishankar, 1998) over the members that are not down.
-//! Every director computes the same ranking, and a member that joins or leaves affects only the buckets that it is
-//! selected for. A session's witnesses are the first two directors in its bucket's ranking other than its owner,
-//! because a copy on the owner would add no redundancy. A director that looks for a session does not know the owner,
-//! so it queries the first three, which always include both witnesses.
+//! Every director computes the same ranking of the members for each bucket. A member that joins or leaves affects only
+//! the buckets for which that member is selected. A session's witnesses are the first two directors in its bucket's
+//! ranking, skipping the owner, because a copy on the owner would add no redundancy. A director that looks for a
+//! session does not know the owner, so it queries the first three directors, which always include both witnesses.
 
 use crate::bucket::Bucket;
 use crate::cluster::{ClusterState, DirectorId};
@@ -30,7 +30,7 @@ impl WitnessTable {
         Self::from_directors(cluster.members.values().filter(|m| !m.down).map(|m| m.id))
     }
 
-    /// Ranks these directors.
+    /// Ranks the directors in `live`.
     pub fn from_directors(live: impl Iterator<Item = DirectorId>) -> WitnessTable {
         let live: Vec<DirectorId> = live.collect();
         let order = Bucket::all().map(|bucket| {
@@ -43,7 +43,8 @@ impl WitnessTable {
         WitnessTable { order: order.collect() }
     }
 
-    /// The witnesses of the young sessions that `owner` has in a bucket. A small cluster has fewer than two witnesses.
+    /// The witnesses of the young sessions that `owner` has in a bucket. With fewer than three live directors, there
+    /// are fewer than two witnesses.
     pub fn witnesses(
         &self,
         bucket: Bucket,
@@ -97,7 +98,7 @@ mod tests {
             .take(4)
             .flat_map(|ids| ids.iter().map(|id| id.0))
             .collect();
-        assert_eq!(order, PINNED, "directors of two versions must agree");
+        assert_eq!(order, PINNED, "all releases must compute the same ranking");
     }
 
     const PINNED: [u32; 12] = [2, 1, 4, 2, 3, 4, 3, 5, 1, 4, 5, 1];

@@ -38,23 +38,24 @@ impl Framed for Identity {
 pub struct StoredSession {
     /// The session.
     pub record: SessionRecord,
-    /// When the session was created, in ms on the shard's clock. A negative time is before the clock started.
+    /// The creation time of the session, in milliseconds on the shard's clock. The time is negative if the session was
+    /// created before the clock started.
     pub created_ms: i64,
-    /// When the client's side was last seen.
+    /// The time of the client's last packet.
     pub client_ms: i64,
-    /// When the backend's side was last seen.
+    /// The time of the backend's last packet.
     pub backend_ms: i64,
 }
 
 /// A shard's state other than its sessions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct ShardMeta {
-    /// The shard's clock (ms).
+    /// The shard's clock, in milliseconds.
     pub clock_ms: u64,
 }
 
-/// A tombstone for a closed session that has expired. It makes the shard reject a delayed `Create` from before the
-/// session's end.
+/// A tombstone for a closed session that has expired. The tombstone makes the shard reject a delayed `Create` change
+/// that was proposed before the session ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Tombstone {
     /// The incarnation that identifies the session.
@@ -63,7 +64,7 @@ pub struct Tombstone {
     pub flags: SessionFlags,
 }
 
-/// The closed sessions that expired in one second of a shard's clock.
+/// The tombstones of the closed sessions that expired within the same second of a shard's clock.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct Tombs {
     /// The tombstones, in order of expiry.
@@ -77,7 +78,7 @@ pub struct ControlRecord {
     pub cluster: ClusterState,
     /// Generation and first voter of each shard's group.
     pub shards: Vec<ShardGeneration>,
-    /// Forced operations, newest last. The oldest entries are discarded.
+    /// The operations that operators have forced, newest last. The oldest entries are discarded.
     pub forced: Vec<ForcedOperation>,
 }
 
@@ -86,7 +87,7 @@ pub struct ControlRecord {
 pub struct ForcedOperation {
     /// The configuration revision at the time of the operation.
     pub revision: u64,
-    /// The membership epoch at the time of the operation.
+    /// The version number of the cluster's membership at the time of the operation.
     pub membership_epoch: u64,
     /// A description of the operation.
     pub operation: String,
@@ -114,11 +115,11 @@ pub struct GroupMeta {
     pub applied: u64,
     /// Term of the entry at `applied`.
     pub applied_term: u64,
-    /// The configuration at `applied`, as raft-rs' protobuf ConfState.
+    /// The Raft membership at index `applied`, encoded as the protobuf message `ConfState` of raft-rs.
     pub conf_state: Vec<u8>,
 }
 
-/// This director's persistent identity.
+/// The persistent data that identifies this director: its IDs, its certificate and the state of its last run.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct Identity {
     /// The cluster's ID.
@@ -127,7 +128,7 @@ pub struct Identity {
     pub name: String,
     /// Director ID.
     pub director: DirectorId,
-    /// The director's replica ID in the session groups, or 0 while it waits for a new ID.
+    /// The director's replica ID in the shards. It is 0 while the director waits for a new replica ID.
     pub replica: ReplicaId,
     /// The number of times that the director has started.
     pub incarnation: u64,
@@ -135,24 +136,25 @@ pub struct Identity {
     pub boot_id: String,
     /// Whether the last run shut down cleanly, with all writes synced to disk.
     pub clean: bool,
-    /// Whether a replica of the session groups stopped because its disk or its state could not be trusted.
+    /// Whether the director's replica of a shard stopped because the replica's disk or state could not be trusted.
     pub damaged: bool,
-    /// Whether the session groups synced their writes to disk in the last run.
+    /// Whether the shards synced their writes to disk in the last run.
     pub durable: bool,
     /// The director's certificate and the CA certificate (PEM).
     pub chain_pem: String,
     /// The director's private key (PEM).
     pub key_pem: String,
-    /// The generation of each shard's group when the director joined. It is used for groups that have no local data
-    /// yet.
+    /// The generation of each shard at the time when the director joined. These generations are used for shards that
+    /// have no data on this director yet.
     pub generations: Vec<u32>,
-    /// A saved copy of the cluster state, so that the peers are known before the control log has been replayed.
+    /// A saved copy of the cluster state. It lets the director find its peers before it has replayed the control
+    /// group's log.
     pub cluster: Option<Box<ClusterState>>,
 }
 
 /// A complete state machine: the contents of a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct MachineImage {
-    /// Key and frame of each record.
+    /// The key and the encoded value of each record.
     pub records: Vec<(Vec<u8>, Vec<u8>)>,
 }

@@ -4,14 +4,16 @@
 //! `length` bytes of bincode (legacy configuration: fixed-width integers). An unknown type or a newer
 //! layout is an error; the reader never guesses and never skips a frame.
 //!
-//! Frames are read by other software releases, both from disk and in clusters of mixed versions. These rules follow:
+//! Other software releases read these frames, both from disk and from the network in clusters of mixed versions. The
+//! following rules therefore apply:
 //!
-//! - A frame's layout is the [`Format`](holdfast_schema::format::Format) that introduced it, and never changes.
+//! - A *layout* is one version of a frame's encoding. A layout never changes, and has the number of the
+//!   [`Format`](holdfast_schema::format::Format) that introduced it.
 //!   `tests/frames` has one frame of each kind in each layout, and a test compares them with the encoder's output.
 //! - A value is written in the oldest layout that can represent it. A value that needs a newer layout is written only
 //!   once the whole cluster can read that layout.
-//! - A type that is embedded in several kinds of frame and gains fields carries its own layout version
-//!   (`schema/src/cluster/layout.rs`).
+//! - Some types are embedded in several kinds of frame and gain fields over time. Such a type carries its own layout
+//!   version (`schema/src/cluster/layout.rs`).
 
 pub mod disk;
 #[cfg(test)]
@@ -31,8 +33,8 @@ const HEADER_BYTES: usize = 8;
 type Config = Configuration<LittleEndian, Fixint, Limit<MAX_BODY_BYTES>>;
 const CONFIG: Config = bincode::config::legacy().with_limit::<MAX_BODY_BYTES>();
 
-/// bincode allocates as much as a length field claims, up to the limit. The limit must therefore be small for peers
-/// without a certificate.
+/// The bincode configuration for frames from peers without a certificate. Its size limit must be small, because bincode
+/// allocates as many bytes as a length field claims, up to that limit.
 const UNAUTHENTICATED_CONFIG: Configuration<
     LittleEndian,
     Fixint,
@@ -85,15 +87,15 @@ pub enum Kind {
     Tombs = 0x4846,
 }
 
-/// Why bytes are not the expected frame.
+/// The reason why a frame cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
-    /// Fewer bytes than the header announces.
+    /// The frame has fewer bytes than its header announces.
     #[error("frame is truncated: {actual} bytes of {expected}")]
     Truncated {
-        /// Bytes present.
+        /// The number of bytes that are present.
         actual: usize,
-        /// Bytes announced.
+        /// The number of bytes that were expected.
         expected: usize,
     },
     /// Extra bytes follow the frame.
@@ -182,7 +184,7 @@ pub fn layout(bytes: &[u8]) -> Option<u16> {
     split(bytes).ok().map(|(_, layout, _)| layout)
 }
 
-/// Whether these bytes begin like a frame of `T`'s type (whatever its layout).
+/// Whether the header in `bytes` has the frame type of `T`. The layout is not checked.
 pub fn is<T: Framed>(bytes: &[u8]) -> bool {
     bytes.get(0..2) == Some(&(T::KIND as u16).to_le_bytes())
 }
@@ -257,11 +259,11 @@ mod tests {
         };
         let frame = encode(&request(vec![5; 1_000]));
         assert_eq!(decode::<JoinAsk>(&frame).unwrap().signing_request.len(), 1_000);
-        // A frame of one kilobyte whose signing request claims to be 100 MB long.
+        // Forge a frame of one kilobyte in which the length field of `signing_request` claims 100 MB.
         let mut forged = frame;
         let at = forged.windows(8).position(|w| w == 1_000u64.to_le_bytes()).unwrap();
         forged[at..at + 8].copy_from_slice(&(100u64 << 20).to_le_bytes());
         let error = decode::<JoinAsk>(&forged).unwrap_err().to_string();
-        assert!(error.contains("LimitExceeded"), "must be rejected before allocation: {error}");
+        assert!(error.contains("LimitExceeded"), "the size limit must apply: {error}");
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A *shard*, or session group, is a Raft group that stores sessions. The *control group* stores membership and
 //! configuration. A *young* session has not been replicated yet, and its *witnesses* are the directors that hold a copy
-//! until then. The *node layer* is the part of the daemon above the store.
+//! until then. The *node layer* is the part of the daemon that uses this crate and sends its own messages through it.
 
 use std::net::SocketAddr;
 
@@ -75,7 +75,7 @@ impl Framed for JoinAsk {
     const UNAUTHENTICATED: bool = true;
 }
 
-/// Raft messages of many groups to one peer.
+/// Raft messages from any number of groups, batched for one peer.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct RaftBatch {
     /// The messages, in order of sending.
@@ -103,7 +103,8 @@ impl Address {
 /// A Raft message and its address.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct RaftEnvelope {
-    /// The message's address. The message is dropped if the group's generation or the replica does not match.
+    /// The message's address. The receiver drops the message if the generation or the replica ID in the address differs
+    /// from its own.
     pub address: Address,
     /// The message in raft-rs' protobuf form.
     pub message: Vec<u8>,
@@ -118,7 +119,7 @@ pub struct Forward {
     pub batch: Vec<u8>,
 }
 
-/// A best-effort message between node layers.
+/// A best-effort message between the node layers of two directors.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct NodeMessage {
     /// Opaque payload of the node layer.
@@ -128,13 +129,14 @@ pub struct NodeMessage {
 /// Registers young sessions of the sender with one of their witnesses ([`crate::witness`]).
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Register {
-    /// The sender's membership epoch.
+    /// The version number of the cluster's membership, as known to the sender.
     pub epoch: u64,
     /// The sender's boot count.
     pub incarnation: u64,
-    /// Sequence number among the sender's messages to this witness, from 0.
+    /// The number of this message among the sender's messages to this witness, counted from 0.
     pub sequence: u64,
-    /// A witness that has received every message starting with this sequence number is fully in sync with the sender.
+    /// If the witness has received every message from this sequence number onwards, it is fully in sync with the
+    /// sender.
     pub synced_from: Option<u64>,
     /// The sessions.
     pub records: Vec<SessionRecord>,
@@ -143,16 +145,17 @@ pub struct Register {
 /// A witness's reply to a [`Register`], sent only if there is something to report.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Registration {
-    /// Duplicate sessions from the same SYN that another director had registered earlier.
+    /// The sessions that another director registered earlier and that were opened by the same SYN as one of the
+    /// sessions in the request.
     pub duplicates: Vec<SessionRecord>,
-    /// If set, the witness missed messages before this sequence number and needs a full resync.
+    /// If set, the witness missed messages before this sequence number, and needs all young sessions to be sent again.
     pub resync: Option<u64>,
 }
 
-/// Announces a snapshot; its chunks follow.
+/// Announces a snapshot. The snapshot's data follows this header in chunks.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct SnapshotHeader {
-    /// The snapshot's address.
+    /// The snapshot's group, sender and recipient.
     pub address: Address,
     /// The Raft message (MsgSnapshot) with empty data, in protobuf form.
     pub message: Vec<u8>,
@@ -168,21 +171,21 @@ pub enum Request {
         /// The key of either direction of the session.
         key: FlowKey,
         /// The session's shard. If the receiver leads that shard, it answers as the leader. If the top bit is set, this
-        /// field is an [`AckTag`](crate::witness::AckTag) instead.
+        /// field holds an [`AckTag`](crate::witness::AckTag) instead of a shard number.
         shard: u16,
     },
-    /// Propose this command. Sent to the control leader.
+    /// Propose this command. The request is sent to the control group's leader.
     Control(Box<Proposal>),
-    /// Commit a no-op in each of these shards. Sent to their leader.
+    /// Commit a no-op entry in each of these shards. The request is sent to the leader of the shards.
     Barrier {
         /// The shards.
         shards: Vec<u16>,
     },
     /// Report the applied index of each shard.
     Applied,
-    /// Report the configuration of each local shard replica.
+    /// Report the Raft configuration (the voters) of each of the receiver's shard replicas.
     Forms,
-    /// Admit a joining director. Sent to the control leader.
+    /// Admit a joining director. The request is sent to the control group's leader.
     Join(Box<JoinAsk>),
     /// A request to the node layer.
     Node {
@@ -198,9 +201,10 @@ pub enum Response {
     Found(Box<SessionRecord>),
     /// The responder does not have the session, and this answer is authoritative.
     No {
-        /// The responder leads the session's shard, as confirmed by a quorum after the query arrived.
+        /// Whether the responder leads the session's shard. A quorum must have confirmed the leadership after the
+        /// request arrived.
         as_leader: bool,
-        /// As a witness, the responder has received all relevant young sessions from every live director.
+        /// Whether the responder is a witness that has received all relevant young sessions from every live director.
         as_witness: bool,
     },
     /// The responder cannot give an authoritative answer.
@@ -209,7 +213,7 @@ pub enum Response {
     Outcome(ControlOutcome),
     /// The responder is not the leader. The value is the current leader, if known.
     NotLeader(Option<DirectorId>),
-    /// The index of each no-op, or 0 for shards that the responder does not lead.
+    /// For each requested shard, the log index of the no-op entry, or 0 if the responder does not lead the shard.
     Barrier(Vec<u64>),
     /// The applied index of each shard.
     Applied(Vec<u64>),
@@ -229,11 +233,11 @@ pub enum Response {
 /// A group's configuration as last applied by one replica.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct ReplicaConfig {
-    /// The generation of the group that this replica is in.
+    /// The generation of the replica's group. The generation increases whenever the group is re-created.
     pub generation: u32,
     /// Index applied by this replica.
     pub applied: u64,
-    /// The voters at that index; in a joint configuration, the incoming voters.
+    /// The voters at index `applied`. In a joint configuration, these are the incoming voters.
     pub voters: Vec<u64>,
     /// The other half of a joint configuration: the outgoing voters.
     pub outgoing: Vec<u64>,
@@ -257,7 +261,7 @@ pub struct Proposal {
     pub incarnation: u64,
 }
 
-/// A joining director's request. The joiner sends it over TLS to a member, after verifying that member's CA.
+/// A director's request to join. The joining director sends it to a member over TLS, after verifying that member's CA.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct JoinAsk {
     /// Identifies retries of the same attempt.
@@ -266,13 +270,14 @@ pub struct JoinAsk {
     pub name: String,
     /// The token's secret.
     pub secret: [u8; 32],
-    /// Where peers reach the joiner.
+    /// The address at which peers reach the joining director.
     pub address: SocketAddr,
-    /// The joiner's signing request (DER): the public key and proof of possession of the private key.
+    /// The joining director's certificate signing request (DER). It contains the public key, and proves possession of
+    /// the private key.
     pub signing_request: Vec<u8>,
-    /// The network prefixes that are directly connected to the joiner.
+    /// The network prefixes that are directly connected to the joining director.
     pub connected: Vec<Prefix>,
-    /// How many times members have already forwarded this request.
+    /// The number of times that members have already forwarded this request.
     pub hops: u8,
 }
 
@@ -292,14 +297,14 @@ pub enum JoinAnswer {
     },
     /// The director was refused.
     Refused(String),
-    /// Retry shortly: there is no leader, or the request timed out.
+    /// The director should retry shortly, because there is no leader or the request timed out.
     Again(String),
 }
 
 /// An entry of a session group's log.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
 pub struct ShardEntry {
-    /// The shard's clock advances by this much before the changes are applied.
+    /// The number of milliseconds by which the shard's clock advances before the changes are applied.
     pub elapsed_ms: u32,
     /// [`ChangeBatch`] frames. They are decoded only by the state machine.
     pub batches: Vec<Vec<u8>>,
@@ -317,7 +322,7 @@ pub struct ChangeBatch {
 pub enum ControlEntry {
     /// A proposed command.
     Command(Box<Proposal>),
-    /// Begins a new generation of a shard whose voters are lost.
+    /// Re-creates a shard whose voters are lost. The re-created shard has the next generation number.
     Reform {
         /// The shard.
         shard: u16,

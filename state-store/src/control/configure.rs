@@ -1,5 +1,5 @@
-//! Replaces the cluster's configuration by compare-and-set on its revision (version number), and assigns IDs to new
-//! listeners, backend groups and backends.
+//! Replaces the cluster's configuration, and assigns IDs to new listeners, backend groups and backends. The replacement
+//! is a compare-and-set operation on the configuration's revision (its version number).
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,8 @@ pub(super) fn configure(
         );
     }
     if cluster.format == Format::FIRST {
-        // In the first data format, every replica validates the configuration. In later formats, only the leader does.
+        // In a cluster that still uses the first version of the data format, every Raft replica validates the
+        // configuration. With later versions, only the leader validates it.
         validate::check(cluster, spec)?;
     }
     let groups =

@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 use holdfast_schema::format::Format;
 
-/// How long (ms) all members must have announced a newer format before the cluster switches to it. An operator who
-/// rolls a director back to the previous release has to stop the director first. A stopped director announces no
-/// format, so the switch is postponed.
+/// The cluster switches to a newer format only after all members have announced that format for this many milliseconds.
+/// To roll a director back to the previous release, an operator has to stop the director first. A stopped director
+/// announces no format, so the switch is postponed.
 const SWITCH_DELAY_MS: u64 = 60_000;
 
-/// The newest format that each member announces it can read, and since when.
+/// Tracks the newest format that each member can read, and the time at which the member began to announce that format.
 pub struct FormatSwitch {
     announced: BTreeMap<DirectorId, (Format, u64)>,
     delay_ms: u64,
@@ -24,13 +24,13 @@ impl Default for FormatSwitch {
 }
 
 impl FormatSwitch {
-    /// Uses a custom waiting time instead of the default minute.
+    /// Creates a tracker that waits for `delay_ms` before a switch, instead of the default of one minute.
     pub fn with_delay(delay_ms: u64) -> FormatSwitch {
         FormatSwitch { announced: BTreeMap::new(), delay_ms }
     }
 
-    /// Records the format that each member announces now, or `None` for a member whose heartbeats do not arrive.
-    /// `now_ms` is from a monotonic clock.
+    /// Records the format that each member currently announces. `readable_format` returns that format, or `None` for a
+    /// member whose heartbeats do not arrive. `now_ms` is from a monotonic clock.
     pub fn observe(
         &mut self,
         cluster: &ClusterState,
@@ -87,7 +87,7 @@ mod tests {
         assert_eq!(switch.due(&cluster, 160_000), Some(Format::SECOND));
 
         switch.observe(&cluster, 160_000, |id| (id.0 != 2).then_some(Format::SECOND));
-        assert_eq!(switch.due(&cluster, 300_000), None, "d2 is silent");
+        assert_eq!(switch.due(&cluster, 300_000), None, "d2 sends no heartbeats");
         switch.observe(&cluster, 300_000, all);
         assert_eq!(
             switch.due(&cluster, 359_999),
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn switch_is_capped_at_this_releases_newest_format() {
+    fn cluster_never_switches_beyond_newest_known_format() {
         let mut cluster = Cluster::of(2).record.cluster;
         cluster.format = Format::FIRST;
         let mut switch = FormatSwitch::default();

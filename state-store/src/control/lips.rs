@@ -1,5 +1,5 @@
 //! Assigns local IPs (LIPs) to directors. A LIP is an address that a director uses as the source of packets to
-//! backends.
+//! backends. The *pool* consists of the configured prefixes from which LIPs are taken.
 //!
 //! A LIP stays with its director until that director is removed, the LIP leaves the configured pool, or
 //! `lips-per-director` is reduced. The LIP is then quarantined, because sessions may still use it. It can be assigned
@@ -14,7 +14,7 @@ use holdfast_schema::format::Format;
 
 use super::{CommandResult, refuse};
 
-/// Only this many addresses of the pool are ever considered.
+/// The maximum number of pool addresses that are used. Any further addresses in the pool are ignored.
 pub(super) const MAX_POOL_ADDRESSES: u64 = 65_536;
 
 /// The addresses of the pool, in order.
@@ -25,8 +25,8 @@ pub(super) fn pool(spec: &ClusterSpec) -> impl Iterator<Item = IpAddr> + '_ {
         .take(MAX_POOL_ADDRESSES as usize)
 }
 
-/// Returns one filter per address family; each director gets a share of the addresses that match each filter. The first
-/// two data formats do not distinguish between IPv4 and IPv6.
+/// Returns one filter per address family. Each director gets its share of LIPs from each family. The first two versions
+/// of the cluster's data format do not distinguish between IPv4 and IPv6, so they have a single filter.
 fn families(format: Format) -> &'static [fn(&IpAddr) -> bool] {
     match format < Format::THIRD {
         true => &[|_| true],
@@ -34,7 +34,8 @@ fn families(format: Format) -> &'static [fn(&IpAddr) -> bool] {
     }
 }
 
-/// Why the pool cannot serve this many directors, or `None` if it can. Addresses in quarantine do not count.
+/// Returns an error message if the pool has too few addresses for this number of directors. Quarantined addresses do
+/// not count as available.
 pub(super) fn shortage(
     format: Format,
     spec: &ClusterSpec,
@@ -60,12 +61,12 @@ pub(super) fn shortage(
     })
 }
 
-/// Brings the assignment in line with members and configuration.
+/// Updates the assignment of LIPs to match the current members and configuration.
 pub(super) fn assign(cluster: &mut ClusterState) {
     let ClusterState { lips, spec, members, format, .. } = cluster;
     let in_pool = |ip: &IpAddr| spec.lip_pool.iter().any(|p| p.contains(*ip));
-    // An assigned address that has left the pool may still have sessions, so it is quarantined. Unassigned addresses
-    // that have left the pool are dropped.
+    // An address that was removed from the pool while assigned may still be used by sessions, so it is quarantined.
+    // An address that was removed from the pool while unassigned is forgotten.
     lips.retain(|ip, a| in_pool(ip) || a.quarantined || a.owner.is_some());
     for (ip, assignment) in lips.iter_mut() {
         if assignment.owner.is_some() && !in_pool(ip) {

@@ -22,7 +22,7 @@ pub(super) struct NewMember<'a> {
     pub connected: &'a [Prefix],
 }
 
-/// A member that has started (again).
+/// The data that a member reports when it starts or restarts.
 pub(super) struct Start<'a> {
     pub incarnation: u64,
     pub address: SocketAddr,
@@ -89,7 +89,8 @@ pub(super) fn join(cluster: &mut ClusterState, new: NewMember<'_>) -> CommandRes
         );
     }
     if cluster.format == Format::FIRST {
-        // In the first format, replicas validate the director themselves.
+        // In the first version of the cluster's data format, every Raft replica validates the new director. With later
+        // versions, only the leader validates it.
         validate::check_director(&cluster.spec, new.name, new.connected)?;
     }
     if cluster.members.len() >= MAX_MEMBERS {
@@ -130,7 +131,7 @@ pub(super) fn join(cluster: &mut ClusterState, new: NewMember<'_>) -> CommandRes
 }
 
 /// Records that a member has started. The incarnation on the member's disk must be higher than the last recorded
-/// incarnation. If it is not, the disk is a copy or was restored from an old state, and the start is refused.
+/// incarnation. Otherwise the disk is a copy or was restored from an old state, and the start is refused.
 pub(super) fn started(
     cluster: &mut ClusterState,
     director: DirectorId,
@@ -162,9 +163,9 @@ pub(super) fn started(
     Ok(Some(replica.0))
 }
 
-/// Gives a member a new replica in the control group, because its old replica has lost its data. The seat is the number
-/// that distinguishes a member's successive control replicas. Seats grow with the member's boot count, so a late
-/// command from an earlier start changes nothing.
+/// Gives a member a new replica in the control group (the Raft group that stores the membership), because the member's
+/// old replica has lost its data. `seat` is a number that distinguishes a member's successive replicas in that group.
+/// The number grows with the member's boot count, so a delayed command from an earlier start changes nothing.
 pub(super) fn take_seat(
     cluster: &mut ClusterState,
     director: DirectorId,
@@ -180,7 +181,8 @@ pub(super) fn take_seat(
 }
 
 /// Declares a member down or up. The member's planned changes (joins, drains and undrains) stay in progress, because
-/// the traffic that they moved has to settle first. The leader's daemon ends them afterwards.
+/// the traffic that those changes moved between directors has to settle first. The daemon on the Raft leader ends the
+/// planned changes afterwards.
 pub(super) fn set_down(
     cluster: &mut ClusterState,
     director: DirectorId,
@@ -239,7 +241,8 @@ pub(super) fn set_state(
     }
 }
 
-/// Moves a member from the state `from` to the state `to`, unless it has meanwhile entered some other state.
+/// Moves a member from the state `from` to the state `to`. The command is refused if the member has meanwhile entered a
+/// third state.
 pub(super) fn proceed(
     cluster: &mut ClusterState,
     director: DirectorId,

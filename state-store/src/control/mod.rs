@@ -1,14 +1,14 @@
 //! Implements the control group's state machine, which is deterministic and uses no I/O and no clock. The control group
 //! is the Raft group that stores the cluster's membership and configuration.
 //!
-//! Every replica applies the same commands in the same order and reaches the same state and the
-//! same outcomes. A refused command changes nothing but the list of known requests. Checks that need a clock or the
-//! network (a token's expiry, a director's reachability) are made by the leader before it proposes.
+//! Every replica applies the same commands in the same order, and reaches the same state and the same outcomes. A
+//! refused command changes only the list of remembered request IDs. Checks that need a clock or the network, such as
+//! whether a join token has expired or a director is reachable, are made by the leader before it proposes a command.
 //!
 //! During an upgrade, members that run different software releases apply the same entries. An entry's effect must
-//! therefore depend only on the entry and the state, and may change only with the state's format (the version of the
-//! stored data). `tests/history.rs` pins the effect for each format. Rules that may differ between releases, such as
-//! which configurations are valid, are checked by the leader ([`objection`]).
+//! therefore depend only on the entry and the state. The effect may change only together with the state's format (the
+//! version of the stored data), and `tests/history.rs` checks that it stays the same within each format. Rules that may
+//! differ between releases, such as which configurations are valid, are checked by the leader ([`objection`]).
 
 mod configure;
 pub mod format;
@@ -37,9 +37,9 @@ pub use members::MAX_MEMBERS;
 pub use tokens::{Admission, MAX_SLOTS, admit};
 pub use validate::{check as check_spec, objection};
 
-/// How many request IDs are remembered, so that a repeated request is not applied twice.
+/// The number of request IDs that are remembered, so that a repeated request is not applied twice.
 const MAX_REQUESTS: usize = 512;
-/// How many of the most recent forced changes are kept on record.
+/// The maximum number of forced changes that are recorded. The oldest records are discarded first.
 const MAX_FORCED_OPERATIONS: usize = 256;
 /// Maximum number of voters in a group.
 pub const MAX_VOTERS: usize = 5;
@@ -51,7 +51,7 @@ type CommandResult = Result<Option<u64>, Refusal>;
 pub struct InitParams {
     /// The cluster's id.
     pub cluster_id: String,
-    /// Key of the bucket hash.
+    /// The key of the hash function that distributes sessions over the session groups.
     pub bucket_key: BucketKey,
     /// The number of session groups (the Raft groups that replicate sessions).
     pub shards: u16,
@@ -72,7 +72,7 @@ pub struct InitParams {
 /// The ID of the director that founds a cluster, and of its replica.
 pub const FOUNDER: u32 = 1;
 
-/// Returns the state of a new cluster, whose only member is the founder, already in service.
+/// Returns the state of a new cluster. Its only member is the founder, which starts in the active state.
 pub fn init_cluster(f: InitParams) -> ControlRecord {
     let id = DirectorId(FOUNDER);
     let replica = ReplicaId(u64::from(FOUNDER));
@@ -273,7 +273,8 @@ fn command(record: &mut ControlRecord, proposal: &Proposal) -> CommandResult {
     }
 }
 
-/// Records a forced change. The texts are replicated state, so they must be the same in every release.
+/// Records a forced change. The recorded texts are part of the replicated state, so every release must produce the same
+/// texts.
 fn record_forced(record: &mut ControlRecord, act: &str, reason: &str) {
     if record.forced.len() >= MAX_FORCED_OPERATIONS {
         record.forced.remove(0);
@@ -334,14 +335,14 @@ fn refuse<T>(
     Err(Refusal { code, message: message.into(), hint: hint.into() })
 }
 
-/// How many voters a group should have: the largest odd number up to the number of live members. However, failures
-/// alone never reduce three voters to one, because an entry that a single voter acknowledged might exist nowhere else.
+/// The number of voters that a group should have: the largest odd number that does not exceed the number of live
+/// members. However, failed members alone never cause a reduction from three voters to one. With a single voter, a
+/// committed entry might exist on only one director.
 pub fn target_voter_count(live: usize, members: usize) -> usize {
     odd_voter_count(live).max(odd_voter_count(members).min(3))
 }
 
-/// The largest odd number that exceeds neither `replicas` nor
-/// [`MAX_VOTERS`].
+/// The largest odd number that exceeds neither `replicas` nor [`MAX_VOTERS`].
 pub fn odd_voter_count(replicas: usize) -> usize {
     match replicas.min(MAX_VOTERS) {
         0 => 0,

@@ -1,9 +1,9 @@
 //! Recovers the control group after it has permanently lost its majority. The control group is the Raft group that
 //! stores the cluster's membership and configuration.
 //!
-//! This module decides whether this director may re-create the group from its own state, and computes the initial state
-//! of the re-created group. Each re-creation starts a new generation of the group. The module also restores a cluster
-//! from a backup.
+//! This module decides whether the local director may re-create the group from its own copy of the state, and computes
+//! the initial state of the re-created group. Each re-creation starts a new generation of the group. The module also
+//! restores a cluster from a backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ use super::{lips, members, record_forced, refuse};
 use crate::codec::disk::{ControlRecord, ShardGeneration};
 use crate::codec::wire::ControlEntry;
 
-/// Lost log entries may have allocated IDs. Skip this many to avoid reusing one.
+/// The number of IDs that a recovery skips. Lost log entries may have allocated IDs, and those IDs must not be reused.
 const SKIPPED_IDS: u32 = 1_000;
 
 /// How long a director holds the exclusive right to recover the group.
@@ -49,7 +49,7 @@ pub struct RecoveryReport {
 pub struct RecoveryLease(Option<(DirectorId, Instant)>);
 
 impl RecoveryLease {
-    /// Requests the right to recover for `director`. Returns the director that holds it now.
+    /// Requests the right to recover the group on behalf of `director`. Returns the director that now holds the right.
     pub fn acquire(&mut self, director: DirectorId, now: Instant) -> DirectorId {
         match self.0 {
             Some((other, until)) if other != director && now < until => other,
@@ -83,8 +83,8 @@ impl Survey<'_> {
             .chain(self.others.iter().map(|(id, s)| (*id, s)))
     }
 
-    /// Returns a director that has evidence that `director` is alive. This is `director` itself if it responded, or
-    /// else a director that receives its heartbeats.
+    /// Returns a director that has evidence that `director` is alive. If `director` responded, the result is `director`
+    /// itself. Otherwise the result is any director that receives heartbeats from `director`.
     pub fn seen_alive_by(&self, director: DirectorId) -> Option<DirectorId> {
         if self.all().any(|(id, _)| id == director) {
             return Some(director);
@@ -97,7 +97,7 @@ impl Survey<'_> {
         self.all().filter(|(_, s)| s.voters.is_empty()).map(|(id, _)| self.name(id)).collect()
     }
 
-    /// Why there is nothing to recover, or `None` if the group has lost its majority.
+    /// Returns the reason why no recovery is needed, or `None` if the group has lost its majority.
     pub fn reason_not_to_recover(&self) -> Option<Refusal> {
         if let Some((by, leader)) = self.all().find_map(|(id, s)| Some((id, s.leader?))) {
             return Some(Refusal {
@@ -129,7 +129,8 @@ impl Survey<'_> {
         })
     }
 
-    /// Checks that this director may re-create the group without the directors named in `lost`. Returns their IDs.
+    /// Checks that this director may re-create the group without the directors named in `lost`. Returns the IDs of the
+    /// lost directors.
     pub fn validate(&self, lost: &[String]) -> Result<Vec<DirectorId>, Refusal> {
         let ids = self.resolve_names(lost)?;
         if let Some(refusal) = self.reason_not_to_recover() {
@@ -221,8 +222,9 @@ impl Survey<'_> {
     }
 }
 
-/// Turns the last generation's state into the next one's initial state: `me` is the only voter, and the lost directors
-/// are removed. Entries that `me` had not applied are applied first, because a majority may have committed them.
+/// Turns the state of the old generation into the initial state of the new generation. The director `me` becomes the
+/// only voter, and the lost directors are removed. `entries` are the log entries that `me` has not applied yet. They
+/// are applied first, because a majority may have committed them.
 pub fn recover(
     record: &mut ControlRecord,
     entries: &[ControlEntry],
@@ -242,7 +244,8 @@ pub fn recover(
         }
     }
     let cluster = &mut record.cluster;
-    // The first data format cannot store the generation. Every director that responded can read the second format.
+    // The first data format cannot store the generation, so switch to at least the second format. Every director that
+    // responded can read the second format.
     cluster.format = cluster.format.max(Format::SECOND);
     cluster.control.generation += 1;
     cluster.control.first = cluster.control.replica(me);
@@ -267,8 +270,8 @@ pub(super) fn skip_ids(next: &mut NextIds) {
     next.planned += u64::from(SKIPPED_IDS);
 }
 
-/// Removes a backup's directors and the state that depended on them, and returns the directors' names. No sessions
-/// exist any more, so all local IPs (LIPs) become free.
+/// Removes the directors that a backup lists, and the state that depended on them. Returns the directors' names. No
+/// sessions exist any more, so all local IPs (the directors' source addresses towards backends) become free.
 pub fn remove_all_members(record: &mut ControlRecord) -> Vec<String> {
     let cluster = &mut record.cluster;
     let removed = cluster.members.values().map(|m| m.name.clone()).collect();
@@ -288,8 +291,8 @@ pub fn next_director_id(record: &ControlRecord) -> DirectorId {
     DirectorId(record.cluster.next.director)
 }
 
-/// Restarts a backup's cluster with this director, whose ID is [`next_director_id`]. The director's other fields are as
-/// [`super::init_cluster`] sets them.
+/// Restarts the cluster from a backup, with `founder` as its only director. The founder's ID must be
+/// [`next_director_id`], and its other fields must have the values that [`super::init_cluster`] gives a founder.
 pub fn restore_with_founder(record: &mut ControlRecord, founder: Member) {
     let cluster = &mut record.cluster;
     let replica = ReplicaId(cluster.next.replica);

@@ -1,8 +1,8 @@
-//! Checks that every Raft group keeps a quorum when a director is removed, using the groups' actual configurations.
+//! Checks that every Raft group keeps a quorum when a director is removed. The check uses each group's current voters.
 //!
-//! The control group's state machine, which stores the membership, does not have these configurations: they belong to
-//! Raft and not to the replicated state. The control group's leader therefore makes this check before it proposes the
-//! removal.
+//! The control group is the Raft group that stores the membership. Its state machine cannot make this check, because
+//! the voter lists are internal to Raft and not part of the replicated state. The control group's leader therefore
+//! makes the check before it proposes the removal.
 
 use holdfast_schema::cluster::{ClusterState, DirectorId, Refusal, RefusalCode};
 
@@ -13,11 +13,12 @@ pub struct GroupVoters {
     pub name: String,
     /// Whether this group is the control group.
     pub control: bool,
-    /// The voters: two lists in a joint configuration, otherwise one. `None` is a replica that belongs to no member.
+    /// The voters: two lists in a joint configuration, otherwise one list. `None` stands for a voter whose replica
+    /// belongs to no current member.
     pub halves: Vec<Vec<Option<DirectorId>>>,
 }
 
-/// Why a director must not be removed.
+/// The reason why a director must not be removed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Objection {
     /// The refusal that the operator sees.
@@ -26,11 +27,11 @@ pub struct Objection {
     pub forcible: bool,
 }
 
-/// Returns the reason why the groups need this director for a quorum, or `None` if it can be removed.
+/// Returns an objection if some group needs `director` for a quorum, or `None` if the director can be removed.
 ///
-/// A majority of the old voters must commit the change of voters, and the removed director does not take part. If a
-/// session group (a Raft group that replicates sessions) has already lost its majority, removing one of its dead voters
-/// does no further harm. Such a removal can be forced, and the group is then re-created.
+/// A majority of the old voters must commit the change of voters, and the removed director does not count towards that
+/// majority. If a session group (a Raft group that replicates sessions) has already lost its majority, removing one of
+/// its dead voters does no further harm. Such a removal can be forced, and the group is then re-created.
 pub fn check_removal(
     cluster: &ClusterState,
     groups: &[GroupVoters],
@@ -172,7 +173,7 @@ mod tests {
         assert!(!objection.forcible);
         // A director that was just removed but is still a voter does not count as live.
         assert!(check(3, &[control(&[1, 0, 3])], 3, &[]).is_some());
-        // Both halves of a joint configuration count.
+        // Each of the two voter lists of a joint configuration needs a majority.
         let halves = [vec![Some(DirectorId(1))], vec![Some(DirectorId(2))]];
         let joint = GroupVoters { halves: halves.to_vec(), ..control(&[]) };
         assert!(check(3, std::slice::from_ref(&joint), 1, &[]).is_some());
@@ -181,11 +182,11 @@ mod tests {
     }
 
     #[test]
-    fn dead_voter_of_lost_shard_is_removable_by_force() {
+    fn dead_voter_of_shard_without_majority_is_removable_by_force() {
         let groups = [control(&[1, 4, 5]), group("shard 0", &[1, 2, 3])];
         let objection = check(5, &groups, 2, &[2, 3]).unwrap();
         assert!(objection.forcible && objection.refusal.hint.contains("re-created"));
-        // Removing a live voter, which still has the group's data, cannot be forced.
+        // The removal of a live voter cannot be forced, because that voter still has the group's data.
         assert!(!check(5, &groups, 1, &[2, 3]).unwrap().forcible);
     }
 }

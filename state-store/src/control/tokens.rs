@@ -1,7 +1,7 @@
 //! Issues and checks join tokens, with which new directors enter the cluster.
 //!
-//! Issuing a token opens a join slot: a record of the future director's name, the token's expiry and a hash of its
-//! secret. The secret itself is not stored, and each token can be used once.
+//! Issuing a token opens a join slot. The slot records the future director's name, the token's expiry time and a hash
+//! of the token's secret. The secret itself is not stored, and each token can be used once.
 
 use holdfast_schema::cluster::{ClusterState, DirectorId, JoinSlot, Refusal, RefusalCode};
 
@@ -69,18 +69,19 @@ pub(super) fn check_secret(
     }
 }
 
-/// How the leader handles an accepted join request.
+/// The way in which the Raft leader handles a valid join request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Admission {
-    /// The request has the secret of an open slot, so the join is to be proposed.
+    /// The request's secret matches an open slot, so the leader should propose the join.
     Open,
-    /// The requester is this member already and has not started since. The reply to its first request was lost.
+    /// The requester is repeating its request because the first reply was lost. It is already the member with this ID,
+    /// and has not restarted since it joined.
     Retry(DirectorId),
 }
 
 /// Validates a join request before anything is proposed, so that a requester without an open slot cannot write to the
-/// log. `key` returns the fingerprint of the public key in the requester's certificate signing request. `key` is called
-/// only when the result depends on it.
+/// Raft log. The closure `key` returns the fingerprint of the public key in the requester's certificate signing
+/// request. The closure is called only if the fingerprint is needed.
 pub fn admit(
     cluster: &ClusterState,
     name: &str,

@@ -1,7 +1,8 @@
-//! Validates a cluster configuration. The configuration must satisfy the schema's rules, which also apply when a file
-//! is read, and must not conflict with the subnets that the directors are connected to. A local IP (LIP) is an address
-//! that a director uses as the source of packets to backends. A format is a version of the data that directors store
-//! and exchange.
+//! Validates a cluster configuration. The configuration must satisfy the same rules as a configuration file (the rules
+//! of the schema crate), and must not conflict with the subnets that the directors are connected to.
+//!
+//! A local IP (LIP) is an address that a director uses as the source of packets to backends. A format is a version of
+//! the data that directors store and exchange.
 
 use holdfast_schema::cluster::{ClusterState, ControlCommand, Refusal, RefusalCode};
 use holdfast_schema::config::{ClusterSpec, groups_of, validate_for};
@@ -13,15 +14,16 @@ use super::lips;
 
 /// Checks that a configuration is consistent and suits the cluster's members. All problems are reported at once.
 pub fn check(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), Refusal> {
-    // Keep only the messages. A hint may depend on the order of a hash map, and the refusal must be the same on every
-    // replica.
+    // Keep each error's message and drop its hint. A hint may depend on the iteration order of a hash map, but the
+    // refusal must be the same on every Raft replica.
     let (unsupported, invalid): (Vec<_>, Vec<_>) =
         validate_for(spec, cluster.format).into_iter().partition(|e| e.unsupported);
     let texts = |list: Vec<holdfast_schema::config::SpecError>| -> Vec<String> {
         list.into_iter().map(|e| e.message).collect()
     };
     let (mut invalid, unsupported) = (texts(invalid), texts(unsupported));
-    // Skip the remaining checks for an invalid configuration, whose pool or member counts may exceed all limits.
+    // Skip the remaining checks if the configuration is already invalid, because its LIP pool and its lists may then be
+    // arbitrarily large.
     if invalid.is_empty() {
         invalid.extend(lips::shortage(cluster.format, spec, &cluster.lips, cluster.members.len()));
         for member in cluster.members.values() {
@@ -34,9 +36,9 @@ pub fn check(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), Refusal> 
     to_result(invalid, unsupported)
 }
 
-/// Returns the reason why the leader refuses to propose this command, if there is one. These rules may differ between
-/// software releases, so replicas do not check them. A command that is based on an outdated state passes here, because
-/// the replicas will refuse it.
+/// Returns the reason why the Raft leader refuses to propose this command, if there is one. The rules in this function
+/// may differ between software releases, so replicas do not check them. This function does not object to a command that
+/// is based on an outdated state, because the replicas will refuse such a command anyway.
 pub fn objection(cluster: &ClusterState, command: &ControlCommand) -> Option<Refusal> {
     let needs = command.required_format();
     if needs > cluster.format && !matches!(command, ControlCommand::RaiseFormat { .. }) {
@@ -77,7 +79,7 @@ pub fn objection(cluster: &ClusterState, command: &ControlCommand) -> Option<Ref
     }
 }
 
-/// Whether a director with these connected prefixes can serve this configuration.
+/// Checks that a director which is directly connected to the subnets in `connected` can serve this configuration.
 pub(super) fn check_director(
     spec: &ClusterSpec,
     name: &str,
@@ -100,7 +102,8 @@ fn to_result(mut invalid: Vec<String>, unsupported: Vec<String>) -> Result<(), R
     Err(Refusal { code, message: list.join("; "), hint: hint.to_owned() })
 }
 
-/// `dsr-l2` only rewrites the MAC address, so it can reach only backends in the director's own subnet.
+/// Checks that the backends of `dsr-l2` listeners are in one of the director's subnets. That mode only rewrites the MAC
+/// address, so it cannot reach other backends.
 fn check_neighbours(
     spec: &ClusterSpec,
     director: &str,
@@ -121,7 +124,8 @@ fn check_neighbours(
     }
 }
 
-/// Direct server return needs the VIP on the backend's machine, and a director's machine must not have it.
+/// Checks that no backend of a listener with direct server return runs on the director's machine. Such a backend needs
+/// the VIP as a local address, which a director's machine must not have.
 fn check_local_backends(
     spec: &ClusterSpec,
     director: &str,
@@ -152,7 +156,8 @@ fn check_connected(
     connected: &[Prefix],
     invalid: &mut Vec<String>,
 ) {
-    // A VIP or LIP inside a connected subnet is unreachable, because no host answers ARP for it.
+    // A VIP or LIP inside a directly connected subnet would be unreachable, because no host answers ARP requests for
+    // that address.
     for prefix in connected {
         for listener in spec.listeners.iter().filter(|l| prefix.contains(l.vip)) {
             invalid.push(format!(

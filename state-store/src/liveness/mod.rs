@@ -2,23 +2,25 @@
 //!
 //! This module has no clock and no sockets. The caller passes in the time as `now_ms`, from a monotonic clock.
 //!
-//! Every director observes every other director through its heartbeats, and every heartbeat carries the sender's
+//! Every director observes the heartbeats of every other director, and every heartbeat carries the sender's own
 //! observations of the others ([`View`]). Each director therefore has one [`Observation`] for every pair of observer
-//! and observed director (the subject). The leader of the control group, which is the Raft group that stores the
-//! membership, evaluates these observations ([`Liveness::evaluate`]):
+//! and observed director (the subject). The control group is the Raft group that stores the membership. Its leader
+//! turns the observations into *verdicts* ([`Liveness::evaluate`]):
 //!
 //! - *down*: more than half of the live observers have received no heartbeat from the member for
-//!   [`Timing::down_after_ms`]. A one-way failure between two directors takes neither down while a third receives
-//!   both. With two directors, the other director is the only observer.
-//! - *up* again: more than half of them have received a heartbeat within [`Timing::up_within_ms`].
+//!   [`Timing::down_after_ms`]. If the link between two directors fails in one direction, neither is declared down as
+//!   long as a third director receives the heartbeats of both. In a cluster of two, each director is the only observer
+//!   of the other.
+//! - *up* again: more than half of the live observers have received a heartbeat within [`Timing::up_within_ms`].
 //!
 //! An observer is live if it is not declared down and the leader receives its heartbeats. The leader itself is always
 //! live. An observer that has no observation yet reports [`Observation::Unknown`] and is not counted.
 //!
-//! A director stalls when it does not run for a while (SIGSTOP, a paused machine). It must not conclude from its own
-//! stall that the others have stopped sending. When more than [`Timing::stall_ms`] pass between two calls, the length
-//! of the stall is subtracted from the age of every heartbeat. The director then has no observation of a peer until the
-//! peer's next heartbeat arrives, or until the whole timeout has passed while the director was running.
+//! A director *stalls* when it does not run for a while (SIGSTOP, a paused machine). It must not conclude from its own
+//! stall that the others have stopped sending. When more than [`Timing::stall_ms`] pass between two calls to
+//! [`Liveness::advance`], the length of the stall is subtracted from the age of every heartbeat. The director then has
+//! no observation of a peer until the peer's next heartbeat arrives, or until the heartbeat timeout expires. Only time
+//! in which the director was running counts towards that timeout.
 
 use std::collections::BTreeMap;
 
@@ -31,17 +33,18 @@ mod tests;
 /// arrive late.
 const SILENT_MS: u64 = 180;
 
-/// A running director advances its time every 100 ms. A gap longer than this means that it was stalled.
+/// A running director calls `advance` every 100 ms. A gap longer than this constant means that the director stalled.
 const AWAKE_MS: u64 = 140;
 
-/// The timeouts of failure detection (ms).
+/// The timeouts of failure detection, in milliseconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Timing {
     /// An observer reports a member as missed after this long without a heartbeat.
     pub down_after_ms: u64,
-    /// An observer counts a down member as up again if a heartbeat arrived within this time.
+    /// An observer considers a member that was declared down to be up again if a heartbeat arrived within this time.
     pub up_within_ms: u64,
-    /// A longer gap between two calls means that this director was stalled. Calls come at least every 100 ms.
+    /// If the gap between two calls to `Liveness::advance` is longer than this time, the director was stalled. A
+    /// running director makes that call at least every 100 ms.
     pub stall_ms: u64,
     /// A new member, or a member that has restarted, is reported as missed if its first heartbeat does not arrive
     /// within this time.
@@ -62,18 +65,18 @@ impl Default for Timing {
     }
 }
 
-/// An observer's observation of a subject.
+/// The state of one director's heartbeats (the subject), as seen by another director (the observer).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Observation {
-    /// The subject's last heartbeat is this old (ms).
+    /// The subject's heartbeats arrive. The value is the age of the last heartbeat, in milliseconds.
     Received(u32),
     /// The subject has sent no heartbeat for too long.
     Missed,
-    /// Unknown, because the subject was just added or the observer was stalled.
+    /// The observer has no information, because the subject was just added or the observer was stalled.
     Unknown,
 }
 
-/// A heartbeat's report about one other member.
+/// The sender's observation of one other member, as carried in a heartbeat.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct View {
     /// The observed member.
@@ -84,7 +87,7 @@ pub struct View {
     pub observation: Observation,
 }
 
-/// What the control group has committed about a member, as far as liveness is concerned.
+/// The facts about a member's liveness that the control group has committed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CommittedMember {
     /// The member.
@@ -120,7 +123,7 @@ pub enum Verdict {
 pub struct Liveness {
     me: DirectorId,
     timing: Timing,
-    /// Time of the last call, up to which this director is known to have been running.
+    /// The time of the last call to `advance`. This director is known to have been running up to that time.
     awake_ms: u64,
     members: BTreeMap<DirectorId, Member>,
 }
@@ -129,12 +132,13 @@ pub struct Liveness {
 struct Member {
     incarnation: u64,
     down: bool,
-    /// Since when this incarnation's heartbeats have been expected.
+    /// The time at which this director began to expect heartbeats from this incarnation of the member.
     since_ms: u64,
     last_heartbeat: Option<LastHeartbeat>,
     /// The member's reported observations of the others.
     reported: Option<ReportedViews>,
-    /// The last verdict returned for the member, with its incarnation and time.
+    /// The last verdict that `evaluate` returned for the member, the incarnation that the verdict applied to, and the
+    /// time at which it was returned.
     last_verdict: Option<(Verdict, u64, u64)>,
 }
 
@@ -143,7 +147,7 @@ struct Member {
 struct LastHeartbeat {
     incarnation: u64,
     at_ms: u64,
-    /// A heartbeat has arrived since this director's last stall.
+    /// Whether a heartbeat from the member has arrived since this director's last stall.
     fresh: bool,
 }
 
@@ -160,8 +164,8 @@ impl Liveness {
         Liveness { me, timing, awake_ms: now_ms, members: BTreeMap::new() }
     }
 
-    /// Applies the committed membership, and forgets directors that are not in it. A new member, or a new incarnation
-    /// of one, has [`Timing::first_contact_ms`] to send its first heartbeat.
+    /// Applies the committed membership, and forgets directors that are no longer members. A member that is new or has
+    /// restarted has [`Timing::first_contact_ms`] to send its first heartbeat.
     pub fn set_members(&mut self, now_ms: u64, members: impl IntoIterator<Item = CommittedMember>) {
         self.advance(now_ms);
         let mut old = std::mem::take(&mut self.members);
@@ -184,8 +188,8 @@ impl Liveness {
         }
     }
 
-    /// Records a heartbeat. `sequence` orders a sender's heartbeats, and the views in an older one are ignored. Returns
-    /// false if `from` is not a member.
+    /// Records a heartbeat. `sequence` orders a sender's heartbeats. If a heartbeat arrives out of order, its `views`
+    /// are ignored. Returns false if `from` is not a member.
     pub fn on_heartbeat(
         &mut self,
         now_ms: u64,
@@ -201,7 +205,7 @@ impl Liveness {
             return true;
         }
         if incarnation > newest {
-            // A restarted director numbers its heartbeats from the start.
+            // A director restarts its heartbeat sequence numbers when it restarts.
             member.reported = None;
         }
         member.last_heartbeat = Some(LastHeartbeat { incarnation, at_ms: now_ms, fresh: true });
@@ -219,7 +223,8 @@ impl Liveness {
         }
     }
 
-    /// Advances the time. Call it every 100 ms. Returns the length of this director's stall, if there was one.
+    /// Advances the detector's time. Must be called every 100 ms. If this director has stalled since the previous call,
+    /// returns the length of the stall.
     pub fn advance(&mut self, now_ms: u64) -> Option<u64> {
         let gap = now_ms.saturating_sub(self.awake_ms);
         self.awake_ms = self.awake_ms.max(now_ms);
@@ -232,14 +237,14 @@ impl Liveness {
             if let Some(last) = &mut member.last_heartbeat {
                 last.at_ms += gap;
                 last.fresh = false;
-                // A member that was close to the timeout before the stall gets time for a few heartbeats. A member that
-                // was already missed stays missed.
+                // A member that was close to the timeout before the stall gets enough time to send a few heartbeats. A
+                // member that had already timed out is still reported as missed.
                 let age = now_ms.saturating_sub(last.at_ms);
                 if age < down_after_ms {
                     last.at_ms = now_ms - age.min(down_after_ms / 2);
                 }
             }
-            // Reports from before the stall are older than they look, so wait for new ones.
+            // Discard the observations that the member reported before the stall, because they are out of date.
             member.reported = None;
         }
         Some(gap)
@@ -248,7 +253,7 @@ impl Liveness {
     /// This director's observation of a member.
     fn local_observation(&self, now_ms: u64, subject: &Member) -> Observation {
         match &subject.last_heartbeat {
-            // An observation of an earlier incarnation does not apply to this one.
+            // Heartbeats from before the member's latest restart do not count.
             Some(last) if last.incarnation >= subject.incarnation => {
                 let age = now_ms.saturating_sub(last.at_ms);
                 if age >= self.timing.down_after_ms {
@@ -277,7 +282,7 @@ impl Liveness {
         others.map(view).collect()
     }
 
-    /// The last observation of `subject` that `observer` reported, aged to `now_ms`.
+    /// The last observation of `subject` that `observer` reported, with the heartbeat's age advanced to `now_ms`.
     fn observation(
         &self,
         now_ms: u64,
@@ -320,8 +325,8 @@ impl Liveness {
         self.members.iter().filter_map(alive).collect()
     }
 
-    /// Returns the verdicts that the control leader should commit. Each is returned once, and again after
-    /// [`Timing::repeat_ms`] if it still has not been committed.
+    /// Returns the verdicts that the control group's leader should commit. Each verdict is returned once, and again
+    /// after [`Timing::repeat_ms`] if it still has not been committed.
     pub fn evaluate(&mut self, now_ms: u64) -> Vec<Decision> {
         self.advance(now_ms);
         let observers = self.observers(now_ms);
@@ -339,7 +344,8 @@ impl Liveness {
                 }
                 counted += 1;
             }
-            // The leader does not observe itself. It declares itself up only if there is no other observer.
+            // The leader has no observation of itself. If it was declared down and no other observer reports on it, it
+            // declares itself up.
             let alone = id == self.me && counted == 0;
             let verdict = match subject.down {
                 false if id != self.me && missed * 2 > counted => Verdict::Down,
@@ -352,7 +358,7 @@ impl Liveness {
         decisions
     }
 
-    /// Whether this verdict is due, because it was not returned recently. If so, records it as returned.
+    /// Returns true if the verdict in `decision` has not been issued recently. In that case, records it as issued now.
     fn claim_if_due(&mut self, now_ms: u64, decision: &Decision) -> bool {
         let Some(member) = self.members.get_mut(&decision.director) else { return false };
         let key = (decision.verdict, decision.incarnation);
@@ -366,8 +372,8 @@ impl Liveness {
         true
     }
 
-    /// The members whose heartbeats are overdue, long before they would be declared down. The list is empty if this
-    /// director was stalled, because their heartbeats may be waiting to be read.
+    /// The members whose heartbeats are overdue. A member appears in this list long before it would be declared down.
+    /// The list is empty if this director was stalled, because heartbeats may have arrived but not been read yet.
     pub fn silent(&self, now_ms: u64) -> Vec<DirectorId> {
         if now_ms.saturating_sub(self.awake_ms) > AWAKE_MS {
             return Vec::new();
@@ -378,7 +384,7 @@ impl Liveness {
         self.members.keys().copied().filter(is_silent).collect()
     }
 
-    /// The age (ms) and incarnation of a member's last heartbeat, or `None` if none has arrived.
+    /// The age in milliseconds and the incarnation of a member's last heartbeat, or `None` if no heartbeat has arrived.
     pub fn last_heartbeat(&self, now_ms: u64, director: DirectorId) -> Option<(u64, u64)> {
         let last = self.members.get(&director)?.last_heartbeat.as_ref()?;
         Some((now_ms.saturating_sub(last.at_ms), last.incarnation))

@@ -1,6 +1,8 @@
-//! Tests failure detection with several directors' detectors in one thread. Every 100 ms of simulated time, each
-//! running detector sends a heartbeat to every other detector, over a network whose losses the test controls. A stall
-//! is a period in which a director does not run. A director's incarnation is its boot count.
+//! Tests failure detection by running the detectors of several directors in one thread. Every 100 ms of simulated time,
+//! each running detector sends a heartbeat to every other detector, and the test decides which heartbeats are lost.
+//!
+//! A verdict is the leader's decision to declare a member down or up. A stall is a period in which a director does not
+//! run. A director's incarnation is its boot count.
 
 use proptest::prelude::*;
 
@@ -60,7 +62,8 @@ impl Cluster {
         }
     }
 
-    /// Runs for `for_ms`, and returns the verdicts of `leader` with their times. Commits them if `commit` is set.
+    /// Runs the cluster for `for_ms`, and returns the verdicts that `leader` reached, each with its time. If `commit`
+    /// is set, the verdicts are also committed.
     fn run(
         &mut self,
         for_ms: u64,
@@ -101,7 +104,7 @@ fn verdicts(decisions: &[(u64, Decision)]) -> Vec<(u32, Verdict)> {
 const ALL: &dyn Fn(usize, usize) -> bool = &|_, _| true;
 
 #[test]
-fn healthy_cluster_has_no_verdicts() {
+fn no_member_is_declared_down_in_healthy_cluster() {
     let mut cluster = Cluster::new(5);
     assert_eq!(cluster.run(10_000, 0, true, ALL), []);
 }
@@ -120,10 +123,10 @@ fn member_is_declared_down_without_heartbeats_and_up_when_they_resume() {
     assert!(decisions[0].0 <= 300, "{decisions:?}");
 }
 
-/// A member is reported as silent (its heartbeats are overdue) long before it is declared down. It is never reported as
-/// silent merely because the observer was stalled.
+/// A member is reported as silent (its heartbeats are overdue) long before it is declared down. A stall of the
+/// observing director must not make a member appear silent.
 #[test]
-fn member_with_overdue_heartbeats_is_silent() {
+fn member_with_overdue_heartbeats_is_reported_as_silent() {
     let mut cluster = Cluster::new(3);
     for _ in 0..5 {
         cluster.send_heartbeats(&|_, _| true);
@@ -142,12 +145,13 @@ fn member_with_overdue_heartbeats_is_silent() {
 fn one_way_link_failure_does_not_mark_member_down() {
     let mut cluster = Cluster::new(3);
     cluster.run(2_000, 0, true, ALL);
-    // The leader receives nothing from the third director. The second director receives the heartbeats of both.
+    // The leader receives nothing from the third director, but the second director receives all heartbeats.
     assert_eq!(cluster.run(10_000, 0, true, &|from, to| (from, to) != (2, 0)), []);
-    // The third director receives all heartbeats but none of its own arrive, so it is declared down.
+    // The third director receives all heartbeats, but its own heartbeats are all lost, so it is declared down.
     let decisions = cluster.run(2_000, 0, true, &|from, _| from != 2);
     assert_eq!(verdicts(&decisions), [(3, Verdict::Down)]);
-    // Only one of two observers receives the third director's heartbeats again, which is not a majority.
+    // Only one of the two other directors receives the third director's heartbeats again. That is not a majority, so
+    // the third director stays down.
     assert_eq!(cluster.run(3_000, 0, true, &|from, to| (from, to) != (2, 0)), []);
     assert_eq!(verdicts(&cluster.run(3_000, 0, true, ALL)), [(3, Verdict::Up)]);
 }
@@ -160,18 +164,18 @@ fn stalled_observer_declares_no_member_down() {
         cluster.frozen[stalled] = true;
         cluster.run(10_000, 0, false, ALL);
         cluster.frozen[stalled] = false;
-        // The first evaluation right after the stall, before any heartbeat has arrived.
+        // Evaluate liveness right after the stall, before any heartbeat has arrived.
         let now_ms = cluster.now_ms + 50;
         let decisions = cluster.cores[stalled].evaluate(now_ms);
-        assert_eq!(decisions, [], "sleeper {stalled}");
+        assert_eq!(decisions, [], "the director at index {stalled} stalled");
         cluster.now_ms = now_ms;
         let decisions = cluster.run(3_000, stalled, false, ALL);
-        assert_eq!(decisions, [], "sleeper {stalled}");
+        assert_eq!(decisions, [], "the director at index {stalled} stalled");
     }
 }
 
 #[test]
-fn death_during_stall_is_detected_after_resuming() {
+fn peer_failure_during_stall_is_detected_after_resuming() {
     let mut cluster = Cluster::new(2);
     cluster.run(2_000, 0, true, ALL);
     cluster.frozen = vec![true, true];
@@ -205,7 +209,7 @@ fn two_simultaneous_failures_are_both_detected() {
 }
 
 #[test]
-fn single_observer_decides_in_cluster_of_two() {
+fn leader_alone_declares_peer_down_or_up_in_cluster_of_two() {
     let mut cluster = Cluster::new(2);
     cluster.run(2_000, 0, true, ALL);
     let decisions = cluster.run(3_000, 0, true, &|from, to| (from, to) != (1, 0));
@@ -214,14 +218,14 @@ fn single_observer_decides_in_cluster_of_two() {
 }
 
 #[test]
-fn down_leader_is_declared_up_by_other_observers() {
+fn leader_marked_down_is_declared_up_again() {
     let mut cluster = Cluster::new(3);
     cluster.run(1_000, 0, true, ALL);
     cluster.committed[0].down = true;
     let committed = cluster.committed.clone();
     cluster.cores[0].set_members(cluster.now_ms, committed.iter().copied());
     assert_eq!(verdicts(&cluster.run(1_000, 0, true, ALL)), [(1, Verdict::Up)]);
-    // A single director has no other observer.
+    // In a cluster of one there is no other observer, so the leader declares itself up.
     let mut alone = Cluster::new(1);
     alone.committed[0].down = true;
     let committed = alone.committed.clone();
@@ -242,7 +246,7 @@ fn new_member_gets_time_for_first_heartbeat() {
 fn heartbeats_from_earlier_boot_are_ignored() {
     let mut cluster = Cluster::new(3);
     cluster.run(1_000, 0, true, ALL);
-    // The third director's second incarnation is committed, but only heartbeats of its first one arrive.
+    // The third director's second incarnation is committed, but only heartbeats of its first incarnation arrive.
     cluster.committed[2].incarnation = 2;
     cluster.committed[2].down = true;
     let committed = cluster.committed.clone();
@@ -254,7 +258,7 @@ fn heartbeats_from_earlier_boot_are_ignored() {
     let decisions = cluster.run(1_000, 0, true, ALL);
     assert_eq!(verdicts(&decisions), [(3, Verdict::Up)]);
     assert_eq!(decisions[0].1.incarnation, 2);
-    // A late heartbeat of the first incarnation does not undo that.
+    // A late heartbeat of the first incarnation does not replace the heartbeat of the second incarnation.
     let now_ms = cluster.now_ms;
     cluster.cores[0].on_heartbeat(now_ms, id(2), 1, 1 << 40, &[]);
     assert_eq!(cluster.cores[0].last_heartbeat(now_ms, id(2)), Some((0, 2)));
@@ -277,7 +281,7 @@ fn heartbeats_from_non_members_are_ignored() {
 }
 
 #[test]
-fn older_heartbeat_does_not_replace_newer_views() {
+fn older_heartbeat_does_not_replace_newer_observations() {
     let mut core = Liveness::new(id(0), Timing::default(), 0);
     let committed = |i| CommittedMember { director: id(i), incarnation: 1, down: false };
     core.set_members(0, (0..3).map(committed));
@@ -293,7 +297,8 @@ fn older_heartbeat_does_not_replace_newer_views() {
 }
 
 proptest! {
-    /// For any stall of any director, a running director whose heartbeats reach all others is never declared down.
+    /// Whichever director stalls, and for however long, no running director is declared down while its heartbeats reach
+    /// all the others.
     #[test]
     fn stalls_never_cause_running_members_to_be_declared_down(
         count in 2usize..6,
@@ -313,8 +318,8 @@ proptest! {
         }
     }
 
-    /// A director that falls silent is declared down exactly once, within 1.3 s. This holds in clusters of three to
-    /// five, even if any one link is cut in one direction.
+    /// A director that stops sending heartbeats is declared down exactly once, within 1.3 s. The test covers clusters
+    /// of three to five directors, in which any one link may be cut in one direction.
     #[test]
     fn silent_member_is_detected_in_time(count in 3usize..6, silent in 1usize..6, cut in (0usize..6, 0usize..6)) {
         let silent = 1 + silent % (count - 1);
@@ -322,7 +327,8 @@ proptest! {
         let mut cluster = Cluster::new(count);
         let passes = move |from: usize, to: usize| (from, to) != cut;
         let early = cluster.run(3_500, 0, true, &passes);
-        // With three directors, a cut towards the leader causes a tie, which is not a majority.
+        // The cut link alone causes no verdict. Even with three directors, only one of the two observers misses the
+        // heartbeats, which is not a majority.
         prop_assert!(early.is_empty(), "{early:?}");
         cluster.frozen[silent] = true;
         let decisions = cluster.run(1_500, 0, true, &passes);

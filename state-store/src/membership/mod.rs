@@ -1,9 +1,10 @@
 //! Chooses the voters of a Raft group. A pure function computes the next step from the cluster's members, the group's
 //! configuration and the replicas' progress.
 //!
-//! Each group's leader calls [`plan`] a few times a second and carries out the step. The goal is
-//! [`desired_voter_count`] voters, taken from live serving members first, with all other members as learners. The
-//! function returns one step at a time, and never a step that could not be committed.
+//! Each group's leader calls [`plan`] a few times a second and carries out the returned step. The goal is a group with
+//! [`desired_voter_count`] voters, in which all other members are learners. Members that are up and are not being taken
+//! out of service (drained) are preferred as voters. `plan` returns one step at a time, and never a step that could not
+//! be committed.
 
 #[cfg(test)]
 mod tests;
@@ -28,7 +29,7 @@ pub struct Conf {
     pub voters: Vec<u64>,
     /// Learners.
     pub learners: Vec<u64>,
-    /// A joint change is under way.
+    /// Whether the group is in a joint configuration.
     pub joint: bool,
 }
 
@@ -48,13 +49,14 @@ pub enum Role {
 pub enum Step {
     /// Change the roles of these replicas. Several changes at once use a joint configuration.
     Change(Vec<(u64, Role)>),
-    /// Leave the joint configuration (raft-rs does it by itself unless the leader changed meanwhile).
+    /// Leave the joint configuration. This step is needed only after a change of leader, because raft-rs otherwise
+    /// leaves the joint configuration by itself.
     Leave,
     /// Give the leadership to this voter.
     Transfer(u64),
 }
 
-/// How many voters a group with these members should have.
+/// The number of voters that a group with these members should have.
 pub fn desired_voter_count(members: &[MemberView]) -> usize {
     target_voter_count(members.iter().filter(|m| m.live).count(), members.len())
 }
@@ -122,7 +124,7 @@ fn transfer_leadership(
         .find(|r| view(*r).is_some_and(|m| m.live && (m.serving || !stays)));
     match successor {
         Some(successor) => Some(Step::Transfer(successor)),
-        // None of the desired voters has a vote yet. One of them needs a vote before it can lead.
+        // None of the desired voters is a voter yet. Promote one of them first, because only a voter can become leader.
         None if !stays && !target.iter().any(|r| conf.voters.contains(r)) => {
             target.first().map(|first| Step::Change(vec![(*first, Role::Voter)]))
         }

@@ -1,4 +1,5 @@
-//! Tests how a Raft group's voters are chosen as directors join, fail, drain and are removed.
+//! Tests how a Raft group's voters are chosen as directors join, fail, drain (are taken out of service) and are
+//! removed.
 
 use super::*;
 
@@ -62,7 +63,7 @@ fn a_dead_voter_is_replaced_by_a_caught_up_learner() {
     let four = [member(1), member(2), down(3), member(4)];
     let step = plan(1, &four, &conf(&[1, 2, 3], &[4]), &|r| r != 3);
     assert_eq!(step, Some(Change(vec![(4, Voter), (3, Learner)])));
-    assert_eq!(plan(1, &four, &conf(&[1, 2, 3], &[4]), &|r| r < 3), None, "4 has not caught up");
+    assert_eq!(plan(1, &four, &conf(&[1, 2, 3], &[4]), &|r| r < 3), None, "replica 4 lags behind");
 }
 
 #[test]
@@ -95,7 +96,7 @@ fn a_draining_member_gives_up_leadership_then_its_vote() {
 }
 
 #[test]
-fn drained_member_votes_only_if_no_other_member_can() {
+fn draining_member_stays_voter_without_replacement() {
     let three = [draining(1), member(2), member(3)];
     assert_eq!(plan(2, &three, &conf(&[1, 2, 3], &[]), &all), None);
     assert_eq!(
@@ -115,8 +116,8 @@ fn draining_sole_voter_first_promotes_second_voter() {
 }
 
 #[test]
-fn wiped_replica_is_replaced_by_directors_new_replica() {
-    // Director 3 lost its data. Replica 3 no longer belongs to a member, and replica 7 is its new one.
+fn replica_that_lost_its_data_is_replaced_by_new_replica() {
+    // Director 3 lost its data and now has replica 7. Its old replica 3 no longer belongs to any member.
     let now = members(&[1, 2, 7]);
     let step = plan(1, &now, &conf(&[1, 2, 3], &[]), &|r| r < 3);
     assert_eq!(step, Some(Change(vec![(7, Learner)])));
@@ -138,10 +139,10 @@ fn leaving_joint_configuration_precedes_other_changes() {
     assert_eq!(plan(1, &members(&[1, 2, 3, 4]), &joint, &all), Some(Leave));
 }
 
-/// From any mixture of member states, repeated planning converges, and every intermediate configuration has a live
-/// majority.
+/// For any combination of member states, repeated calls to `plan` reach a configuration that needs no more changes.
+/// Every intermediate configuration has a live majority.
 #[test]
-fn planning_converges() {
+fn voter_changes_converge_and_keep_live_majority() {
     for bits in 0..4u32.pow(5) {
         let state = |r: u64| (bits / 4u32.pow(r as u32 - 1)) % 4;
         let members: Vec<MemberView> = (1..=5)

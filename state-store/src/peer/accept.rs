@@ -1,7 +1,8 @@
 //! Accepts connections from other directors, authenticates them and dispatches their streams.
 //!
-//! A director is authenticated by the public key that is *pinned* for it in the member list. After the TLS handshake,
-//! both sides exchange a *hello*, which states the sender's ID and the connection's purpose.
+//! The member list records the public key of each director, which is called its *pinned* key. A director is
+//! authenticated by that key. After the TLS handshake, both sides exchange a *hello* message, which states the sender's
+//! ID and the connection's purpose.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,11 +23,11 @@ use super::wire::{ALPN_JOIN, ALPN_PEER, HELLO_LEN, Hello, Purpose, kind, take_fr
 use super::{TrafficClass, heartbeat, join, request, snapshot, tls};
 use crate::pki::{Fingerprint, inspect};
 
-/// The maximum number of concurrent handshakes. When more than half are in use, dialers must first validate their
-/// address.
+/// The maximum number of concurrent handshakes. When more than half of this number are in progress, a connecting peer
+/// must first validate its address through a QUIC Retry.
 const MAX_HANDSHAKES: usize = 64;
 
-/// The timeout for the TLS handshake, and separately for the hello.
+/// The timeout for the TLS handshake. The exchange of hello messages has a separate timeout of the same length.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The maximum number of bytes read from a stream at once.
@@ -44,7 +45,7 @@ pub(super) async fn run(shared: Arc<Shared>, endpoint: Endpoint) {
         };
         let busy = handshakes.available_permits() < MAX_HANDSHAKES / 2;
         if busy && !incoming.remote_address_validated() && incoming.may_retry() {
-            // Cannot fail: the address is not validated yet.
+            // `retry` cannot fail here, because the peer's address has not been validated yet.
             let _ = incoming.retry();
             continue;
         }
@@ -70,7 +71,7 @@ pub(super) async fn run(shared: Arc<Shared>, endpoint: Endpoint) {
     }
 }
 
-/// Limits the log lines that remote hosts can cause to one per second.
+/// Limits the rate of log lines about refused connections to one per second, so that remote hosts cannot flood the log.
 #[derive(Default)]
 struct Throttle {
     next_ms: AtomicU64,
@@ -93,8 +94,8 @@ enum Admitted {
 }
 
 /// Refuses a director that is not in the member list. The refusal is permanent only if the director was removed. If the
-/// local view does not show the ID as allocated, the ID may belong to a new member that other directors have already
-/// added.
+/// local cluster state does not show the director's ID as allocated yet, the director may be a new member that other
+/// directors have already added.
 fn refuse_unlisted(shared: &Shared, connection: &Connection, peer: DirectorId) -> Failure {
     let (code, text) = match shared.was_removed(peer) {
         true => (close::GONE, format!("director {peer} was removed from the cluster")),
@@ -143,7 +144,7 @@ async fn admit(shared: &Shared, incoming: Incoming) -> Result<Admitted, Failure>
         timed_out()
     })??;
     let entry = Entry { peer, key, purpose, accepted: true, connection };
-    // The member list may have changed since `identify` looked at it.
+    // Check the peer's key again, because the member list may have changed since `identify` read it.
     if !shared.registry.add(entry.clone(), || shared.pinned(peer) == Some(key)) {
         return Err(refuse_unlisted(shared, &entry.connection, peer));
     }
@@ -182,7 +183,7 @@ fn identify(
     }
 }
 
-/// Reads the hello and answers it.
+/// Reads the peer's hello message and replies with this director's hello.
 async fn exchange_hello(
     shared: &Shared,
     connection: &Connection,
@@ -308,7 +309,7 @@ async fn serve_bi_stream(
     }
 }
 
-/// Hands messages to the handler, in order.
+/// Reads the messages on a stream and passes them to the message handler, in order.
 async fn receive_messages(
     shared: Arc<Shared>,
     entry: Entry,
@@ -317,7 +318,7 @@ async fn receive_messages(
 ) {
     let counters = shared.metrics.class(entry.purpose);
     let mut buffer = BytesMut::new();
-    // A read error means that the connection has ended. The connection's own task reports that.
+    // A read error means that the connection has ended. The `serve` task reports the end of the connection.
     while let Ok(Some(chunk)) = stream.read_chunk(READ_BYTES, true).await {
         buffer.extend_from_slice(&chunk.bytes);
         loop {

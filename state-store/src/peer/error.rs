@@ -1,4 +1,4 @@
-//! Defines the errors of the transport between directors, and the codes with which connections are closed.
+//! Defines the errors of the QUIC connections between directors, and the codes with which connections are closed.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -22,7 +22,7 @@ pub enum NetError {
     /// This director's key or certificate cannot be used.
     #[error("the director's certificate cannot be used: {0}")]
     Identity(String),
-    /// The director is not a member, or is this director itself.
+    /// The given ID belongs to no member of the cluster, or belongs to the local director.
     #[error("director {0} is not a peer")]
     UnknownPeer(DirectorId),
     /// There is no connection.
@@ -30,7 +30,7 @@ pub enum NetError {
     NotConnected {
         /// The peer.
         peer: DirectorId,
-        /// The latest failure.
+        /// The error of the most recent connection failure.
         cause: String,
     },
     /// The connection broke.
@@ -77,7 +77,7 @@ pub enum NetError {
         /// The violation.
         cause: String,
     },
-    /// The source of a snapshot's chunks failed.
+    /// The data of a snapshot could not be read.
     #[error("the snapshot could not be read: {0}")]
     Source(String),
 }
@@ -91,10 +91,10 @@ impl From<PkiError> for NetError {
 /// Why a join request could not be delivered to any member.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum JoinError {
-    /// Every address failed.
+    /// The request failed at every address. The list holds each address with its error.
     #[error("the join request failed at every cluster member: {}", join_failures(.0))]
     Unreachable(Vec<(SocketAddr, String)>),
-    /// The request cannot be sent.
+    /// The request is too large to be sent.
     #[error("the join request of {bytes} bytes exceeds the limit of {limit}")]
     TooLarge {
         /// The request's size.
@@ -118,7 +118,7 @@ pub(super) mod close {
     pub(in crate::peer) const SHUTDOWN: VarInt = VarInt::from_u32(1);
     /// The peer's address or key changed, or the member list does not include the peer yet.
     pub(in crate::peer) const REMOVED: VarInt = VarInt::from_u32(2);
-    /// The certificate is missing, is not pinned, or belongs to another director.
+    /// The peer's certificate is missing, belongs to another director, or has a different key than the member list.
     pub(in crate::peer) const NOT_ALLOWED: VarInt = VarInt::from_u32(3);
     /// The peer violated the protocol.
     pub(in crate::peer) const PROTOCOL: VarInt = VarInt::from_u32(4);
@@ -196,7 +196,7 @@ pub(super) fn failed_in_tls(error: &ConnectionError) -> bool {
     (0x100..0x200).contains(&u64::from(code))
 }
 
-/// Whether the peer closed the connection because we were removed from the cluster.
+/// Whether the peer closed the connection because the local director was removed from the cluster.
 pub(super) fn reports_removal(error: &ConnectionError) -> bool {
     close_code(error) == Some(close::GONE)
 }

@@ -1,4 +1,5 @@
-//! Sends and receives the heartbeats between directors. Each peer gets ten per second, from a thread that never blocks.
+//! Sends and receives the heartbeats between directors. A thread that never blocks sends ten heartbeats per second to
+//! each peer.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,8 +19,8 @@ use super::wire::{Heartbeat, MAX_HEARTBEAT};
 /// Time between two heartbeats.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// Sends heartbeats, and advances the failure detector's clock so that it can detect a *stall*: a period in which this
-/// director itself did not run.
+/// Sends heartbeats and advances the failure detector's clock. A large jump of that clock tells the detector that this
+/// director has *stalled*, that is, did not run for a while.
 pub(super) async fn run(shared: Arc<Shared>) {
     let mut ticks = tokio::time::interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -75,7 +76,7 @@ fn send(connection: &Connection, heartbeat: Bytes) -> bool {
     }
 }
 
-/// Receives a heartbeat whose kind byte has already been read.
+/// Receives a heartbeat from a stream. The caller has already read the first byte, which gives the kind of stream.
 pub(super) async fn receive(shared: &Shared, entry: &Entry, mut stream: RecvStream) {
     let Ok(bytes) = stream.read_to_end(MAX_HEARTBEAT).await else { return };
     let heartbeat = match Heartbeat::decode(bytes.into()) {
@@ -99,7 +100,7 @@ pub(super) async fn receive(shared: &Shared, entry: &Entry, mut stream: RecvStre
     };
     if known {
         add(&shared.metrics.heartbeats_in, 1);
-        // If the handler is lagging, skip this heartbeat: the next arrives in 100 ms.
+        // If the queue to the heartbeat handler is full, skip this heartbeat. The next heartbeat arrives in 100 ms.
         if shared
             .heartbeats
             .try_send((entry.peer, heartbeat.incarnation, heartbeat.payload))

@@ -1,8 +1,8 @@
 //! Sends and serves requests to join the cluster. A join request is the only request that a peer without a certificate
 //! may send.
 //!
-//! A connection with the protocol `hf-join/1` carries one bidirectional stream, with the request and the answer. The
-//! transport interprets neither; it only limits their size, rate and concurrency.
+//! A QUIC connection with the protocol `hf-join/1` has one bidirectional stream, which carries the join request and the
+//! cluster's answer. This module does not interpret their contents. It only limits their size, rate and concurrency.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -19,10 +19,10 @@ use super::verify::{ClusterVerifier, PinnedKeyVerifier};
 use super::{PeerInfo, tls};
 use crate::pki::{JoinToken, director_name};
 
-/// The largest join request (bytes).
+/// The maximum size of a join request, in bytes.
 pub const MAX_REQUEST_BYTES: usize = 64 << 10;
 
-/// The largest answer (bytes).
+/// The maximum size of the answer to a join request, in bytes.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
 /// How long a joining director may take to send its request.
@@ -75,8 +75,8 @@ pub(super) async fn serve(shared: Arc<Shared>, connection: Connection) {
     connection.close(close::DONE, b"");
 }
 
-/// Sends the request to each member named in `token` until one answers, and returns that answer. A member is accepted
-/// only if it presents the CA that the token names. Must be called within a tokio runtime.
+/// Sends the join request to each member that `token` lists until one answers, and returns that answer. A member is
+/// trusted only if it presents the CA that the token names. This function must be called within a tokio runtime.
 pub async fn join(
     token: &JoinToken,
     request: Bytes,
@@ -106,7 +106,7 @@ pub async fn is_running(member: &PeerInfo) -> bool {
         let endpoint = socket(member.address).ok()?;
         let config =
             tls::anonymous_client(Arc::new(PinnedKeyVerifier::new(member.key_fingerprint))).ok()?;
-        // The server name is irrelevant, because the pinned key identifies the member.
+        // The TLS server name is irrelevant, because the verifier identifies the member by its known public key.
         let connection =
             endpoint.connect_with(config, member.address, "director").ok()?.await.ok()?;
         connection.close(close::DONE, b"");

@@ -1,5 +1,5 @@
-//! Generates docs/configuration.md, the reference for node files and cluster files. Its source is the key table in
-//! `keys.rs`, which defines every configuration key.
+//! Generates docs/configuration.md, the reference page for node files and cluster files. The page is generated from
+//! the table in `keys.rs` that defines every configuration key.
 
 use std::fmt::Write;
 
@@ -41,7 +41,7 @@ pub fn markdown() -> String {
     out
 }
 
-/// A small example of a node file. The reference shows it, and a test checks that it is valid.
+/// A small example of a node file. It appears on the reference page, and a test checks that it is valid.
 pub const EXAMPLE_NODE: &str = r#"kind = "node"
 id = "d1"
 peer-address = "192.0.2.11:7411"
@@ -52,7 +52,7 @@ metrics-address = "192.0.2.11:9411"
 bird-socket = "/run/bird/bird.ctl"
 "#;
 
-/// A small example of a cluster file. The reference shows it, and a test checks that it is valid.
+/// A small example of a cluster file. It appears on the reference page, and a test checks that it is valid.
 pub const EXAMPLE_CLUSTER: &str = r#"kind = "cluster"
 lip-pool = ["198.51.100.0/28"]
 

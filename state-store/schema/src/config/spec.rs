@@ -20,7 +20,7 @@ use crate::session::ForwardingMode;
 pub struct ClusterSpec {
     /// The prefixes from which LIPs are allocated.
     pub lip_pool: Vec<Prefix>,
-    /// How many LIPs each director gets.
+    /// The number of LIPs that each director gets.
     pub lips_per_director: u16,
     /// Listeners.
     pub listeners: Vec<ListenerSpec>,
@@ -72,13 +72,13 @@ pub struct ListenerSpec {
     pub mode: ForwardingMode,
     /// Name of the server group.
     pub group: String,
-    /// The age at which a session is replicated.
+    /// The age at which a session is replicated to the other directors.
     pub replicate_after: ReplicateAfter,
-    /// Idle timeout (ms).
+    /// The time without packets after which a session expires, in milliseconds.
     pub idle_timeout_ms: u32,
-    /// What happens to packets of unknown TCP sessions.
+    /// The policy for packets of unknown TCP sessions.
     pub unknown_session: UnknownSession,
-    /// What happens to the first datagram of an unknown UDP flow.
+    /// The policy for the first datagram of an unknown UDP flow.
     pub new_udp: NewUdp,
     /// Options added in format 3.
     #[serde(flatten, default)]
@@ -89,13 +89,14 @@ pub struct ListenerSpec {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ReplicateAfter {
-    /// The session is replicated once it is established and has reached this age (ms); 0 means immediately.
+    /// The session is replicated once it is established and has reached this age in milliseconds. An age of 0 means
+    /// that it is replicated immediately.
     Millis(u32),
     /// The session is never replicated, so it is lost if its director fails.
     Never,
 }
 
-/// Policy for packets of TCP sessions that the cluster authoritatively reports as unknown.
+/// The policy for a TCP packet that has no session, once the cluster has confirmed that no director has the session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum UnknownSession {
@@ -111,7 +112,7 @@ pub enum UnknownSession {
 pub enum NewUdp {
     /// Select a backend immediately.
     Schedule,
-    /// Query the other directors first.
+    /// First ask the other directors whether one of them has a session for the flow.
     Ask,
 }
 
@@ -133,7 +134,7 @@ pub struct BackendSpec {
     pub name: String,
     /// The address and port on which the backend listens.
     pub address: SocketAddr,
-    /// The backend's share of new sessions, relative to the other backends. With 0 it gets no new sessions.
+    /// The backend's share of new sessions, relative to the other backends. A backend of weight 0 gets no new sessions.
     pub weight: u16,
     /// Whether the backend is excluded from new sessions. Existing sessions continue.
     pub draining: bool,
@@ -144,9 +145,9 @@ pub struct BackendSpec {
 pub struct HealthSpec {
     /// The check.
     pub check: HealthCheck,
-    /// Time (ms) between two checks of a backend.
+    /// The time between two checks of a backend, in milliseconds.
     pub interval_ms: u32,
-    /// Time (ms) after which a check has failed.
+    /// The time after which an unanswered check counts as failed, in milliseconds.
     pub timeout_ms: u32,
     /// The number of consecutive successful checks that make a backend healthy.
     pub rise: u8,
@@ -174,23 +175,23 @@ pub enum HealthCheck {
     None,
     /// The check passes if a TCP connection can be opened.
     Tcp {
-        /// The port to check; the backend's port if absent.
+        /// The port to check. The default is the backend's port.
         port: Option<u16>,
     },
     /// The check passes if `GET path` returns the expected status.
     Http {
-        /// The port to check; the backend's port if absent.
+        /// The port to check. The default is the backend's port.
         port: Option<u16>,
         /// The request path.
         path: String,
-        /// The `Host` header; the backend's address if absent.
+        /// The `Host` header. The default is the backend's address.
         host: Option<String>,
-        /// The expected status; any 2xx or 3xx if absent.
+        /// The expected status. By default, any 2xx or 3xx status passes.
         status: Option<u16>,
     },
 }
 
-/// Default path of the admin API's socket, for both the node file and `holdfast`.
+/// The default path of the admin API's socket. Both the node file and the `holdfast` command use this default.
 pub const DEFAULT_ADMIN_SOCKET: &str = "/run/holdfast/admin.sock";
 
 /// The settings of one machine (`kind = "node"`).
@@ -209,7 +210,7 @@ pub struct NodeSpec {
     pub second_interface: Option<String>,
     /// The number of the interface's receive queues that have a worker. A worker is a thread with an AF_XDP socket.
     pub workers: u16,
-    /// Native XDP, SKB mode, or native with SKB as fallback.
+    /// The mode in which the XDP program is attached: native mode, SKB mode, or native mode with fallback to SKB mode.
     pub xdp_mode: XdpMode,
     /// Whether the XDP program forwards established sessions by itself.
     pub fast_lane: bool,
@@ -221,19 +222,19 @@ pub struct NodeSpec {
     pub backends_address: Option<SocketAddr>,
     /// Maximum number of sessions that this director can hold.
     pub max_sessions: u32,
-    /// Maximum number of young (not yet replicated) sessions of other directors that this director keeps copies of, as
-    /// their witness.
+    /// The maximum number of young sessions that this director keeps copies of for other directors. A session is young
+    /// until it has been replicated.
     pub max_young_sessions: u32,
-    /// Maximum queries per second for unknown sessions.
+    /// The maximum number of queries per second in which this director asks other directors for an unknown session.
     pub asks_per_second: u32,
-    /// Maximum queries per second for unknown sessions of the clients in one /24.
+    /// The maximum number of queries per second for unknown sessions whose clients are in the same /24 prefix.
     pub asks_per_second_and_prefix: u32,
     /// Route announcement settings. With `None` nothing is announced, which suits tests and trials.
     pub announce: Option<AnnounceSpec>,
-    /// Time (ms) without a heartbeat from the daemon after which the guard, a separate process, withdraws the routes.
+    /// The guard, a separate process, withdraws the routes if the daemon sends no heartbeat for this many milliseconds.
     pub guard_timeout_ms: u32,
-    /// Time (ms) after a membership or announcement change during which the director queries the other directors about
-    /// unknown UDP flows.
+    /// For this many milliseconds after the membership or the route announcements change, the director asks the other
+    /// directors about unknown UDP flows.
     pub udp_ask_ms: u32,
 }
 
@@ -253,7 +254,7 @@ pub struct AnnounceSpec {
     pub device: String,
     /// The routing table from which BIRD imports the routes.
     pub table: u32,
-    /// Routing table with the blackholes for VIP and LIP prefixes.
+    /// The routing table that holds the blackhole routes for the VIP and LIP prefixes.
     pub blackhole_table: u32,
 }
 

@@ -2,8 +2,9 @@
 
 /// Returns the candidate that is most similar to `input`, if any candidate is similar enough.
 ///
-/// Similarity is measured by the optimal string alignment distance (insertions, deletions, substitutions and swaps of
-/// adjacent characters), which may be at most a third of the longer word's length. Case is ignored, and `_` equals `-`.
+/// Similarity is measured by the optimal string alignment distance, which counts insertions, deletions, substitutions
+/// and swaps of adjacent characters. The distance may be at most a third of the longer word's length. Case is ignored,
+/// and `_` equals `-`.
 pub fn closest<'c>(input: &str, candidates: impl IntoIterator<Item = &'c str>) -> Option<&'c str> {
     let input = normalize(input);
     candidates
@@ -23,7 +24,7 @@ pub fn list_existing(names: &[&str]) -> String {
 }
 
 fn normalize(word: &str) -> String {
-    // Truncate the word, because the comparison takes quadratic time and no key is this long.
+    // Truncate the word to 64 characters. The comparison takes quadratic time, and no configuration key is that long.
     word.chars().take(64).map(|c| if c == '_' { '-' } else { c.to_ascii_lowercase() }).collect()
 }
 

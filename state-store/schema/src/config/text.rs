@@ -1,10 +1,10 @@
 //! Decodes the bytes of a configuration file as text, and detects lookalikes: characters that are invisible or resemble
 //! TOML syntax, such as curly quotes.
 
-/// Why bytes are not the text of a configuration file.
+/// The reason why a configuration file cannot be decoded as text.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TextError {
-    /// The line of the error (from 1); `None` if the error concerns the whole file.
+    /// The line number of the error, counted from 1. `None` if the error concerns the whole file.
     line: Option<usize>,
     message: &'static str,
 }
@@ -24,7 +24,8 @@ impl TextError {
 
 /// Decodes the bytes of a file as UTF-8.
 pub fn decode(bytes: Vec<u8>) -> Result<String, TextError> {
-    // Detect UTF-16 by its byte order mark or, without a mark, by a zero in exactly one of the first two bytes.
+    // Detect UTF-16 by its byte order mark. A file without the mark counts as UTF-16 if exactly one of its first two
+    // bytes is zero.
     let is_utf16 = match bytes.as_slice() {
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => true,
         [first, second, ..] => (*first == 0) != (*second == 0),
@@ -49,12 +50,12 @@ pub(super) struct Lookalike {
     pub found: char,
     /// The character's name.
     pub name: &'static str,
-    /// What to type instead.
+    /// A hint that tells the user what to type instead.
     pub hint: &'static str,
 }
 
-/// Finds the first lookalike character in a line, outside straight quotes and comments. Such characters come from web
-/// pages and word processors.
+/// Finds the first lookalike character in a line, ignoring quoted strings and comments. Lookalikes appear when text is
+/// copied from web pages and word processors.
 pub(super) fn lookalike(line: &str) -> Option<Lookalike> {
     let mut quote = None;
     for (at, found) in line.char_indices() {

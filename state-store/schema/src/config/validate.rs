@@ -1,8 +1,8 @@
 //! Validates a cluster configuration against the rules that do not depend on the state of a running cluster.
 //!
-//! The parsers apply the rules to files, and the control group (the Raft group that stores the configuration) applies
-//! them to changes from the admin API, so the rules cannot be bypassed. Validation is deterministic and takes linear
-//! time, except for the checks of the few prefixes in the LIP pool.
+//! The parsers apply the rules to files. The control group (the Raft group that stores the configuration) applies the
+//! same rules to changes from the admin API, so the rules cannot be bypassed. Validation is deterministic and takes
+//! linear time, except for the checks of the few prefixes in the LIP pool.
 //!
 //! A local IP (LIP) is an address that directors use as the source of their packets to backends. A format is a version
 //! of the data that directors store and exchange.
@@ -20,12 +20,12 @@ use crate::flow::Protocol;
 use crate::format::Format;
 use crate::session::ForwardingMode;
 
-/// Searches whose cost is the product of two list lengths stop once this many errors are known. The configuration
-/// is refused either way.
+/// Once this many errors have been found, the expensive check of every listener against each of its backends is
+/// skipped. The configuration is refused anyway.
 const ERROR_CUTOFF: usize = 1_000;
 
-/// The maximum number of unknown group names that get a suggestion. The limit bounds the cost, because each such name
-/// is compared with every group.
+/// The maximum number of unknown group names that get a "did you mean" suggestion. The limit bounds the cost, because
+/// each such name is compared with every group.
 const MAX_SUGGESTIONS: usize = 100;
 
 /// A rule that the configuration breaks.
@@ -33,9 +33,9 @@ const MAX_SUGGESTIONS: usize = 100;
 pub struct SpecError {
     /// The location of the error.
     pub location: Location,
-    /// What is wrong, naming every object involved.
+    /// A description of the error that names every object involved.
     pub message: String,
-    /// What to do about it; may be empty.
+    /// A hint on how to fix the error. The hint may be empty.
     pub hint: String,
     /// Whether the only problem is that Holdfast does not support the feature yet.
     pub unsupported: bool,
@@ -43,8 +43,8 @@ pub struct SpecError {
 
 impl SpecError {
     /// Returns the message to display, which is `message` with some phrases reworded. The wording of `message` itself
-    /// must not change: in clusters at format 1 it is part of the replicated state, which must be identical on all
-    /// releases.
+    /// must not change. In clusters at format 1, `message` is part of the replicated state, and that state must be
+    /// identical on directors that run different releases.
     pub fn text(&self) -> String {
         let rewordings = [
             ("not there yet", "not supported yet"),
@@ -62,7 +62,7 @@ impl fmt::Display for SpecError {
     }
 }
 
-/// A location in a [`ClusterSpec`], by index. The string is the key's name in the file.
+/// A location in a [`ClusterSpec`]. The numbers are indexes into its lists, and the string is the name of a TOML key.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Location {
     /// A top-level key.
@@ -133,7 +133,7 @@ pub fn warnings(spec: &ClusterSpec) -> Vec<SpecError> {
     validator.errors
 }
 
-/// Maps the name of each group that a listener uses to whether all of the group's listeners are UDP.
+/// For each group that a listener uses, returns whether all of the group's listeners are UDP, keyed by group name.
 fn only_udp(spec: &ClusterSpec) -> HashMap<&str, bool> {
     let mut groups = HashMap::new();
     for listener in &spec.listeners {
@@ -150,7 +150,7 @@ pub(super) struct Validator<'s> {
 }
 
 impl Validator<'_> {
-    /// Whether the cluster's format is older than 3, so that its members may not support the features of format 3.
+    /// Whether the cluster's format is older than 3. In that case, some directors may lack the features of format 3.
     fn is_before_format_3(&self) -> bool {
         self.format < Format::THIRD
     }

@@ -8,8 +8,8 @@ use toml::de::{DeInteger, DeValue};
 use super::keys::{Key, Kind, Unsupported};
 use super::{DurationError, closest, format_millis, limits, parse_millis};
 
-/// Why a value is invalid. The message continues a sentence that begins with the key's name. For example, the message
-/// "is 0; it must be 1 to 65535" follows `port`.
+/// The reason why a value is invalid. The message continues a sentence that begins with the key's name. For example,
+/// the message "is 0; it must be 1 to 65535" is printed after the name `port`.
 pub(super) struct Problem {
     pub(super) message: String,
     pub(super) hint: String,
@@ -106,8 +106,8 @@ pub fn parse_address(text: &str) -> Result<IpAddr, ValueError> {
     })
 }
 
-/// Builds a hint on how to write this IPv6 address with a port. The address's last group may have been intended as the
-/// port, so the hint also offers that reading.
+/// Builds a hint on how to write the IPv6 address in `text` with a port. The user may have meant the part after the
+/// last colon as the port, so the hint also shows how to write that.
 fn bracketed(text: &str) -> String {
     let alternative = text.rsplit_once(':').and_then(|(ip, port)| {
         let (ip, port) = (ip.parse::<Ipv6Addr>().ok()?, port.parse::<u16>().ok()?);
@@ -119,7 +119,7 @@ fn bracketed(text: &str) -> String {
     )
 }
 
-/// Parses `CONSOLES_URL_FILE:PORT`. The error includes a hint.
+/// Parses `ADDRESS:PORT`. The error includes a hint.
 pub fn parse_socket(text: &str) -> Result<SocketAddr, ValueError> {
     let read: SocketAddr = text.parse().map_err(|_| {
         let hint = match text.parse::<IpAddr>() {
@@ -143,17 +143,17 @@ pub(super) fn list<'w>(words: impl Iterator<Item = &'w str>) -> String {
     words.map(|word| format!("`{word}`")).collect::<Vec<_>>().join(", ")
 }
 
-/// Why a word is not a valid value for a key.
+/// The reason why a text is not a valid value for a key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ValueError {
-    /// The text that follows the key's name: `cannot be "tpc"`.
+    /// The text that follows the key's name in the error message, for example `cannot be "tpc"`.
     pub message: String,
-    /// What to write instead.
+    /// A hint that tells the user what to write instead.
     pub hint: String,
 }
 
 impl Key {
-    /// Returns the word if it is a valid value for this key ([`Kind::OneOf`]).
+    /// Returns the keyword that equals `text`, if this key accepts that keyword ([`Kind::OneOf`]).
     pub fn word(&self, text: &str) -> Result<&'static str, ValueError> {
         let Kind::OneOf(words, refused) = &self.kind else {
             let message = "does not take a keyword".to_owned();

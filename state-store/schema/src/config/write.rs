@@ -14,7 +14,8 @@ fn quoted(text: &str) -> String {
 }
 
 impl ClusterSpec {
-    /// Like `to_toml`, but includes the revision, so that `holdfast apply` can detect later configuration changes.
+    /// Like `to_toml`, but includes the configuration's version number, `revision`. With that number, `holdfast apply`
+    /// can detect that the cluster's configuration has changed since the file was written.
     pub fn to_toml_at(&self, revision: u64) -> String {
         self.to_toml().replacen('\n', &format!("\nrevision = {revision}\n"), 1)
     }

@@ -1,8 +1,8 @@
 //! Checks that the public names of earlier Holdfast releases still exist: commands, flags, configuration keys, metrics
 //! and API routes. docs/compatibility.md promises that these names stay.
 //!
-//! `promised/COMMIT.txt` lists the names in the reference pages (docs/cli.md, docs/configuration.md, docs/metrics.md)
-//! and the admin API of that commit. Separate tests check the pages themselves against the program.
+//! Each file `promised/COMMIT.txt` lists the names that the reference pages (docs/cli.md, docs/configuration.md,
+//! docs/metrics.md) and the admin API had at that commit. Separate tests check that the pages match the program.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -53,7 +53,7 @@ fn routes() -> BTreeSet<String> {
 #[test]
 fn public_names_of_earlier_releases_still_exist() {
     let mut existing = routes();
-    // Compare flags without their value names, and metrics with their types and labels.
+    // For a flag, ignore the placeholder for its value. For a metric, compare the type and labels as well as the name.
     let bare = |row: String| match row.split_once(": --") {
         Some((command, flag)) => {
             format!("{command}: --{}", flag.split(' ').next().unwrap_or_default())

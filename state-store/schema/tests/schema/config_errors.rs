@@ -156,7 +156,7 @@ address = "198.51.100.3:80"
     assert_eq!(found[2].hint, "did you mean \"web\"?");
 }
 
-/// If a backend does not suit its listener's mode, the error points to the backend and includes a remedy.
+/// If a backend is incompatible with its listener's forwarding mode, the error points to the backend and has a hint.
 #[test]
 fn incompatible_mode_settings_are_refused() {
     let six = |line: &str| listener_with(line).replace("203.0.113.10", "2001:db8::10");
@@ -251,7 +251,7 @@ fn lookalike_characters_are_reported() {
 }
 
 #[test]
-fn revision_is_parsed_separately_from_spec() {
+fn revision_is_returned_separately_from_configuration() {
     let spec = parse_cluster(reference::EXAMPLE_CLUSTER, "").unwrap();
     let checked = check_cluster(&spec.to_toml_at(14), "").unwrap();
     assert_eq!((checked.spec, checked.revision), (spec.clone(), Some(14)));
@@ -441,7 +441,7 @@ fn file_with_maximum_backends_round_trips() {
 }
 
 #[test]
-fn mistyped_kind_causes_no_other_errors() {
+fn mistyped_file_kind_causes_no_other_errors() {
     for line in
         ["kind = \"NODE\"", "kind\u{a0}= \"node\"", "kind =\u{a0}\"node\"", "kind = node", ""]
     {
@@ -465,7 +465,7 @@ fn thread_ticks() -> u64 {
 }
 
 #[test]
-fn checking_time_stays_linear_with_many_errors() {
+fn parse_time_stays_linear_with_many_errors() {
     const COUNT: usize = 30_000;
     let many = |each: &dyn Fn(usize) -> String| (0..COUNT).map(each).collect::<String>();
     let check = |body: String| {

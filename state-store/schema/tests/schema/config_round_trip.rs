@@ -109,7 +109,7 @@ prop_compose! {
     }
 }
 
-/// All existing keys and some TOML tokens, for generating nearly valid files.
+/// Returns all configuration keys and some TOML tokens. The tests combine them into nearly valid files.
 fn toml_tokens() -> Vec<&'static str> {
     let sections = [
         &keys::NODE,

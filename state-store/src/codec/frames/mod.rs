@@ -1,8 +1,8 @@
 //! Compares frames of every kind, in every layout, with the fixtures in `tests/frames`. A frame is an encoded message
 //! or record, and its layout is the format version that introduced its encoding.
 //!
-//! `tests/frames/1` was written by release 9c75bef and never changes. `HOLDFAST_WRITE_FRAMES=1` regenerates the files
-//! of the newest format. Do that only as long as no release writes that format.
+//! The fixtures in `tests/frames/1` were written by release 9c75bef and never change. `HOLDFAST_WRITE_FRAMES=1`
+//! regenerates the fixtures of the newest format. Regenerate them only if no published release writes that format yet.
 
 pub(crate) mod history;
 pub(crate) mod values;
@@ -19,7 +19,7 @@ use values::Samples;
 trait Value: Framed + PartialEq + Debug + 'static {}
 impl<T: Framed + PartialEq + Debug + 'static> Value for T {}
 
-/// Decodes bytes and describes how the result differs from the expected value, if it does.
+/// Decodes bytes and compares the result with the expected value. Returns a description of the difference, if any.
 type Verifier = dyn Fn(&[u8]) -> Option<String>;
 
 /// The frame of one value.
@@ -113,7 +113,7 @@ fn frames_match_fixtures_of_every_format() {
                     problem.map(|p| format!("format {format}, {kind:?} {}: {p}", frame.name)),
                 );
             }
-            // A frame that claims an older layout must match the bytes that the older release wrote.
+            // If a frame's header names an older layout, the frame must match the fixture that the older release wrote.
             for frame in older {
                 let claimed = layout(&frame.bytes).unwrap_or_default();
                 if read(claimed, kind).get(frame.name) != Some(&frame.bytes) {
@@ -137,7 +137,7 @@ fn frames_match_fixtures_of_every_format() {
     );
 }
 
-/// Corrupted or forged frames must decode to an error or to some value, without a panic.
+/// Decoding a corrupted or forged frame may return an error or any value, but must not panic.
 #[test]
 fn corrupted_frames_do_not_panic() {
     use proptest::prelude::*;

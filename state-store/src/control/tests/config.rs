@@ -1,7 +1,8 @@
 //! Tests how the control group validates and applies a configuration, and how it assigns IDs and LIPs. The control
 //! group is the Raft group that stores the cluster's membership and configuration. A local IP (LIP) is an address that
-//! a director uses as the source of packets to backends. A format is a version of the data that directors store and
-//! exchange.
+//! a director uses as the source of packets to backends. LIPs come from a configured *pool*, and a LIP that loses its
+//! owner is *quarantined*, which means that it cannot be assigned again yet. A format is a version of the data that
+//! directors store and exchange.
 
 use holdfast_schema::format::Format;
 
@@ -11,7 +12,7 @@ use super::*;
 fn message(code: RefusalCode, change: impl FnOnce(&mut ClusterSpec)) -> String {
     let mut spec = spec();
     change(&mut spec);
-    let refusal = Cluster::of(3).configure(spec).expect_err("refused");
+    let refusal = Cluster::of(3).configure(spec).expect_err("the configuration must be refused");
     assert_eq!(refusal.code, code, "{}", refusal.message);
     refusal.message
 }
@@ -25,7 +26,7 @@ fn pool(text: &str) -> Vec<Prefix> {
 }
 
 #[test]
-fn configuration_against_stale_revision_is_refused() {
+fn change_based_on_stale_revision_is_refused() {
     let mut cluster = Cluster::of(2);
     assert_eq!(cluster.record.cluster.revision, 1);
     cluster.configure(spec()).unwrap();
@@ -61,7 +62,7 @@ fn overlapping_vips_lips_and_subnets_are_refused() {
 fn duplicates_and_missing_groups_are_refused() {
     let text = invalid(|s| s.listeners.push(s.listeners[0].clone()));
     assert!(text.contains("two listeners are called \"web\""), "{text}");
-    assert!(text.contains("are both tcp 203.0.113.10:80"), "all problems: {text}");
+    assert!(text.contains("are both tcp 203.0.113.10:80"), "every problem is reported: {text}");
     let text = invalid(|s| s.listeners[0].group = "db".into());
     assert_eq!(text, "listener \"web\" sends to group \"db\", which does not exist");
     let text = invalid(|s| s.groups.push(s.groups[0].clone()));
@@ -90,8 +91,9 @@ fn invalid_values_are_refused() {
     assert!(text.contains("10.99.0.0/30 and 10.99.0.0/28, which overlap"), "{text}");
 }
 
-/// Members that support only the first two formats cannot forward traffic with these configurations. The leader
-/// therefore does not propose them, and replicas in the first format refuse them, as earlier releases did.
+/// These configurations need format 3, because members that support only the first two formats cannot forward their
+/// traffic. In an older cluster, the leader therefore does not propose such a configuration. In a cluster at the first
+/// format, the replicas also refuse it, as earlier releases did.
 #[test]
 fn features_of_newer_format_are_refused() {
     type Change = fn(&mut ClusterSpec);
@@ -129,13 +131,13 @@ fn features_of_newer_format_are_refused() {
 }
 
 #[test]
-fn dsr_l2_backend_must_be_in_directors_subnet() {
+fn dsr_l2_backend_must_share_subnet_with_directors() {
     let text = invalid(|s| s.listeners[0].mode = ForwardingMode::DsrL2);
     assert!(text.contains("is not in a subnet of director d1: use dsr-tunnel"), "{text}");
 }
 
 #[test]
-fn backend_on_a_director_is_refused_for_direct_return() {
+fn direct_server_return_refuses_backend_on_director_machine() {
     let own: Vec<Prefix> = ["10.9.0.0/24", "10.9.0.2/32"].map(|p| p.parse().unwrap()).into();
     let with_mode = |mode| {
         let mut spec = spec();
@@ -161,7 +163,7 @@ fn backend_on_a_director_is_refused_for_direct_return() {
 }
 
 #[test]
-fn each_director_gets_lips_of_each_family_in_the_pool() {
+fn each_director_gets_ipv4_and_ipv6_lips_from_mixed_pool() {
     let mut cluster = Cluster::of(2);
     let mut spec = spec();
     spec.lip_pool.push("2001:db8:9::/126".parse().unwrap());
@@ -219,12 +221,12 @@ fn lips_keep_their_owner_and_are_quarantined_before_reuse() {
     cluster.expect_refused(RefusalCode::Precondition, ControlCommand::ReleaseLip { lip });
     let unknown_lip = "10.1.1.1".parse().unwrap();
     cluster.expect_refused(RefusalCode::NotFound, ControlCommand::ReleaseLip { lip: unknown_lip });
-    // After a change of pool, the old addresses are quarantined because they may still have sessions.
+    // When the pool is replaced, the old addresses are quarantined because sessions may still use them.
     cluster.configure(ClusterSpec { lip_pool: pool("10.98.0.0/28"), ..spec() }).unwrap();
     assert_eq!(lips(&cluster, 1), ["10.98.0.0", "10.98.0.1"]);
     let old = &cluster.record.cluster.lips[&"10.99.0.0".parse().unwrap()];
     assert_eq!((old.owner, old.quarantined), (None, true));
-    // With fewer LIPs per director, the surplus is quarantined too.
+    // When the number of LIPs per director is reduced, the surplus LIPs are quarantined too.
     let fewer = ClusterSpec { lip_pool: pool("10.98.0.0/28"), lips_per_director: 1, ..spec() };
     cluster.configure(fewer).unwrap();
     assert_eq!(lips(&cluster, 1), ["10.98.0.0"]);
@@ -253,7 +255,7 @@ fn ids_are_stable_and_never_reused() {
     moved.groups[0].backends[1].address.set_port(81);
     moved.listeners[0].port = 81;
     cluster.configure(moved).unwrap();
-    assert_ne!(backend(&cluster, "b2"), b2, "a changed address gets a new ID");
+    assert_ne!(backend(&cluster, "b2"), b2, "a backend with a new address gets a new ID");
     assert_ne!(cluster.record.cluster.listeners["web"].id, listener);
 }
 
@@ -268,7 +270,7 @@ fn replicas_validate_configuration_only_in_first_format() {
         cluster.apply_with_id(900, ControlCommand::Configure { expected, spec, force: None })
     };
     assert!(matches!(propose(Format::FIRST), ControlOutcome::Refused(_)));
-    // The leader has validated the configuration by the rules of its own release, and no replica may decide
-    // differently.
+    // From the second format on, only the leader validates a configuration, by the rules of its own release. Replicas
+    // must accept the leader's decision.
     assert!(matches!(propose(Format::SECOND), ControlOutcome::Done { .. }));
 }

@@ -1,5 +1,6 @@
-//! Tests the rules that the control group's leader checks before it proposes a command, and that replicas do not check.
-//! A format is a version of the data that directors store and exchange.
+//! Tests the rules that only the control group's leader checks, before it proposes a command. The control group is the
+//! Raft group that stores the membership and configuration. A format is a version of the data that directors store and
+//! exchange.
 
 use holdfast_schema::format::Format;
 
@@ -17,7 +18,7 @@ fn command_needing_newer_format_is_not_proposed() {
     assert_eq!(objection(&cluster, &ControlCommand::EndPlanned { id: 1 }), None);
 }
 
-/// The new director has not yet announced which formats it can read.
+/// A director that has just joined has not yet announced which formats it can read, so the format must not be raised.
 #[test]
 fn concurrent_join_blocks_format_switch() {
     let mut cluster = Cluster::of(2);
@@ -40,5 +41,5 @@ fn leader_validates_configuration_unless_revision_is_stale() {
     };
     assert_eq!(configure(cluster.revision), Some(RefusalCode::Invalid));
     assert_eq!(configure(cluster.revision + 1), Some(RefusalCode::Invalid));
-    assert_eq!(configure(cluster.revision - 1), None, "replicas refuse it as outdated");
+    assert_eq!(configure(cluster.revision - 1), None, "replicas refuse a stale revision");
 }

@@ -14,7 +14,7 @@ use crate::codec::frames::history::{Checksum, SplitMix64, compare};
 use crate::codec::frames::values::Samples;
 use crate::codec::wire::Response;
 
-/// The number of log entries in a generated history.
+/// The number of random log entries that the test applies for each format.
 const ENTRIES: usize = 6_000;
 
 fn director(rng: &mut SplitMix64, cluster: &ClusterState) -> DirectorId {
@@ -42,7 +42,7 @@ const MODES: [ForwardingMode; 4] = [
     ForwardingMode::DsrTunnel,
 ];
 
-/// A valid configuration with a few random changes, some of which break a rule.
+/// Starts from a valid configuration and makes a few random changes, some of which make the configuration invalid.
 fn configuration(rng: &mut SplitMix64) -> ClusterSpec {
     let mut spec = spec();
     let names = ["web", "db", "mail", "b1", "", "no name", "a.b"];
@@ -124,7 +124,7 @@ fn configuration(rng: &mut SplitMix64) -> ClusterSpec {
     spec
 }
 
-/// Generates a random command with this name. Every new [`ControlCommand`] needs a case here.
+/// Generates a random command of the variant called `name`. Every new [`ControlCommand`] variant needs a case here.
 fn draw(name: &str, rng: &mut SplitMix64, cluster: &ClusterState) -> ControlCommand {
     let n = rng.below(9) as u8 + 1;
     let states =
@@ -223,7 +223,7 @@ fn without_text(outcome: ControlOutcome) -> ControlOutcome {
 }
 
 #[test]
-fn the_same_commands_do_the_same_in_every_release() {
+fn commands_have_same_effect_in_every_release() {
     for format in 1..=Format::NEWEST.0 {
         let (mut rng, mut sum) = (SplitMix64(7), Checksum::default());
         let mut record = Cluster::new().record;

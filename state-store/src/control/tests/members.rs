@@ -43,7 +43,7 @@ fn join_token_works_only_once() {
 }
 
 #[test]
-fn expired_join_slots_do_not_count_towards_limit() {
+fn expired_join_tokens_do_not_count_towards_limit() {
     let mut cluster = Cluster::new();
     let issue = |n: u32, now_s: u64| ControlCommand::IssueToken {
         name: format!("x{n}"),
@@ -61,7 +61,7 @@ fn expired_join_slots_do_not_count_towards_limit() {
 }
 
 #[test]
-fn join_without_open_slot_is_refused_before_proposal() {
+fn join_without_valid_token_is_refused_before_proposal() {
     let mut cluster = Cluster::new();
     let try_admit = |cluster: &Cluster, secret: u8, now_s: u64, key: u8| {
         admit(&cluster.record.cluster, "d2", &[secret; 32], now_s, || Some([key; 32]))
@@ -136,7 +136,7 @@ fn restart_is_recorded_and_session_loss_assigns_new_replica_id() {
 }
 
 #[test]
-fn a_copied_or_restored_disk_is_refused() {
+fn start_from_copied_or_restored_disk_is_refused() {
     let mut cluster = Cluster::of(2);
     cluster.propose_with_incarnation(started(2, false, address(2)), 5).unwrap();
     for stale in [5, 4] {
@@ -147,13 +147,13 @@ fn a_copied_or_restored_disk_is_refused() {
         assert!(refusal.message.contains("is a copy or an old state"), "{}", refusal.message);
     }
     let refusal = cluster.propose_with_incarnation(started(2, false, address(1)), 6).unwrap_err();
-    assert_eq!(refusal.code, RefusalCode::Exists, "the founder's address");
+    assert_eq!(refusal.code, RefusalCode::Exists, "the address already belongs to d1");
     let refusal = cluster.propose_with_incarnation(started(7, false, address(7)), 1).unwrap_err();
     assert_eq!(refusal.code, RefusalCode::NotFound);
 }
 
 #[test]
-fn set_down_checks_incarnation_and_keeps_planned_changes() {
+fn marking_director_down_checks_incarnation_and_keeps_planned_changes() {
     let mut cluster = Cluster::of(2);
     let director = DirectorId(2);
     let epoch = |c: &Cluster| c.record.cluster.membership_epoch;
@@ -171,7 +171,7 @@ fn set_down_checks_incarnation_and_keeps_planned_changes() {
     cluster.expect_done(set_down(1, true));
     assert_eq!(epoch(&cluster), before + 1);
     assert!(cluster.record.cluster.members[&director].down);
-    assert!(cluster.record.cluster.change_planned(), "its planned change is ended later");
+    assert!(cluster.record.cluster.change_planned(), "the planned change stays in progress");
     cluster.expect_done(set_down(1, true));
     assert_eq!(epoch(&cluster), before + 1, "a repeated command changes nothing");
     cluster.expect_done(set_down(1, false));
@@ -217,12 +217,12 @@ fn member_state_changes_must_follow_allowed_order() {
         cluster.expect_done(state(2, to));
     }
     cluster.expect_refused(RefusalCode::NotFound, state(9, MemberState::Active));
-    assert!(cluster.record.forced.is_empty(), "nothing needed force");
+    assert!(cluster.record.forced.is_empty(), "no state change was recorded as forced");
 }
 
-/// A slow network repeats a director's earlier command after the operator's command.
+/// A slow network delivers a copy of a director's earlier state change after the operator has drained the director.
 #[test]
-fn delayed_proceed_command_does_not_undo_drain() {
+fn delayed_state_change_does_not_undo_drain() {
     let mut cluster = Cluster::of(3);
     let director = DirectorId(2);
     let proceed = |from, to| ControlCommand::Proceed { director, from, to };

@@ -57,7 +57,8 @@ impl Cluster {
         Cluster { record, next: 0 }
     }
 
-    /// A cluster with this many serving members, named `d1`, `d2`, ... and with IDs 1, 2, ...
+    /// Creates a cluster with the given number of active members. Their names are `d1`, `d2` and so on, and their IDs
+    /// count from 1.
     pub fn of(members: u8) -> Cluster {
         let mut cluster = Cluster::new();
         for n in 2..=members {
@@ -85,8 +86,8 @@ impl Cluster {
         self.propose_with_incarnation(command, 0)
     }
 
-    /// Applies a command as a leader would, validating it first. Asserts that a refusal changes nothing but the list of
-    /// requests.
+    /// Validates a command as a leader would, and then applies it. Asserts that a refused command changes only the list
+    /// of remembered requests.
     pub fn propose_with_incarnation(
         &mut self,
         command: ControlCommand,
@@ -113,7 +114,7 @@ impl Cluster {
     }
 
     pub fn expect_refused(&mut self, code: RefusalCode, command: ControlCommand) -> String {
-        let refusal = self.propose(command).expect_err("refused");
+        let refusal = self.propose(command).expect_err("the command must be refused");
         assert_eq!(refusal.code, code, "{}", refusal.message);
         refusal.message
     }

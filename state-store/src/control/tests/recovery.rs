@@ -14,7 +14,8 @@ use crate::control::recovery::{
     restore_with_founder,
 };
 
-/// The report of a director in a group of `voters`, whose log ends at entry `last`.
+/// Builds the recovery report of director `id`. The group has the given `voters`, and the director's log ends at entry
+/// `last`.
 fn report(id: u32, voters: &[u64], last: u64, live_peers: &[u32]) -> RecoveryReport {
     RecoveryReport {
         log: (1, 3, last),
@@ -28,7 +29,8 @@ fn report(id: u32, voters: &[u64], last: u64, live_peers: &[u32]) -> RecoveryRep
 
 const FIVE: [u64; 5] = [1, 2, 3, 4, 5];
 
-/// Runs the recovery check on director 4 of five directors, with the given report from director 5.
+/// Runs the recovery check on director 4 in a cluster of five. `own` is the report of director 4, and `fifth` is the
+/// report of director 5.
 fn check(
     own: RecoveryReport,
     fifth: Option<RecoveryReport>,
@@ -43,7 +45,7 @@ fn check(
 }
 
 #[test]
-fn recovery_requires_that_only_lost_directors_are_unreachable() {
+fn recovery_is_refused_unless_all_preconditions_hold() {
     let own = || report(4, &FIVE, 9, &[5]);
     let fifth = || Some(report(5, &FIVE, 9, &[4]));
     let dead = ["d1", "d2", "d3"];
@@ -95,7 +97,7 @@ fn recovery_is_refused_while_a_majority_responds() {
         message.contains("a majority of the control group's 3 voters is responding"),
         "{message}"
     );
-    // Each half of a joint configuration needs its own majority.
+    // Each of the two voter lists of a joint configuration needs its own majority.
     let joint = |id| RecoveryReport {
         voters: vec![three.to_vec(), FIVE.to_vec()],
         ..report(id, &[], 9, &[])
@@ -151,7 +153,7 @@ fn recovery_applies_possibly_committed_entries() {
 }
 
 #[test]
-fn restored_cluster_has_new_ids_and_free_lips() {
+fn restored_cluster_has_new_ids_and_free_local_ips() {
     let mut cluster = Cluster::of(3);
     cluster.configure(spec()).unwrap();
     cluster.issue(4);
@@ -174,8 +176,8 @@ fn restored_cluster_has_new_ids_and_free_lips() {
         (new.revision, &new.spec, &new.listeners),
         (old.revision, &old.spec, &old.listeners)
     );
-    assert_eq!((new.lips.len(), new.lips_of(me).count()), (2, 2), "no quarantine");
-    assert!(new.tokens.is_empty(), "old tokens name removed directors");
+    assert_eq!((new.lips.len(), new.lips_of(me).count()), (2, 2), "no local IP is quarantined");
+    assert!(new.tokens.is_empty(), "the backup's join tokens are discarded");
     assert_eq!((new.control.generation, new.control.first), (2, u64::from(me.0)));
     let first = new.members[&me].replica;
     assert!(record.shards.iter().all(|form| (form.generation, form.first_voter) == (2, first)));

@@ -1,4 +1,4 @@
-//! Builds the sample cluster state and configuration for the frame fixtures.
+//! Builds the sample cluster state and configuration from which the fixtures in `tests/frames` are encoded.
 
 use holdfast_schema::bucket::{BucketKey, ShardTable};
 use holdfast_schema::cluster::*;
@@ -49,8 +49,8 @@ impl Samples {
             group: format!("g{n}"),
             replicate_after: nth_wrapping(&replicate, n),
             idle_timeout_ms: 900_000 + n as u32,
-            // These two fields are adjacent. Give them different variant numbers, so that swapping the fields changes
-            // the bytes.
+            // These two enum fields are adjacent. Give them different variant numbers, so that the encoded bytes
+            // change if the fields are accidentally reordered.
             unknown_session: nth_wrapping(&unknown, n),
             new_udp: nth_wrapping(&new_udp, n + 1),
             options: nth_wrapping(&options, n),

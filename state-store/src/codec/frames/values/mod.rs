@@ -1,8 +1,9 @@
-//! Builds the sample values that the frame fixtures encode. The samples cover every enum variant, and neighbouring
-//! fields have different values so that swapping two fields is detected.
+//! Builds the sample values from which the fixtures in `tests/frames` are encoded. A frame is an encoded message or
+//! record, and a format is a version of the encoding. The samples cover every enum variant. Neighbouring fields have
+//! different values, so that the tests detect a swap of two fields.
 //!
-//! Structs are written out whole and enums go through [`each!`], so a new field or variant does not compile
-//! until it has a value here.
+//! The samples list every field of a struct, and use [`each!`] to list every variant of an enum. After a field or
+//! variant is added, this file therefore does not compile until it has a sample value for the addition.
 
 use std::net::SocketAddr;
 
@@ -16,8 +17,8 @@ use crate::codec::Kind;
 use crate::codec::disk::*;
 use crate::codec::wire::*;
 
-/// Lists a named value for each variant of an enum that exists in this format. Each variant is preceded by the format
-/// that introduced it. Omitting a variant is a compile error.
+/// Lists a named sample value for each variant of an enum that exists in `$format`. In the macro's input, each variant
+/// is preceded by the number of the format that introduced it. Omitting a variant is a compile error.
 macro_rules! each {
     ($format:expr, $enum:ident { $($since:literal $pattern:pat => $value:expr,)+ }) => {{
         let known = |value: &$enum| match value { $($pattern => $since <= $format,)+ };
@@ -41,7 +42,7 @@ fn values<T>(named: Vec<(&'static str, T)>) -> Vec<T> {
     named.into_iter().map(|(_, value)| value).collect()
 }
 
-/// A range as long as the longest of several lists, so that every value of every list is used.
+/// Returns an index range that covers the longest of several lists, so that every value of every list is used.
 fn covering_range<const N: usize>(lengths: [usize; N]) -> std::ops::Range<usize> {
     0..lengths.into_iter().max().unwrap_or_default()
 }
@@ -59,7 +60,7 @@ fn socket(n: u8) -> SocketAddr {
 
 mod cluster;
 
-/// Generates the values that a cluster at this format can have.
+/// Generates sample values. The field is a format number, and the samples use only what exists in that format.
 pub struct Samples(pub u16);
 
 impl Samples {
@@ -261,7 +262,7 @@ impl Samples {
         Proposal { request: RequestId(3 << 90 | 4), command, incarnation: 5 }
     }
 
-    /// The control group's log entries other than commands. Commands are left out because each has its own frame.
+    /// Samples of the control group's log entries, except for commands. Each command has its own sample frame.
     fn entries(&self) -> Vec<(&'static str, ControlEntry)> {
         let command = nth_wrapping(&values(self.commands()), 0);
         let mut entries = each!(self.0, ControlEntry {
@@ -359,7 +360,7 @@ impl Samples {
         Incarnation { stamp: u64::from(n), creator, counter, isn: n + 3 }
     }
 
-    /// At least one session for each protocol and each mode.
+    /// Returns sample sessions: at least one for each protocol and each forwarding mode.
     fn sessions(&self) -> Vec<SessionRecord> {
         let modes = self.modes();
         let session = |n: usize| {
