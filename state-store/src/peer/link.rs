@@ -1,5 +1,6 @@
 //! Sends messages to other directors. For each peer and traffic class there is a *link*: a message queue, and a task
-//! that keeps the connection up.
+//! that keeps the connection up. A peer is authenticated by its *pinned* key, which is the public key that the member
+//! list gives for it. After the TLS handshake, each side sends a *hello* with its ID and the connection's purpose.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,9 +28,10 @@ const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// How long one attempt to connect may take.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// A connection attempt runs for at least this long before an incoming connection from the peer can restart it.
+/// The minimum duration of a connection attempt. After this time, an incoming connection from the peer makes us
+/// abandon the attempt and start a new one.
 const ATTEMPT_MIN: Duration = Duration::from_millis(200);
-/// A connection that lasted this long resets the backoff.
+/// If a connection lasted this long, the backoff between connection attempts is reset to its minimum.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// Messages that have waited longer than this for a connection are dropped.
 const STALE_AFTER: Duration = Duration::from_secs(2);
@@ -130,7 +132,7 @@ impl Link {
     fn publish(&self, connection: Connection) {
         *self.error.lock() = None;
         self.connection.send_replace(Some(connection.clone()));
-        // `Peer::stop` may have run on another thread in between.
+        // Another thread may have called `Peer::stop` before the connection was stored, and then missed the connection.
         if self.stopped.load(Ordering::SeqCst) {
             self.connection.send_replace(None);
             connection.close(close::REMOVED, b"removed from the cluster");
@@ -278,8 +280,8 @@ async fn run(shared: Arc<Shared>, link: Arc<Link>, info: PeerInfo) {
 }
 
 /// Makes one connection attempt. Returns `None` if the peer connected to us in the meantime, so that the caller retries
-/// at once. A new attempt is faster, because our first packets may have been lost while the peer was down, and QUIC
-/// retransmits them at growing intervals.
+/// at once. A new attempt is faster than waiting for the current one: our first packets may have been lost while the
+/// peer was down, and QUIC retransmits them only at growing intervals.
 async fn attempt(
     shared: &Shared,
     link: &Link,
@@ -295,7 +297,7 @@ async fn attempt(
     }
 }
 
-/// Writes messages until the connection ends, and returns the reason.
+/// Writes the queued messages to the connection until the connection ends. Returns the reason why it ended.
 async fn serve(shared: &Shared, link: &Link, connection: &Connection) -> String {
     let counters = shared.metrics.class(link.class.into());
     let write = async {

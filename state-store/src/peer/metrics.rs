@@ -1,25 +1,26 @@
-//! Defines the counters of the transport between directors. They are plain atomics that the metrics exporter reads.
+//! Defines the counters for the connections between directors. The counters are plain atomics, which the metrics
+//! exporter reads.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::wire::Purpose;
 
-/// Why a connection was not established.
+/// The reason why a connection was not established.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum HandshakeFailure {
     /// The handshake timed out.
     Timeout,
     /// TLS refused a certificate because it is from another CA, has expired or has an invalid signature.
     Certificate,
-    /// The dialer showed no certificate.
+    /// The side that opened the connection presented no certificate.
     NoCertificate,
     /// The certificate does not belong to a director of this cluster.
     WrongName,
     /// The director is not in the member list.
     NotAMember,
-    /// The key does not match the pinned key.
+    /// The peer's public key differs from the key that the member list gives for that peer.
     KeyNotPinned,
-    /// The other side violated the protocol or uses another version.
+    /// The other side violated the protocol or uses a different protocol version.
     Protocol,
     /// The other side refused us.
     Refused,
@@ -143,7 +144,7 @@ counters! {
     }
 }
 
-/// All counters of one director's transport.
+/// All counters for one director's connections to other directors.
 #[derive(Debug, Default)]
 pub struct NetMetrics {
     classes: [ClassMetrics; 3],

@@ -1,33 +1,34 @@
-//! Implements the transport between directors, using QUIC with mutual TLS. The transport handles bytes and identities,
-//! and is independent of Raft.
+//! Implements the *transport*, the layer that carries all messages between directors. It uses QUIC with mutual TLS.
+//! The transport only delivers bytes and authenticates their sender, and is independent of Raft.
 //!
 //! # Connections
 //!
 //! Each director dials every other director for its outgoing traffic, and accepts their connections for incoming
-//! traffic. This needs no rule for which side dials, a half-open pair cannot deadlock, and a failure in one direction
-//! is visible as such.
+//! traffic. With this design, no rule has to decide which side dials, and two directors cannot deadlock over a
+//! half-open connection. A failure that affects only one direction can also be recognized.
 //!
 //! There are three connections per peer, because the streams of one connection share its send window and a snapshot
-//! must not delay a heartbeat. The *control* connection carries heartbeats, queries for unknown sessions and other
-//! requests. The *log* connection carries Raft messages and proposals. Both are persistent. A *snapshot* connection is
-//! opened for each transfer and is rate-limited.
+//! must not delay a heartbeat. The *control* connection carries heartbeats and requests, such as lookups of sessions
+//! that a director does not know. The *log* connection carries Raft messages and proposals. These two connections are
+//! persistent. A *snapshot* connection is opened for each transfer of a Raft snapshot and is rate-limited.
 //!
 //! # Threads
 //!
 //! The socket, all accepted connections, the control connections and the heartbeats run on a dedicated thread
 //! (`hf-peers`), which never waits for a disk or for the rest of the daemon. The handler ([`Inbound`]) is always called
-//! on the runtime that [`Network::bind`] was called on. A stall of that runtime therefore never makes the director
-//! appear dead.
+//! on the runtime that [`Network::bind`] was called on. If that runtime stalls, heartbeats therefore continue, and the
+//! director does not appear dead.
 //!
 //! # Authentication
 //!
 //! With ALPN `hf-peer/1`, both sides present certificates. Each certificate identifies a director, and the member list
-//! pins that director's public key. Comparing the two keys is enough to authenticate the peer. The certificate's issuer
-//! and expiry are ignored, except by joining directors and by directors that run the first software release.
+//! records (*pins*) that director's public key. A peer is authenticated if the key in its certificate equals the pinned
+//! key. The certificate's issuer and expiry are ignored, except by joining directors and by directors that run the
+//! first software release.
 //!
-//! After the handshake, each side sends a *hello* with its ID and the connection's purpose. The dialer considers itself
-//! connected only after the acceptor's hello, because with TLS 1.3 a rejected client certificate looks like success
-//! until the first response.
+//! After the handshake, each side sends a *hello* with its ID and the connection's purpose. The dialing side considers
+//! itself connected only after it has received the accepting side's hello. The reason is that a TLS 1.3 client does not
+//! learn that its certificate was rejected until the server's first response.
 //!
 //! With ALPN `hf-join/1`, the client has no certificate and may send only one small join request per connection. Such
 //! requests are limited in rate and concurrency.
@@ -40,7 +41,7 @@
 //! drops its oldest message. Requests have a deadline. QUIC keep-alives and idle timeouts only tear down dead
 //! connections; [`crate::liveness`] alone decides which directors are alive.
 //!
-//! # Wire
+//! # Wire format
 //!
 //! The first byte of a stream identifies its kind ([`wire`]). Unidirectional streams carry messages (one long-lived
 //! stream per connection, each message prefixed with its length) or a heartbeat (one stream each, so that a lost packet
@@ -83,7 +84,7 @@ pub use network::Network;
 pub use queue::QueueLimits;
 pub use snapshot::SnapshotReader;
 
-/// The fields of a member that the transport uses.
+/// The subset of a cluster member's record that the transport uses.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PeerInfo {
     /// Director ID.
@@ -122,7 +123,7 @@ impl From<&PeerInfo> for CommittedMember {
 /// Selects one of the persistent connections to a peer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum TrafficClass {
-    /// Small and urgent messages, such as queries for unknown sessions and other requests.
+    /// Small and urgent messages and requests, such as lookups of sessions that a director does not know.
     Control,
     /// Raft messages and proposals.
     Log,
@@ -135,9 +136,10 @@ pub struct NetworkConfig {
     pub listen: SocketAddr,
     /// This director's key and certificate.
     pub identity: Identity,
-    /// Our incarnation. With 0 (not known yet), no heartbeats are sent until [`Network::set_incarnation`] is called.
+    /// This director's incarnation (its boot count). The value 0 means that the incarnation is not known yet; no
+    /// heartbeats are then sent until [`Network::set_incarnation`] is called.
     pub incarnation: u64,
-    /// The limits.
+    /// The limits on queues, message sizes, snapshots and join requests.
     pub limits: Limits,
     /// The timing parameters of failure detection.
     pub timing: Timing,
@@ -156,19 +158,19 @@ impl NetworkConfig {
 /// Limits of the transport.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
-    /// The control queue of each peer.
+    /// The limits of each peer's send queue for the control connection.
     pub control_queue: QueueLimits,
-    /// The log queue of each peer.
+    /// The limits of each peer's send queue for the log connection.
     pub log_queue: QueueLimits,
-    /// The largest message, request or answer (bytes).
+    /// The maximum size of a message, request or response, in bytes.
     pub max_message: usize,
-    /// Combined send rate of all snapshots (bytes/s).
+    /// The maximum combined send rate of all snapshots, in bytes per second.
     pub snapshot_bytes_per_s: u64,
-    /// Maximum number of concurrent outgoing snapshots; others wait.
+    /// The maximum number of concurrent outgoing snapshots. Further snapshots wait.
     pub snapshots_out: usize,
-    /// Maximum number of concurrent incoming snapshots; others wait.
+    /// The maximum number of concurrent incoming snapshots. Further snapshots wait.
     pub snapshots_in: usize,
-    /// Maximum join requests per second, over all sources.
+    /// The maximum number of join requests per second, from all sources together.
     pub joins_per_s: u32,
     /// Maximum number of concurrent join requests.
     pub max_concurrent_joins: usize,
@@ -198,10 +200,10 @@ pub struct PeerLiveness {
     pub name: String,
     /// The incarnation in the peer's last heartbeat, or 0 if no heartbeat has arrived yet.
     pub incarnation: u64,
-    /// The time since the peer's last heartbeat (ms), excluding periods in which this director did not run. `None` if
-    /// no heartbeat has arrived yet.
+    /// The time since the peer's last heartbeat, in milliseconds. Periods in which this director did not run are not
+    /// counted. `None` if no heartbeat has arrived yet.
     pub heartbeat_age_ms: Option<u64>,
-    /// Round-trip time (us) of the control connection.
+    /// The round-trip time of the control connection, in microseconds.
     pub rtt_us: Option<u64>,
     /// Whether our control connection to the peer is established.
     pub connected: bool,
@@ -224,10 +226,10 @@ pub trait Inbound: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<(), String>>;
     /// Handles a join request from a peer without a certificate, and returns the response.
     fn join(&self, from: SocketAddr, request: Bytes) -> BoxFuture<'static, Bytes>;
-    /// Handles a heartbeat's payload. Must not block. Calls may be skipped if the handler lags.
+    /// Handles a heartbeat's payload. Must not block. Heartbeats may be skipped if the handler falls behind.
     fn heartbeat(&self, from: DirectorId, incarnation: u64, payload: Bytes);
 
-    /// A peer reports that this director was removed from the cluster. Called once.
+    /// Handles a peer's report that this director was removed from the cluster. Called only for the first report.
     fn removed(&self, by: DirectorId) {
         let _ = by;
     }

@@ -1,5 +1,5 @@
-//! Defines the handle to the transport between directors, and the state that the transport's tasks share. Peers are
-//! authenticated by the public keys that are *pinned* for them in the member list.
+//! Defines the handle to the *transport* (the QUIC connections between directors), and the state that the transport's
+//! tasks share. A peer is authenticated by its *pinned* key, which is the public key that the member list gives for it.
 
 use std::collections::HashMap;
 use std::net::{SocketAddr, UdpSocket};
@@ -33,7 +33,7 @@ use crate::pki::{ClusterId, Fingerprint, Identity};
 /// How long the transport waits for its last packets to be sent when it stops.
 const LINGER: Duration = Duration::from_millis(300);
 
-/// Requested size of the socket's buffers (bytes).
+/// The requested size of the socket's buffers, in bytes.
 const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
 /// How long a shutdown waits for the socket to be closed.
@@ -47,7 +47,7 @@ pub(super) struct Shared {
     pub(super) me: DirectorId,
     pub(super) cluster: ClusterId,
     pub(super) limits: Limits,
-    /// `None` after a stop, because the endpoint would keep its socket open.
+    /// The QUIC endpoint. `None` after the transport stops, because the endpoint would otherwise keep the socket open.
     endpoint: RwLock<Option<Endpoint>>,
     pub(super) tls: RwLock<Arc<Tls>>,
     pub(super) handler: Arc<dyn Inbound>,
@@ -59,7 +59,7 @@ pub(super) struct Shared {
     pub(super) incarnation: AtomicU64,
     /// Director IDs below this value have been allocated.
     next_director_id: AtomicU32,
-    /// A peer has reported that we were removed.
+    /// Whether a peer has reported that this director was removed from the cluster.
     removal_reported: AtomicBool,
     pub(super) payload: Mutex<Bytes>,
     /// The queue of received heartbeats for the handler.
@@ -83,7 +83,7 @@ impl Shared {
         self.endpoint.read().clone()
     }
 
-    /// Monotonic time since the start.
+    /// The monotonic time since the transport started.
     pub(super) fn now(&self) -> Duration {
         self.started.elapsed()
     }
@@ -105,13 +105,13 @@ impl Shared {
         id.0 < self.next_director_id.load(Ordering::Acquire)
     }
 
-    /// Whether this ID was allocated after the last cluster state that we know.
+    /// Whether `id` was allocated after the latest cluster state that this director knows.
     pub(super) fn is_allocated_later(&self, id: DirectorId) -> bool {
         let below = self.next_director_id.load(Ordering::Acquire);
         below > 0 && id.0 >= below
     }
 
-    /// Whether this director was once a member and has been removed.
+    /// Whether the director `id` was once a member and has been removed.
     pub(super) fn was_removed(&self, id: DirectorId) -> bool {
         self.is_allocated(id) && self.pinned(id).is_none()
     }
@@ -171,7 +171,7 @@ impl StopOnDrop {
             endpoint.close(close::SHUTDOWN, b"the director is shutting down");
         }
         shared.stopping.send_replace(true);
-        // Connections that are still held keep the socket open.
+        // Drop all connections, because any remaining connection would keep the socket open.
         shared.peers.write().clear();
         shared.registry.close_where(|_| true, close::SHUTDOWN, "the director is shutting down");
     }
@@ -193,8 +193,8 @@ impl Network {
         let handler_runtime = Handle::try_current().map_err(|e| failed(&e))?;
         let tls = Tls::new(&config.identity)?;
         let socket = UdpSocket::bind(listen).map_err(|e| failed(&e))?;
-        // Larger buffers help while a snapshot arrives. The kernel caps their size (net.core.rmem_max), which is not a
-        // reason to fail.
+        // Larger buffers help while a snapshot arrives. The kernel caps the buffer size (net.core.rmem_max), and
+        // smaller buffers still work, so errors are ignored.
         if let Ok(state) = UdpSocketState::new((&socket).into()) {
             let _ = state.set_recv_buffer_size((&socket).into(), SOCKET_BUFFER_BYTES);
             let _ = state.set_send_buffer_size((&socket).into(), SOCKET_BUFFER_BYTES);
@@ -283,7 +283,7 @@ impl Network {
     }
 
     /// Replaces the member list, which may include this director. New members are dialled. Members that were removed
-    /// or whose key changed are disconnected before this returns.
+    /// or whose key changed are disconnected before this function returns.
     pub fn set_members(&self, members: &[PeerInfo]) {
         let shared = &self.shared;
         let now_ms = shared.now_ms();
@@ -327,17 +327,17 @@ impl Network {
     }
 
     /// Declares that director IDs below `below` have been allocated. A peer that has such an ID but is not in the
-    /// member list was removed, and is notified of that. With 0, no peer is notified.
+    /// member list must have been removed, and is notified of its removal. If `below` is 0, no peer is notified.
     ///
-    /// Call this after setting the member list from the same cluster state. In the opposite order, a new member would
-    /// be notified that it was removed.
+    /// Call this function after setting the member list from the same cluster state. If the calls were made in the
+    /// opposite order, a new member would be notified that it was removed.
     pub fn set_next_director_id(&self, below: DirectorId) {
         // Release ordering: a thread that sees this value also sees the member list that was set before it.
         self.shared.next_director_id.store(below.0, Ordering::Release);
     }
 
-    /// Sets this director's incarnation (its boot count) once that is committed. Heartbeats start with the first value
-    /// above 0.
+    /// Sets this director's incarnation (its boot count). Call this function once the incarnation is committed. No
+    /// heartbeats are sent until a value above 0 is set.
     pub fn set_incarnation(&self, incarnation: u64) {
         self.shared.incarnation.store(incarnation, Ordering::Relaxed);
     }
@@ -352,8 +352,8 @@ impl Network {
         Ok(())
     }
 
-    /// Installs a renewed certificate (same director, cluster and key). Established connections keep using the old
-    /// certificate.
+    /// Installs a renewed certificate, which must be for the same director, cluster and key. Established connections
+    /// keep using the old certificate.
     pub fn set_identity(&self, identity: &Identity) -> Result<(), NetError> {
         if (identity.director(), identity.cluster()) != (self.shared.me, self.shared.cluster) {
             return Err(NetError::Identity(
@@ -368,8 +368,8 @@ impl Network {
         Ok(())
     }
 
-    /// Queues a message for a peer. Never blocks. A full queue drops its oldest message. A message that exceeds
-    /// [`Limits::max_message`] or is for an unknown peer is itself dropped. All drops are counted.
+    /// Queues a message for a peer. Never blocks. A full queue drops its oldest message. The new message is dropped if
+    /// it exceeds [`Limits::max_message`] or if the peer is unknown. All drops are counted.
     pub fn send(&self, to: DirectorId, class: TrafficClass, message: Bytes) {
         let counters = self.shared.metrics.class(class.into());
         let peer = self.shared.peers.read().get(&to).cloned();
@@ -447,21 +447,21 @@ impl Network {
     }
 
     /// Returns the members that should be declared down or up, based on the heartbeats that the live directors report.
-    /// The control group's leader calls this about every 100 ms. A decision is repeated until it is committed (see
-    /// [`Network::set_members`]).
+    /// The leader of the control group (the Raft group that stores membership) calls this function about every 100 ms.
+    /// Each call returns a decision again until the decision is committed and passed to [`Network::set_members`].
     pub fn evaluate_liveness(&self) -> Vec<Decision> {
         // Read the time under the lock, so that it cannot appear to run backwards between two callers.
         let mut liveness = self.shared.liveness.lock();
         liveness.evaluate(self.shared.now_ms())
     }
 
-    /// The counters.
+    /// The transport's counters.
     pub fn metrics(&self) -> Arc<NetMetrics> {
         self.shared.metrics.clone()
     }
 
-    /// Closes all connections and stops. The port is free when this returns (unless some call
-    /// still holds a connection after two seconds, which is logged).
+    /// Closes all connections and stops the transport. The port is normally free when this function returns. If another
+    /// call still holds a connection after two seconds, this function logs a warning and returns anyway.
     pub async fn shutdown(&self) {
         self.stop.stop();
         let closed = async {

@@ -8,7 +8,7 @@ use std::time::Duration;
 pub(super) struct Pacer {
     per_s: f64,
     burst: f64,
-    /// Available tokens. A negative value means that tokens were booked in advance, so later callers have to wait.
+    /// The number of available tokens. It is negative if tokens were reserved in advance; later callers must then wait.
     tokens: f64,
     refilled_at: Duration,
 }
@@ -25,14 +25,15 @@ impl Pacer {
         self.tokens = (self.tokens + elapsed * self.per_s).min(self.burst);
     }
 
-    /// Reserves `amount` and returns how long to wait before using it. `now` is any monotonic time.
+    /// Reserves `amount` tokens and returns how long the caller must wait before using them. `now` may come from any
+    /// monotonic clock.
     pub(super) fn reserve(&mut self, now: Duration, amount: u64) -> Duration {
         self.refill(now);
         self.tokens -= amount as f64;
         Duration::from_secs_f64((-self.tokens / self.per_s).max(0.0))
     }
 
-    /// Takes `amount` if it is available now.
+    /// Takes `amount` tokens if they are available now. Returns whether they were taken.
     pub(super) fn try_take(&mut self, now: Duration, amount: u64) -> bool {
         self.refill(now);
         let fits = self.tokens >= amount as f64;

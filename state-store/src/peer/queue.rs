@@ -1,5 +1,5 @@
-//! Implements the send queue for one peer. The queue is bounded in messages and bytes, and drops its oldest message
-//! when full.
+//! Implements the send queue for one peer. Both the number of messages and their total size are limited. A full queue
+//! drops its oldest message.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// How much a queue may hold.
+/// The capacity of a queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct QueueLimits {
     /// The maximum number of messages.
@@ -72,7 +72,8 @@ impl SendQueue {
             || state.bytes > self.limits.bytes / CONGESTION_DIVISOR
     }
 
-    /// Waits until the queue is not empty, then takes about `bytes` of messages from the front. Cancellation safe.
+    /// Waits until the queue is not empty, then takes messages from the front until their total size reaches `bytes`.
+    /// No message is lost if the future is cancelled.
     pub(super) async fn take(&self, bytes: usize) -> Vec<Bytes> {
         loop {
             let taken = self.take_now(bytes);
@@ -127,7 +128,7 @@ mod tests {
         assert_eq!(queue.push(message(4, 1)), 1);
         assert_eq!(queue.push(message(5, 99)), 2);
         assert_eq!(first_bytes(&queue.take_now(1_000)), [4, 5]);
-        // A message that exceeds the limit by itself is still accepted, and is alone in the queue.
+        // A single message that is larger than the byte limit is still accepted. It is then the only queued message.
         assert_eq!(queue.push(message(6, 500)), 0);
         assert_eq!(queue.push(message(7, 1)), 1);
         assert_eq!(first_bytes(&queue.take_now(1_000)), [7]);
@@ -137,8 +138,8 @@ mod tests {
     #[test]
     fn sender_that_pauses_on_congestion_loses_no_messages() {
         let queue = SendQueue::new(QueueLimits { messages: 4_096, bytes: 8 << 20 });
-        // The peer reads nothing for six seconds. Every 2 ms, a large batch that can wait and a small urgent message
-        // are due.
+        // The peer reads nothing for six seconds. Every 2 ms, the sender has a large batch, which can wait, and a small
+        // urgent message, which cannot.
         let (mut dropped, mut batches) = (0, 0);
         for _ in 0..3_000 {
             if !queue.is_congested() {

@@ -25,8 +25,9 @@ pub(super) struct Registry {
 }
 
 impl Registry {
-    /// Adds a connection if `pinned` returns true. The check and the insertion happen under the lock that
-    /// [`Registry::close_where`] takes, so a connection cannot race with a removal.
+    /// Adds a connection if `pinned` confirms that the peer's key is still in the member list. The check and the
+    /// insertion happen under the lock that [`Registry::close_where`] takes. A peer that is removed concurrently
+    /// therefore cannot keep its connection.
     pub(super) fn add(&self, entry: Entry, pinned: impl FnOnce() -> bool) -> bool {
         let mut entries = self.entries.lock();
         if !pinned() {

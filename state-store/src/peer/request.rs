@@ -109,7 +109,7 @@ pub(super) async fn serve(
         Ok(answer) => [Bytes::from_static(&[status::OK]), answer],
         Err(cause) => [Bytes::from_static(&[status::ERROR]), cause.into_bytes().into()],
     };
-    // Ignore errors: a requester that has gone away needs no response.
+    // Ignore write errors, because they mean that the requester has gone away and needs no response.
     if send.write_all_chunks(&mut chunks).await.is_ok() {
         let _ = send.finish();
     }

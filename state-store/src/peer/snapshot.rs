@@ -1,9 +1,9 @@
 //! Transfers Raft snapshots between directors. Each transfer uses its own connection, is rate-limited, and ends with a
-//! response.
+//! response from the receiver.
 //!
-//! A transfer uses one bidirectional stream. The sender writes the stream's kind byte, the header and the chunks, and
-//! finally [`SNAPSHOT_END`] in place of a chunk length. The header and each chunk are prefixed with their length. The
-//! response is a status byte, followed by a message if the status is an error.
+//! A transfer uses one bidirectional stream. The sender writes one byte that marks the stream as a snapshot, then the
+//! header and the chunks, and finally [`SNAPSHOT_END`] in place of a chunk length. The header and each chunk are
+//! prefixed with their length. The response is a status byte, followed by a message if the status is an error.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use super::network::Shared;
 use super::registry::Entry;
 use super::wire::{Purpose, SNAPSHOT_END, kind, status};
 
-/// The maximum chunk size on the wire (bytes). Larger chunks are split.
+/// The maximum chunk size on the wire, in bytes. Larger chunks are split.
 const MAX_CHUNK_BYTES: usize = 1 << 20;
 
 /// A transfer fails when it makes no progress for this long.
@@ -31,7 +31,7 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the receiver may take to answer after the last chunk.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The maximum size of the response (bytes).
+/// The maximum size of the response, in bytes.
 const MAX_RESPONSE_BYTES: usize = 4 << 10;
 
 pub(super) async fn send<S>(
@@ -140,7 +140,7 @@ where
     }
     let end = Bytes::copy_from_slice(&SNAPSHOT_END.to_be_bytes());
     write_chunks(to, send, &mut [end]).await?;
-    // This fails only if the stream was stopped, in which case the response gives the reason.
+    // `finish` fails only if the receiver stopped the stream. The receiver's response then gives the reason.
     let _ = send.finish();
     Ok(())
 }
@@ -168,7 +168,7 @@ async fn write_chunks(
     }
 }
 
-/// The chunks of an arriving snapshot.
+/// Reads the chunks of an incoming snapshot.
 #[derive(Debug)]
 pub struct SnapshotReader {
     from: DirectorId,
@@ -178,8 +178,8 @@ pub struct SnapshotReader {
 }
 
 impl SnapshotReader {
-    /// The next chunk, which is never empty; `None` after the last chunk. A truncated snapshot is reported as an error,
-    /// never as the end. Chunk boundaries may differ from the sender's.
+    /// Returns the next chunk, which is never empty, or `None` after the last chunk. A truncated snapshot results in an
+    /// error, never in `None`. The data may be split into chunks differently than the sender split it.
     pub async fn next(&mut self) -> Result<Option<Bytes>, NetError> {
         if self.complete {
             return Ok(None);

@@ -1,6 +1,6 @@
 //! Handles a *successor*: a different director of our cluster that answers at a peer's address. This can happen when
 //! the cluster was restored from a backup without this director. The successor then lists this director as removed, and
-//! reports that when we connect.
+//! reports the removal when we connect.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ use super::network::Shared;
 use super::tls;
 use crate::pki::{director_name, inspect};
 
-/// Timeout of the query.
+/// The time limit for asking a successor whether we were removed.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the director at the peer's address if it reports that we were removed. The report is trusted only if that
-/// director's ID was allocated after our last view of the cluster, because any director in that view should be at its
-/// own address.
+/// Asks the director at the peer's address whether we were removed, and returns that director's ID if we were. The
+/// report is trusted only if the ID was allocated after the latest cluster state that we know. A director that already
+/// existed in that state should be at its own address, not at the peer's address.
 pub(super) async fn query_removal(shared: &Shared, info: &PeerInfo) -> Option<DirectorId> {
     let query = async {
         let config = shared.tls.read().any_director.clone();

@@ -25,15 +25,15 @@ const KEEP_ALIVE_OTHER: Duration = Duration::from_millis(250);
 /// A connection that receives nothing for this long is closed. This does not imply that the peer is down.
 const IDLE_CONTROL: Duration = Duration::from_millis(1_500);
 const IDLE_OTHER: Duration = Duration::from_millis(3_000);
-/// The initial round-trip estimate. Directors are near each other, and with the default of 333 ms one lost packet would
-/// cost a second.
+/// The initial estimate of the round-trip time. It can be low because directors are near each other. With the default
+/// of 333 ms, one lost packet would delay a connection by a second.
 const INITIAL_RTT: Duration = Duration::from_millis(30);
 
 pub(super) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// The TLS and QUIC settings derived from an identity.
+/// The TLS and QUIC settings derived from a director's key and certificate.
 pub(super) struct Tls {
     pub(super) server: ServerConfig,
     client: rustls::ClientConfig,
@@ -43,7 +43,7 @@ pub(super) struct Tls {
 }
 
 impl Tls {
-    /// Client settings for a connection to the member that `pinned` accepts.
+    /// Returns the client settings for a connection to one member. `pinned` accepts only that member's public key.
     pub(super) fn client(
         &self,
         purpose: Purpose,
@@ -68,7 +68,7 @@ impl Tls {
         // Disable resumption, so that every connection authenticates with its certificate.
         server.send_tls13_tickets = 0;
 
-        // A placeholder that accepts only our own key. `Tls::client` replaces it for each peer.
+        // This verifier is a placeholder that accepts only our own key. `Tls::client` replaces it for each peer.
         let placeholder = Arc::new(PinnedKeyVerifier::new(identity.fingerprint()));
         let mut client = rustls::ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
@@ -111,8 +111,9 @@ fn idle(after: Duration) -> Option<quinn::IdleTimeout> {
 fn dialer(purpose: Purpose) -> TransportConfig {
     let mut config = TransportConfig::default();
     let (keep_alive, idle_after, window) = match purpose {
-        // The send window exceeds the receiver's window for one stream. With a smaller send window, messages to a peer
-        // that is not reading could use up the window and block heartbeats, and a live director would be declared down.
+        // The connection's send window is larger than the receiver's window for one stream. Otherwise, messages to a
+        // peer that is not reading could fill the send window and block heartbeats, and a live director would be
+        // declared down.
         Purpose::Control => (KEEP_ALIVE_CONTROL, IDLE_CONTROL, 16 << 20),
         Purpose::Log => (KEEP_ALIVE_OTHER, IDLE_OTHER, 16 << 20),
         Purpose::Snapshot => (KEEP_ALIVE_OTHER, IDLE_OTHER, 8 << 20),
@@ -122,7 +123,7 @@ fn dialer(purpose: Purpose) -> TransportConfig {
         .max_idle_timeout(idle(idle_after))
         .initial_rtt(INITIAL_RTT)
         .send_window(window)
-        // The acceptor opens no streams.
+        // The side that accepts the connection opens no streams.
         .max_concurrent_bidi_streams(VarInt::from_u32(0))
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         .stream_receive_window(VarInt::from_u32(4 << 20))
@@ -155,7 +156,8 @@ pub(super) fn endpoint(identity: &Identity) -> EndpointConfig {
 }
 
 /// Generates connection IDs of eight random bytes. Quinn's default generator signs IDs with a key that changes at every
-/// start, so it would ignore the connections of an earlier run instead of resetting them.
+/// start. With that generator, a restarted director would ignore packets of its old connections instead of sending
+/// stateless resets.
 struct RandomIds;
 
 impl ConnectionIdGenerator for RandomIds {
@@ -214,7 +216,7 @@ pub(super) fn certificate(connection: &Connection) -> Option<CertificateDer<'sta
     chain.into_iter().next()
 }
 
-/// Client settings for a dialer without a certificate. `verifier` decides which servers it accepts.
+/// Returns the client settings for connecting without a certificate. `verifier` decides which servers are accepted.
 pub(super) fn anonymous_client(
     verifier: Arc<dyn ServerCertVerifier>,
 ) -> Result<ClientConfig, TlsError> {

@@ -45,8 +45,8 @@ macro_rules! proof_of_possession {
     };
 }
 
-/// Accepts the member that has this key. The key is pinned in the member list, so the certificate's dates and issuer
-/// are ignored: a director whose certificate expired while it was offline is still accepted.
+/// Accepts only a server that has one specific public key, which comes from the member list. The certificate's dates
+/// and issuer are ignored, so a director whose certificate expired while the director was offline is still accepted.
 #[derive(Debug)]
 pub(super) struct PinnedKeyVerifier {
     key: Fingerprint,
@@ -83,8 +83,8 @@ impl ServerCertVerifier for PinnedKeyVerifier {
     proof_of_possession!();
 }
 
-/// Accepts any client certificate, or none. The pinned keys are checked after the handshake, when the reason for a
-/// refusal can be sent to the client.
+/// Accepts every client, with or without a certificate. The client's key is compared with the member list only after
+/// the handshake, because the reason for a refusal can then be sent to the client.
 #[derive(Debug)]
 pub(super) struct AnyClientVerifier;
 
@@ -110,8 +110,9 @@ impl ClientCertVerifier for AnyClientVerifier {
     proof_of_possession!();
 }
 
-/// Accepts any director of one cluster. The chain must contain the CA whose key has the fingerprint `authority`, as
-/// given in a join token, and that CA must have signed the certificate.
+/// Accepts any director of one cluster. The server's certificate chain must contain the CA whose key has the
+/// fingerprint `authority`, and that CA must have signed the server's certificate. A joining director takes the
+/// fingerprint from its join token.
 #[derive(Debug)]
 pub(super) struct ClusterVerifier {
     pub(super) cluster: ClusterId,

@@ -1,4 +1,4 @@
-//! Defines the wire format of the transport between directors. Integers are big-endian. Malformed input must cause an
+//! Defines the wire format of the connections between directors. Integers are big-endian. Malformed input must cause an
 //! error, never a panic.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -23,18 +23,18 @@ pub(super) mod kind {
     pub(in crate::peer) const SNAPSHOT: u8 = 5;
 }
 
-/// First byte of an answer.
+/// The first byte of the response to a request or to a snapshot.
 pub(super) mod status {
     pub(in crate::peer) const OK: u8 = 0;
     pub(in crate::peer) const ERROR: u8 = 1;
 }
 
-/// What a connection is for.
+/// The kind of traffic that a connection carries.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Purpose {
-    /// Heartbeats, queries for unknown sessions and other requests.
+    /// Heartbeats and requests, such as lookups of sessions that a director does not know.
     Control = 0,
-    /// Raft messages, proposals.
+    /// Raft messages and proposals.
     Log = 1,
     /// One snapshot.
     Snapshot = 2,
@@ -60,7 +60,7 @@ impl Purpose {
     }
 }
 
-/// Why input could not be decoded.
+/// The reason why input could not be decoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Malformed {
     /// The input is truncated.
@@ -90,7 +90,8 @@ fn expect_end(rest: &[u8]) -> Result<(), Malformed> {
     if rest.is_empty() { Ok(()) } else { Err(Malformed::TrailingBytes) }
 }
 
-/// The first message of each side of a connection. The dialer's hello is preceded by [`kind::HELLO`].
+/// The first message that each side of a connection sends. The side that opened the connection sends the byte
+/// [`kind::HELLO`] before this message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Hello {
     pub(super) director: DirectorId,
@@ -131,13 +132,13 @@ pub(super) struct Heartbeat {
     pub(super) payload: Bytes,
 }
 
-/// The largest heartbeat (bytes).
+/// The maximum size of a heartbeat, in bytes.
 pub(super) const MAX_HEARTBEAT: usize = 64 << 10;
 
 /// The maximum number of views in a heartbeat. A view is the sender's observation of another director's heartbeats.
 const MAX_VIEWS: usize = 1_024;
 
-/// The largest payload of a heartbeat in bytes. The limit leaves room for the views.
+/// The maximum size of a heartbeat's payload, in bytes. The limit leaves room for the views.
 pub(super) const MAX_HEARTBEAT_PAYLOAD: usize = MAX_HEARTBEAT - 32 - MAX_VIEWS * VIEW_LEN;
 
 const VIEW_LEN: usize = 17;
@@ -166,7 +167,7 @@ impl Heartbeat {
         to.freeze()
     }
 
-    /// Decodes the bytes that follow the kind byte.
+    /// Decodes a heartbeat. `bytes` must exclude the stream's first byte, which identifies the stream's kind.
     pub(super) fn decode(mut bytes: Bytes) -> Result<Heartbeat, Malformed> {
         let version = bytes.try_get_u16()?;
         if version != VERSION {
@@ -195,7 +196,7 @@ impl Heartbeat {
     }
 }
 
-/// Takes the next complete frame (length, bytes) from the front of `buffer`; `None` if more data is needed.
+/// Removes the next length-prefixed frame from the front of `buffer`. Returns `None` if the frame is incomplete.
 pub(super) fn take_frame(buffer: &mut BytesMut, limit: usize) -> Result<Option<Bytes>, Malformed> {
     let Some(length) = buffer.first_chunk::<4>() else { return Ok(None) };
     let length = u32::from_be_bytes(*length) as usize;
@@ -209,8 +210,8 @@ pub(super) fn take_frame(buffer: &mut BytesMut, limit: usize) -> Result<Option<B
     Ok(Some(buffer.split_to(length).freeze()))
 }
 
-/// Encodes a request's kind byte and header: deadline (ms) and length. The length distinguishes a truncated request
-/// from a complete one, because a stream that is dropped halfway looks finished.
+/// Encodes a request's kind byte, its deadline in milliseconds and its length. The receiver needs the length to detect
+/// a truncated request, because a stream that the sender drops halfway looks like a finished stream.
 pub(super) fn request_header(deadline_ms: u32, length: usize) -> Bytes {
     let mut to = BytesMut::with_capacity(9);
     to.put_u8(kind::REQUEST);
@@ -299,7 +300,7 @@ mod tests {
     }
 
     /// Directors that run different software releases must be able to decode each other's hellos and heartbeats. The
-    /// expected bytes are those of release 9c75bef.
+    /// expected bytes are those that the first release (commit 9c75bef) sends.
     #[test]
     fn wire_bytes_match_first_release() {
         assert_eq!((ALPN_PEER, ALPN_JOIN), (&b"hf-peer/1"[..], &b"hf-join/1"[..]));

@@ -21,13 +21,14 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Certificates are backdated by this duration, so that machines with a slow clock accept them.
 const BACKDATED: Duration = DAY;
 
-/// How long a director's certificate is valid. It is renewed after a third of this time.
+/// The validity period of a director's certificate. The certificate is renewed after a third of this time.
 pub(super) const VALIDITY: Duration = Duration::from_secs(90 * DAY.as_secs());
 
-/// How long the authority itself is valid.
+/// The validity period of the CA's own certificate.
 const AUTHORITY_VALIDITY: Duration = Duration::from_secs(20 * 365 * DAY.as_secs());
 
-/// The CA that signs the directors' certificates. Only the control group stores the CA's key.
+/// The CA that signs the directors' certificates. The CA's key is stored only by the control group, which is the Raft
+/// group that holds membership and configuration.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
     certificate_pem: String,
@@ -37,7 +38,7 @@ pub struct Authority {
 
 impl std::fmt::Debug for Authority {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // The key stays out of every log.
+        // Omit the private key, so that it never appears in a log.
         f.debug_struct("Authority").field("cluster", &self.cluster).finish_non_exhaustive()
     }
 }
@@ -47,7 +48,7 @@ impl std::fmt::Debug for Authority {
 pub struct IssuedChain {
     /// The director's certificate, followed by the CA certificate (PEM).
     pub chain_pem: String,
-    /// The fingerprint of the certified key, which is to be pinned in the member list.
+    /// The fingerprint of the certified key. The caller records it in the member list, so that peers accept the key.
     pub key_fingerprint: Fingerprint,
 }
 
@@ -126,7 +127,7 @@ impl Authority {
         self.issuer.key().serialize_pem()
     }
 
-    /// The fingerprint of the CA's public key, which join tokens carry.
+    /// The fingerprint of the CA's public key. Join tokens contain this fingerprint.
     pub fn fingerprint(&self) -> Fingerprint {
         self.fingerprint
     }
@@ -143,9 +144,9 @@ impl Authority {
 
     /// Certifies the key of a signing request (DER, RFC 2986) for `director`.
     ///
-    /// The request proves that its sender has the private key. Apart from the public key, the request's fields are
-    /// ignored, and this function sets the certificate's contents. The certificate is valid from one day before `now`
-    /// until 90 days after.
+    /// The request proves that its sender has the private key. Only the public key is taken from the request; this
+    /// function sets all other contents of the certificate. The certificate is valid from one day before `now` until
+    /// 90 days after `now`.
     pub fn sign(
         &self,
         request: &[u8],
@@ -177,7 +178,7 @@ impl Authority {
 }
 
 impl Authority {
-    /// Generates a key and a certificate for an entity other than a director.
+    /// Generates a key and a certificate for a backend, or for the endpoint that backends connect to.
     pub(super) fn issue(
         &self,
         name: &str,

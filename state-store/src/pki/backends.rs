@@ -1,8 +1,8 @@
 //! Issues certificates for backends, and for the endpoint from which backends fetch the cluster's *facts*: the
 //! addresses and listeners that a backend needs for its own setup.
 //!
-//! Any member can issue these certificates, because the CA's key is part of the cluster state. The certificates grant
-//! no access to the peer transport, which accepts only the pinned keys of members.
+//! Any cluster member can issue these certificates, because the CA's key is part of the cluster state. The certificates
+//! cannot be used to connect to a director as a peer, because such connections require a key from the member list.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -14,20 +14,20 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::{Authority, PkiError, create_error, parse_error};
 
-/// How long a backend's certificate is valid. It is not renewed automatically.
+/// The validity period of a backend's certificate. The certificate is not renewed automatically.
 const BACKEND_VALIDITY: Duration = Duration::from_secs(2 * 365 * 24 * 60 * 60);
 
-/// How long the endpoint's certificate is valid. It is reissued at every start and once a month.
+/// The validity period of the endpoint's certificate. The certificate is reissued at every start and once a month.
 const SERVER_VALIDITY: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 
 /// A certificate with its key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Credentials {
-    /// PEM of the certificate.
+    /// The certificate in PEM format.
     pub certificate: String,
     /// The certificate's private key in PEM format.
     pub key: String,
-    /// PEM of the authority's certificate.
+    /// The CA's certificate in PEM format.
     pub authority: String,
 }
 

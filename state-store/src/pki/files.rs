@@ -15,8 +15,8 @@ fn file_error(path: &Path) -> impl FnOnce(io::Error) -> PkiError + '_ {
 pub(crate) fn write(path: &Path, contents: &[u8], private: bool) -> Result<(), PkiError> {
     let temporary = path.with_extension("new");
     let mode = if private { 0o600 } else { 0o644 };
-    // Remove a temporary file left by an earlier crash. Its permissions may differ, and `mode` applies only at
-    // creation.
+    // Remove any temporary file that an earlier crash left behind. That file may have the wrong permissions, and `mode`
+    // applies only to a newly created file.
     match fs::remove_file(&temporary) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(file_error(&temporary)(e)),
         _ => {}

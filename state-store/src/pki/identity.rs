@@ -17,7 +17,7 @@ use super::{ClusterId, Fingerprint, PkiError, create_error, files, inspect, pars
 const KEY_FILE: &str = "director.key";
 const CHAIN_FILE: &str = "director.crt";
 
-/// A director's key pair (EC P-256). It never leaves the machine that made it.
+/// A director's key pair (EC P-256). The private key never leaves the machine that generated it.
 pub struct DirectorKey {
     pair: KeyPair,
 }
@@ -52,7 +52,8 @@ impl DirectorKey {
         sha256(&self.pair.subject_public_key_info())
     }
 
-    /// A signing request (DER, RFC 2986): the public key and proof of possession of the private key.
+    /// Creates a certificate signing request (DER, RFC 2986). The request contains the public key and proves that the
+    /// sender has the private key.
     pub fn request(&self) -> Result<Vec<u8>, PkiError> {
         let params = CertificateParams::default();
         let request = params
@@ -63,8 +64,9 @@ impl DirectorKey {
 
     /// Saves the key in `folder`, readable by its owner only.
     ///
-    /// A joining director saves its key before it sends its request. If the director crashes between the answer and
-    /// [`Identity::save`], it can join again with the key that the cluster has pinned.
+    /// A joining director saves its key before it sends its join request. The director might crash after the cluster
+    /// has accepted the request but before [`Identity::save`]. It can then join again with the same key, which is the
+    /// key that the cluster has recorded for it.
     pub fn save(&self, folder: &Path) -> Result<(), PkiError> {
         files::make_folder(folder)?;
         files::write(&folder.join(KEY_FILE), self.pem().as_bytes(), true)
@@ -100,8 +102,9 @@ impl std::fmt::Debug for Identity {
 }
 
 impl Identity {
-    /// Combines a key with the chain that was issued for it (PEM: the director's certificate, then the CA's). The
-    /// chain's signatures and dates are not checked here, but by [`Identity::verify`].
+    /// Combines a key with the certificate chain that was issued for it. The chain is in PEM format and consists of the
+    /// director's certificate and then the CA's certificate. This function does not check signatures or dates;
+    /// [`Identity::verify`] does.
     pub fn new(key: &DirectorKey, chain_pem: &str) -> Result<Identity, PkiError> {
         let item = "the certificate chain";
         let chain: Vec<CertificateDer<'static>> =
@@ -145,28 +148,28 @@ impl Identity {
         self.cluster
     }
 
-    /// Fingerprint of the director's key, as pinned in the member list.
+    /// The fingerprint of the director's public key. Peers compare it with the fingerprint in their member list.
     pub fn fingerprint(&self) -> Fingerprint {
         self.fingerprint
     }
 
-    /// Fingerprint of the CA's key, as carried in join tokens.
+    /// The fingerprint of the CA's public key. Join tokens contain this fingerprint.
     pub fn authority_fingerprint(&self) -> Fingerprint {
         self.authority_fingerprint
     }
 
-    /// PEM of the chain.
+    /// The certificate chain in PEM format.
     pub fn chain_pem(&self) -> &str {
         &self.chain_pem
     }
 
-    /// When the certificate expires (Unix time, s).
+    /// The certificate's expiry time, in seconds since the Unix epoch.
     pub fn not_after_s(&self) -> i64 {
         self.not_after_s
     }
 
-    /// Whether the certificate should be renewed: a third of its lifetime has passed, or it is not valid yet because
-    /// the clock was ahead when it was signed.
+    /// Whether the certificate should be renewed. Renewal is due once a third of the certificate's lifetime has passed.
+    /// It is also due if the certificate is not valid yet, which happens when the signer's clock was ahead.
     pub fn renewal_due(&self, now: SystemTime) -> bool {
         let at = |s: i64| UNIX_EPOCH + Duration::from_secs(s.try_into().unwrap_or(0));
         now + VALIDITY * 2 / 3 > at(self.not_after_s) || now < at(self.not_before_s)

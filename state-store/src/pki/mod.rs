@@ -1,16 +1,16 @@
 //! Manages the keys and certificates of a cluster.
 //!
-//! `cluster init` makes the cluster's certificate authority ([`Authority`], EC P-256). A director
-//! generates its own key pair ([`DirectorKey`]), which never leaves its machine, and sends a signing
-//! request; the authority answers with a certificate that names the director and the cluster
-//! (`d7.<cluster id>.holdfast`). Key and certificate chain together are an [`Identity`].
+//! `cluster init` creates the cluster's certificate authority, or CA ([`Authority`], EC P-256). A director generates
+//! its own key pair ([`DirectorKey`]), which never leaves its machine, and sends a signing request to the CA. The CA
+//! returns a certificate that names the director and the cluster (`d7.<cluster id>.holdfast`). The key and the
+//! certificate chain together are an [`Identity`].
 //!
 //! A certificate alone does not authenticate a peer. Peers compare the SHA-256 of the certificate's public key
-//! ([`Fingerprint`]) with the fingerprint pinned in the member list. A removed director is thus rejected even with an
+//! ([`Fingerprint`]) with the fingerprint stored in the member list. A removed director is thus rejected even with an
 //! unexpired certificate, and a member is accepted even with an expired certificate. A joining director has no member
 //! list yet, so it relies on the CA.
 //!
-//! An operator copies a [`JoinToken`] to a new machine to let it join.
+//! To let a new machine join the cluster, an operator copies a [`JoinToken`] to that machine.
 
 mod authority;
 pub mod backends;
@@ -34,10 +34,10 @@ use holdfast_schema::cluster::DirectorId;
 /// SHA-256 of a public key (SubjectPublicKeyInfo in DER, RFC 5280 section 4.1.2.7).
 pub type Fingerprint = [u8; 32];
 
-/// Why an operation on keys, certificates or their files failed.
+/// The reason why an operation on keys, certificates or their files failed.
 #[derive(Debug, thiserror::Error)]
 pub enum PkiError {
-    /// A key pair or certificate could not be made.
+    /// A key pair or certificate could not be created.
     #[error("cannot create {item}: {cause}")]
     Create {
         /// The object being created.
@@ -53,7 +53,7 @@ pub enum PkiError {
         /// The underlying error.
         cause: String,
     },
-    /// Certificate and key do not belong together.
+    /// The private key does not match the certificate.
     #[error(
         "the private key does not match the certificate; restore both from one backup or join again"
     )]
@@ -99,9 +99,9 @@ pub struct CertificateInfo {
     pub director: Option<(DirectorId, ClusterId)>,
     /// The fingerprint of the certificate's public key.
     pub key_fingerprint: Fingerprint,
-    /// Valid from (Unix time, s).
+    /// The start of the validity period, in seconds since the Unix epoch.
     pub not_before_s: i64,
-    /// Valid until (Unix time, s).
+    /// The end of the validity period, in seconds since the Unix epoch.
     pub not_after_s: i64,
     /// Whether this is a CA certificate, which may sign other certificates.
     pub is_ca: bool,
@@ -115,7 +115,7 @@ pub fn inspect(certificate: &CertificateDer<'_>) -> Result<CertificateInfo, PkiE
         return Err(parse_error("certificate", "it has trailing bytes"));
     }
     let names = x509.subject_alternative_name().map_err(|e| parse_error("certificate", e))?;
-    // Require exactly one name, because a certificate for two directors would make the identity ambiguous.
+    // Require exactly one name. If a certificate named two directors, it would be unclear which one presented it.
     let director = names.and_then(|names| match names.value.general_names.as_slice() {
         [GeneralName::DNSName(name)] => parse_director_name(name),
         _ => None,

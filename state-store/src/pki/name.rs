@@ -7,7 +7,7 @@ use holdfast_schema::cluster::DirectorId;
 
 use super::{PkiError, hex, parse_error};
 
-/// A cluster's id: 16 random bytes, written as 32 hex digits.
+/// A cluster's ID. It consists of 16 random bytes and is written as 32 hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ClusterId(pub [u8; 16]);
 
@@ -44,7 +44,7 @@ impl FromStr for ClusterId {
     }
 }
 
-/// The name of a director in its certificate.
+/// Returns the name that identifies a director in its certificate.
 pub fn director_name(director: DirectorId, cluster: ClusterId) -> String {
     format!("d{director}.{cluster}.holdfast")
 }

@@ -5,16 +5,17 @@
 //!
 //! | bytes | field |
 //! |---|---|
-//! | 1 | version of the contents, 1 |
+//! | 1 | format version, currently 1 |
 //! | 16 | cluster id |
-//! | 32 | fingerprint of the cluster's authority |
+//! | 32 | fingerprint of the public key of the cluster's CA |
 //! | 32 | secret |
-//! | 1 + n | name of the slot |
-//! | 1, then 1 + 4 or 16 + 2 each | up to four members: address family (4 or 6), address, port |
+//! | 1 + n | length of the slot's name, then the name |
+//! | 1 | number of member addresses, at most four |
+//! | 7 or 19 each | the member addresses: address family (4 or 6), IP address and port |
 //! | 4 | checksum: the first bytes of the SHA-256 of the preceding fields |
 //!
-//! The secret proves that the bearer may join. The fingerprint lets the bearer verify that it has reached the right
-//! cluster. The cluster stores only the secret's hash.
+//! The secret proves that the token's holder may join. The fingerprint lets the holder verify that it has reached the
+//! right cluster. The cluster stores only the secret's hash.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -33,7 +34,7 @@ const CHECKSUM_BYTES: usize = 4;
 /// The maximum number of addresses in a token.
 pub const MAX_ADDRESSES: usize = 4;
 
-/// The longest slot name (bytes).
+/// The maximum length of a slot's name, in bytes.
 pub const MAX_NAME: usize = 63;
 
 /// The maximum length of a token's text.
@@ -42,13 +43,13 @@ const MAX_TEXT_BYTES: usize = 400;
 /// A one-time permission to join a cluster. Its text form is a secret.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
-    /// The cluster.
+    /// The ID of the cluster to join.
     pub cluster: ClusterId,
     /// The fingerprint of the key of the cluster's CA.
     pub authority: Fingerprint,
-    /// The secret that proves the permission.
+    /// The secret that proves that the token's holder may join.
     pub secret: [u8; 32],
-    /// The slot's name, which is also the new director's name: 1 to 63 bytes.
+    /// The slot's name, which is also the new director's name. It is 1 to 63 bytes long.
     pub name: String,
     /// One to four addresses at which members can be reached.
     pub addresses: Vec<SocketAddr>,
@@ -56,7 +57,7 @@ pub struct JoinToken {
 
 impl fmt::Debug for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The secret stays out of every log.
+        // Omit the secret, so that it never appears in a log.
         f.debug_struct("JoinToken")
             .field("cluster", &self.cluster)
             .field("name", &self.name)
@@ -65,7 +66,7 @@ impl fmt::Debug for JoinToken {
     }
 }
 
-/// Why a text is not a join token.
+/// The reason why a join token could not be parsed or created.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// The text does not start with the token prefix.
@@ -78,13 +79,13 @@ pub enum TokenError {
         "this join token has version {0}, but this Holdfast supports {VERSION}; install the cluster's version"
     )]
     Version(u8),
-    /// The end is missing.
+    /// The end of the token is missing.
     #[error("the join token is truncated; copy all of it")]
     Truncated,
     /// The token was altered.
     #[error("the join token was damaged ({0}); copy it again")]
     Damaged(&'static str),
-    /// The name or the addresses are invalid for a new token.
+    /// A token cannot be created, because the given name or addresses are invalid.
     #[error(
         "a join token needs a name of 1 to {MAX_NAME} bytes and 1 to {MAX_ADDRESSES} addresses: {0}"
     )]
@@ -115,7 +116,7 @@ impl JoinToken {
         Ok(token)
     }
 
-    /// SHA-256 of the secret, which the cluster stores.
+    /// The SHA-256 hash of the secret. The cluster stores this hash instead of the secret.
     pub fn secret_hash(&self) -> [u8; 32] {
         sha256(&self.secret)
     }
@@ -185,7 +186,8 @@ impl FromStr for JoinToken {
         let mut rest = bytes.as_slice();
         match byte(&mut rest)? {
             VERSION => {}
-            // Every version ends with a checksum, which distinguishes a later version from garbage.
+            // Tokens of every version end with a checksum. A valid checksum therefore shows that this is a token of
+            // another version rather than garbage.
             other if has_valid_checksum(&bytes) => return Err(TokenError::Version(other)),
             _ => return Err(TokenError::Damaged("its checksum is wrong")),
         }
@@ -296,7 +298,7 @@ mod tests {
             name in "[a-z0-9äé-]{1,30}",
             addresses in proptest::collection::vec(any::<SocketAddr>(), 1..=4),
         ) {
-            // The flow label and scope of an IPv6 socket address are not carried.
+            // A token does not store the flow label or scope of an IPv6 socket address, so remove them.
             let addresses: Vec<SocketAddr> =
                 addresses.iter().map(|a| SocketAddr::new(a.ip(), a.port())).collect();
             let cluster = ClusterId(cluster);

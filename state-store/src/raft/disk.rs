@@ -1,7 +1,8 @@
-//! Queues a driver's asynchronous disk writes. A driver runs a set of Raft groups.
+//! Queues a driver's asynchronous disk writes. A *driver* runs a set of Raft groups. A *job* is one atomic write, and
+//! the writer returns a *report* when it has finished a job.
 //!
-//! Every write to the keys of a driver's groups passes through this queue in FIFO order. Writes therefore reach the
-//! disk in the order in which the driver issued them, and a crash loses only the most recent ones.
+//! Every write for a driver's groups passes through this queue in FIFO order. Writes therefore reach the disk in the
+//! order in which the driver issued them, and a crash loses only the most recent writes.
 
 use std::collections::VecDeque;
 
@@ -12,23 +13,23 @@ pub const MAX_JOBS: usize = 1024;
 /// Maximum number of outstanding bytes before new work has to wait.
 const MAX_BYTES: usize = 64 << 20;
 
-/// Identifies an item that a job writes. It is returned in the job's report.
+/// Identifies an item that a job writes. The job's report lists these items, so that the driver knows what is on disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WriteItem {
     /// A raft-rs `Ready` of a group.
     Ready {
         /// The group.
         group: u16,
-        /// The group's generation.
+        /// The group's generation, which increases whenever the group is re-created.
         generation: u32,
         /// The number of the `Ready`.
         number: u64,
     },
-    /// A checkpoint of a group up to this entry.
+    /// A checkpoint, which saves the state of a group's state machine as of a log entry.
     Checkpoint {
         /// The group.
         group: u16,
-        /// The group's generation.
+        /// The group's generation, which increases whenever the group is re-created.
         generation: u32,
         /// The last entry that the checkpoint covers.
         index: u64,
@@ -38,7 +39,7 @@ pub enum WriteItem {
 /// One atomic write.
 #[derive(Default)]
 pub struct Job {
-    /// What to write.
+    /// The data to write.
     pub batch: Batch,
     /// Whether the write must be synced to disk before it is reported.
     pub sync: bool,
@@ -50,7 +51,7 @@ pub struct Job {
 pub struct Report {
     /// The items that the job contained.
     pub items: Vec<WriteItem>,
-    /// The size of the job.
+    /// The size of the job, in bytes.
     pub bytes: usize,
     /// The result of the write. After one error, all later reports are errors too.
     pub result: Result<(), String>,
@@ -60,7 +61,7 @@ pub struct Report {
 #[derive(Debug)]
 pub struct WriterStopped;
 
-/// Writes a driver's jobs and reports on each of them, both in submission order.
+/// Writes a driver's jobs in the order in which they were submitted, and reports their outcomes in the same order.
 pub trait Writer: Send {
     /// Queues a job for writing.
     fn submit(&mut self, job: Job) -> Result<(), WriterStopped>;
@@ -76,7 +77,7 @@ pub struct Disk {
     /// Items that have been written and that the driver has not collected yet.
     written: VecDeque<WriteItem>,
     outstanding: usize,
-    /// Jobs reported so far.
+    /// The number of jobs that have been reported so far.
     completed_jobs: u64,
     bytes: usize,
     failed: Option<String>,
@@ -101,7 +102,7 @@ impl Disk {
         self.outstanding >= MAX_JOBS || self.bytes >= MAX_BYTES
     }
 
-    /// The number of the job whose report comes next, if there is one.
+    /// The sequence number of the oldest outstanding job. `None` if no job is outstanding.
     pub fn awaited_job(&self) -> Option<u64> {
         (self.outstanding > 0).then_some(self.completed_jobs)
     }

@@ -1,4 +1,5 @@
-//! Drives a set of Raft groups: takes inputs and the time, and produces messages and disk writes.
+//! Implements the *driver*, which runs a set of Raft groups. The driver takes inputs and the current time, and produces
+//! messages and disk writes.
 //!
 //! The driver has no thread, clock, queue or randomness of its own. In the daemon a thread runs the driver
 //! ([`super::shell`]); the simulation steps it directly.
@@ -31,7 +32,7 @@ use crate::metrics::{Metrics, count};
 use crate::peer::TrafficClass;
 use crate::store::types::Limits;
 
-/// How long changes are collected before they are sent as a batch.
+/// The time for which session changes are collected before they are sent as a batch.
 const BATCH_DELAY: Duration = Duration::from_millis(2);
 
 /// The destination of a driver's outgoing messages.
@@ -51,21 +52,22 @@ pub trait Peers: Send + Sync {
 pub enum Input {
     /// Messages from a peer.
     Raft(DirectorId, Vec<RaftEnvelope>),
-    /// A snapshot from a peer: address, message, image.
+    /// A snapshot from a peer. The fields are the sender, the replica's address, the Raft message and the image.
     Snapshot(DirectorId, Address, Box<Message>, Bytes),
     /// Reports whether a snapshot was sent successfully.
     SnapshotSent(Address, bool),
-    /// Propose an entry. The reply is `Ok` if it was accepted, or else the leader's replica ID (0 if unknown).
+    /// Propose an entry. The reply is `Ok` if the entry was accepted. Otherwise it is the leader's replica ID, or 0 if
+    /// the leader is unknown.
     Propose(u16, Vec<u8>, oneshot::Sender<Result<(), u64>>),
     /// A batch of changes that another director has forwarded.
     Forwarded(u16, Vec<u8>),
     /// Session changes are waiting in the feed.
     FeedReady,
-    /// Confirm with a quorum that this replica is the leader. On failure the sender is dropped.
+    /// Confirm with a quorum that this replica is the leader. On failure, the reply channel is dropped.
     Confirm(u16, oneshot::Sender<()>),
-    /// Commit a no-op and reply with its index. On failure the sender is dropped.
+    /// Commit a no-op entry and reply with its index. On failure, the reply channel is dropped.
     Barrier(u16, oneshot::Sender<u64>),
-    /// Wakes the driver to check for disk reports, membership updates and a new sink.
+    /// Wakes the driver, so that it checks for completed disk writes, membership updates and a new sink.
     Written,
     /// The members have changed.
     Members(Arc<Routes>),
@@ -75,17 +77,17 @@ pub enum Input {
     Resign,
     /// Report the end of this replica's log in the given group.
     LogEnd(u16, oneshot::Sender<LogEnd>),
-    /// Re-create a group that has permanently lost its majority from this replica's state, with this replica as its
-    /// only voter.
+    /// Re-create a group that has permanently lost its majority. The new group starts from this replica's state and has
+    /// this replica as its only voter.
     Recover(u16, Rebuild, oneshot::Sender<Result<(), String>>),
-    /// Write checkpoints and stop.
+    /// Save the state of every group to disk, and stop.
     Stop,
 }
 
 /// Maps replica IDs to the directors that host them.
 pub type Routes = HashMap<u64, DirectorId>;
 
-/// How a driver is set up.
+/// The settings of a driver.
 #[derive(Clone)]
 pub struct DriverConfig {
     /// The name of the driver's thread.
@@ -96,7 +98,7 @@ pub struct DriverConfig {
     pub metrics: Arc<Metrics>,
     /// The size limits for batches and logs.
     pub limits: Limits,
-    /// The random seed. It differs at each start.
+    /// The random seed, which is different each time the daemon starts.
     pub seed: u64,
 }
 
@@ -114,12 +116,13 @@ pub struct Driver<M: Machine> {
     pub(super) feed_at: Option<Duration>,
     next_tick: Duration,
     pub(super) ticks: u64,
-    /// Position of the round-robin search for a group that needs a snapshot image.
+    /// The position of the round-robin search for a group that needs to prepare a snapshot image.
     pub(super) image_cursor: usize,
     /// Groups from this index on have not yet sent their state to the most recently attached sink.
     pub(super) next_unsynced: usize,
     pub(super) disk: Disk,
-    /// The job that was awaited at the last disk check, and the number of consecutive checks that found the same job.
+    /// The disk write that was outstanding at the last check for a stalled disk, and the number of consecutive checks
+    /// that found the same write outstanding.
     pub(super) disk_checks: (Option<u64>, u32),
 }
 
@@ -165,17 +168,18 @@ impl<M: Machine> Driver<M> {
         self.feed_at.map_or(self.next_tick, |at| at.min(self.next_tick))
     }
 
-    /// Processes inputs and timers. Call this after inputs and at [`Driver::next_deadline`]. That time may be in the
-    /// past, when long work is split across several polls. An error is fatal, and the caller must halt the driver's
-    /// replicas.
+    /// Processes inputs and timers. Call this function after handling inputs, and at [`Driver::next_deadline`]. The
+    /// deadline is already in the past if a long task is being split across several polls. An error is fatal, and the
+    /// caller must halt the driver's replicas.
     pub fn poll(&mut self, now: Duration) -> Result<(), String> {
         if now >= self.next_tick {
             let late = now >= self.next_tick + TICK;
-            // After this thread was delayed, run only one tick. Several ticks at once would make the leader seem dead.
+            // If this thread was delayed, run only one tick instead of all missed ticks. Several ticks at once would
+            // make a follower consider its leader dead.
             self.next_tick = (self.next_tick + TICK).max(now + TICK / 2);
             self.tick(now)?;
             if late {
-                // Leaders must still send a heartbeat now, not several ticks later.
+                // Although ticks were skipped, leaders must send a heartbeat now, not several ticks later.
                 self.groups.iter_mut().filter(|g| !g.is_halted()).for_each(|g| g.raw.ping());
             }
         }
@@ -225,7 +229,7 @@ impl<M: Machine> Driver<M> {
                 }
             }
             Input::Barrier(group, reply) => self.barrier(group, reply, now),
-            // Every poll checks for disk reports.
+            // Nothing to do, because every poll checks for completed disk writes.
             Input::Written => {}
             Input::Members(routes) => {
                 self.routes = routes;
@@ -236,7 +240,7 @@ impl<M: Machine> Driver<M> {
             Input::LogEnd(group, reply) => self.report_log_end(group, reply),
             Input::Recover(group, rebuild, reply) => {
                 let done = self.recover(group, rebuild)?;
-                // The caller may have stopped waiting. The result stands regardless.
+                // The caller may have stopped waiting for the reply. The recovery is not undone in that case.
                 let _ = reply.send(done);
             }
             Input::Stop => return Ok(false),
@@ -324,7 +328,8 @@ impl<M: Machine> Driver<M> {
         }
         self.catch_up(now);
         if let Some(feed) = &self.feed {
-            // Retry changes that stayed in the feed because their group had no leader or the link to it was congested.
+            // Retry changes that stayed in the feed because their group had no leader, or because the connection to the
+            // leader was congested.
             if feed.waiting() > 0 && self.feed_at.is_none() {
                 self.feed_at = Some(now);
             }

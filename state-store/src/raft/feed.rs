@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use crate::store::error::Busy;
 use crate::store::types::Limits;
 
-/// The changes that wait to be proposed, for each shard. The proposers and the driver share the feed.
+/// Holds each shard's changes until they are proposed. Other threads add changes, and the Raft driver takes them.
 pub struct Feed {
     shards: Vec<Mutex<VecDeque<SessionChange>>>,
     limit: usize,
@@ -24,7 +24,7 @@ impl Feed {
         Feed { shards, limit: limits.proposals_per_shard, notified: AtomicBool::new(false) }
     }
 
-    /// Queues all of the changes or none. `Ok(true)` means that the caller must wake the driver.
+    /// Queues either all of the changes or none of them. `Ok(true)` means that the caller must wake the driver.
     pub fn push(&self, shard: u16, changes: Vec<SessionChange>) -> Result<bool, Busy> {
         let queue = self.shards.get(usize::from(shard)).ok_or(Busy)?;
         let mut queue = queue.lock();

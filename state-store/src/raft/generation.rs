@@ -1,5 +1,5 @@
-//! Re-creates a Raft group that has lost its majority. Each re-creation starts a new *generation* of the group, whose
-//! number and first voter are set by the control group.
+//! Re-creates a Raft group that has lost its majority. Each re-creation starts a new *generation* of the group. The
+//! control group, which is the Raft group that stores membership, chooses the generation's number and its first voter.
 
 use super::driver::{Driver, DriverConfig};
 use super::group::{Group, ReplicaKey, bootstrap, create_empty};
@@ -15,7 +15,7 @@ impl<M: Machine> Driver<M> {
             if generation <= self.groups[at].replica_key.generation {
                 continue;
             }
-            // Pending writes of the old generation must not overwrite the new one.
+            // Wait for the old generation's pending writes, so that they cannot overwrite the new generation's data.
             self.disk.wait_idle()?;
             let group = self.groups.remove(at);
             let renewed =
@@ -38,7 +38,7 @@ pub(super) fn recreate<M: Machine>(
     tracing::warn!(group = replica_key.name(), generation, first, "re-creating the group");
     if first == replica_key.replica {
         bootstrap(&db, replica_key, &machine.image())?;
-        // `bootstrap` has just written all records, so none of them is dirty.
+        // `bootstrap` has just written all records, so clear the list of records that still need to be written.
         machine.take_dirty();
     } else {
         machine.carry_over();

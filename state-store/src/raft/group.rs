@@ -34,7 +34,7 @@ use crate::store::error::StoreError;
 /// election timeout.
 const LEADER_TIMEOUT_TICKS: usize = 2 * ELECTION_TICKS;
 
-/// The maximum bytes of entries that may wait in memory until the storage thread can take them.
+/// The maximum total size, in bytes, of the entries that may wait in memory to be passed to the storage thread.
 const UNSTABLE_BYTES: usize = 32 << 20;
 
 /// Identifies a replica by its group, the group's generation and its replica ID.
@@ -72,7 +72,7 @@ pub fn stored_replica(db: &Database, group: u16) -> Result<Option<ReplicaKey>, S
     Ok(meta.map(|m| ReplicaKey { group, generation: m.generation, replica: m.replica }))
 }
 
-/// Creates a group with these records and this replica as its first voter, and syncs it to disk.
+/// Creates a group that holds `records` and has this replica as its first voter. Syncs the new group to disk.
 ///
 /// The group's log starts after entry 1 of term 1, so that every other replica starts from a snapshot and receives the
 /// records and the configuration together.
@@ -84,7 +84,7 @@ pub fn bootstrap(
     bootstrap_in_term(db, replica_key, 1, records)
 }
 
-/// Like [`bootstrap`], but starts in `term`, for a group whose terms must keep increasing.
+/// Like [`bootstrap`], but starts in `term`. This is needed when a group's terms must continue from an earlier value.
 pub(super) fn bootstrap_in_term(
     db: &Database,
     replica_key: ReplicaKey,
@@ -132,7 +132,7 @@ pub(super) struct SnapshotTransfer {
     pub since: Duration,
 }
 
-/// A replica and its state machine. Only the driver's thread accesses them.
+/// A replica and its state machine. They are accessed only by the driver, which is the thread that runs the groups.
 pub struct Group<M> {
     pub(super) replica_key: ReplicaKey,
     pub(super) raw: RawNode<Log>,
@@ -145,17 +145,18 @@ pub struct Group<M> {
     pub(super) pending: VecDeque<Vec<u8>>,
     pub(super) reads: Reads,
     pub(super) inflight: Inflight,
-    /// Pending barrier no-ops by index, each with its term and its waiter.
+    /// The pending barriers, keyed by log index. Each value is the term of the proposal and the channel for the reply.
     pub(super) barriers: BTreeMap<u64, (u64, oneshot::Sender<u64>)>,
     /// The index and proposal time of each entry that this replica proposed, for measuring commit latency.
     pub(super) proposed: VecDeque<(u64, Duration)>,
     pub(super) transfers: BTreeMap<u64, SnapshotTransfer>,
     pub(super) checkpointing: bool,
-    /// The index of the last entry that each of the latest checkpoints covers.
+    /// For each recent checkpoint, the index of the last entry that the checkpoint covers.
     pub(super) checkpoints: VecDeque<u64>,
     pub(super) leader: u64,
     pub(super) joint_since: Option<Duration>,
-    /// Set until a leader's heartbeat shows how much of the log this replica had acknowledged before it started.
+    /// Whether the log still has to be checked for entries that were lost across a restart. The check needs a leader's
+    /// heartbeat, which shows how much of the log this replica had acknowledged.
     log_unverified: bool,
     halted: bool,
 }
@@ -252,8 +253,8 @@ impl<M: Machine> Group<M> {
         self.raw.raft.state == StateRole::Leader
     }
 
-    /// The leader that this replica is in contact with, or 0. A learner needs its own timeout here: learners take no
-    /// part in elections, so raft-rs never clears a learner's last leader.
+    /// The ID of the leader that this replica is in contact with, or 0 if there is none. For a learner, this function
+    /// applies its own timeout, because learners take no part in elections and raft-rs never clears their last leader.
     pub(super) fn leader(&self) -> u64 {
         let raft = &self.raw.raft;
         let timed_out = !self.is_leader()
@@ -273,8 +274,9 @@ impl<M: Machine> Group<M> {
         conf.voters == [me] && conf.voters_outgoing.iter().all(|voter| *voter == me)
     }
 
-    /// Whether this replica may start an election. Vote requests are sent only after all earlier writes are on disk.
-    /// A sole voter sends none and raft-rs elects it at once, so it must wait for its writes before it campaigns.
+    /// Whether this replica may start an election. It must not become leader before its earlier writes are on disk.
+    /// With several voters this is guaranteed, because vote requests are sent only after those writes. A sole voter
+    /// sends no vote requests and is elected at once, so it must wait for its writes before it starts the election.
     pub(super) fn may_campaign(&self) -> bool {
         let log = &self.raw.raft.raft_log;
         !self.is_sole_voter() || (self.inflight.is_empty() && log.persisted == log.last_index())
@@ -283,8 +285,8 @@ impl<M: Machine> Group<M> {
     /// Advances the replica's clock by one tick.
     pub(super) fn tick(&mut self) {
         if self.is_leader() || self.may_campaign() {
-            // raft-rs draws its election timeout from the thread's random generator. Override it with a value derived
-            // from the seed.
+            // raft-rs draws its election timeout from the thread's random generator. Override the timeout with a value
+            // derived from the seed, so that it is reproducible.
             let spread = mix(self.seed, self.raw.raft.term) as usize % ELECTION_TICKS;
             self.raw.raft.set_randomized_election_timeout(ELECTION_TICKS + spread);
             self.raw.tick();
@@ -295,8 +297,9 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Takes the messages that need not wait for pending writes, provided that term and vote are on disk: all of a
-    /// leader's messages, and other replicas' messages that depend only on the term.
+    /// Takes the outgoing messages that need not wait for pending writes. For a leader, these are all messages. For any
+    /// other replica, they are the messages that depend only on the term. Returns nothing unless the current term and
+    /// vote are on disk.
     pub(super) fn take_urgent(&mut self) -> Vec<Message> {
         let (is_leader, hard) = (self.is_leader(), self.raw.store().hard_state());
         let persisted = (hard.term, hard.vote);
@@ -319,7 +322,7 @@ impl<M: Machine> Group<M> {
         urgent
     }
 
-    /// Whether a message can be processed now. The sender retransmits messages that are dropped here.
+    /// Whether a message can be processed now. If not, the message is dropped, and its sender will retransmit it.
     fn accepts(&self, message: &Message) -> bool {
         use MessageType::{
             MsgAppend, MsgRequestPreVoteResponse, MsgRequestVoteResponse, MsgTimeoutNow,
@@ -328,10 +331,10 @@ impl<M: Machine> Group<M> {
             MsgTimeoutNow | MsgRequestVoteResponse | MsgRequestPreVoteResponse => {
                 self.is_leader() || self.may_campaign()
             }
-            // Reject appends until a heartbeat has verified the log. They would refill lost entries and so hide the
-            // loss.
+            // Reject appends until the log has been checked against a heartbeat. Appends would replace any lost entries
+            // and so hide the loss.
             MsgAppend if self.log_unverified => false,
-            // While the disk lags, entries accumulate in memory.
+            // While the disk lags, entries accumulate in memory, so limit their total size.
             MsgAppend if !message.entries.is_empty() => {
                 let has_room = self.raw.raft.raft_log.unstable.entries_size < UNSTABLE_BYTES;
                 if !has_room {
@@ -344,7 +347,8 @@ impl<M: Machine> Group<M> {
     }
 
     /// Returns an error message if a leader's heartbeat shows that this replica has lost entries that it acknowledged.
-    /// A heartbeat's commit index never exceeds the recipient's acknowledged index. raft-rs would panic in this case.
+    /// A leader never sends a commit index above the index that the recipient has acknowledged. A commit index beyond
+    /// the end of the log therefore proves a loss, and would make raft-rs panic.
     fn detect_lost_entries(&self, message: &Message) -> Option<String> {
         let (raft, last) = (&self.raw.raft, self.raw.raft.raft_log.last_index());
         let is_missing = message.get_msg_type() == MessageType::MsgHeartbeat
@@ -395,8 +399,8 @@ impl<M: Machine> Group<M> {
             }
             let (index, term) = (entry.index, entry.term);
             let result = match entry.get_entry_type() {
-                // A new leader's first entry is empty. (An empty ConfChangeV2 is not: it leaves the
-                // joint configuration.)
+                // A new leader's first entry is empty and needs no action. An empty ConfChangeV2 entry, in contrast,
+                // must be applied, because it ends the joint configuration.
                 EntryType::EntryNormal if entry.data.is_empty() => Ok(()),
                 EntryType::EntryNormal => self.machine.apply(index, &entry.data),
                 EntryType::EntryConfChange => {
@@ -438,8 +442,8 @@ impl<M: Machine> Group<M> {
         disk: &mut Disk,
     ) -> Result<(), String> {
         // After a restart, this replica has only the configuration of its checkpoint. The commit index must therefore
-        // be on disk before the change takes effect. With that index, a restarted raft-rs node refuses to campaign
-        // until it has applied the change again.
+        // be on disk before the change takes effect. A restarted raft-rs node then sees that the change is committed,
+        // and refuses to start an election until it has applied the change again.
         let mut batch = Batch::default();
         let log = self.raw.mut_store();
         log.set_commit(index);
@@ -476,7 +480,7 @@ impl<M: Machine> Group<M> {
         Ok(())
     }
 
-    /// Adds the state machine's changed records and its applied position to a batch.
+    /// Adds the state machine's changed records and the position of the last applied entry to a write batch.
     pub(super) fn put_checkpoint(&mut self, batch: &mut Batch) -> Result<(), String> {
         let group = self.replica_key.group;
         let dirty = self.machine.take_dirty();

@@ -17,13 +17,13 @@ struct PendingReady {
 #[derive(Default)]
 pub struct Inflight {
     pending: VecDeque<PendingReady>,
-    /// The last pending `Ready` that changes the term or vote, or 0 if both are on disk.
+    /// The number of the last pending `Ready` that changes the term or vote, or 0 if the term and vote are on disk.
     last_vote_change: u64,
 }
 
 impl Inflight {
-    /// Adds a `Ready`. `unwritten` means that the `Ready` must be written, and `changes_vote` that it changes the term
-    /// or vote. `messages` may be sent only after the `Ready` is on disk.
+    /// Adds a `Ready`. `unwritten` means that the `Ready` has data to write to disk. `changes_vote` means that it
+    /// changes the term or vote. `messages` may be sent only after the `Ready` is on disk.
     pub fn add(
         &mut self,
         number: u64,
@@ -37,15 +37,15 @@ impl Inflight {
         self.pending.push_back(PendingReady { number, unwritten, messages });
     }
 
-    /// Marks the `Ready`s up to this number as written.
+    /// Marks the `Ready`s up to and including `number` as written.
     pub fn mark_written(&mut self, number: u64) {
         for ready in self.pending.iter_mut().take_while(|d| d.number <= number) {
             ready.unwritten = false;
         }
     }
 
-    /// Removes the written `Ready`s from the front. Returns the number of the last `Ready` removed, and the messages of
-    /// all of them.
+    /// Removes the written `Ready`s from the front of the queue. Returns the sequence number of the last removed
+    /// `Ready`, and the messages of all removed `Ready`s.
     pub fn take_done(&mut self) -> Option<(u64, Vec<Message>)> {
         let (mut last, mut messages) = (None, Vec::new());
         while self.pending.front().is_some_and(|d| !d.unwritten) {
@@ -86,7 +86,7 @@ mod tests {
     fn messages_wait_for_all_writes_before_them() {
         let mut inflight = Inflight::default();
         inflight.add(1, false, false, to(1));
-        assert_eq!(done(&mut inflight), Some((1, vec![1])), "nothing to wait for");
+        assert_eq!(done(&mut inflight), Some((1, vec![1])), "no write is pending");
         inflight.add(2, true, false, to(2));
         inflight.add(3, false, false, to(3));
         inflight.add(4, true, false, to(4));

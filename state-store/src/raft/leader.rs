@@ -23,20 +23,21 @@ use crate::metrics::count;
 use crate::peer::TrafficClass;
 use crate::storage::Batch;
 
-/// Maximum bytes of batches in one entry.
+/// The maximum total size, in bytes, of the change batches that are packed into one log entry.
 const ENTRY_BYTES: usize = 512 << 10;
 /// The maximum number of batches per group that may wait to be appended to the leader's log.
 const MAX_PENDING_BATCHES: usize = 128;
-/// The driver leaves a joint configuration explicitly if raft-rs has not done so within this time.
+/// If raft-rs has not left a joint configuration within this time, the driver proposes to leave it.
 const JOINT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A snapshot transfer with no reported outcome after this time counts as failed.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);
 /// A prepared snapshot is discarded after this time, unless it is being sent.
 const SNAPSHOT_RETENTION: Duration = Duration::from_secs(10);
-/// Leadership is transferred when the same write is still outstanding after this many checks. The checks are one second
-/// apart.
+/// A leader transfers its leadership when the same disk write is still outstanding after this many checks. The checks
+/// are one second apart.
 const MAX_STALLED_CHECKS: u32 = 5;
-/// Log entries are kept for slow followers and snapshots in flight, but for at most this many checkpoints.
+/// The number of checkpoints for which older log entries may be kept. Slow followers and recipients of snapshots may
+/// still need those entries.
 const CHECKPOINTS_KEPT: usize = 4;
 
 impl<M: Machine> Driver<M> {
@@ -63,8 +64,8 @@ impl<M: Machine> Driver<M> {
                 continue;
             }
             let Some(director) = self.director_of(at, leader) else { continue };
-            // A full send queue drops its oldest messages, and it also carries acknowledgements of entries. So changes
-            // stay in the feed, whose limit applies backpressure to the proposers.
+            // A full send queue drops its oldest messages, which may be Raft acknowledgements. While the queue is
+            // congested, changes therefore stay in the feed. The feed's size limit then slows down the proposers.
             while !self.peers.is_congested(director, TrafficClass::Log) {
                 let changes = feed.take(shard, max_changes);
                 if changes.is_empty() {
@@ -79,7 +80,7 @@ impl<M: Machine> Driver<M> {
 
     pub(super) fn handle_forwarded(&mut self, shard: u16, batch: Vec<u8>) {
         let metrics = self.config.metrics.clone();
-        // Dropping is safe: the sender proposes unacknowledged changes again.
+        // The batch can safely be dropped, because its sender proposes unacknowledged changes again.
         match self.group(shard).filter(|g| g.is_leader() && g.pending.len() < MAX_PENDING_BATCHES) {
             Some(group) if group.machine.is_valid_batch(&batch) => group.pending.push_back(batch),
             Some(_) => count(&metrics.messages_malformed),
@@ -134,7 +135,7 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// Begins one ReadIndex round per group for all requests since the last round.
+    /// Begins one ReadIndex round per group. The round serves all requests that arrived since the previous round.
     pub(super) fn begin_reads(&mut self, now: Duration) {
         for group in self.groups.iter_mut().filter(|g| !g.is_halted() && g.reads.has_waiting()) {
             if group.is_leader() && group.raw.raft.commit_to_current_term() {
@@ -156,7 +157,8 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// Runs the periodic work of leaders, and starts the election of a sole voter.
+    /// Runs the periodic work of each group that this director leads. If a replica is its group's only voter but not
+    /// yet the leader, starts an election.
     pub(super) fn run_leader_tasks(&mut self, now: Duration) -> Result<(), String> {
         let now_ms = now.as_millis() as u64;
         for at in 0..self.groups.len() {
@@ -221,7 +223,8 @@ impl<M: Machine> Driver<M> {
         let ReplicaKey { group: number, generation, .. } = group.replica_key;
         group.checkpointing = true;
         let items = vec![WriteItem::Checkpoint { group: number, generation, index }];
-        // After a power failure, an unsynced write in the middle of a log would look like corruption.
+        // Sync the checkpoint if log entries are synced. After a power failure, an unsynced write between synced writes
+        // would look like corruption.
         self.disk.submit(Job { batch, sync: self.config.sync_entries, items })
     }
 
@@ -291,9 +294,9 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// Transfers leadership if the disk hangs. A leader that cannot write commits only entries that the other replicas
-    /// have, and applies nothing. A short disk stall should have no visible effect, but a failed disk must not block
-    /// the groups that this director leads.
+    /// Transfers leadership if the disk hangs. A leader that cannot write can commit only entries that the other
+    /// replicas have stored, and cannot apply any. The transfer is delayed by a few seconds, so that a short disk stall
+    /// has no visible effect while a failed disk still cannot block the groups that this director leads.
     pub(super) fn watch_disk(&mut self) {
         let awaited = self.disk.awaited_job();
         let (before, checks) = self.disk_checks;
@@ -329,8 +332,8 @@ impl<M: Machine> Driver<M> {
     }
 }
 
-/// The last entry that can be discarded now that a checkpoint covers `index`. Entries that a snapshot in flight or a
-/// slightly lagging follower still needs are kept, up to a limit.
+/// Returns the index of the last entry that can be discarded now that a checkpoint covers `index`. Entries are kept, up
+/// to a limit, if a slightly lagging follower or the recipient of a snapshot still needs them.
 fn keep_from<M: Machine>(group: &Group<M>, index: u64) -> u64 {
     let floor = group.checkpoints.front().copied().unwrap_or(index);
     let mut keep = index;
@@ -342,14 +345,15 @@ fn keep_from<M: Machine>(group: &Group<M>, index: u64) -> u64 {
         let slowest = progress.filter(|(_, p)| p.recent_active).map(|(_, p)| p.matched).min();
         keep = keep.min(slowest.unwrap_or(index));
     } else {
-        // If this replica becomes the leader, followers that lag slightly will not need a snapshot.
+        // Keep the entries since the previous checkpoint. If this replica becomes the leader, followers that lag
+        // slightly will then not need a snapshot.
         let before = group.checkpoints.iter().rev().nth(1).copied();
         keep = keep.min(before.unwrap_or(index));
     }
     keep.max(floor).min(index)
 }
 
-/// Takes the next step towards the set of voters that the current membership calls for.
+/// Takes the next step in changing the group's voters to match the cluster's current membership.
 fn manage_members<M: Machine>(group: &mut Group<M>, now: Duration) {
     let raft = &group.raw.raft;
     if raft.has_pending_conf() || raft.lead_transferee.is_some() || !raft.commit_to_current_term() {

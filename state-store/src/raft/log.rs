@@ -1,5 +1,5 @@
-//! Stores a replica's log and Raft state in RocksDB, and caches the tail of the log in memory. A *checkpoint* is the
-//! state machine's stored state, which replaces the entries up to its index.
+//! Stores a replica's log and Raft state in RocksDB, and caches the tail of the log in memory. A *checkpoint* is a copy
+//! of the state machine's state on disk. It makes the log entries up to its index unnecessary.
 
 use std::cell::Cell;
 
@@ -23,9 +23,9 @@ pub struct PreparedSnapshot {
     pub term: u64,
     /// The configuration at `index`.
     pub conf: ConfState,
-    /// A [`crate::codec::disk::MachineImage`] frame.
+    /// The state machine's records, encoded as a [`crate::codec::disk::MachineImage`].
     pub image: Bytes,
-    /// When the snapshot was prepared.
+    /// The time at which the snapshot was prepared.
     pub created_at: std::time::Duration,
 }
 
@@ -34,17 +34,17 @@ pub struct Log {
     db: Database,
     group: u16,
     hard_state: HardState,
-    /// Configuration as of `applied`.
+    /// The Raft configuration as of the entry at index `applied`.
     conf: ConfState,
     /// The index of the last entry applied to the state machine.
     applied: u64,
     truncated: (u64, u64),
     last: (u64, u64),
     tail: Tail,
-    /// Bytes of entries after the last checkpoint.
+    /// The total size of the entries after the last checkpoint, in bytes.
     bytes_since_checkpoint: u64,
     pub(super) prepared: Option<PreparedSnapshot>,
-    /// A replica that needs a snapshot, if no suitable snapshot is prepared.
+    /// The ID of a replica that needs a snapshot. It is set only when no suitable snapshot has been prepared.
     snapshot_requester: Cell<Option<u64>>,
 }
 
@@ -138,7 +138,7 @@ impl Log {
         Ok(())
     }
 
-    /// Records that all writes up to this number have completed.
+    /// Records that all writes up to and including write `number` have completed.
     pub fn mark_written(&mut self, number: u64) {
         self.tail.mark_written(number);
     }
@@ -148,7 +148,7 @@ impl Log {
             batch.delete(storage::key(self.group, Tag::Entry, &removed.to_be_bytes()));
         }
         self.tail.truncate_from(index);
-        // The term of the new last entry is not needed: entries follow in the same batch.
+        // The term of the new last entry is not needed, because the caller appends more entries in the same batch.
         self.last = (index - 1, 0);
     }
 
@@ -234,7 +234,7 @@ impl Log {
         self.conf = conf;
     }
 
-    /// Configuration as of the last applied entry.
+    /// The Raft configuration as of the last applied entry.
     pub fn conf(&self) -> &ConfState {
         &self.conf
     }
@@ -244,7 +244,7 @@ impl Log {
         self.applied
     }
 
-    /// Bytes of entries since the last checkpoint.
+    /// The total size of the entries since the last checkpoint, in bytes.
     pub fn bytes_since_checkpoint(&self) -> u64 {
         self.bytes_since_checkpoint
     }
@@ -259,7 +259,7 @@ impl Log {
         self.snapshot_requester.get().is_some()
     }
 
-    /// Returns and clears the replica that needs a snapshot, if there is one.
+    /// Returns the ID of the replica that needs a snapshot, if there is one, and clears that request.
     pub fn take_snapshot_requester(&self) -> Option<u64> {
         self.snapshot_requester.take()
     }
@@ -440,7 +440,7 @@ mod tests {
         let (_dir, db, mut log) = open();
         let entries: Vec<Entry> = (2..12).map(|i| entry(i, 1, tail::MAX_BYTES / 4)).collect();
         append(&db, &mut log, &entries);
-        assert!(log.tail.first() > Some(6), "the tail is bounded");
+        assert!(log.tail.first() > Some(6), "only the newest entries stay in memory");
         assert_eq!(indexes(&log, 2, 12).len(), 10);
         assert_eq!(log.term(2).unwrap(), 1);
         log.set_applied(11);
@@ -456,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_snapshot_is_requested_once() {
+    fn snapshot_is_unavailable_until_prepared_for_requesting_replica() {
         let (_dir, _db, mut log) = open();
         assert!(log.snapshot(0, 9).is_err());
         assert_eq!((log.take_snapshot_requester(), log.take_snapshot_requester()), (Some(9), None));

@@ -9,7 +9,7 @@ impl Drain for Bridge {
     type Err = slog::Never;
 
     fn log(&self, record: &Record<'_>, values: &OwnedKVList) -> Result<(), slog::Never> {
-        // raft-rs logs every change of role or configuration at info level. Here that is debug output.
+        // raft-rs logs every change of role or configuration at info level. Lower those messages to debug level.
         let fields = Fields(record, values);
         match record.level() {
             Level::Critical | Level::Error => tracing::error!(target: "raft", "{fields}"),

@@ -1,5 +1,5 @@
-//! Defines the interface between a Raft group's driver and the group's state machine. A *sink* receives the session
-//! changes that a state machine applies; in the daemon it is the session table.
+//! Defines the interface between a Raft group's state machine and the *driver*, which runs the group. A *sink* receives
+//! the session changes that a state machine applies. In the daemon, the sink is the session table.
 
 use crate::membership::MemberView;
 pub use crate::shard::Dirty;
@@ -9,11 +9,11 @@ pub type Records = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// A replicated state machine. Its methods run on the driver's thread.
 pub trait Machine: Send + 'static {
-    /// Applies a committed entry. An error stops this replica permanently, because skipping an entry would make its
-    /// state differ from that of the other replicas.
+    /// Applies a committed entry. An error stops this replica permanently, because a replica that skipped an entry
+    /// would have a different state than the other replicas.
     fn apply(&mut self, index: u64, data: &[u8]) -> Result<(), String>;
 
-    /// Returns the records that changed since the last call.
+    /// Returns the records that have changed since the last call of this method.
     fn take_dirty(&mut self) -> Dirty;
 
     /// Returns all records.
@@ -22,8 +22,8 @@ pub trait Machine: Send + 'static {
     /// Replaces the whole state with a snapshot's records.
     fn install(&mut self, records: Records) -> Result<(), String>;
 
-    /// Called when a sink may have been attached. Sends the whole state to the sink, or returns false if there is no
-    /// sink.
+    /// Sends the whole state to the sink. Returns false if there is no sink. The driver calls this method whenever a
+    /// sink may have been attached.
     fn sync_sink(&mut self) -> bool {
         false
     }
@@ -36,7 +36,7 @@ pub trait Machine: Send + 'static {
     /// Called on the leader a few times a second. Returns entries that the state machine itself wants to propose.
     fn leader_proposals(&mut self, now_ms: u64) -> Vec<Vec<u8>>;
 
-    /// Builds an entry that carries these batches of changes, of which there may be none. Called only on the leader.
+    /// Builds a log entry that contains `batches` of changes. The list may be empty. Called only on the leader.
     fn build_entry(&mut self, now_ms: u64, batches: Vec<Vec<u8>>) -> Vec<u8>;
 
     /// Whether a batch that a peer or this director proposes can be applied.
@@ -45,13 +45,14 @@ pub trait Machine: Send + 'static {
     /// Called when the group's leader changes.
     fn role_changed(&mut self);
 
-    /// The generation that the control group has set for this group, and the replica that bootstraps that generation.
-    /// Each re-creation of a group starts a new generation. `None` if the group only ever has one generation.
+    /// Returns the generation that this group should be in, and the ID of the replica that creates that generation.
+    /// Each re-creation of a group starts a new generation. The control group, which stores the cluster's membership,
+    /// sets both values. Returns `None` for a group that only ever has one generation.
     fn target_generation(&self) -> Option<(u32, u64)>;
 
-    /// Called when another replica re-creates the group, so that the new generation lacks this state machine's
-    /// contents. Proposes the contents again and clears the state machine. [`Machine::tick`] later proposes any
-    /// contents that cannot be queued now.
+    /// Proposes this state machine's contents again, and then clears the state machine. Called when another replica
+    /// re-creates the group, because the new generation then lacks those contents. Contents that cannot be queued now
+    /// are proposed later by [`Machine::tick`].
     fn carry_over(&mut self);
 
     /// Called with every tick.

@@ -3,12 +3,12 @@
 //! A *driver* runs a set of groups. One driver serves all session groups, which store the sessions. Another serves the
 //! control group, which stores membership and configuration.
 //!
-//! A driver has no thread or clock of its own; its caller steps it ([`Driver::handle_input`], [`Driver::poll`]). In the
-//! daemon that caller is a plain thread ([`start`]), so that a busy tokio runtime does not delay the driver. Each
-//! driver also has a storage thread for its writes. A stalled disk therefore delays the work that depends on those
-//! writes, but never a tick or a heartbeat.
+//! A driver has no thread or clock of its own. Its caller runs it by calling [`Driver::handle_input`] and
+//! [`Driver::poll`]. In the daemon that caller is a plain thread ([`start`]), so that a busy tokio runtime does not
+//! delay the driver. Each driver also has a storage thread for its writes. A stalled disk therefore delays the work
+//! that depends on those writes, but never a Raft tick or heartbeat.
 //!
-//! Heartbeats between directors are a separate mechanism ([`crate::peer`]).
+//! The heartbeats that detect failed directors are separate from Raft's heartbeats (see [`crate::peer`]).
 
 mod disk;
 mod driver;
@@ -48,11 +48,11 @@ pub const TICK: Duration = Duration::from_millis(50);
 const HEARTBEAT_TICKS: usize = 2;
 /// Minimum election timeout in ticks. The maximum is twice as long.
 const ELECTION_TICKS: usize = 10;
-/// Maximum bytes of entries in one message.
+/// The maximum total size of the entries in one message, in bytes.
 const MESSAGE_BYTES: u64 = 512 << 10;
 /// The maximum number of append messages in flight to one follower.
 const MAX_INFLIGHT_MESSAGES: usize = 16;
-/// Maximum bytes of uncommitted entries that a leader accepts.
+/// The maximum total size of a leader's uncommitted entries, in bytes.
 const UNCOMMITTED_BYTES: u64 = 32 << 20;
 /// A learner that lacks at most this many entries may become a voter.
 const CAUGHT_UP_ENTRIES: u64 = 256;
@@ -67,8 +67,8 @@ fn config(replica: u64, applied: u64) -> raft::Config {
         max_inflight_msgs: MAX_INFLIGHT_MESSAGES,
         check_quorum: true,
         pre_vote: true,
-        // With batching, raft-rs 0.7 adds retransmitted entries to a queued empty message without checking its index.
-        // The follower then acknowledges entries that it does not have.
+        // Batching must stay off. With batching, raft-rs 0.7 adds retransmitted entries to a queued empty message
+        // without checking that message's index. The follower then acknowledges entries that it does not have.
         batch_append: false,
         max_uncommitted_size: UNCOMMITTED_BYTES,
         max_committed_size_per_ready: 4 << 20,

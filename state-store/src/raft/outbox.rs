@@ -34,10 +34,10 @@ impl Outbox {
         Outbox { peers, pending: BTreeMap::new() }
     }
 
-    /// Adds a message. Snapshots are sent separately.
+    /// Adds a message to the batch for its recipient. Snapshots do not pass through the outbox.
     pub fn add(&mut self, to: DirectorId, address: Address, message: &Message) {
         let Ok(bytes) = message.write_to_bytes() else { return };
-        // Messages that maintain leadership must not queue behind a megabyte of entries.
+        // Heartbeats and votes use the control connection, so that they do not queue behind a megabyte of entries.
         let class = match message.get_msg_type() {
             MessageType::MsgAppend | MessageType::MsgAppendResponse => TrafficClass::Log,
             _ => TrafficClass::Control,

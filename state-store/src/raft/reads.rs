@@ -11,7 +11,7 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The rounds of one replica.
 pub struct Reads {
-    /// The last round's number.
+    /// The number of the most recent round.
     last: u64,
     /// Requests received since the last round began.
     waiting: Vec<oneshot::Sender<()>>,
@@ -21,20 +21,20 @@ pub struct Reads {
 struct Round {
     number: u64,
     since: Duration,
-    /// The log index at which the round was confirmed.
+    /// The log index at which the round was confirmed. `None` until the round is confirmed.
     index: Option<u64>,
     waiters: Vec<oneshot::Sender<()>>,
     is_catch_up: bool,
 }
 
 impl Reads {
-    /// Numbers the rounds from `last + 1`. `last` should be random, so that a reply from before a restart cannot
-    /// confirm a new round.
+    /// Creates an empty tracker whose first round has the number `last + 1`. `last` should be random, so that a reply
+    /// to a round from before a restart cannot confirm a new round.
     pub fn starting_after(last: u64) -> Reads {
         Reads { last, waiting: Vec::new(), rounds: Vec::new() }
     }
 
-    /// Requests confirmation of this replica's leadership. On failure the sender is dropped.
+    /// Requests confirmation that this replica is the leader. If the confirmation fails, `waiter` is dropped.
     pub fn request(&mut self, waiter: oneshot::Sender<()>) {
         self.waiting.push(waiter);
     }
@@ -44,7 +44,7 @@ impl Reads {
         !self.waiting.is_empty()
     }
 
-    /// Whether a round is in progress that checks if this replica has caught up.
+    /// Whether a round that checks if this replica has caught up is in progress.
     pub fn is_catching_up(&self) -> bool {
         self.rounds.iter().any(|r| r.is_catch_up)
     }
@@ -68,7 +68,7 @@ impl Reads {
         }
     }
 
-    /// Completes the rounds whose confirmed index is at most `applied`, this replica's applied index.
+    /// Completes every round whose confirmed index this replica has applied. `applied` is the last applied index.
     pub fn applied(&mut self, applied: u64, state: &GroupState) {
         let mut at = 0;
         while at < self.rounds.len() {
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reply_from_before_restart_confirms_nothing() {
+    fn reply_from_before_restart_does_not_confirm_new_round() {
         let (state, now) = (GroupState::default(), Duration::ZERO);
         let mut before = Reads::starting_after(1 << 40);
         let old_round = before.begin(1, true, now);

@@ -1,9 +1,10 @@
-//! Processes the raft-rs `Ready`s of all groups: sends messages, writes one batch and applies entries.
+//! Processes the raft-rs `Ready`s of all groups of a driver, the component that runs a set of Raft groups. Processing
+//! sends their messages, writes their data to disk as one batch, and applies their committed entries.
 //!
 //! The driver uses the asynchronous interface of raft-rs and does not wait for its disk. A leader's messages are sent
 //! at once. A follower's messages are sent when the state that they refer to is on disk. Until
-//! [`raft::RawNode::on_persist_ready`] is called, raft-rs neither counts a replica's own entry towards the quorum nor
-//! returns it as committed.
+//! [`raft::RawNode::on_persist_ready`] confirms that an entry is on the local disk, raft-rs does not count this replica
+//! towards the entry's quorum, and does not return the entry as committed.
 
 use std::time::Duration;
 
@@ -57,7 +58,7 @@ impl<M: Machine> Driver<M> {
         Ok(())
     }
 
-    /// Processes the storage thread's reports.
+    /// Handles the writes that the storage thread has completed.
     fn handle_reports(&mut self, now: Duration) -> Result<(), String> {
         while let Some(item) = self.disk.next_written()? {
             match item {
@@ -111,7 +112,7 @@ impl<M: Machine> Driver<M> {
         Ok(())
     }
 
-    /// Adds a group's `Ready` to the job.
+    /// Adds the entries and state changes of a group's `Ready` to `job`, the next disk write.
     fn write(&mut self, group_ready: &mut GroupReady, job: &mut Job) -> Result<(), String> {
         let group = &mut self.groups[group_ready.at];
         let (ready, replica_key) = (&group_ready.ready, group.replica_key);
@@ -126,10 +127,11 @@ impl<M: Machine> Driver<M> {
             job.sync |= group_ready.changes_vote;
             group_ready.unwritten |= group_ready.changes_vote;
         }
-        // A commit index alone is not worth a write, because the replica can learn it again. But every entry is written
-        // together with the current commit index, for the sake of joint configurations. A leader proposes to leave a
-        // joint configuration only after the entry that began it is committed. A replica that has stored the entry for
-        // leaving must still have that commit index after a crash, or it might campaign among the old voters alone.
+        // A changed commit index alone does not justify a write, because the replica can learn the index again.
+        // However, every entry is written together with the current commit index, because joint configurations need
+        // this. A leader proposes the entry that ends a joint configuration only after the entry that began it is
+        // committed. A replica that has stored the ending entry must still know after a crash that the beginning entry
+        // is committed. Otherwise it might hold an election among only the old voters.
         if group_ready.unwritten {
             log.put_hard_state(&mut job.batch);
             let (group, generation, number) =
@@ -167,7 +169,7 @@ impl<M: Machine> Driver<M> {
             (ready.take_messages(), ready.take_persisted_messages());
         let number = ready.number();
         group.raw.advance_append_async(ready);
-        // A sole voter becomes leader before its vote is on disk. Hold back its messages until then.
+        // A sole voter becomes leader before its vote is on disk. Hold back its messages until the vote is written.
         if changes_vote || !group.inflight.is_vote_persisted() {
             deferred.append(&mut immediate);
         }

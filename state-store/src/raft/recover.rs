@@ -1,7 +1,7 @@
 //! Recovers the control group after it has permanently lost its majority. The control group is the Raft group that
 //! stores membership and configuration. It is re-created from one replica's state as a new *generation*, and the
-//! replicas on the other remaining directors join that generation. Session groups are instead re-created as the control
-//! group directs ([`super::generation`]).
+//! replicas on the other remaining directors join that generation. The Raft groups that store sessions are recovered
+//! differently: they are re-created when the control group orders it ([`super::generation`]).
 
 use holdfast_schema::cluster::DirectorId;
 use raft::GetEntriesContext;
@@ -14,7 +14,7 @@ use super::group::{Group, ReplicaKey, bootstrap_in_term};
 use super::machine::{Machine, Records};
 use crate::codec::wire::Address;
 
-/// Where a replica's log ends.
+/// The position of the end of a replica's log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct LogEnd {
     /// The generation of the replica's group.
@@ -25,8 +25,8 @@ pub struct LogEnd {
     pub index: u64,
 }
 
-/// Computes the next generation's number and initial records from a state machine's records and its unapplied entries,
-/// or returns the reason why that is impossible.
+/// A function that computes the next generation's number and initial records from a state machine's records and its
+/// unapplied log entries. If the group cannot be re-created, the function returns the reason.
 pub type Rebuild = Box<dyn FnOnce(Records, Vec<Vec<u8>>) -> Result<(u32, Records), String> + Send>;
 
 impl<M: Machine> Driver<M> {
@@ -52,7 +52,7 @@ impl<M: Machine> Driver<M> {
         else {
             return Ok(Err("the local replica has halted".to_owned()));
         };
-        // Pending writes of the old generation must not overwrite the new one.
+        // Wait for the old generation's pending writes, so that they cannot overwrite the new generation's data.
         self.disk.wait_idle()?;
         let (generation, records) = match self.groups[at].rebuild_state(rebuild) {
             Ok(rebuilt) => rebuilt,
@@ -69,15 +69,15 @@ impl<M: Machine> Driver<M> {
         );
         bootstrap_in_term(&db, replica_key, term, &records).map_err(|e| e.to_string())?;
         machine.install(records)?;
-        // `bootstrap_in_term` has just written all records, so none of them is dirty.
+        // `bootstrap_in_term` has just written all records, so clear the list of records that still need to be written.
         machine.take_dirty();
         let group = Group::open_with(&db, replica_key, &self.config, state, machine);
         self.groups.insert(at, group.map_err(|e| e.to_string())?);
         Ok(Ok(()))
     }
 
-    /// Handles a member's message from a newer generation of the control group. This replica discards its state, joins
-    /// that generation and receives a snapshot.
+    /// Checks whether a member's message comes from a newer generation of the control group. If so, this replica
+    /// discards its state, joins that generation and later receives a snapshot.
     pub(super) fn follow_recovery(
         &mut self,
         from: DirectorId,
@@ -104,8 +104,8 @@ impl<M: Machine> Driver<M> {
 }
 
 impl<M: Machine> Group<M> {
-    /// The initial state of the next generation. It includes the unapplied entries at the end of the log, because they
-    /// may have been committed without this replica learning of it.
+    /// Computes the initial state of the next generation. The state includes the unapplied entries at the end of the
+    /// log, because those entries may have been committed without this replica's knowledge.
     fn rebuild_state(&self, rebuild: Rebuild) -> Result<(u32, Records), String> {
         if self.leader() != 0 {
             return Err("the group has a leader again".to_owned());

@@ -1,4 +1,5 @@
-//! Runs a Raft driver on its own thread, and provides the driver's input queue, clock and shutdown.
+//! Runs a Raft driver on its own thread, and provides the driver's input queue, clock and shutdown. A *driver* runs a
+//! set of Raft groups.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use crate::transport::Transport;
 
 /// The maximum number of inputs that may wait for a driver.
 const MAX_INPUTS: usize = 16_384;
-/// The maximum bytes of peers' messages that may wait for a driver.
+/// The maximum total size, in bytes, of the messages from peers that may wait in a driver's queue.
 const INPUT_BYTES: usize = 256 << 20;
 /// Maximum number of inputs that are handled between two polls.
 const INPUTS_PER_ROUND: usize = 256;
@@ -36,7 +37,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 pub struct Environment {
     /// The driver's database.
     pub db: Database,
-    /// The network.
+    /// The connections to the other directors.
     pub transport: Arc<dyn Transport>,
     /// The runtime that sends snapshots.
     pub runtime: tokio::runtime::Handle,
@@ -81,8 +82,8 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Queues an input. Returns false if the driver has stopped or its queue is full. A full queue is counted as a
-    /// dropped message.
+    /// Queues an input. Returns false if the driver has stopped or its queue is full. An input that does not fit in the
+    /// queue is counted as a dropped message.
     pub fn send(&self, input: Input) -> bool {
         let size = input.size();
         if size > 0 && self.bytes.fetch_add(size, Ordering::Relaxed) > INPUT_BYTES {
@@ -111,8 +112,8 @@ impl Handle {
         }
     }
 
-    /// Reports a membership change. The update is never lost. `routes` is called under a lock, so if two threads call
-    /// this concurrently, the driver gets the membership that was read later.
+    /// Reports a membership change. The update is never lost. `routes` is called under a lock. If two threads report a
+    /// change concurrently, the driver therefore gets the membership that was read later.
     pub fn set_members(&self, routes: impl FnOnce() -> Routes) {
         let mut members = self.updates.members.lock();
         *members = Some(Arc::new(routes()));
@@ -127,7 +128,7 @@ impl Handle {
     }
 
     fn wake(&self) {
-        // A driver whose queue is full is awake, and checks for updates in every round.
+        // A failed send is harmless. A driver with a full queue is already awake, and checks for updates in each loop.
         let _ = self.inputs.try_send(Input::Written);
     }
 
@@ -137,7 +138,8 @@ impl Handle {
     }
 }
 
-/// Creates a driver's input queue ahead of the driver, so that its state machines can hold the handle.
+/// Creates a driver's input queue. The queue is created before the driver, so that the driver's state machines can be
+/// given the queue's handle.
 pub fn inputs(metrics: &Arc<Metrics>) -> (Handle, Receiver<Input>) {
     let (inputs, queue) = sync_channel(MAX_INPUTS);
     let handle = Handle {

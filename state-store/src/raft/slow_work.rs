@@ -1,6 +1,6 @@
-//! Spreads slow work over several polls of a Raft driver. Two tasks are slow when there are many sessions: encoding a
-//! group's state as a snapshot *image* for a follower, and sending a group's whole state to a new *sink*, the receiver
-//! of applied session changes.
+//! Spreads slow work over several polls of a *driver*, which runs a set of Raft groups. Two tasks are slow when there
+//! are many sessions. The first is encoding a group's state as a snapshot *image* for a follower. The second is sending
+//! a group's whole state to a new *sink*, which is the receiver of applied session changes.
 //!
 //! Each poll performs each task for at most one group, so that all groups can send heartbeats in between. Without this
 //! limit, a director that leads all groups would send no heartbeat until the last group was done, and would lose the
@@ -23,14 +23,14 @@ impl<M: Machine> Driver<M> {
             || self.groups.iter().any(|g| !g.is_halted() && g.raw.store().needs_snapshot())
     }
 
-    /// Sends one group's state to the sink and builds one image, where needed.
+    /// Sends at most one group's state to the sink, and builds at most one snapshot image.
     pub(super) fn run_slow_work(&mut self, now: Duration) -> Result<(), String> {
         if let Some(group) = self.groups.get_mut(self.next_unsynced) {
             self.next_unsynced += 1;
             let synced = group.machine.sync_sink();
             group.state.set_sink_synced(synced);
         }
-        // Round robin, so that a group that keeps needing new images cannot starve the others.
+        // Visit the groups in round-robin order, so that a group that keeps needing images cannot starve the others.
         for _ in 0..self.groups.len() {
             self.image_cursor = (self.image_cursor + 1) % self.groups.len();
             if self.prepare_snapshot(self.image_cursor, now) {

@@ -1,4 +1,5 @@
-//! Publishes the state of a Raft group's replica from its driver to other threads.
+//! Publishes the state of a Raft group's replica to other threads. The state comes from the *driver*, the thread that
+//! runs the group.
 //!
 //! The *sink* receives the session changes that a group applies; in the daemon it is the session table. A group's
 //! *generation* increases whenever the group is re-created.
@@ -10,7 +11,7 @@ use raft::eraftpb::ConfState;
 
 use crate::codec::wire::ReplicaConfig;
 
-/// The state of one group's replica. Only the driver's thread writes it.
+/// The state of one group's replica. Only the driver modifies this state.
 #[derive(Default, Debug)]
 pub struct GroupState {
     leader: AtomicU64,
@@ -35,13 +36,13 @@ pub struct Progress {
     pub leader: u64,
     /// The current term.
     pub term: u64,
-    /// Committed index.
+    /// The index of the last committed entry.
     pub committed: u64,
-    /// Applied index.
+    /// The index of the last applied entry.
     pub applied: u64,
     /// The number of sessions in the state machine.
     pub sessions: u64,
-    /// Whether this replica leads.
+    /// Whether this replica is the leader.
     pub is_leader: bool,
 }
 
@@ -52,7 +53,8 @@ impl GroupState {
         self.committed.store(p.committed, Ordering::Relaxed);
         self.sessions.store(p.sessions, Ordering::Relaxed);
         self.is_leader.store(p.is_leader, Ordering::Relaxed);
-        // Release ordering: a thread that reads this index also sees all updates of a fully synced sink up to it.
+        // Release ordering: once the sink has the group's whole state, a thread that reads this index also sees the
+        // sink's updates for all entries up to the index.
         self.applied.store(p.applied, Ordering::Release);
     }
 
@@ -64,7 +66,7 @@ impl GroupState {
         self.replica.store(replica, Ordering::Relaxed);
     }
 
-    /// Must be called after the other setters, so that a thread that reads this generation then sees no state of an
+    /// Must be called after the other setters. A thread that reads the new generation then cannot see state from an
     /// older generation.
     pub(super) fn set_generation(&self, generation: u32) {
         self.generation.store(generation, Ordering::Release);
@@ -99,7 +101,7 @@ impl GroupState {
         }
     }
 
-    /// The configuration last applied here.
+    /// The Raft configuration that this replica applied last.
     pub fn conf(&self) -> ConfState {
         self.conf.lock().clone()
     }
@@ -121,12 +123,13 @@ impl GroupState {
         self.replica.load(Ordering::Relaxed)
     }
 
-    /// The generation of the group that this replica is in. Read it before the other fields.
+    /// The generation of the group that this replica is in. Read the generation before the other fields, so that they
+    /// cannot belong to an older generation.
     pub fn generation(&self) -> u32 {
         self.generation.load(Ordering::Acquire)
     }
 
-    /// Whether this replica has caught up with its leader once since it started.
+    /// Whether this replica has caught up with its leader at least once since the replica started.
     pub fn caught_up(&self) -> bool {
         self.caught_up.load(Ordering::Relaxed)
     }
@@ -135,8 +138,8 @@ impl GroupState {
         self.sink_synced.store(sink_synced, Ordering::Release);
     }
 
-    /// Whether the sink has received this group's whole state once. Groups send their state to a new sink one at a
-    /// time, and the other groups keep running meanwhile.
+    /// Whether this group has sent its whole state to the sink. Groups send their state to a new sink one at a time,
+    /// and the other groups keep running meanwhile.
     pub fn is_sink_synced(&self) -> bool {
         self.sink_synced.load(Ordering::Acquire)
     }
@@ -147,7 +150,7 @@ impl GroupState {
         self.caught_up() && self.is_sink_synced() && self.halted().is_none()
     }
 
-    /// Why this replica stopped working, if it did.
+    /// The reason why this replica stopped working. `None` if it is still working.
     pub fn halted(&self) -> Option<String> {
         self.halted.lock().clone()
     }

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use raft::eraftpb::Entry;
 
-/// The bytes of entries that are kept in memory. Older entries are read from the disk.
+/// The total size of the entries that are kept in memory, in bytes. Older entries are read from the disk.
 pub const MAX_BYTES: usize = 2 << 20;
 
 /// The approximate number of bytes that an entry occupies in memory.
@@ -18,8 +18,8 @@ pub struct Tail {
     bytes: usize,
     /// All entries up to this index are on disk. All later entries are in memory.
     written: u64,
-    /// The appends that are being written. Each has its `Ready` number and the index of its last entry that is still in
-    /// the log.
+    /// The pending disk writes. Each pair holds the write's number, which is that of its raft-rs `Ready`, and the index
+    /// of the write's last entry that has not been replaced since.
     appends: VecDeque<(u64, u64)>,
 }
 
@@ -42,7 +42,7 @@ impl Tail {
         self.appends.push_back((number, last));
     }
 
-    /// Records that all writes up to this number have completed.
+    /// Records that all writes up to and including write `number` have completed.
     pub fn mark_written(&mut self, number: u64) {
         while let Some((_, last)) = self.appends.front().filter(|(n, _)| *n <= number) {
             self.written = self.written.max(*last);
@@ -64,7 +64,8 @@ impl Tail {
                 self.bytes -= size(&removed);
             }
         }
-        // A write that is still pending may contain entries that have now been replaced.
+        // A pending write may contain entries that have now been replaced. Its completion must not mark their
+        // replacements as written.
         self.written = self.written.min(index - 1);
         self.appends.iter_mut().for_each(|(_, last)| *last = (*last).min(index - 1));
     }
@@ -117,7 +118,7 @@ mod tests {
             push(&mut tail, index, 1);
             tail.appended(index);
         }
-        assert_eq!(tail.first(), Some(2), "nothing is written");
+        assert_eq!(tail.first(), Some(2), "no entry is on disk yet, so all must stay in memory");
         tail.mark_written(5);
         assert_eq!(tail.first(), Some(6));
         tail.mark_written(9);

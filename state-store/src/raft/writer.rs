@@ -1,4 +1,5 @@
-//! Performs a Raft driver's writes on a separate thread, so that a slow disk delays no heartbeat.
+//! Performs a Raft driver's writes on a separate thread, so that a slow disk does not delay heartbeats. A *driver* runs
+//! a set of Raft groups, and a *job* is one atomic write.
 //!
 //! The thread reports completed writes on a dedicated channel. That channel cannot fill up, because it holds at most
 //! one report per outstanding job.
@@ -19,7 +20,7 @@ const JOBS_PER_SYNC: usize = 64;
 /// A write that takes longer than this is logged as a warning.
 const SLOW_WRITE: Duration = Duration::from_millis(200);
 
-/// Starts a storage thread; `driver` is woken when there are reports.
+/// Starts a storage thread. The thread wakes the driver through `driver` when writes have completed.
 pub fn start(
     name: &'static str,
     db: Database,
@@ -51,8 +52,8 @@ impl Writer for DriverEnd {
     }
 
     fn report(&mut self) -> Result<Option<Report>, WriterStopped> {
-        // Clear the flag so that later reports wake the driver again. A plain store could be reordered after the check
-        // for reports, and a report in between would not wake the driver.
+        // Clear the flag so that later reports wake the driver again. Use `swap`, because a plain store could be
+        // reordered after the `try_recv` below. A report that arrived between the two would then not wake the driver.
         self.notified.swap(false, Ordering::AcqRel);
         match self.reports.try_recv() {
             Ok(report) => Ok(Some(report)),
@@ -70,7 +71,7 @@ impl Drop for DriverEnd {
     fn drop(&mut self) {
         self.jobs = None;
         if let Some(thread) = self.thread.take() {
-            // Ignore a panic of the storage thread, because it has already stopped the driver.
+            // Ignore a panic of the storage thread, because such a panic has already made the driver stop.
             let _ = thread.join();
         }
     }
@@ -100,7 +101,7 @@ impl ThreadEnd {
     }
 
     /// Writes a sequence of queued jobs. If any job must be synced, only the last write is synced, and all jobs are
-    /// reported after that write. One fsync covers them all, because RocksDB syncs its whole log.
+    /// reported after that write. One fsync covers all the jobs, because RocksDB syncs its whole write-ahead log.
     fn write_run(&self, run: Vec<Job>, failed: &mut Option<String>) {
         let sync = run.iter().any(|job| job.sync);
         let last = run.len() - 1;
@@ -140,7 +141,7 @@ impl ThreadEnd {
 
     fn wake(&self) {
         if !self.notified.swap(true, Ordering::AcqRel) {
-            // A driver whose queue is full is awake, and looks for reports in every round.
+            // A failed send is harmless. A driver with a full queue is already awake, and checks for reports regularly.
             let _ = self.driver.try_send(Input::Written);
         }
     }
@@ -192,13 +193,17 @@ mod tests {
         for number in 1..=50 {
             disk.submit(job(b"k", true, number)).unwrap();
         }
-        assert_eq!(disk.next_written().unwrap(), None, "no report before the write");
+        assert_eq!(
+            disk.next_written().unwrap(),
+            None,
+            "no job may be reported before it is written"
+        );
         db.gate.set(Gate::Open);
         disk.wait_idle().unwrap();
         let syncs = metrics.synced_writes.load(Ordering::Relaxed);
         assert!(syncs <= 2, "expected one sync for the first job and one for the rest: {syncs}");
         let woken = queue.recv_timeout(Duration::from_secs(10));
-        assert!(matches!(woken, Ok(Input::Written)), "the driver is woken");
+        assert!(matches!(woken, Ok(Input::Written)), "the storage thread must wake the driver");
     }
 
     #[test]

@@ -1,15 +1,16 @@
 //! Finds idle sessions and advances the shard's clock. Both tasks run on the shard's leader. A shard, or session group,
-//! is one of the Raft groups that replicate sessions. Its clock is a time value in the replicated state.
+//! is one of the Raft groups that replicate sessions. The shard's clock is a time value in the replicated state.
 //!
-//! A session's owner is the director that forwards the client's packets. The owner reports a packet to the shard within
-//! a quarter of the idle timeout; such a report is called a refresh. An owner that dies may have forwarded packets
-//! until its last moment without reporting them. Its sessions therefore count as idle from its death, not from its last
-//! report. The same applies if the owner restarts at once, because it has lost the unreported activity.
+//! A session's *owner* is the director that forwards the client's packets. The owner reports client activity to the
+//! shard with a delay of up to a quarter of the idle timeout; such a report is called a *refresh*. An owner that dies
+//! may have forwarded packets until its last moment without reporting them. Its sessions therefore count as idle from
+//! the owner's death, not from the last refresh. The same rule applies if the owner restarts at once, because the
+//! restarted owner no longer knows of the unreported activity.
 //!
-//! A director that takes over a session reports that with its next refresh. If it dies first, no other director knows
-//! that the client was active. That is usually harmless, because directors probe both endpoints before they drop a
-//! session. A backend that replies directly to its client cannot be probed, so its sessions count as idle from the most
-//! recent death of any director.
+//! A director that takes over a session reports the takeover with its next refresh. If that director dies before the
+//! refresh, no other director knows that the client was active. This is usually harmless, because directors check with
+//! both endpoints whether a connection is alive before they drop its session. The check is impossible if the backend
+//! replies directly to the client, so such sessions count as idle from the most recent death of any director.
 //!
 //! A death is detected after a delay. An open session therefore expires only when enough time has passed for its
 //! owner's last report to arrive, or for the owner's death to be detected.
@@ -21,25 +22,26 @@ use holdfast_schema::session::{SessionChange, SessionRecord};
 
 use super::{Shard, last_seen};
 
-/// The most that one log entry may advance the shard's clock. The cap keeps a leader that was stalled from ageing all
-/// sessions at once.
+/// The maximum time by which one log entry may advance the shard's clock. Without this limit, a leader that was stalled
+/// would age all sessions at once.
 pub const MAX_CLOCK_STEP_MS: u32 = 2_000;
 
-/// How long a shard with sessions may go without an entry before the leader advances its clock.
+/// If a shard with sessions has had no log entry for this long, the leader proposes an entry to advance the clock.
 const CLOCK_PERIOD_MS: u64 = 1_000;
 
-/// Maximum number of sessions examined in one step.
+/// The maximum number of sessions examined in one step of the walk over a shard's sessions.
 const SCAN_BUDGET: usize = 4_096;
 
-/// How long (ms) it takes to detect an owner's death: until it is declared down or has restarted.
+/// The time needed to detect an owner's death, in milliseconds. A death is detected when the owner is declared down or
+/// has restarted.
 const DETECTION_MS: u64 = 2_000;
 
-/// The status of a session owner, as committed by the control group.
+/// The status of a session owner, as recorded in the cluster's committed member list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OwnerStatus {
     /// The director's boot count.
     pub incarnation: u64,
-    /// The director is down, or no longer a member.
+    /// Whether the director is down or is no longer a member.
     pub down: bool,
 }
 
@@ -53,21 +55,21 @@ impl OwnerStatus {
     }
 }
 
-/// The state of a leader's walk over a shard. A new leader starts from scratch.
+/// The state of a leader's periodic walk over a shard's sessions. A new leader starts with an empty state.
 #[derive(Default)]
 pub struct Expiry {
     /// Each director's status, and the time on the shard's clock when that status was first observed. A new leader has
-    /// no earlier observations, so these times are never before its election.
+    /// no earlier observations, so these times are never earlier than the leader's election.
     owners: BTreeMap<DirectorId, (OwnerStatus, u64)>,
     cursor: usize,
-    /// The leader's monotonic time (ms) up to which the shard's clock has been advanced.
+    /// The time up to which the shard's clock has been advanced, in milliseconds on the leader's monotonic clock.
     advanced_ms: Option<u64>,
-    /// When the last walk over the whole shard began (leader's monotonic ms).
+    /// The start time of the last walk over the whole shard, in milliseconds on the leader's monotonic clock.
     walk_began_ms: u64,
 }
 
 impl Expiry {
-    /// Returns the time (ms) by which an entry that is proposed now advances the shard's clock.
+    /// Returns the number of milliseconds by which an entry that is proposed now advances the shard's clock.
     pub fn elapsed(&mut self, now_ms: u64) -> u32 {
         let since = self.advanced_ms.replace(now_ms).map_or(0, |at| now_ms.saturating_sub(at));
         since.min(u64::from(MAX_CLOCK_STEP_MS)) as u32
@@ -99,8 +101,9 @@ impl Expiry {
         }
     }
 
-    /// Returns the expiries found in the next step of the walk. A walk over the whole shard begins at most once a
-    /// second, so that a proposed expiry is applied before its session is visited again.
+    /// Performs the next step of the walk, and returns an `Expire` change for each idle session that it finds. A walk
+    /// over the whole shard begins at most once a second, so that a proposed expiry is applied before its session is
+    /// visited again.
     pub fn step(
         &mut self,
         shard: &Shard,
@@ -131,8 +134,8 @@ impl Expiry {
                 if record.mode.is_direct() && record.flags.established() {
                     idle_since = idle_since.max(changed);
                 }
-                // Allow for a pending report of a packet, from the owner or from a director that took over. A half-open
-                // session that becomes established is reported at once.
+                // Allow time for a pending refresh, from the owner or from a director that took the session over. A
+                // half-open session that becomes established is reported at once.
                 limit += limit / 4 + DETECTION_MS;
             }
             if shard.clock_ms.saturating_sub(idle_since) > limit {

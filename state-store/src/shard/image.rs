@@ -1,6 +1,6 @@
-//! Converts a shard's state to and from the key-value records that checkpoints and snapshots hold. A shard, or session
-//! group, is one of the Raft groups that replicate sessions. The complete list of a shard's records is called its
-//! image. A tombstone marks a closed session that expired recently.
+//! Converts a shard's state to and from key-value records. The records are stored in snapshots and in *checkpoints*,
+//! which save the state to disk. A shard, or session group, is one of the Raft groups that replicate sessions. The
+//! complete list of a shard's records is its *image*. A *tombstone* marks a closed session that expired recently.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use super::Shard;
 use crate::codec::disk::{self, ShardMeta, StoredSession};
 use crate::codec::{self, CodecError};
 
-/// Key of the record that holds [`ShardMeta`]; sessions have longer keys.
+/// The key of the record that holds [`ShardMeta`]. It cannot collide with a session's key, which is longer.
 const META: &[u8] = b"m";
 
 /// The first byte of the keys of [`disk::Tombs`] records. The rest of the key is the time in seconds, big endian.
@@ -29,7 +29,7 @@ fn tombstones_record(tombstones: &[disk::Tombstone]) -> Vec<u8> {
 /// The records that have changed since the last checkpoint.
 #[derive(Default, Debug, PartialEq, Eq)]
 pub struct Dirty {
-    /// All previously stored records are obsolete.
+    /// Whether the whole state was replaced, so that all previously stored records are obsolete.
     pub replaced: bool,
     /// Changed records by key. `None` means that the record was deleted.
     pub records: Vec<(Vec<u8>, Option<Vec<u8>>)>,
@@ -51,7 +51,7 @@ impl Shard {
         codec::encode(&ShardMeta { clock_ms: self.clock_ms })
     }
 
-    /// Returns the records that changed since the last call.
+    /// Returns the records that have changed since the last call of this method.
     pub fn take_dirty(&mut self) -> Dirty {
         let replaced = std::mem::take(&mut self.replaced);
         let mut records: Vec<_> = std::mem::take(&mut self.dirty)

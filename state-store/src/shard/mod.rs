@@ -32,9 +32,9 @@ pub use image::Dirty;
 use table::Table;
 use tombstones::Tombstones;
 
-/// Maximum number of sessions in a shard. The limit must be the same on every replica, because it affects the result of
-/// a `Create` change. The largest `max-sessions` of a director, spread over 16 shards, is half of this limit, so a
-/// director reaches its own limit first.
+/// The maximum number of sessions in a shard. The limit must be the same on every replica, because it affects the
+/// result of a `Create` change. Even with the highest allowed `max-sessions` setting, a director's sessions fill each
+/// of 16 shards only halfway. A director therefore reaches its own limit first.
 pub const MAX_SESSIONS: usize = 1 << 23;
 
 /// The sessions of one shard.
@@ -42,7 +42,8 @@ pub struct Shard {
     clock_ms: u64,
     table: Table,
     tombstones: Tombstones,
-    /// Seconds of `tombstones` that changed since the last checkpoint.
+    /// Tombstones mark closed sessions that expired recently, and are grouped by second. This set lists the seconds
+    /// whose tombstones have changed since the state was last saved to disk.
     dirty_tombstones: BTreeSet<u64>,
     dirty: HashSet<FlowKey, ahash::RandomState>,
     replaced: bool,
@@ -82,8 +83,8 @@ impl Shard {
         }
     }
 
-    /// Disables the incarnation check, so that any change to a key applies to the stored session. This is a negative
-    /// control: it proves that the simulation detects the resulting errors.
+    /// Disables the incarnation check, so that any change to a key applies to the stored session. This deliberate bug
+    /// is used to prove that the simulation detects the resulting errors.
     #[cfg(any(test, feature = "simulation"))]
     pub fn set_without_incarnations(&mut self) {
         self.without_incarnations = true;
@@ -108,12 +109,12 @@ impl Shard {
         self.table.len() == 0
     }
 
-    /// The shard's clock (ms).
+    /// The shard's clock, in milliseconds.
     pub fn clock_ms(&self) -> u64 {
         self.clock_ms
     }
 
-    /// The session with this client key.
+    /// Returns the session whose client-side addresses and ports match `key`.
     pub fn find(&self, key: &FlowKey) -> Option<SessionRecord> {
         self.table.get(key).map(|s| to_record(s, self.clock_ms))
     }
@@ -123,8 +124,8 @@ impl Shard {
         self.table.iter().map(|s| to_record(s, self.clock_ms)).collect()
     }
 
-    /// Applies one log entry and notifies the sink. An entry that does not decode changes nothing. The replica must
-    /// then stop, because continuing would make it differ from the others.
+    /// Applies one log entry and notifies the sink. An entry that cannot be decoded changes nothing and returns an
+    /// error. The replica must then stop, because its state would otherwise differ from that of the other replicas.
     pub fn apply(
         &mut self,
         entry: &[u8],
@@ -153,8 +154,8 @@ impl Shard {
         Ok(done)
     }
 
-    /// Creates a session, idempotently. If a different session has the same key, only the session that supersedes the
-    /// other is kept. Returns false if the shard is full.
+    /// Creates a session. Repeating the call is harmless. If a different session already has the same key,
+    /// `SessionRecord::supersedes` decides which of the two is kept. Returns false if the shard is full.
     fn create(&mut self, record: SessionRecord, sink: Option<&dyn SessionSink>) -> bool {
         let (key, clock) = (record.key, self.clock_ms);
         let full = self.table.len() >= self.max_sessions;
@@ -212,9 +213,9 @@ impl Shard {
         self.dirty.insert(update.key);
         let Some(sink) = sink else { return };
         sink.updated(update);
-        // A director that had no quorum and was short of room may have freed its record while the session was
-        // half-open. Now that the session is established, the director needs a record, so pass the whole session to the
-        // sink.
+        // A director may have freed its local copy of this session while the session was half-open, if the director had
+        // no quorum and was short of space. The director needs the session now that it is established, so pass the
+        // whole session to the sink.
         let flags = existing.record.flags;
         if !was_established && flags.established() && !flags.closing() {
             sink.created(&to_record(existing, clock));
@@ -249,7 +250,8 @@ impl Shard {
     }
 }
 
-/// When a packet was last seen (ms on the shard's clock; 0 for anything before it began).
+/// The time of the session's last packet, in milliseconds on the shard's clock. The result is 0 for a packet from
+/// before that clock started.
 fn last_seen(session: &StoredSession) -> u64 {
     session.client_ms.max(session.backend_ms).max(0) as u64
 }
@@ -288,9 +290,9 @@ fn merge_record(existing: &mut StoredSession, new: &SessionRecord, clock_ms: u64
     );
 }
 
-/// Merges flags by OR. A closed session is kept for a short linger period, which begins when the merged flags first
-/// show that the session is closed. The period cannot begin earlier, because two directors may each have seen one FIN,
-/// and one of them may have reported its FIN late.
+/// Merges flags with a bitwise OR. A closed session is kept for a short time, which begins when the merged flags first
+/// show that the session is closed. That time is not counted from the last packet, because two directors may each have
+/// seen one FIN, and one director may have reported its FIN late.
 fn merge_flags(existing: &mut StoredSession, new: SessionFlags, clock_ms: u64) {
     let was_closing = existing.record.flags.closing();
     existing.record.flags = existing.record.flags.with(new);
@@ -299,8 +301,9 @@ fn merge_flags(existing: &mut StoredSession, new: SessionFlags, clock_ms: u64) {
     }
 }
 
-/// Keeps the later of two (last seen, sequence, ack) tuples. They are merged as a unit, because sequence numbers wrap.
-/// The clock advances in steps, so on a tie the tuple that was reported later wins.
+/// Keeps the more recent of two states of one direction, and returns whether `new` was kept. A state consists of the
+/// last packet's time, sequence number and acknowledgement number. The fields are taken together, because sequence
+/// numbers wrap and cannot be compared. The shard's clock advances in steps, so times can be equal; `new` then wins.
 fn merge_direction(
     existing: &mut DirectionState,
     existing_ms: &mut i64,

@@ -1,5 +1,5 @@
-//! Stores a shard's sessions by key, in numbered slots that can be scanned a limited number at a time. A shard, or
-//! session group, is one of the Raft groups that replicate sessions.
+//! Stores a shard's sessions by key. The sessions are kept in numbered slots, so that they can be scanned in small
+//! steps. A shard, or session group, is one of the Raft groups that replicate sessions.
 
 use std::collections::HashMap;
 
@@ -7,7 +7,8 @@ use holdfast_schema::flow::FlowKey;
 
 use crate::codec::disk::StoredSession;
 
-/// Sessions by key. Slots are reused. A walk by slot number visits every session that exists throughout the walk.
+/// The sessions, indexed by key. Slots are reused, but a session never moves to another slot. A scan in slot order
+/// therefore visits every session that exists for the whole duration of the scan.
 #[derive(Default)]
 pub struct Table {
     index: HashMap<FlowKey, u32, ahash::RandomState>,
@@ -16,7 +17,7 @@ pub struct Table {
 }
 
 impl Table {
-    /// How many sessions there are.
+    /// The number of sessions.
     pub fn len(&self) -> usize {
         self.index.len()
     }
@@ -63,7 +64,8 @@ impl Table {
         self.slots.iter().flatten()
     }
 
-    /// Returns the sessions in the `budget` slots from `cursor` on, and the next cursor (0 at the end of the walk).
+    /// Scans `budget` slots, starting at slot `cursor`. Returns their sessions and the cursor for the next call. The
+    /// returned cursor is 0 once the scan has reached the last slot.
     pub fn walk(
         &self,
         cursor: usize,

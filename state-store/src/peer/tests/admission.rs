@@ -1,5 +1,6 @@
-//! Tests which peers are admitted, and that a refused peer receives the reason. A peer is authenticated by the public
-//! key that is *pinned* for it in the member list.
+//! Tests which peers may connect, and that a refused peer is sent the reason for the refusal. A peer is authenticated
+//! by its *pinned* key, which is the public key that the member list gives for it. An *identity* is a director's
+//! private key and certificate. A *hello* is the first message on a connection, and contains the sender's ID.
 
 use std::sync::atomic::Ordering;
 
@@ -14,7 +15,7 @@ fn pair(first: Identity, second: Identity) -> (Node, Node) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pinned_key_is_accepted_with_expired_or_old_ca_certificate() {
+async fn pinned_key_is_accepted_even_if_certificate_is_expired_or_from_previous_ca() {
     let (ca, other_ca) = (TestCa::new(), TestCa::new());
     // One certificate has expired, and another is from the cluster's previous CA.
     let year = Duration::from_secs(365 * 24 * 60 * 60);
@@ -72,7 +73,7 @@ async fn unpinned_key_is_refused_in_both_directions() {
         .await;
     wait_until("the failure counter", || other.failures(HandshakeFailure::Refused) > 0).await;
     assert!(!honest.connected_to(2) && !other.connected_to(1));
-    // With a corrected member list, they connect.
+    // After the member list is corrected, the two directors connect.
     introduce(&[&honest, &other]);
     all_connected(&[&honest, &other]).await;
 }
@@ -105,7 +106,7 @@ async fn certificate_for_other_cluster_or_director_is_refused() {
     let reason = connection.closed().await.to_string();
     assert!(reason.contains("cluster"), "{reason}");
     wait_until("the failure counter", || node.failures(HandshakeFailure::WrongName) == 1).await;
-    // This member's hello contains another director's ID.
+    // This member presents its own certificate, but sends another director's ID in its hello.
     let impostor = raw_endpoint(Some(&member), &ca);
     let connection = dial(&impostor, &node, &ca).await;
     let hello = wire::Hello { director: id(3), purpose: wire::Purpose::Control };
@@ -122,7 +123,7 @@ async fn peer_connection_without_certificate_is_refused() {
     let ca = TestCa::new();
     let node = Node::start(ca.identity(1));
     let endpoint = raw_endpoint(None, &ca);
-    // TLS itself succeeds: the refusal comes after it.
+    // The TLS handshake succeeds, and the node refuses the connection afterwards.
     let connection = dial(&endpoint, &node, &ca).await;
     let reason = connection.closed().await.to_string();
     assert!(reason.contains("no certificate"), "{reason}");
@@ -195,7 +196,7 @@ async fn removed_member_is_disconnected_at_once() {
     assert!(nodes[0].connected_to(2) && nodes[1].connected_to(3));
 }
 
-/// An endpoint that presents this certificate, or none, and trusts the cluster of `trusted`.
+/// Creates an endpoint that presents the certificate of `identity`, if there is one, and trusts the CA `trusted`.
 fn raw_endpoint(identity: Option<&Identity>, trusted: &TestCa) -> quinn::Endpoint {
     endpoint(raw_client_config(identity, trusted))
 }
@@ -227,18 +228,20 @@ async fn dial(endpoint: &quinn::Endpoint, to: &Node, ca: &TestCa) -> quinn::Conn
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn new_director_at_peer_address_reports_removal() {
+async fn old_director_learns_of_its_removal_from_new_director_at_peer_address() {
     let ca = TestCa::new();
     let (successor, old) = pair(ca.identity(9), ca.identity(2));
     successor.network.set_members(std::slice::from_ref(&successor.info));
     successor.network.set_next_director_id(id(10));
-    // The old director dials director 1, but the cluster has been restored at that address with director 9.
+    // The old director dials director 1. However, the cluster was restored from a backup, and director 9 now listens at
+    // director 1's address.
     let key_fingerprint = ca.identity(1).fingerprint();
     let first = PeerInfo { id: id(1), key_fingerprint, ..successor.info.clone() };
     let known = [first, old.info.clone()];
     old.network.set_members(&known);
-    // The old director ignores the removal report at first, because it has no record of the allocated IDs. It then
-    // still ignores the report while the reporter's ID is not newer than its own view.
+    // Director 9 reports that the old director was removed. The old director ignores the report at first, because it
+    // does not know which IDs have been allocated. It also ignores the report while it believes that ID 9 was already
+    // allocated. It accepts the report only when ID 9 is newer than every ID that it knows.
     wait_until("refusals", || old.failures(HandshakeFailure::KeyNotPinned) > 1).await;
     old.network.set_next_director_id(id(10));
     let refused = old.failures(HandshakeFailure::KeyNotPinned);

@@ -114,7 +114,8 @@ async fn full_queue_drops_and_counts_oldest_messages() {
     let other = Node::start_with(identity, address, Recorder::new(), |_| {});
     introduce(&[&node, &other]);
     all_connected(&[&node, &other]).await;
-    // Stale messages were dropped as well. The remaining messages are the newest, and arrive in order.
+    // Messages that waited too long for the connection may have been dropped too. The remaining messages are the newest
+    // ones, and must arrive in order.
     node.network.send(id(2), TrafficClass::Log, vec![15].into());
     let received = &other.recorder.messages;
     wait_until("the last message", || received.lock().iter().any(|(_, _, m)| m[0] == 15)).await;

@@ -1,4 +1,4 @@
-//! Tests the join endpoint, for directors that have a token but no certificate yet.
+//! Tests join requests, which come from new directors that have a join token but no certificate yet.
 
 use std::sync::atomic::Ordering;
 
@@ -52,12 +52,12 @@ async fn joiner_trusts_only_the_cluster_in_its_token() {
     wrong.addresses = vec![impostor.info.address];
     let error = try_token(&wrong).await;
     assert!(error.contains("certificate"), "{error}");
-    // The secret was never sent to either server.
+    // The request, which stands for the token's secret, was never sent to either server.
     assert!(node.recorder.joins.lock().is_empty() && impostor.recorder.joins.lock().is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_address_is_tried_and_failures_are_reported() {
+async fn joiner_tries_each_address_and_reports_failures() {
     let ca = TestCa::new();
     let node = Node::start(ca.identity(1));
     // A bound socket that never answers.
@@ -105,7 +105,8 @@ async fn join_connection_allows_only_a_join_request() {
     endpoint.set_default_client_config(config);
     let name = crate::pki::director_name(id(1), authority.cluster());
     let connection = endpoint.connect(node.info.address, &name).unwrap().await.unwrap();
-    // On a join connection, a member's hello is just passed to the handler as a join request.
+    // Members begin a connection with a hello message. On a join connection, that message has no special meaning, and
+    // is passed to the handler as a join request.
     let hello = wire::Hello { director: id(1), purpose: wire::Purpose::Log };
     let (mut send, mut recv) = connection.open_bi().await.unwrap();
     send.write_all(&[&[wire::kind::HELLO], hello.encode().as_slice()].concat()).await.unwrap();

@@ -1,4 +1,4 @@
-//! Tests starting, stopping and restarting the transport of peers.
+//! Tests how the connections between directors behave when a director starts, stops or restarts.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -32,8 +32,8 @@ async fn peers_reconnect_after_a_restart_on_the_same_port() {
     assert!(first.network.metrics().reconnects.load(Ordering::Relaxed) > 0);
 }
 
-/// A peer crashes without closing its connections and restarts immediately. The old connection must end through the
-/// peer's first packet or its stateless reset, not through the idle timeout.
+/// A peer crashes without closing its connections and restarts immediately. The other director must detect the restart
+/// from the peer's first packet or from a QUIC stateless reset, without waiting for the idle timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn quick_restart_is_detected_by_stateless_reset() {
     let ca = TestCa::new();
@@ -42,7 +42,7 @@ async fn quick_restart_is_detected_by_stateless_reset() {
     let issued = ca.authority.sign(&key.request().unwrap(), id(2), SystemTime::now()).unwrap();
     let identity = Identity::new(&key, &issued.chain_pem).unwrap();
     // To simulate the crash, this endpoint stops answering without closing its connections. Another endpoint with the
-    // same identity then takes over its port.
+    // same key and certificate then takes over the port.
     let port = std::net::UdpSocket::bind(LOOPBACK).unwrap();
     let address = port.local_addr().unwrap();
     let server = tls::Tls::new(&identity).unwrap().server;
@@ -66,7 +66,7 @@ async fn quick_restart_is_detected_by_stateless_reset() {
         )
         .unwrap()
     });
-    // The endpoint answers hellos and nothing else.
+    // The endpoint answers only the hello, which is the first message on each connection.
     crashing.spawn(async move {
         while let Some(incoming) = endpoint.accept().await {
             tokio::spawn(async move {
@@ -83,7 +83,7 @@ async fn quick_restart_is_detected_by_stateless_reset() {
     });
     wait_until("the connection", || first.connected_to(2)).await;
     crashing.shutdown_background();
-    // The runtime drops the socket when its tasks have gone.
+    // The port is not free until the runtime has dropped its tasks, so retry the bind.
     let since = Instant::now();
     let restarted = loop {
         let config = NetworkConfig::new(address, Identity::new(&key, &issued.chain_pem).unwrap());
@@ -231,7 +231,7 @@ async fn heartbeats_continue_while_the_handler_blocks() {
     first.network.send(id(2), TrafficClass::Log, "hang".into());
     wait_until("the hang", || blocker.blocked.load(Ordering::SeqCst)).await;
     let before = first.heartbeats_from(2);
-    // Fifteen heartbeat intervals are longer than it takes to be declared down.
+    // Wait for fifteen heartbeats. A director that was silent for that long would be declared down.
     wait_until("heartbeats", || first.heartbeats_from(2) >= before + 15).await;
     assert_eq!(first.network.evaluate_liveness(), []);
     *blocker.released.lock() = true;

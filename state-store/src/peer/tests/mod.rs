@@ -1,5 +1,5 @@
-//! Provides the fixtures for the transport's tests. Several transports run in one process, on real loopback sockets
-//! whose ports the kernel chooses.
+//! Provides the fixtures for tests of the *transport*, the QUIC connections between directors. The transports of
+//! several directors run in one process, on real loopback sockets whose ports the kernel chooses.
 
 mod admission;
 mod delivery;
@@ -38,7 +38,7 @@ fn id(n: u32) -> DirectorId {
     DirectorId(n)
 }
 
-/// A cluster's CA, for issuing test identities.
+/// A cluster's CA, which issues test identities. An identity is a director's private key and certificate.
 struct TestCa {
     authority: Authority,
 }
@@ -65,17 +65,17 @@ impl TestCa {
     }
 }
 
-/// What a recorder does with a snapshot.
+/// Selects whether a `Recorder` accepts or refuses incoming snapshots.
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum OnSnapshot {
     Accept,
     Refuse,
 }
 
-/// The sender, the header, and the data or the reason why it is incomplete.
+/// A received snapshot: its sender, its header, and either its data or the error that interrupted the transfer.
 type Snapshot = (DirectorId, Bytes, Result<Vec<u8>, String>);
 
-/// Records everything that arrives.
+/// Records everything that a test director receives.
 struct Recorder {
     messages: Mutex<Vec<(DirectorId, TrafficClass, Bytes)>>,
     heartbeats: Mutex<Vec<(DirectorId, u64, Bytes)>>,
@@ -103,8 +103,8 @@ impl Recorder {
     }
 }
 
-/// The handler that fills a recorder. It echoes each request with the prefix `re`, but never answers the request
-/// `never`.
+/// The handler that stores incoming traffic in a `Recorder`. It echoes each request with the prefix `re`. The exception
+/// is a request with the text `never`, which gets no response.
 struct RecordingHandler(Arc<Recorder>);
 
 impl Inbound for RecordingHandler {

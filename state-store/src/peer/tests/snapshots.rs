@@ -1,4 +1,5 @@
-//! Tests that snapshots arrive complete or fail on both sides, and that they keep to the rate limit.
+//! Tests that a snapshot transfer either delivers the whole snapshot or fails on both sides, and that transfers respect
+//! the rate limit.
 
 use std::sync::atomic::Ordering;
 
@@ -10,7 +11,7 @@ fn pattern(length: usize) -> Vec<u8> {
     (0..length).map(|i| (i % 251) as u8).collect()
 }
 
-/// Splits the bytes into a stream of chunks of this size.
+/// Splits `bytes` into a stream of chunks of `size` bytes.
 fn chunked(
     bytes: &[u8],
     size: usize,
@@ -60,9 +61,9 @@ async fn many_concurrent_snapshots_all_arrive() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn source_failure_is_an_error_on_both_sides() {
+async fn failure_to_read_snapshot_fails_transfer_on_both_sides() {
     let (_ca, nodes) = connected(2).await;
-    // The source fails in the middle of the transfer.
+    // The stream that supplies the snapshot's data fails in the middle of the transfer.
     let metrics = nodes[1].network.metrics();
     let failure = stream::once(async move {
         let counters = metrics.classes().find(|(name, _)| *name == "snapshot").unwrap().1;
@@ -100,7 +101,7 @@ async fn refusal_reason_reaches_the_sender() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removing_peer_aborts_snapshot_on_both_sides() {
     let (_ca, nodes) = connected(2).await;
-    // A source that never ends.
+    // This snapshot's data never ends.
     let endless = stream::unfold((), |()| async {
         tokio::time::sleep(Duration::from_millis(1)).await;
         Some((Ok(Bytes::from_static(&[0; 1_000])), ()))

@@ -43,16 +43,17 @@ pub struct MemoryMachine {
     pub applied: Applied,
     pub members: Arc<Mutex<Vec<MemberView>>>,
     pub attached: Arc<AtomicBool>,
-    /// The generation and first replica that `Machine::target_generation` returns.
+    /// The value that `Machine::target_generation` returns: the generation (re-creation count) that the group should be
+    /// in, and the replica that creates that generation.
     pub target_generation: Arc<Mutex<Option<(u32, u64)>>>,
     pub dirty: Vec<u64>,
     pub replaced: bool,
-    /// A clock (ms) that advances whenever the state machine builds a snapshot image or sends its whole state to a
-    /// sink.
+    /// A simulated clock, in milliseconds. It advances whenever the state machine performs a slow task: building a
+    /// snapshot, or sending its whole state in `sync_sink`.
     pub slow: Option<Arc<AtomicU64>>,
 }
 
-/// The time (ms) by which building an image or syncing a sink advances the `slow` clock.
+/// The number of milliseconds by which each slow task advances the `slow` clock.
 pub const SLOW_MS: u64 = 300;
 
 impl MemoryMachine {
@@ -115,7 +116,7 @@ impl Machine for MemoryMachine {
     }
 }
 
-/// The in-memory network. It records the votes and the leader of each term.
+/// The in-memory network. It records the votes and the leader of each term, to check that elections are safe.
 #[derive(Default)]
 pub struct Net {
     /// The percentage of messages that are lost.
@@ -230,9 +231,9 @@ pub struct Node {
 pub struct TestCluster {
     pub net: Arc<Net>,
     pub nodes: Vec<Node>,
-    /// How many entries have been proposed.
+    /// The number of entries that have been proposed.
     pub proposed: u64,
-    /// The membership that the leaders use.
+    /// The member list from which a leader chooses its group's voters.
     pub members: Arc<Mutex<Vec<MemberView>>>,
     /// Metrics per replica, kept across restarts.
     metrics: Vec<Arc<Metrics>>,
@@ -241,7 +242,7 @@ pub struct TestCluster {
 }
 
 impl TestCluster {
-    /// Creates a lab with this many members, and starts none of them.
+    /// Creates a cluster of `replicas` members, and starts none of them.
     pub fn idle(replicas: u64) -> TestCluster {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
@@ -258,7 +259,7 @@ impl TestCluster {
         lab
     }
 
-    /// Creates a lab with this many running voters.
+    /// Creates a cluster of `replicas` members, starts them and waits until all are voters.
     pub fn voters(replicas: u64) -> TestCluster {
         let mut lab = TestCluster::idle(replicas);
         (1..=replicas).for_each(|replica| lab.start(replica));
@@ -357,7 +358,7 @@ impl TestCluster {
         self.node(replica).running.states[0].progress().is_leader
     }
 
-    /// Waits until all replicas agree on a leader, and returns it.
+    /// Waits until all replicas agree on a leader, and returns the leader's ID.
     pub fn leader(&self) -> u64 {
         let known = |lab: &TestCluster| {
             let leader = lab.nodes[0].running.states[0].progress().leader;
@@ -369,7 +370,7 @@ impl TestCluster {
         known(self).unwrap_or_else(|| self.leader())
     }
 
-    /// Proposes this many entries at a replica.
+    /// Proposes `entries` new entries at `replica`.
     pub fn propose(&mut self, replica: u64, entries: u64) {
         for _ in 0..entries {
             self.proposed += 1;
@@ -380,8 +381,8 @@ impl TestCluster {
         }
     }
 
-    /// Proposes until all replicas have applied an entry. Retries are needed because a leadership transfer may be in
-    /// progress.
+    /// Proposes an entry and waits until all replicas have applied it. Retries with a new entry if necessary, because a
+    /// proposal can be dropped during a leadership transfer.
     pub fn wait_for_progress(&mut self) {
         let started = Instant::now();
         loop {

@@ -51,7 +51,10 @@ fn check_disk_stall(of_leader: bool) {
         assert_eq!(lab.terms(), terms, "no election may take place");
     }
     let last = lab.proposed;
-    assert!(!TestCluster::has_applied(lab.node(stalled), last), "not applied before it is written");
+    assert!(
+        !TestCluster::has_applied(lab.node(stalled), last),
+        "the stalled replica must not apply an entry before writing it"
+    );
     lab.node(stalled).db.gate.set(Gate::Open);
     lab.wait_until("applied by all", |lab| {
         lab.nodes.iter().all(|n| (1..=last).all(|number| TestCluster::has_applied(n, number)))
@@ -71,7 +74,8 @@ fn stalled_follower_disk_causes_no_election() {
     check_disk_stall(false);
 }
 
-/// Collects the entries that any replica has applied. They count as acknowledged and must never be lost or changed.
+/// Collects the entries that any replica has applied. These entries count as acknowledged, so they must never be lost
+/// or changed.
 fn collect_acknowledged(lab: &TestCluster, acknowledged: &mut BTreeMap<u64, Vec<u8>>) {
     for node in &lab.nodes {
         for (index, data) in node.applied.lock().iter() {
@@ -148,7 +152,7 @@ fn replica_missing_acknowledged_entries_halts() {
 fn sole_voter_sends_nothing_until_vote_is_written() {
     let mut lab = TestCluster::idle(3);
     lab.start(1);
-    // The replica campaigns only at a later tick, so the disk stalls before the election.
+    // The replica starts an election only at a later tick, so the disk is already stalled by then.
     lab.node(1).db.gate.set(Gate::Stalled);
     lab.wait_until("the replica is elected", |lab| lab.is_leader(1));
     let started = Instant::now();
@@ -164,7 +168,7 @@ fn sole_voter_sends_nothing_until_vote_is_written() {
     lab.node(1).db.gate.set(Gate::Open);
     lab.wait_until("the entry is applied", |lab| TestCluster::has_applied(lab.node(1), 1));
     let syncs = lab.metrics(1).synced_writes.load(Ordering::Relaxed);
-    assert!(syncs > 0, "the vote must be synced even though entries are not");
+    assert!(syncs > 0, "the vote must be synced even though syncing of entries is off");
     (2..=3).for_each(|replica| lab.start(replica));
     lab.wait_until("all replicas have the entry", |lab| {
         lab.nodes.iter().all(|n| TestCluster::has_applied(n, 1))
@@ -220,8 +224,8 @@ fn stored_hard(db: &Database) -> HardState {
     hard
 }
 
-/// Truncating the log after a checkpoint also writes the current vote. That write must not reach the disk after the
-/// write of a newer vote.
+/// A *checkpoint* saves the state machine to disk, after which the log is truncated. The truncation also writes the
+/// current vote. That write must not reach the disk after the write of a newer vote.
 #[test]
 fn checkpoint_never_restores_an_older_vote() {
     let dir = tempfile::tempdir().unwrap();
@@ -252,14 +256,15 @@ fn checkpoint_never_restores_an_older_vote() {
 }
 
 #[test]
-fn updates_bypass_a_full_input_queue() {
+fn membership_and_sink_updates_arrive_despite_full_input_queue() {
     let mut lab = TestCluster::idle(2);
     let attached = Arc::new(AtomicBool::new(false));
     let (handle, queue) = inputs(lab.metrics(1));
     while handle.send(Input::FeedReady) {}
     handle.notify_attached();
     handle.set_members(|| Routes::from([(2, DirectorId(2))]));
-    // The driver starts without routes, so it can send only if the membership update reaches it.
+    // The driver starts without knowing which director hosts the other replica. It can therefore send a message only if
+    // the membership update reaches it.
     lab.start_with(1, Routes::new(), (handle, queue), attached.clone());
     lab.wait_until("a message to the other replica", |lab| !lab.net.leaders.lock().is_empty());
     lab.wait_until("the sink is attached", |_| attached.load(Ordering::Relaxed));
@@ -276,7 +281,7 @@ fn election_timeouts_derive_from_the_seed() {
         let mut group =
             Group::open(&db, replica_key, &config, |_| Ok(MemoryMachine::default())).unwrap();
         let mut timeout = |term| {
-            // raft-rs draws a timeout of its own here, which `tick` must override.
+            // `become_follower` makes raft-rs draw a random timeout of its own, which `tick` must override.
             group.raw.raft.become_follower(term, 0);
             group.tick();
             group.raw.raft.randomized_election_timeout()
@@ -287,7 +292,11 @@ fn election_timeouts_derive_from_the_seed() {
     assert_eq!(drawn, timeouts(7));
     assert_ne!(drawn, timeouts(8));
     let all: BTreeSet<usize> = drawn.into_iter().collect();
-    assert_eq!(all, (ELECTION_TICKS..2 * ELECTION_TICKS).collect(), "the whole range is used");
+    assert_eq!(
+        all,
+        (ELECTION_TICKS..2 * ELECTION_TICKS).collect(),
+        "the timeouts must cover the whole range"
+    );
 }
 
 #[test]
@@ -310,8 +319,8 @@ fn sole_voter_campaigns_only_after_pending_writes() {
     assert!(group.may_campaign());
 }
 
-/// Injects random faults. No replica may vote twice, no term may have two leaders (the network checks both), the
-/// replicas' entries must match, and no applied entry may be lost.
+/// Injects random faults. No replica may vote twice in a term, and no term may have two leaders; the test network
+/// checks these two rules. In addition, the replicas' entries must match, and no applied entry may be lost.
 #[test]
 fn replicas_agree_under_random_faults() {
     let seed = rand::random();

@@ -1,5 +1,6 @@
-//! Tests re-creating the control group from one replica, with crashes before, during and after the recovery. Each
-//! re-creation starts a new *generation* of the group.
+//! Tests re-creating the control group from one replica, with crashes before, during and after the recovery. The
+//! control group is the Raft group that stores membership and configuration. Each re-creation starts a new *generation*
+//! of the group.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +34,8 @@ impl Peers for NoPeers {
     fn send_snapshot(&self, _: DirectorId, _: Address, _: Bytes, _: Bytes) {}
 }
 
-/// Creates the disk of one of three voters. The log ends with an unapplied entry that issues a join token.
+/// Creates the disk of one replica in a group of three voters. The replica's log ends with an unapplied entry, whose
+/// command issues a join token.
 fn disk() -> SimulatedDisk {
     let disk = SimulatedDisk::new();
     let db = disk.database();
@@ -97,7 +99,7 @@ fn stored(disk: &SimulatedDisk) -> (u32, ControlRecord) {
     (stored_replica(&db, Address::CONTROL).unwrap().unwrap().generation, record)
 }
 
-/// Runs the driver for a few simulated seconds, and returns whether it then leads.
+/// Runs the replica for a few simulated seconds, and returns whether it is then the leader.
 fn becomes_leader(driver: &mut Driver<ControlMachine>, disk: &SimulatedDisk) -> bool {
     for ms in (0..5_000).step_by(10) {
         driver.poll(Duration::from_millis(ms)).unwrap();
@@ -110,7 +112,10 @@ fn becomes_leader(driver: &mut Driver<ControlMachine>, disk: &SimulatedDisk) -> 
 fn crash_during_recovery_leaves_old_or_new_generation() {
     let disk = disk();
     let (mut driver, _) = start(&disk);
-    assert!(!becomes_leader(&mut driver, &disk), "the other voters are gone");
+    assert!(
+        !becomes_leader(&mut driver, &disk),
+        "the replica cannot be elected without the other voters"
+    );
     // The disk fails during the recovery. The driver stops, and the next start finds the old state.
     let before = stored(&disk);
     disk.fail(Some("no space left"));
@@ -133,7 +138,10 @@ fn crash_during_recovery_leaves_old_or_new_generation() {
     disk.crash_machine(0);
     let (generation, record) = stored(&disk);
     assert_eq!((generation, record.cluster.control.generation), (2, 2));
-    assert!(record.cluster.tokens.contains_key("d4"), "the unapplied entry must be included");
+    assert!(
+        record.cluster.tokens.contains_key("d4"),
+        "the recovered state must include the unapplied entry"
+    );
     let (mut driver, _) = start(&disk);
     assert!(becomes_leader(&mut driver, &disk));
     assert!(driver.states()[0].progress().term > 4, "the term must keep increasing");
@@ -158,9 +166,16 @@ fn replica_joins_only_newer_generation_announced_by_member() {
         stored_replica(&disk.database(), Address::CONTROL).unwrap().unwrap()
     };
     let replica_key = |generation| ReplicaKey { group: Address::CONTROL, generation, replica: ME };
-    assert_eq!(deliver(9, 2, ME), replica_key(1), "from a non-member");
-    assert_eq!(deliver(2, 2, 7), replica_key(1), "for another replica");
+    assert_eq!(deliver(9, 2, ME), replica_key(1), "a message from a non-member must be ignored");
+    assert_eq!(deliver(2, 2, 7), replica_key(1), "a message for another replica must be ignored");
     assert_eq!(deliver(2, 3, ME), replica_key(3));
-    assert_eq!(deliver(2, 2, ME), replica_key(3), "an older generation");
-    assert!(!becomes_leader(&mut driver, &disk), "the replica waits for a snapshot");
+    assert_eq!(
+        deliver(2, 2, ME),
+        replica_key(3),
+        "a message from an older generation must be ignored"
+    );
+    assert!(
+        !becomes_leader(&mut driver, &disk),
+        "the replica must wait for a snapshot instead of becoming leader"
+    );
 }

@@ -1,7 +1,8 @@
-//! Tests Raft groups under load. Either a group has so many sessions that building a snapshot image takes longer than
-//! three heartbeats, or it has more changes than the link to its leader can carry.
+//! Tests Raft groups under two kinds of load. In the first, a group has so many sessions that building a snapshot takes
+//! three heartbeat intervals. In the second, a group has more changes than the connection to its leader can carry.
 //!
-//! The *sink* receives a group's applied session changes, and the *feed* queues the changes that wait to be proposed.
+//! The *sink* receives a group's applied session changes. A group *syncs* a new sink by sending it the group's whole
+//! state. The *feed* queues the changes that wait to be proposed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,13 +31,13 @@ use crate::simulation::SimulatedDisk;
 
 const GROUPS: u16 = 16;
 
-/// A director's outgoing messages, and the time of its last heartbeat to each group and replica.
+/// Records a director's outgoing messages, and the time of its last heartbeat to each replica of each group.
 #[derive(Default)]
 struct TestPeers {
     clock: Arc<AtomicU64>,
     outgoing: Mutex<Vec<Input>>,
     last_heartbeats: Mutex<BTreeMap<(u16, u64), u64>>,
-    /// The longest gap between two heartbeats of a leader (ms).
+    /// The longest gap between two heartbeats of a leader, in milliseconds.
     max_heartbeat_gap: AtomicU64,
     from: u32,
     congested: AtomicBool,
@@ -184,7 +185,7 @@ impl Pair {
         );
         assert!(
             max_heartbeat_gap < TICK * ELECTION_TICKS as u32,
-            "silent for {max_heartbeat_gap:?}"
+            "the leader sent no heartbeat for {max_heartbeat_gap:?}"
         );
     }
 }
@@ -210,7 +211,7 @@ fn heartbeats_continue_while_sink_is_synced() {
 }
 
 #[test]
-fn sink_is_incomplete_until_group_has_synced_it() {
+fn sink_is_incomplete_until_it_has_received_group_state() {
     let mut pair = Pair::new();
     let synced = |pair: &Pair| -> Vec<bool> {
         pair.directors[0].driver.states().iter().map(|state| state.is_sink_synced()).collect()
@@ -234,7 +235,7 @@ fn sink_is_incomplete_until_group_has_synced_it() {
     assert_eq!(
         sink_complete(&pair).last(),
         Some(&false),
-        "the group is confirmed before it has synced the sink"
+        "the last group must confirm its leadership before it has synced the sink"
     );
     pair.until("every group has synced the sink", |pair| !sink_complete(pair).contains(&false));
 }

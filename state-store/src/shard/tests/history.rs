@@ -5,7 +5,7 @@
 use super::*;
 use crate::codec::frames::history::{Checksum, SplitMix64, compare};
 
-/// The number of log entries in a generated history.
+/// The number of log entries that the test generates.
 const ENTRIES: usize = 3_000;
 
 /// Records every notification that a sink receives.
@@ -94,13 +94,13 @@ fn change(rng: &mut SplitMix64, clock_ms: u64) -> SessionChange {
 }
 
 #[test]
-fn the_same_changes_do_the_same_in_every_release() {
+fn log_entries_have_the_same_effect_in_every_release() {
     let (mut rng, mut sum) = (SplitMix64(11), Checksum::default());
     let (mut shard, sink) = (Shard::new(), RecordingSink::default());
     for _ in 0..ENTRIES {
         let clock_ms = shard.clock_ms();
         let mut changes: Vec<_> = (0..rng.below(12)).map(|_| change(&mut rng, clock_ms)).collect();
-        // Target stored sessions more often than random changes would.
+        // Random changes rarely match a stored session, so add some changes that target stored sessions.
         let mut records = shard.records();
         records.sort_by_key(|record| record.key);
         for stored in records {
