@@ -15,12 +15,12 @@ use crate::liveness::Decision;
 use crate::peer::{NetMetrics, PeerInfo, PeerLiveness, TrafficClass};
 use crate::pki::JoinToken;
 
-/// Sends to peers. No method blocks: those that need to wait return a future.
+/// Sends messages and requests to other directors. No method blocks: those that need to wait return a future.
 pub trait Transport: Send + Sync {
     /// Sends a message, best effort. Messages on the same `TrafficClass` stay in order.
     fn send(&self, to: DirectorId, class: TrafficClass, message: Bytes);
-    /// Whether the send queue to a peer is congested, so that non-urgent messages should be held back. A full queue
-    /// drops its oldest messages, including urgent ones.
+    /// Whether the send queue to a peer is congested. If so, non-urgent messages should be held back, because a full
+    /// queue drops its oldest messages, including urgent ones.
     fn is_congested(&self, to: DirectorId, class: TrafficClass) -> bool;
     /// Sends a request and waits for the reply.
     fn request(
@@ -39,12 +39,13 @@ pub trait Transport: Send + Sync {
     ) -> BoxFuture<'static, Result<(), String>>;
     /// Sets the members. All other directors are disconnected.
     fn set_members(&self, members: &[PeerInfo]);
-    /// Sets the next director ID to be allocated. A peer that has a lower ID but is not a member was removed, and is
-    /// notified of that. The value 0 disables the notification.
+    /// Sets the next director ID to be allocated. A peer that has a lower ID but is not a member must have been
+    /// removed, so the transport notifies that peer of its removal. The value 0 disables the notification.
     fn set_next_director_id(&self, below: DirectorId);
-    /// Sets this director's incarnation (boot count) once its start is committed, and starts the heartbeats.
+    /// Sets this director's incarnation (boot count) and starts the heartbeats. Called once the cluster has recorded
+    /// this director's start.
     fn set_incarnation(&self, incarnation: u64);
-    /// Uses a renewed certificate for new connections. A transport without certificates ignores it.
+    /// Uses a renewed certificate for new connections. A transport without certificates ignores this call.
     fn set_identity(&self, _identity: &Identity) -> Result<(), String> {
         Ok(())
     }
@@ -64,7 +65,7 @@ pub trait Transport: Send + Sync {
     fn close(&self) -> BoxFuture<'static, ()>;
 }
 
-/// Handles input from peers. It is called from network tasks and must not block.
+/// Handles input from peers. Its methods are called from network tasks and must not block.
 pub trait Receiver: Send + Sync {
     /// Handles a message that needs no reply.
     fn message(&self, from: DirectorId, message: Bytes);

@@ -26,7 +26,8 @@ pub struct Tombstones {
 }
 
 impl Tombstones {
-    /// Adds a tombstone for an expired session, if it had closed. Returns the second whose record changed.
+    /// Adds a tombstone for an expired session, if the session had closed. Tombstones are stored in one record per
+    /// second of the shard's clock. Returns the second whose record changed.
     pub fn add(
         &mut self,
         incarnation: &Incarnation,
@@ -47,9 +48,9 @@ impl Tombstones {
         self.count += 1;
     }
 
-    /// Whether a `Create` change must be rejected because it predates the end of its session. Such a change lacks some
-    /// of the tombstone's flags. A director that still sees packets has the closing flags, and may re-create the
-    /// session.
+    /// Whether a `Create` change must be rejected because it was made before its session closed. Such a change lacks
+    /// some of the tombstone's flags. A director that still sees packets of the session sends a change that has the
+    /// closing flags, and may therefore re-create the session.
     pub fn blocks_create(&self, incarnation: &Incarnation, flags: SessionFlags) -> bool {
         self.index.get(incarnation).is_some_and(|(_, known)| !flags.has(*known))
     }
@@ -73,7 +74,7 @@ impl Tombstones {
         removed
     }
 
-    /// The tombstones of one second.
+    /// Returns the tombstones of the sessions that expired in the given second.
     pub fn second(&self, second: u64) -> Option<&Vec<Tombstone>> {
         self.seconds.get(&second)
     }

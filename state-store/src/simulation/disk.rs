@@ -1,4 +1,5 @@
 //! Simulates a disk in memory. The disk completes writes on command, and loses data in a crash as a real disk does.
+//! The writes come as jobs from a driver, which is the component that runs a director's Raft replicas.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -31,7 +32,7 @@ struct Inner {
     boot_count: u64,
     queue: VecDeque<Job>,
     reports: VecDeque<Report>,
-    /// The error of an earlier job of this process. Nothing is written after it.
+    /// The error of an earlier job of this process. No job is written after one has failed.
     failed: Option<String>,
     waits: u64,
 }
@@ -169,8 +170,9 @@ impl SimulatedDisk {
         inner.fault = None;
     }
 
-    /// How often the driver blocked until everything was written (for a snapshot or a configuration change). Such
-    /// writes complete at once, so a caller that simulates a stall must delay the driver itself.
+    /// The number of times that the driver blocked until all its jobs were written, which it does for a snapshot or a
+    /// configuration change. Such writes complete at once, so a caller that simulates a stalled disk must delay the
+    /// driver by other means.
     pub fn waits(&self) -> u64 {
         self.inner.lock().waits
     }

@@ -1,5 +1,6 @@
-//! Finds the newest layout in the messages between directors, including nested frames. A layout is the version of a
-//! frame's encoding. A director must never receive a layout that is newer than its software release can read.
+//! Finds the newest layout that a message between directors uses. A frame is an encoded value, which may contain
+//! further frames, and a layout is the version of a frame's encoding. A director must never receive a layout that is
+//! newer than its software release can read.
 
 use holdfast_schema::format::Format;
 use protobuf::Message as _;

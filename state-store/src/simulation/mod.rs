@@ -1,16 +1,16 @@
 //! Exports the parts of the store that a deterministic cluster simulation needs: the logic that performs no I/O, and an
 //! in-memory disk.
 //!
-//! A simulated director has a [`SimulatedDisk`] for the control group and one for the session groups,
-//! opens [`Group`]s from them, and steps a [`Driver`] for each. Nothing here has a thread, a clock or
-//! randomness of its own: with the same seed in [`DriverConfig`], the same inputs at the same times
-//! give the same messages.
+//! A simulated director has one [`SimulatedDisk`] for the Raft group that stores membership and configuration, and one
+//! for the Raft groups that store sessions. It opens [`Group`]s from the disks and steps one [`Driver`] per disk, which
+//! runs those groups. None of these types has a thread, a clock or randomness of its own: with the same seed in
+//! [`DriverConfig`], the same inputs at the same times give the same messages.
 //!
 //! - Pass each input to [`Driver::handle_input`], then call [`Driver::poll`]. Poll again at [`Driver::next_deadline`].
 //! - The driver sends its messages to the given [`Peers`]. The receiving side decodes them with [`message`] and
 //!   [`snapshot`].
-//! - The driver's writes wait in the disk ([`SimulatedDisk::outstanding`]) until [`SimulatedDisk::write_next`]. Poll
-//!   the driver after that.
+//! - The driver's writes stay queued ([`SimulatedDisk::outstanding`]) until you call [`SimulatedDisk::write_next`].
+//!   Poll the driver after that call.
 
 mod disk;
 mod layouts;

@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn unsupported_format_error_includes_both_formats() {
+    fn unsupported_format_error_names_found_and_supported_format() {
         let folder = tempfile::tempdir().unwrap();
         check(folder.path()).unwrap();
         record(folder.path(), Format::NEWEST).unwrap();

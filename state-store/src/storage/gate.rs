@@ -4,7 +4,7 @@ use parking_lot::{Condvar, Mutex};
 
 use std::sync::Arc;
 
-/// How writes are treated.
+/// The setting that determines whether a database's writes succeed, block or fail.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Gate {
     /// Writes succeed.

@@ -1,8 +1,9 @@
-//! Stores this director's identity, and determines whether its disk can be trusted after the last shutdown.
+//! Stores this director's identity (its IDs, key and boot count), and determines whether its disk can be trusted after
+//! the last shutdown.
 //!
 //! A process crash loses nothing, because the kernel has all writes. A machine crash may lose writes that were not
-//! synced. Comparing the kernel's boot id with the one recorded at the last start distinguishes the two. A new boot id
-//! is harmless if the daemon recorded a clean shutdown.
+//! synced. To distinguish the two kinds of crash, the daemon compares the kernel's boot ID with the ID recorded at the
+//! last start. A new boot ID is harmless if the daemon recorded a clean shutdown.
 
 use super::{Batch, Database, spare};
 use crate::codec;
@@ -20,8 +21,8 @@ pub enum LastShutdown {
     Clean,
     /// The process died while the machine kept running, so no write was lost.
     Crash,
-    /// The machine went down while session groups were not being synced to disk, or a write failed. The stored state of
-    /// the session groups cannot be trusted.
+    /// The stored state of the Raft groups that hold sessions cannot be trusted. Either the machine went down while
+    /// their writes were not being synced to disk, or a write failed.
     Amnesia,
 }
 
@@ -33,7 +34,7 @@ pub fn read(db: &Database) -> Result<Option<Identity>, StoreError> {
     }
 }
 
-/// Writes and syncs the identity in the database, and then writes the spare copy in its file. The spare copy is
+/// Writes the identity to the database and syncs it, and then writes a spare copy to a separate file. The spare copy is
 /// therefore never newer than the database's record, unless the database has lost data.
 pub fn write(db: &Database, identity: &Identity) -> Result<(), StoreError> {
     let mut batch = Batch::default();

@@ -1,6 +1,6 @@
-//! Stores the replicated state in two RocksDB databases. One holds this director's identity and the control group (the
-//! Raft group for membership and configuration), and is always synced to disk. The other holds the Raft groups that
-//! store sessions.
+//! Stores the replicated state in two RocksDB databases. The first holds this director's identity (its IDs and key) and
+//! the control group (the Raft group for membership and configuration), and is always synced to disk. The second holds
+//! the Raft groups that store sessions.
 
 mod batch;
 pub mod format;
@@ -53,7 +53,7 @@ pub type Rows<'a> = Box<dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>), StoreErro
 
 /// The storage engine behind a database.
 pub trait Backend: Send + Sync {
-    /// The location of the records, for messages.
+    /// The location of the records, for use in error messages.
     fn location(&self) -> String;
     /// Reads one record.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError>;
@@ -110,7 +110,7 @@ impl Database {
         self.backend.get(key)
     }
 
-    /// Writes a batch atomically. With `sync`, it is on disk when this returns.
+    /// Writes a batch atomically. With `sync`, the batch is on disk when this function returns.
     pub fn write(&self, batch: &Batch, sync: bool) -> Result<(), StoreError> {
         #[cfg(test)]
         self.gate.pass().map_err(|e| storage_error(self.backend.location(), e))?;

@@ -29,8 +29,9 @@ impl Rocks {
         options.set_max_total_wal_size(256 << 20);
         options.set_keep_log_file_num(2);
         options.set_max_open_files(256);
-        // A truncated write at the end of the log was never acknowledged, so it can be dropped. Corruption earlier in
-        // the log must be an error; by default, RocksDB would silently drop everything after the corrupt record.
+        // A truncated write at the end of the write-ahead log was never acknowledged, so it can be dropped. Corruption
+        // earlier in that log must be an error. By default, RocksDB would silently drop everything after the corrupt
+        // record.
         options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
         let db = DB::open(&options, path).map_err(|e| {
             if e.kind() == ErrorKind::IOError && e.as_ref().contains("/LOCK: ") {
@@ -47,8 +48,8 @@ impl Rocks {
     }
 }
 
-/// Converts a RocksDB error. Lost records are distinguished from other failures, such as a full disk or a missing
-/// permission.
+/// Converts a RocksDB error. An error that indicates lost records becomes `Damaged`. Any other failure, such as a full
+/// disk or a missing permission, becomes `Storage`.
 fn error(path: &Path, cause: rocksdb::Error) -> StoreError {
     let is_data_loss = |text: &str| {
         text.contains("Input/output error") || text.contains("No such file or directory")

@@ -1,5 +1,5 @@
-//! Keeps a spare copy of the director's identity in a file beside the databases, so that the identity survives damage
-//! to the control group's database.
+//! Keeps a spare copy of the director's identity (its IDs and key) in a file beside the databases, so that the identity
+//! survives damage to the database that holds the original.
 
 use std::path::Path;
 
@@ -9,10 +9,10 @@ use crate::codec::disk::Identity;
 use crate::pki::{files, sha256};
 use crate::store::error::StoreError;
 
-/// The file holds a SHA-256 checksum, followed by the identity's frame.
+/// The name of the file, which holds a SHA-256 checksum followed by the encoded identity.
 const FILE: &str = "identity";
 
-/// Writes the copy atomically, readable only by the file's owner.
+/// Writes the copy atomically. Only the file's owner can read it.
 pub fn write(data_dir: &Path, identity: &Identity) -> Result<(), StoreError> {
     let frame = codec::encode(identity);
     let path = data_dir.join(FILE);

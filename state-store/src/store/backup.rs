@@ -14,7 +14,7 @@ use crate::peer::PeerInfo;
 use crate::pki::{Authority, DirectorKey, PkiError};
 
 impl Store {
-    /// The local copy of everything that a new director needs to restore this cluster.
+    /// Returns this director's copy of all the state that a new director needs in order to restore this cluster.
     pub fn backup_record(&self) -> Result<ControlRecord, StoreError> {
         self.member()?;
         let view = self.shared.published.view().ok_or(StoreError::NotMember)?;

@@ -39,7 +39,8 @@ fn unix_time() -> Duration {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
 }
 
-/// Whether a heartbeat recently arrived from a director, optionally from one specific incarnation.
+/// Whether a heartbeat recently arrived from `director`. If `incarnation` (a boot count) is given, the heartbeat must
+/// carry that boot count.
 pub(super) fn is_running(member: &Member, director: DirectorId, incarnation: Option<u64>) -> bool {
     member.transport.liveness().into_iter().any(|p| {
         p.id == director
@@ -89,7 +90,8 @@ impl Store {
                 return Err(StoreError::Deadline { operation, deadline_ms, cause });
             }
             let attempt = left.min(ATTEMPT_TIMEOUT);
-            // Try the peers in turn if no leader is known: this director just started, or its address is still unknown.
+            // If no leader is known, try the peers in turn. That happens when this director has just started, or when
+            // the leader does not know this director's address yet.
             let leader = hint.take().or_else(|| member.control_leader()).or_else(|| {
                 let peers = self.live_peers(&member);
                 round += 1;
@@ -123,7 +125,7 @@ impl Store {
         let ControlOutcome::Done { revision, membership_epoch, .. } = outcome else { return };
         let empty = |member: Arc<Member>| member.control.states[0].progress().applied == 0;
         if self.shared.member().is_some_and(empty) {
-            // The replica is still empty, and the leader has to discover it first.
+            // The local replica is still empty and receives nothing until the leader has discovered it, so do not wait.
             return;
         }
         let mut cluster = self.cluster();
@@ -164,8 +166,8 @@ impl Store {
         if let Some(refusal) = self.validate_as_leader(member, proposal).await {
             return Attempt::Decided(ControlOutcome::Refused(refusal));
         }
-        // A removed director must not receive the new CA key, because that machine may have been stolen, which may be
-        // why the CA is replaced.
+        // A removed director must not receive the new CA key. Its machine may have been stolen, and the theft may be
+        // the very reason for replacing the CA.
         if matches!(proposal.command, ControlCommand::ReplaceAuthority { .. })
             && self.has_removed_replicas(member)
         {
@@ -271,7 +273,8 @@ impl Store {
             ControlOutcome::Done { .. } => {}
             ControlOutcome::Refused(refusal) => return Err(StoreError::Refused(refusal)),
         }
-        // The CA may just have been replaced. Wait until the slot is applied locally, so that the CA is up to date.
+        // The token names the CA, which may just have been replaced. Once the slot is applied locally, this director's
+        // copy of the CA is up to date too, so wait for the slot.
         let mut updates = self.cluster();
         let open = |cluster: &Option<Arc<ClusterState>>| {
             let slot = cluster.as_ref().and_then(|cluster| cluster.tokens.get(name));

@@ -1,6 +1,6 @@
-//! Recovers from damage to a director's control database. This database holds the director's identity and its replica
-//! of the control group, the Raft group that stores membership and configuration. A spare copy of the identity is kept
-//! outside the database.
+//! Recovers from damage to a director's control database. This database holds the director's identity (its IDs and key)
+//! and its replica of the control group, the Raft group that stores membership and configuration. A spare copy of the
+//! identity is kept outside the database.
 //!
 //! A director that has lost part of the control log may have forgotten votes and acknowledgements, so it must not
 //! continue as the same replica. It moves the database aside and creates an empty replica with a new ID. That ID
@@ -28,9 +28,9 @@ use crate::storage::{Database, damaged, identity, spare, storage_error};
 
 /// Subdirectory of the data directory that holds the control group and the identity.
 const CONTROL: &str = "control";
-/// Where the first damaged database is moved.
+/// The subdirectory to which the first damaged database is moved.
 const FIRST_DAMAGED_DIR: &str = "control.damaged";
-/// Where the most recent damaged database is moved if the first damaged database has not been deleted yet.
+/// The subdirectory to which a later damaged database is moved while the first one has not been deleted.
 const LATEST_DAMAGED_DIR: &str = "control.damaged.2";
 /// The name of a marker file in the control database's directory. The file states why the database must no longer be
 /// used.
@@ -40,7 +40,7 @@ const DAMAGE_MARKER: &str = "DAMAGED";
 const RECOVERING_MESSAGE: &str = "the control log of this director is damaged: it gave up its vote and is \
     fetching the cluster state again; check the disk";
 
-/// Message while no leader is available to add the new replica.
+/// Message for a director that is waiting for a leader to add its new replica.
 const WAITING_MESSAGE: &str = "the control log of this director is damaged: it gave up its vote and is \
     waiting for the other directors to form a majority; if they cannot, stop this daemon and run \
     `holdfast cluster recover` on one of them";
@@ -48,13 +48,13 @@ const WAITING_MESSAGE: &str = "the control log of this director is damaged: it g
 /// Timeout of one attempt to commit `TakeSeat`.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The control database, ready for a start.
+/// The opened control database, from which the director can start.
 pub struct OpenedDatabase {
     /// The database.
     pub db: Database,
     /// This director's identity; `None` if it is not in a cluster yet.
     pub identity: Option<Identity>,
-    /// The control log is lost, so this director has to re-create its replica.
+    /// Whether the control log is lost, in which case this director has to re-create its replica.
     pub lost: bool,
 }
 
@@ -121,7 +121,8 @@ fn open_and_verify(
     Ok((db, Some(stored)))
 }
 
-/// Returns the identity with which the director can re-create its replica, or an error with the remedy if it cannot.
+/// Returns the identity with which the director can re-create its replica. If the director cannot recover, returns an
+/// error that tells the operator what to do.
 fn recovery_identity(
     spare: Option<Identity>,
     data_dir: &Path,
@@ -175,7 +176,8 @@ pub fn mark_damaged(data_dir: &Path, reason: &str) {
 }
 
 impl Store {
-    /// If this director's control replica was re-created, asks the control group to replace the old replica with it.
+    /// If this director's control replica was re-created, asks the control group to replace the old replica with the
+    /// new one.
     pub(super) async fn take_seat(&self, member: &Member) -> Result<(), StoreError> {
         let (director, replica) = (member.me, member.control.states[0].replica());
         let committed_replica = || {

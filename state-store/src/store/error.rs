@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use holdfast_schema::cluster::Refusal;
 
-/// The remedy for a machine whose director was removed.
+/// The instructions for bringing a removed director's machine back into the cluster.
 pub(super) const REJOIN_HINT: &str = "to bring this machine back, empty its data directory and start it \
                                     with a join token from `holdfast node add`";
 
@@ -49,7 +49,7 @@ pub enum StoreError {
         /// A description of the damage.
         cause: String,
     },
-    /// Damage that this director cannot repair by itself. Restarting it does not help.
+    /// The data has damage that this director cannot repair by itself. Restarting the director does not help.
     #[error("{cause}; {remedy}")]
     Lost {
         /// What is lost, and why it cannot be recovered automatically.
@@ -57,7 +57,7 @@ pub enum StoreError {
         /// What an operator has to do.
         remedy: String,
     },
-    /// The identity in the data directory does not belong to this machine, or no longer does.
+    /// The director identity (IDs and key) in the data directory does not belong to this machine, or no longer does.
     #[error("identity of {name}: {cause}; {remedy}")]
     Identity {
         /// The director's name.
@@ -67,13 +67,13 @@ pub enum StoreError {
         /// What the operator has to do.
         remedy: String,
     },
-    /// This director was a member, but was removed or superseded by another machine with its identity.
+    /// This director was a member, but it was removed, or another machine now runs with its identity.
     #[error("{0}; {REJOIN_HINT}")]
     Evicted(String),
     /// The join failed, for example because the token is invalid or is for another director.
     #[error("join refused: {0}")]
     Join(String),
-    /// The control group refused the command.
+    /// The control group (the Raft group for membership and configuration) refused the command.
     #[error("{}{}", .0.message, if .0.hint.is_empty() { String::new() } else { format!(" ({})", .0.hint) })]
     Refused(Refusal),
     /// The operation timed out.

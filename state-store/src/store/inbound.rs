@@ -89,7 +89,8 @@ impl Receiver for Inbox {
             let answer = match (store, codec::decode::<JoinAsk>(&request)) {
                 (_, Err(e)) => JoinAnswer::Refused(format!("the join request cannot be read: {e}")),
                 (None, _) => JoinAnswer::Again("the director is stopping".to_owned()),
-                // Reset `hops`: only members forward join requests, and they use their peer connections for that.
+                // Reset the forwarding count `hops`. This request comes directly from a joining director, because
+                // members forward join requests over their peer connections instead.
                 (Some(store), Ok(join_request)) => {
                     store.serve_join(JoinAsk { hops: 0, ..join_request }).await
                 }

@@ -32,7 +32,8 @@ impl Store {
         Ok(())
     }
 
-    /// Generates a new single-member cluster and writes it to disk, together with this director's identity.
+    /// Generates a new single-member cluster and writes it to disk, together with this director's identity (its IDs,
+    /// key and certificate).
     pub(super) fn create_cluster(&self, shards: u16) -> Result<Identity, StoreError> {
         let config = &self.shared.config;
         if shards == 0 || usize::from(shards) > BUCKETS {
@@ -66,7 +67,7 @@ impl Store {
         self.write_initial_state(&record, me, &key, issued.chain_pem)
     }
 
-    /// Writes a cluster whose only member is this director, together with this director's identity.
+    /// Writes the state of a cluster whose only member is this director to disk, together with the director's identity.
     pub(super) fn write_initial_state(
         &self,
         record: &ControlRecord,
@@ -100,7 +101,7 @@ impl Store {
             generations: record.shards.iter().map(|form| form.generation).collect(),
             cluster: Some(Box::new(View::of(record).cluster.as_ref().clone())),
         };
-        // Write the identity last, because its presence makes this director a member.
+        // Write the identity last, because a director counts as a member as soon as it has a stored identity.
         storage::identity::write(&self.shared.control_db, &identity)?;
         Ok(identity)
     }

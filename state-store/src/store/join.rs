@@ -110,7 +110,7 @@ impl Store {
             cluster: Some(cluster),
         };
         storage::identity::write(&self.shared.control_db, &identity)?;
-        // The identity now contains the key. If the removal fails, the leftover copy is harmless.
+        // The stored identity record now contains the key. If deleting the directory fails, the extra copy is harmless.
         let _ = std::fs::remove_dir_all(&folder);
         let member = self.start_member(identity).await?;
         member.set_announced();
@@ -144,7 +144,7 @@ impl Store {
         }
     }
 
-    /// Answers a join request from an unauthenticated peer, forwarding it to the leader if necessary.
+    /// Answers a join request from an unauthenticated peer. A follower forwards the request to the leader.
     pub(super) async fn serve_join(&self, request: JoinAsk) -> JoinAnswer {
         let Ok(member) = self.member() else {
             return JoinAnswer::Again("this director is not in a cluster".to_owned());
@@ -164,8 +164,8 @@ impl Store {
         }
     }
 
-    /// On the leader: validates the secret and expiry, proposes the join, and signs the certificate. Nothing is written
-    /// or signed for a requester without an open slot.
+    /// Handles a join request on the leader: validates the token's secret and expiry, proposes the join, and signs the
+    /// certificate. Nothing is written or signed for a requester without an open slot.
     async fn decide_join(&self, member: &super::Member, request: &JoinAsk) -> JoinAnswer {
         let secret_hash = sha256(&request.secret);
         let now = SystemTime::now();
@@ -209,7 +209,8 @@ impl Store {
             }
             Admission::Retry(director) => director,
             Admission::Open => {
-                // The director ID is not known yet. Signing only validates the request and yields the key fingerprint.
+                // The director ID is not known yet, so this certificate is discarded. Signing it serves only to
+                // validate the request and to obtain the key fingerprint.
                 let key_fingerprint = match sign(DirectorId::default()) {
                     Ok(issued) => issued.key_fingerprint,
                     Err(e) => return JoinAnswer::Refused(e.to_string()),

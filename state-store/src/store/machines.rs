@@ -36,8 +36,8 @@ const CONTROL_KEY: &[u8] = b"cluster";
 /// Maximum number of changes in a batch that a leader generates itself.
 const MAX_LEADER_BATCH: usize = 512;
 
-/// How many batches of the previous generation's sessions are proposed per tick. The leader has room for a few batches
-/// from every replica.
+/// The maximum number of batches per tick in which the previous generation's sessions are proposed again. The limit is
+/// low because the leader has room for only a few batches from each replica.
 const CARRIED_BATCHES_PER_TICK: usize = 8;
 
 /// The control group's state machine. It has no record until the leader's snapshot arrives.
@@ -60,7 +60,8 @@ pub fn control_record(records: &Records) -> Result<ControlRecord, String> {
     codec::decode(value.ok_or("the cluster's record is missing")?).map_err(|e| e.to_string())
 }
 
-/// The control group's state on this director's disk. It may lag slightly, or date from the end of the last run.
+/// Reads the control group's state from this director's disk. The stored state may lag slightly behind the log, or may
+/// date from the end of the daemon's last run.
 pub fn stored_record(db: &Database) -> Result<Option<ControlRecord>, StoreError> {
     let stored = db.get(&key(Address::CONTROL, Tag::Record, CONTROL_KEY))?;
     stored.map(|bytes| codec::decode(&bytes).map_err(|e| db.corrupt(e))).transpose()
@@ -83,8 +84,8 @@ impl ControlMachine {
         Ok(machine)
     }
 
-    /// Lets replicas that lost their data keep their IDs. This deliberate fault, set on all directors, proves that the
-    /// simulation detects the consequences.
+    /// Lets replicas that lost their data keep their IDs. The simulation sets this deliberate fault on all directors to
+    /// prove that its checks detect the consequences.
     #[cfg(any(test, feature = "simulation"))]
     pub fn set_without_replica_ids(&mut self) {
         self.without_replica_ids = true;
@@ -158,14 +159,15 @@ impl Machine for ControlMachine {
 
     fn role_changed(&mut self) {}
 
-    /// Control group generations start with [`Input::Recover`](crate::raft::Input::Recover) and spread through
-    /// messages. A log entry cannot start one, because the group that would have to commit it has lost its majority.
+    /// A new generation of the control group starts with [`Input::Recover`](crate::raft::Input::Recover), and the other
+    /// replicas learn of it from messages. A log entry cannot start a generation, because the group that would have to
+    /// commit the entry has lost its majority.
     fn target_generation(&self) -> Option<(u32, u64)> {
         None
     }
 
     fn carry_over(&mut self) {
-        // The published view remains until the snapshot arrives.
+        // The previously published cluster state stays visible until the new generation's snapshot arrives.
         self.record = None;
         self.dirty = false;
     }
@@ -199,7 +201,7 @@ pub struct ShardMachine {
     shard: Shard,
     expiry: Expiry,
     sink: Option<Arc<dyn SessionSink>>,
-    /// Sessions of an old generation that have not been proposed to the new one.
+    /// The sessions of an old generation that have not yet been proposed to the new generation.
     carried: Vec<SessionRecord>,
     context: ShardContext,
 }
@@ -352,7 +354,7 @@ mod tests {
     use crate::shard::tests::{entry, record};
     use crate::store::types::Limits;
 
-    /// The replica ID after a restart that lost the session data.
+    /// Returns the replica ID that a director has after a restart in which it lost its session data.
     fn replica_after_session_loss(without_replica_ids: bool) -> u64 {
         let records = control_records(&Cluster::of(2).record);
         let mut machine = ControlMachine::load(records, Arc::default()).unwrap();
@@ -397,7 +399,7 @@ mod tests {
         let mut proposed = BTreeMap::new();
         for _ in 0..20 {
             machine.tick();
-            assert!(feed.waiting() <= 3_000, "the queue limit applies to these proposals too");
+            assert!(feed.waiting() <= 3_000, "re-proposed sessions must respect the queue limit");
             for change in feed.take(0, 2_500) {
                 let SessionChange::Create(record) = change else { unreachable!("{change:?}") };
                 *proposed.entry(record.incarnation.counter).or_insert(0) += 1;

@@ -1,4 +1,5 @@
-//! Runs the components of a director that is a member of a cluster: its Raft drivers, its transport and its identity.
+//! Runs the components of a director that is a member of a cluster: its Raft drivers and its transport (the connections
+//! to other directors). Also maintains the director's identity, the stored record of its IDs, key and certificate.
 //!
 //! A driver is the component that runs the local replicas of one or more Raft groups. One driver runs the control
 //! group, which stores membership and configuration. Another runs the session groups (shards), which replicate
@@ -60,34 +61,35 @@ impl Groups {
 
 /// The running components of a cluster member.
 pub struct Member {
-    /// This director.
+    /// This director's ID.
     pub me: DirectorId,
     /// This director's boot count.
     pub incarnation: u64,
-    /// The network.
+    /// The connections to the other directors.
     pub transport: Arc<dyn Transport>,
     /// The control group.
     pub control: Groups,
-    /// The session groups. They start later than the rest if they have to wait for a new replica ID.
+    /// The session groups. If they have to wait for a new replica ID, they start later than the other components.
     pub sessions: OnceLock<Groups>,
     /// Changes that wait to be proposed.
     pub feed: Arc<Feed>,
     /// The young (not yet replicated) sessions that this director registers with other directors or holds for them.
     pub young: Arc<YoungSessions>,
-    /// How many shards there are.
+    /// The number of shards.
     pub shards: u16,
     /// The fatal error, if this director must not continue.
     pub fatal: Mutex<Option<String>>,
-    /// This director was removed, or superseded by another machine with its identity.
+    /// Whether this director was removed, or superseded by another machine with its identity.
     evicted: Mutex<bool>,
-    /// The boot count whose start has been recorded in the control group, or 0.
+    /// This director's boot count once the control group has recorded the current start, and 0 until then.
     pub announced: AtomicU64,
-    /// When this director last saw a change in the membership or in the planned changes (joins, drains and undrains).
+    /// The time at which this director last saw a change in the membership or in the list of planned operations (joins,
+    /// drains and undrains).
     pub last_change: Mutex<Instant>,
     /// Tasks that live as long as the member.
     pub tasks: Mutex<Vec<JoinHandle<()>>>,
     identity: Mutex<Identity>,
-    /// Expiry of the certificate (Unix time, s); 0 if unknown.
+    /// The expiry time of the certificate in Unix seconds, or 0 if it is unknown.
     certificate_expiry_s: AtomicI64,
     control_db: Database,
     deps: Dependencies,
@@ -282,7 +284,8 @@ impl Member {
         self.start_sessions()
     }
 
-    /// Installs the certificate that `renew_chain` returns, if any: first on disk, then for all new connections.
+    /// Installs the certificate that `renew_chain` returns, if any. The certificate is first written to disk and then
+    /// used for all new connections.
     pub fn renew(
         &self,
         renew_chain: impl FnOnce(&Identity) -> Result<Option<String>, PkiError>,
@@ -301,7 +304,7 @@ impl Member {
         Ok(true)
     }
 
-    /// When this director's certificate expires (Unix time, s).
+    /// The expiry time of this director's certificate, in Unix seconds.
     pub fn certificate_expiry_s(&self) -> Option<i64> {
         Some(self.certificate_expiry_s.load(Ordering::Relaxed)).filter(|s| *s != 0)
     }
@@ -387,7 +390,7 @@ impl Member {
         self.transport.set_incarnation(self.incarnation);
     }
 
-    /// The director that leads the control group, as far as is known here.
+    /// The director that leads the control group, as far as the local replica knows.
     pub fn control_leader(&self) -> Option<DirectorId> {
         let leader = self.control.states[0].progress().leader;
         (leader != 0).then_some(ControlFormation::director(leader))
@@ -403,8 +406,8 @@ impl Member {
         self.sessions.get()?.states.get(usize::from(shard))
     }
 
-    /// Why a local replica has halted, if any has. A halted session replica is marked as damaged and re-created at the
-    /// next start, because its disk may lack entries that it acknowledged.
+    /// Returns the reason why a local replica has halted, if any has. A halted session replica is marked as damaged and
+    /// re-created at the next start, because its disk may lack entries that the replica acknowledged.
     pub fn failure(&self) -> Option<String> {
         let halted = |groups: &Groups| groups.states.iter().find_map(|s| s.halted());
         if let Some(reason) = self.sessions.get().and_then(halted) {
@@ -461,7 +464,7 @@ impl Member {
             }
             member.control.stop();
         });
-        // A panic of a driver has been reported as a halted group.
+        // The result can be ignored: if a driver panicked, its groups have already been reported as halted.
         let _ = stopped.await;
         if self.failure().is_none() {
             let mut identity = self.identity.lock();

@@ -73,7 +73,7 @@ struct Shared {
     init_lock: tokio::sync::Mutex<()>,
     /// Held while the leader validates and commits a change that concurrent changes could invalidate.
     validation_lock: tokio::sync::Mutex<()>,
-    /// Which director currently has the right to re-create the control group.
+    /// Records which director currently has the right to re-create the control group.
     recovery_lease: parking_lot::Mutex<RecoveryLease>,
 }
 
@@ -101,13 +101,13 @@ impl Store {
         }
     }
 
-    /// Why this director no longer participates in the cluster, if that is the case: it was removed, or another machine
-    /// is running with its identity.
+    /// Returns the reason if this director no longer participates in the cluster. Either it was removed, or another
+    /// machine is running with its ID and key.
     pub fn eviction_reason(&self) -> Option<String> {
         self.shared.member()?.evicted()
     }
 
-    /// Counters of the peer transport, once this director is a member.
+    /// The counters of the connections to other directors. `None` until this director is a member.
     pub fn net_metrics(&self) -> Option<Arc<NetMetrics>> {
         self.shared.member()?.transport.metrics()
     }
@@ -120,7 +120,7 @@ impl Store {
         }
     }
 
-    /// This director's ID, once it is a member.
+    /// This director's ID. `None` until this director is a member.
     pub fn me(&self) -> Option<DirectorId> {
         self.shared.member().map(|m| m.me)
     }
@@ -135,8 +135,8 @@ impl Store {
         &self.shared.config.name
     }
 
-    /// Attaches the sink: the session table that receives applied sessions and answers queries. The sink first gets an
-    /// `installed` call with the current contents of each shard, and then every change.
+    /// Attaches the sink, which is the session table that receives applied sessions and answers other directors'
+    /// lookups. The sink first gets an `installed` call with the current contents of each shard, and then every change.
     pub fn attach_sink(&self, sink: Arc<dyn SessionSink>) {
         *self.shared.sink.write() = Some(sink);
         if let Some(member) = self.shared.member() {
@@ -150,7 +150,7 @@ impl Store {
     }
 
     /// Queues changes for one shard, to be sent to its leader in batches. Never blocks. A change can be lost if the
-    /// leader dies. The caller detects this because the change is not applied, and must propose it again.
+    /// leader dies. The caller notices the loss when the change is never applied, and must then propose it again.
     pub fn propose(&self, shard: ShardId, changes: Vec<SessionChange>) -> Result<(), Busy> {
         let metrics = &self.shared.metrics;
         let Some(member) = self.shared.member() else { return Err(Busy) };

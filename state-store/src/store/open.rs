@@ -1,5 +1,5 @@
-//! Opens the data directory, and starts this director as the cluster member whose identity is stored there. Each start
-//! is recorded in the control group, the Raft group that stores membership and configuration.
+//! Opens the data directory, and starts this director as the cluster member whose identity (IDs and key) is stored
+//! there. Each start is recorded in the control group, the Raft group that stores membership and configuration.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::storage::identity::{self, LastShutdown};
 use crate::storage::{self, Database};
 use crate::transport::Connector;
 
-/// How long `open` waits for the cluster to accept or refuse this start before it continues anyway.
+/// How long `open` waits for the cluster to accept or refuse this start. After this time, `open` continues anyway.
 const START_CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout of one attempt to record a start.
@@ -32,8 +32,9 @@ impl Store {
     /// Opens the data directory. Must be called within a tokio runtime. With an empty directory the
     /// store waits for [`Store::init_cluster`] or [`Store::join`].
     ///
-    /// Fails if the other members refuse this director within two seconds, because its disk is a copy or it was
-    /// removed. If they do not answer in that time, the store continues with the state on disk.
+    /// Fails if the other members refuse this director within two seconds. They refuse a director that was removed, or
+    /// whose data directory is a copy of another director's. If the members do not answer in that time, the store
+    /// continues with the state on disk.
     pub async fn open(config: StoreConfig) -> Result<Store, StoreError> {
         let quic = Quic { on_thread: config.on_peer_thread };
         Store::open_with(config, Arc::new(quic)).await
@@ -91,7 +92,7 @@ impl Store {
         }
         let sessions = Member::sessions_path(&shared.config.data_dir);
         if !sessions.exists() {
-            // The session data is lost, whatever the cause.
+            // The session database is missing, so its data is lost regardless of how the last run ended.
             end = LastShutdown::Amnesia;
         }
         if end == LastShutdown::Amnesia {
@@ -99,7 +100,8 @@ impl Store {
                 "the sessions on disk may be incomplete after the last shutdown; fetching them again"
             );
             identity.replica = ReplicaId(0);
-            // Record the loss before deleting the data, so that it is still known after a crash at this point.
+            // Record the loss before deleting the data, so that the loss is still known if the daemon crashes in
+            // between.
             identity::write(&shared.control_db, &identity)?;
             Database::destroy(&sessions)?;
         } else {
@@ -118,12 +120,12 @@ impl Store {
                 }
                 Err(e)
             }
-            // The start is recorded, or the task keeps trying in the background.
+            // Either the start was recorded, or the spawned task keeps trying in the background.
             _ => Ok(()),
         }
     }
 
-    /// Starts the transport, the Raft groups and the background tasks.
+    /// Starts the connections to other directors, the Raft groups and the background tasks.
     pub(super) async fn start_member(
         &self,
         mut identity: Identity,
@@ -155,7 +157,7 @@ impl Store {
             false => member.start_sessions(),
         };
         let sessions = match sessions {
-            // Only a restarted member recovers in this way: a new member has no sessions to fetch again.
+            // Only a restarted member discards damaged sessions and fetches them again. A new member has none to fetch.
             Err(StoreError::Damaged { cause, .. }) if member.incarnation > 1 => {
                 tracing::warn!(
                     cause,
@@ -174,8 +176,8 @@ impl Store {
         Ok(member)
     }
 
-    /// Makes the member visible to other tasks. Also passes it the cluster state and the sink (the receiver of applied
-    /// sessions), if they were set earlier.
+    /// Makes the member visible to other tasks. Also gives the member the cluster state and the sink (the receiver of
+    /// applied sessions), if those were set earlier.
     pub(super) fn publish_member(&self, member: &Arc<Member>) {
         *self.shared.member.write() = Some(member.clone());
         if let Some(view) = self.shared.published.view() {

@@ -21,7 +21,7 @@ pub struct View {
     pub cluster: Arc<ClusterState>,
     /// The current generation and first voter of each shard. A shard's generation increases whenever it is re-created.
     pub shards: Vec<ShardGeneration>,
-    /// PEM of the CA's key; empty until the state has been loaded from the control log.
+    /// The CA's key in PEM format. It is empty until the state has been loaded from the control group's log.
     pub ca_key: String,
 }
 
@@ -95,8 +95,8 @@ impl Published {
     }
 
     /// Publishes a new view, unless it is older than the current view. Older views occur after a restart: the last
-    /// saved membership is published first, and the log is then replayed from an earlier point. Neither the membership
-    /// epoch nor the revision ever decreases.
+    /// saved membership is published first, and the log is then replayed from an earlier point. The published
+    /// membership epoch and configuration revision (the version numbers of both) therefore never decrease.
     pub fn publish(&self, view: View) {
         let mut current = self.view.write();
         let cluster = view.cluster.clone();
@@ -113,7 +113,7 @@ impl Published {
         self.cluster.send_replace(Some(cluster));
     }
 
-    /// Waits for the outcome of a request that is about to be proposed here.
+    /// Returns a receiver for the outcome of a request that this director is about to propose.
     pub fn wait_for(&self, request: RequestId) -> oneshot::Receiver<ControlOutcome> {
         let (sender, receiver) = oneshot::channel();
         let mut waiters = self.waiters.lock();
@@ -149,7 +149,7 @@ mod tests {
         let checkpoint = cluster.record.clone();
         let lost = ControlCommand::Remove { director: DirectorId(3), force: Some("lost".into()) };
         cluster.expect_done(lost);
-        // The state saved in the identity is published first, then the checkpoint, then the log.
+        // As after a restart, publish the state saved by the last run, then the checkpoint, then the replayed log.
         let mut saved = view(&cluster.record);
         saved.ca_key.clear();
         published.publish(saved);

@@ -2,8 +2,8 @@
 //! this director. [`Query`] decides which queries to send and evaluates the replies. This module supplies the network
 //! and the clock.
 //!
-//! A query goes to the leader of the session's shard (the Raft group that replicates it) and to its witnesses (the
-//! directors that hold a copy until it is replicated).
+//! A query goes to the leader of the session's shard (the Raft group that replicates the session) and to the session's
+//! witnesses (the directors that hold a copy until the session is replicated).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,8 +48,9 @@ fn response_from_answer(answer: Answer) -> Response {
 
 impl Store {
     /// Queries the key's witnesses and the shard's leader for the key's session. The caller must already have searched
-    /// the local table, but this director still answers in its role as witness or leader. If the query revalidates a
-    /// possibly stale local record, `known` is that record's incarnation, which identifies one use of the key.
+    /// the local session table. This director is nevertheless queried too if it is a witness or the leader. If the
+    /// query checks whether a local record is stale, `known` is that record's incarnation, which distinguishes
+    /// successive connections with the same key.
     pub async fn query(
         &self,
         key: FlowKey,
@@ -139,7 +140,7 @@ impl Store {
         (to, answer.map_or(Answer::Failed, answer_from_response))
     }
 
-    /// This director's answer to a miss.
+    /// Returns this director's response to another director's query for `key`.
     pub(super) async fn answer_miss(&self, member: &Member, key: &FlowKey, shard: u16) -> Response {
         response_from_answer(self.compute_answer(member, key, shard).await)
     }
@@ -157,7 +158,7 @@ impl Store {
         let leads = member.shard_state(shard).is_some_and(|s| s.progress().is_leader);
         let confirmed = match member.sessions.get() {
             Some(sessions) if leads => confirm_leadership(sessions, shard).await,
-            // A deposed leader's "no" carries no more authority than that of any other director.
+            // A director that is not the leader, or no longer is, cannot rule out the session on the shard's behalf.
             _ => false,
         };
         if !member.shard_state(shard).is_some_and(|s| s.is_sink_complete()) {

@@ -143,7 +143,7 @@ impl Transport for Network {
     }
 }
 
-/// Passes inbound traffic to the store.
+/// Passes the messages and requests that arrive from other directors to the store.
 struct Adapter(Arc<dyn Receiver>);
 
 impl Inbound for Adapter {
@@ -189,6 +189,6 @@ impl Inbound for Adapter {
     }
 
     fn heartbeat(&self, _from: DirectorId, _incarnation: u64, _payload: Bytes) {
-        // The transport itself tracks the liveness reports in heartbeats.
+        // There is nothing to do, because `Network` itself tracks the liveness reports in heartbeats.
     }
 }

@@ -28,7 +28,8 @@ fn control_error(cause: &str) -> StoreError {
 
 impl Store {
     /// Reports the state of this director's control replica, so that the caller can determine whether the group is
-    /// lost. `recoverer` names a director that intends to re-create the group, which locks out all others for a while.
+    /// lost. `recoverer` names a director that intends to re-create the group. Naming it prevents all other directors
+    /// from doing so for a while.
     pub async fn recovery_report(
         &self,
         recoverer: Option<DirectorId>,
@@ -59,7 +60,7 @@ impl Store {
     }
 
     /// Checks whether this director may re-create the control group without the `lost` directors, based on the reports
-    /// of all others that responded. Returns the IDs of the lost directors.
+    /// of all other directors that responded. Returns the IDs of the lost directors.
     pub async fn check_recovery(
         &self,
         lost: &[String],

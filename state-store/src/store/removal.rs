@@ -1,5 +1,5 @@
 //! Removes directors from the cluster. Before a removal, the leader checks that every Raft group keeps its quorum. If
-//! necessary, the director's votes are first moved to other directors.
+//! necessary, the director's votes are first moved: other directors replace it as a voter.
 //!
 //! The control group is the Raft group that stores the cluster's membership and configuration. A shard, or session
 //! group, is one of the Raft groups that replicate sessions. A Raft group starts a new generation each time it is
@@ -33,8 +33,8 @@ fn votes_movable(view: &View, director: DirectorId) -> bool {
         && others >= membership::desired_voter_count(&members)
 }
 
-/// Selects the most up-to-date configuration of a shard: the highest applied index within the latest generation.
-/// Indexes restart when a shard is re-created, so the generation is compared first.
+/// Selects the most up-to-date Raft configuration of a shard, which is the one with the highest applied index in the
+/// latest generation. Indexes restart when a shard is re-created, so the generation is compared first.
 fn newest_config<'a>(
     configs: impl Iterator<Item = &'a ReplicaConfig>,
 ) -> Option<&'a ReplicaConfig> {
@@ -42,7 +42,7 @@ fn newest_config<'a>(
 }
 
 impl Store {
-    /// Checks the current Raft configurations, and returns an objection if a group needs this director for its quorum.
+    /// Checks the current Raft configurations, and returns an objection if a group needs `director` for its quorum.
     pub(super) async fn check_quorum(
         &self,
         member: &Member,
@@ -120,8 +120,8 @@ impl Store {
         }
     }
 
-    /// Treats `Evicted` as success when a director removes itself. It may learn of its removal before the response
-    /// arrives, and then receives no further messages.
+    /// Treats `Evicted` as success when a director removes itself. The director may learn of its removal before the
+    /// leader's response arrives. It is then disconnected and never receives that response.
     fn accept_own_removal(
         &self,
         director: DirectorId,

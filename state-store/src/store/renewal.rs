@@ -1,5 +1,6 @@
-//! Renews this director's certificate. The CA's key is part of the control group's state, which is replicated to every
-//! director. Each director therefore signs its own new certificate, without needing a leader, a quorum or an operator.
+//! Renews this director's certificate. The CA's key is part of the state of the control group, a Raft group that is
+//! replicated to every director. Each director therefore signs its own new certificate, without needing a leader, a
+//! quorum or an operator.
 
 use std::sync::Weak;
 use std::time::{Duration, SystemTime};
@@ -17,7 +18,8 @@ use crate::control;
 use crate::pki::{self, Authority, ClusterId, DirectorKey, PkiError, inspect_pem};
 use crate::storage::{Database, identity};
 
-/// How often a director checks its certificate. It polls because the system clock can be changed at any time.
+/// How often a director checks its certificate. Polling is used instead of a timer for the renewal date, because the
+/// system clock can be changed at any time.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Returns a new certificate chain if the current chain is due for renewal or was signed by another CA. Returns `None`
@@ -91,7 +93,7 @@ pub(super) async fn run(shared: Weak<Shared>, member: Weak<Member>) {
 }
 
 impl Store {
-    /// When this director's certificate expires (Unix time, s).
+    /// The expiry time of this director's certificate, in Unix seconds.
     pub fn certificate_expiry_s(&self) -> Option<i64> {
         self.shared.member().and_then(|member| member.certificate_expiry_s())
     }
@@ -133,7 +135,7 @@ impl Store {
     }
 }
 
-/// When the cluster's CA certificate expires (Unix time, s).
+/// The expiry time of the cluster's CA certificate, in Unix seconds.
 pub fn authority_expiry_s(cluster: &ClusterState) -> Option<i64> {
     inspect_pem(&cluster.ca_certificate).ok().map(|facts| facts.not_after_s)
 }
@@ -146,8 +148,8 @@ mod tests {
 
     const DAY: Duration = Duration::from_secs(86_400);
 
-    /// Returns the identity of a director whose certificate was issued at `issued_at`, its cluster state and the CA's
-    /// key.
+    /// Returns a director's identity record with a certificate issued at `issued_at`, together with the cluster state
+    /// and the CA's key.
     fn certified(issued_at: SystemTime) -> (Identity, ClusterState, String) {
         let id = ClusterId::random();
         let authority = Authority::create(id, issued_at).unwrap();
@@ -196,8 +198,9 @@ mod tests {
         let (identity, mut cluster, _) = certified(now);
         let other = Authority::create(identity.cluster_id.parse().unwrap(), now).unwrap();
         cluster.ca_certificate = other.certificate_pem().to_owned();
-        let chain =
-            renew_if_due(&identity, &cluster, &other.key_pem(), now).unwrap().expect("renewed");
+        let chain = renew_if_due(&identity, &cluster, &other.key_pem(), now)
+            .unwrap()
+            .expect("renewal is due");
         assert_eq!(tls_identity(&identity, &chain).authority_fingerprint(), other.fingerprint());
         let again = Identity { chain_pem: chain, ..identity };
         assert_eq!(renew_if_due(&again, &cluster, &other.key_pem(), now).unwrap(), None);

@@ -12,7 +12,7 @@ use super::published::View;
 use super::types::{GroupStatus, PeerStatus};
 use crate::raft::GroupState;
 
-/// A peer without a heartbeat for this long is reported as not up, even if it has not been declared down.
+/// A peer that has sent no heartbeat for this long is reported with `up` false, even if it has not been declared down.
 const SILENT_MS: u64 = 1_000;
 
 fn group_status(
@@ -69,15 +69,15 @@ impl Store {
             .collect()
     }
 
-    /// The Raft groups as this director sees them, control first.
+    /// The Raft groups as this director sees them, starting with the control group.
     pub fn groups(&self) -> Vec<GroupStatus> {
         let Some(member) = self.shared.member() else { return Vec::new() };
         let view = self.shared.published.view();
         let local_replica = member.control.states[0].replica();
         let of_control = |replica: u64| {
             let other = view.as_ref().and_then(|v| v.control_director(replica));
-            // After this director has re-created its control replica, it may use the new replica ID before its cluster
-            // state includes that ID.
+            // After this director has re-created its control replica, it may be using the new replica ID before that ID
+            // appears in the published cluster state.
             if replica == local_replica {
                 Some(member.me)
             } else {
@@ -103,8 +103,8 @@ impl Store {
         led_shards.map(|(shard, _)| ShardId(shard)).collect()
     }
 
-    /// Why a local replica has halted permanently, if any has. The process should then restart, because the other
-    /// members rely on this director for as long as it appears to be alive.
+    /// Returns the reason if a local replica has halted permanently. The process should then restart, because the other
+    /// members keep relying on this director for as long as it appears to be alive.
     pub fn failure(&self) -> Option<String> {
         self.shared.member().and_then(|m| m.failure())
     }
@@ -124,7 +124,7 @@ impl Store {
         shards_with_leader.map(|(shard, _)| ShardId(shard)).collect()
     }
 
-    /// Checks that this director has caught up with every group since it started. The error gives the reason if not.
+    /// Checks that this director has caught up with every group since it started. If not, the error gives the reason.
     pub fn caught_up(&self) -> Result<(), String> {
         let Some(member) = self.shared.member() else {
             return Err("not in a cluster yet".to_owned());

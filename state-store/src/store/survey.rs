@@ -16,7 +16,7 @@ use crate::codec::wire::{ControlEntry, ReplicaConfig};
 /// How often the control leader looks for shards without a majority.
 pub const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A shard counts as lost if all members respond for this long and none of them knows its voters.
+/// A shard counts as lost if, for this long, all members respond and none of them knows the shard's voters.
 const VOTERS_UNKNOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Grace period after a shard was re-created, during which its replicas start and elect a leader.
@@ -46,7 +46,7 @@ impl LostShard {
 struct ShardObservation {
     /// The time since which no member has reported the shard's voters.
     voters_unknown_since: Option<Duration>,
-    /// When the shard was last re-created.
+    /// The time at which the shard was last re-created.
     recreated_at: Option<Duration>,
 }
 
@@ -58,7 +58,8 @@ pub struct Survey {
 }
 
 impl Survey {
-    /// Resets the observations, because every shard has a leader or this director is not the control leader.
+    /// Resets the observations. Call this when every shard has a leader, or when this director is not the control
+    /// leader.
     pub fn reset(&mut self) {
         self.shards.iter_mut().for_each(|observation| observation.voters_unknown_since = None);
     }
@@ -133,9 +134,10 @@ fn first_voter<'a>(
     }
 }
 
-/// Whether this configuration can no longer commit anything, not even a configuration change. A joint configuration
-/// needs a majority in each half. However, some voters may already have left the joint configuration, so all remaining
-/// voters of both halves must have responded.
+/// Whether this Raft configuration can no longer commit anything, not even a configuration change. A joint
+/// configuration needs a majority in both the old and the new set of voters. However, some voters may already have
+/// moved on to the next configuration. A joint configuration therefore counts as lost only if all surviving voters of
+/// both sets have responded.
 fn has_lost_majority(
     cluster: &ClusterState,
     form: &ReplicaConfig,
@@ -213,11 +215,12 @@ mod tests {
             )
         };
         assert_eq!(voter_for(1, &[&old]), Some(me));
-        assert_eq!(voter_for(2, &[&old, &new]), None, "already re-created");
+        assert_eq!(voter_for(2, &[&old, &new]), None, "the shard has already been re-created");
         assert_eq!(voter_for(2, &[&old]), None, "generation 2 has not started yet");
     }
 
-    /// A joint configuration needs both halves. Replicas 4 and 5 lose their data and return as 6 and 7.
+    /// A joint configuration needs a majority in both of its voter sets (halves). In this test, replicas 4 and 5 lose
+    /// their data and return as replicas 6 and 7.
     #[test]
     fn joint_configuration_is_lost_if_either_half_lacks_majority() {
         let members = |replicas: [u64; 5]| {
@@ -249,15 +252,19 @@ mod tests {
         };
         for form in [&joint, &mirrored] {
             assert_eq!(voter_for([1, 2, 3, 4, 5], form, 5), None);
-            assert_eq!(voter_for([1, 2, 3, 4, 7], form, 5), None, "1 and 4 are a majority");
+            assert_eq!(
+                voter_for([1, 2, 3, 4, 7], form, 5),
+                None,
+                "replicas 1 and 4 are a majority"
+            );
             assert!(
                 voter_for([1, 2, 3, 6, 7], form, 5).is_some(),
-                "1 is not a majority of 1, 4 and 5"
+                "replica 1 alone is not a majority of 1, 4 and 5"
             );
             assert_eq!(
                 voter_for([1, 2, 3, 6, 7], form, 2),
                 None,
-                "3 may have left the joint configuration"
+                "replica 3 did not respond and may have left the joint configuration"
             );
             assert!(voter_for([1, 2, 3, 6, 7], form, 3).is_some());
         }
@@ -276,7 +283,7 @@ mod tests {
         assert!(survey.find_lost_shards(s(0), &view, &leaderless, &empty).is_empty());
         assert!(
             survey.find_lost_shards(s(2), &view, &leaderless, &[]).is_empty(),
-            "a silent member may have the voters"
+            "a member that did not respond may know the voters"
         );
         assert!(survey.find_lost_shards(s(3), &view, &leaderless, &empty).is_empty());
         assert!(

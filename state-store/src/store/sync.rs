@@ -85,7 +85,8 @@ impl Store {
         }
     }
 
-    /// Commits a no-op in each shard that this director leads. Returns the indexes, with 0 for the other shards.
+    /// Commits a no-op in each of `shards` that this director leads. Returns the log index of each no-op, or 0 for a
+    /// shard in which none was committed.
     pub(super) async fn barrier_local(&self, member: &Member, shards: &[u16]) -> Vec<u64> {
         let Some(sessions) = member.sessions.get() else { return vec![0; shards.len()] };
         join_all(shards.iter().map(|shard| async move {

@@ -1,6 +1,6 @@
 //! Tests the store's startup step by step, in a cluster with a single member. The sink is the receiver of applied
 //! session changes; in the daemon, it is the director's session table. A shard, or session group, is one of the Raft
-//! groups that replicate sessions. A miss is a packet whose session a director does not have.
+//! groups that replicate sessions.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -25,8 +25,8 @@ use crate::shard::tests::key;
 
 const SHARDS: u16 = 4;
 
-/// A sink that stores nothing. It reports each installed shard on a channel, and blocks until the report is received or
-/// the receiver is dropped.
+/// A sink that stores nothing. It reports each shard that is loaded into it on a channel, and blocks until the report
+/// is received or the receiver is dropped.
 pub struct NullSink(mpsc::SyncSender<ShardId>);
 
 /// Creates the sink and the receiver for its reports.
@@ -48,7 +48,7 @@ impl SessionSink for NullSink {
     }
 }
 
-/// A stub for the node layer, since a lone director receives no calls.
+/// A stub handler for calls from other directors. A lone director receives none.
 struct NoCalls;
 
 impl PeerCalls for NoCalls {
@@ -67,7 +67,7 @@ async fn waiting() -> (tempfile::TempDir, Store) {
     (dir, store)
 }
 
-/// A member in mid-startup: neither it nor its session groups have been published yet.
+/// Returns a member in mid-startup and its session groups. Neither has been published (made visible to other tasks).
 fn starting(store: &Store) -> (Arc<Member>, Groups) {
     let shared = &store.shared;
     let identity = store.create_cluster(SHARDS).unwrap();
@@ -124,7 +124,7 @@ async fn sink_receives_all_shards_in_any_startup_order() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn miss_is_not_denied_until_sink_is_loaded() {
+async fn store_does_not_report_session_absent_until_sink_is_loaded() {
     let (_dir, store) = waiting().await;
     store.init_cluster(SHARDS).await.unwrap();
     wait_until("caught up", || store.caught_up().is_ok()).await;
@@ -132,8 +132,8 @@ async fn miss_is_not_denied_until_sink_is_loaded() {
     let (sink, installed) = null_sink();
     store.attach_sink(sink);
     let query = || store.answer_miss(&member, &key, last);
-    // The order matters: the leadership confirmation is requested before the first shard has been delivered, and
-    // completes between two shards.
+    // The order matters. The query asks Raft to confirm the leadership before the sink has received the first shard,
+    // and the confirmation completes between the deliveries of two shards.
     let all_but_the_last = async {
         for _ in 0..last {
             installed.recv_timeout(TIMEOUT).unwrap();

@@ -19,7 +19,7 @@ use holdfast_schema::session::SessionRecord;
 pub struct StoreConfig {
     /// Data directory; created if absent.
     pub data_dir: PathBuf,
-    /// The director's name (`id` of its node file).
+    /// The director's name, which is the `id` in its local configuration file (the node file).
     pub name: String,
     /// The address on which the director listens and at which its peers reach it (QUIC over UDP).
     pub listen: SocketAddr,
@@ -27,7 +27,7 @@ pub struct StoreConfig {
     pub connected: Vec<Prefix>,
     /// Handles calls and messages from the node layers of other directors.
     pub on_call: Arc<dyn PeerCalls>,
-    /// When session groups sync their writes to disk.
+    /// The policy for syncing the session groups' writes to disk.
     pub fsync: Fsync,
     /// Limits of memory and queues.
     pub limits: Limits,
@@ -57,7 +57,7 @@ impl StoreConfig {
     }
 }
 
-/// When session groups sync their writes to disk. Votes, terms and the control group are always synced.
+/// The policy for syncing the session groups' writes to disk. Votes, terms and the control group are always synced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fsync {
     /// Writes are synced before every acknowledgement.
@@ -70,15 +70,15 @@ pub enum Fsync {
 /// Limits of memory and queues.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
-    /// Session changes that may wait for a leader, per shard.
+    /// The maximum number of session changes per shard that may wait for a leader.
     pub proposals_per_shard: usize,
     /// Maximum number of changes in one batch.
     pub batch_changes: usize,
-    /// Young sessions that this director stores as a witness for other directors.
+    /// The maximum number of young sessions that this director stores as a witness for other directors.
     pub young_sessions: usize,
-    /// New sessions of this director that may wait for registration, per witness.
+    /// The maximum number of this director's new sessions that may wait to be sent to one witness.
     pub registrations_per_witness: usize,
-    /// Bytes of Raft log a session group keeps before it writes a checkpoint and compacts.
+    /// The number of bytes of Raft log that a session group keeps before it writes a checkpoint and compacts the log.
     pub log_bytes: u64,
 }
 
@@ -94,7 +94,8 @@ impl Default for Limits {
     }
 }
 
-/// The node layer's handlers for other directors. They are called from network tasks and must not block.
+/// The node layer's handlers for requests and messages from other directors. The handlers are called from network tasks
+/// and must not block.
 pub trait PeerCalls: Send + Sync {
     /// Handles a request from another director's node ([`crate::Store::call`]).
     fn call(&self, from: DirectorId, request: Vec<u8>) -> BoxFuture<'static, Vec<u8>>;
@@ -107,19 +108,19 @@ pub trait PeerCalls: Send + Sync {
 pub enum Phase {
     /// The data directory is empty, and the director waits for `cluster init` or a join token.
     Waiting,
-    /// The director has an identity in a cluster.
+    /// The director is a member of a cluster.
     Member,
 }
 
 /// The result of querying the cluster for a session.
 #[derive(Clone, PartialEq, Debug)]
 pub enum MissVerdict {
-    /// A director has the session. If several answered, this is the newest incarnation.
+    /// A director has the session. If several directors returned one, this is the newest session with that key.
     Found(Box<SessionRecord>),
-    /// The session does not exist, according to every authoritative source.
+    /// The session does not exist. The shard's leader and all witnesses have confirmed that.
     Denied,
     /// No live director has the session, but the cluster changed recently, a member is down, or the leader could not
-    /// answer for its shard. This is enough to start a new flow, but not to terminate an existing one.
+    /// answer for its shard. This verdict is certain enough to start a new flow, but not to terminate an existing one.
     NotFound,
     /// A director did not answer, or could not rule out that the session exists.
     Unknown,
@@ -136,7 +137,7 @@ pub struct PeerStatus {
     pub up: bool,
     /// Milliseconds since the peer's last heartbeat; `None` if no heartbeat has arrived.
     pub heartbeat_age_ms: Option<u64>,
-    /// Round trip time (us) of the control connection, once measured.
+    /// The round-trip time of the control connection, in microseconds. `None` until it has been measured.
     pub rtt_us: Option<u64>,
 }
 
@@ -151,9 +152,9 @@ pub struct GroupStatus {
     pub term: u64,
     /// Committed index.
     pub committed: u64,
-    /// Index applied here.
+    /// The last log index that the local replica has applied.
     pub applied: u64,
-    /// Voters (of both halves, while a joint change is under way).
+    /// The voters. During a joint configuration change, both the old and the new voters are listed.
     pub voters: Vec<DirectorId>,
     /// Learners.
     pub learners: Vec<DirectorId>,
@@ -161,6 +162,6 @@ pub struct GroupStatus {
     pub joint: bool,
     /// Number of sessions in the local replica (0 for the control group).
     pub sessions: u64,
-    /// Why this replica stopped working, if it did.
+    /// The reason why the local replica stopped working. `None` while it works.
     pub halted: Option<String>,
 }

@@ -39,7 +39,7 @@ fn upgrade_both(shared: &Weak<Shared>, member: &Weak<Member>) -> Option<(Store, 
     Some((Store { shared: shared.upgrade()? }, member.upgrade()?))
 }
 
-/// Passes every new cluster state to the transport and the drivers.
+/// Passes every new cluster state to the network layer and to the drivers that run the Raft groups.
 async fn track_cluster(shared: Weak<Shared>, member: Weak<Member>) {
     let Some((store, _)) = upgrade_both(&shared, &member) else { return };
     let mut updates = store.shared.published.subscribe();
@@ -81,7 +81,7 @@ async fn track_cluster(shared: Weak<Shared>, member: Weak<Member>) {
     }
 }
 
-/// Returns the reason if this director was removed, or superseded by another machine with its identity.
+/// Returns the reason if this director was removed, or if another machine has started with its ID and key.
 fn eviction_reason(me: &Member, cluster: &ClusterState) -> Option<String> {
     match cluster.members.get(&me.me) {
         // Until the local control replica has caught up, its state may predate this director's join.
@@ -112,7 +112,8 @@ async fn track_liveness(shared: Weak<Shared>, member: Weak<Member>) {
             };
             tracing::info!(director = %decision.director, verdict = ?decision.verdict, "proposing a liveness change");
             let store = store.clone();
-            // Commit in the background, so that the next check is not delayed. An uncommitted decision is repeated.
+            // Commit in the background, so that the next check is not delayed. If the commit fails, a later check
+            // makes the same decision again.
             tokio::spawn(async move {
                 if let Err(e) = store.control(command, COMMIT_TIMEOUT).await {
                     tracing::debug!(%e, "the liveness change was not committed");

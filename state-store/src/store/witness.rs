@@ -54,7 +54,7 @@ impl YoungSessions {
         self.now_us() / 1_000
     }
 
-    /// The witness store.
+    /// The witness store, which holds the young sessions of other directors.
     pub(super) fn witness_store(&self) -> Arc<Mutex<WitnessStore>> {
         self.roles.witness_store().clone()
     }
@@ -91,7 +91,8 @@ impl YoungSessions {
     }
 }
 
-/// Registers this director's young sessions with their witnesses. Meant to be used by a single thread of the node.
+/// A handle to the registrar, which sends this director's young sessions to their witnesses. It is meant to be used by
+/// a single thread of the daemon.
 pub struct RegistrarHandle {
     store: Store,
     member: Arc<Member>,
@@ -110,7 +111,8 @@ impl RegistrarHandle {
         roles.on_opened(now_ms, records, self.sink.as_deref());
     }
 
-    /// Reports that some new sessions were lost before reaching the registrar, so all sessions must be scanned.
+    /// Reports that some new sessions were lost before reaching the registrar. All young sessions must then be found by
+    /// a scan of the session table and registered again.
     pub fn on_sessions_dropped(&self) {
         let (roles, now_ms) = self.roles_and_time();
         roles.registrar().lock().on_sessions_dropped(now_ms);
@@ -122,7 +124,7 @@ impl RegistrarHandle {
         roles.begin_walk_if_due(now_ms)
     }
 
-    /// How many records the scan may deliver now; `None` if the scan is no longer needed.
+    /// The number of records that the scan may deliver now. `None` if the scan is no longer needed.
     pub fn walk_capacity(&self) -> Option<usize> {
         self.roles_and_time().0.walk_capacity()
     }
@@ -133,12 +135,13 @@ impl RegistrarHandle {
         roles.on_walked(now_ms, records, complete);
     }
 
-    /// Sends the batches that are due. Call it every one or two milliseconds. `behind` indicates that there may be new
-    /// sessions that have not been passed to [`RegistrarHandle::on_opened`] yet. Returns whether it proposed sessions of a
-    /// departed director, in which case more may be pending.
+    /// Sends the batches that are due. Call this function every one or two milliseconds. `behind` indicates that there
+    /// may be new sessions that have not been passed to [`RegistrarHandle::on_opened`] yet. Returns whether any orphans
+    /// were proposed for replication, in which case more may be pending.
     pub fn send(&self, behind: bool) -> bool {
         let (roles, now_ms) = self.roles_and_time();
-        // Registrations can wait, but the Raft heartbeats that they would evict from a full queue cannot.
+        // Send nothing over a congested link. A full send queue drops its oldest messages, which may be Raft
+        // heartbeats, and those are more urgent than registrations.
         let congested =
             |witness| self.member.transport.is_congested(witness, TrafficClass::Control);
         for (witness, batch) in roles.batches(now_ms, behind, congested) {
@@ -148,7 +151,7 @@ impl RegistrarHandle {
         self.hand_over()
     }
 
-    /// Proposes the sessions of departed owners to their shards. Returns whether there were any.
+    /// Proposes orphans to their shards. Returns whether there were any.
     fn hand_over(&self) -> bool {
         let (roles, now_ms) = self.roles_and_time();
         let orphans = roles.orphans(now_ms, self.sink.as_deref());
@@ -170,7 +173,7 @@ impl RegistrarHandle {
 }
 
 impl Store {
-    /// The handle for registering new sessions with witnesses, once this director is a member.
+    /// The handle for registering new sessions with witnesses. `None` until this director is a member.
     pub fn registrar(&self) -> Option<RegistrarHandle> {
         let (store, sink) = (self.clone(), self.shared.sink.read().clone());
         Some(RegistrarHandle { store, member: self.shared.member()?, sink })
@@ -226,7 +229,8 @@ impl WitnessSink {
 
 impl SessionSink for WitnessSink {
     fn created(&self, record: &SessionRecord) {
-        // This order ensures that a concurrent query finds the session in at least one of the two places.
+        // Add the session to the sink before removing it from the witness store, so that a concurrent query finds the
+        // session in at least one of them.
         self.sink.created(record);
         self.witness_store.lock().on_replicated(record);
     }
@@ -278,7 +282,7 @@ mod tests {
     use crate::shard::tests::{entry, record};
     use crate::store::tests::null_sink;
 
-    /// A witness that holds sessions 1 to 3, with stamp 5, whose owner has died.
+    /// Returns a witness that holds sessions 1 to 3. The sessions have the stamp 5, and their owner has died.
     fn witness() -> WitnessSink {
         let cluster = Cluster::of(3).record.cluster;
         let mut witness_store = WitnessStore::new(DirectorId(1), 100);

@@ -2,11 +2,11 @@
 //! reaches a second director, which opens another session for the same connection.
 //!
 //! A witness (a director that holds copies of sessions that are not yet replicated) keeps one session per key. While
-//! neither duplicate is established, it keeps the older one. The client, however, completes its handshake with the
-//! backend whose SYN-ACK it received first. If the client's ACK reaches a director that has neither session, that
-//! director needs the session whose backend sent the acknowledged sequence number. Witnesses therefore also keep the
-//! losing duplicates whose backends have answered, and a query can select one by its acknowledgement number
-//! ([`AckTag`]).
+//! neither duplicate is established, the older duplicate wins. The client, however, completes its handshake with the
+//! backend whose SYN-ACK it received first, and that may be the loser's backend. If the client's ACK reaches a director
+//! that has neither session, that director needs the session whose backend sent the acknowledged sequence number.
+//! Witnesses therefore also keep the losing duplicates whose backends have sent a SYN-ACK. A director that queries a
+//! witness can select such a duplicate by its acknowledgement number ([`AckTag`]).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,20 +15,20 @@ use holdfast_schema::session::{ForwardingMode, SessionFlags, SessionRecord};
 
 use super::table::older_by;
 
-/// The most duplicates that a witness keeps. When there are more, the oldest registration is evicted.
+/// The maximum number of duplicates that a witness keeps. When there are more, the oldest duplicate is evicted.
 const CAPACITY: usize = 4_096;
 
 /// A client's acknowledgement number, folded to 15 bits.
 ///
 /// The tag is sent in the `shard` field of [`Request::Miss`](crate::codec::wire::Request::Miss) with the top bit set,
-/// so the frame keeps its layout. Older software releases find no shard with that number, and reply with the session
-/// that they would return without a tag. The tag only selects a candidate: the querying director compares the whole
-/// acknowledgement number before it forwards anything.
+/// so that the message's encoding does not change. Older software releases find no shard (Raft group) with that number,
+/// and reply with the session that they would return without a tag. The tag only selects a candidate: the querying
+/// director compares the whole acknowledgement number before it forwards anything.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct AckTag(u16);
 
 impl AckTag {
-    /// The bit that no shard number has.
+    /// The bit that marks a value as a tag. No shard number has this bit set.
     const TAG_BIT: u16 = 1 << 15;
 
     /// The tag of an acknowledgement number.
@@ -53,7 +53,7 @@ impl AckTag {
 }
 
 /// The acknowledgement number that completes a session's handshake, if the session is half-open and its backend has
-/// answered. Only full NAT has duplicates: in other modes both sessions lead to one connection.
+/// answered. Only full NAT is considered, because in other modes both sessions lead to the same backend connection.
 pub(super) fn awaited_ack(record: &SessionRecord) -> Option<u32> {
     let flags = record.flags;
     let waits = flags.has(SessionFlags::BACKEND_ANSWERED)
@@ -64,15 +64,15 @@ pub(super) fn awaited_ack(record: &SessionRecord) -> Option<u32> {
     waits.then_some(record.backend_seen.seq)
 }
 
-/// Whether `selected`, the session that the client acknowledges, replaces `other` in an answer. This is false if
-/// `other` is established or was opened by a different SYN; `SessionRecord::supersedes` then decides.
+/// Whether a query should return `selected`, the session that the client acknowledges, instead of `other`. This is
+/// false if `other` is established or was opened by a different SYN. `SessionRecord::supersedes` then decides.
 pub(super) fn outranks(selected: &SessionRecord, other: &SessionRecord) -> bool {
     selected.incarnation.is_duplicate_of(&other.incarnation) && !other.flags.established()
 }
 
 type Key = (FlowKey, AckTag);
 
-/// Answered, half-open duplicates. Times are milliseconds of any monotonic clock.
+/// The half-open duplicates whose backends have sent a SYN-ACK. Times are milliseconds of any monotonic clock.
 #[derive(Default)]
 pub(super) struct Duplicates {
     /// Each record with the time of its last registration.
@@ -82,7 +82,7 @@ pub(super) struct Duplicates {
 }
 
 impl Duplicates {
-    /// Keeps a session that lost to a duplicate, if a client can complete its handshake.
+    /// Keeps a session that lost to a duplicate, if the client can still complete that session's handshake.
     pub(super) fn insert(&mut self, now_ms: u64, record: &SessionRecord) {
         let Some(ack) = awaited_ack(record) else { return };
         let key = (record.key, AckTag::of(ack));
@@ -110,7 +110,8 @@ pub(super) mod tests {
     use super::*;
     use crate::witness::table::tests::record;
 
-    /// A half-open session of one SYN at director `creator`, whose backend expects `ack`. Higher IDs are newer.
+    /// Returns a half-open session on director `creator` whose backend expects `ack`. All such sessions come from the
+    /// same SYN, and those with a higher `creator` are newer.
     pub(in crate::witness) fn answered(creator: u32, ack: u32) -> SessionRecord {
         let mut record = record(1, creator, creator.into(), 7);
         record.flags = record.flags.with(SessionFlags::BACKEND_ANSWERED);
@@ -129,7 +130,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn only_answered_sessions_are_kept_until_they_expire() {
+    fn only_sessions_with_syn_ack_are_kept_until_they_expire() {
         let (mut duplicates, session) = (Duplicates::default(), answered(2, 500));
         duplicates.insert(0, &record(1, 3, 3, 7));
         assert!(duplicates.records.is_empty(), "an unanswered SYN is not stored");

@@ -5,10 +5,10 @@
 //! The types in this module perform no I/O. They take records, times and messages, and return answers and messages.
 //!
 //! - [`Registrar`] runs on the owner. It decides which sessions go to which witness, in which batches.
-//! - [`WitnessStore`] runs on the witness. [`YoungTable`] holds its records, and [`SyncTracker`] tracks whether it is
-//!   in sync with every owner.
+//! - [`WitnessStore`] runs on the witness. [`YoungTable`] holds its records, and [`SyncTracker`] tracks whether the
+//!   witness has received all young sessions of every owner.
 //! - [`Roles`] combines both sides for one director.
-//! - [`Query`] runs the query for a packet of an unknown session, and [`Recipients`] selects the directors to query.
+//! - [`Query`] asks other directors for the unknown session of a packet, and [`Recipients`] selects those directors.
 //!
 //! [`holdfast_schema::witness`] assigns witnesses to buckets. A bucket is one of 64 hash values of the client's
 //! address, port and protocol.
@@ -17,7 +17,7 @@
 #[cfg(feature = "simulation")]
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct DisabledMechanisms {
-    /// Nothing is registered.
+    /// No session is sent to its witnesses.
     pub registration: bool,
     /// Duplicate sessions are not detected.
     pub duplicates: bool,

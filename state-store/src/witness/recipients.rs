@@ -16,22 +16,23 @@ use super::WitnessAssignment;
 /// The recipients of a query.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Recipients {
-    /// The candidate witnesses of the bucket: the first directors in the bucket's order.
+    /// The directors that may be witnesses for the bucket. Each bucket ranks the directors, and these rank highest.
     pub witnesses: Vec<DirectorId>,
     /// The leader of the shard, if one is known.
     pub leader: Option<DirectorId>,
-    /// Other directors that may have the session: the witnesses from before a change and, for a reply, the LIP's owner.
+    /// Other directors that may have the session. These are the witnesses from before a membership change and, for a
+    /// packet from a backend, the owner of the LIP.
     pub others: Vec<DirectorId>,
-    /// Whether the cluster has been unchanged for ten seconds, so that a denial can be authoritative.
+    /// Whether the cluster has been unchanged for ten seconds. Only then can a denial be authoritative.
     pub settled: bool,
-    /// Directors from which nothing was received recently. They are queried, but the revalidation of a possibly stale
-    /// session does not wait for them.
+    /// The directors from which nothing was received recently. They are queried, but a query that only checks whether a
+    /// local session is stale does not wait for them.
     pub silent: Vec<DirectorId>,
 }
 
-/// Whether a denial can be authoritative: the cluster has been stable for a while, and every member is up. A member
-/// that was declared down may be alive, partitioned from this director but not from its clients, and may have sessions
-/// that no other director has.
+/// Whether a denial can be authoritative, which requires that the cluster has been stable for a while and that every
+/// member is up. A member that was declared down may still be alive, cut off from this director but not from its
+/// clients. It may then have sessions that no other director has.
 fn may_deny(cluster: &ClusterState, unchanged: bool) -> bool {
     unchanged && !cluster.change_planned() && cluster.members.values().all(|m| !m.down)
 }
@@ -42,7 +43,7 @@ pub fn bucket_of(cluster: &ClusterState, key: &FlowKey) -> Bucket {
     if cluster.lips.contains_key(&to) {
         return Bucket::of_local_port(key.dst_port);
     }
-    // With DNAT replies go to the client itself.
+    // With DNAT, a backend's reply is addressed to the client itself rather than to a LIP.
     let mut listeners = cluster.listeners.values().map(|l| &l.spec);
     let replies = listeners.any(|l| l.mode == ForwardingMode::Dnat)
         && cluster.listeners.values().all(|l| l.spec.vip != to);
@@ -51,8 +52,8 @@ pub fn bucket_of(cluster: &ClusterState, key: &FlowKey) -> Bucket {
 }
 
 impl Recipients {
-    /// Selects the directors to query for this key. `unchanged` means that this director has seen no change of the
-    /// membership or of planned changes for ten seconds.
+    /// Selects the directors to query for this key. `unchanged` means that, for ten seconds, this director has seen no
+    /// change in the membership or in the list of planned operations (joins, drains and undrains).
     pub fn select(
         cluster: &ClusterState,
         witnesses: &WitnessAssignment,
@@ -89,9 +90,10 @@ impl Recipients {
 /// Returns the directors that forward a session according to its record. The session's owner receives the client's
 /// packets, and the owner of its LIP receives the backend's packets.
 ///
-/// In two cases, all live directors are returned. If the session is expiring, its endpoints' replies to a probe may
-/// have reached any director. If a `dnat` session is ending, its reply key may now belong to a session of another VIP,
-/// which any director can have opened.
+/// In two cases, all live directors are returned. The first is an expiring session: its client and backend have been
+/// probed to see whether the connection is alive, and their replies may have reached any director. The second is a
+/// `dnat` session that is ending: the key of its backend's packets may now belong to a session of another virtual IP
+/// address (VIP), which any director can have opened.
 fn forwarders(cluster: &ClusterState, record: &SessionRecord) -> Vec<DirectorId> {
     let live = |id: &DirectorId| cluster.members.get(id).is_some_and(|m| !m.down);
     let expires = [&record.client, &record.backend_seen].iter().any(|half| half.age_ms == u32::MAX);
@@ -104,7 +106,7 @@ fn forwarders(cluster: &ClusterState, record: &SessionRecord) -> Vec<DirectorId>
 }
 
 impl Recipients {
-    /// Adds the directors that forward a possibly stale session, because they may have a more recent state of it.
+    /// Adds the directors that forward a possibly stale session, because they may have a more recent record of it.
     #[must_use]
     pub fn with_forwarders(
         mut self,
@@ -129,7 +131,7 @@ mod tests {
     const C: DirectorId = DirectorId(3);
 
     #[test]
-    fn reply_query_goes_to_same_witnesses_and_lip_owner() {
+    fn query_for_backend_packet_goes_to_same_witnesses_and_lip_owner() {
         let mut cluster = Cluster::of(6).record.cluster;
         let mut session = record(1, 2, 1, 7);
         let bucket = session.bucket(&cluster.bucket_key);
@@ -153,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn revalidation_also_queries_forwarding_directors() {
+    fn query_for_stale_session_includes_directors_that_forward_it() {
         let mut cluster = Cluster::of(6).record.cluster;
         let mut session = record(1, 2, 1, 7);
         session.owner = C;
@@ -177,7 +179,7 @@ mod tests {
         closed.flags = holdfast_schema::session::SessionFlags::RESET;
         assert_eq!(others(&cluster, Some(&closed)), [C, B]);
         closed.mode = ForwardingMode::Dnat;
-        assert_eq!(others(&cluster, Some(&closed)).len(), 6, "another VIP may have its reply key");
+        assert_eq!(others(&cluster, Some(&closed)).len(), 6, "another VIP may reuse the reply key");
         cluster.members.get_mut(&C).unwrap().down = true;
         assert_eq!(others(&cluster, Some(&session)), [B], "the down owner is not queried");
     }

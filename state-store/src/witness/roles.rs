@@ -45,7 +45,8 @@ impl Roles {
         }
     }
 
-    /// The witness store. It is notified of the sessions that the replicated store applies.
+    /// The witness store, which holds the young sessions of other directors. It is notified when a session has been
+    /// replicated.
     pub fn witness_store(&self) -> &Arc<Mutex<WitnessStore>> {
         &self.witness_store
     }
@@ -91,8 +92,9 @@ impl Roles {
         self.witness_store.lock().find(now_ms, bucket, key)
     }
 
-    /// The answer to a query for the duplicate session that a client acknowledges. `table` looks the key up in this
-    /// director's session table.
+    /// Answers another director's query for the duplicate session that a client's ACK belongs to. Duplicates are
+    /// sessions for the same connection on different directors. `table` looks the key up in this director's session
+    /// table.
     pub fn find_by_ack(
         &self,
         now_ms: u64,
@@ -143,7 +145,7 @@ impl Roles {
         due
     }
 
-    /// How many records the walk may add now, or `None` if the walk is no longer needed.
+    /// The number of records that the walk may add now, or `None` if the walk is no longer needed.
     pub fn walk_capacity(&self) -> Option<usize> {
         let registrar = self.registrar.lock();
         registrar.is_walking().then(|| registrar.walk_capacity())
@@ -172,15 +174,16 @@ impl Roles {
         registrar.tick(now_ms)
     }
 
-    /// Returns established sessions whose owners are gone, to be handed to their shards. This is necessary because the
-    /// next membership change reassigns their witnesses, and no owner would register them with the new ones. A session
-    /// is returned repeatedly until its shard has it.
+    /// Returns established sessions whose owners are gone, so that the caller can propose them to their shards. They
+    /// must be replicated because the next membership change reassigns their witnesses, and no owner would register
+    /// them with the new witnesses. A session is returned repeatedly until its shard has it.
     pub fn orphans(&self, now_ms: u64, table: Option<&dyn SessionSink>) -> Vec<SessionRecord> {
         let orphans = self.witness_store.lock().orphans(now_ms, HANDOVER_BATCH);
         let mut due = Vec::with_capacity(orphans.len());
         for Orphan { record, is_retry } in orphans {
             let known = table.and_then(|table| table.find(&record.key).session());
-            // The session was applied before it was registered here, or this director forwards and replicates it.
+            // The session table has the session, so the witness's copy is not needed. Either the session was replicated
+            // before it was registered with this witness, or this director now forwards and replicates it.
             if is_retry && known.is_some_and(|known| known.incarnation == record.incarnation) {
                 self.witness_store.lock().forget(&record.key, &record.incarnation);
             } else {

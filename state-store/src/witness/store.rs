@@ -6,7 +6,7 @@
 //! young session whose owner has failed; its witnesses propose it for replication. A denial is the answer that no such
 //! session exists. Duplicate sessions arise when a retransmitted SYN reaches a second director, which opens another
 //! session for the same connection. A bucket is one of 64 hash values of the client's address, port and protocol; it
-//! determines a session's witnesses and shard.
+//! determines a session's witnesses and its shard (the Raft group that replicates the session).
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,8 @@ pub enum WitnessLookup {
     Session(Box<SessionRecord>),
     /// The witness has no such session.
     Absent {
-        /// Whether the denial is authoritative, which requires that the witness is in sync with every live owner.
+        /// Whether the denial is authoritative. That requires the witness to be in sync with every live owner, which
+        /// means that it has received all of their young sessions.
         authority: bool,
     },
     /// The witness may have dropped the session for lack of room.
@@ -62,17 +63,17 @@ pub struct RegisterActions {
 /// Statistics of a witness.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct WitnessStats {
-    /// Records kept now.
+    /// The number of records that the witness currently holds.
     pub records: u64,
     /// Maximum number of records.
     pub capacity: u64,
-    /// Half-open records kept now.
+    /// The number of half-open records that the witness currently holds.
     pub half_open: u64,
     /// Maximum number of half-open records.
     pub half_open_capacity: u64,
-    /// Established records whose owners were found to be gone, and that their shards do not have yet.
+    /// The number of orphans that have been found and that their shards do not have yet.
     pub orphans: u64,
-    /// Buckets that may be incomplete now, because registrations were rejected or records were evicted.
+    /// The number of buckets that may currently lack records, because registrations were rejected or records evicted.
     pub incomplete_buckets: u64,
     /// Registrations received.
     pub received: u64,
@@ -187,9 +188,9 @@ impl WitnessStore {
             && self.detects_duplicates()
     }
 
-    /// Returns another director's registered duplicate of `local_session`. A half-open duplicate of an established
-    /// session is not returned, because the established session would then be registered again, and this lookup would
-    /// repeat.
+    /// Returns a duplicate of `local_session` that another director has registered. If `local_session` is established,
+    /// a half-open duplicate is not returned. Reporting it would make this director register `local_session` again,
+    /// which would repeat this lookup.
     pub fn duplicate_of(
         &mut self,
         now_ms: u64,
@@ -209,7 +210,7 @@ impl WitnessStore {
         true
     }
 
-    /// Disables mechanisms, for the negative controls of the simulation.
+    /// Disables mechanisms, so that the simulation can prove that its checks detect their absence.
     #[cfg(feature = "simulation")]
     pub fn disable(&mut self, disabled: super::DisabledMechanisms) {
         self.disabled = disabled;
@@ -232,7 +233,8 @@ impl WitnessStore {
         }
     }
 
-    /// The duplicate session with this client key that lost to another one here, and waits for an ACK with this tag.
+    /// Returns the session with this client key that waits for the ACK identified by `tag`, among the sessions that
+    /// this witness set aside in favour of a duplicate.
     pub fn find_duplicate(&self, now_ms: u64, key: &FlowKey, tag: AckTag) -> Option<SessionRecord> {
         self.duplicates.find(now_ms, key, tag)
     }
@@ -243,7 +245,7 @@ impl WitnessStore {
         self.young.orphans(now_ms, limit)
     }
 
-    /// Forgets a session because this director's replica now has it and answers queries for it.
+    /// Forgets a session because this director's Raft replica now has the session and answers queries for it.
     pub fn on_replicated(&mut self, record: &SessionRecord) {
         self.young.on_replicated(record);
     }
@@ -279,8 +281,9 @@ impl WitnessStore {
         }
         let me = self.me;
         let others = self.live.iter().filter(|(id, _)| **id != me);
-        // Queries may now go to witnesses other than those that a dead owner registered its sessions with. A witness
-        // that still has orphans to find or hand over must therefore not contribute to an authoritative denial.
+        // The witnesses may have been reassigned since a dead owner registered its sessions, so queries for those
+        // sessions may now go to witnesses that never received them. A witness that still has orphans to find or hand
+        // over must therefore not contribute to an authoritative denial.
         self.live.contains_key(&me)
             && !self.young.has_orphans()
             && self.sync.has_authority(now_ms, self.epoch, others.map(|(id, i)| (*id, *i)))
@@ -295,8 +298,8 @@ fn own_session_wins(local_session: &SessionRecord, record: &SessionRecord) -> bo
     }
 }
 
-/// Whether the winner's director is notified as well as the loser's. Until the client has completed either handshake,
-/// its next segment may arrive at either director.
+/// Whether the directors of both duplicates must be notified, rather than only the director of the losing session.
+/// Until the client has completed either handshake, its next segment may arrive at either director.
 fn must_notify_both(winner: &SessionRecord, loser: &SessionRecord) -> bool {
     winner.incarnation.is_duplicate_of(&loser.incarnation) && !winner.flags.established()
 }
@@ -339,11 +342,11 @@ mod tests {
         assert_eq!(
             witness.find(20, bucket, &absent),
             WitnessLookup::Absent { authority: false },
-            "C is silent"
+            "C has not sent a batch yet"
         );
         witness.register(20, c, batch(epoch, 0, Some(0), vec![]), &[]);
         assert_eq!(witness.find(40, bucket, &absent), WitnessLookup::Absent { authority: true });
-        // After a membership change, every owner must resync for the new epoch.
+        // After a membership change, every owner must send all of its young sessions again.
         let mut later = cluster.clone();
         later.membership_epoch += 1;
         witness.set_membership(&later);
@@ -352,8 +355,8 @@ mod tests {
             witness.register(60, owner, batch(epoch + 1, 1, Some(1), vec![]), &[]);
         }
         assert_eq!(witness.find(70, bucket, &absent), WitnessLookup::Absent { authority: true });
-        // A second director registers the same SYN. Each director is notified of the other's session, and the gap in
-        // the batch numbers is detected.
+        // Director C registers a session for the same SYN as B. Each director is notified of the other's session. The
+        // witness also detects that C's batch numbers have a gap.
         let second = || record(1, 3, 2, 7);
         let actions =
             witness.register(80, c, batch(epoch + 1, 3, Some(1), vec![second()]), &[None]);
@@ -364,7 +367,7 @@ mod tests {
         assert_eq!(first_reply.duplicates, [second()]);
         assert_eq!(second_reply.duplicates.len(), 1);
         assert_eq!(second_reply.duplicates[0].incarnation, registered.incarnation);
-        // The same happens if the witness itself owns the first session.
+        // Both directors also learn of the duplicate if the witness itself owns the first session.
         let local = record(1, 1, 1, 7);
         let second_again = batch(epoch + 1, 3, Some(1), vec![second()]);
         let actions = witness.register(81, c, second_again, &[Some(local.clone())]);
@@ -387,14 +390,14 @@ mod tests {
             None,
             "the local session is established"
         );
-        // Two directors register with each other at once. The witness has the later session, so it yields and reports
-        // no duplicate.
+        // Two directors register duplicates with each other at the same time. The witness owns the later session, so it
+        // adopts B's session and reports no duplicate to B.
         let late = record(1, 1, 9, 7);
         let earlier = batch(epoch + 1, 1, Some(1), vec![registered.clone()]);
         let actions = witness.register(82, b, earlier, &[Some(late)]);
         assert_eq!(actions.adopt, std::slice::from_ref(&registered));
         assert!(actions.replies.iter().all(|(_, answer)| answer.duplicates.is_empty()));
-        // If the client has completed the handshake of the later session, all other sessions yield.
+        // If the client has completed the handshake of the later session, that session wins against all others.
         let mut established = record(1, 3, 2, 7);
         established.flags = established.flags.with(SessionFlags::ESTABLISHED);
         let batch = batch(epoch + 1, 4, Some(4), vec![established.clone()]);
@@ -406,11 +409,11 @@ mod tests {
         let stats = witness.stats(84);
         assert_eq!((stats.records, stats.received, stats.duplicates), (1, 5, 4));
         witness.forget(&established.key, &established.incarnation);
-        assert_eq!(witness.stats(84).records, 0, "the replica now answers queries");
+        assert_eq!(witness.stats(84).records, 0, "a forgotten session must be removed");
     }
 
     #[test]
-    fn answered_duplicates_are_found_by_ack_in_any_order() {
+    fn duplicates_are_found_by_ack_number_in_any_registration_order() {
         use crate::witness::duplicates::tests::answered;
 
         let cluster = Cluster::of(5).record.cluster;

@@ -11,24 +11,26 @@ use std::collections::BTreeMap;
 
 use holdfast_schema::cluster::DirectorId;
 
-/// How long (ms) a witness must have been in sync with every owner before its denials are authoritative. The delay
-/// allows for two batches, so that registrations that were still in flight have arrived.
+/// The time for which a witness must have been in sync with every owner before its denials are authoritative, in
+/// milliseconds. The delay is long enough for two more batches, so that registrations that were in flight have arrived.
 pub const SETTLING_MS: u64 = 10;
 
-/// How long (ms) an owner may send no batch: three times [`super::registrar::HEARTBEAT_MS`]. After a longer gap, the
-/// owner may have sessions that this witness has not received.
+/// The longest permitted gap between an owner's batches, in milliseconds. It is three times
+/// [`super::registrar::HEARTBEAT_MS`]. After a longer gap, the owner may have sessions that this witness has not
+/// received.
 pub const MAX_SILENCE_MS: u64 = 150;
 
 /// The header of a batch of registrations.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BatchHeader {
-    /// The owner's boot count. Batches from an earlier boot confirm nothing.
+    /// The owner's boot count. Batches from an earlier boot of the owner are ignored.
     pub incarnation: u64,
     /// The owner's current membership epoch, which increases with every membership change.
     pub epoch: u64,
     /// Sequence number of the batch, counted from 0 for each pair of owner and witness.
     pub number: u64,
-    /// A witness that has received every batch from this number on is in sync with the owner.
+    /// The number of the batch that began the owner's last full resync. A witness that has received every batch from
+    /// this number on is in sync with the owner. `None` means that the witness is not in sync.
     pub synced_since: Option<u64>,
 }
 
@@ -40,7 +42,8 @@ struct OwnerState {
     next: u64,
     /// Every batch from this number on has been received.
     contiguous_from: u64,
-    /// The epoch for which the witness is in sync with this owner, and since when (ms).
+    /// The epoch for which the witness is in sync with this owner, and the time at which it came into sync, in
+    /// milliseconds.
     synced: Option<(u64, u64)>,
     last_batch_ms: u64,
 }
@@ -64,7 +67,8 @@ impl SyncTracker {
         if header.incarnation > state.incarnation {
             *state = OwnerState { incarnation: header.incarnation, ..OwnerState::default() };
         }
-        // Ignore late batches from another connection or an earlier boot. The gap has been detected already.
+        // Ignore batches from an earlier boot, and batches that arrive late over another connection. The gap that a
+        // late batch left has been detected already.
         if header.incarnation < state.incarnation || header.number < state.next {
             return None;
         }
@@ -141,7 +145,7 @@ mod tests {
         witness.on_batch(130, B, &header(1, Some(0)));
         assert!(!may_deny(&witness, 130 + SETTLING_MS - 1, 4));
         assert!(may_deny(&witness, 130 + SETTLING_MS, 4));
-        assert!(!may_deny(&witness, 150, 5), "another epoch");
+        assert!(!may_deny(&witness, 150, 5), "epoch 5 needs a new resync");
         assert!(!witness.has_authority(150, 4, [(A, 2), (B, 1)]), "A has restarted");
     }
 
@@ -161,12 +165,12 @@ mod tests {
         assert_eq!(witness.on_batch(0, A, &header(0, Some(0))), None);
         assert_eq!(witness.on_batch(20, A, &header(1, Some(0))), None);
         assert!(witness.has_authority(50, 4, [(A, 1)]));
-        assert_eq!(witness.on_batch(60, A, &header(3, Some(0))), Some(3), "2 was lost");
+        assert_eq!(witness.on_batch(60, A, &header(3, Some(0))), Some(3), "batch 2 was lost");
         assert!(!witness.has_authority(60, 4, [(A, 1)]));
         assert_eq!(
             witness.on_batch(61, A, &header(4, Some(0))),
             Some(3),
-            "the request repeats until the resync starts"
+            "the witness keeps requesting a resync until one starts"
         );
         assert_eq!(witness.on_batch(62, A, &header(5, None)), None, "the resync is in progress");
         assert_eq!(witness.on_batch(63, A, &header(6, Some(5))), None);

@@ -1,7 +1,8 @@
 //! Tests the state machine of a shard. A shard, or session group, is one of the Raft groups that replicate sessions.
 //! The sink is the receiver of applied session changes; in the daemon, it is the director's session table. A session's
 //! incarnation distinguishes successive uses of the same addresses and ports. A session's owner is the director that
-//! forwards the client's packets. A closed session is kept for a short time, called its linger.
+//! forwards the client's packets. A closed session is kept for a short time, called its linger. Directors report a
+//! session's activity to the shard in updates, which are also called reports or refreshes.
 
 mod history;
 
@@ -104,11 +105,12 @@ fn late_changes_to_older_incarnation_are_ignored() {
     shard.apply(&entry(0, changes), Some(&sink)).unwrap();
     let kept = shard.find(&key(1)).unwrap();
     assert_eq!((kept.incarnation.stamp, kept.flags.closing()), (9, false));
-    // A late create reports the stored session to the sink, so its sender learns of the newer one.
+    // A late `Create` passes the stored session to the sink, so that its sender learns of the newer session.
     assert_eq!(*sink.0.lock().unwrap(), ["created 5", "created 9", "created 9"]);
 }
 
-/// A director that has no quorum and is short of room frees half-open records, even those that are in the store.
+/// A director that has no quorum and is short of memory for sessions frees half-open sessions, even replicated ones.
+/// The sink therefore needs the full record again when a session becomes established.
 #[test]
 fn newly_established_session_is_sent_to_sink_in_full() {
     let (mut shard, sink) = (shard(), RecordingSink::default());
@@ -140,7 +142,7 @@ fn newly_established_session_is_sent_to_sink_in_full() {
 }
 
 #[test]
-fn negative_control_ignores_incarnations() {
+fn negative_control_applies_changes_to_wrong_incarnation() {
     let mut shard = shard();
     shard.set_without_incarnations();
     let late = update(1, 5, 2, 0, SessionFlags::RESET);
@@ -154,7 +156,8 @@ fn negative_control_ignores_incarnations() {
 
 #[test]
 fn half_open_duplicate_does_not_replace_established_session() {
-    // A SYN is repeated across a rehash: director 2 opens a session of its own, with a newer stamp.
+    // The client retransmits its SYN, and the router now sends it to director 2. That director opens a duplicate
+    // session with a newer stamp.
     let mut duplicate = record(1, 9, 0);
     duplicate.incarnation.creator = DirectorId(2);
     duplicate.flags = SessionFlags::CLIENT_OPENED;
@@ -170,7 +173,7 @@ fn half_open_duplicate_does_not_replace_established_session() {
         shard.apply(&entry(0, vec![SessionChange::Create(next)]), None).unwrap();
         assert_eq!(shard.find(&key(1)).unwrap().incarnation.isn, 8);
     }
-    // The same holds after the established session has closed: the client will not complete another handshake.
+    // The established session wins even after it has closed, because the client will not complete another handshake.
     let mut closed = record(1, 5, 0);
     closed.flags = closed.flags.with(SessionFlags::RESET);
     let mut shard = shard();
@@ -203,11 +206,12 @@ fn late_create_does_not_restore_closed_session() {
     };
     shard.apply(&entry(1_000, vec![late(), close, expire(), late()]), None).unwrap();
     assert!(shard.is_empty());
-    // A replica that is loaded from the shard's stored records has the tombstone too.
+    // A tombstone (the marker of an expired, closed session) blocked the late `Create`. A replica that is loaded from
+    // the shard's stored records has the tombstone too.
     let mut other = Shard::load(shard.image()).unwrap();
     other.apply(&entry(CLOSE_LINGER_MS, vec![late()]), None).unwrap();
     assert!(other.is_empty());
-    // A director that still sees packets has the closing flags, and may cancel the expiry.
+    // A director that still sees packets may re-create the session, because its record has the closing flags.
     let mut cancel = record(1, 5, 0);
     cancel.flags = cancel.flags.with(SessionFlags::RESET);
     shard.apply(&entry(0, vec![SessionChange::Create(cancel)]), None).unwrap();
@@ -255,8 +259,8 @@ fn later_report_replaces_whole_direction_state() {
     shard.apply(&entry(0, vec![newer]), None).unwrap();
     let kept = shard.find(&key(1)).unwrap();
     assert_eq!((kept.client.seq, kept.client.age_ms), (150, 50));
-    assert_eq!(kept.owner, DirectorId(2), "the client's forwarder becomes the owner");
-    // The clock advances in steps, and a handshake can complete within one step.
+    assert_eq!(kept.owner, DirectorId(2), "the director that forwards the client becomes owner");
+    // The shard's clock advances in steps, so two reports from one handshake can have the same time.
     let mut at_once = update(1, 5, 2, 50, SessionFlags::default());
     at_once.client.as_mut().unwrap().ack = 77;
     shard.apply(&entry(0, vec![SessionChange::Update(at_once)]), None).unwrap();
@@ -285,19 +289,19 @@ fn refresh_cancels_a_proposed_expiry() {
     assert_eq!(sink.0.lock().unwrap().last().unwrap(), "expired 5");
 }
 
-/// How long an open session from [`record`] may go without a report: its idle timeout, the quarter of it within which
-/// an owner reports a packet, and the time to detect an owner's death.
+/// How long an open session from [`record`] may go without a report. This is the sum of the idle timeout, the delay
+/// with which an owner may report a packet (a quarter of the timeout), and the time to detect an owner's death.
 const MAX_UNREPORTED_MS: u32 = 60_000 + 15_000 + 2_000;
 
 const ALIVE: OwnerStatus = OwnerStatus { incarnation: 0, down: false };
 
-/// The number of expiries that the leader finds in one step.
+/// Returns the number of sessions that the leader finds due for expiry in one step.
 fn due(expiry: &mut Expiry, shard: &Shard, now_ms: u64, owner: OwnerStatus) -> usize {
     expiry.step(shard, now_ms, &|_| owner).len()
 }
 
 #[test]
-fn idle_sessions_are_found() {
+fn closed_and_idle_sessions_become_due_for_expiry() {
     let mut shard = shard();
     let mut closed = record(2, 5, 0);
     closed.flags = closed.flags.with(SessionFlags::RESET);
@@ -306,7 +310,7 @@ fn idle_sessions_are_found() {
     let due = |shard: &Shard| due(&mut Expiry::default(), shard, 10_000, ALIVE);
     assert_eq!(due(&shard), 0);
     shard.apply(&entry(CLOSE_LINGER_MS + 1, vec![]), None).unwrap();
-    assert_eq!(due(&shard), 1, "only the closed session");
+    assert_eq!(due(&shard), 1, "only the closed session is due");
     shard.apply(&entry(MAX_UNREPORTED_MS - CLOSE_LINGER_MS - 1, vec![]), None).unwrap();
     assert_eq!(due(&shard), 1, "the owner may not have reported the last packet yet");
     shard.apply(&entry(1, vec![]), None).unwrap();
@@ -327,8 +331,8 @@ fn half_open_session_expires_after_linger_plus_grace_period() {
     assert_eq!(due(&mut Expiry::default(), &shard, 10_000, ALIVE), 1);
 }
 
-/// The owner saw a packet just before the idle timeout ended, and died before reporting it. Its death is detected two
-/// seconds later.
+/// The owner saw a packet just before the idle timeout ended, and died before reporting the packet. The owner's death
+/// is detected two seconds later.
 #[test]
 fn session_does_not_expire_before_owner_death_is_detected() {
     for end in [OwnerStatus { down: true, ..ALIVE }, OwnerStatus { incarnation: 1, ..ALIVE }] {
@@ -357,7 +361,8 @@ fn idle_time_counts_from_owner_failure() {
     assert_eq!(due(&mut expiry, &shard, 10_000, ALIVE), 0);
     let dead = OwnerStatus { down: true, ..ALIVE };
     assert_eq!(due(&mut expiry, &shard, 20_000, dead), 0);
-    // Allow one more refresh period: another director may have taken over, and reports that with its next refresh.
+    // The leader allows one more refresh period, because another director may have taken the session over and would
+    // report the takeover only with its next refresh.
     shard.apply(&entry(MAX_UNREPORTED_MS, vec![]), None).unwrap();
     assert_eq!(due(&mut expiry, &shard, 30_000, dead), 0);
     shard.apply(&entry(1, vec![]), None).unwrap();
@@ -365,12 +370,13 @@ fn idle_time_counts_from_owner_failure() {
     assert_eq!(
         due(&mut Expiry::default(), &shard, 40_000, dead),
         0,
-        "a new leader counts from its own start"
+        "a new leader counts idle time from the start of its leadership"
     );
 }
 
-/// Another director may have taken the session over, received the client's packets and died before reporting them. A
-/// backend that replies directly cannot be probed.
+/// Another director may have taken the session over, received the client's packets and died before reporting them. With
+/// direct server return (DSR), the backend's replies bypass the directors, so they cannot probe the backend to find out
+/// whether the connection is alive.
 #[test]
 fn dsr_idle_time_counts_from_last_failure_of_any_director() {
     for (mode, kept) in [(ForwardingMode::FullNat, 0), (ForwardingMode::DsrTunnel, 1)] {
@@ -392,7 +398,7 @@ fn dsr_idle_time_counts_from_last_failure_of_any_director() {
     }
 }
 
-/// An owner may restart before it is declared down. It has then lost its unreported activity all the same.
+/// An owner may restart before it is declared down. The restart still loses the activity that it had not reported.
 #[test]
 fn idle_time_counts_from_owner_restart() {
     let mut shard = shard();
@@ -410,17 +416,17 @@ fn idle_time_counts_from_owner_restart() {
     assert_eq!(
         due(&mut expiry, &shard, 40_000, restarted),
         2,
-        "a session of the new boot expires too"
+        "a session created after the restart expires too"
     );
     let new_leader = &mut Expiry::default();
     assert_eq!(
         due(new_leader, &shard, 40_000, restarted),
         1,
-        "only the new boot's reports are exact"
+        "a new leader expires only the session created after the restart"
     );
 }
 
-/// Two directors each saw one FIN. The second reports it after the linger would have ended.
+/// Two directors each saw one FIN. The second director reports its FIN more than one linger period after seeing it.
 #[test]
 fn linger_begins_when_both_fins_are_applied() {
     let mut shard = shard();
@@ -440,7 +446,7 @@ fn linger_begins_when_both_fins_are_applied() {
 #[test]
 fn shard_clock_follows_leader_clock_in_capped_steps() {
     let mut expiry = Expiry::default();
-    assert_eq!(expiry.elapsed(5_000), 0, "a new leader continues from the last value");
+    assert_eq!(expiry.elapsed(5_000), 0, "a new leader does not advance the clock at first");
     assert_eq!(expiry.elapsed(5_300), 300);
     assert_eq!(expiry.elapsed(90_000), MAX_CLOCK_STEP_MS);
     assert!(!expiry.clock_due(95_000, &shard()), "an empty shard needs no clock");
@@ -489,8 +495,8 @@ fn state(shard: &Shard) -> (u64, Records) {
 }
 
 proptest! {
-    /// Whatever directors propose, in whatever order and however often, two replicas that apply the
-    /// same log agree; and a replica made from a snapshot and the rest of the log agrees with them.
+    /// Two replicas that apply the same log reach the same state, regardless of the content, order and repetition of
+    /// the proposals. A replica that is built from a snapshot and the rest of the log reaches that state too.
     #[test]
     fn replicas_with_same_log_reach_same_state(log in prop::collection::vec((0..300u32, prop::collection::vec(any_change(), 0..6)), 1..20), cut in 0..20usize) {
         let (mut one, mut two) = (shard(), shard());

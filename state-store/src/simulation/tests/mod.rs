@@ -1,4 +1,5 @@
-//! Tests Raft replicas on simulated disks and a simulated network. The tests step the drivers directly.
+//! Tests Raft replicas on simulated disks and a simulated network. Each director has a driver, which runs its replica.
+//! The tests step the drivers directly, without threads.
 
 mod switch;
 
@@ -38,7 +39,7 @@ enum Outgoing {
     Snapshot(DirectorId, Address, Bytes, Bytes),
 }
 
-/// A director's outgoing messages, until the simulation collects them.
+/// Holds a director's outgoing messages until the simulation collects them.
 #[derive(Default)]
 struct TestPeers(Mutex<Vec<Outgoing>>);
 
@@ -51,7 +52,7 @@ impl Peers for TestPeers {
     }
 }
 
-/// A scheduled event for a director. It is dropped if the director crashes first.
+/// A scheduled event for a director. The event is dropped if the director crashes first.
 enum Event {
     Input(Input),
     /// A snapshot: its sender, the address for reporting the outcome, the header and the image.
@@ -69,7 +70,7 @@ struct Director {
     applied: Applied,
     peers: Arc<TestPeers>,
     stalled_until: Duration,
-    /// The replica, term and vote that were last seen on its disk.
+    /// The replica, term and vote that were last seen on this director's disk.
     hard: Option<(ReplicaKey, u64, u64)>,
 }
 
@@ -302,7 +303,7 @@ impl World {
 
     fn record_applied(&mut self, at: usize) {
         if self.target_generation.lock().is_some() {
-            // A new generation restarts its entry indexes.
+            // The group is being re-created as a new generation, whose entry indexes start again from the beginning.
             return;
         }
         let director = &self.directors[at];
@@ -454,7 +455,7 @@ fn same_seed_gives_same_messages() {
     assert_ne!(history(7, true).0, history(8, true).0);
 }
 
-/// Repeatedly wipes one replica, leaving no trace of its data on its disk.
+/// Repeatedly crashes a random director and erases its disk. With `new_replica`, it returns under a new replica ID.
 fn wipe_repeatedly(seed: u64, new_replica: bool) {
     let mut world = World::new(seed, false);
     world.assert_converges();
@@ -464,7 +465,7 @@ fn wipe_repeatedly(seed: u64, new_replica: bool) {
         world.propose(entries);
         let cut = world.directors[(at + 1) % 3].id;
         for other in (1..=DIRECTORS).map(DirectorId).filter(|d| *d != cut) {
-            // This director lags behind, so acknowledged entries are only on the other two.
+            // Partition one director so that it lags behind. New entries then reach only the other two directors.
             world.cut.extend([(cut, other), (other, cut)]);
         }
         world.run_for(Duration::from_millis(600));
@@ -499,7 +500,7 @@ fn partitioned_learner_reports_no_leader() {
     *world.members.lock() = vec![member(1), member(2)];
     let learner = |world: &World| world.directors[1].driver.as_ref().unwrap().states().remove(0);
     world.run_for(Duration::from_secs(3));
-    assert_eq!(learner(&world).conf().learners, [2], "two directors are a voter and a learner");
+    assert_eq!(learner(&world).conf().learners, [2], "the second of two directors is a learner");
     assert_eq!(learner(&world).progress().leader, 1);
     let (voter, other) = (DirectorId(1), DirectorId(2));
     world.cut.extend([(voter, other), (other, voter)]);

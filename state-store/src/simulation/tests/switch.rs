@@ -1,5 +1,5 @@
-//! Crashes the machine at every write around the cluster's switch to a newer format. The format is the version of the
-//! data that directors store and exchange.
+//! Tests a machine crash at each disk write before, during and after the cluster's switch to a newer format. The format
+//! is the version of the data that directors store and exchange.
 
 use holdfast_schema::cluster::{ControlCommand, PlannedKind, RequestId};
 use holdfast_schema::format::Format;
@@ -57,7 +57,7 @@ impl SoleDirector {
         let proposal = Proposal { request: RequestId(request), command, incarnation: 0 };
         let mut entry = Some(codec::encode(&ControlEntry::Command(Box::new(proposal))));
         let (started, mut settled) = (self.now, None);
-        // Run for one more second after the outcome, in which the driver may write a checkpoint.
+        // Keep running for one second after the outcome, because the driver may write a checkpoint in that time.
         while settled.is_none_or(|at| self.now < at + Duration::from_secs(1)) {
             assert!(
                 self.now < started + Duration::from_secs(60),
@@ -130,7 +130,7 @@ fn crash_during_switch_leaves_old_or_new_format() {
                 cluster.planned.len() == 2,
             ];
             let kept = done.iter().take_while(|done| **done).count();
-            assert!(done[kept..].iter().all(|done| !done), "a gap: {done:?}");
+            assert!(done[kept..].iter().all(|done| !done), "a command was skipped: {done:?}");
             assert!(kept >= acknowledged, "{kept} of {acknowledged} acknowledged, stop {stop}");
             if kept > 1 {
                 new += 1

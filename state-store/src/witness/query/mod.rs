@@ -1,10 +1,11 @@
 //! Runs a query to other directors for a session that this director does not have. The module decides when to repeat
 //! the query and how the answers combine into a verdict.
 //!
-//! The query goes to the leader of the session's shard (the Raft group that replicates it) and to its witnesses (the
-//! directors that hold a copy until it is replicated). A denial is the answer that no such session exists. A session's
-//! incarnation distinguishes successive uses of the same addresses and ports. Duplicate sessions arise when a
-//! retransmitted SYN reaches a second director, which opens another session for the same connection.
+//! The query goes to the leader of the session's shard (the Raft group that replicates the session) and to the
+//! session's witnesses (the directors that hold a copy until the session is replicated). A denial is the answer that no
+//! such session exists. A session's incarnation distinguishes successive uses of the same addresses and ports.
+//! Duplicate sessions arise when a retransmitted SYN reaches a second director, which opens another session for the
+//! same connection.
 //!
 //! This is a pure state machine. Times are microseconds of any monotonic clock. The caller sends the query to the
 //! directors that [`Query::poll_recipients`] returns, passes in their answers, and checks [`Query::verdict`] after each
@@ -18,20 +19,21 @@ use super::duplicates::{AckTag, awaited_ack, outranks};
 use super::recipients::Recipients;
 use crate::MissVerdict;
 
-/// Directors that have not answered after this time are queried once more, because QUIC takes 25 ms to recover from a
-/// lost packet.
+/// Directors that have not answered after this time are queried once more. That is faster than waiting for QUIC, which
+/// takes 25 ms to recover from a lost packet.
 pub const REPEAT_US: u64 = 5_000;
 
 /// After the first record arrives, other directors have this long to return a newer one. The wait ends early if two
 /// directors return the same record.
 pub const GRACE_US: u64 = 800;
 
-/// The wait when a director revalidates a possibly stale record. After the first answer with the same incarnation as
-/// that record, other directors have this long to return a later incarnation. That is long enough to query them twice.
+/// The wait in a revalidation, which is a query that checks whether the requester's own record is stale. After the
+/// first answer with the same incarnation as that record, other directors have this long to return a later incarnation.
+/// That is long enough to query them twice.
 pub const REVALIDATION_WAIT_US: u64 = 8_000;
 
-/// Builds a director's answer from its witness store and its session table. Look in the witness store first: an applied
-/// session moves from there to the table, never the other way.
+/// Builds a director's answer from its witness store and its session table. The caller must look in the witness store
+/// first, because a session moves from there to the table when it is replicated and could otherwise be missed in both.
 pub fn local_answer(witnessed: WitnessLookup, table: SessionLookup) -> Answer {
     match (witnessed, table) {
         (WitnessLookup::Session(young), SessionLookup::Session(record)) => {
@@ -47,8 +49,9 @@ pub fn local_answer(witnessed: WitnessLookup, table: SessionLookup) -> Answer {
     }
 }
 
-/// Like [`local_answer`], but among half-open duplicates, the session that waits for an ACK with this tag wins. The
-/// answer is never a denial: the querying director has a session already, so no quorum has to confirm anything.
+/// Like [`local_answer`], but among half-open duplicates, the session that waits for the ACK identified by `tag` wins.
+/// The answer is never a denial. The querying director has a session already, so it does not need a quorum to confirm
+/// that none exists.
 pub fn local_answer_by_ack(
     witnessed: WitnessLookup,
     table: SessionLookup,
@@ -65,7 +68,7 @@ pub fn local_answer_by_ack(
     best.map_or(Answer::Unknown, Answer::Found)
 }
 
-/// [`prevailing`], except that of two half-open duplicates the one that the client acknowledges wins.
+/// Like [`prevailing`], except that between two half-open duplicates, the session that the client acknowledges wins.
 fn prefer_acknowledged(
     current: Box<SessionRecord>,
     new: Box<SessionRecord>,
@@ -89,16 +92,16 @@ fn prevailing(current: Box<SessionRecord>, new: Box<SessionRecord>) -> Box<Sessi
     best
 }
 
-/// What one director answers.
+/// One director's answer to a query.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Answer {
     /// The director has the session.
     Found(Box<SessionRecord>),
     /// The director does not have the session.
     NotFound {
-        /// The director leads the shard, and a quorum confirmed that after the query arrived.
+        /// Whether the director leads the shard, and a quorum confirmed its leadership after the query arrived.
         as_leader: bool,
-        /// The director is a witness that is in sync with every live director.
+        /// Whether the director is a witness that has received all unreplicated sessions of every live director.
         as_witness: bool,
     },
     /// The director cannot rule out that the session exists.
@@ -130,9 +133,9 @@ pub struct Query {
     repeat_us: Option<u64>,
     deadline_us: u64,
     sent: bool,
-    /// When revalidating: the querying director, and the possibly stale incarnation that it has.
+    /// The querying director and the possibly stale incarnation that it has. `None` unless this is a revalidation.
     stale: Option<(DirectorId, Incarnation)>,
-    /// The client's acknowledgement number, if the query is for the duplicate session that it belongs to.
+    /// The client's acknowledgement number, if the query looks for the duplicate session that expects this number.
     ack: Option<u32>,
 }
 
@@ -165,15 +168,15 @@ impl Query {
         Query { stale: known.map(|known| (requester, known)), ..self }
     }
 
-    /// Makes this a query for the duplicate session that expects `ack`, which does not match the requester's half-open
-    /// session. Other half-open sessions then do not decide the query until all directors have answered, because the
-    /// right duplicate may be on only one director.
+    /// Makes this a query for the duplicate session that expects the acknowledgement number `ack`. The requester's own
+    /// half-open session expects a different number. Answers with other half-open sessions do not decide the query
+    /// until all directors have answered, because the right duplicate may be on only one director.
     #[must_use]
     pub fn with_ack(self, ack: Option<u32>) -> Query {
         Query { ack, ..self }
     }
 
-    /// Whether a record is of a half-open session that the client does not acknowledge.
+    /// Whether a record describes a half-open session other than the one that the client's ACK belongs to.
     fn is_unacknowledged(&self, record: &SessionRecord) -> bool {
         self.ack.is_some() && !record.flags.established() && awaited_ack(record) != self.ack
     }
@@ -189,7 +192,8 @@ impl Query {
         self.stale == Some((from, record.incarnation))
     }
 
-    /// Returns the directors to send the query to now: all of them at first, then once more those without an answer.
+    /// Returns the directors to send the query to now. The first call returns all recipients. When the repeat is due,
+    /// one more call returns those that have not answered.
     pub fn poll_recipients(&mut self, now_us: u64) -> Vec<DirectorId> {
         let repeat_due = self.repeat_us.is_some_and(|at| now_us >= at);
         if self.sent && !repeat_due {
@@ -221,7 +225,7 @@ impl Query {
             matches!(&answer, Answer::Found(record) if self.is_unacknowledged(record));
         let Some(queried) = self.queried.iter_mut().find(|a| a.id == from) else { return };
         queried.state = match answer {
-            // Keep the result of the other attempt, which may have succeeded.
+            // A director may be queried twice. A failed attempt must not overwrite the result of the other attempt.
             Answer::Failed if queried.state != AnswerState::Pending => return,
             Answer::Failed => AnswerState::Failed,
             Answer::Unknown => AnswerState::Unknown,
@@ -250,15 +254,15 @@ impl Query {
         };
     }
 
-    /// When to check again if no answer arrives earlier.
+    /// The time at which the caller must check the query again if no answer arrives earlier.
     pub fn wake_us(&self) -> u64 {
         self.repeat_us.unwrap_or(u64::MAX).min(self.deadline_us)
     }
 
     /// The result of the query, or `None` while it is undecided.
     pub fn verdict(&self, now_us: u64) -> Option<MissVerdict> {
-        // A revalidation falls back on the requester's own record, so a hung director would only delay the packet.
-        // Wait for such a director until the query is repeated, in case it is merely slow.
+        // A revalidation can fall back on the requester's own record, so waiting for a hung director would only delay
+        // the packet. Such a director may merely be slow, so wait for it until the query is repeated, but no longer.
         let skip_silent = self.stale.is_some() && self.repeat_us.is_none_or(|at| now_us >= at);
         let given_up = |a: &Recipient| skip_silent && self.recipients.silent.contains(&a.id);
         let waiting = |done: fn(&AnswerState) -> bool| {

@@ -122,7 +122,7 @@ fn authoritative_denial_needs_witnesses_leader_and_stable_cluster() {
 }
 
 #[test]
-fn answers_are_ranked_by_newest_syn_then_established_state() {
+fn newest_connection_wins_and_established_session_beats_its_duplicate() {
     let established = record(1, 5, 0);
     let mut duplicate = record(1, 6, 0);
     duplicate.flags = SessionFlags::CLIENT_OPENED;
@@ -160,7 +160,8 @@ fn revalidation_waits_for_a_later_incarnation() {
     assert!(
         matches!(verdict, Some(MissVerdict::Found(best)) if best.incarnation == later.incarnation)
     );
-    // The verdict is the earlier incarnation once all directors have answered or the wait has timed out.
+    // If no director has a later incarnation, the verdict is the earlier one. It is reached once all directors have
+    // answered or the wait has timed out.
     for (silent, at_us) in [(false, 20), (true, 10 + REVALIDATION_WAIT_US)] {
         let mut query =
             Query::start(0, TIMEOUT_US, recipients()).revalidating(D, Some(earlier.incarnation));
@@ -197,7 +198,7 @@ fn revalidation_does_not_wait_for_hung_director() {
     assert_eq!(revalidation.verdict(REPEAT_US - 1), None, "the silent director may only be slow");
     assert_eq!(revalidation.poll_recipients(REPEAT_US), [C]);
     assert_eq!(revalidation.verdict(REPEAT_US), Some(MissVerdict::Unknown));
-    // A director that has no record needs every answer.
+    // A requester that has no record of its own to fall back on waits for every answer.
     let mut unknown = start(None);
     for director in [A, B, L] {
         unknown.on_answer(10, director, not_found(true, true));
@@ -242,11 +243,11 @@ fn revalidation_ignores_the_local_copy() {
         "another director has the record too"
     );
     let later = Incarnation { stamp: 7, isn: 8, ..earlier.incarnation };
-    assert_eq!(winner(later, A), later, "a later local incarnation counts");
+    assert_eq!(winner(later, A), later, "the requester's answer counts if it is a later session");
 }
 
 #[test]
-fn answers_for_one_session_merge_per_direction() {
+fn answers_for_one_session_are_merged_per_traffic_direction() {
     let half = |age_ms, seq| DirectionState { age_ms, seq, ack: 1 };
     let mut base = record(1, 5, 0);
     (base.client, base.backend_seen) = (half(9_000, 10), half(2_000, 20));
@@ -303,8 +304,8 @@ fn query_with_ack_waits_for_the_acknowledged_duplicate() {
     let (older, newer) = (answered(1, 100), answered(2, 200));
     let start = || {
         let mut query = Query::start(0, TIMEOUT_US, recipients()).with_ack(Some(200));
-        assert_eq!(query.poll_recipients(0), [A, B, C, L], "no more directors than for any query");
-        // An older release ignores the ACK number.
+        assert_eq!(query.poll_recipients(0), [A, B, C, L], "an ACK adds no recipients");
+        // A and C run an older software release, which ignores the ACK number and returns the older duplicate.
         query.on_answer(10, A, found(&older));
         query.on_answer(10, C, found(&older));
         query
@@ -320,7 +321,7 @@ fn query_with_ack_waits_for_the_acknowledged_duplicate() {
 }
 
 #[test]
-fn ack_selects_only_among_half_open_duplicates() {
+fn ack_number_decides_only_between_half_open_duplicates() {
     let (older, newer, tag) = (answered(1, 100), answered(2, 200), AckTag::of(200));
     let witnessed = |r: &SessionRecord| WitnessLookup::Session(Box::new(r.clone()));
     let table = |r: &SessionRecord| SessionLookup::Session(Box::new(r.clone()));
@@ -352,7 +353,7 @@ fn any_answer() -> impl Strategy<Value = Answer> {
 }
 
 proptest! {
-    /// A query always ends within its time limit, and finds the session exactly if a queried director returned it.
+    /// A query always ends within its time limit. It finds the session if and only if a queried director returned it.
     #[test]
     fn query_ends_in_time_and_keeps_found_sessions(
         answers in proptest::collection::vec((1u32..6, any_answer(), 0u64..4_000), 0..12),

@@ -4,8 +4,8 @@
 //!
 //! Each new session is queued for its witnesses and sent with the next batch. A *full resync* sends all of the owner's
 //! young sessions again, found by a scan of the session table (a *walk*). A witness is in sync if it has received a
-//! full resync and has missed no batch since. Only then is its answer that a session does not exist authoritative. A
-//! missed batch, a queue overflow and every membership change therefore require another full resync.
+//! full resync and has missed no batch since. Only a witness that is in sync can answer authoritatively that a session
+//! does not exist. A missed batch, a queue overflow and every membership change therefore require another full resync.
 //!
 //! Every live director receives batches even when there is nothing new, because a witness that receives nothing from an
 //! owner can no longer answer authoritatively.
@@ -22,23 +22,27 @@ use crate::codec::wire::Register;
 /// Maximum number of records in a batch.
 pub const MAX_BATCH: usize = 512;
 
-/// A walk fills a queue only up to this length. That leaves room in the next batch, so a new session never waits behind
-/// sessions that are being sent again. A new session also never overtakes a queued record, which might be older.
+/// A walk fills a queue only up to this length. The limit leaves room in the next batch, so a new session is never
+/// delayed by sessions that are being sent again. The queue also stays in order, so a new session never overtakes a
+/// queued record, which might be older.
 const WALK_QUEUE_LIMIT: usize = MAX_BATCH * 3 / 4;
 
-/// Time (ms) between two batches to the same witness.
+/// The time between two batches to the same witness, in milliseconds.
 pub const INTERVAL_MS: u64 = 2;
 
-/// Time (ms) after which an empty batch is sent as a heartbeat.
+/// The idle time after which an empty batch is sent as a heartbeat, in milliseconds.
 pub const HEARTBEAT_MS: u64 = 50;
 
-/// How long (ms) after a change the previous witnesses still receive registrations and queries.
+/// The time for which the previous witnesses still receive registrations and queries after the assignment has changed,
+/// in milliseconds.
 pub const TRANSITION_MS: u64 = 10_000;
 
-/// Interval (ms) at which all young sessions are registered again. Witnesses expire records that are not repeated.
+/// The interval at which all young sessions are registered again, in milliseconds. Witnesses expire records that are
+/// not registered again.
 pub const REPEAT_MS: u64 = 10_000;
 
-/// Delay (ms) of the full resync after an overflow. Without the delay, the queue would overflow again at once.
+/// The delay of the full resync after a queue overflow, in milliseconds. Without the delay, the queue would overflow
+/// again at once.
 const RESYNC_DELAY_MS: u64 = 500;
 
 /// The current assignment of witnesses and, shortly after a change, the previous one.
@@ -63,7 +67,8 @@ impl WitnessAssignment {
         }
     }
 
-    /// The witnesses for this owner's young sessions in a bucket: the current ones, then the previous ones.
+    /// Returns the current and then the previous witnesses for `owner`'s young sessions in a bucket. A bucket is one of
+    /// 64 hash values of the client's address, port and protocol.
     fn witnesses(
         &self,
         now_ms: u64,
@@ -80,7 +85,7 @@ impl WitnessAssignment {
     }
 
     /// The directors to query for a young session in a bucket: the current witnesses, which must answer, and the
-    /// previous ones, which may also have it.
+    /// previous witnesses, which may also have the session.
     pub fn query_targets(&self, now_ms: u64, bucket: Bucket) -> (&[DirectorId], &[DirectorId]) {
         let previous = self.previous(now_ms).map_or(&[][..], |t| t.candidates(bucket));
         (self.current.candidates(bucket), previous)
@@ -96,7 +101,7 @@ impl WitnessAssignment {
 enum ResyncState {
     /// A resync is needed, but must not begin before this time.
     Needed(u64),
-    /// A walk is under way. The value is the number of the batch with which it began.
+    /// A walk is under way. The value is the number of the batch with which the walk began.
     Walking(u64),
     /// The walk has ended, and the resync is complete as soon as the queue is empty. The value is the number of the
     /// batch with which the resync began.
@@ -108,7 +113,7 @@ struct Queue {
     records: VecDeque<SessionRecord>,
     number: u64,
     resync: ResyncState,
-    /// Whether the current walk includes this witness, which may be in sync already.
+    /// Whether the current walk includes this witness. The periodic walk includes witnesses that are in sync already.
     walking: bool,
     /// Whether sending to this witness is paused.
     paused: bool,
@@ -129,8 +134,9 @@ impl Queue {
         }
     }
 
-    /// Returns the `synced_from` field for the next batch. The witness is not in sync while a record is pending, either
-    /// in this queue or on its way to the registrar.
+    /// Returns the `synced_from` field for the next batch: the number of the batch that began the last full resync, or
+    /// `None` if the witness is not in sync. The witness is not in sync while a record is pending, either in this queue
+    /// or on its way to the registrar.
     fn synced_since(&self, behind: bool) -> Option<u64> {
         match self.resync {
             ResyncState::Complete(since) if self.records.is_empty() && !behind => Some(since),
@@ -174,7 +180,7 @@ pub struct RegistrarStats {
     pub sent: u64,
     /// Registrations dropped because a witness's queue was full. A full resync makes up for them.
     pub dropped: u64,
-    /// How often sending to a witness was paused because the link to it became congested.
+    /// The number of times that sending to a witness was paused because the link to the witness became congested.
     pub pauses: u64,
     /// Completed full resyncs.
     pub resyncs: u64,
@@ -203,7 +209,7 @@ impl Registrar {
         }
     }
 
-    /// Disables mechanisms, for the negative controls of the simulation.
+    /// Disables mechanisms, so that the simulation can prove that its checks detect their absence.
     #[cfg(feature = "simulation")]
     pub fn disable(&mut self, disabled: super::DisabledMechanisms) {
         self.disabled = disabled;
@@ -281,7 +287,8 @@ impl Registrar {
             let was_paused = std::mem::replace(&mut queue.paused, congested(*witness));
             self.pauses += u64::from(queue.paused && !was_paused);
             if queue.paused && queue.walking {
-                // A walk advances at the pace of its slowest witness, so this witness gets a separate walk later.
+                // A walk advances at the pace of its slowest witness. Take the paused witness out of this walk, and
+                // give it a separate walk later.
                 queue.resync = ResyncState::Needed(now_ms + RESYNC_DELAY_MS);
                 queue.walking = false;
             }
@@ -298,7 +305,8 @@ impl Registrar {
         }
     }
 
-    /// Whether a walk over all young sessions has to begin, for [`Registrar::queue_walked`].
+    /// Whether a walk over all young sessions has to begin. The caller passes the sessions that it finds to
+    /// [`Registrar::queue_walked`].
     pub fn is_walk_due(&self, now_ms: u64) -> bool {
         let needed = |q: &Queue| matches!(q.resync, ResyncState::Needed(from) if now_ms >= from);
         let repeat = now_ms >= self.repeated_ms + REPEAT_MS && !self.queues.is_empty();
@@ -319,7 +327,8 @@ impl Registrar {
         for queue in self.queues.values_mut() {
             match queue.resync {
                 ResyncState::Needed(from) if now_ms >= from => {
-                    // Records already queued are sent in this batch or later, and the walk repeats them anyway.
+                    // The resync begins with the next batch. Records that are already queued are sent in that batch or
+                    // later, and the walk repeats them anyway.
                     queue.resync = ResyncState::Walking(queue.number);
                     queue.walking = true;
                 }
@@ -329,7 +338,7 @@ impl Registrar {
         }
     }
 
-    /// How many more records the walk may add now, leaving room for new sessions.
+    /// The number of records that the walk may add now while still leaving room for new sessions.
     pub fn walk_capacity(&self) -> usize {
         let walking = self.queues.values().filter(|q| q.walking);
         walking.map(|q| WALK_QUEUE_LIMIT.saturating_sub(q.records.len())).min().unwrap_or(0)

@@ -1,6 +1,7 @@
 //! Tests the registrar, which sends a director's young sessions to their witnesses in numbered batches. A session is
 //! young until it has been replicated through Raft. Until then, other directors (its witnesses) hold a copy in memory.
-//! A full resync scans (walks) all young sessions and sends them again.
+//! A full resync scans (walks) all young sessions and sends them again. A witness is in sync, or synced, if it has
+//! received a full resync and every batch since. Only then may it answer that a session does not exist.
 
 use std::collections::HashMap;
 
@@ -95,7 +96,7 @@ fn resync_completes_when_last_record_is_sent() {
 }
 
 #[test]
-fn only_the_witness_with_a_gap_is_resynced() {
+fn only_witness_that_missed_a_batch_is_resynced() {
     let cluster = cluster(3);
     let mut registrar = registrar(&cluster, 1_000);
     resync_all(&mut registrar, 0);
@@ -128,7 +129,7 @@ fn previous_witnesses_get_registrations_for_a_while() {
     }
     let eight = clusters.record.cluster.clone();
     registrar.set_membership(REPEAT_MS, &eight);
-    assert!(!registrar.is_walking(), "the walk was for another epoch");
+    assert!(!registrar.is_walking(), "a membership change ends the walk");
     assert!(registrar.tick(REPEAT_MS).iter().all(|(_, b)| b.synced_from.is_none()));
     let moved = (0..500).map(|n| record(n, 1, 1, 1));
     let moved = moved.filter(|r| witnesses_of(&four, r) != witnesses_of(&eight, r)).take(20);
@@ -158,7 +159,7 @@ fn overflow_is_counted_and_triggers_delayed_resync() {
     }
     let stats = registrar.stats();
     assert_eq!((stats.dropped, stats.queued, stats.limit), (5, MAX_BATCH as u64, MAX_BATCH as u64));
-    assert_eq!(registrar.tick(2)[0].1.synced_from, None, "the witness must lose its authority");
+    assert_eq!(registrar.tick(2)[0].1.synced_from, None, "the witness must no longer be in sync");
     assert!(!registrar.is_walk_due(2), "the resync is delayed after an overflow");
     assert!(registrar.is_walk_due(1 + RESYNC_DELAY_MS));
     resync_all(&mut registrar, 1 + RESYNC_DELAY_MS);
@@ -176,11 +177,7 @@ fn young_sessions_are_registered_periodically() {
     registrar.begin_walk(REPEAT_MS);
     registrar.queue_walked(REPEAT_MS, &record(1, 1, 1, 1));
     let batch = &registrar.tick(REPEAT_MS)[0].1;
-    assert_eq!(
-        (batch.records.len(), batch.synced_from),
-        (1, Some(0)),
-        "the witness keeps its authority"
-    );
+    assert_eq!((batch.records.len(), batch.synced_from), (1, Some(0)), "the witness stays in sync");
     registrar.end_walk();
     assert!(!registrar.is_walk_due(REPEAT_MS + 1));
 }
@@ -287,7 +284,7 @@ fn congested_witness_does_not_delay_others() {
     assert_eq!(
         (*witness, batch.records.len(), batch.synced_from),
         (b, 1, None),
-        "B may have missed the walk"
+        "B may have missed records of the walk"
     );
     assert!(registrar.is_walk_due(now + RESYNC_DELAY_MS));
 }
@@ -307,8 +304,8 @@ fn periodic_walk_does_not_delay_new_sessions() {
         registrar.on_opened(now, &session);
         now += INTERVAL_MS;
         let batch = &registrar.tick(now)[0].1;
-        assert!(batch.records.contains(&session), "a new session was delayed by repeated ones");
-        assert_eq!(batch.synced_from, Some(0), "the witness keeps its authority");
+        assert!(batch.records.contains(&session), "a new session was delayed by the walk");
+        assert_eq!(batch.synced_from, Some(0), "the witness stays in sync");
     }
     registrar.end_walk();
 }
@@ -323,7 +320,7 @@ proptest! {
         let mut clusters = Cluster::of(4);
         let mut registrar = registrar(&clusters.record.cluster, 2 * MAX_BATCH);
         let mut open: Vec<SessionRecord> = Vec::new();
-        // For each session, the number of the last batch that contained it.
+        // For each witness and session, the number of the last batch that contained the session.
         let mut last_batches: BTreeMap<DirectorId, HashMap<(FlowKey, u64), u64>> = BTreeMap::new();
         let mut cursor: Option<usize> = None;
         let mut now = 0;
