@@ -1,6 +1,6 @@
 //! Runs the agent, `holdfast-backend`, on a backend of a lab. The agent attaches the BPF programs that a backend needs
-//! for TOA and for direct server return. A lab is a test cluster, with its routers, clients and backends, in network
-//! namespaces on one machine.
+//! for TOA (a TCP option that carries the client's address) and for direct server return. A lab is a test cluster, with
+//! its routers, clients and backends, in network namespaces on one machine.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -26,8 +26,8 @@ pub struct Agent {
 
 impl Agent {
     /// Starts the agent and waits until its BPF programs are attached. Each entry of `services` gives the address,
-    /// protocol, port and mode of a listener. The entries have the format of the backend facts, the JSON document in
-    /// which directors describe the cluster to agents.
+    /// protocol, port and mode of a listener. The entries use the same format as the JSON document in which directors
+    /// describe the cluster to agents (the backend facts).
     pub fn start(lab: &Lab, netns: &str, services: &[Value]) -> Result<Agent> {
         let dir = temp_dir()?;
         let mounts = fs::read_to_string("/proc/self/mounts")?;

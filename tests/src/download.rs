@@ -50,7 +50,7 @@ impl Download {
     /// Requests the [`random_file`] from a web server, and waits for the first bytes.
     pub fn start(netns: &str, server: SocketAddr) -> Result<Download> {
         let mut stream = in_netns(netns, || Ok(TcpStream::connect_timeout(&server, TIMEOUT)?))?;
-        // Set a fixed buffer size, because an autotuned buffer could hold the whole file.
+        // Set a fixed receive buffer size, because a buffer that the kernel tunes could grow to hold the whole file.
         rustix::net::sockopt::set_socket_recv_buffer_size(&stream, 128 << 10)?;
         stream.set_read_timeout(Some(READ_TIMEOUT))?;
         stream.write_all(b"GET /large HTTP/1.0\r\n\r\n")?;
@@ -74,9 +74,9 @@ impl Download {
         Ok(Download { client, finish_tx, reader })
     }
 
-    /// Reads the rest at full speed and compares the download with the file `expected_file`.
+    /// Reads the rest of the download at full speed and compares the body with the file `expected_file`.
     pub fn finish(self, expected_file: &Path) -> Result<()> {
-        // If the reader has already ended, joining it returns its error.
+        // Sending fails if the reader thread has already ended. The `join` below then returns the thread's error.
         self.finish_tx.send(()).ok();
         let received =
             self.reader.join().expect("the thread panicked").context("the download was broken")?;

@@ -17,13 +17,13 @@ use crate::netns::in_netns;
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The time after which a datagram counts as lost and is sent again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// Bytes per TCP round: several full-size segments in each direction.
+/// The number of bytes per TCP round. It is enough for several full-size segments in each direction.
 const BLOCK_BYTES: usize = 64 << 10;
-/// Bytes per UDP round: small enough to fit into a tunnel.
+/// The number of bytes per UDP round. It is small enough that a datagram fits into a tunnel without fragmentation.
 const DATAGRAM_BYTES: usize = 1200;
 /// The size of a receive buffer that fits the largest datagram.
 const MAX_DATAGRAM_BYTES: usize = 1 << 16;
-/// The pause between two rounds. The tests check connectivity, not speed.
+/// The pause between two rounds. A pause does no harm, because the tests check connectivity and not speed.
 const PAUSE: Duration = Duration::from_millis(5);
 
 /// An echo service for TCP and UDP on one port. The service runs until the test ends.

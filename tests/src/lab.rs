@@ -46,8 +46,8 @@ impl Director {
         let pid = self.daemon;
         run(Command::new("kill").arg(pid.to_string()), deadline)?.ok()?;
         eventually("the daemon has ended", deadline, || {
-            // Check the thread count too, because the main thread becomes a zombie before the last thread has closed
-            // the files.
+            // Check the thread count too. The main thread becomes a zombie while other threads may still keep the
+            // daemon's files open.
             let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
             let has_exited =
                 |text: String| text.contains("State:\tZ") && text.contains("Threads:\t1\n");
@@ -58,9 +58,9 @@ impl Director {
 }
 
 impl Lab {
-    /// Creates a lab and waits until its cluster has settled, which includes that all directors are up and announce
-    /// their routes. The test process owns the lab: if the process is killed before it can drop the lab, `lab down
-    /// --stale` removes the lab.
+    /// Creates a lab and waits until its cluster has settled. Among other things, all directors are then up and
+    /// announce their routes. The test process owns the lab. If the process is killed before it can drop the lab, the
+    /// command `lab down --stale` removes the lab.
     pub fn up(directors: u32, backends: u32, clients: u32) -> Result<Lab> {
         Lab::up_with(directors, backends, clients, &[])
     }
@@ -163,7 +163,7 @@ impl Lab {
         Ok((*dev.with_context(|| format!("{netns} has no default route: {text}"))?).to_owned())
     }
 
-    /// Runs `holdfast` against a director.
+    /// Runs the `holdfast` command-line tool against a director's admin socket.
     pub fn holdfast(&self, director: &Director, args: &[&str]) -> Result<CommandOutput> {
         run(
             Command::new(binary("holdfast"))

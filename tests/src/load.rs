@@ -8,11 +8,11 @@ use serde_json::Value;
 pub struct Requests {
     /// Completed requests per second.
     pub per_s: f64,
-    /// Median latency (us).
+    /// The median latency, in microseconds.
     pub median_us: f64,
 }
 
-/// The rest of the first line that begins with `word`.
+/// Finds the first line that begins with `word`, and returns the rest of that line.
 fn line_after<'t>(text: &'t str, word: &str) -> Option<&'t str> {
     text.lines().find_map(|line| line.trim().strip_prefix(word)).map(str::trim)
 }

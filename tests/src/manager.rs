@@ -1,5 +1,5 @@
 //! Implements a minimal service manager for tests. Like systemd (`FDSTORE=1`), the manager stores a daemon's file
-//! descriptors for the daemon's next process, and closes them when the service ends.
+//! descriptors and passes them to the daemon when it restarts. The manager closes them when the service ends.
 
 use std::collections::BTreeMap;
 use std::io::IoSliceMut;

@@ -18,8 +18,8 @@ const SERVER_NAME: &str = "holdfast.test";
 /// How long a handshake may take.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The pause between two rounds, each of which sends data and verifies the echo. The tests check connectivity, not
-/// speed.
+/// The pause between two rounds. In each round, the client sends data and verifies the echo. A pause does no harm,
+/// because the tests check connectivity and not speed.
 const PAUSE: Duration = Duration::from_millis(5);
 
 fn runtime() -> Result<tokio::runtime::Runtime> {

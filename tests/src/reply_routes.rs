@@ -17,9 +17,9 @@ use crate::run::{eventually, run};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Adds a routing table on the lab's router whose routes lead to the directors. The router uses that table for the
-/// service's replies, unless they are addressed to a director. `from` lists the backend's addresses, and `port` is the
-/// service's port.
+/// Adds a routing table to the lab's router. The table's routes lead to the directors. The router uses that table for
+/// the backend's replies, unless they are addressed to a director. `from` lists the backend's addresses, and `port` is
+/// the port of the service on the backend.
 pub fn route_replies_via_directors(lab: &Lab, from: &[&str], port: u16) -> Result<()> {
     let router = lab.text("/routers/0/netns")?;
     add_tables(lab)?;
@@ -30,8 +30,8 @@ pub fn route_replies_via_directors(lab: &Lab, from: &[&str], port: u16) -> Resul
         ("-4", "10.71.0.0/16"),
         ("-4", "198.51.100.0/26"),
         ("-6", "fd00:47::/32"),
-        // IPv6 health checks come from the director's address that is closest to the backend's address. That address is
-        // in this prefix, which the lab uses for `dsr-l2`.
+        // A director sends IPv6 health checks from whichever of its addresses is closest to the backend's address. That
+        // source address is in the following prefix, which the lab uses for the forwarding mode `dsr-l2`.
         ("-6", "fd00:4a::/32"),
         ("-6", "2001:db8:2::/122"),
     ] {
@@ -58,8 +58,8 @@ pub fn route_replies_via_directors(lab: &Lab, from: &[&str], port: u16) -> Resul
     })
 }
 
-/// Routes ICMP errors about packets to these backends through the directors. The errors are addressed to clients, which
-/// would otherwise receive them untranslated.
+/// Marks ICMP errors that concern packets sent to these backends, so that the router sends the errors through the
+/// directors. The errors are addressed to clients, which would otherwise receive them without address translation.
 fn mark_errors(lab: &Lab, router: &str, backends: &[&str]) -> Result<()> {
     let mut rules = String::new();
     for backend in backends {
@@ -91,7 +91,7 @@ fn ip(netns: &str, family: &str, args: &str) -> Result<String> {
 }
 
 /// Adds one default route per director, with the director's first LIP as next hop. When another director takes over
-/// that LIP, the replies follow.
+/// that LIP, the replies go to that director instead.
 fn add_tables(lab: &Lab) -> Result<()> {
     let status = lab.query(&lab.directors()?[0], &["status"])?;
     let nodes = status["cluster"]["nodes"].as_array().context("the status has no nodes")?;

@@ -76,10 +76,10 @@ impl CommandOutput {
     }
 }
 
-/// How long a command may take to clean up after SIGTERM.
+/// The time that a command gets to clean up after SIGTERM.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Runs a command to completion. Terminates it and fails if it takes longer than `deadline`.
+/// Runs a command to completion. If the command takes longer than `deadline`, terminates it and returns an error.
 pub fn run(command: &mut Command, deadline: Duration) -> Result<CommandOutput> {
     let name = format!("{command:?}");
     let mut child = command
@@ -130,7 +130,7 @@ fn read_in_background(mut from: impl Read + Send + 'static) -> Receiver<String> 
     rx
 }
 
-/// Polls `condition` until it succeeds. Fails with its last error after `deadline`.
+/// Polls `condition` until it succeeds. Returns the condition's last error if it has not succeeded within `deadline`.
 pub fn eventually<T>(
     description: &str,
     deadline: Duration,
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn new_script_runs_despite_concurrent_spawns() {
+    fn newly_written_script_runs_while_other_threads_spawn_processes() {
         let dir = tempfile::tempdir().unwrap();
         std::thread::scope(|threads| {
             for thread in 0..4 {

@@ -29,7 +29,7 @@ pub fn session_owner(lab: &Lab, client: &str) -> Result<Director> {
         .with_context(|| format!("the lab has no director {name}"))
 }
 
-/// Adds a group of one backend and a listener for it, as an operator would.
+/// Adds a backend group with one backend, and a listener for that group, as an operator would.
 pub fn listen(lab: &Lab, name: &str, vip: &str, port: &str, backend: &str) -> Result<()> {
     listen_with(lab, name, vip, port, backend, &[])
 }

@@ -55,7 +55,7 @@ impl<'a> Takeover<'a> {
         )
     }
 
-    /// Like `open`, for an exchange.
+    /// Like `open`, but the connection is an exchange.
     pub fn exchange(
         &mut self,
         description: &str,
@@ -99,7 +99,7 @@ impl KilledDirector<'_> {
         })
     }
 
-    /// Waits until an exchange has continued for a while on another director, and then stops it.
+    /// Waits until an exchange has continued for a while on another director, and then stops the exchange.
     pub fn finish(&self, description: &str, exchange: Exchange) -> Result<()> {
         let before = exchange.rounds();
         eventually(&format!("{description} continues"), TIMEOUT, || {

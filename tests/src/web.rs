@@ -36,7 +36,7 @@ pub fn nginx(
     nginx_with_command(lab, lab.command_in(netns, "nginx"), www, listen, extra_directives)
 }
 
-/// Like [`nginx`], but started with the given command.
+/// Like [`nginx`], but starts nginx with the given command.
 pub fn nginx_with_command(
     lab: &Lab,
     mut command: Command,

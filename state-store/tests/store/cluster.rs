@@ -1,7 +1,7 @@
 //! Tests clusters of real stores (raft-rs, RocksDB) over an in-memory network. A lab is a test cluster of stores in one
 //! process. A shard, or session group, is one of the Raft groups that replicate sessions. The sink is the receiver of
-//! applied session changes; in the daemon, it is the director's session table. A miss is a packet whose session a
-//! director does not have.
+//! applied session changes; in the daemon, it is the director's session table. A director that lacks a packet's session
+//! asks the other directors for it with a query.
 
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, SystemTime};
@@ -83,10 +83,10 @@ async fn dead_leader_is_replaced_and_learner_promoted() {
             && lab.nodes.iter().all(|n| n.store.has_quorum())
     })
     .await;
-    // Elections take 0.5 to 1.5 s; the rest is for busy machines.
+    // Elections take 0.5 to 1.5 s. The limit is much higher to allow for busy machines.
     assert!(started.elapsed() < Duration::from_secs(15), "took {:?}", started.elapsed());
     lab.create_all(1, 50..100, 100).await;
-    // The old leader is declared down, and its votes have moved to another director.
+    // The old leader is declared down, and another director replaces it as a voter in every group.
     let id = dead.id();
     lab.until("replaced", || {
         lab.nodes.iter().all(|n| {
@@ -137,7 +137,10 @@ async fn late_joiner_gets_snapshots_and_becomes_voter() {
     lab.until("all sessions received", || lab.nodes[2].sessions() == 2_000).await;
     let installs =
         lab.nodes[2].store.metrics().snapshots_installed.load(std::sync::atomic::Ordering::Relaxed);
-    assert!(installs >= 5, "control and four shards: {installs}");
+    assert!(
+        installs >= 5,
+        "expected a snapshot for the control group and each of four shards: {installs}"
+    );
     assert!(!lab.nodes[2].table.installs.lock().is_empty());
 }
 
@@ -207,19 +210,22 @@ async fn draining_director_transfers_its_votes_and_is_removed() {
 async fn sole_voter_is_removed_only_after_its_vote_moves() {
     let mut lab = Lab::new(2).await;
     let director = lab.nodes[0].id();
-    assert!(lab.nodes[1].store.groups().iter().all(|g| g.voters == [director]), "the sole voter");
+    assert!(
+        lab.nodes[1].store.groups().iter().all(|g| g.voters == [director]),
+        "the first director is the only voter"
+    );
     let before = lab.nodes[0].store.cluster().borrow().clone().unwrap();
     let refused = |outcome| match outcome {
         ControlOutcome::Refused(refusal) => refusal,
         done => panic!("{done:?}"),
     };
-    // The removal is refused with a remedy, whichever director receives the request.
+    // Whichever director receives the request, the removal is refused with a hint on how to proceed.
     let outcome = lab.nodes[1].store.remove(director, None, TIMEOUT).await.unwrap();
     let refusal = refused(outcome);
     assert!(refusal.message.contains("there is no quorum in the control group"), "{refusal:?}");
     assert!(refusal.hint.contains("holdfast node drain d1"), "{refusal:?}");
     assert_eq!(lab.nodes[0].store.cluster().borrow().clone().unwrap(), before);
-    // A forced removal is refused too while no other director can take the vote.
+    // A forced removal is also refused while no other director can become the voter.
     lab.network.isolate(lab.nodes[1].id());
     lab.until("peer unreachable", || !lab.nodes[0].store.peers()[0].up).await;
     let force = Some("the rack burns".to_owned());
@@ -231,7 +237,7 @@ async fn sole_voter_is_removed_only_after_its_vote_moves() {
     assert_eq!(state, MemberState::Active, "the director keeps serving");
     lab.create(0, 1);
     lab.until("session replicated", || lab.nodes[0].sessions() == 1).await;
-    // Once the other director is reachable, the vote moves first, and that director continues alone.
+    // Once the second director is reachable, it becomes the voter before the removal, and then continues alone.
     lab.network.heal();
     lab.settled().await;
     lab.until("all members up", || {
@@ -261,14 +267,16 @@ async fn only_the_dead_voter_can_be_removed() {
         let force = Some("lost".to_owned());
         lab.nodes[0].store.control(ControlCommand::Remove { director, force }, TIMEOUT)
     };
-    let ControlOutcome::Refused(refusal) = remove(other).await.unwrap() else { panic!("removed") };
+    let ControlOutcome::Refused(refusal) = remove(other).await.unwrap() else {
+        panic!("the live voter was removed")
+    };
     assert!(refusal.hint.contains("d3 back first, or remove d3 with --force"), "{refusal:?}");
     assert!(matches!(remove(lost).await.unwrap(), ControlOutcome::Done { .. }));
     lab.settled().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn director_removed_while_partitioned_stops_on_return() {
+async fn director_removed_while_partitioned_stops_when_partition_heals() {
     let mut lab = Lab::new(3).await;
     let gone = lab.kill(2).await;
     let director = gone.id();
@@ -289,14 +297,15 @@ async fn director_removed_while_partitioned_stops_on_return() {
     assert!(matches!(refused, Err(StoreError::Evicted(_))), "{refused:?}");
     // Restarting the removed director does not bring it back either.
     gone.store.shutdown().await;
-    let again = lab.start(gone.dir, gone.config, gone.echo).await.err().expect("refused");
+    let again =
+        lab.start(gone.dir, gone.config, gone.echo).await.err().expect("the start is refused");
     assert!(again.to_string().contains("removed from the cluster"), "{again}");
     assert!(again.to_string().contains("empty its data directory"), "{again}");
     lab.settled().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn crashed_joiner_completes_with_same_token() {
+async fn director_that_crashed_while_joining_can_join_with_same_token() {
     use holdfast_state_store::codec::wire::{JoinAnswer, JoinAsk};
     use holdfast_state_store::pki::{DirectorKey, JoinToken};
     use holdfast_state_store::transport::Connector;
@@ -326,7 +335,10 @@ async fn crashed_joiner_completes_with_same_token() {
     };
     node.store.join(&token).await.unwrap();
     assert_eq!(node.id(), director);
-    assert!(!node.config.data_dir.join("joining").exists(), "the key is in the identity now");
+    assert!(
+        !node.config.data_dir.join("joining").exists(),
+        "the key has moved to the identity file"
+    );
     lab.nodes.push(node);
     lab.settled().await;
 }
@@ -345,7 +357,7 @@ async fn applied_everywhere_waits_for_the_learner() {
     assert_eq!(learner.sessions(), 0);
     lab.network.heal();
     voter.store.applied_everywhere(TIMEOUT).await.unwrap();
-    // The call skips a learner that is still declared down, so wait for the learner explicitly.
+    // `applied_everywhere` skips a learner that is still declared down, so wait for the learner explicitly.
     lab.until("the learner has it", || learner.sessions() == 1).await;
 }
 
@@ -405,24 +417,28 @@ async fn query_finds_session_on_any_director_and_denial_needs_all_answers() {
     let verdict = lab.nodes[2].store.query(key(1), None, brief).await;
     assert!(matches!(verdict, MissVerdict::Found(r) if r.key == key(1)));
     let verdict = lab.nodes[2].store.query(key(1).reversed(), None, brief).await;
-    assert!(matches!(verdict, MissVerdict::Found(_)), "the other direction: {verdict:?}");
-    // The newer of two uses of a key wins. (Two records with the same ISN would be duplicate sessions.)
+    assert!(
+        matches!(verdict, MissVerdict::Found(_)),
+        "the reversed key finds the session too: {verdict:?}"
+    );
+    // If two sessions have the same key, the newer one wins. Their initial sequence numbers (ISNs) must differ here,
+    // because otherwise they would count as duplicate sessions of one connection.
     let mut newer = record(1, lab.nodes[1].id());
     newer.incarnation.stamp = 5;
     newer.incarnation.isn += 1;
     lab.nodes[1].table.sessions.lock().insert(newer.key, newer);
     let verdict = lab.nodes[2].store.query(key(1), None, brief).await;
     assert!(matches!(verdict, MissVerdict::Found(r) if r.incarnation.stamp == 5));
-    // A denial ("no such session") is not authoritative right after a membership change, but becomes so later.
-    // On a slow machine, that time may already have passed.
+    // Right after a membership change, the answer "no such session" is not authoritative (`NotFound`). Later it
+    // becomes authoritative (`Denied`). On a slow machine, even the first query may get `Denied`.
     let first = lab.nodes[0].store.query(key(2), None, brief).await;
     assert!(matches!(first, MissVerdict::NotFound | MissVerdict::Denied), "{first:?}");
     let started = std::time::Instant::now();
     while lab.nodes[0].store.query(key(2), None, brief).await != MissVerdict::Denied {
-        assert!(started.elapsed() < TIMEOUT, "the denial never became authoritative");
+        assert!(started.elapsed() < TIMEOUT, "the query never returned `Denied`");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    // A denial is never authoritative while a director is unreachable.
+    // The answer "no such session" is never authoritative while a director is unreachable.
     let dead = lab.kill(2).await;
     assert_eq!(lab.nodes[0].store.query(key(2), None, brief).await, MissVerdict::Unknown);
     drop(dead);
@@ -519,16 +535,16 @@ async fn a_copied_data_directory_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn refusals_state_their_reason() {
+async fn removing_or_draining_the_only_director_is_refused_with_a_reason() {
     let lab = Lab::new(1).await;
     let director = lab.nodes[0].id();
     let remove = ControlCommand::Remove { director, force: None };
     let outcome = lab.nodes[0].store.control(remove, TIMEOUT).await.unwrap();
-    let ControlOutcome::Refused(refusal) = outcome else { panic!("removed the only director") };
+    let ControlOutcome::Refused(refusal) = outcome else { panic!("the only director was removed") };
     assert!(refusal.message.contains("would leave no voter"), "{}", refusal.message);
     let drain = ControlCommand::SetState { director, state: MemberState::Draining, force: None };
     let outcome = lab.nodes[0].store.control(drain, TIMEOUT).await.unwrap();
-    let ControlOutcome::Refused(refusal) = outcome else { panic!("drained the only director") };
+    let ControlOutcome::Refused(refusal) = outcome else { panic!("the only director was drained") };
     assert!(refusal.message.contains("d1 is the last serving director"), "{}", refusal.message);
 }
 
@@ -563,8 +579,9 @@ async fn partitioned_leader_steps_down_and_rejoins() {
     lab.settled().await;
 }
 
-/// A removed director receives its removal through the log like any member, and leaves the Raft group only a moment
-/// later. It must not receive the new CA in between, because it may be in an attacker's hands.
+/// A removed director learns of its removal through the Raft log like any member, and leaves the Raft group only a
+/// moment later. It must not receive the new certificate authority (CA) in between, because an attacker may control the
+/// removed director.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_director_does_not_receive_new_ca() {
     for _ in 0..5 {

@@ -1,4 +1,4 @@
-//! Tests that a store's process, when it is killed, loses none of the sessions that it had applied.
+//! Tests that a store whose process is killed loses none of the sessions that it had applied.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};

@@ -1,8 +1,8 @@
-//! Tests that a director with a damaged data directory recovers by itself, or reports the remedy.
+//! Tests that a director with a damaged data directory either recovers by itself or tells the operator what to do.
 //!
 //! A lab is a test cluster of stores in one process. The control log is the log of the Raft group that stores
-//! membership and configuration. A director's seat is the number that distinguishes its successive replicas in that
-//! group.
+//! membership and configuration. A director whose control log is damaged gives up its vote and rejoins that group as a
+//! new replica. Its seat is a number that is 0 for its first replica and differs for later replicas.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
@@ -19,7 +19,10 @@ const SESSIONS: u16 = 200;
 /// Returns the path of a RocksDB database's newest write-ahead log.
 fn log(database: &Path) -> PathBuf {
     let files = std::fs::read_dir(database).unwrap().map(|entry| entry.unwrap().path());
-    files.filter(|path| path.extension().is_some_and(|e| e == "log")).max().expect("a log")
+    files
+        .filter(|path| path.extension().is_some_and(|e| e == "log"))
+        .max()
+        .expect("the database has a write-ahead log")
 }
 
 /// Corrupts one byte at `percent` of the log's length.
@@ -51,7 +54,7 @@ async fn acknowledge_changes(lab: &Lab, round: u8) {
     }
 }
 
-/// The state that remains of a stopped director.
+/// The data directory and settings of a stopped director, which are needed to restart it.
 struct StoppedNode {
     dir: Arc<tempfile::TempDir>,
     config: StoreConfig,
@@ -93,7 +96,8 @@ fn seat(lab: &Lab, node: &Node) -> u32 {
     ControlFormation::seat(cluster.control.replica(node.id()))
 }
 
-/// Damages a director's disk, and checks that it votes in all groups again and has all sessions.
+/// Damages a director's data directory and restarts the director. Checks that it votes in all Raft groups again and has
+/// all sessions.
 async fn assert_recovers(case: &str, damage: impl Fn(&Path), gives_up_its_vote: bool) {
     let (mut lab, node) = cluster_with_stopped_follower().await;
     damage(&node.config.data_dir);
@@ -105,7 +109,11 @@ async fn assert_recovers(case: &str, damage: impl Fn(&Path), gives_up_its_vote: 
     })
     .await;
     let node = &lab.nodes[2];
-    assert_eq!(seat(&lab, node) > 0, gives_up_its_vote, "{case}: its seat");
+    assert_eq!(
+        seat(&lab, node) > 0,
+        gives_up_its_vote,
+        "{case}: the seat changes only if the director gave up its vote"
+    );
     let warning = node.store.damage();
     assert_eq!(warning.is_some(), gives_up_its_vote, "{case}: {warning:?}");
     acknowledge_changes(&lab, 2).await;
@@ -155,7 +163,7 @@ async fn director_recovers_from_lost_acknowledged_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn vote_is_restored_once_others_have_a_majority() {
+async fn damaged_director_regains_its_vote_once_others_have_a_majority() {
     let (mut lab, node) = cluster_with_stopped_follower().await;
     corrupt_log_byte(&node.config.data_dir.join("control"), 50);
     let other = lab.nodes.iter().position(|n| !n.leads_control()).unwrap();
@@ -169,7 +177,7 @@ async fn vote_is_restored_once_others_have_a_majority() {
     // Restart the director again before the others can learn of the damage.
     let node = stop(&lab, node).await;
     let node = restart(&lab, node).await.unwrap();
-    assert_eq!(seat(&lab, &node), 0, "one of three voters cannot commit the new seat");
+    assert_eq!(seat(&lab, &node), 0, "the only running voter of three cannot commit the new seat");
 
     let other = restart(&lab, other).await.unwrap();
     lab.nodes.extend([other, node]);
@@ -178,13 +186,15 @@ async fn vote_is_restored_once_others_have_a_majority() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unrecoverable_damage_reports_the_remedy() {
+async fn error_for_unrecoverable_damage_names_the_command_to_run() {
     let mut lab = Lab::new(1).await;
     let alone = lab.nodes.remove(0);
     let alone = stop(&lab, alone).await;
     corrupt_log_byte(&alone.config.data_dir.join("control"), 50);
-    let refused =
-        restart(&lab, alone).await.err().expect("no other director has the cluster state");
+    let refused = restart(&lab, alone)
+        .await
+        .err()
+        .expect("the start fails because no other director has the cluster state");
     assert!(matches!(refused, StoreError::Lost { .. }), "{refused:?}");
     assert!(refused.to_string().contains("`holdfast cluster init --from BACKUP`"), "{refused}");
 
@@ -192,7 +202,8 @@ async fn unrecoverable_damage_reports_the_remedy() {
     corrupt_log_byte(&node.config.data_dir.join("control"), 50);
     std::fs::remove_file(node.config.data_dir.join("identity")).unwrap();
     let name = node.config.name.clone();
-    let refused = restart(&lab, node).await.err().expect("the identity is lost");
+    let refused =
+        restart(&lab, node).await.err().expect("the start fails because the identity file is lost");
     assert!(
         refused.to_string().contains(&format!("`holdfast node remove {name} --force")),
         "{refused}"

@@ -1,8 +1,8 @@
 //! Tests that the store can use the data directories of earlier software releases. There is one archive of directories
 //! for each format (version of the stored data), written by the release that introduced that format.
 //!
-//! `tests/data/1.tar.gz` was written by this program with the store of release 9c75bef. A release that introduces a
-//! format adds its own archive with `HOLDFAST_WRITE_DATA=1`. Existing archives are never overwritten.
+//! `tests/data/1.tar.gz` was written by the `write` test in this file, using the store of release 9c75bef. To add the
+//! archive of a new format, run that test with `HOLDFAST_WRITE_DATA=1`. Existing archives are never overwritten.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -49,7 +49,8 @@ fn tar(arguments: &[&str], folder: &Path) {
     assert!(status.success(), "tar {arguments:?}: {status}");
 }
 
-/// Unpacks the directories of a format, together with the state that their directors published when they were written.
+/// Unpacks the archive of a format. Returns the data directories and the state that was published from them when the
+/// archive was written.
 fn unpack(format: u16) -> (Arc<tempfile::TempDir>, PublishedState) {
     let dir = tempfile::tempdir().unwrap();
     tar(&["-xzf", &folder().join(format!("{format}.tar.gz")).display().to_string()], dir.path());
@@ -105,7 +106,7 @@ async fn data_of_earlier_releases_loads_completely() {
         assert!(cluster.tokens.len() == 1 && cluster.lips.values().any(|lip| lip.quarantined));
         assert_eq!(cluster.members[&DirectorId(3)].state, MemberState::Drained);
         assert_state_alone(&dir, &expected).await;
-        // This release has now written to the directory, but must have kept the old format.
+        // The first start has written to the directory. A second start checks that the old format was kept.
         assert_state_alone(&dir, &expected).await;
     }
 }
@@ -209,7 +210,7 @@ async fn write() {
         force: force.map(str::to_owned),
     };
     commit(configure(1, 2, None)).await;
-    // Half of the addresses go into quarantine.
+    // With one local IP address per director instead of two, half of the assigned addresses are quarantined.
     commit(configure(2, 1, Some("the addresses are needed elsewhere"))).await;
     lab.nodes[0].store.issue_token("d9", Duration::from_secs(1 << 32)).await.unwrap();
     for state in [MemberState::Draining, MemberState::Drained] {
@@ -226,11 +227,12 @@ async fn write() {
     let nodes = &lab.nodes;
     let all =
         |count| lab.until("replicated to all", move || nodes.iter().all(|n| n.sessions() == count));
-    // Closed sessions, each of which expires and leaves a tombstone.
+    // Create closed sessions, each of which expires and leaves a tombstone.
     (0..8).for_each(|n| create(n, SessionFlags(7 | 8 | 16)));
     all(8).await;
     all(0).await;
-    // Enough sessions for a checkpoint in each group, then one in each state for the log after the checkpoint.
+    // Create enough sessions to cause a checkpoint in each Raft group. Then create one session in each state, so that
+    // the log after the checkpoint has entries too.
     (100..350).for_each(|n| create(n, OPEN));
     all(250).await;
     for (n, flags) in (400..).zip([1, 3, 7, 7 | 8, 7 | 16 | 64, 7 | 8 | 16 | 64, 7 | 8, 7, 7, 7]) {
@@ -255,7 +257,8 @@ async fn write() {
     let text = serde_json::to_vec(&published_state(&lab.nodes[0])).unwrap();
     std::fs::write(dir.path().join("shown.json"), text).unwrap();
     std::fs::create_dir_all(folder()).unwrap();
-    // Exclude RocksDB's logs about the machine, and the files that it rewrites at each start.
+    // Exclude RocksDB's diagnostic logs, which describe this machine, and the files that RocksDB rewrites at each
+    // start.
     let file = file.display().to_string();
     let arguments =
         ["--exclude=LOG*", "--exclude=LOCK", "--exclude=OPTIONS-*", "--sort=name", "--owner=0"];

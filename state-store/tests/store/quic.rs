@@ -100,20 +100,21 @@ async fn quic_cluster_handles_restart_and_removal_of_directors() {
     until("caught up", || settled(&nodes, 3) && nodes[2].sessions() == 260).await;
     until("declared up", || !down(&nodes)).await;
 
-    // A command reaches the leader, whichever director receives it.
+    // Whichever director receives a command, the command reaches the leader (which refuses this one).
     for node in &nodes {
         let command = ControlCommand::EndPlanned { id: 7 };
         let outcome = node.store.control(command, TIMEOUT).await.unwrap();
         assert!(matches!(outcome, ControlOutcome::Refused(_)));
     }
-    // One director is removed while it is stopped and is notified on restart. Another is removed while it runs.
+    // One director is removed while it is stopped, and learns of its removal when it restarts. Another director is
+    // removed while it runs.
     let Node { store, dir, config, echo, .. } = nodes.pop().unwrap();
     store.shutdown().await;
     until("declared down", || down(&nodes)).await;
     let force = Some("lost".to_owned());
     let outcome = nodes[0].store.remove(id, force.clone(), TIMEOUT).await.unwrap();
     assert!(matches!(outcome, ControlOutcome::Done { .. }), "{outcome:?}");
-    let error = reopen(dir, config, echo).await.err().expect("refused");
+    let error = reopen(dir, config, echo).await.err().expect("opening the store is refused");
     assert!(error.to_string().contains("removed from the cluster"), "{error}");
     until("one voter", || settled(&nodes, 1)).await;
     let voter = nodes[0].store.groups()[0].voters[0];
@@ -134,21 +135,22 @@ async fn second_daemon_and_conflicting_identities_are_refused() {
     let first = open("a").await;
     first.store.init_cluster(4).await.unwrap();
     // A second daemon cannot use the same data directory.
-    let second_daemon = Store::open(first.config.clone()).await.err().expect("refused");
+    let second_daemon =
+        Store::open(first.config.clone()).await.err().expect("opening the store is refused");
     assert!(matches!(second_daemon, StoreError::Locked(_)), "{second_daemon}");
     let joiner = open("b").await;
     let genuine = first.store.issue_token("b", Duration::from_secs(60)).await.unwrap();
     joiner.store.join(&genuine).await.unwrap();
     let again = joiner.store.join(&genuine).await.unwrap_err();
     assert!(matches!(again, StoreError::AlreadyMember { .. }), "{again}");
-    // A name that another director has is refused.
+    // No join token is issued for a name that another director already has.
     let taken = first.store.issue_token("b", Duration::from_secs(60)).await.unwrap_err();
     assert!(taken.to_string().contains("b is already in the cluster"), "{taken}");
     // A data directory cannot be opened under another director's name.
     let Node { store, dir, mut config, echo, .. } = joiner;
     store.shutdown().await;
     config.name = "c".to_owned();
-    let misnamed = reopen(dir, config, echo).await.err().expect("refused");
+    let misnamed = reopen(dir, config, echo).await.err().expect("opening the store is refused");
     assert!(matches!(misnamed, StoreError::Identity { .. }), "{misnamed}");
 }
 
@@ -163,7 +165,8 @@ async fn tokens_issued_after_ca_change_use_new_ca() {
     let has_token =
         || second.store.cluster().borrow().as_ref().is_some_and(|c| c.tokens.contains_key("c"));
     until("token replicated", has_token).await;
-    // One director replaces the CA. The other issues a token at once, possibly before it has applied the change.
+    // One director replaces the certificate authority (CA). The other director issues a token at once, possibly
+    // before it has applied the change.
     assert_eq!(second.store.replace_authority(TIMEOUT).await.unwrap(), ["c"]);
     let new = first.store.issue_token("c", Duration::from_secs(60)).await.unwrap();
     let authority = |token: &str| token.parse::<JoinToken>().unwrap().authority;
@@ -184,7 +187,7 @@ async fn restore_is_refused_while_cluster_is_running() {
     let record = first.store.backup_record().unwrap();
     let refused = second.store.restore_cluster(record.clone()).await.unwrap_err().to_string();
     assert!(refused.contains("this cluster is still running: a ("), "{refused}");
-    // A different key at the same address is not the old director.
+    // A new director listens at the old director's address. It has a different key, so it does not block the restore.
     let Node { store, config, .. } = first;
     store.shutdown().await;
     let other = open_at("c", config.listen).await;
@@ -202,7 +205,7 @@ async fn a_certificate_that_could_not_be_written_is_renewed_later() {
     let second = open("b").await;
     let token = first.store.issue_token("b", Duration::from_secs(60)).await.unwrap();
     second.store.join(&token).await.unwrap();
-    // A directory in place of the file makes the write fail.
+    // Replace the identity file, which holds the certificate, with a directory so that writing the file fails.
     let identity = second.config.data_dir.join("identity");
     std::fs::remove_file(&identity).unwrap();
     std::fs::create_dir_all(identity.join("in the way")).unwrap();
@@ -211,7 +214,7 @@ async fn a_certificate_that_could_not_be_written_is_renewed_later() {
     let mut token: JoinToken = token.parse().unwrap();
     token.addresses = vec![second.config.listen];
     let third = open("c").await;
-    // The second director still presents the old CA, which the token does not name.
+    // The second director still presents a certificate from the old CA, but the token names the new CA.
     let token = token.encode();
     let early = tokio::time::timeout(Duration::from_secs(1), third.store.join(&token)).await;
     assert!(early.is_err(), "{early:?}");

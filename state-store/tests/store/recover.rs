@@ -10,7 +10,8 @@ use holdfast_state_store::{Store, StoreError, backup};
 
 use crate::lab::{Lab, Node, TIMEOUT};
 
-/// Collects the other directors' recovery reports for `store`, which is about to recover the group.
+/// Collects the other directors' recovery reports, which describe their logs. `store` needs the reports to recover the
+/// control group.
 async fn reports_for(others: &[Node], store: &Store) -> BTreeMap<DirectorId, RecoveryReport> {
     let mut all = BTreeMap::new();
     for node in others.iter().filter(|n| Some(n.id()) != store.me()) {
@@ -88,12 +89,15 @@ async fn sole_survivor_recovers_and_rejects_lost_directors() {
     lab.until("it leads", || lab.nodes[0].leads_control()).await;
     lab.add(4, |_| {}).await;
     lab.settled().await;
-    assert!(lab.nodes[1].id().0 > 1_000, "IDs of lost entries are not reused");
+    assert!(
+        lab.nodes[1].id().0 > 1_000,
+        "director IDs that lost log entries may have allocated are not reused"
+    );
     lab.until("sessions", || lab.nodes[1].sessions() == 60).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn absent_survivor_follows_the_recovered_group() {
+async fn survivor_offline_during_recovery_joins_the_recovered_group() {
     let mut lab = Lab::new(5).await;
     lab.create_all(0, 0..50, 50).await;
     let lost = lose(&mut lab, &[0, 1, 2]).await;

@@ -1,7 +1,8 @@
 //! Tests the handling of young sessions by real stores (raft-rs, RocksDB) over an in-memory network. A session is young
 //! until it has been replicated through Raft. Until then, other directors (its witnesses) hold a copy in memory. A
 //! session's owner is the director that forwards the client's packets. A lab is a test cluster of stores in one
-//! process.
+//! process. A query asks other directors for a session. A witness has authority when it has received every owner's
+//! young sessions. Only then can it deny a session, that is, answer with certainty that the session does not exist.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use crate::lab::{Lab, Owner, TIMEOUT, key, record};
 
 const SHORT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A session that this director has just opened.
+/// Builds a session that `owner` has just opened.
 fn opened(n: u16, owner: &Owner) -> SessionRecord {
     let mut record = record(n, owner.store.me().unwrap());
     record.flags = SessionFlags::CLIENT_OPENED;
@@ -29,7 +30,7 @@ async fn found(store: &Store, key: FlowKey) -> bool {
 async fn find(store: &Store, key: FlowKey) {
     let started = std::time::Instant::now();
     while !found(store, key).await {
-        assert!(started.elapsed() < TIMEOUT, "never found");
+        assert!(started.elapsed() < TIMEOUT, "the session was never found");
     }
 }
 
@@ -54,7 +55,7 @@ async fn a_young_session_outlives_its_director() {
     let held = || -> u64 { owners.iter().map(|o| o.store.young_stats().unwrap().1.records).sum() };
     lab.until("registered", || held() >= 400).await;
     let dead = lab.kill(0).await;
-    // Query immediately, long before the director is declared down.
+    // Query immediately, long before the killed director is declared down.
     for n in 0..200 {
         assert!(found(&owners[1 + usize::from(n) % 3].store, key(n)).await, "{n}");
     }
@@ -194,7 +195,10 @@ async fn lost_registrations_are_resent() {
     let missed = |owner: &Owner| {
         owner.store.metrics().registrations_missed.load(std::sync::atomic::Ordering::Relaxed)
     };
-    assert!(missed(&owners[1]) + missed(&owners[2]) > 0, "nothing was lost");
+    assert!(
+        missed(&owners[1]) + missed(&owners[2]) > 0,
+        "no registration was lost, so resending was not tested"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -217,7 +221,7 @@ async fn full_witness_does_not_deny_sessions() {
         unknown += usize::from(verdict == MissVerdict::Unknown);
         assert!(matches!(verdict, MissVerdict::Found(_) | MissVerdict::Unknown), "{verdict:?}");
     }
-    assert_eq!(unknown, 190, "none of them is denied");
+    assert_eq!(unknown, 190, "no rejected session is denied");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -19,7 +19,7 @@ pub const PORTS: Ports = Ports { nat: [8001, 5001], haproxy: [8002, 5002], nginx
 /// The path of nginx's stream module on Debian.
 const STREAM_MODULE: &str = "/usr/lib/nginx/modules/ngx_stream_module.so";
 
-/// Starts the balancers in a network namespace. They forward to the ports `targets` of the backend.
+/// Starts the balancers in a network namespace. They forward to the backend's ports that are given in `targets`.
 pub fn start(
     lab: &Lab,
     netns: &str,

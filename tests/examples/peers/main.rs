@@ -6,8 +6,10 @@
 //! peers [--rounds N] [--seconds N] [--only SETUP,SETUP...]      (as root)
 //! ```
 //!
+//! Each setup is measured in three ways:
+//!
 //! - *connections*: HTTP requests a second, each on a connection of its own, 64 at a time (`wrk`).
-//! - *bulk*: one TCP stream (`iperf3`).
+//! - *bulk*: the throughput of one TCP stream (`iperf3`).
 //! - *request*: the median time of a small request on a persistent connection (`wrk`).
 //!
 //! Client, balancer and backend compete for the machine's processors, so only the ratios within one run are meaningful.
@@ -112,7 +114,8 @@ fn main() -> Result<()> {
     bench.end()
 }
 
-/// Prints the medians, and the medians of each round's ratio to the kernel's NAT.
+/// Prints, for each setup, the median result over all rounds and the median ratio to the kernel's NAT in the same
+/// round.
 fn print(setups: &[Setup], measured: &[Vec<Results>]) {
     let nat = setups.iter().position(|setup| *setup == Setup::Nat).expect("NAT is always measured");
     println!(

@@ -16,7 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const PAGE_PORT: u16 = 8081;
 const STREAM_PORT: u16 = 5201;
 
-/// How traffic gets from the client to the backend.
+/// The path that traffic takes from the client to the backend.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Setup {
     /// Without a balancer.
@@ -80,8 +80,8 @@ impl Setup {
 pub struct Bench {
     client: String,
     router: String,
-    /// The namespaces of the client, the other balancers, the backend and the bare router, each with the name of its
-    /// interface on the lab's router.
+    /// The namespaces of four machines: the client, the machine for the other balancers, the backend and the bare
+    /// router. Each namespace is paired with the name of the interface that leads to it on the lab's central router.
     links: Vec<(String, String)>,
     backend: (SocketAddr, SocketAddr),
     vip: (SocketAddr, SocketAddr),
@@ -113,8 +113,8 @@ impl Bench {
         let endless = "keepalive_requests 1000000000;";
         let mut programs =
             vec![web::nginx(&lab, &server, &www, &format!("{backend}:{PAGE_PORT}"), endless)?];
-        // Limit the number of sockets in TIME_WAIT. Without the limit, the client would run out of ports. The ports
-        // that one balancer used recently would also affect the next balancer, because the balancers share an address.
+        // Limit the number of sockets in TIME_WAIT. Without the limit, the client would run out of ports. Sockets left
+        // over from one balancer's measurement would also affect the next balancer, because they share an address.
         for end in [&server, &links[0].0] {
             let mut sysctl = lab.command_in(end, "sysctl");
             run(sysctl.args(["-qw", "net.ipv4.tcp_max_tw_buckets=1"]), TIMEOUT)?.ok()?;
@@ -124,7 +124,8 @@ impl Bench {
         run(sysctl.arg("-qw").args(settings), TIMEOUT)?.ok()?;
         let mut iperf = lab.command_in(&server, "iperf3");
         programs.push(Background::start(iperf.args(["-s", "-p", &STREAM_PORT.to_string()]))?);
-        // Configure these links like a director's, with NAPI and complete checksums, so that results are comparable.
+        // Configure these links like a director's link, with NAPI and fully computed checksums, so that results are
+        // comparable.
         for (_, name) in [&links[1], &links[3]] {
             let mut ethtool = lab.command_in(&router, "ethtool");
             run(ethtool.args(["-K", name, "tx", "off", "gro", "on"]), TIMEOUT)?.ok()?;

@@ -34,8 +34,8 @@ pub fn in_namespace<T: Send>(netns: &str, work: impl FnOnce() -> Result<T> + Sen
     })
 }
 
-/// The bare forwarder from the packet core's benchmarks. It runs on a client's machine, whose link is configured like
-/// a director's.
+/// A minimal AF_XDP program, from the packet core's benchmarks, that only sends packets back. It runs on a client's
+/// machine, whose link is configured like a director's link.
 pub struct BareForwarder {
     tap: Tap,
     next: u16,
@@ -56,7 +56,7 @@ impl BareForwarder {
         Ok(BareForwarder { tap, next: 0, _forwarder: forwarder })
     }
 
-    /// Measures the time (ns) that each of `packets` packets takes through the forwarder.
+    /// Sends `packets` packets and returns the time that each takes through the forwarder, in nanoseconds.
     pub fn measure(&mut self, packets: usize) -> Result<Vec<u64>> {
         let mut probe = || {
             self.next = self.next.wrapping_add(1);
@@ -70,7 +70,8 @@ impl BareForwarder {
     }
 }
 
-/// Measures round-trip times (ns) of datagrams between two directors' machines. A thread of this process replies.
+/// Measures the round-trip times of datagrams between two directors' machines, in nanoseconds. A thread of this process
+/// echoes the datagrams.
 pub fn round_trips(one: &str, other: &str, packets: usize) -> Result<Vec<u64>> {
     let bound = |netns: &str| {
         in_namespace(netns, || {
@@ -102,7 +103,7 @@ pub fn round_trips(one: &str, other: &str, packets: usize) -> Result<Vec<u64>> {
     })
 }
 
-/// The address of the machine in a namespace, on the link to its router.
+/// Returns the address that the machine in this namespace has on the link to its router.
 fn address_of(netns: &str) -> Result<Ipv4Addr> {
     let mut ip = Command::new("ip");
     let text =

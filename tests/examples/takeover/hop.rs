@@ -1,4 +1,5 @@
-//! Measures how long a packet takes through a machine, from entering the link to that machine until it comes back.
+//! Measures how long a packet takes through a machine (one hop). The time runs from when the packet is sent on the link
+//! to that machine until the forwarded packet comes back on the same link.
 
 use std::collections::HashMap;
 use std::net::SocketAddrV4;
@@ -12,17 +13,18 @@ use crate::tap::Tap;
 /// A packet's source and destination addresses.
 pub type Endpoints = (SocketAddrV4, SocketAddrV4);
 
-/// The pause between two packets, long enough for the worker to go back to sleep.
+/// The pause between two packets. It is long enough for the machine's forwarding thread to go back to sleep.
 pub const GAP: Duration = Duration::from_millis(2);
 
-/// A packet, with its addresses before and after the hop. The addresses are unique within one measurement.
+/// A packet to be timed, with its addresses before and after the hop. The addresses are unique within one measurement.
 pub struct Probe {
     pub frame: Vec<u8>,
     pub entry: Endpoints,
     pub exit: Endpoints,
 }
 
-/// Sends the packets one by one and returns the time (ns) that each took. Packets that do not come back are omitted.
+/// Sends the packets one by one and returns the time that each took, in nanoseconds. Packets that do not come back are
+/// omitted.
 pub fn measure(tap: &Tap, probes: &[Probe]) -> Result<Vec<u64>> {
     tap.captured()?;
     let mut entries: HashMap<Endpoints, i64> = HashMap::new();
@@ -43,7 +45,7 @@ pub fn measure(tap: &Tap, probes: &[Probe]) -> Result<Vec<u64>> {
         }
         read_captured()?;
     }
-    std::thread::sleep(Duration::from_millis(25)); // the longest that a director parks a packet
+    std::thread::sleep(Duration::from_millis(25)); // A director holds a packet back for at most this long.
     read_captured()?;
     let durations = probes.iter().filter_map(|p| {
         let (entry, exit) = (entries.get(&p.entry)?, exits.get(&p.exit)?);

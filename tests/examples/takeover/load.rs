@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Instant;
 
-/// A round is unreliable if other work uses more than this share of the processor time.
+/// A round of the benchmark is unreliable if processes outside the lab use more than this share of the processor time.
 pub const MAX_OTHER_LOAD: f64 = 0.10;
 
 /// A sample of the processor time used so far, in clock ticks.
@@ -18,12 +18,12 @@ impl Load {
         Load { at: Instant::now(), all: all_ticks().unwrap_or(0), lab: lab_ticks() }
     }
 
-    /// The share of all processor time, from 0 to 1, that other work has used since this sample.
+    /// The share of all processor time, from 0 to 1, that processes outside the lab have used since this sample.
     pub fn other_load(&self) -> f64 {
         let now = Load::now();
         let other_ticks = (now.all - self.all).saturating_sub(now.lab.saturating_sub(self.lab));
         let cpus = std::thread::available_parallelism().map_or(1, usize::from) as f64;
-        // A tick is 10 ms wherever Linux runs (USER_HZ).
+        // On Linux, a tick is always 10 ms (USER_HZ is 100).
         (other_ticks as f64 / 100.0) / (self.at.elapsed().as_secs_f64() * cpus)
     }
 }
@@ -48,7 +48,8 @@ fn lab_ticks() -> u64 {
 
 fn ticks(pid: &str) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name is in parentheses and may contain anything; utime and stime are fields 14 and 15.
+    // The process name is in parentheses and may contain any character, so split after the last parenthesis. Fields 14
+    // and 15 of the whole line are utime and stime.
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
     Some(fields.get(11)?.parse::<u64>().ok()? + fields.get(12)?.parse::<u64>().ok()?)
 }

@@ -1,5 +1,5 @@
-//! Measures the latency of a takeover: after a session has moved to another director, how long its first packet takes
-//! through that director.
+//! Measures the latency of a takeover. When a session moves to another director, this is the time that the session's
+//! first packet takes through the new director.
 //!
 //! ```text
 //! takeover [--rounds N] [--packets N]      (as root)
@@ -10,13 +10,13 @@
 //! paths have changed. The kernel timestamps that packet in both directions on the router's end of the director's link.
 //!
 //! A young session is a session that has not been replicated yet, and a witness is a director that keeps a copy of it
-//! in memory until then.
+//! in memory until then. Two cases are measured:
 //!
 //! - *known*: the session was replicated long ago, so every director has it in its shared session table (L2).
-//! - *queried*: the session is a few hundred milliseconds old and the director is not one of its witnesses, so it must
-//!   query them.
+//! - *queried*: the session is a few hundred milliseconds old and the director is not one of its witnesses, so the
+//!   director must ask the witnesses for the session (a query).
 //!
-//! The same rounds measure two baselines. *bare* is the same hop through a bare AF_XDP forwarder (one process, no
+//! Each round also measures two baselines. *bare* is a packet's time through a bare AF_XDP forwarder (one process, no
 //! lookups). *round trip* is a datagram's round trip between two threads on two directors' machines. All threads go to
 //! sleep between packets, so the times include waking up.
 //!
@@ -44,11 +44,12 @@ use tap::Tap;
 
 /// Number of directors: one that opens a session, the session's two witnesses, and one that does not have the session.
 const DIRECTORS: usize = 4;
-/// Young sessions per batch: few enough that the last one is still young when it is measured.
+/// The number of young sessions per batch. It is small enough that the last session is still young when it is measured.
 const YOUNG_SESSIONS_PER_BATCH: usize = 64;
-/// The minimum age of a young session.
+/// The minimum age at which a young session is measured.
 const YOUNG_AGE: Duration = Duration::from_millis(120);
-/// The minimum age of a replicated session: `replicate-after` (3 s), plus the time for all directors to apply it.
+/// The minimum age at which a replicated session is measured. It covers the `replicate-after` delay (3 s), plus the
+/// time for all directors to apply the session.
 const REPLICATED_AGE: Duration = Duration::from_secs(6);
 /// The latency targets.
 const KNOWN_P50_US: f64 = 50.0;
@@ -69,7 +70,7 @@ struct Bench {
     bare: BareForwarder,
 }
 
-/// Times (ns) of one case in one round, or in all.
+/// The measured times of one case, in nanoseconds, from one round or from all rounds.
 struct Times(Vec<u64>);
 
 impl Times {
@@ -85,13 +86,13 @@ impl Times {
     }
 }
 
-/// One round.
+/// The results of one round.
 struct Round {
     bare: Times,
     known: Times,
     round_trip: Times,
     queried: Times,
-    /// Number of `known` packets that nevertheless caused a query.
+    /// The number of packets in the *known* case that caused a query although their sessions should have been known.
     unknown: u64,
     other_load: f64,
 }
@@ -113,7 +114,8 @@ impl Bench {
         let lab = Lab::up(DIRECTORS as u32, 3, 1)?;
         let router = lab.text("/routers/0/netns")?;
         let mut ip = Command::new("ip");
-        // Discard replies to the synthetic clients. The taps have captured them before they are routed.
+        // Discard replies to the synthetic clients. The taps (raw sockets on the router's links) capture the replies
+        // before they are routed.
         let argv = ["-n", &router, "route", "add", "blackhole", "10.90.0.0/16"];
         run(ip.args(argv), Duration::from_secs(10))?.ok()?;
         let (mut directors, mut namespaces) = (Vec::new(), Vec::new());
@@ -143,7 +145,7 @@ impl Bench {
     }
 
     /// Sends each session's next packet to another director that is not one of the session's witnesses, and then resets
-    /// the session. Returns the times (ns).
+    /// the session. Returns the packets' forwarding times in nanoseconds.
     fn measure_moved(&self, from: usize, sessions: &[Session]) -> Result<Vec<u64>> {
         let id = |n: usize| DirectorId(n as u32 + 1);
         let witnesses = WitnessTable::from_directors((0..DIRECTORS).map(id));

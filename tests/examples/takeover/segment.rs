@@ -26,7 +26,7 @@ pub struct Segment {
 }
 
 impl Segment {
-    /// Builds the frame to send from the local end of a link.
+    /// Builds the Ethernet frame that carries this segment from `tap`'s end of a link to the other end.
     pub fn frame(&self, tap: &Tap) -> Vec<u8> {
         let builder = PacketBuilder::ethernet2(tap.mac, tap.far_mac)
             .ipv4(self.from.ip().octets(), self.to.ip().octets(), 64)

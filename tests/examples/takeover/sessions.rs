@@ -1,5 +1,5 @@
 //! Opens sessions through a chosen director. The handshake uses raw frames, which gives exact control over which
-//! director sees which packet, and when.
+//! director sees which packet, and when. A tap sends and captures the frames on the router's link to one director.
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -13,9 +13,9 @@ use crate::tap::Tap;
 
 /// The prefix of the clients' addresses. The router has a blackhole route for 10.90.0.0/16.
 const CLIENTS: [u8; 2] = [10, 90];
-/// How many handshakes are under way at a time.
+/// The number of handshakes that are started together, as one burst.
 const BURST: usize = 64;
-/// Timeout of a burst of handshakes. Incomplete handshakes are then abandoned.
+/// The time limit for a burst of handshakes. Handshakes that are still incomplete after this time are abandoned.
 const BURST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An established session.
@@ -24,7 +24,7 @@ pub struct Session {
     vip: SocketAddrV4,
     seq: u32,
     ack: u32,
-    /// The session's local address on the director, and its backend's address.
+    /// The source and destination of the session's packets from the director to the backend.
     backend_side: Endpoints,
 }
 
@@ -39,7 +39,7 @@ impl Session {
         Segment { from: self.client, to: self.vip, kind, seq: self.seq, ack: self.ack }
     }
 
-    /// Builds the session's next packet, for the director behind `tap`.
+    /// Builds the session's next packet, to be sent through `tap` and timed.
     pub fn probe(&self, tap: &Tap) -> Probe {
         let frame = self.segment(Kind::Ack).frame(tap);
         Probe { frame, entry: (self.client, self.vip), exit: self.backend_side }
@@ -91,7 +91,7 @@ impl Opener {
             let [net, host] = CLIENTS;
             let ip = Ipv4Addr::new(net, host, (n % 250) as u8, 1 + (n / 250 % 250) as u8);
             let client = SocketAddrV4::new(ip, 20_000 + (n % 40_000) as u16);
-            let isn = n.wrapping_mul(0x9e37_79b1); // an odd factor keeps them distinct
+            let isn = n.wrapping_mul(0x9e37_79b1); // An odd factor keeps the numbers distinct.
             let syn = Segment { from: client, to: self.vip, kind: Kind::Syn, seq: isn, ack: 0 };
             handshakes.insert(isn, Handshake { client, backend_side: None, backend_isn: None });
             tap.send(&syn.frame(tap))?;
@@ -110,8 +110,8 @@ impl Opener {
                 let Some(handshake) = handshakes.get_mut(&isn) else { continue };
                 match segment.kind {
                     Kind::Syn => handshake.backend_side = Some((segment.from, segment.to)),
-                    // Use the SYN-ACK on its way to the client, and ignore the same segment's earlier trip from the
-                    // backend.
+                    // The tap sees each SYN-ACK twice: on its way from the backend, and on its way to the client. Use
+                    // only the copy that is addressed to the client.
                     _ if segment.to == handshake.client => {
                         handshake.backend_isn = Some(segment.seq)
                     }

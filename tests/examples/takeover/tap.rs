@@ -1,5 +1,5 @@
-//! Sends and captures frames on the router's end of a link. The kernel timestamps each frame, so no thread needs to be
-//! awake when it arrives.
+//! Provides a tap, which sends and captures frames on the router's end of a link. The kernel timestamps each frame, so
+//! no thread needs to be awake when a frame arrives.
 
 use std::io::IoSliceMut;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -13,7 +13,8 @@ use nix::sys::socket::{
 };
 use nix::sys::time::TimeSpec;
 
-/// Buffer size (bytes) for frames captured between two reads. The link also carries traffic that is not measured.
+/// The size of the buffer that holds captured frames between two reads. The buffer must also hold the link's other
+/// traffic, which is not measured.
 const BUFFER_BYTES: usize = 16 << 20;
 
 /// The MAC addresses of both ends of a link, and two raw sockets on the local end.
@@ -29,7 +30,7 @@ pub struct Tap {
 
 /// A captured frame.
 pub struct CapturedFrame {
-    /// The capture time (ns, wall clock).
+    /// The wall-clock time of the capture, in nanoseconds.
     pub at_ns: i64,
     /// Whether the frame went towards the far end.
     pub outgoing: bool,

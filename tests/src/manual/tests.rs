@@ -1,10 +1,10 @@
-//! Checks that the pages, headings, source files and tests to which the manual refers exist.
+//! Checks that everything to which the manual refers exists: pages, headings, source files and tests.
 
 use std::collections::BTreeSet;
 
 use super::*;
 
-/// All files below `folder`, except build output and hidden files.
+/// Returns all files below `dir`, except build output and hidden files.
 fn files(dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(dir).unwrap().map(Result::unwrap);
     entries
@@ -49,7 +49,7 @@ fn assert_no_page_has(check: impl Fn(&Path) -> Vec<String>) {
 }
 
 #[test]
-fn missing_files_and_headings_are_detected() {
+fn links_to_missing_files_and_headings_are_detected() {
     let dir = tempfile::tempdir().unwrap();
     let page = dir.path().join("a.md");
     std::fs::write(
@@ -98,7 +98,7 @@ fn cited_source_files_exist() {
 }
 
 #[test]
-fn tests_cited_for_invariants_exist() {
+fn tests_named_on_the_invariants_page_exist() {
     let sources: String = files_with_extension("rs")
         .iter()
         .map(|path| std::fs::read_to_string(path).unwrap())

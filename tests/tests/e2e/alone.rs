@@ -119,8 +119,8 @@ fn connection_continues_while_no_daemon_runs() -> Result<()> {
     lab.down()
 }
 
-/// A daemon of Holdfast's first release passes no state to its successor, so the new daemon must load the sessions from
-/// the store.
+/// A daemon of Holdfast's first release passes no state to the daemon that replaces it, so the new daemon must load the
+/// sessions from the store.
 #[test]
 fn upgrade_from_first_release_restores_sessions_from_store() -> Result<()> {
     let older = older_release()?;
@@ -157,7 +157,7 @@ fn upgrade_from_first_release_restores_sessions_from_store() -> Result<()> {
 /// young sessions to the store first.
 #[test]
 fn unreplicated_sessions_survive_daemon_restart() -> Result<()> {
-    /// The number of UDP flows. It exceeds the number that could reach the store by chance while a daemon stops.
+    /// The number of UDP flows. There are too many for all of them to reach the store by chance while the daemon stops.
     const FLOWS: u16 = 20_000;
 
     let lab = Lab::up(1, 1, 1)?;
@@ -170,8 +170,8 @@ fn unreplicated_sessions_survive_daemon_restart() -> Result<()> {
         let name = format!("young-{protocol}");
         listen_with(&lab, &name, &vip, "7", &format!("{addr}:7007"), &options)?;
     }
-    // Wait until the cluster has settled, because during a planned change such as a join, every session is replicated
-    // at once.
+    // Wait until the director's join has finished. During a planned change such as a join, every session is
+    // replicated at once, but this test needs sessions that are not replicated.
     lab.wait_until_settled(&director, TIMEOUT)?;
     let to = format!("{vip}:7").parse()?;
     in_netns(&client, || {

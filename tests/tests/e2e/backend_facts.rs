@@ -34,7 +34,7 @@ fn fetching_backend_facts_requires_certificate() -> Result<()> {
     let certify = ["cluster", "backend-certificate", "b1", "--folder", dir_text];
     lab.holdfast(&director, &certify)?.ok()?;
     let mode = std::fs::metadata(path_of("backend.key"))?.permissions().mode();
-    assert_eq!(mode & 0o077, 0, "others can read the key");
+    assert_eq!(mode & 0o077, 0, "other users can read the key file");
 
     assert!(
         run(&mut fetch_facts(false), TIMEOUT)?.ok().is_err(),
@@ -44,7 +44,12 @@ fn fetching_backend_facts_requires_certificate() -> Result<()> {
         serde_json::from_str(&run(&mut fetch_facts(true), TIMEOUT)?.ok()?)?;
     assert_eq!(facts["directors"][0], lab.text("/directors/0/addr")?);
     assert_eq!(facts["vips"][0]["mode"], "full-nat");
-    assert!(!facts["lips"].as_array().context("the response has no list of lips")?.is_empty());
+    assert!(
+        !facts["lips"]
+            .as_array()
+            .context("the response has no list of local IP addresses (`lips`)")?
+            .is_empty()
+    );
 
     // The command fails if the output directory does not exist.
     let missing =

@@ -40,11 +40,14 @@ fn expect_refusal(
     let before = fingerprint(lab)?;
     let finished = attempt().with_context(|| case.to_owned())?;
     let output = format!("{}{}", finished.stdout, finished.stderr);
-    ensure!(finished.code != 0, "{case}: was accepted\n{output}");
+    ensure!(finished.code != 0, "{case}: the input was accepted\n{output}");
     for word in expected_texts {
         ensure!(output.contains(word), "{case}: the error does not contain `{word}`:\n{output}");
     }
-    ensure!(fingerprint(lab)? == before, "{case}: something changed");
+    ensure!(
+        fingerprint(lab)? == before,
+        "{case}: the revision, the members or the daemons changed"
+    );
     Ok(finished.code)
 }
 
@@ -57,7 +60,8 @@ fn apply(lab: &Lab, director: &Director, text: &str) -> Result<CommandOutput> {
     )
 }
 
-/// The cluster's current configuration, with `tail` appended and optionally with another LIP pool.
+/// Returns the cluster's current configuration with `tail` appended. If `pool` is given, it replaces the pool of
+/// addresses from which LIPs are assigned.
 fn extended_config(director: &Director, pool: Option<&str>, tail: &str) -> Result<String> {
     let shown = run(
         Command::new(binary("holdfast")).args([
@@ -143,7 +147,7 @@ fn invalid_configurations_are_refused() -> Result<()> {
         let text = extended_config(first, None, &format!("{listener}{backend}"))?;
         expect_refusal(&lab, mode, &expected_texts, || apply(&lab, first, &text))?;
     }
-    // The route to this backend has an MTU too small for a client's packet plus the tunnel header.
+    // Add a route to the backend whose MTU is too small for a client's packet plus the tunnel header.
     let narrow = "ip route add 192.0.2.77 $(ip route show default | cut -d ' ' -f 2-5) mtu 590";
     run(lab.command_in(&first.netns, "sh").args(["-c", narrow]), TIMEOUT)?.ok()?;
     let tunnel_listener = listener(&vip, "mode = \"dsr-tunnel\"");
@@ -226,7 +230,7 @@ fn invalid_joins_and_removals_are_refused() -> Result<()> {
     })?;
 
     // Drain the second director, so that traffic cannot be the reason for refusing its removal. Then kill the third
-    // director. Only two of three voters are left, so removing the second director would lose the quorum.
+    // director. Only two of three voters are then alive, so the cluster would lose its quorum without the second.
     let second = &directors[1];
     lab.holdfast(first, &["node", "drain", &second.id])?.ok()?;
     eventually("the director is drained", TIMEOUT, || {
@@ -259,7 +263,7 @@ fn invalid_joins_and_removals_are_refused() -> Result<()> {
     for word in ["there is no quorum", &format!("down: {}", last.id), "after the removal: 1"] {
         ensure!(output.contains(word), "the refusal does not contain `{word}`: {output}");
     }
-    assert_eq!(members()?, before, "something changed");
+    assert_eq!(members()?, before, "the refused removal changed the revision or the members");
     lab.down()
 }
 

@@ -1,5 +1,6 @@
 //! Tests that the expiry of certificates does not disrupt a cluster. The test advances the directors' clocks by months,
-//! at times while directors are switched off, and then rotates the cluster's CA under traffic.
+//! in some cases while directors are switched off. It then replaces the cluster's certificate authority (CA) while
+//! clients send traffic.
 //!
 //! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
@@ -37,7 +38,7 @@ impl ClockLab {
     /// Sets the clocks of all directors ahead of real time by the given number of days.
     fn shift_days(&self, days: i64) -> Result<()> {
         for director in 0..self.directors.len() {
-            // Write in place, because the daemons are reading this file.
+            // Overwrite the file's contents instead of replacing the file, because running daemons are reading it.
             let file = fs::OpenOptions::new()
                 .write(true)
                 .open(self.director_dir(director)?.join("clock"))?;
@@ -129,7 +130,8 @@ fn cluster_survives_certificate_expiry_and_ca_rotation() -> Result<()> {
         cluster
             .wait_until_serving(&["d1", "d2"])
             .with_context(|| format!("the directors do not serve on day {day}"))?;
-        // Restart one director to force new handshakes, because existing connections would continue anyway.
+        // Restart one director to force new TLS handshakes. Existing connections between directors would continue even
+        // with expired certificates.
         cluster.stop(1)?;
         cluster.start(1, None)?;
         cluster
@@ -151,7 +153,7 @@ fn cluster_survives_certificate_expiry_and_ca_rotation() -> Result<()> {
         .wait_until_serving(&["d1", "d2", "d3"])
         .context("a new director could not join on day 800")?;
 
-    // Rotate the CA repeatedly under traffic. Unused join tokens refer to the previous CA and become void.
+    // Replace the CA repeatedly under traffic. Unused join tokens refer to the previous CA and become invalid.
     let mut workload = Command::new(binary("holdfast-chaos"));
     workload.args(["workload", "--seconds", "6", "--lab"]).arg(cluster.lab.file());
     let mut workload = Background::start(&mut workload)?;

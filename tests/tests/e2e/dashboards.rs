@@ -1,5 +1,5 @@
 //! Tests the Prometheus consoles and Grafana dashboards in `deploy/` against a real Prometheus. Every query must find
-//! data. A listener without healthy backends, a failed director and firing alerts must be shown in red.
+//! data. Each of these must be shown in red: a listener without healthy backends, a failed director, and firing alerts.
 //!
 //! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
@@ -28,8 +28,8 @@ fn files(dir: &str) -> Result<Vec<(PathBuf, String)>> {
     Ok(files)
 }
 
-/// The queries of a console: the strings in its template actions that name a metric. Placeholders are replaced to
-/// match any director, listener or backend.
+/// Extracts the queries of a console. They are the string literals in its template actions (`{{ ... }}`) that name a
+/// metric. Each `%s` placeholder is replaced with a pattern that matches any director, listener or backend.
 fn console_queries(text: &str) -> Vec<String> {
     let actions = text.split("{{").skip(1).filter_map(|rest| rest.split("}}").next());
     let texts = actions.flat_map(|action| action.split('"').skip(1).step_by(2));
@@ -38,7 +38,7 @@ fn console_queries(text: &str) -> Vec<String> {
     queries.map(|query| query.replace("%s", ".+")).collect()
 }
 
-/// The queries of a dashboard: its panels' queries and its variables' selectors.
+/// Extracts the queries of a dashboard: those of its panels, and those that supply the values of its variables.
 fn dashboard_queries(text: &str) -> Result<Vec<String>> {
     let dashboard: Value = serde_json::from_str(text)?;
     let mut queries = Vec::new();
@@ -171,7 +171,7 @@ impl Prometheus {
         self.values_by_label(label, target["expr"].as_str().context("the panel has no query")?)
     }
 
-    /// Ensures that a stat panel is in the top row and has a tile of this name and colour.
+    /// Checks that the stat panel `title` is in the top row, and that its tile `name` has the colour `expected`.
     fn ensure_tile(
         &self,
         dashboard: &Value,
@@ -207,7 +207,7 @@ impl Prometheus {
 const UP_CELL: &str = "<td>yes</td>";
 const DOWN_CELL: &str = "<td class=\"bad\">no</td>";
 /// The number of idle connections that the test opens through the listener `echo`. The chance that one of the two
-/// directors owns all of them is 2 in 2^40.
+/// directors owns all of their sessions, which would fail the test, is 2 in 2^40.
 const SESSIONS: usize = 40;
 
 fn ensure_healthy(prometheus: &Prometheus, directors: [&Director; 2]) -> Result<()> {
@@ -238,7 +238,10 @@ fn ensure_all_sessions_counted(prometheus: &Prometheus) -> Result<()> {
     ensure!(row(&page, "echo")?.contains(&cell), "{page}");
     let page = prometheus.console("holdfast-listener.html?listener=echo")?;
     ensure!(page.contains("<td>b1</td>"), "{page}");
-    ensure!(page.matches(&cell).count() >= 2, "for the listener and its backend: {page}");
+    ensure!(
+        page.matches(&cell).count() >= 2,
+        "the count must appear for both listener and backend: {page}"
+    );
     Ok(())
 }
 
@@ -341,8 +344,8 @@ fn dashboards_highlight_failed_listener_and_director() -> Result<()> {
     })?;
     ensure_all_sessions_counted(&prometheus)?;
 
-    // The two alerts cover both kinds of labelling: the first has the label `job`, and the second has only
-    // `cluster_id`. The second alert fires within 45 s.
+    // Alerts are labelled in one of two ways, and both are covered: the first alert has the label `job`, and the second
+    // has only `cluster_id`. The second alert fires within 45 s.
     eventually("firing alerts are red", 3 * TIMEOUT, || {
         let (cluster, page) = (dashboard("cluster")?, prometheus.console("holdfast.html")?);
         for alert in ["HoldfastDirectorDown", "HoldfastListenerDown"] {

@@ -37,7 +37,7 @@ fn flood(netns: &str, to: SocketAddrV4, stop: &Receiver<()>) -> Result<()> {
     Ok(())
 }
 
-/// The nice value of a daemon's thread.
+/// Returns the nice value (scheduling priority) of one of a daemon's threads.
 fn nice(daemon: u32, thread: &str) -> Result<i32> {
     let tasks = std::fs::read_dir(format!("/proc/{daemon}/task"))?;
     let parse_nice = |stat: String| {
@@ -51,7 +51,7 @@ fn nice(daemon: u32, thread: &str) -> Result<i32> {
 }
 
 #[test]
-fn clients_and_drain_succeed_during_syn_flood() -> Result<()> {
+fn clients_connect_and_director_drains_during_syn_flood() -> Result<()> {
     let lab = Lab::up(2, 1, 1)?;
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
     let vip = SocketAddrV4::new(lab.text("/spare_vips/0")?.parse()?, 7);
@@ -84,7 +84,7 @@ fn clients_and_drain_succeed_during_syn_flood() -> Result<()> {
             (nice(director.daemon, thread)?, nice(director.daemon, "hf-worker-0")?);
         ensure!(
             thread_nice == worker_nice,
-            "busy workers ({worker_nice}) hold up {thread} ({thread_nice})"
+            "workers (nice {worker_nice}) can delay the thread {thread} (nice {thread_nice})"
         );
     }
     let connect_new_clients = || (0..50).try_for_each(|_| connect()?.finish());

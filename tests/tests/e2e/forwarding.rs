@@ -3,7 +3,8 @@
 //!
 //! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine. In a
 //! takeover, another director continues to forward the connections of a failed director. The agent is the program
-//! `holdfast-backend`, which backends run for TOA and for direct server return.
+//! `holdfast-backend`. Backends run it for TOA (a TCP option that carries the client's address) and for direct server
+//! return (DSR).
 
 use std::fs;
 use std::io::{ErrorKind, Read, Write};
@@ -23,7 +24,8 @@ use serde_json::json;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Listener options that replicate sessions immediately, so that they survive their director from the start.
+/// Listener options that replicate sessions immediately, so that even a new session survives the failure of its
+/// director.
 const REPLICATE_IMMEDIATELY: [&str; 2] = ["--replicate-after", "0"];
 
 const PORT: u16 = 9000;
@@ -31,7 +33,8 @@ const PORT: u16 = 9000;
 /// The environment variable that makes this test program run as a server.
 const SERVE_ENV_VAR: &str = "HOLDFAST_TEST_SERVE";
 
-/// Drains each group's only backend, so that a flow can continue only with its existing session, not with a new one.
+/// Drains each group's only backend, so that no new session can be created. A flow can then continue only if its
+/// existing session survives.
 fn drain_backends<'a>(lab: &Lab, groups: impl Iterator<Item = &'a str>) -> Result<()> {
     let director = &lab.directors()?[0];
     for group in groups {
@@ -61,8 +64,9 @@ fn address(lab: &Lab, pointer: &str) -> Result<IpAddr> {
     Ok(lab.text(pointer)?.parse()?)
 }
 
-/// Makes clients of each address family download a file from a backend of each family while their director is killed.
-/// Checks that nginx logs the clients' addresses. `method` is the listeners' `client-address` setting.
+/// Makes clients of each address family download a file from a backend of each family, and kills the director that
+/// forwards the downloads. Checks that nginx logs the clients' addresses. `method` is the listeners' `client-address`
+/// setting.
 fn check_client_addresses(lab: &Lab, port: u16, file: &Path, method: &str) -> Result<()> {
     let client = lab.text("/clients/0/netns")?;
     let mut services = Vec::new();
@@ -96,7 +100,7 @@ fn check_client_addresses(lab: &Lab, port: u16, file: &Path, method: &str) -> Re
 }
 
 #[test]
-fn proxy_v2_passes_client_addresses_of_both_families() -> Result<()> {
+fn proxy_v2_passes_ipv4_and_ipv6_client_addresses() -> Result<()> {
     let lab = Lab::up_with(3, 1, 1, &["--families", "both"])?;
     let backend = lab.text("/backends/0/netns")?;
     let (file, log) = (random_file(&lab)?, access_log(&lab));
@@ -146,8 +150,8 @@ fn dnat_preserves_client_address_and_survives_takeover() -> Result<()> {
     lab.down()
 }
 
-/// A router between the directors and the backend addresses its "packet too big" errors to the client, because `dnat`
-/// preserves the client's address.
+/// The mode `dnat` keeps the client's address as the source of forwarded packets. A router between the directors and
+/// the backend therefore addresses its "packet too big" errors to the client.
 #[test]
 fn clients_learn_path_mtu_to_dnat_backend() -> Result<()> {
     const REDUCED_MTU: &str = "1400";
@@ -190,7 +194,8 @@ fn connections_to_dead_backend_are_reset_after_configured_delay() -> Result<()> 
         let args: Vec<&str> = args.split(' ').collect();
         lab.holdfast(director, &args)?.ok()
     };
-    // A backend is declared dead a second or two after its last answer, and its clients are reset four seconds later.
+    // A backend is declared dead a second or two after it last answers a health check. Its clients' connections are
+    // reset four seconds later.
     holdfast("group add two --interval 500ms --timeout 400ms --fall 3 --rise 1")?;
     for (name, number) in [("b1", 0), ("b2", 1)] {
         let server = SocketAddr::new(address(&lab, &format!("/backends/{number}/addr"))?, PORT);
@@ -231,13 +236,16 @@ fn connections_to_dead_backend_are_reset_after_configured_delay() -> Result<()> 
     let result = busy.read(&mut [0]).map_err(|error| error.kind());
     let took = started.elapsed();
     ensure!(result == Err(ErrorKind::ConnectionReset), "after {took:?}: {result:?}");
-    ensure!(took > Duration::from_secs(4), "reset too early, after {took:?}");
+    ensure!(took > Duration::from_secs(4), "the reset came too early, after {took:?}");
     // The reset is sent in reply to a retransmission, and the client retransmits at growing intervals, so allow extra
     // time.
-    ensure!(took < Duration::from_secs(15), "reset too late, after {took:?}");
+    ensure!(took < Duration::from_secs(15), "the reset came too late, after {took:?}");
     // An idle client is reset too.
     let result = idle.read(&mut [0]).map_err(|error| error.kind());
-    ensure!(result == Err(ErrorKind::ConnectionReset), "idle: {result:?}");
+    ensure!(
+        result == Err(ErrorKind::ConnectionReset),
+        "the idle connection was not reset: {result:?}"
+    );
     let (_, next) = connect()?;
     ensure!(next != dead, "a new connection went to the dead backend");
     lab.down()
@@ -258,7 +266,8 @@ fn toa_shows_client_address_to_unmodified_server() -> Result<()> {
     lab.down()
 }
 
-/// An echo server rather than a test. Other tests start it by this name in the cgroup of `holdfast-backend`.
+/// This function is an echo server and not a test. Other tests start it by its name, in the cgroup of
+/// `holdfast-backend`.
 #[test]
 #[ignore = "a server for another test, which starts it"]
 fn serve() -> Result<()> {
@@ -351,7 +360,7 @@ fn check_direct_return(cases: &[(&str, &str, Option<&str>)]) -> Result<()> {
 }
 
 #[test]
-fn every_tunnel_type_survives_takeover() -> Result<()> {
+fn connections_through_every_tunnel_type_survive_takeover() -> Result<()> {
     // The last VIP of each family has a backend of the other family.
     check_direct_return(&[
         ("/spare_vips/0", "/backends/0/addr", Some("ipip")),

@@ -16,7 +16,8 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const PORT: u16 = 9000;
 const DATAGRAM_BYTES: usize = 4_000;
 
-/// Makes the router send a VIP's first fragments to one director, and later fragments to the other.
+/// Makes the router send the first fragment of each datagram for `vip` to one director, and later fragments to the
+/// other.
 fn split_fragments(lab: &Lab, router: &str, vip: IpAddr) -> Result<()> {
     let (family, ip, later) = match vip {
         IpAddr::V4(_) => ("-4", "ip", "ip frag-off & 0x1fff != 0"),
@@ -75,6 +76,9 @@ fn fragments_split_across_directors_are_forwarded() -> Result<()> {
         ensure!(forwarded >= 200, "{} has forwarded {forwarded} fragments", director.id);
         found += count("holdfast_misses_total{result=\"found\"}")?;
     }
-    ensure!(found >= 200, "queries found the sessions of only {found} packets");
+    ensure!(
+        found >= 200,
+        "directors found the session on another director for only {found} packets"
+    );
     lab.down()
 }

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use holdfast_tests::{Lab, eventually, run, script, temp_dir};
 
 /// Imitates an overloaded machine, on which the guard starts too slowly. The daemon stops waiting for the guard after
-/// three seconds, and must then try to start it again.
+/// three seconds, and must then try to start the guard again.
 #[test]
 fn director_recovers_after_slow_guard_start() -> Result<()> {
     let dir = temp_dir()?;

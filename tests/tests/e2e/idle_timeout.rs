@@ -1,6 +1,7 @@
-//! Tests connections that stay idle for their listener's whole idle timeout. Directors then probe both endpoints. If
-//! one endpoint is gone, the other endpoint must receive a reset, even if the director that forwarded the connection
-//! has failed. If both endpoints still have the connection, it must stay open.
+//! Tests connections that stay idle for their listener's whole idle timeout. Directors then send a probe to both
+//! endpoints to find out whether each still has the connection. If one endpoint is gone, the other endpoint must
+//! receive a reset, even if the director that forwarded the connection has failed. If both endpoints still have the
+//! connection, it must stay open.
 //!
 //! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine. A session's
 //! owner is the director that forwards the client's packets.
@@ -23,12 +24,14 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The longest permitted time from the end of the idle timeout to the reset.
 ///
-/// The owner may report a session's last packet up to a quarter of the timeout late. Eight more seconds cover the
-/// detection of the owner's failure (two seconds), the Raft leader's clock and expiry scan, the period in which an
-/// expiry can be cancelled, and the probes with their retries. The rest is a margin for a shared machine.
+/// The owner may report the time of a session's last packet up to a quarter of the idle timeout late. Eight more
+/// seconds cover these steps: detecting the owner's failure (two seconds), the Raft leader's clock tick and expiry
+/// scan, the period in which an expiry can be cancelled, and the probes with their retries. The rest is a margin for a
+/// machine that is busy with other work.
 const MAX_RESET_DELAY: Duration = Duration::from_secs(24);
 
-/// The number of connections that lose their client in each round. The same number lose their backend.
+/// The number of connections whose client vanishes in each round of the test. In as many other connections, the backend
+/// vanishes.
 const CONNECTIONS: usize = 6;
 
 /// How an idle connection ended at one endpoint.
@@ -123,7 +126,8 @@ impl ActiveConnection {
     }
 }
 
-/// Checks that the `expected` remaining endpoints of a round are reset within `bound`, but not before the idle timeout.
+/// Checks that `expected` endpoints whose peers have vanished are reset within `bound`, but not before the idle
+/// timeout.
 fn expect_resets(ends: &Receiver<ConnectionEnd>, expected: usize, bound: Duration) -> Result<()> {
     let until = Instant::now() + bound;
     for n in 0..expected {
@@ -252,7 +256,7 @@ fn abandoned_connections_are_reset_even_after_takeover() -> Result<()> {
     }
     ensure!(
         at_client.try_recv().is_err() && at_backend.try_recv().is_err(),
-        "another connection ended"
+        "more connections ended than were abandoned"
     );
     lab.down()
 }

@@ -25,7 +25,10 @@ fn archive_installs_programs_needed_by_systemd_units() -> Result<()> {
         let start = text.split_whitespace().find_map(|word| word.strip_prefix("ExecStart=/"));
         let program = root.join(start.context("the unit has no ExecStart")?);
         call(Command::new(&program).arg("--version"))?;
-        ensure!(program.with_file_name("holdfast-guard").exists(), "the guard is missing");
+        ensure!(
+            program.with_file_name("holdfast-guard").exists(),
+            "holdfast-guard was not installed"
+        );
     }
     call(Command::new(root.join("usr/local/bin/holdfast")).arg("--version")).map(|_| ())
 }

@@ -18,7 +18,7 @@ use serde_json::Value;
 const PORT: u16 = 9000;
 
 #[test]
-fn all_address_family_combinations_survive_takeover() -> Result<()> {
+fn connections_of_all_address_family_combinations_survive_director_crash() -> Result<()> {
     let lab = Lab::up_with(3, 2, 1, &["--families", "both"])?;
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
     let address = |pointer: &str| -> Result<IpAddr> { Ok(lab.text(pointer)?.parse()?) };

@@ -47,6 +47,6 @@ fn jumbo_frame_flows_survive_director_crash() -> Result<()> {
             counters.find(|(name, _)| *name == "FragCreates").context("no FragCreates counter")?;
         Ok(counter.1.parse::<u64>()?)
     })?;
-    ensure!(fragments == 0, "{fragments} fragments");
+    ensure!(fragments == 0, "the client created {fragments} fragments");
     lab.down()
 }

@@ -1,5 +1,5 @@
-//! Tests uploads through a `proxy-v2` listener that are longer than 4 GiB, so that their TCP sequence numbers wrap
-//! around. Both endpoints use the kernel's TCP.
+//! Tests uploads that are longer than 4 GiB, so that their TCP sequence numbers wrap around. The uploads pass through a
+//! `proxy-v2` listener, which inserts a PROXY header before the client's data. Both endpoints use the kernel's TCP.
 //!
 //! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
@@ -15,7 +15,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const PORT: u16 = 9000;
 const BLOCK_BYTES: usize = 1 << 20;
 
-/// The number of blocks in an upload, which makes 4.5 GiB.
+/// The number of blocks in an upload. Together they are 4.5 GiB.
 const BLOCK_COUNT: u64 = 4_608;
 
 /// Writes the block's number at both of its ends, so that a lost, repeated or shifted byte is detected.
@@ -24,8 +24,8 @@ fn stamp(block: &mut [u8], number: u64) {
     block[BLOCK_BYTES - 8..].copy_from_slice(&(!number).to_be_bytes());
 }
 
-/// Reads the PROXY header and verifies the blocks. After the last block, replies with the client's port from the
-/// header.
+/// Reads the PROXY header and verifies the blocks. After the last block, replies with the client port that the PROXY
+/// header contained.
 fn receive(mut stream: TcpStream) -> Result<()> {
     stream.set_read_timeout(Some(TIMEOUT))?;
     let mut fixed = [0; 16];
@@ -56,7 +56,10 @@ fn upload(mut stream: TcpStream) -> Result<()> {
     stream.shutdown(Shutdown::Write)?;
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).context("cannot read the server's reply")?;
-    ensure!(answer == port.to_be_bytes(), "the server answered {answer:?} to port {port}");
+    ensure!(
+        answer == port.to_be_bytes(),
+        "the server reported {answer:?} instead of the client's port {port}"
+    );
     Ok(())
 }
 
@@ -71,8 +74,8 @@ fn proxy_v2_carries_uploads_past_4_gib() -> Result<()> {
     ] {
         let (vip, server) = (address(vip)?, SocketAddr::new(address(server)?, PORT));
         let listener = in_netns(&backend, || Ok(TcpListener::bind(server)?))?;
-        // Health checks also connect to this server. Receiving fails for their connections, which does not affect the
-        // test.
+        // Health checks also connect to this server. `receive` returns an error for their connections, which does not
+        // affect the test.
         let (results, received) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {

@@ -1,7 +1,8 @@
 //! End-to-end tests, which run the optimised binaries in labs. A lab is a test cluster, with its routers, clients and
 //! backends, in network namespaces on one machine.
 //!
-//! `tests/run.sh` runs several tests at once, except those in the modules that it lists as exclusive.
+//! `tests/run.sh` runs several tests at once. The exception is the modules that the script lists as exclusive, whose
+//! tests run one at a time.
 
 mod alone;
 mod backend_facts;

@@ -1,5 +1,5 @@
-//! Tests the fault matrix (`holdfast-chaos chaos`), which injects faults into a test cluster under real traffic. The
-//! tests run a single fault, and check that invalid arguments are rejected.
+//! Tests the command `holdfast-chaos chaos` (the fault matrix), which injects faults from a list into a test cluster
+//! under real traffic. One test injects a single fault, and the other checks that invalid arguments are rejected.
 
 use std::process::Command;
 use std::time::Duration;
@@ -16,8 +16,8 @@ fn chaos(arguments: &[&str]) -> Result<CommandOutput> {
     run(Command::new(&chaos).args(["chaos", "--bin-dir"]).arg(bin_dir).args(arguments), DEADLINE)
 }
 
-/// The fault `reshuffle` makes the router send most connections, of any age, to a different director while all
-/// directors are up. A director that receives a packet of an unknown session must then query the other directors.
+/// The fault `reshuffle` makes the router send most connections, both new and old, to a different director while all
+/// directors are up. A director that receives a packet of an unknown session must then ask the other directors for it.
 #[test]
 fn connections_survive_router_rehash() -> Result<()> {
     let dir = tempfile::tempdir()?;
@@ -47,7 +47,7 @@ fn connections_survive_router_rehash() -> Result<()> {
 }
 
 #[test]
-fn invalid_arguments_are_refused_before_lab_starts() -> Result<()> {
+fn invalid_arguments_are_refused_before_test_cluster_starts() -> Result<()> {
     for (arguments, word) in [
         (&["--faults", "flood"][..], "possible values"),
         (&["--faults", "undrain-node"], "put drain-node before it"),

@@ -74,7 +74,7 @@ fn wait_for_progress(service: &Service, exchange: &Exchange) -> Result<()> {
 }
 
 #[test]
-fn every_mode_survives_shrinking_mtu_and_takeover() -> Result<()> {
+fn transfers_in_every_mode_survive_shrinking_mtu_and_takeover() -> Result<()> {
     let lab = Lab::up_with(3, 1, 1, &["--families", "both", "--mtu", "9000"])?;
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
     let (router, services) = (lab.text("/routers/0/netns")?, services(&lab)?);
@@ -119,14 +119,14 @@ fn every_mode_survives_shrinking_mtu_and_takeover() -> Result<()> {
         set_route_mtu(&lab, &router, service.backend.ip(), 6_000)?;
         client_learns(service, exchange, 6_000)?;
     }
-    // Directors must also generate these ICMP errors themselves when their own route has a smaller MTU.
+    // A director must also send such an ICMP error itself when its own route to the backend has a smaller MTU.
     for (service, exchange) in &transfers {
         for director in lab.directors()? {
             set_route_mtu(&lab, &director.netns, service.backend.ip(), 4_000)?;
         }
         client_learns(service, exchange, 4_000)?;
     }
-    // After a takeover, the new director reports the return path's MTU to the backend.
+    // After a takeover, the new director must tell the backend that the path to the client has a smaller MTU.
     let killed = takeover.kill()?;
     for (service, exchange) in transfers {
         set_route_mtu(&lab, &router, exchange.client.ip(), 1_400)?;

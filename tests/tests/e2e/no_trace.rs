@@ -44,14 +44,17 @@ fn interrupted_run_removes_all_resources() -> Result<()> {
     let mut demo = Background::start(&mut command)?;
     eventually("the lab is starting", Duration::from_secs(60), || {
         let leftovers = ResourceSnapshot::snapshot()?.since(&before);
-        ensure!(leftovers.iter().any(|t| t.starts_with("process: holdfastd")), "no daemon yet");
+        ensure!(
+            leftovers.iter().any(|t| t.starts_with("process: holdfastd")),
+            "no daemon is running yet"
+        );
         Ok(())
     })?;
     demo.signal("INT")?;
     let code = demo.wait(Duration::from_secs(60))?;
     drop(demo);
     drop(dir);
-    assert_eq!(code, 130, "exit code after Ctrl-C");
+    assert_eq!(code, 130, "expected the exit code for Ctrl-C");
     expect_no_leftovers(&before)
 }
 
@@ -77,7 +80,11 @@ fn failed_run_removes_all_resources() -> Result<()> {
             .arg(&path),
         Duration::from_secs(120),
     )?;
-    assert_eq!(finished.code, 2, "expected the verdict unknown: {}", finished.stderr);
+    assert_eq!(
+        finished.code, 2,
+        "expected the exit code for the verdict `unknown`: {}",
+        finished.stderr
+    );
     assert!(
         finished.stdout.contains("cluster init on d1"),
         "the lab should start partially: {}",
@@ -111,7 +118,7 @@ fn run_without_binaries_leaves_no_resources() -> Result<()> {
 }
 
 #[test]
-fn stale_lab_is_removed_after_its_owner_dies() -> Result<()> {
+fn lab_is_removed_as_stale_only_after_its_owning_process_dies() -> Result<()> {
     let before = ResourceSnapshot::snapshot()?;
     let dir = temp_dir()?;
     let chaos = binary("holdfast-chaos");
@@ -127,7 +134,7 @@ fn stale_lab_is_removed_after_its_owner_dies() -> Result<()> {
     let namespace = |t: &String| t.starts_with("namespace: hf-x");
     ensure!(
         ResourceSnapshot::snapshot()?.since(&before).iter().any(namespace),
-        "the lab was removed while its owner was alive"
+        "the lab was removed while its owning process was alive"
     );
     owner.signal("KILL")?;
     owner.wait(TIMEOUT)?;

@@ -51,7 +51,7 @@ struct Network {
     directors: Vec<Director>,
     router: String,
     backend: String,
-    /// The directory of the router's BIRD, and the text of BIRD's correct configuration.
+    /// The directory of the router's routing daemon (BIRD), and the text of that daemon's correct configuration.
     bird: (PathBuf, String),
 }
 
@@ -71,8 +71,8 @@ impl Network {
         run(self.lab.command_in(netns, "nft").arg(rules), TIMEOUT)?.ok().map(drop)
     }
 
-    /// Loads the router's correct BIRD configuration after applying `mistakes`, which are pairs of correct and wrong
-    /// text.
+    /// Reconfigures the router's BIRD, starting from its correct configuration. Each entry of `mistakes` is a piece of
+    /// correct text and the wrong text that replaces it.
     fn configure_router(&self, mistakes: &[(&str, &str)]) -> Result<()> {
         let (dir, mut text) = self.bird.clone();
         for (right, wrong) in mistakes {
@@ -236,7 +236,8 @@ fn check_unrouted_lips_and_mtu_mismatch(net: &Network) -> Result<()> {
     net.wait_for_recovery()
 }
 
-/// Injects faults that are detected neither by health checks nor by the directors' probes of VIPs and LIPs.
+/// Injects faults that two other mechanisms cannot detect: the health checks, and the test packets that directors send
+/// to their VIPs and LIPs.
 fn check_bfd_down_lost_replies_and_small_mtus(net: &Network) -> Result<()> {
     net.configure_router(&[("bfd on;", "bfd off;")])?;
     net.expect(&[("bfd_down", "d1: BFD to 10.71.1.1 is configured but not up")])?;
@@ -262,7 +263,7 @@ fn check_bfd_down_lost_replies_and_small_mtus(net: &Network) -> Result<()> {
     net.wait_for_recovery()
 }
 
-/// Makes the router's import policy reject all routes, while BGP stays up and BIRD still announces them.
+/// Makes the router's import policy reject all routes. BGP stays up, and the directors still announce the routes.
 fn check_rejected_routes(net: &Network, vip: &str) -> Result<()> {
     net.configure_router(&[("import filter from_directors;", "import none;")])?;
     eventually("the router has no route", TIMEOUT, || {

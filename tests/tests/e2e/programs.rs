@@ -58,7 +58,7 @@ fn haproxy_dns_and_quic_work_behind_vip() -> Result<()> {
         let options = ["--client-address", method];
         listen_with(&lab, method, &vip, port, &format!("{server}:{port}"), &options)?;
         check_client_address(&lab, &client, &vip, port)?;
-        // The client is now the listener's only backend, so the directors route the request back to the same machine.
+        // Now send the request from the listener's only backend. The directors route it back to the same machine.
         check_client_address(&lab, &backend, &vip, port)?;
     }
 

@@ -1,4 +1,4 @@
-//! Tests that the counters which a real Prometheus scrapes from the directors agree with the traffic of the clients.
+//! Tests that the directors' counters, as scraped by a real Prometheus, agree with the traffic that clients have sent.
 //!
 //! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
@@ -127,7 +127,7 @@ fn scraped_counters_match_client_traffic() -> Result<()> {
         );
         Ok(())
     })?;
-    // The cluster has traffic for only one listener and one backend, so the counters of each must equal the totals.
+    // Only one listener and one backend have carried traffic, so the counters of each must equal the cluster's totals.
     eventually("listener and backend have carried everything", TIMEOUT, || {
         let all = (opened()?, bytes()?);
         for (scope, labels) in [("listener", "listener=\"pages\""), ("backend", "backend=\"b1\"")] {

@@ -99,7 +99,7 @@ fn ssh_curl_and_iperf3_survive_director_crash() -> Result<()> {
     listen(&lab, "iperf", &vip, "5201", &format!("{addr}:5201"))?;
     listen(&lab, "files", &vip, "8081", &format!("{addr}:8081"))?;
 
-    // The first connection also waits for routes and health checks.
+    // Retry the first connection, because routes and health checks may not be ready yet.
     let mut shell = eventually("ssh connects", Duration::from_secs(30), || {
         let mut shell = Background::start(&mut ssh(&lab, &client, &vip, &keys))?;
         shell.type_line("echo ready-$((40+2))")?;
@@ -140,14 +140,14 @@ fn ssh_curl_and_iperf3_survive_director_crash() -> Result<()> {
 
     shell.type_line("echo after:$$:")?;
     let after = shell.wait_for_line(TIMEOUT, |l| shell_pid(l, "after"))?;
-    assert_eq!(before, after, "the line after the crash reached another shell");
+    assert_eq!(before, after, "a different shell process answered after the crash");
     let survivor = lab
         .directors()?
         .into_iter()
         .find(|d| d.id != victim.id)
         .context("the lab has no other director")?;
-    // The kernel of the killed director may still have forwarded the previous line after its daemon died. Type more
-    // lines until one passes through another director.
+    // The kernel on the killed director's machine may have forwarded the previous line even though the daemon was dead.
+    // Type more lines until a line passes through another director.
     eventually("the CLI shows the new owner", TIMEOUT, || {
         shell.type_line("true")?;
         let shown = lab.query(&survivor, &["session", "list", "--client", &port])?;

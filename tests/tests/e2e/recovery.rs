@@ -110,8 +110,8 @@ fn expect_rejected(lab: &Lab, director: &Director) -> Result<()> {
     Ok(())
 }
 
-/// Like [`expect_rejected`], for the only voter of the old cluster. It can record its start without its peers, so the
-/// notice of its removal may arrive after startup. The daemon then keeps running, but must not serve.
+/// Like [`expect_rejected`], for the only voter of the old cluster. That director can commit its own start without its
+/// peers, so it may learn of its removal only after startup. Its daemon then keeps running, but must not serve.
 fn expect_sole_voter_rejected(lab: &Lab, director: &Director) -> Result<()> {
     let is_notice = |text: &str| {
         text.contains("was removed from the cluster") && text.contains("empty its data directory")
@@ -136,7 +136,7 @@ fn expect_sole_voter_rejected(lab: &Lab, director: &Director) -> Result<()> {
 }
 
 #[test]
-fn cluster_recovers_from_majority_and_total_loss() -> Result<()> {
+fn cluster_recovers_after_losing_a_majority_and_then_all_directors() -> Result<()> {
     let lab = Lab::up(3, 1, 1)?;
     let directors = lab.directors()?;
     let [first, second, third] = &directors[..] else { panic!("expected three directors") };
@@ -185,7 +185,7 @@ fn cluster_recovers_from_majority_and_total_loss() -> Result<()> {
     connect(&client, to)?;
     lab.holdfast(third, &["listener", "set", "bytes", "--idle-timeout", "10m"])?.ok()?;
 
-    // Restart both lost directors at once, because together they are a majority of the old voters.
+    // Restart both lost directors at once. Together they are a majority of the old voters, but must still be rejected.
     std::thread::scope(|scope| {
         let both = [first, second].map(|d| scope.spawn(|| expect_rejected(&lab, d)));
         both.into_iter().try_for_each(|thread| thread.join().expect("the thread panicked"))

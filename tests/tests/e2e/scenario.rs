@@ -22,8 +22,8 @@ fn run_step(step: &str, report: &Path, extra: &[&str]) -> Result<CommandOutput> 
     let chaos = binary("holdfast-chaos");
     run(
         Command::new(&chaos)
-            // On a busy machine, fewer connections open within three seconds than the demo requires by default, so
-            // `--young` sets a lower number.
+            // By default, the demo requires more connections to open within three seconds than a busy machine can open.
+            // `--young` lowers that required number.
             .args(["demo", "--steps", step, "--young", "420", "--bin-dir"])
             .arg(chaos.parent().context("the binary's path has no parent")?)
             .arg("--report")
@@ -66,7 +66,7 @@ fn connections_survive_director_crash() -> Result<()> {
 }
 
 #[test]
-fn director_with_damaged_log_rejoins_without_loss() -> Result<()> {
+fn director_with_damaged_log_rejoins_without_losing_connections() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let path = dir.path().join("report.json");
     let finished = run_step("damage-log", &path, &["--seed", "14"])?;
@@ -80,7 +80,7 @@ fn director_with_damaged_log_rejoins_without_loss() -> Result<()> {
 
 /// Runs the two control runs in parallel, each in its own test cluster. Their verdicts do not depend on timing.
 #[test]
-fn control_runs_yield_fail_and_unknown_verdicts() -> Result<()> {
+fn verdict_is_fail_without_replication_and_unknown_without_fault() -> Result<()> {
     std::thread::scope(|scope| {
         let lossy = scope.spawn(verdict_is_fail_without_replication);
         let faultless = scope.spawn(verdict_is_unknown_without_fault);
@@ -99,7 +99,7 @@ fn verdict_is_fail_without_replication() -> Result<()> {
     assert_eq!(finished.code, 1, "{report:#}\n{}", finished.stderr);
     assert_eq!(report["verdict"], "fail");
     let step = &report["steps"][0];
-    assert!(sum(step, "survived") < sum(step, "eligible"), "nothing was lost: {step:#}");
+    assert!(sum(step, "survived") < sum(step, "eligible"), "no connection was lost: {step:#}");
     Ok(())
 }
 

@@ -71,13 +71,13 @@ fn wait_for_fast_lane_traffic(lab: &Lab) -> Result<()> {
     };
     let before = packets()?;
     eventually("the fast lane forwards", TIMEOUT, || {
-        ensure!(packets()? > before + 1_000, "the workers forward everything");
+        ensure!(packets()? > before + 1_000, "the fast lane has forwarded too few packets");
         Ok(())
     })
 }
 
 #[test]
-fn shared_subnet_connections_survive_mac_changes_and_takeover() -> Result<()> {
+fn shared_subnet_connections_survive_mac_changes_and_director_crash() -> Result<()> {
     let lab = Lab::up_with(3, 1, 1, &["--bridge", "--families", "both"])?;
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
     let (router, directors) = (lab.text("/routers/0/netns")?, lab.directors()?);
@@ -93,7 +93,7 @@ fn shared_subnet_connections_survive_mac_changes_and_takeover() -> Result<()> {
         services.push(add_service(&lab, name, address(&lab, vip)?, address(&lab, server)?)?);
     }
     let neighbours = run_in(&lab, &directors[0].netns, "ip neigh show to 10.72.0.0/16")?;
-    ensure!(neighbours.is_empty(), "the client is known already: {neighbours}");
+    ensure!(neighbours.is_empty(), "the client's MAC address is already resolved: {neighbours}");
     let mut takeover = Takeover::new(&lab);
     let mut exchanges = Vec::new();
     for service in &services {
@@ -117,8 +117,8 @@ fn shared_subnet_connections_survive_mac_changes_and_takeover() -> Result<()> {
     wait_for_progress("directors follow the new MAC addresses", &exchanges)?;
     wait_for_fast_lane_traffic(&lab)?;
 
-    // Find the director that will be killed, and start a backend on each of the two others (the survivors). A
-    // connection to such a backend may then be taken over by the director on the same machine.
+    // Find the director that will be killed, and start a backend on each of the two other directors (the survivors).
+    // After the kill, a director may then forward a connection to a backend on its own machine.
     let victim = eventually("the session is replicated", TIMEOUT, || {
         session_owner(&lab, &exchanges[0].client.to_string())
     })?;

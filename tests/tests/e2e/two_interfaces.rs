@@ -85,7 +85,7 @@ fn director_forwards_between_two_interfaces() -> Result<()> {
         Ok::<_, anyhow::Error>(())
     };
     wait_for_progress("both exchanges continue")?;
-    // Replies use the direct link to the second interface.
+    // Check that the backend's replies used the direct link to the director's second interface.
     let link_stats = run(
         Command::new("ip").args(["-n", &backend, "-s", "-j", "link", "show", "inside"]),
         TIMEOUT,

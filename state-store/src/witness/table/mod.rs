@@ -5,7 +5,9 @@
 //! session with its witnesses repeatedly. A shard, or session group, is one of the Raft groups that replicate sessions.
 //! A bucket is one of 64 hash values of the client's address, port and protocol; it determines a session's witnesses
 //! and shard. Duplicate sessions arise when a retransmitted SYN reaches a second director, which opens another session
-//! for the same connection.
+//! for the same connection. An incarnation identifies one use of a flow key (addresses, ports and protocol). An orphan
+//! is an established session whose owner is gone. The witness hands it to its shard, which means that the witness
+//! proposes it for replication.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -17,31 +19,33 @@ use holdfast_schema::session::{Incarnation, SessionLookup, SessionRecord};
 
 use super::registrar::REPEAT_MS;
 
-/// How long (ms) a record is kept after its last registration. Owners repeat their registrations at a shorter interval.
-/// If the owner is gone, the registration cannot be repeated, so the record is kept for its idle timeout.
+/// The time for which a record is kept after its last registration, in milliseconds. Owners repeat their registrations
+/// at a shorter interval. If the owner is gone, the registration cannot be repeated, so the record is kept for its idle
+/// timeout.
 pub const RETENTION_MS: u64 = 30_000;
 
-/// A session that its live owner has not registered again for this long (ms) has ended or been replicated. This is two
-/// seconds more than the owner's repeat interval.
+/// If a live owner has not registered a session again within this many milliseconds, the session has ended or been
+/// replicated. The value is two seconds more than the interval at which owners repeat their registrations.
 const OVERDUE_MS: u64 = REPEAT_MS + 2_000;
 
-/// Half-open sessions may use the capacity divided by this number, so that a SYN flood leaves room for other sessions.
+/// Half-open sessions may fill at most the table's capacity divided by this number, so that a SYN flood leaves room for
+/// other sessions.
 const HALF_OPEN_DIVISOR: usize = 4;
 
-/// How many records are examined to find an ended session to evict. Records whose owners are gone are skipped.
+/// The maximum number of records that are examined to find an ended session to evict. Records whose owners are gone are
+/// skipped.
 const EVICTION_SCAN_LIMIT: usize = 8;
 
-/// Interval (ms) at which an orphan (an established session whose owner is gone) is handed to its shard, until the
-/// shard has applied it.
+/// The interval, in milliseconds, at which an orphan is handed to its shard again until the shard has applied it.
 const HANDOVER_INTERVAL_MS: u64 = 1_000;
 
-/// How many records one periodic call examines or expires. Registrations, answers to queries and the Raft driver are
-/// blocked meanwhile (0.8 ms in a table of a million records). The next call follows within two milliseconds, so a
-/// million records are examined within three seconds.
+/// The maximum number of records that one periodic call (`orphans` or `expire`) examines or expires. Registrations,
+/// answers to other directors' lookups and the Raft driver are blocked during the call (0.8 ms in a table of a million
+/// records). The next call follows within two milliseconds, so a million records are examined within three seconds.
 const SCAN_BUDGET: usize = 1_024;
 
-/// How many records each registration or lookup expires as a side effect. One call adds fewer records than this, so
-/// expiry keeps up.
+/// The maximum number of records that each registration or lookup expires as a side effect. A registration adds fewer
+/// records than it can expire, so expiry keeps up.
 const EXPIRED_PER_CALL: usize = 16;
 
 /// A director and its boot count.
@@ -54,29 +58,29 @@ type Map<V> = HashMap<FlowKey, V, ahash::RandomState>;
 pub enum RegisterOutcome {
     /// The record was inserted or refreshed.
     Stored,
-    /// The record replaced a duplicate that the given director had registered. That director adopts the new record.
-    /// The second field is the record that was replaced.
+    /// The new record replaced a duplicate session. The first field is the director that had registered the duplicate,
+    /// and that now adopts the new record. The second field is the record that was replaced.
     Replaced(DirectorId, Box<SessionRecord>),
     /// Another director has registered a duplicate (same key, same opening packet of the client) that takes precedence.
     /// Nothing was changed.
     Duplicate {
-        /// The record that stays. The director that registered the duplicate adopts this record and resets its own
-        /// half-open backend connection.
+        /// The record that stays in the table. The director whose registration was refused adopts this record and
+        /// resets its own half-open backend connection.
         winner: Box<SessionRecord>,
         /// The director that registered `winner`.
         by: DirectorId,
     },
     /// A newer incarnation of the key is stored already. Nothing was changed.
     Older,
-    /// The table is full, so the new session was dropped. The witness treats the session's bucket as incomplete for a
-    /// while.
+    /// The table is full, so the new session was dropped. For a while, the witness treats the session's bucket as
+    /// incomplete: a lookup that finds nothing in that bucket is inconclusive.
     Full,
 }
 
 /// An established session whose owner is gone.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Orphan {
-    /// The session, with its ages as they are now.
+    /// The session's record, with its age fields advanced to the current time.
     pub record: SessionRecord,
     /// Whether the session was handed to its shard before, and has not been applied since.
     pub is_retry: bool,
@@ -90,7 +94,7 @@ struct Entry {
     registered_ms: u64,
     /// The entry's key in `half_open`, if the session is half-open.
     half_open_position: Position,
-    /// When the entry was last inserted into `order`.
+    /// The time at which the entry was last inserted into `order`.
     queued_ms: u64,
     /// The entry's key in `order`.
     order_position: Position,
@@ -101,20 +105,22 @@ struct Entry {
 /// A position in one of the ordered maps. All of them draw positions from one counter.
 type Position = u64;
 
-/// When (ms) an orphan is due to be handed to its shard, and its position among orphans that are due at the same time.
+/// The time, in milliseconds, at which an orphan is due to be handed to its shard, and the orphan's position among
+/// those that are due at the same time.
 type HandoverKey = (u64, Position);
 
-/// Records, indexed by client key and by reply key. Times are milliseconds of any monotonic clock.
+/// The table of young sessions, indexed by client key and by reply key (the flow key of the backend's packets). Times
+/// are in milliseconds and may come from any monotonic clock.
 pub struct YoungTable {
     entries: Map<Entry>,
-    /// Client keys by reply key.
+    /// Maps each session's reply key to its client key.
     replies: Map<FlowKey>,
     /// The keys of all entries, least recently registered first. A plain queue would accumulate stale entries, and
     /// would need an occasional scan of its whole length.
     order: BTreeMap<Position, FlowKey>,
     /// The half-open sessions, least recently registered first.
     half_open: BTreeMap<Position, FlowKey>,
-    /// Established sessions whose owners are gone, each once, ordered by the time of their next handover to the shard.
+    /// The orphans, ordered by the time of their next handover to the shard. Each orphan appears only once.
     orphans: BTreeMap<HandoverKey, FlowKey>,
     /// The range of `order` that remains to be searched for orphans after an owner has gone.
     unscanned: Option<Range<Position>>,
@@ -123,7 +129,8 @@ pub struct YoungTable {
     capacity: usize,
     /// The members that are not down, and their boot counts.
     live: BTreeMap<DirectorId, u64>,
-    /// Until when each bucket may lack a live session. Kept per protocol, so that a SYN flood does not affect UDP.
+    /// For each protocol and bucket, the time until which the table may be missing a live session. The protocols are
+    /// kept apart so that a SYN flood does not affect UDP.
     incomplete_until_ms: [[u64; BUCKETS]; 2],
     rejected: u64,
     evicted: u64,
@@ -138,7 +145,7 @@ fn protocol_index(protocol: Protocol) -> usize {
 }
 
 impl YoungTable {
-    /// An empty table for at most `capacity` records.
+    /// Creates an empty table that holds at most `capacity` records.
     pub fn new(capacity: usize) -> YoungTable {
         YoungTable {
             entries: Map::default(),
@@ -167,12 +174,12 @@ impl YoungTable {
         self.entries.is_empty()
     }
 
-    /// How many registrations were rejected for lack of room.
+    /// The number of registrations that were rejected for lack of room.
     pub fn rejected(&self) -> u64 {
         self.rejected
     }
 
-    /// How many records were evicted to make room for others.
+    /// The number of records that were evicted to make room for others.
     pub fn evicted(&self) -> u64 {
         self.evicted
     }
@@ -187,12 +194,12 @@ impl YoungTable {
         (self.capacity / HALF_OPEN_DIVISOR).max(1)
     }
 
-    /// How many sessions whose owners are gone have been found, and have not been applied yet.
+    /// The number of orphans that have been found but that their shards have not applied yet.
     pub fn waiting_orphans(&self) -> usize {
         self.orphans.len()
     }
 
-    /// How many sessions were handed to their shards so far, repetitions not counted.
+    /// The number of orphans that have been handed to their shards so far. Retries are not counted.
     pub fn handed_over(&self) -> u64 {
         self.handed_over
     }
@@ -202,7 +209,7 @@ impl YoungTable {
         self.capacity
     }
 
-    /// How many buckets may lack a live session.
+    /// The number of buckets for which the table may be missing a live session.
     pub fn incomplete_buckets(&self, now_ms: u64) -> usize {
         let [tcp, udp] = &self.incomplete_until_ms;
         tcp.iter().zip(udp).filter(|(tcp, udp)| **tcp.max(udp) > now_ms).count()
@@ -213,8 +220,8 @@ impl YoungTable {
         if self.live == *live {
             return;
         }
-        // Search only if a director that was live has gone. Records from other directors were checked for orphans when
-        // they were registered.
+        // Search for orphans only if a director that was live has gone. Records from directors that were not live were
+        // already checked when they were registered.
         let gone = self.live.iter().any(|(id, boot_count)| live.get(id) != Some(boot_count));
         if (gone || self.live.is_empty()) && !self.order.is_empty() {
             self.unscanned = Some(0..self.last_position + 1);
@@ -222,8 +229,8 @@ impl YoungTable {
         self.live = live.clone();
     }
 
-    /// Searches up to `limit` records for orphans, oldest first. It iterates over `order` because the iteration order of
-    /// `entries` is not reproducible.
+    /// Searches up to `limit` records for orphans, oldest first. The search iterates over `order` because the iteration
+    /// order of `entries` is not reproducible.
     fn scan_for_orphans(&mut self, limit: usize) {
         let Some(unscanned) = self.unscanned.take() else { return };
         let mut rest = self.order.range(unscanned.clone());
@@ -273,8 +280,8 @@ impl YoungTable {
         due
     }
 
-    /// Whether the table has orphans, or may have some because the search is unfinished. Only their witnesses have
-    /// these sessions, and after a membership change, queries may go to other witnesses.
+    /// Whether the table has orphans, or may have some because the search is unfinished. This matters because only its
+    /// witnesses hold an orphan, and after a membership change, other directors may ask different witnesses for it.
     pub fn has_orphans(&self) -> bool {
         !self.orphans.is_empty() || self.unscanned.is_some()
     }
@@ -287,9 +294,9 @@ impl YoungTable {
         entries.map(|entry| (aged(entry, now_ms), entry.source)).collect()
     }
 
-    /// Registers a session of this bucket, merging it with any stored record of the same incarnation. A director that
-    /// does not own the session can add information that the owner may lack, but the record stays attributed to the
-    /// director that registered it before.
+    /// Registers a session that belongs to `bucket`, merging it with any stored record of the same incarnation. A
+    /// director that does not own the session can add information that the owner may lack, but the record stays
+    /// attributed to the director that registered it before.
     pub fn register(
         &mut self,
         now_ms: u64,
@@ -320,7 +327,8 @@ impl YoungTable {
             loser = duplicate.then(|| {
                 RegisterOutcome::Replaced(stored.source.0, Box::new(aged(stored, now_ms)))
             });
-            // An owner that was declared down but is alive keeps registering the session. Keep its handover time.
+            // An owner that was declared down but is alive keeps registering the session. Such a registration must not
+            // change the time of the next handover.
             handover = stored.handover.filter(|_| old == new);
             if old == new {
                 let known = aged(stored, now_ms);
@@ -339,7 +347,7 @@ impl YoungTable {
             self.mark_incomplete(now_ms, bucket, key.protocol);
             return RegisterOutcome::Full;
         }
-        // A local port belongs to one session, so an earlier session with this reply key has ended.
+        // Only one session can use a local port at a time, so an earlier session with this reply key has ended.
         if let Some(ended) = self.replies.get(&record.reply).copied() {
             self.remove(&ended);
         }
@@ -357,7 +365,7 @@ impl YoungTable {
             order_position: position,
             handover: None,
         };
-        // The owner may have died before its last batch arrived.
+        // The owner may have died before its last batch of registrations arrived.
         if is_orphan(&entry, &self.live) && !self.live.is_empty() {
             let handover = handover.unwrap_or((0, position));
             entry.handover = Some(handover);
@@ -371,7 +379,7 @@ impl YoungTable {
         loser.unwrap_or(RegisterOutcome::Stored)
     }
 
-    /// Looks up a packet's key, which may be of either direction.
+    /// Looks up a packet's flow key, which may be a client key or a reply key.
     pub fn find(&mut self, now_ms: u64, bucket: Bucket, key: &FlowKey) -> SessionLookup {
         self.expire_up_to(now_ms, EXPIRED_PER_CALL);
         let client = self.replies.get(key).unwrap_or(key);
@@ -494,7 +502,8 @@ impl YoungTable {
         self.entries.get(self.order.values().next()?)
     }
 
-    /// Whether the director is down, removed or restarted, and so cannot repeat the registrations of this boot.
+    /// Whether the director is down, removed or restarted. In each case it cannot repeat the registrations that it made
+    /// with this boot count.
     fn is_gone(&self, (director, boot_count): Boot) -> bool {
         self.live.get(&director) != Some(&boot_count)
     }
@@ -518,12 +527,12 @@ fn is_orphan(entry: &Entry, live: &BTreeMap<DirectorId, u64>) -> bool {
     live.get(&owner) != Some(&boot_count) && flags.established() && !flags.closing()
 }
 
-/// The record with its ages as they are now.
+/// Returns the entry's record with its age fields advanced to `now_ms`.
 fn aged(entry: &Entry, now_ms: u64) -> SessionRecord {
     older_by(&entry.record, now_ms.saturating_sub(entry.registered_ms))
 }
 
-/// A copy of a record whose ages are greater by `ms`.
+/// Returns a copy of the record with its age fields increased by `ms`.
 pub(super) fn older_by(record: &SessionRecord, ms: u64) -> SessionRecord {
     let since = ms.min(u64::from(u32::MAX)) as u32;
     let mut record = record.clone();

@@ -1,9 +1,9 @@
 //! Tests the table in which a witness stores young sessions. A session is young until it has been replicated through
 //! Raft. Until then, other directors (its witnesses) hold a copy in memory. A session's owner is the director that
 //! forwards the client's packets. An orphan is an established young session whose owner has failed; its witnesses
-//! propose it for replication. A bucket is one of 64 hash values of the client's address, port and protocol; it
-//! determines a session's witnesses and shard. Duplicate sessions arise when a retransmitted SYN reaches a second
-//! director, which opens another session for the same connection.
+//! propose it for replication, which is called a handover. A bucket is one of 64 hash values of the client's address,
+//! port and protocol. A bucket is incomplete if the table may be missing one of its sessions. Duplicate sessions arise
+//! when a retransmitted SYN reaches a second director, which opens another session for the same connection.
 
 use holdfast_schema::cluster::{BackendId, DirectorId, ListenerId};
 use holdfast_schema::flow::{FlowKey, Protocol};
@@ -24,8 +24,8 @@ fn bucket(n: u16) -> Bucket {
     Bucket::of_local_port(n)
 }
 
-/// A session from client port `port` that `creator` opened at time `stamp`, for a SYN with this initial sequence number
-/// (ISN).
+/// Builds a session from client port `port` that director `creator` opened at time `stamp`. `isn` is the initial
+/// sequence number (ISN) of the client's SYN.
 pub(crate) fn record(port: u16, creator: u32, stamp: u64, isn: u32) -> SessionRecord {
     let seen = DirectionState { age_ms: 5, seq: 0, ack: 0 };
     let client = ([192, 0, 2, 1], port).into();
@@ -56,13 +56,13 @@ fn established(mut record: SessionRecord) -> SessionRecord {
 }
 
 #[test]
-fn lookup_by_either_key_returns_aged_record() {
+fn lookup_by_client_or_reply_key_returns_record_with_current_ages() {
     let mut table = YoungTable::new(10);
     let session = record(1, 1, 1, 7);
     assert_eq!(table.register(100, bucket(1), OWNER, session.clone()), RegisterOutcome::Stored);
     for key in [session.key, session.reply] {
         let SessionLookup::Session(found) = table.find(140, bucket(1), &key) else {
-            panic!("not found")
+            panic!("the session was not found")
         };
         assert_eq!((found.created_age_ms, found.client.age_ms), (50, 45));
         assert_eq!(found.incarnation, session.incarnation);
@@ -92,7 +92,7 @@ fn non_owner_registration_merges_without_taking_ownership() {
             );
         }
         let SessionLookup::Session(found) = table.find(0, bucket(1), &first.key) else {
-            panic!("lost")
+            panic!("the session is missing from the table")
         };
         assert_eq!(found.flags, answered.flags.with(denied.flags));
         assert_eq!((found.client, found.backend_seen), (answered.client, denied.backend_seen));
@@ -103,7 +103,8 @@ fn non_owner_registration_merges_without_taking_ownership() {
         table.set_live(&[OTHER].into());
         assert_eq!(table.orphans(2, 10).len(), 1);
     }
-    // A non-owner's registration does not replace a duplicate, even one that would lose against it.
+    // A registration from a non-owner does not replace a stored duplicate, even if the registered session is older
+    // and would normally win.
     let (older, newer) = (record(3, 1, 5, 7), record(3, 2, 6, 7));
     let mut table = YoungTable::new(10);
     table.register(0, bucket(3), OTHER, newer.clone());
@@ -117,7 +118,7 @@ fn non_owner_registration_merges_without_taking_ownership() {
     let adopted = SessionRecord { owner: OTHER.0, ..second.clone() };
     table.register(1, bucket(2), OTHER, adopted);
     let SessionLookup::Session(found) = table.find(1, bucket(2), &second.key) else {
-        panic!("lost")
+        panic!("the session is missing from the table")
     };
     assert_eq!(found.owner, OTHER.0);
 }
@@ -140,7 +141,7 @@ fn later_duplicate_loses_unless_established() {
     assert_eq!(
         table.register(1, bucket(1), OWNER, earlier.clone()),
         replaced,
-        "OTHER must be notified"
+        "the outcome must name OTHER, whose duplicate was replaced"
     );
     // An established session wins against an earlier half-open one.
     let completed = established(later);
@@ -148,7 +149,7 @@ fn later_duplicate_loses_unless_established() {
     assert_eq!(
         table.register(2, bucket(1), OTHER, completed.clone()),
         replaced,
-        "the owner must be notified"
+        "the outcome must name OWNER, whose duplicate was replaced"
     );
     let RegisterOutcome::Duplicate { winner, by } = table.register(3, bucket(1), OWNER, earlier)
     else {
@@ -190,7 +191,7 @@ fn only_newer_incarnation_replaces_record() {
 }
 
 #[test]
-fn rejection_marks_only_its_bucket_incomplete() {
+fn rejected_registration_marks_only_its_bucket_incomplete() {
     let mut table = YoungTable::new(1);
     table.register(0, bucket(1), OWNER, record(1, 1, 1, 1));
     assert_eq!(table.register(10, bucket(2), OWNER, record(2, 1, 1, 1)), RegisterOutcome::Full);
@@ -208,7 +209,7 @@ fn rejection_marks_only_its_bucket_incomplete() {
 }
 
 #[test]
-fn full_witness_evicts_overdue_record() {
+fn full_table_evicts_record_that_live_owner_stopped_registering() {
     let mut table = YoungTable::new(2);
     table.set_live(&alive());
     table.register(0, bucket(1), OTHER, established(record(1, 2, 1, 1)));
@@ -228,7 +229,7 @@ fn full_witness_evicts_overdue_record() {
     assert_eq!(
         table.find(OVERDUE_MS + 1, bucket(2), &gone),
         SessionLookup::Inconclusive,
-        "the evicted session may be live"
+        "the lookup is inconclusive because the evicted session may still be live"
     );
     assert_eq!((table.len(), table.rejected()), (2, 1));
 }
@@ -252,13 +253,13 @@ fn half_open_sessions_are_capped_and_evicted_first() {
     assert_eq!(
         table.find(7, bucket(1), &half(1).key),
         SessionLookup::Inconclusive,
-        "the oldest was evicted"
+        "the oldest half-open session was evicted"
     );
     assert_eq!(table.register(8, bucket(11), OWNER, open(11)), RegisterOutcome::Stored);
     assert_eq!(
         table.register(9, bucket(12), OWNER, open(12)),
         RegisterOutcome::Full,
-        "all established"
+        "all stored sessions are established, so none can be evicted"
     );
     assert_eq!((table.half_open(), table.half_open_capacity()), (0, 2));
     assert_eq!((table.evicted(), table.rejected()), (2, 2));
@@ -290,14 +291,15 @@ fn records_expire_unless_registered_again() {
 #[test]
 fn reused_key_or_local_port_replaces_record() {
     let mut table = YoungTable::new(10);
-    // UDP has no ISN. When the same director reuses the key, the new session is not a duplicate.
+    // UDP has no ISN, so both records have the ISN 0. The second session is still not a duplicate, because the same
+    // director opened it.
     table.register(0, bucket(1), OWNER, record(1, 1, 5, 0));
     assert_eq!(table.register(1, bucket(1), OWNER, record(1, 1, 6, 0)), RegisterOutcome::Stored);
     let mut next = record(2, 1, 7, 0);
     next.reply = record(1, 1, 6, 0).reply;
     assert_eq!(table.register(2, bucket(2), OWNER, next.clone()), RegisterOutcome::Stored);
     let SessionLookup::Session(found) = table.find(3, bucket(2), &next.reply) else {
-        panic!("not found")
+        panic!("the session was not found")
     };
     assert_eq!(found.key, next.key);
     assert_eq!((table.len(), table.replies.len()), (1, 1));
@@ -313,7 +315,7 @@ fn record_of_dead_owner_is_kept_until_idle_timeout() {
     table.expire(RETENTION_MS);
     // The owner restarted and lost its sessions, so only this witness has the session.
     let SessionLookup::Session(found) = table.find(100_000, bucket(1), &session.key) else {
-        panic!("lost")
+        panic!("the session is missing from the table")
     };
     assert_eq!(found.created_age_ms, 100_010);
     assert_eq!(
@@ -335,7 +337,7 @@ fn orphans_are_handed_over_until_applied() {
     table.register(0, bucket(5), OTHER, established(record(5, 2, 1, 7)));
     assert!(table.orphans(10, 10).is_empty() && !table.has_orphans());
     table.set_live(&[OTHER].into());
-    assert!(table.has_orphans(), "the search has not started");
+    assert!(table.has_orphans(), "the table may have orphans until it has been searched");
     // Neither the half-open session nor the live owner's session is an orphan.
     let mut due = table.orphans(20, 2);
     due.extend(table.orphans(21, 2));
@@ -359,7 +361,7 @@ fn orphans_are_handed_over_until_applied() {
     assert!(table.has_orphans());
     table.forget(&sessions[2].key, &sessions[2].incarnation);
     assert!(table.orphans(22 + 2 * HANDOVER_INTERVAL_MS, 10).is_empty() && !table.has_orphans());
-    // The dead owner's last registration arrives late.
+    // The dead owner's last registration arrives late, and the session becomes an orphan at once.
     table.register(5_000, bucket(6), OWNER, established(record(6, 1, 1, 7)));
     assert_eq!(table.orphans(5_000, 10).len(), 1);
     // The owner turns out to be alive.
@@ -395,10 +397,10 @@ fn orphan_search_runs_in_bounded_steps() {
     assert_eq!(
         ports,
         (0..SESSIONS).filter(|n| n % 3 != 0).collect::<Vec<_>>(),
-        "each once, in order"
+        "each orphan is returned once, in the order of registration"
     );
     assert!(table.orphans(10, 100).is_empty());
-    // The owner turns out to be alive. Clearing its orphans also takes several steps.
+    // The owner turns out to be alive. Removing its sessions from the orphan queue also takes several steps.
     table.set_live(&[OWNER, OTHER].into());
     for left in [SCAN_BUDGET, 0] {
         assert!(table.has_orphans() && table.orphans(2_000, 100).is_empty());
@@ -416,7 +418,7 @@ fn orphan_search_finds_requeued_records() {
         table.register(0, bucket(n), OWNER, established(record(n, 1, 1, 7)));
     }
     table.set_live(&[OTHER].into());
-    // The first record expires. The second moves to the end of the order, past the range that is searched.
+    // The first record expires. The second record moves to the end of `order`, past the range that is searched.
     table.expire_up_to(RETENTION_MS, 2);
     assert_eq!((table.len(), table.orphans.len()), (3, 1));
     table.scan_for_orphans(1);
@@ -444,7 +446,7 @@ fn expiry_runs_in_bounded_steps() {
 }
 
 #[test]
-fn superseded_orphan_is_dropped_before_the_search() {
+fn replicating_newer_session_drops_orphan_that_search_has_not_reached() {
     let mut table = YoungTable::new(10);
     table.set_live(&[OWNER, OTHER].into());
     table.register(0, bucket(1), OWNER, established(record(1, 1, 1, 7)));
@@ -463,13 +465,17 @@ fn repeatedly_registered_orphan_is_queued_once() {
     }
     assert_eq!(table.orphans.len(), 1);
     assert_eq!(table.orphans(10, 10).len(), 1);
-    // Another registration does not bring the next handover forward.
+    // Another registration does not make the next handover happen earlier.
     table.register(20, bucket(1), OTHER, session.clone());
     assert!(table.orphans(20, 10).is_empty());
     let retried = table.orphans(10 + HANDOVER_INTERVAL_MS, 10);
     assert_eq!(retried.iter().map(|o| o.is_retry).collect::<Vec<_>>(), [true]);
-    assert_eq!((table.waiting_orphans(), table.handed_over()), (1, 1), "each counts once");
-    // A newer use of the key is another session.
+    assert_eq!(
+        (table.waiting_orphans(), table.handed_over()),
+        (1, 1),
+        "the orphan is counted only once"
+    );
+    // A newer session with the same key is a different orphan, so its handover is not a retry.
     table.register(2_000, bucket(1), OTHER, established(record(1, 2, 2, 8)));
     let other = table.orphans(2_000, 10);
     assert_eq!(other.iter().map(|o| o.is_retry).collect::<Vec<_>>(), [false]);
@@ -482,12 +488,12 @@ fn repeatedly_registered_orphan_is_queued_once() {
 }
 
 #[test]
-fn applied_session_frees_its_slot() {
+fn forgetting_a_session_frees_its_slot() {
     let mut table = YoungTable::new(1);
     let session = record(1, 1, 1, 1);
     table.register(0, bucket(1), OWNER, session.clone());
     table.forget(&session.key, &record(1, 1, 2, 2).incarnation);
-    assert_eq!(table.len(), 1, "another use of the key");
+    assert_eq!(table.len(), 1, "forgetting another session with the same key keeps this record");
     table.forget(&session.key, &session.incarnation);
     assert_eq!(table.find(1, bucket(1), &session.reply), SessionLookup::NotFound);
     assert_eq!(table.register(2, bucket(2), OWNER, record(2, 1, 1, 1)), RegisterOutcome::Stored);

@@ -25,7 +25,7 @@ use tokio::sync::watch;
 pub const SHARDS: u16 = 4;
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A session table that stores everything that the store delivers.
+/// A session table that keeps every session that the store delivers to it.
 #[derive(Default)]
 pub struct Table {
     pub sessions: Mutex<HashMap<FlowKey, SessionRecord>>,
@@ -118,7 +118,7 @@ pub struct Node {
 
 impl Node {
     pub fn id(&self) -> DirectorId {
-        self.store.me().expect("a member")
+        self.store.me().expect("the node is a member")
     }
     pub fn sessions(&self) -> usize {
         self.table.sessions.lock().len()
@@ -202,7 +202,7 @@ impl Lab {
         outcome
     }
 
-    /// Waits until all directors have caught up and every group has the expected number of voters.
+    /// Waits until all directors have caught up and every Raft group has the expected number of voters.
     pub async fn settled(&self) {
         let directors = self.nodes.len().min(5);
         let voters = directors - (directors + 1) % 2;
@@ -244,7 +244,7 @@ impl Lab {
     }
 
     /// Proposes sessions repeatedly until all directors have them, because a proposal is lost if its leader dies. The
-    /// daemon's periodic scan of its session table does the same.
+    /// daemon's periodic scan of its session table repeats proposals in the same way.
     pub async fn create_all(&self, at: usize, numbers: std::ops::Range<u16>, total: usize) {
         let last = Mutex::new(None::<Instant>);
         self.until("created", || {
@@ -264,10 +264,10 @@ impl Lab {
 
     /// The index of the node that leads the control group, which stores membership and configuration.
     pub fn leader(&self) -> usize {
-        self.nodes.iter().position(|n| n.leads_control()).expect("a leader")
+        self.nodes.iter().position(|n| n.leads_control()).expect("the control group has a leader")
     }
 
-    /// Proposes this session at a node, in its shard.
+    /// Proposes session number `n` to its shard, through the node with index `at`.
     pub fn create(&self, at: usize, n: u16) {
         let record = record(n, self.nodes[at].id());
         let cluster = self.nodes[at].store.cluster().borrow().clone().unwrap();
@@ -312,7 +312,7 @@ pub fn record(n: u16, owner: DirectorId) -> SessionRecord {
     }
 }
 
-/// Registers a node's young sessions with their witnesses, as the daemon's thread does.
+/// Registers a node's young sessions with their witnesses, as a thread in the daemon does.
 pub struct Owner {
     pub store: Store,
     table: Arc<Table>,
@@ -346,7 +346,7 @@ impl Owner {
     pub fn open(&self, record: SessionRecord) {
         self.young.lock().push(record.clone());
         self.table.sessions.lock().insert(record.key, record.clone());
-        self.store.registrar().expect("a member").on_opened(&[record]);
+        self.store.registrar().expect("the node is a member").on_opened(&[record]);
     }
 
     /// Stops sending registrations.
