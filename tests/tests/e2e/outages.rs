@@ -196,6 +196,8 @@ fn network_faults_are_reported_with_cause_and_remedy() -> Result<()> {
     let bird = (dir.clone(), fs::read_to_string(dir.join("bird.conf"))?);
     let net = Network { lab, directors, router, backend, bird };
 
+    // A drain is refused until the other directors announce the new VIP.
+    net.lab.wait_until_settled(&net.directors[1], TIMEOUT)?;
     net.run_planned_change("drain")?;
     net.run_planned_change("undrain")?;
     check_unrouted_lips_and_mtu_mismatch(&net)?;

@@ -40,9 +40,11 @@ fn sshd(lab: &Lab, netns: &str, addr: &str, keys: &Keys) -> Result<Background> {
         &config,
         format!(
             "ListenAddress {addr}:2222\nHostKey {}\nAuthorizedKeysFile {}\nPidFile none\n\
-             UsePAM no\nStrictModes no\nPermitRootLogin yes\nPasswordAuthentication no\n",
+             UsePAM no\nStrictModes no\nPermitRootLogin yes\nPasswordAuthentication no\nSetEnv HOME={}\n",
             keys.host.display(),
-            dir.join("authorized_keys").display()
+            dir.join("authorized_keys").display(),
+            // Keeps the shell from running the startup files of root, which can be slow.
+            dir.display()
         ),
     )?;
     // sshd needs a directory in /run. The namespace has private mounts, so the new mount does not affect the host's
@@ -61,7 +63,7 @@ fn ssh(lab: &Lab, netns: &str, vip: &str, keys: &Keys) -> Command {
         .args(["-tt", "-p", "22", "-i"])
         .arg(&keys.user)
         .args(["-o", "StrictHostKeyChecking=no", "-o", "UserKnownHostsFile=/dev/null"])
-        .args(["-o", "LogLevel=ERROR", "-o", "ServerAliveInterval=0"])
+        .args(["-o", "LogLevel=ERROR", "-o", "ServerAliveInterval=0", "-o", "ConnectTimeout=5"])
         .arg(format!("root@{vip}"))
         .arg("exec sh");
     command
@@ -103,7 +105,7 @@ fn ssh_curl_and_iperf3_survive_director_crash() -> Result<()> {
     let mut shell = eventually("ssh connects", Duration::from_secs(30), || {
         let mut shell = Background::start(&mut ssh(&lab, &client, &vip, &keys))?;
         shell.type_line("echo ready-$((40+2))")?;
-        shell.wait_for_line(Duration::from_secs(5), |l| l.contains("ready-42").then_some(()))?;
+        shell.wait_for_line(TIMEOUT, |l| l.contains("ready-42").then_some(()))?;
         Ok(shell)
     })?;
     shell.type_line("echo before:$$:")?;
