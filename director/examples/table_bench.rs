@@ -4,7 +4,6 @@
 //! worker's private flow cache (L1) and in the shared session table (L2), to record that it has been replicated, and to
 //! sweep the table. A sweep is the periodic pass over the table that finds sessions to replicate or expire.
 
-use std::collections::BTreeMap;
 use std::hint::black_box;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,9 +12,9 @@ use holdfast_director::session::{
     FlowCache, Lookup, NewSession, SessionTable, Side, SweepPolicy, Sweeper,
 };
 use holdfast_director::tables::{ForwardingTables, NextHops};
-use holdfast_schema::bucket::{Bucket, BucketKey, ShardTable};
-use holdfast_schema::cluster::{BackendId, ClusterState, DirectorId, ListenerId, NextIds};
-use holdfast_schema::config::{ClusterSpec, ReplicateAfter};
+use holdfast_schema::bucket::{Bucket, BucketKey};
+use holdfast_schema::cluster::{BackendId, ClusterState, DirectorId, ListenerId};
+use holdfast_schema::config::ReplicateAfter;
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 use holdfast_schema::session::{ForwardingMode, SessionChange, SessionFlags, SessionSink};
 
@@ -42,27 +41,7 @@ fn reply_key(n: u32) -> FlowKey {
 }
 
 fn empty_cluster() -> ClusterState {
-    ClusterState {
-        cluster_id: String::new(),
-        bucket_key: BucketKey([1; 16]),
-        shards: ShardTable::spread(16),
-        shard_count: 16,
-        revision: 1,
-        membership_epoch: 1,
-        members: BTreeMap::new(),
-        lips: BTreeMap::new(),
-        spec: ClusterSpec::default(),
-        listeners: BTreeMap::new(),
-        groups: BTreeMap::new(),
-        tokens: BTreeMap::new(),
-        planned: Vec::new(),
-        next: NextIds::default(),
-        ca_certificate: String::new(),
-        ca_key: String::new(),
-        requests: Vec::new(),
-        format: Default::default(),
-        control: Default::default(),
-    }
+    ClusterState::empty(String::new(), BucketKey([1; 16]), 16)
 }
 
 /// Resident memory of this process in MB.

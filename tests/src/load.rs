@@ -60,6 +60,12 @@ pub fn throughput(text: &str) -> Result<f64> {
     bits.with_context(|| format!("iperf3 reported {}", report["error"]))
 }
 
+/// The median of a benchmark's rounds. Panics if there are none.
+pub fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    f64::midpoint(values[(values.len() - 1) / 2], values[values.len() / 2])
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

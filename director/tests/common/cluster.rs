@@ -9,17 +9,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use holdfast_director::tables::{ForwardingTables, NextHop, NextHops};
-use holdfast_schema::bucket::{BucketKey, ShardTable};
+use holdfast_schema::bucket::BucketKey;
 use holdfast_schema::cluster::{
     Backend, BackendId, ClusterState, DirectorId, Group, GroupId, LipAssignment, Listener,
     ListenerId, NextIds,
 };
-use holdfast_schema::config::{
-    BackendSpec, ClusterSpec, GroupSpec, HealthSpec, ListenerSpec, NewUdp, ReplicateAfter,
-    UnknownSession,
-};
+use holdfast_schema::config::{BackendSpec, GroupSpec, HealthSpec, ListenerSpec, UnknownSession};
 use holdfast_schema::flow::Protocol;
-use holdfast_schema::session::ForwardingMode;
 
 /// The only member.
 pub const ME: DirectorId = DirectorId(1);
@@ -48,41 +44,19 @@ pub fn cluster(vip: SocketAddr, lips: &[IpAddr], backends: &[SocketAddr]) -> Clu
     let listener = |id: u32, protocol: Protocol| {
         let name = format!("listener-{protocol}");
         let spec = ListenerSpec {
-            name: name.clone(),
-            vip: vip.ip(),
-            port: vip.port(),
-            protocol,
-            mode: ForwardingMode::FullNat,
-            group: "group".into(),
-            replicate_after: ReplicateAfter::Millis(3_000),
             idle_timeout_ms: 900_000,
             unknown_session: UnknownSession::Reset,
-            new_udp: NewUdp::Schedule,
-            options: Default::default(),
+            ..ListenerSpec::new(name.clone(), vip.ip(), vip.port(), protocol, "group")
         };
         (name, Listener { id: ListenerId(id), spec })
     };
     let lip = LipAssignment { owner: Some(ME), quarantined: false };
     ClusterState {
-        cluster_id: "0".repeat(32),
-        bucket_key: BucketKey([7; 16]),
-        shards: ShardTable::spread(16),
-        shard_count: 16,
-        revision: 1,
-        membership_epoch: 1,
-        members: BTreeMap::new(),
         lips: lips.iter().map(|ip| (*ip, lip.clone())).collect(),
-        spec: ClusterSpec::default(),
         listeners: [listener(1, Protocol::Tcp), listener(2, Protocol::Udp)].into(),
         groups: [("group".to_owned(), group)].into(),
-        tokens: BTreeMap::new(),
-        planned: Vec::new(),
         next: NextIds { listener: 3, group: 2, backend: next_backend, ..NextIds::default() },
-        ca_certificate: String::new(),
-        ca_key: String::new(),
-        requests: Vec::new(),
-        format: Default::default(),
-        control: Default::default(),
+        ..ClusterState::empty("0".repeat(32), BucketKey([7; 16]), 16)
     }
 }
 

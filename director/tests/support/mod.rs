@@ -17,11 +17,11 @@ use holdfast_director::counter_slots::Totals;
 use holdfast_director::fast_lane::FastLane;
 use holdfast_director::session::SessionTable;
 use holdfast_director::tables::{ForwardingTables, NextHop, NextHops};
-use holdfast_schema::bucket::{BucketKey, ShardTable};
+use holdfast_schema::bucket::BucketKey;
 use holdfast_schema::cluster::*;
 use holdfast_schema::config::*;
 use holdfast_schema::flow::{FlowKey, Protocol};
-use holdfast_schema::session::{ForwardingMode, SessionRecord};
+use holdfast_schema::session::SessionRecord;
 
 pub const ME: DirectorId = DirectorId(1);
 pub const OTHER: DirectorId = DirectorId(2);
@@ -68,17 +68,10 @@ pub const MS: u64 = 1_000_000;
 
 fn listener(name: &str, vip: Ipv4Addr, port: u16, protocol: Protocol, group: &str) -> ListenerSpec {
     ListenerSpec {
-        name: name.into(),
-        vip: vip.into(),
-        port,
-        protocol,
-        mode: ForwardingMode::FullNat,
-        group: group.into(),
-        replicate_after: ReplicateAfter::Millis(3000),
         idle_timeout_ms: 900_000,
         unknown_session: if name == "quiet" { UnknownSession::Drop } else { UnknownSession::Reset },
         new_udp: if name == "game" { NewUdp::Ask } else { NewUdp::Schedule },
-        options: Default::default(),
+        ..ListenerSpec::new(name, vip.into(), port, protocol, group)
     }
 }
 
@@ -125,33 +118,19 @@ pub fn cluster() -> ClusterState {
     ];
     let lip = |owner| LipAssignment { owner: Some(owner), quarantined: false };
     ClusterState {
-        cluster_id: "0".repeat(32),
-        bucket_key: KEY,
-        shards: ShardTable::spread(16),
-        shard_count: 16,
-        revision: 1,
-        membership_epoch: 1,
-        members: BTreeMap::new(),
         lips: OWN_LIPS
             .iter()
             .map(|ip| ((*ip).into(), lip(ME)))
             .chain([(FOREIGN_LIP.into(), lip(OTHER))])
             .collect(),
-        spec: ClusterSpec::default(),
         listeners: specs
             .into_iter()
             .zip(1..)
             .map(|(spec, id)| (spec.name.clone(), Listener { id: ListenerId(id), spec }))
             .collect(),
         groups,
-        tokens: BTreeMap::new(),
-        planned: Vec::new(),
         next,
-        ca_certificate: String::new(),
-        ca_key: String::new(),
-        requests: Vec::new(),
-        format: Default::default(),
-        control: Default::default(),
+        ..ClusterState::empty("0".repeat(32), KEY, 16)
     }
 }
 

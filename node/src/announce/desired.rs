@@ -96,52 +96,24 @@ impl DesiredLevels {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use holdfast_schema::bucket::{BucketKey, ShardTable};
+    use holdfast_schema::bucket::BucketKey;
     use holdfast_schema::cluster::{LipAssignment, Listener, ListenerId};
-    use holdfast_schema::config::{ListenerSpec, NewUdp, ReplicateAfter, UnknownSession};
+    use holdfast_schema::config::ListenerSpec;
     use holdfast_schema::flow::Protocol;
-    use holdfast_schema::session::ForwardingMode;
 
     /// A cluster with one VIP, and a LIP each for directors 1 and 2.
     pub(crate) fn cluster() -> ClusterState {
         let lip = |owner| LipAssignment { owner: Some(DirectorId(owner)), quarantined: false };
-        let listener = ListenerSpec {
-            name: "web".to_owned(),
-            vip: "203.0.113.10".parse().unwrap(),
-            port: 80,
-            protocol: Protocol::Tcp,
-            mode: ForwardingMode::FullNat,
-            group: "web".to_owned(),
-            replicate_after: ReplicateAfter::Millis(3000),
-            idle_timeout_ms: 900_000,
-            unknown_session: UnknownSession::Reset,
-            new_udp: NewUdp::Schedule,
-            options: Default::default(),
-        };
+        let listener =
+            ListenerSpec::new("web", "203.0.113.10".parse().unwrap(), 80, Protocol::Tcp, "web");
         ClusterState {
-            cluster_id: "0".repeat(32),
-            bucket_key: BucketKey([0; 16]),
-            shards: ShardTable::spread(1),
-            shard_count: 1,
-            revision: 1,
-            membership_epoch: 1,
-            members: BTreeMap::new(),
             lips: [
                 ("198.51.100.1".parse().unwrap(), lip(1)),
                 ("198.51.100.2".parse().unwrap(), lip(2)),
             ]
             .into(),
-            spec: Default::default(),
             listeners: [("web".to_owned(), Listener { id: ListenerId(1), spec: listener })].into(),
-            groups: BTreeMap::new(),
-            tokens: BTreeMap::new(),
-            planned: Vec::new(),
-            next: Default::default(),
-            ca_certificate: String::new(),
-            ca_key: String::new(),
-            requests: Vec::new(),
-            format: Default::default(),
-            control: Default::default(),
+            ..ClusterState::empty("0".repeat(32), BucketKey([0; 16]), 1)
         }
     }
 

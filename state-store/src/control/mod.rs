@@ -22,10 +22,10 @@ mod validate;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use holdfast_schema::bucket::{BucketKey, ShardTable};
+use holdfast_schema::bucket::BucketKey;
 use holdfast_schema::cluster::{
-    ClusterState, ControlCommand, ControlFormation, ControlOutcome, DirectorId, Member,
-    MemberState, NextIds, PlannedChange, PlannedKind, Refusal, RefusalCode, ReplicaId, RequestId,
+    ClusterState, ControlCommand, ControlOutcome, DirectorId, Member, MemberState, NextIds,
+    PlannedChange, PlannedKind, Refusal, RefusalCode, ReplicaId, RequestId,
 };
 use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
@@ -86,25 +86,12 @@ pub fn init_cluster(f: InitParams) -> ControlRecord {
         planned: 1,
     };
     let cluster = ClusterState {
-        cluster_id: f.cluster_id,
-        bucket_key: f.bucket_key,
-        shards: ShardTable::spread(f.shards),
-        shard_count: f.shards,
-        revision: 1,
-        membership_epoch: 1,
         members: [(id, founder)].into(),
-        lips: Default::default(),
-        spec: Default::default(),
-        listeners: Default::default(),
-        groups: Default::default(),
-        tokens: Default::default(),
-        planned: Vec::new(),
         next,
         ca_certificate: f.ca_certificate,
         ca_key: f.ca_key,
-        requests: Vec::new(),
         format: Format::NEWEST,
-        control: ControlFormation::default(),
+        ..ClusterState::empty(f.cluster_id, f.bucket_key, f.shards)
     };
     let shard_generation = ShardGeneration { generation: 1, first_voter: replica };
     ControlRecord {

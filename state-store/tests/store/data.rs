@@ -14,11 +14,10 @@ use holdfast_schema::cluster::{
 };
 use holdfast_schema::config::{
     BackendSpec, ClientAddress, ClusterSpec, GroupSpec, HealthSpec, ListenerOptions, ListenerSpec,
-    NewUdp, ReplicateAfter, UnknownSession,
 };
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::format::Format;
-use holdfast_schema::session::{ForwardingMode, SessionChange, SessionFlags, SessionRecord};
+use holdfast_schema::session::{SessionChange, SessionFlags, SessionRecord};
 use holdfast_state_store::storage::{Database, identity};
 
 use crate::lab::{Echo, Lab, Node, config, record};
@@ -163,16 +162,6 @@ fn spec(lips_per_director: u16) -> ClusterSpec {
         lip_pool: vec!["10.99.0.0/28".parse().unwrap()],
         lips_per_director,
         listeners: vec![ListenerSpec {
-            name: "web".into(),
-            vip: "203.0.113.10".parse().unwrap(),
-            port: 80,
-            protocol: Protocol::Tcp,
-            mode: ForwardingMode::FullNat,
-            group: "web".into(),
-            replicate_after: ReplicateAfter::Millis(3_000),
-            idle_timeout_ms: 900_000,
-            unknown_session: UnknownSession::Reset,
-            new_udp: NewUdp::Schedule,
             options: ListenerOptions {
                 fast_lane: false,
                 reset_dead_after_ms: Some(60_000),
@@ -180,6 +169,7 @@ fn spec(lips_per_director: u16) -> ClusterSpec {
                 mss: Some(1_400),
                 ..Default::default()
             },
+            ..ListenerSpec::new("web", "203.0.113.10".parse().unwrap(), 80, Protocol::Tcp, "web")
         }],
         groups: vec![GroupSpec {
             name: "web".into(),

@@ -23,6 +23,7 @@ mod setups;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use holdfast_tests::load::median;
 use holdfast_tests::{load, run};
 use setups::{Bench, Setup};
 
@@ -84,12 +85,6 @@ fn measure(bench: &Bench, setup: Setup, seconds: u64) -> Result<Results> {
     // The JSON report also contains iperf3's errors.
     let gbits_per_s = load::throughput(&report.stdout)? / 1e9;
     Ok(Results { connections_per_s, gbits_per_s, request_us })
-}
-
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    let (low, high) = ((values.len() - 1) / 2, values.len() / 2);
-    f64::midpoint(values[low], values[high])
 }
 
 fn main() -> Result<()> {

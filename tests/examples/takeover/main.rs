@@ -37,6 +37,7 @@ use baseline::BareForwarder;
 use holdfast_schema::bucket::Bucket;
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::witness::WitnessTable;
+use holdfast_tests::load::median;
 use holdfast_tests::{Lab, run};
 use load::{Load, MAX_OTHER_LOAD};
 use sessions::{Opener, Session};
@@ -228,11 +229,6 @@ fn options() -> Result<(usize, usize)> {
     }
     ensure!(rounds > 0 && (1..=5_000).contains(&packets), "--packets: 1 to 5000 per round");
     Ok((rounds, packets))
-}
-
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values[values.len() / 2]
 }
 
 /// Selects the times of one case from a round.

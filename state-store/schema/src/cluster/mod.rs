@@ -482,6 +482,31 @@ pub enum RefusalCode {
 }
 
 impl ClusterState {
+    /// A cluster at revision 1, without members, configuration or certificate authority.
+    pub fn empty(cluster_id: String, bucket_key: BucketKey, shard_count: u16) -> ClusterState {
+        ClusterState {
+            cluster_id,
+            bucket_key,
+            shards: ShardTable::spread(shard_count),
+            shard_count,
+            revision: 1,
+            membership_epoch: 1,
+            members: BTreeMap::new(),
+            lips: BTreeMap::new(),
+            spec: ClusterSpec::default(),
+            listeners: BTreeMap::new(),
+            groups: BTreeMap::new(),
+            tokens: BTreeMap::new(),
+            planned: Vec::new(),
+            next: NextIds::default(),
+            ca_certificate: String::new(),
+            ca_key: String::new(),
+            requests: Vec::new(),
+            format: Format::default(),
+            control: ControlFormation::default(),
+        }
+    }
+
     /// The member with this name.
     pub fn member_named(&self, name: &str) -> Option<&Member> {
         self.members.values().find(|m| m.name == name)

@@ -170,19 +170,13 @@ pub(super) fn spec() -> ClusterSpec {
     ClusterSpec {
         lip_pool: vec!["10.99.0.0/28".parse().unwrap()],
         lips_per_director: 2,
-        listeners: vec![ListenerSpec {
-            name: "web".into(),
-            vip: "203.0.113.10".parse().unwrap(),
-            port: 80,
-            protocol: Protocol::Tcp,
-            mode: ForwardingMode::FullNat,
-            group: "web".into(),
-            replicate_after: ReplicateAfter::Millis(3_000),
-            idle_timeout_ms: 900_000,
-            unknown_session: UnknownSession::Reset,
-            new_udp: NewUdp::Schedule,
-            options: Default::default(),
-        }],
+        listeners: vec![ListenerSpec::new(
+            "web",
+            "203.0.113.10".parse().unwrap(),
+            80,
+            Protocol::Tcp,
+            "web",
+        )],
         groups: vec![GroupSpec {
             name: "web".into(),
             health: HealthSpec::default(),
