@@ -28,7 +28,8 @@ if [ ! -x "$bin/holdfastd" ] || [ ! -x "$bin/holdfast-guard" ]; then
     rocksdb=$(deploy/rocksdb.sh "$target")
     eval "$rocksdb"
     (cd "$out/source" && CARGO_TARGET_DIR=$out/target "${CARGO:-cargo}" build --release --locked --quiet \
-        --config profile.release.debug=false --config profile.release.package.holdfast-node.opt-level=0 \
+        --config profile.release.debug=false --config profile.release.codegen-units=1 \
+        --config profile.release.package.holdfast-node.opt-level=0 \
         --config profile.release.package.holdfast-state-store.opt-level=1 -p holdfast-node --bins >&2)
     rm -rf "$bin"/{.fingerprint,build,deps,incremental}
 fi
