@@ -300,6 +300,12 @@ async fn lab_down_stale() -> Result<()> {
 
 /// Loads the plan of the running lab that `file` describes.
 fn load_plan(file: &Path) -> Result<lab::Plan> {
+    if !file.exists() {
+        bail!(
+            "{} does not exist: start a lab with `lab up`, or name its file with `--lab`",
+            file.display()
+        );
+    }
     let run = describe::read(file)?.run;
     lab::Plan::load(&run).with_context(|| format!("lab {run} no longer exists"))
 }

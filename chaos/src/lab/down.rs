@@ -4,6 +4,7 @@
 //! namespaces on one host. Each instance of a lab is called a run and has a unique run ID.
 
 use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -25,6 +26,13 @@ pub fn netns_is_mounted() -> bool {
 /// Whether there is a network namespace of this name.
 pub fn netns_exists(netns: &str) -> bool {
     Path::new(NETNS_DIR).join(netns).exists()
+}
+
+/// Whether this process runs in the network namespace of this name.
+fn is_own_netns(netns: &str) -> bool {
+    let identity = |path: &Path| std::fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+    let own = identity(Path::new("/proc/self/ns/net"));
+    own.is_some() && own == identity(&Path::new(NETNS_DIR).join(netns))
 }
 
 /// Unmounts the namespace directory if no namespace is left, which restores the machine's original state.
@@ -51,6 +59,12 @@ pub async fn remove(run_id: &str) -> Result<()> {
     let run_namespaces = || -> Vec<String> {
         namespaces().into_iter().filter(|n| run_id_from_netns(n) == Some(run_id)).collect()
     };
+    // Removing a namespace kills its processes, so this process would die before it has finished.
+    if let Some(netns) = run_namespaces().iter().find(|netns| is_own_netns(netns)) {
+        bail!(
+            "a lab cannot be removed from one of its own machines ({netns}): leave the shell with `exit` first"
+        );
+    }
     let directory = run_dir(run_id);
     disks::thaw_all(run_id).await;
     // Repeat, because a command that was running when the run was interrupted may still add a namespace.

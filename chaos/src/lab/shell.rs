@@ -5,6 +5,7 @@
 
 use std::convert::Infallible;
 use std::ffi::OsString;
+use std::io::IsTerminal;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
@@ -51,7 +52,7 @@ pub fn exec(plan: &Plan, machine: &str, command: &[OsString]) -> Result<Infallib
     );
     let shell = std::env::var_os("SHELL").filter(|shell| !shell.is_empty());
     let shell = [shell.unwrap_or_else(|| "/bin/sh".into())];
-    if command.is_empty() {
+    if command.is_empty() && std::io::stdin().is_terminal() {
         eprintln!("Starting a shell on {machine}. Type `exit` to leave it.");
     }
     let error = Command::new("ip")

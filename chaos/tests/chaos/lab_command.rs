@@ -192,6 +192,18 @@ fn lab_shell_runs_commands_on_the_named_machine() {
     assert_eq!(String::from_utf8_lossy(&ended.stdout), format!("hf-{run}-b1\n"));
     assert_eq!(ended.status.code(), Some(7));
 
+    let inside = output(
+        CHAOS,
+        &["lab", "shell", "c1", "--lab", file, "--", CHAOS, "lab", "down", "--lab", file],
+    );
+    let error = String::from_utf8_lossy(&inside.stderr);
+    assert!(inside.status.code() == Some(1) && error.contains("leave the shell"), "{error}");
+    text(CHAOS, &["lab", "shell", "b1", "--lab", file, "--", "true"]);
+
+    let missing = output(CHAOS, &["lab", "shell", "c1", "--lab", &format!("{file}.missing")]);
+    let error = String::from_utf8_lossy(&missing.stderr);
+    assert!(error.contains("name its file with `--lab`"), "{error}");
+
     let unknown = output(CHAOS, &["lab", "shell", "d3", "--lab", file, "--", "true"]);
     let error = String::from_utf8_lossy(&unknown.stderr);
     assert_eq!(unknown.status.code(), Some(1));
