@@ -14,7 +14,7 @@ fn compile(root: &Path, out: &Path) -> Result<(), String> {
     // Keep the build machine's paths out of the object's debug information.
     command.arg(format!("-fdebug-prefix-map={}=.", root.display()));
     command.arg("-I").arg(root.join(SHARED_HEADERS));
-    // Debian keeps asm/types.h in a directory for each architecture.
+    // Debian keeps asm/types.h in an architecture-specific directory.
     let host = env::var("HOST").unwrap_or_default();
     let arch = host.split('-').next().unwrap_or_default();
     command.arg("-I").arg(format!("/usr/include/{arch}-linux-gnu"));

@@ -1,4 +1,5 @@
-//! Tests packets that become too big because a director adds the client's address to them.
+//! Tests packets that become too big because a director adds the client's address to them, either as a TCP option (TOA)
+//! or as a PROXY header.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -23,7 +24,7 @@ fn opened(method: ClientAddress, ipv6: (bool, bool)) -> Case {
     case
 }
 
-/// A router's packet-too-big message about a frame.
+/// Builds the ICMP packet-too-big message that a router would send about `frame`.
 fn too_big(frame: &[u8], mtu: u16) -> Vec<u8> {
     let (link, mut bytes) = (PacketBuilder::ethernet2(MAC_ROUTER, MAC_ME), Vec::new());
     let seen = read(frame);
@@ -83,9 +84,9 @@ fn reported_mtu_is_reduced_by_inserted_bytes() {
     }
 }
 
-/// The client would ignore an MTU below 1,280 bytes.
+/// The director must shorten the segment itself, because the client would ignore a reported MTU below 1,280 bytes.
 #[test]
-fn retransmission_is_cut_to_the_minimum_ipv6_mtu() {
+fn retransmission_is_truncated_to_the_minimum_ipv6_mtu() {
     for method in METHODS {
         let mut case = opened(method, (true, true));
         let payload = [7; 1_220];
@@ -96,7 +97,7 @@ fn retransmission_is_cut_to_the_minimum_ipv6_mtu() {
     }
 }
 
-/// Sends a full-sized segment without "don't fragment", and returns the frames that leave.
+/// Sends a full-sized segment without the "don't fragment" flag, and returns the frames that the director transmits.
 fn send_fragmentable(case: &mut Case, seq: u32, bytes: usize) -> Vec<Vec<u8>> {
     let mut frame = write(&case.to_vip(TCP, (ACK, seq, 901), &vec![7; bytes]));
     frame[20] = 0;
@@ -107,7 +108,7 @@ fn send_fragmentable(case: &mut Case, seq: u32, bytes: usize) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn segment_without_df_is_cut_and_keeps_client_address() {
+fn fragmentable_segment_is_truncated_to_mtu_and_carries_client_address() {
     for method in METHODS {
         let mut case = opened(method, (false, false));
         let [frame] = &send_fragmentable(&mut case, 101, 1_460)[..] else {
@@ -122,7 +123,7 @@ fn segment_without_df_is_cut_and_keeps_client_address() {
 }
 
 #[test]
-fn later_proxied_segment_is_fragmented_and_shifted_once() {
+fn segment_after_proxy_header_is_fragmented_and_its_seq_shifted_once() {
     let mut case = opened(ClientAddress::ProxyV2, (false, false));
     case.client((ACK, 101, 901), b"");
     case.backend((ACK, 901, 129), b"", &[]);
@@ -145,7 +146,7 @@ fn too_big_errors_have_separate_rate_limit_per_client() {
         lab.process_one(&oversized(1));
     }
     let answered = lab.counters().count(Count::AnsweredTooBig);
-    assert!(answered < 3_000, "the budget is bounded");
+    assert!(answered < 3_000, "packet-too-big messages to one client are rate-limited");
     assert_eq!(lab.process_one(&oversized(2)).0, Verdict::Transmit);
     assert_eq!(lab.counters().count(Count::AnsweredTooBig), answered + 1);
 }

@@ -17,7 +17,8 @@ fn packet() -> impl Strategy<Value = Packet> {
     let tcp = (any::<u8>(), any::<u32>(), any::<u32>(), vec(any::<u8>(), 0..10));
     let l4 = prop_oneof![
         tcp.prop_map(|(flags, seq, ack, options)| {
-            // Use one well-formed option of an unassigned kind, because malformed options and TOA are not forwarded.
+            // Use one well-formed option of an unassigned kind, because the director does not forward malformed options
+            // or TOA (the TCP option that carries a client's address).
             let head = if options.is_empty() { vec![] } else { vec![200, options.len() as u8 + 2] };
             let mut options = [head, options].concat();
             options.resize(options.len().div_ceil(4) * 4, 1);
@@ -61,7 +62,8 @@ proptest! {
         };
         let (local, backend) = verified_endpoints(&lab.sent(&opener.bytes()));
         if let L4::Tcp { .. } = packet.l4 {
-            // Establish the connection, because a segment that does not match a half-open one causes a query.
+            // Establish the connection first. If a segment does not match a half-open connection, the director holds
+            // the segment and queries the other directors.
             lab.sent(&Packet::tcp(backend, local, SYN | ACK, 1, 2).bytes());
             lab.sent(&Packet::tcp(packet.src, packet.dst, ACK, 2, 2).bytes());
         }
@@ -73,8 +75,8 @@ proptest! {
         prop_assert_eq!(back, echoed.forwarded(packet.dst, packet.src).bytes());
     }
 
-    /// An ICMP error about a translated packet becomes the error about the original packet. This holds in both
-    /// directions.
+    /// The director converts an ICMP error that quotes a translated packet into an error that quotes the original
+    /// packet. It does so for packets to the backend and for packets to the client.
     #[test]
     fn errors_about_any_packet_are_translated(packet in packet(), quoted in 28usize..700, mtu: u16) {
         let mut lab = Lab::new();
@@ -111,8 +113,9 @@ proptest! {
         prop_assert_eq!(out, expected);
     }
 
-    /// For any sequence of packets, answers and delays, nothing panics, every packet is counted exactly once (the lab
-    /// checks this after each step), and a valid checksum stays valid.
+    /// The input is any sequence of packets, delays, and answers from other directors to queries about unknown
+    /// sessions. Nothing may panic, every packet must be counted exactly once (the lab checks the counters after each
+    /// step), and a valid checksum must stay valid.
     #[test]
     fn arbitrary_input_is_counted_exactly_once(steps in vec(step(), 1..60)) {
         let mut lab = Lab::new();
@@ -175,20 +178,20 @@ fn check_checksums(frame: &[u8]) -> ([u8; 4], [u8; 4], bool) {
     let pseudo = [&src[..], &dst, &[0, ip[9]], &length].concat();
     let valid = match ip[9] {
         1 => checksum(&[body]) == 0,
-        17 if body[6..8] == [0, 0] => true, // none
+        17 if body[6..8] == [0, 0] => true, // The datagram has no UDP checksum.
         _ => checksum(&[&pseudo, body]) == 0,
     };
     (src, dst, valid)
 }
 
-/// Checks that forwarding neither damages nor repairs a checksum. Only the director's own replies may differ, by being
-/// valid.
+/// Checks that forwarding neither damages nor repairs a checksum. The exception is a reply that the director generates
+/// itself: its checksum may be valid even if the received packet's checksum was not.
 fn assert_checksum_validity_kept(before: &[u8], after: &[u8]) -> Result<(), TestCaseError> {
     let (from, _, was_valid) = check_checksums(before);
     let (_, to, is_valid) = check_checksums(after);
     let answered = to == from;
-    prop_assert!(is_valid || !was_valid, "damaged on the way");
-    prop_assert!(answered || is_valid == was_valid, "repaired on the way");
+    prop_assert!(is_valid || !was_valid, "the director damaged a valid checksum");
+    prop_assert!(answered || is_valid == was_valid, "the director repaired an invalid checksum");
     Ok(())
 }
 

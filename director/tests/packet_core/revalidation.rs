@@ -2,7 +2,8 @@
 //! later connection. When a packet does not match the record, the director therefore queries the other directors.
 //!
 //! An incarnation distinguishes successive sessions with the same addresses and ports. A parked packet is held in
-//! memory, usually while the director queries other directors for its session.
+//! memory, usually while the director queries other directors for the packet's session. A probe is an empty ACK from
+//! the director, to which the backend replies with its current sequence numbers.
 
 use std::net::SocketAddrV4;
 
@@ -16,8 +17,8 @@ use super::misses::{RemoteSession, found, remote_session};
 use super::support::packet::*;
 use super::support::*;
 
-/// A director with a remotely learned record of an open session. The client has since reused its port, but this
-/// director has no record of the new connection.
+/// A director that has learned the record of an open session from another director. The client has since reused its
+/// port for a new connection, of which this director has no record.
 struct StaleRecord {
     lab: Lab,
     remote: RemoteSession,
@@ -59,7 +60,7 @@ impl StaleRecord {
         StaleRecord { lab, remote, new, new_local }
     }
 
-    /// A client data segment with these sequence and acknowledgement numbers.
+    /// Builds a data segment from the client with the given sequence and acknowledgement numbers.
     fn data(&self, (seq, ack): (u32, u32)) -> Packet {
         Packet::tcp(self.remote.client, self.remote.vip, ACK, seq, ack).payload(b"data")
     }
@@ -72,7 +73,7 @@ impl StaleRecord {
             .bytes()
     }
 
-    /// The changes that one pass of the sweep proposes.
+    /// Runs one sweep over the session table, and returns the changes that the sweep proposes for replication.
     fn updates(&mut self) -> Vec<SessionChange> {
         let policy = SweepPolicy::STEADY;
         let mut changes = Vec::new();
@@ -95,7 +96,8 @@ impl StaleRecord {
         assert_eq!(sent, packet.forwarded(self.remote.local, self.remote.backend).bytes());
     }
 
-    /// Asserts that data of the new connection causes a query, and is forwarded by the record in the answer.
+    /// Asserts that data of the new connection causes a query, and is then forwarded according to the record that the
+    /// answer to the query contains.
     #[track_caller]
     fn assert_follows_new_record(&mut self) {
         let data = self.data(NEW);
@@ -131,7 +133,8 @@ fn only_segments_within_the_window_skip_revalidation() {
     }
 }
 
-/// A director that was out of contact still has the port's previous connection as an open session.
+/// A director that was cut off from the cluster still has an open session for the previous connection on the client's
+/// port.
 #[test]
 fn mismatching_segment_triggers_revalidation() {
     type Answer = fn(u64) -> MissAnswer;
@@ -165,8 +168,8 @@ fn mismatching_segment_triggers_revalidation() {
             let expected = more.forwarded(stale.new_local, stale.remote.backend).bytes();
             assert_eq!(stale.lab.sent(&more.bytes()), expected);
         } else {
-            // The old backend would reset the connection, so it gets a probe for its sequence numbers instead. The
-            // client's retransmission causes another query.
+            // The old backend would answer the segment with a reset, so the director sends that backend a probe
+            // instead. When the client retransmits the segment, the director queries again.
             assert_eq!(released, [(Verdict::Transmit, stale.probe())], "{n}");
             assert_eq!(stale.lab.process_one(&data.bytes()).0, Verdict::Parked);
             // A director with more recent sequence numbers confirms that the segment matches.
@@ -184,7 +187,8 @@ fn mismatching_segment_triggers_revalidation() {
     }
 }
 
-/// A fast connection has sent much data since its record was last updated, and no director need have seen it.
+/// A fast connection has sent a lot of data since its record was last updated, so it is possible that no director
+/// knows its current sequence numbers.
 #[test]
 fn fast_connection_continues_when_query_is_unanswered() {
     const FAR: u32 = 1 << 25;
@@ -208,7 +212,8 @@ fn fast_connection_continues_when_query_is_unanswered() {
         let expected = if forwarded { forwarded_frame } else { stale.probe() };
         assert_eq!(released, [(Verdict::Transmit, expected)], "{upload} {reverse_bytes}");
         if !forwarded {
-            // The backend answers the probe with its sequence numbers. A backend's segment is never treated as refuted.
+            // The backend answers the probe with its sequence numbers. Unlike the client's segment, a backend's segment
+            // is forwarded even if it does not match the record and no director can confirm it.
             let reply = (OLD.1.wrapping_add(down), OLD.0.wrapping_add(up));
             let reply =
                 Packet::tcp(stale.remote.backend, stale.remote.local, ACK, reply.0, reply.1);
@@ -216,7 +221,8 @@ fn fast_connection_continues_when_query_is_unanswered() {
             let released = stale.answer_unknown();
             let expected = reply.forwarded(stale.remote.vip, stale.remote.client).bytes();
             assert_eq!(released, [(Verdict::Transmit, expected)]);
-            // The update is proposed at once, because the client's retransmission may reach another director.
+            // The director proposes the new sequence numbers for replication at once, because the client's
+            // retransmission may reach another director.
             let changes = stale.updates();
             let [SessionChange::Update(update)] = &changes[..] else { panic!("{changes:?}") };
             let half = update.backend_seen.as_ref().map(|half| (half.seq, half.ack));
@@ -245,17 +251,18 @@ fn mismatching_backend_segment_triggers_revalidation() {
 }
 
 #[test]
-fn locally_seen_session_is_not_revalidated() {
+fn session_with_recent_local_traffic_is_not_revalidated() {
     let mut stale = StaleRecord::new(44_203);
     stale.assert_forwarded(&stale.data(OLD));
-    // This jump comes too soon to be due to traffic through another director. It is forwarded but not recorded.
+    // The sequence numbers jump too soon after the last packet to be explained by traffic through another director. The
+    // director forwards the segment but does not record its sequence numbers.
     stale.lab.advance_ms(199);
     stale.assert_forwarded(&stale.data(NEW));
     stale.lab.advance_ms(5_000);
     assert_eq!(
         stale.lab.process_one(&stale.data(OLD).bytes()).0,
         Verdict::Transmit,
-        "the jump was not recorded"
+        "the jump in sequence numbers must not be recorded"
     );
     stale.lab.advance_ms(5_000);
     let far = (OLD.0 + (1 << 30), OLD.1 + (1 << 30));
@@ -283,7 +290,8 @@ fn syn_with_new_isn_is_revalidated_then_forwarded() {
     }
 }
 
-/// The old connection ended at another director, so its backend can accept a new connection on the same ports.
+/// The old connection was closed through another director, so its backend can accept a new connection on the same
+/// ports.
 #[test]
 fn new_connection_accepted_by_old_backend_gets_new_record() {
     let mut stale = StaleRecord::new(44_207);
@@ -314,8 +322,8 @@ fn new_connection_accepted_by_old_backend_gets_new_record() {
         young.push(slot);
         true
     });
-    assert_eq!(young.len(), 3, "registered when opened, answered and established");
-    // The same SYN opened a session at the other director before that director was stopped.
+    assert_eq!(young.len(), 3, "the session is reported when opened, answered and established");
+    // The same SYN also opened a duplicate session at another director, before that director was stopped.
     let mut duplicate = stale.new.clone();
     (duplicate.incarnation.stamp, duplicate.flags) =
         (reopened.incarnation.stamp + 1, F::CLIENT_OPENED);
@@ -327,7 +335,8 @@ fn new_connection_accepted_by_old_backend_gets_new_record() {
     assert_eq!(stale.lab.table.class_used(&stale.remote.record.reply), 1);
 }
 
-/// Tests when a backend's SYN-ACK for a different SYN starts a new incarnation of the session that it matches.
+/// A backend's SYN-ACK has the addresses and ports of a session, but acknowledges a different SYN. Tests in which cases
+/// such a SYN-ACK starts a new incarnation of the session.
 #[test]
 fn syn_ack_for_another_syn_can_signal_port_reuse() {
     let closed = [F::CLIENT_FIN, F::BACKEND_FIN];
@@ -410,7 +419,7 @@ fn stale_record_is_not_used_when_newer_record_is_rejected() {
     assert_eq!(stale.lab.answer(found(&query, &stale.new)), dropped);
 }
 
-/// The remaining query budget is reserved for packets whose session is completely unknown.
+/// Queries are rate-limited. The last part of the budget is reserved for packets whose session is completely unknown.
 #[test]
 fn plausible_segments_are_forwarded_when_query_budget_is_low() {
     let config = CoreConfig { query_burst: 4, ..CoreConfig::for_workers(1_000, 1) };
@@ -430,8 +439,8 @@ fn plausible_segments_are_forwarded_when_query_budget_is_low() {
     assert_eq!(stale.lab.counters().count(Count::Parked), 0);
 }
 
-/// The client reused its port at another director, which died before it could report that. If the old connection's
-/// record were used, the new connection's packets would go to a backend that resets it.
+/// The client reused its port through another director, which died before it could report the new connection. If the
+/// old connection's record were used, the new connection's packets would go to a backend that answers with a reset.
 #[test]
 fn closed_record_is_not_used_for_new_connection() {
     let remote = remote_session(44_100, false);
@@ -458,7 +467,7 @@ fn closed_record_is_not_used_for_new_connection() {
         assert_eq!(lab.poll(), [], "the old record does not release the packet");
         let released = lab.answer(found(&query, answer_record));
         if answer_record == &old {
-            // The same old record at other directors proves nothing.
+            // An answer that contains the same old record does not show that the packet belongs to the old connection.
             assert_eq!(released, [(Verdict::Drop(DropReason::MissUnknown), data.bytes())]);
             continue;
         }
@@ -472,7 +481,8 @@ fn closed_record_is_not_used_for_new_connection() {
     }
 }
 
-/// A client reuses its port within milliseconds at another director, and its packets then return to this one.
+/// Within milliseconds of closing, a client reuses its port through another director. The packets of the new connection
+/// then arrive at this director.
 #[test]
 fn port_reuse_right_after_close_is_revalidated() {
     let mut stale = StaleRecord::new(44_211);
@@ -484,7 +494,7 @@ fn port_reuse_right_after_close_is_revalidated() {
     stale.assert_follows_new_record();
 }
 
-/// This director sees one side's FIN, and another director sees the other side's.
+/// This director sees the FIN of one endpoint, and another director sees the FIN of the other endpoint.
 #[test]
 fn port_reuse_right_after_half_close_is_revalidated() {
     for client_closes in [true, false] {
@@ -510,7 +520,10 @@ fn port_reuse_right_after_half_close_is_revalidated() {
         let released = stale.answer_unknown();
         assert_eq!(released.len(), 1);
         assert_ne!(verified_endpoints(&released[0].1).1, stale.remote.client);
-        assert!(released[0].1.len() < stale.data(NEW).bytes().len(), "no data");
+        assert!(
+            released[0].1.len() < stale.data(NEW).bytes().len(),
+            "the sent frame carries no data"
+        );
         stale.lab.check_counters();
     }
 }
@@ -531,7 +544,7 @@ fn half_closed_connection_keeps_forwarding() {
         assert_eq!(stale.lab.sent(&down.bytes()), down.forwarded(vip, client).bytes());
         stale.assert_forwarded(&acked(seq + 4));
     }
-    // The client acknowledges data that no director reported. That causes one query, and is then forwarded.
+    // The client acknowledges data that no director reported. The ACK causes one query and is then forwarded.
     let far = acked(OLD.1 + 1_000 + 3 * FAR);
     assert_eq!(stale.lab.process_one(&far.bytes()).0, Verdict::Parked);
     let expected = far.forwarded(local, backend).bytes();

@@ -1,7 +1,8 @@
 //! Tests how packets update their session's state, and how SYNs on existing sessions are handled.
 //!
-//! A `Lab` is one director's packet core and tables, in memory and without I/O. A denial is the authoritative answer
-//! that no such session exists.
+//! A `Lab` is one director's packet core and tables, in memory and without I/O. When a packet's session is unknown, the
+//! director parks (holds) the packet and queries the other directors. A denial is their authoritative answer that no
+//! such session exists.
 
 use holdfast_director::core::{CoreConfig, Count, DropReason, MissAnswer, Verdict};
 use holdfast_director::session::{Lookup, Side};
@@ -52,8 +53,8 @@ fn state_is_tracked_from_syn_to_last_fin() {
     assert_eq!(lab.table.session_of(client, vip).flags.state_name(), "closed");
 }
 
-/// An attacker can send a RST with the right addresses and ports. Like the endpoint, the director validates its
-/// sequence number.
+/// An attacker can send a RST with the right addresses and ports. The director therefore validates the sequence number
+/// of a RST, as a TCP endpoint does.
 #[test]
 fn blind_reset_is_forwarded_but_keeps_session_open() {
     for from_backend in [false, true] {
@@ -84,7 +85,7 @@ fn blind_reset_is_forwarded_but_keeps_session_open() {
 }
 
 #[test]
-fn udp_is_established_by_the_first_answer() {
+fn udp_session_is_established_by_first_backend_reply() {
     let mut lab = Lab::new();
     let (client, vip) = (at(CLIENT, 43_001), at(VIP, DNS));
     let (local, backend) = open(&mut lab, &Packet::udp(client, vip));
@@ -102,7 +103,8 @@ fn a_retransmitted_syn_reuses_its_session() {
     let (local, backend) = open(&mut lab, &syn);
     let again = Packet { id: 0x9999, ..syn.clone() };
     assert_eq!(lab.sent(&again.bytes()), again.forwarded(local, backend).bytes());
-    // This holds even if the backend has refused in the meantime, because it is the same attempt.
+    // The SYN reuses the session even after the backend has refused the connection, because a retransmitted SYN belongs
+    // to the same connection attempt.
     lab.sent(&Packet::tcp(backend, local, RST | ACK, 0, 101).bytes());
     assert_eq!(lab.sent(&again.bytes()), again.forwarded(local, backend).bytes());
     assert_eq!(lab.table.stats().opened, 1);
@@ -123,7 +125,8 @@ fn a_syn_on_a_live_session_passes_through() {
     assert_eq!(lab.table.stats().opened, 1);
 }
 
-/// The local port was used by an older connection, which only the backend still has.
+/// The director picks a source port that an older connection used. Only the backend still has state for that older
+/// connection.
 #[test]
 fn resetting_an_older_backend_connection_keeps_the_new_session() {
     let mut lab = Lab::new();
@@ -178,7 +181,7 @@ fn syn_on_closing_session_opens_new_session() {
     }
 }
 
-/// With Fast Open, data directly follows the SYN that opens its session.
+/// With TCP Fast Open, a data segment can directly follow the SYN that opens the session.
 #[test]
 fn data_after_a_reopening_syn_uses_the_new_session() {
     let mut lab = Lab::new();
@@ -239,7 +242,7 @@ fn sessions_keep_their_backend_when_the_tables_change() {
     cluster.listeners.retain(|listener, _| listener == "web");
     lab.install(&cluster);
     assert_same_backend(&mut lab);
-    // All backends are unhealthy, including this one.
+    // All backends become unhealthy, including the backend of the session.
     lab.tables = ForwardingTables::build(&cluster, ME, &|_| false, next_hops(), None);
     lab.table.configure(lab.tables.configured());
     assert_same_backend(&mut lab);
@@ -268,10 +271,12 @@ fn sessions_of_a_removed_backend_become_unknown() {
     let mut cluster = cluster();
     cluster.groups.get_mut("web").unwrap().backends.remove(&backend.ip().to_string()).unwrap();
     lab.install(&cluster);
-    // All directors deny the client's segments, so the listener's `unknown-session` policy applies.
+    // All directors deny that the session exists, so the listener's `unknown-session` policy applies to the client's
+    // segments.
     let up = Packet::tcp(client(0), web, ACK, 101, 501);
     assert_eq!(lab.process_one(&up.bytes()).0, Verdict::Parked);
-    // A director with an older configuration reports the session. That neither restores nor denies it.
+    // A director with an older configuration answers with the session's record. That answer does not restore the
+    // session, and does not count as a denial either.
     let query = lab.take_queries()[0];
     let answer = MissAnswer::Found { id: query.id, record: record.clone() };
     assert_eq!(lab.answer(answer), []);
@@ -306,7 +311,8 @@ fn sessions_of_a_removed_backend_become_unknown() {
     assert_ne!(other, backend);
 }
 
-/// The worker's tables are slightly older than the session table's configuration, so the SYN waits for the new tables.
+/// The session table already has the new configuration, but the worker still has the old forwarding tables. The SYN
+/// therefore waits until the worker has the new tables.
 #[test]
 fn syn_for_just_removed_backend_gets_another_backend() {
     let mut lab = Lab::new();
@@ -328,7 +334,7 @@ fn syn_for_just_removed_backend_gets_another_backend() {
     let (local, backend) = verified_endpoints(&released[0].1);
     assert_ne!(backend.ip().to_string(), name);
     assert_eq!(released[0], (Verdict::Transmit, syn.forwarded(local, backend).bytes()));
-    // If the listener is removed in that moment, the SYN is dropped.
+    // If the listener is removed while the worker still has the old tables, the SYN is dropped.
     cluster.listeners.remove("web");
     let newer = tables_of(&cluster);
     lab.table.configure(newer.configured());
@@ -364,8 +370,9 @@ fn a_session_freed_by_another_thread_is_not_used_again() {
     assert_eq!(lab.process_one(&up.bytes()).0, Verdict::Parked, "the session is now unknown");
 }
 
-/// A sender may offload checksums to a device that never sees the packet, as between guests on one hypervisor. The
-/// backend would drop the forwarded packet, and the operator could not see why.
+/// A sender may leave the checksum to a network device that the packet never passes, for example between virtual
+/// machines on one hypervisor. If the director forwarded such a packet, the backend would drop it, and the operator
+/// could not see why.
 #[test]
 fn bad_checksum_is_counted_and_opens_no_session() {
     let mut lab = Lab::new();

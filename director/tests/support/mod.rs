@@ -2,7 +2,7 @@
 //! etherparse, an encoder that shares no code with Holdfast.
 //!
 //! The packet core is the part of a worker that decides what happens to each frame; it performs no I/O.
-#![allow(dead_code, missing_docs)] // each user needs only a part, and this is not an API
+#![allow(dead_code, missing_docs)] // each test uses only some of these items, and they are not an API
 
 pub mod packet;
 
@@ -40,14 +40,14 @@ pub const SMALL_MTU_BACKEND: Ipv4Addr = Ipv4Addr::new(10, 1, 9, 1);
 /// A backend whose next hop is not resolved.
 pub const UNRESOLVED: Ipv4Addr = Ipv4Addr::new(10, 1, 8, 1);
 
-/// The data interface of the director.
+/// The MAC address of the director's data interface.
 pub const MAC_ME: [u8; 6] = [2, 0, 0, 0, 0, 1];
-/// The router towards clients.
+/// The MAC address of the router towards clients.
 pub const MAC_ROUTER: [u8; 6] = [2, 0, 0, 0, 0, 0xa];
-/// The router towards backends.
+/// The MAC address of the router towards backends.
 pub const MAC_BACKENDS: [u8; 6] = [2, 0, 0, 0, 0, 0xb];
 
-/// The port of a TCP listener that resets unknown sessions.
+/// The port of a TCP listener that answers the packets of unknown sessions with a reset.
 pub const WEB: u16 = 80;
 /// The port of a TCP listener that drops the packets of unknown sessions.
 pub const DROPPING_WEB: u16 = 81;
@@ -62,7 +62,7 @@ pub const GAME: u16 = 5000;
 
 pub const BACKEND_PORT: u16 = 8080;
 
-/// The start time of a test (ns).
+/// The start time of a test, in nanoseconds.
 pub const START: u64 = 1_000_000_000_000;
 pub const MS: u64 = 1_000_000;
 
@@ -134,7 +134,7 @@ pub fn cluster() -> ClusterState {
     }
 }
 
-/// Builds the next hops, with this MAC address for the router towards backends.
+/// Builds the next hops. `backends` is the MAC address of the router towards backends.
 pub fn next_hops_with(backends: [u8; 6]) -> Arc<NextHops> {
     let hop = |dst_mac, mtu| Some(NextHop { src_mac: MAC_ME, dst_mac, mtu });
     Arc::new(NextHops::new(vec![
@@ -154,12 +154,12 @@ pub fn next_hops() -> Arc<NextHops> {
     next_hops_with(MAC_BACKENDS)
 }
 
-/// Builds tables in which all backends are healthy except that of group `dark`, which has the highest ID.
+/// Builds tables in which all backends are healthy except backend 6, the only backend of the group `dark`.
 pub fn tables_of(cluster: &ClusterState) -> ForwardingTables {
     ForwardingTables::build(cluster, ME, &|id| id != BackendId(6), next_hops(), None)
 }
 
-/// Looks a session up as operators would.
+/// Looks up a session by its addresses and ports, as an operator would.
 pub trait SessionOf {
     fn session_of(&self, src: SocketAddrV4, dst: SocketAddrV4) -> SessionRecord;
 }
@@ -184,14 +184,15 @@ pub struct Lab {
     pub tables: ForwardingTables,
     pub shared: Arc<SharedCounters>,
     pub now_ns: u64,
-    /// Whether this is the only worker that counts in the session table.
+    /// Whether to check the session table's counters per listener and backend. The check is valid only if no other
+    /// worker updates those counters.
     pub check_counter_slots: bool,
 }
 
 impl Lab {
     pub fn new() -> Lab {
-        // The buffer for packets that await a query's answer is smaller than in production, because it is re-created
-        // for each of many cases.
+        // The buffer for packets that wait for a reply from other directors is smaller than in production, because the
+        // buffer is allocated again for each of many test cases.
         let config = CoreConfig { waiting_packets: 256, ..CoreConfig::for_workers(10_000, 1) };
         Lab::with_config(10_000, config)
     }
@@ -232,7 +233,7 @@ impl Lab {
         bytes
     }
 
-    /// Processes packets in one batch. Each is placed in a chunk with headroom and tailroom.
+    /// Processes packets in one batch. Each packet is placed in a buffer with headroom and tailroom.
     pub fn batch(&mut self, packets: &[Vec<u8>]) -> Vec<(Verdict, Vec<u8>)> {
         const HEADROOM: usize = 100;
         // A test may have replaced the tables.
@@ -309,7 +310,8 @@ impl Lab {
         sums
     }
 
-    /// Asserts that every packet is counted, also per listener and backend, and that readers see the same values.
+    /// Asserts that every packet is counted, both in total and per listener and backend, and that the shared copy of
+    /// the counters equals the core's own counters.
     #[track_caller]
     pub fn check_counters(&self) {
         let counters = self.core.counters();

@@ -21,7 +21,7 @@ pub enum L4 {
     Udp { checksum: bool },
 }
 
-/// A TCP segment or a datagram.
+/// A TCP segment or a UDP datagram.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Packet {
     pub src_mac: [u8; 6],
@@ -69,13 +69,13 @@ impl Packet {
         self
     }
 
-    /// This segment with the header fields that the director uses for segments it generates.
+    /// Returns this segment with the header values that the director uses in the segments that it generates.
     pub fn generated_by_director(self, to_client: bool) -> Packet {
         let dst_mac = if to_client { MAC_ROUTER } else { MAC_BACKENDS };
         Packet { src_mac: MAC_ME, dst_mac, ttl: 64, id: 0, window: 0, ..self }
     }
 
-    /// This packet as it looks one hop later, with these endpoints.
+    /// Returns this packet as it looks after the director has forwarded it with the source `src` and destination `dst`.
     pub fn forwarded(&self, src: SocketAddrV4, dst: SocketAddrV4) -> Packet {
         let to_backend = dst.ip().octets()[..2] == [10, 1];
         Packet {
@@ -108,7 +108,7 @@ impl Packet {
         )
     }
 
-    /// The IP packet.
+    /// Encodes the packet without an Ethernet header.
     pub fn ip_bytes(&self) -> Vec<u8> {
         let mut l4 = Vec::new();
         match &self.l4 {
@@ -140,7 +140,7 @@ impl Packet {
         bytes
     }
 
-    /// The frame.
+    /// Encodes the packet as an Ethernet frame.
     pub fn bytes(&self) -> Vec<u8> {
         ethernet(self.src_mac, self.dst_mac, &self.ip_bytes())
     }
@@ -169,7 +169,7 @@ pub fn ethernet(src_mac: [u8; 6], dst_mac: [u8; 6], ip: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// An ICMP message as a frame from the router to the director.
+/// Encodes an ICMP message as an Ethernet frame from the router to the director.
 pub fn icmp(src: Ipv4Addr, dst: Ipv4Addr, icmp: Icmpv4Type, body: &[u8]) -> Vec<u8> {
     icmp_frame(MAC_ROUTER, MAC_ME, (src, dst), 60, icmp, body, |_| ())
 }
@@ -192,10 +192,10 @@ pub fn icmp_frame(
     ethernet(src_mac, dst_mac, &bytes)
 }
 
-/// The endpoints of a frame, after etherparse has verified its lengths and checksums.
+/// Verifies a frame's lengths and checksums with etherparse, and returns its source and destination.
 #[track_caller]
 pub fn verified_endpoints(frame: &[u8]) -> (SocketAddrV4, SocketAddrV4) {
-    let sliced = SlicedPacket::from_ethernet(frame).expect("lengths fit");
+    let sliced = SlicedPacket::from_ethernet(frame).expect("the length fields match the frame");
     let Some(NetSlice::Ipv4(ip)) = &sliced.net else { panic!("not IPv4: {sliced:?}") };
     let header = ip.header().to_header();
     assert_eq!(header.header_checksum, header.calc_header_checksum(), "IP checksum");

@@ -1,4 +1,6 @@
-//! Tests attaching and detaching the XDP program, and changes to the interface while it is attached.
+//! Tests attaching and detaching the XDP program, and changes to the interface while the program is attached.
+//!
+//! A `Pool` is the set of worker threads that receive packets from the program. A `Link` is a veth pair.
 
 use std::process::Command;
 
@@ -30,7 +32,7 @@ fn skb_mode_disables_gro_and_restores_it() {
 }
 
 #[test]
-fn unusable_setups_are_refused_with_a_remedy() {
+fn unusable_interface_or_worker_count_is_refused_with_advice() {
     if !privileged() {
         return;
     }
@@ -154,11 +156,11 @@ fn new_program_replaces_the_previous_one() {
     };
     let next = start_after(previous, &link, &native).unwrap();
     reflects(&next);
-    // A native-mode link would block SKB mode, so it must be released.
+    // The previous BPF link is in native mode and would block SKB mode, so the new pool must release it.
     let previous = next.link();
     next.stop();
     start_after(previous, &link, &config(1, XdpMode::Skb)).unwrap().stop();
-    // A link to an interface that no longer exists is ignored.
+    // A previous BPF link to an interface that no longer exists is ignored.
     let elsewhere = Link::new(1);
     let foreign = start(&elsewhere, &native).unwrap().link();
     drop(elsewhere);

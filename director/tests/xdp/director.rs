@@ -2,7 +2,8 @@
 //! through full NAT in the director's workers.
 //!
 //! A local IP (LIP) is a source address that directors use towards backends. A witness is a director that keeps a copy
-//! of another director's session until the session is replicated.
+//! of another director's session until the session is replicated. A query is a worker's request to the other directors
+//! for an unknown session. The fast lane is the XDP program's forwarding inside the kernel, without a worker.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -32,7 +33,7 @@ fn ready_tables(backends: &[SocketAddr]) -> Arc<ForwardingTables> {
     tables(&state, DIRECTOR_MAC, PEER_MAC)
 }
 
-/// A link whose peer reaches VIP and LIP through the director.
+/// Creates a veth pair whose peer end routes the VIP and the LIP through the director.
 fn link(queues: u32) -> Link {
     let link = Link::new(queues);
     link.peer.ethtool("p0", ETHTOOL_SGRO, 1);
@@ -77,7 +78,7 @@ fn assert_serves_traffic(workers: u16) {
     let echo = link.peer.run(|| UdpSocket::bind(backend).unwrap());
     let director = start(&link, workers, ready_tables(&[backend]));
 
-    // TCP: more than a window's worth of data in each direction.
+    // Each TCP connection carries more than one window of data in each direction.
     let data: Vec<u8> = (0..3_000_000u32).map(|n| (n % 251) as u8).collect();
     let serving = std::thread::spawn(move || {
         for stream in server.incoming().take(8) {
@@ -129,8 +130,8 @@ fn assert_serves_traffic(workers: u16) {
     assert_eq!(counters.packets.count(Count::SessionsOpenedTcp), 8);
     assert_eq!(counters.packets.count(Count::SessionsOpenedUdp), 1);
     assert_eq!(counters.packets.dropped_packets(), 0, "{:?}", counters.packets);
-    // Each session was queued for its witnesses. A TCP session is queued when it opens, when its backend answers and
-    // when it is established. For a UDP flow, the last two are one event.
+    // Each session was queued for its witnesses. A TCP session is queued three times: when it opens, when its backend
+    // answers and when it is established. A UDP flow is queued twice, because the backend's answer establishes it.
     let mut opened = 0;
     assert!(!director.take_young(1_000, |slot| {
         opened += 1;
@@ -162,7 +163,7 @@ fn two_workers_forward_tcp_and_udp() {
 }
 
 #[test]
-fn query_answer_releases_or_resets_the_connection() {
+fn unknown_connection_continues_if_found_and_is_reset_if_denied() {
     if !privileged() {
         return;
     }
@@ -196,7 +197,8 @@ fn query_answer_releases_or_resets_the_connection() {
     client.read_exact(&mut received).unwrap();
     assert_eq!(&received, b"six");
 
-    // A session that all directors deny is reset when its client retransmits and it is denied again.
+    // The other directors answer that the session does not exist. The director resets the connection after the client
+    // has retransmitted and the second query has had the same answer.
     second.stop();
     let third = start(&link, 1, ready_tables(&[server.local_addr().unwrap()]));
     client.write_all(b"end").unwrap();
@@ -210,13 +212,13 @@ fn query_answer_releases_or_resets_the_connection() {
     });
     assert_eq!(reading.join().unwrap(), std::io::ErrorKind::ConnectionReset);
     assert!(third.counters().unwrap().packets.dropped(DropReason::DeniedOnce) > 0);
-    assert!(!third.answer(WorkerId(7), MissAnswer::Unknown { id: 0 }), "no such worker");
+    assert!(!third.answer(WorkerId(7), MissAnswer::Unknown { id: 0 }), "worker 7 does not exist");
     assert_eq!(third.counters().unwrap().answers_refused, 1);
     wait_until_accounted(&third);
 }
 
 #[test]
-fn new_tables_change_what_is_steered_and_served() {
+fn installing_tables_updates_backends_and_vips() {
     if !privileged() {
         return;
     }
@@ -251,7 +253,7 @@ fn new_tables_change_what_is_steered_and_served() {
 }
 
 #[test]
-fn closed_fast_lane_reports_restart_advice_and_reopens_on_restart() {
+fn disabled_fast_lane_advises_restart_and_works_after_restart() {
     if !privileged() {
         return;
     }

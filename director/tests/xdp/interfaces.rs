@@ -18,7 +18,7 @@ const LIP: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
 const SECOND_MAC: [u8; 6] = [2, 0, 0, 0, 0, 0xd1];
 const INSIDE_MAC: [u8; 6] = [2, 0, 0, 0, 0, 0x71];
 
-/// Packets for the VIP go to the backend, all others to the client.
+/// A packet handler that sends packets for the VIP to the backend, and all other packets to the client.
 struct Relay;
 
 impl PacketCore for Relay {
@@ -119,9 +119,10 @@ fn interfaces_with_the_same_mac_are_refused() {
     assert!(error.contains("`d1` and `d0` have the same MAC address"), "{error}");
 }
 
-/// The remaining interface keeps the workers running, and their sockets on the removed interface merely go idle.
+/// The failure must be detected explicitly: the workers keep running on the remaining interface, and their sockets on
+/// the removed interface merely go idle.
 #[test]
-fn losing_one_interface_is_a_failure() {
+fn removing_one_of_two_interfaces_is_reported_as_failure() {
     if !common::privileged() {
         return;
     }

@@ -1,6 +1,8 @@
-//! Tests which packets the XDP program, sockets and workers take from a real kernel, on a veth pair.
+//! Tests steering on a real kernel and a veth pair: which packets the XDP program redirects to the workers' sockets,
+//! and which packets it passes to the kernel.
 //!
-//! A local IP (LIP) is a source address that directors use towards backends.
+//! A local IP (LIP) is a source address that directors use towards backends. A `Pool` is the set of worker threads. In
+//! these tests, the workers reflect each frame back to its sender.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -141,7 +143,7 @@ fn ipv6_addresses_are_steered() {
     wait_for("the old VIP's packet", || pool.counters().unwrap().steer.passed > passed);
 }
 
-/// A router's ICMP error for a client, about the client's datagram to this port of a backend.
+/// Builds the ICMP error that a router sends to a client about the client's datagram to port `port` of a backend.
 fn error_about_a_packet_to(port: u16, ipv6: bool) -> Vec<u8> {
     let (mut quote, mut frame) = (Vec::new(), Vec::new());
     let link = PacketBuilder::ethernet2(PEER_MAC, DIRECTOR_MAC);
@@ -184,7 +186,7 @@ fn dnat_replies_are_steered_by_their_source() {
     let answer = |port, ipv6| to([198, 51, 100, 9], port, ipv6);
     let sources = [Addr::from_v4_octets([10, 1, 0, 7]), Addr([7; 16])];
     let sources = sources.map(|addr| [53, 0].map(|port| (addr, port, Protocol::Udp)));
-    // In a later fragment, the bytes at the position of the ports are data.
+    // A fragment other than the first has payload bytes where the ports would be.
     let later_fragment = |ipv6: bool| {
         let mut frame = answer(54, ipv6);
         if ipv6 {
@@ -209,7 +211,8 @@ fn dnat_replies_are_steered_by_their_source() {
             raw.receive_matching("the reflected frame", |f| f == reflected(&frame));
         }
     }
-    // A router's errors about the path to these backends are addressed to the same clients, and are steered too.
+    // A router's ICMP errors about the path to these backends are addressed to the same clients. The program steers
+    // these errors to the workers too.
     for (ipv6, port, steered) in
         [(false, 53, true), (true, 53, true), (false, 54, false), (true, 54, false)]
     {
@@ -289,7 +292,7 @@ fn two_workers_serve_two_queues() {
 }
 
 #[test]
-fn idle_core_can_send_and_heartbeats_continue() {
+fn idle_worker_can_send_and_keeps_its_heartbeat() {
     if !privileged() {
         return;
     }

@@ -19,7 +19,8 @@ use crate::common::{DIRECTOR_MAC, ETHTOOL_STXCSUM, Link, PEER_MAC, privileged, w
 
 const VIP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 10);
 
-/// A core that reflects frames. Before each batch it notifies the test and blocks until the test releases it.
+/// A packet core that sends frames back to their sender. Before each batch, the core notifies the test and blocks until
+/// the test releases it.
 struct BlockingCore {
     reached: mpsc::Sender<()>,
     resume: mpsc::Receiver<()>,
@@ -46,7 +47,7 @@ fn blocking_core() -> (BlockingCore, CoreControl) {
 impl PacketCore for BlockingCore {
     fn process(&mut self, _now_ns: u64, frames: &mut [Frame<'_>], verdicts: &mut [Verdict]) {
         let _ = self.reached.send(());
-        // This fails once the test has dropped its end, and the core then no longer blocks.
+        // `recv` fails once the test has dropped its end of the channel, so the core then no longer blocks.
         let _ = self.resume.recv();
         for (frame, verdict) in frames.iter_mut().zip(verdicts) {
             if let Some(macs) = frame.packet_mut().get_mut(..12) {
@@ -98,8 +99,8 @@ fn native() -> PoolConfig {
     PoolConfig { mode: XdpMode::Native, ..PoolConfig::new("d0") }
 }
 
-/// Blocks the worker for `pause`, optionally requests a discard, and checks that the queued packets are discarded.
-/// Returns the number of stalls.
+/// Blocks the worker for `pause`, and checks that the worker then discards the packets that were queued meanwhile. If
+/// `discard` is set, the test explicitly requests the discard. Returns the number of stalls that the worker counted.
 fn assert_discards_queued(pause: Duration, discard: bool) -> u64 {
     let link = Link::new(1);
     let (pool, control) = start(&link, &native());
@@ -132,7 +133,7 @@ fn assert_discards_queued(pause: Duration, discard: bool) -> u64 {
 #[test]
 fn stalled_worker_discards_queued_packets() {
     if privileged() {
-        // The pause itself is under test, so there is no condition to wait for.
+        // The test sleeps for a fixed time, because the length of the pause is what makes the worker discard packets.
         assert_eq!(assert_discards_queued(Duration::from_millis(350), false), 1);
     }
 }
@@ -196,7 +197,7 @@ fn auto_mode_falls_back_to_skb_with_a_reason() {
     raw.receive_matching("the reflected frame", |f| f == reflected(&frame));
 }
 
-/// The nice value of this process's thread with that name.
+/// Returns the nice value of the thread called `name` in this process, unless that value is 0.
 fn nice_of(name: &str) -> Option<i32> {
     std::fs::read_dir("/proc/self/task").unwrap().flatten().find_map(|task| {
         let stat = std::fs::read_to_string(task.path().join("stat")).ok()?;

@@ -27,17 +27,18 @@ pub struct Agent {
     maps: Maps,
     daemon_maps: DaemonMaps,
     retirement: Retirement,
-    /// The warnings that were logged last.
+    /// The most recently logged warnings, which are kept so that they are not logged again.
     warnings: Vec<Finding>,
     programs: Programs,
     cgroup: Option<PathBuf>,
-    /// The programs that this process has attached. Programs attached by an earlier process are replaced.
+    /// The interface index and direction (`true` for egress) of each program that this process has attached. Programs
+    /// attached by an earlier process are replaced.
     attached: BTreeSet<(u32, bool)>,
     hooks: Option<(bool, bool)>,
     _lock: Flock<File>,
 }
 
-/// Takes the lock that stops other processes from changing this installation.
+/// Takes the lock that stops other processes from changing the programs and maps that are pinned under `pins`.
 pub fn lock(pins: &Path) -> anyhow::Result<Flock<File>> {
     let folder = folder(pins);
     let file = File::open(&folder).with_context(|| format!("cannot open {}", folder.display()))?;
@@ -49,7 +50,7 @@ pub fn lock(pins: &Path) -> anyhow::Result<Flock<File>> {
     })
 }
 
-/// Joins the findings that prevent `run` from starting into one message.
+/// Joins the problems that prevent the `run` command from starting into one message. Returns `None` if there are none.
 pub fn refusals(findings: &[Finding]) -> Option<String> {
     let refused = findings.iter().filter(|finding| finding.refused);
     let lines: Vec<String> = refused
@@ -124,8 +125,9 @@ impl Agent {
         let survey_result = survey(&self.config, desired, &self.machine).await?;
         let findings = validate(&self.config, desired, &survey_result);
         let mut tunnels: u32 = self.config.tunnels.iter().map(|tunnel| tunnel.bit()).sum();
-        // Turn GUE decapsulation off, because it would silently lose merged packets or accept forged packets. GUE
-        // packets that are left to the kernel are at least counted.
+        // Turn GUE decapsulation off if a GUE check failed, because decapsulation would then silently lose packets that
+        // the kernel has merged, or accept forged packets. The BPF program instead counts GUE packets and leaves them
+        // to the kernel.
         if findings.iter().any(|finding| finding.refused && GUE_SUBJECTS.contains(&finding.subject))
         {
             tunnels &= !Tunnel::Gue.bit();
@@ -210,8 +212,8 @@ impl Agent {
         .await
     }
 
-    /// Attaches a program either with tcx or as a tc filter. Only then does it remove a program that an earlier process
-    /// attached with the other mechanism.
+    /// Attaches a program either with tcx or as a tc filter. If an earlier process attached a program with the other
+    /// mechanism, that program is removed after the new program is in place.
     async fn attach_filter(
         &mut self,
         link: &Link,
@@ -338,7 +340,7 @@ pub async fn remove_vips(
     Ok(())
 }
 
-/// Restores the old kernel settings, except any that were changed externally in the meantime.
+/// Restores the old values of the kernel settings. A setting that other software has changed since then is left alone.
 pub fn restore_settings(maps: &mut Maps) -> anyhow::Result<()> {
     for (change, old) in maps.changes()? {
         let Change::Setting(index) = change else { continue };

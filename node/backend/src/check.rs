@@ -48,14 +48,15 @@ pub async fn check(config: &Config, json: bool) -> anyhow::Result<bool> {
     Ok(passed)
 }
 
-/// Loads all programs without attaching them. This is a more reliable test than the kernel's version number.
+/// Checks kernel support by loading all BPF programs without attaching them. Loading them is more reliable than
+/// checking the kernel's version number.
 fn check_kernel(config: &Config) -> Finding {
-    // bpffs allows no dots in names.
+    // The suffix uses dashes, because the BPF file system allows no dots in names.
     let mut folder = config.pins.clone().into_os_string();
     folder.push(format!("-check-{}", std::process::id()));
     let folder = PathBuf::from(folder);
     let result = Programs::load(&folder).and_then(|mut programs| programs.load_all());
-    // Remove only this check's pins. If their directory could not be created, there is nothing to remove.
+    // Remove only the maps that this check pinned. If their directory could not be created, there is nothing to remove.
     if let Err(error) = crate::uninstall::remove(&folder) {
         tracing::warn!("{error:#}");
     }

@@ -37,8 +37,8 @@ impl Tunnel {
         }
     }
 
-    /// The maximum number of bytes between the outer and the inner IP header. This assumes GRE with a key, and GUE
-    /// with its first word followed by two hops.
+    /// The maximum number of bytes between the outer and the inner IP header. The value assumes that a GRE header has a
+    /// key, and that the first word of a GUE header is followed by a list of two hops.
     pub fn max_header_bytes(self) -> u32 {
         match self {
             Tunnel::Ipip => 0,
@@ -51,13 +51,13 @@ impl Tunnel {
 /// The interfaces to use: either a list of names, or the interfaces that lead to directors and clients.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Interfaces {
-    /// Selected from the routes to the directors and the default routes.
+    /// The interfaces are selected from the routes to the directors and from the default routes.
     Auto,
     /// The named interfaces.
     Named(Vec<String>),
 }
 
-/// Where the cluster's facts come from.
+/// The source of the cluster's facts.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Source {
     /// A JSON file that another program writes.
@@ -66,7 +66,7 @@ pub enum Source {
     Directors(Directors),
 }
 
-/// How to fetch the facts from the directors. The files are in PEM format.
+/// The settings for fetching the facts from the directors. The files are in PEM format.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Directors {
     /// The directors' addresses, which are tried in order until one answers.
@@ -89,11 +89,11 @@ pub struct Config {
     pub cgroup: Option<PathBuf>,
     /// The directory in bpffs for pinned maps and links.
     pub pins: PathBuf,
-    /// Where the cluster's facts come from.
+    /// The source of the cluster's facts.
     pub source: Source,
-    /// Interval between fetches of the facts.
+    /// The interval between two fetches of the facts.
     pub refresh: Duration,
-    /// Where `/metrics` is served, if anywhere.
+    /// The address at which `/metrics` is served. `None` disables the metrics endpoint.
     pub metrics: Option<SocketAddr>,
     /// Whether accept() and getpeername() return the client's address.
     pub client_addresses: bool,
@@ -101,14 +101,14 @@ pub struct Config {
     pub tunnels: Vec<Tunnel>,
     /// Whether the MSS in SYN-ACKs is lowered to fit into tunnels.
     pub clamp_mss: bool,
-    /// Whether UDP servers answer from the VIP.
+    /// Whether the replies of UDP servers get the VIP as their source address.
     pub udp_answers: bool,
     /// Whether VIPs are put on `lo`.
     pub hold_vips: bool,
-    /// Addresses under which this machine is a backend although they are on none of its interfaces, for example behind
-    /// one-to-one NAT.
+    /// Additional addresses that identify this machine in backend groups but are on none of its interfaces, for example
+    /// because the machine is behind one-to-one NAT.
     pub addresses: Vec<IpAddr>,
-    /// Whether programs are attached with tcx where the kernel has it.
+    /// Whether programs are attached with tcx (the successor of tc filters) if the kernel supports tcx.
     pub tcx: bool,
 }
 
@@ -198,8 +198,8 @@ impl Config {
         Config::parse(&text).with_context(|| format!("in {}", path.display()))
     }
 
-    /// Reads only the directory of the pins, so that uninstalling works even if the file is missing or has errors in
-    /// other keys.
+    /// Reads only the `pins` key, so that uninstalling works even if other keys have errors. If the file is missing,
+    /// returns the default directory.
     pub fn read_pins(path: &Path) -> anyhow::Result<PathBuf> {
         let text = match std::fs::read_to_string(path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(default_pins()),

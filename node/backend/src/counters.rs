@@ -26,13 +26,14 @@ use Counter::{
     UdpAnswers,
 };
 
-/// A metric and its counters, each with its label.
+/// A Prometheus metric and the counters that it exports, one per label value.
 pub struct Family {
     /// The metric's name.
     pub name: &'static str,
     /// The metric's help text.
     pub help: &'static str,
-    /// The metric's counters. Each has a label, which is empty for a sole counter, and a description for `status`.
+    /// The metric's counters, each with its label and the description that the `status` command prints. The label is
+    /// empty if the metric has only one counter.
     pub counters: &'static [(Counter, &'static str, &'static str)],
 }
 

@@ -33,20 +33,21 @@ pub struct DesiredState {
     pub roles: BTreeMap<IpAddr, u32>,
     /// The prefixes of the local IPs (LIPs), which directors use as source addresses.
     pub lips: BTreeSet<Prefix>,
-    /// The `mss` of the direct TCP listeners that this machine serves.
+    /// The MSS limit (`mss`) of each direct TCP listener that this machine serves.
     pub mss_limits: BTreeMap<SocketAddr, u16>,
-    /// The longest idle timeout at each VIP of the cluster, including VIPs that this machine does not serve.
+    /// For each VIP of the cluster, the longest idle timeout of its listeners. VIPs that this machine does not serve
+    /// are included.
     pub idle_timeouts: BTreeMap<IpAddr, Duration>,
     /// This machine's addresses in the groups of direct listeners.
     pub direct_addresses: BTreeSet<IpAddr>,
     /// The `dnat` listeners that this machine serves, each with this machine's address in the listener's backend group.
     pub dnat_addresses: BTreeMap<SocketAddr, IpAddr>,
-    /// Interfaces that keep their programs for remaining sessions, although the facts no longer contain the address at
-    /// which those packets arrive.
+    /// The interfaces whose BPF programs stay attached for remaining sessions, although the facts no longer contain the
+    /// address at which the packets of those sessions arrive.
     pub kept_interfaces: BTreeSet<u32>,
-    /// A full-NAT UDP listener whose backend is the GUE port of this machine.
+    /// A full-NAT UDP listener that forwards to the GUE port of this machine, if there is such a listener.
     pub gue_conflict: Option<SocketAddr>,
-    /// Whether the cluster has direct listeners while this machine is not a backend of any listener.
+    /// Whether the cluster has direct listeners but this machine is not a backend of any listener.
     pub unlisted: bool,
 }
 

@@ -18,8 +18,8 @@ use crate::programs::{FILTER_HANDLE, FILTER_PRIORITY};
 /// The interface index of `lo` in every network namespace.
 pub const LOOPBACK: u32 = 1;
 
-/// The kernel settings that stop ARP from announcing VIPs. Each has its name under `/proc/sys/net/ipv4/conf/all` and
-/// the minimum value needed.
+/// The kernel settings that stop ARP from announcing VIPs. Each entry is the setting's name under
+/// `/proc/sys/net/ipv4/conf/all` and the minimum value that is required.
 pub const ARP_SETTINGS: [(&str, u32); 2] = [("arp_ignore", 1), ("arp_announce", 2)];
 
 /// A network interface.
@@ -56,7 +56,7 @@ impl Direction {
     }
 }
 
-/// Filters of one interface and direction.
+/// A summary of the tc filters on one interface in one direction.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Filters {
     /// Whether our filter is attached.
@@ -99,7 +99,7 @@ fn setting_path(interface: &str, name: &str) -> PathBuf {
 }
 
 impl Machine {
-    /// Opens the netlink connection. A task on the current runtime serves it.
+    /// Opens the netlink connection, and spawns a task on the current runtime that drives the connection.
     pub fn open() -> anyhow::Result<Machine> {
         let (connection, handle, _) =
             rtnetlink::new_connection().context("cannot open a netlink socket")?;
@@ -147,7 +147,7 @@ impl Machine {
         }
     }
 
-    /// The interfaces of default routes.
+    /// Returns the indexes of the interfaces that default routes use.
     pub async fn default_interfaces(&self) -> anyhow::Result<BTreeSet<u32>> {
         let mut found = BTreeSet::new();
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
@@ -163,7 +163,7 @@ impl Machine {
         Ok(found)
     }
 
-    /// All addresses of this machine, each with its interface.
+    /// Returns all addresses of this machine, each with the index of its interface.
     pub async fn addresses(&self) -> anyhow::Result<BTreeMap<IpAddr, u32>> {
         let mut found = BTreeMap::new();
         let mut dump = self.0.address().get().execute();
@@ -231,7 +231,7 @@ impl Machine {
         Ok(())
     }
 
-    /// The filters of an interface.
+    /// Summarizes the tc filters on an interface in one direction.
     pub async fn filters(&self, index: u32, direction: Direction) -> anyhow::Result<Filters> {
         let mut filters = self.0.traffic_filter(index.cast_signed()).get();
         filters = match direction {
@@ -252,7 +252,8 @@ impl Machine {
                         && handle == TcHandle { major: 0, minor: FILTER_HANDLE };
                     found.has_our_filter |= is_own;
                     found.others += usize::from(!is_own);
-                    // Packets begin in chain 0. Within one priority, the newest filter runs first.
+                    // Packets start in chain 0, so filters in other chains cannot run first. A filter with the same
+                    // priority as ours can, because the newest filter of a priority runs first.
                     let in_other_chain =
                         message.attributes.iter().any(|a| matches!(a, TcAttribute::Chain(1..)));
                     if !is_own && !in_other_chain && priority <= u32::from(FILTER_PRIORITY) {
@@ -274,7 +275,7 @@ impl Machine {
         }
     }
 
-    /// Removes `clsact` from an interface, unless any filter is still attached to it.
+    /// Removes the qdisc `clsact` from an interface, unless a filter is still attached to that qdisc.
     pub async fn remove_qdisc(&self, index: u32) -> anyhow::Result<()> {
         for direction in [Direction::In, Direction::Out] {
             let filters = self.filters(index, direction).await?;

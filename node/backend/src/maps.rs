@@ -15,21 +15,22 @@ use holdfast_schema::prefix::Prefix;
 
 use crate::counters::Counter;
 
-/// The version of the maps' layout, which is part of their directory's name. A software release with another layout
-/// creates its own maps. If you increase this version, make the new release remove the old directory once its own links
-/// are pinned.
+/// The version of the maps' layout. The version is the name of the directory in which the maps are pinned, so a
+/// software release with another layout creates its own maps. If you increase this version, make the new release remove
+/// the old directory once it has pinned its own links.
 pub const LAYOUT: &str = "v1";
 
-/// A director's address: a permitted source of tunnel packets.
+/// The address belongs to a director, and is therefore a permitted source of tunnel packets.
 pub const IS_DIRECTOR: u32 = 1;
-/// A VIP from which this machine replies directly to clients.
+/// The address is a VIP from which this machine replies directly to clients.
 pub const IS_VIP: u32 = 2;
-/// A VIP whose packets come through tunnels.
+/// The address is a VIP whose packets arrive through tunnels.
 pub const IS_TUNNELLED: u32 = 4;
-/// A VIP that keeps one of these roles only for its remaining sessions.
+/// The address is a VIP that keeps `IS_VIP` or `IS_TUNNELLED` only for its remaining sessions.
 pub const IS_RETIRING: u32 = 8;
 
-/// A flag in [`Settings::tunnels`]. If it is set, only a listener's `mss` lowers the MSS.
+/// A flag in [`Settings::tunnels`]. If it is set, the MSS is not lowered to fit tunnels, but a listener's `mss` limit
+/// still applies.
 pub const NO_TUNNEL_CLAMP: u32 = 1 << 31;
 
 /// The capacities of `roles` and `lips`, as in `bpf/maps.h`.
@@ -41,7 +42,7 @@ const MAX_LIPS: usize = 4_096;
 pub struct Settings {
     /// One bit for each accepted kind of tunnel. The bit's position is the index of that kind's counter.
     pub tunnels: u32,
-    /// The longest IP packet that fits into a tunnel.
+    /// The maximum size of an IP packet that fits into a tunnel, in bytes.
     pub mtu: u32,
 }
 
@@ -90,7 +91,7 @@ pub fn folder(pins: &Path) -> PathBuf {
     pins.join(LAYOUT)
 }
 
-/// The maps, opened from their pins.
+/// The BPF maps, opened from the files at which they are pinned.
 pub struct Maps {
     roles: HashMap<MapData, [u8; 16], u32>,
     lips: LpmTrie<MapData, [u8; 16], u32>,
@@ -113,7 +114,7 @@ where
 }
 
 impl Maps {
-    /// Opens the maps that `run` has pinned.
+    /// Opens the maps that the `run` command has pinned.
     pub fn open(pins: &Path) -> anyhow::Result<Maps> {
         Ok(Maps {
             roles: open(pins, "roles")?,
@@ -207,8 +208,9 @@ impl Maps {
     }
 }
 
-/// The maps that only the daemon opens. They are separate because `status` and `uninstall` must also work with the pins
-/// of an earlier software release, which lack these maps until [`crate::programs::Programs::load`] has run.
+/// The maps that only the daemon opens. They are separate from the other maps because the commands `status` and
+/// `uninstall` must also work on an installation from an earlier software release. Such an installation lacks these
+/// maps until [`crate::programs::Programs::load`] has run.
 pub struct DaemonMaps {
     idle_roles: HashMap<MapData, [u8; 20], u32>,
     mss_limits: HashMap<MapData, [u8; 20], u32>,
@@ -235,13 +237,15 @@ impl DaemonMaps {
         Ok(entries(&self.idle_roles)?.into_keys().collect())
     }
 
-    /// Marks these roles as idle. The next packet that needs a role removes that role's mark.
+    /// Marks `roles` as idle, and unmarks all other roles. `idle` is the set of marks that the caller last read. The
+    /// BPF program removes a role's mark when a packet needs that role.
     pub fn mark_idle(
         &mut self,
         roles: &BTreeSet<(IpAddr, u32)>,
         idle: &BTreeSet<(IpAddr, u32)>,
     ) -> anyhow::Result<()> {
-        // Mark only the roles that were in use when `idle` was read, so that a later packet is not overlooked.
+        // Do not write the marks in `idle` again. A packet may have removed such a mark since `idle` was read, and
+        // restoring the mark would hide that packet.
         for role in roles.difference(idle) {
             self.idle_roles.insert(pair_key(*role), 1, 0)?;
         }

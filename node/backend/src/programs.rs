@@ -1,5 +1,5 @@
 //! Loads and attaches the BPF programs. Links and maps are pinned, so the programs keep running without this process,
-//! and a new version replaces them without a gap.
+//! and a new version of the programs replaces the old version without interruption.
 
 use std::fs::File;
 use std::io;
@@ -62,7 +62,7 @@ fn log_tail(text: &str) -> &str {
 }
 
 impl Programs {
-    /// Loads the BPF object. It reuses maps that are already pinned, and pins the others.
+    /// Loads the BPF object. Maps that are already pinned are reused, and the other maps are created and pinned.
     pub fn load(pins: &Path) -> anyhow::Result<Programs> {
         let folder = folder(pins);
         std::fs::create_dir_all(&folder).with_context(|| {
@@ -82,7 +82,8 @@ impl Programs {
         Ok(Programs { ebpf, folder })
     }
 
-    /// Returns a program, loading it on first use, so that the kernel need not accept programs of disabled features.
+    /// Returns a program, and loads it on first use. The programs of disabled features are never loaded, so the kernel
+    /// does not have to support them.
     fn program(&mut self, name: &str) -> anyhow::Result<&mut Program> {
         let program =
             self.ebpf.program_mut(name).with_context(|| format!("no BPF program `{name}`"))?;
@@ -125,7 +126,7 @@ impl Programs {
                 {
                     continue;
                 }
-                // The link belongs to another cgroup, or to one that no longer exists.
+                // The link belongs to another cgroup, or to a cgroup that no longer exists.
                 std::fs::remove_file(&pin)
                     .with_context(|| format!("cannot remove {}", pin.display()))?;
             }
@@ -156,8 +157,8 @@ impl Programs {
         Ok(())
     }
 
-    /// Attaches the program for a direction with tcx, ahead of all other programs. It replaces an older version of
-    /// ours.
+    /// Attaches the program for a direction with tcx, ahead of all other programs. Any older version of our program is
+    /// replaced.
     pub fn attach_with_tcx(
         &mut self,
         pins: &Path,
@@ -173,7 +174,7 @@ impl Programs {
         })
     }
 
-    /// Attaches the program for a direction as a tc filter. It replaces an older version of ours.
+    /// Attaches the program for a direction as a tc filter. Any older version of our program is replaced.
     pub fn attach_to_interface(
         &mut self,
         interface: &str,
@@ -233,7 +234,8 @@ fn leak_link(program: &mut SchedClassifier, link: tc::SchedClassifierLinkId) -> 
 
 /// Removes our tc filter for a direction from an interface, if it is attached.
 pub fn detach_from_interface(interface: &str, direction: Direction) {
-    // Dropping the link removes its filter. A caller that needs the result lists the filters afterwards.
+    // Dropping the link removes its filter but reports no errors. To verify the removal, the caller must list the
+    // filters afterwards.
     drop(our_filter(interface, filter(direction).1));
 }
 

@@ -2,7 +2,8 @@
 //! performs no I/O.
 //!
 //! A VIP's *roles* are the flags `IS_VIP` (this machine replies from the VIP) and `IS_TUNNELLED` (the VIP's packets
-//! arrive through tunnels). A role is *retiring* when the configuration no longer calls for it, but sessions may.
+//! arrive through tunnels). A role is *retiring* when the configuration no longer requires it, but existing sessions
+//! may still need it.
 //!
 //! Directors forward a session in its original mode and to its original backend until the session has been idle for the
 //! listener's idle timeout. If no packet has needed a role for that long, no session is left that uses the role.
@@ -14,7 +15,7 @@ use std::time::Instant;
 use crate::desired::DesiredState;
 use crate::maps::{IS_RETIRING, IS_TUNNELLED, IS_VIP};
 
-/// When each retiring role of a VIP was last seen in use. A restart of the daemon restarts these timers.
+/// The time at which each retiring role of a VIP was last seen in use. A restart of the daemon resets these times.
 #[derive(Default)]
 pub struct Retirement(BTreeMap<(IpAddr, u32), Instant>);
 
@@ -57,9 +58,9 @@ mod tests {
     const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1));
     const BOTH: u32 = IS_VIP | IS_TUNNELLED;
 
-    /// Simulates refreshes for a tunnel VIP whose listener now needs only `role` and has a 10 s timeout. Each step
-    /// consists of a time in seconds and the roles that packets have needed since the previous step. Returns the VIP's
-    /// roles after each step.
+    /// Simulates periodic calls of `retain` for a VIP that starts with both roles. The VIP's listener now needs only
+    /// `role`, and has an idle timeout of 10 s. Each step consists of a time in seconds and the roles that packets have
+    /// needed since the previous step. Returns the VIP's roles after each step.
     fn roles_after(role: u32, steps: &[(u64, u32)]) -> Vec<u32> {
         let (start, mut retirement) = (Instant::now(), Retirement::default());
         let (mut current, mut idle) = (BTreeMap::from([(VIP, BOTH)]), BTreeSet::new());

@@ -24,16 +24,17 @@ use crate::counters::exposition;
 use crate::maps::Maps;
 use crate::source::fetch;
 
-/// The daemon's own metrics, in addition to the programs' counters.
+/// The daemon's own metrics, which are exported together with the counters of the BPF programs.
 #[derive(Default)]
 struct Health {
-    /// When the facts were last applied, in seconds since the start; 0 if never.
+    /// The time at which the facts were last applied, in seconds since the daemon started. 0 means never.
     applied_at: AtomicU64,
     revision: AtomicU64,
     failures: AtomicU64,
 }
 
-/// Runs until SIGTERM or SIGINT. The programs stay attached, so connections keep their client address across a restart.
+/// Runs the daemon until SIGTERM or SIGINT. The BPF programs stay attached afterwards, so connections keep their client
+/// address across a restart of the daemon.
 pub async fn run(config: Config) -> anyhow::Result<()> {
     let started = Instant::now();
     let health = Arc::new(Health::default());
@@ -45,7 +46,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     };
     let initial_facts = match fetch(&config.source).await {
         Ok(facts) => Some(facts),
-        // An unreadable file is fatal, whereas unreachable directors may come back.
+        // An unreadable facts file is a fatal error. Unreachable directors are not, because they may come back.
         Err(error) if matches!(config.source, Source::File(_)) => return Err(error),
         Err(error) => {
             tracing::warn!("{error:#}; continuing with the previous facts");
@@ -61,7 +62,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     if let Some(listener) = listener {
         serve(listener, pins, started, health.clone())?;
     }
-    // Without systemd there is nothing to notify.
+    // Ignore errors, because the daemon may be running without systemd.
     let _ = sd_notify::notify(&[NotifyState::Ready]);
     tracing::info!("attached");
 

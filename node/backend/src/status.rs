@@ -15,26 +15,27 @@ use crate::maps::{Change, IS_DIRECTOR, IS_RETIRING, IS_VIP, Maps};
 use crate::programs::attached;
 use crate::tcx;
 
-/// The output of `--json`.
+/// The status of this backend, in the form in which `--json` prints it.
 #[derive(Serialize, Debug)]
 #[serde(rename_all = "kebab-case")]
 struct Status {
-    /// BPF programs on the cgroup.
+    /// The names of the BPF programs that are attached to the cgroup.
     programs: Vec<String>,
     /// The directions in which a program is attached, for each interface.
     interfaces: BTreeMap<String, Vec<&'static str>>,
     /// The kinds of tunnel that are decapsulated.
     tunnels: Vec<Tunnel>,
-    /// The longest packet that fits into a tunnel.
+    /// The maximum size of a packet that fits into a tunnel, in bytes.
     tunnel_mtu: u32,
     lips: Vec<Prefix>,
     directors: Vec<IpAddr>,
     vips: Vec<IpAddr>,
-    /// VIPs that are kept, or accepted from tunnels, only for their remaining sessions.
+    /// The VIPs that are kept only for their remaining sessions, and the VIPs whose tunnel packets are still accepted
+    /// only for such sessions.
     retiring_vips: Vec<IpAddr>,
-    /// VIPs that were put on `lo`.
+    /// The VIPs that `holdfast-backend` added to `lo`.
     held_vips: Vec<IpAddr>,
-    /// Kernel settings that were changed, with their old values.
+    /// The kernel settings that `holdfast-backend` changed, with their old values.
     changed_settings: BTreeMap<&'static str, u32>,
     /// The counters, by metric and label.
     counters: BTreeMap<String, u64>,
@@ -151,7 +152,7 @@ mod tests {
     use super::print_to;
 
     #[test]
-    fn broken_pipe_is_ignored_but_full_disk_fails() {
+    fn printing_ignores_broken_pipe_but_fails_on_full_disk() {
         let (reader, mut writer) = std::io::pipe().unwrap();
         drop(reader);
         print_to(&mut writer, "programs    none\n").unwrap();

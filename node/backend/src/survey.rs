@@ -16,7 +16,8 @@ use crate::{sys, tcx};
 const REQUIRED_CAPABILITIES: [Capability; 3] =
     [Capability::CAP_BPF, Capability::CAP_NET_ADMIN, Capability::CAP_PERFMON];
 
-/// The root of the cgroup v2 hierarchy: the configured path, or else the mount point.
+/// Returns the root of the cgroup v2 hierarchy. The root is the configured path or, if no path is configured, the mount
+/// point of cgroup v2.
 pub fn cgroup(config: &Config) -> Option<PathBuf> {
     // Every directory of a cgroup hierarchy has this file.
     let is_cgroup = |path: &PathBuf| path.join("cgroup.procs").exists();
@@ -32,12 +33,13 @@ pub fn cgroup(config: &Config) -> Option<PathBuf> {
     found.find(is_cgroup)
 }
 
-/// Whether this is a cgroup v2. Version 1 hierarchies have no `cgroup.controllers`.
+/// Whether `path` is in a cgroup v2 hierarchy. Version 1 hierarchies have no `cgroup.controllers` file.
 fn is_unified(path: &Path) -> bool {
     path.join("cgroup.controllers").exists()
 }
 
-/// The addresses under which this machine can be a backend.
+/// Returns the addresses that can identify this machine in a backend group: the addresses on its interfaces and the
+/// configured extra addresses.
 pub async fn own_addresses(config: &Config, machine: &Machine) -> anyhow::Result<BTreeSet<IpAddr>> {
     Ok(machine.addresses().await?.into_keys().chain(config.addresses.iter().copied()).collect())
 }
@@ -117,7 +119,8 @@ fn source_for(destination: SocketAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
-/// Describes the programs that run before our program, or would do so once ours is attached.
+/// Describes the tc and tcx programs that run before our BPF program. If our program is not attached yet, describes
+/// the programs that would run before it.
 async fn earlier_programs(
     config: &Config,
     machine: &Machine,
@@ -131,8 +134,9 @@ async fn earlier_programs(
         return Ok(tcx::describe(&link.name, direction, &ids));
     }
     let filters = machine.filters(link.index, direction).await?;
-    // `run` will attach with tcx ahead of all other programs, so none runs earlier. The exception is a tc filter of
-    // ours from an earlier software release: until it is replaced, its position counts.
+    // The `run` command will attach our program with tcx ahead of all other programs, so no program will run earlier.
+    // However, an earlier software release may have attached our program as a tc filter. Until that filter is replaced,
+    // the programs ahead of the filter are reported.
     if use_tcx && !filters.has_our_filter {
         return Ok(Vec::new());
     }
@@ -151,7 +155,8 @@ fn missing_capabilities() -> Vec<String> {
     REQUIRED_CAPABILITIES.iter().filter(|cap| !has(cap)).map(ToString::to_string).collect()
 }
 
-/// The effective value of a setting: the kernel uses the larger of the interface's value and that of `all`.
+/// Returns the effective value of a kernel setting, which is the larger of the interface's value and the value under
+/// `conf/all`.
 fn effective(interface: &str, name: &str) -> anyhow::Result<u32> {
     Ok(setting("all", name)?.max(setting(interface, name)?))
 }

@@ -18,7 +18,7 @@ const BEFORE: u32 = 1 << 3;
 /// The kernel's limit on the number of programs at one tcx hook.
 const MAX_TCX_PROGRAMS: usize = 64;
 
-/// `bpf_attr` for pinning and getting.
+/// The `bpf_attr` for pinning an object and for opening a pinned object.
 #[repr(C)]
 struct Pin {
     path: u64,
@@ -26,7 +26,7 @@ struct Pin {
     flags: u32,
 }
 
-/// `bpf_attr` for information on an object.
+/// The `bpf_attr` for requesting information about an object.
 #[repr(C)]
 struct InfoRequest {
     fd: u32,
@@ -65,7 +65,7 @@ struct LinkInfo {
 /// Makes the `bpf` system call. `T` must be the fully initialised prefix of `bpf_attr` for this command, and every
 /// pointer in it must stay valid during the call.
 fn bpf<T>(command: libc::c_int, attributes: &T) -> io::Result<libc::c_int> {
-    // SAFETY: the kernel reads `size_of::<T>()` bytes, and the caller guarantees the pointers in them (see above).
+    // SAFETY: the kernel reads `size_of::<T>()` bytes, and the caller guarantees that the pointers in them are valid.
     let result = unsafe {
         libc::syscall(libc::SYS_bpf, command, std::ptr::from_ref(attributes), size_of::<T>())
     };
@@ -73,7 +73,7 @@ fn bpf<T>(command: libc::c_int, attributes: &T) -> io::Result<libc::c_int> {
 }
 
 fn owned(fd: libc::c_int) -> OwnedFd {
-    // SAFETY: only called with a descriptor that a successful call has just created, so it has no other owner.
+    // SAFETY: callers pass only a descriptor that a successful system call has just created, so it has no other owner.
     unsafe { OwnedFd::from_raw_fd(fd) }
 }
 
@@ -85,7 +85,8 @@ fn c_path(path: &Path) -> io::Result<CString> {
     CString::new(path.as_os_str().as_bytes()).map_err(io::Error::other)
 }
 
-/// Attaches a program to a cgroup until the last copy of the link is gone.
+/// Attaches a program to a cgroup, and returns the link. The program stays attached until the last reference to the
+/// link is gone.
 pub fn link(
     program: BorrowedFd<'_>,
     cgroup: BorrowedFd<'_>,
@@ -99,7 +100,7 @@ pub fn update_link(link: BorrowedFd<'_>, program: BorrowedFd<'_>) -> io::Result<
     bpf(LINK_UPDATE, &[fd_number(link), fd_number(program), 0, 0]).map(drop)
 }
 
-/// Attaches a program to a tcx hook of an interface, before all others there.
+/// Attaches a program to a tcx hook of an interface, ahead of all other programs at that hook.
 pub fn link_first(
     program: BorrowedFd<'_>,
     interface: u32,
@@ -113,8 +114,8 @@ pub fn detach_link(link: BorrowedFd<'_>) -> io::Result<()> {
     bpf(LINK_DETACH, &fd_number(link)).map(drop)
 }
 
-/// The IDs of the programs at a tcx hook, in the order in which they run. Aya's query also opens each program, which
-/// needs `CAP_SYS_ADMIN`.
+/// Returns the IDs of the programs at a tcx hook, in the order in which they run. The equivalent query in the `aya`
+/// crate is not used, because it also opens each program and therefore needs `CAP_SYS_ADMIN`.
 pub fn tcx_programs(interface: u32, attach_type: u32) -> io::Result<Vec<u32>> {
     let mut ids = vec![0u32; MAX_TCX_PROGRAMS];
     let (programs, count) = (ids.as_mut_ptr() as u64, ids.len() as u32);
@@ -163,7 +164,7 @@ pub fn open_pinned(path: &Path) -> io::Result<OwnedFd> {
     bpf(OBJECT_GET, &Pin { path: path.as_ptr() as u64, fd: 0, flags: 0 }).map(owned)
 }
 
-/// The cookie of this process's network namespace; none before Linux 5.14.
+/// Returns the cookie (the unique ID) of this process's network namespace, or `None` on kernels before Linux 5.14.
 pub fn netns_cookie() -> io::Result<Option<u64>> {
     const SO_NETNS_COOKIE: libc::c_int = 71;
     let socket = std::os::unix::net::UnixDatagram::unbound()?;
@@ -195,9 +196,9 @@ const NAME_BYTES: usize = 32;
 /// An upper limit on the number of features, well above what Linux has.
 const MAX_FEATURES: u32 = 1024;
 
-/// Makes one ethtool request. `words` must be as long as its header declares.
+/// Makes one ethtool request. `buffer` must be as long as the request header at its start declares.
 fn ethtool(socket: &OwnedFd, interface: &str, buffer: &mut [u32]) -> io::Result<()> {
-    // SAFETY: ifreq is plain old data, for which all zeroes is a value.
+    // SAFETY: `ifreq` is plain old data, for which all zeroes is a valid value.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     if interface.len() >= libc::IFNAMSIZ {
         return Err(io::Error::from_raw_os_error(libc::ENODEV));
@@ -206,7 +207,7 @@ fn ethtool(socket: &OwnedFd, interface: &str, buffer: &mut [u32]) -> io::Result<
         *to = from as libc::c_char;
     }
     request.ifr_ifru.ifru_data = buffer.as_mut_ptr().cast();
-    // SAFETY: the request is a valid ifreq, and `words` outlives the call and has room for the answer.
+    // SAFETY: the request is a valid `ifreq`, and `buffer` outlives the call and has room for the kernel's reply.
     let result = unsafe { libc::ioctl(socket.as_raw_fd(), SIOCETHTOOL as _, &raw mut request) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }

@@ -11,7 +11,7 @@ use crate::machine::{Direction, LOOPBACK};
 use crate::maps::folder;
 use crate::sys;
 
-/// `BPF_TCX_INGRESS` and `BPF_TCX_EGRESS`.
+/// Returns the kernel's attach type for a direction: `BPF_TCX_INGRESS` or `BPF_TCX_EGRESS`.
 fn attach_type(direction: Direction) -> u32 {
     match direction {
         Direction::In => 46,
@@ -65,7 +65,8 @@ pub fn is_attached(pins: &Path, index: u32, direction: Direction) -> anyhow::Res
     Ok(position(pins, index, direction)?.is_some())
 }
 
-/// Describes programs for the operator. Their names are available only with `CAP_SYS_ADMIN`.
+/// Describes the programs with the given IDs for the operator. The descriptions include the programs' names only if
+/// this process has `CAP_SYS_ADMIN`.
 pub fn describe(interface: &str, direction: Direction, ids: &[u32]) -> Vec<String> {
     if ids.is_empty() {
         return Vec::new();
@@ -84,7 +85,8 @@ pub fn describe(interface: &str, direction: Direction, ids: &[u32]) -> Vec<Strin
     ids.iter().map(describe).collect()
 }
 
-/// Attaches a program before all others. Our older program is detached only afterwards, so that no packet is missed.
+/// Attaches a program ahead of all other programs. The previous version of our program is detached only afterwards, so
+/// that every packet passes through at least one version.
 pub fn attach(
     pins: &Path,
     program: BorrowedFd<'_>,

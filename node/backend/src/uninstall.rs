@@ -9,12 +9,12 @@ use crate::agent::{detach_from_interfaces, lock, remove_vips, restore_settings};
 use crate::machine::Machine;
 use crate::maps::{Maps, folder};
 
-/// Removes the programs, pins and addresses, and restores the kernel settings. From then on, open connections show a
-/// director's local IP (LIP) as their peer instead of the client.
+/// Removes the BPF programs, their pinned maps and links, and the added addresses, and restores the kernel settings.
+/// Afterwards, the peer address of an open connection is a director's local IP (LIP) instead of the client's address.
 pub async fn uninstall(pins: &Path) -> anyhow::Result<()> {
     if folder(pins).exists() {
         let _lock = lock(pins)?;
-        // If the maps are incomplete, the process died while creating them and had not changed anything else.
+        // If the maps cannot all be opened, the daemon died while creating them, before it had changed anything else.
         if let Ok(mut maps) = Maps::open(pins) {
             let machine = Machine::open()?;
             detach_from_interfaces(pins, &machine, &mut maps, |_| true).await?;
@@ -25,7 +25,8 @@ pub async fn uninstall(pins: &Path) -> anyhow::Result<()> {
     remove(pins)
 }
 
-/// Removes the pins of every version of the map layout. Removing a pinned link detaches its program from the cgroup.
+/// Removes the pinned maps and links of every version of the map layout. Removing a pinned link detaches the link's
+/// program from the cgroup.
 pub fn remove(folder: &Path) -> anyhow::Result<()> {
     let entries = match std::fs::read_dir(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

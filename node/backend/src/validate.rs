@@ -18,13 +18,14 @@ const STANDARD_MTU: u32 = 1500;
 /// Every host must accept packets of this size (RFC 791), so it is the lower limit for the MTU.
 const MIN_MTU: u32 = 576;
 
-/// With either of these features, the kernel merges tunnel datagrams, and only the first of them is decapsulated.
+/// NIC features that make the kernel merge GUE datagrams. Only the first datagram of a merged packet would be
+/// decapsulated.
 const GRO_FEATURES: [&str; 2] = ["rx-udp-gro-forwarding", "rx-gro-list"];
 
-/// The subject of findings about programs that run before ours.
+/// The `subject` of the findings about other BPF programs and tc filters that run before our programs.
 pub const PROGRAM_ORDER: &str = "program order";
 
-/// A refusal with one of these subjects turns GUE off if the daemon is already running.
+/// If the daemon is already running, a refusal with one of these subjects turns GUE decapsulation off.
 pub const GUE_SUBJECTS: [&str; 2] = ["GRO", "GUE port"];
 
 /// An interface that carries the cluster's traffic.
@@ -36,14 +37,14 @@ pub struct Interface {
     pub rp_filter: u32,
     /// The effective values of the [`ARP_SETTINGS`].
     pub arp: [u32; 2],
-    /// Names of the features that are on.
+    /// The names of the interface's enabled ethtool features.
     pub features: Vec<String>,
-    /// The directors' tunnel packets arrive on this interface.
+    /// Whether the directors' tunnel packets arrive on this interface.
     pub from_directors: bool,
-    /// Replies to clients leave through this interface.
+    /// Whether replies to clients leave through this interface.
     pub to_clients: bool,
-    /// Whether the interface has the qdisc `ingress`, which prevents adding the `clsact` that our filters need. Never
-    /// set with tcx.
+    /// Whether the interface has the qdisc `ingress`, which prevents adding the qdisc `clsact` that our tc filters
+    /// need. Always `false` if the programs are attached with tcx.
     pub ingress_qdisc: bool,
     /// Descriptions of the programs that run before ours.
     pub earlier_programs: Vec<(Direction, String)>,
@@ -54,13 +55,13 @@ pub struct Interface {
 pub struct Survey {
     /// Capabilities that this process lacks.
     pub missing_capabilities: Vec<String>,
-    /// Whether there is a cgroup v2.
+    /// Whether a cgroup v2 hierarchy is available.
     pub cgroup: bool,
     /// Whether programs are attached with tcx instead of tc filters.
     pub tcx: bool,
     /// The configured interfaces, or the interfaces that were selected automatically.
     pub interfaces: Vec<Interface>,
-    /// Interfaces of the configuration that do not exist.
+    /// The names of configured interfaces that do not exist.
     pub missing_interfaces: Vec<String>,
     /// The source address of this machine's own connections to each `dnat` listener that it serves.
     pub dnat_sources: Vec<(SocketAddr, IpAddr)>,
@@ -71,13 +72,13 @@ pub struct Survey {
 /// The result of one check.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Finding {
-    /// What was checked.
+    /// The name of the check.
     pub subject: &'static str,
     /// The problem, or `None` if the check passed.
     pub problem: Option<String>,
-    /// How to fix the problem.
+    /// Instructions for fixing the problem.
     pub remedy: String,
-    /// Whether `run` refuses to start, because traffic would be lost or forged traffic would be trusted.
+    /// Whether the daemon refuses to start, because traffic would be lost or forged traffic would be trusted.
     pub refused: bool,
 }
 
@@ -87,12 +88,12 @@ impl Finding {
         Finding { subject, problem: None, remedy: String::new(), refused: false }
     }
 
-    /// A problem that `run` tolerates or repairs.
+    /// Creates the finding for a problem that the daemon tolerates or repairs.
     pub fn warning(subject: &'static str, problem: String, remedy: String) -> Finding {
         Finding { subject, problem: Some(problem), remedy, refused: false }
     }
 
-    /// A problem that prevents `run` from starting.
+    /// Creates the finding for a problem that prevents the daemon from starting.
     fn refusal(subject: &'static str, problem: String, remedy: String) -> Finding {
         Finding { refused: true, ..Finding::warning(subject, problem, remedy) }
     }
@@ -205,8 +206,9 @@ fn check_backend_address(desired: &DesiredState) -> Vec<Finding> {
     vec![Finding::warning("backend address", problem, remedy)]
 }
 
-/// Checks the source address of this machine's own connections to `dnat` listeners. Directors never send a backend's
-/// connection back to the same backend, but they recognize a backend only by its address in the group.
+/// Checks the source address of this machine's own connections to `dnat` listeners. Directors avoid sending a backend's
+/// connection back to the same backend, but they can do so only if the connection's source is the address that the
+/// backend has in its group.
 fn check_dnat_sources(config: &Config, desired: &DesiredState, survey: &Survey) -> Vec<Finding> {
     let check_listener = |(listener, source): &(SocketAddr, IpAddr)| {
         // Behind NAT, this machine's address in the group is on none of its interfaces, so it cannot be the source.
@@ -223,8 +225,8 @@ fn check_dnat_sources(config: &Config, desired: &DesiredState, survey: &Survey) 
     survey.dnat_sources.iter().filter_map(check_listener).collect()
 }
 
-/// Refuses the qdisc `ingress`. It has only one list of filters, in which our egress program would replace our ingress
-/// program.
+/// Refuses interfaces that have the qdisc `ingress`. That qdisc has a single list of filters for both directions, so
+/// our egress program would replace our ingress program.
 fn check_qdisc(survey: &Survey) -> Vec<Finding> {
     let refuse = |interface: &Interface| {
         let name = &interface.link.name;
@@ -239,7 +241,8 @@ fn check_qdisc(survey: &Survey) -> Vec<Finding> {
     survey.interfaces.iter().filter(|interface| interface.ingress_qdisc).map(refuse).collect()
 }
 
-/// Warns about programs that run before ours. `run` still starts, because those programs may well pass packets on.
+/// Warns about programs that run before our programs. The daemon still starts, because those programs may pass the
+/// packets on to ours.
 fn check_program_order(survey: &Survey) -> Vec<Finding> {
     let remedy = match survey.tcx {
         true => "`systemctl restart holdfast-backend` attaches before all other programs",
@@ -261,8 +264,9 @@ fn check_program_order(survey: &Survey) -> Vec<Finding> {
     findings
 }
 
-/// Refuses a full-NAT listener that forwards to the GUE port. Full NAT delivers a client's datagram from a director's
-/// local IP (LIP), so at that port the payload would be accepted as a director's tunnel packet.
+/// Refuses a full-NAT listener that forwards to the GUE port. With full NAT, a client's datagram arrives with a
+/// director's local IP (LIP) as its source. At the GUE port, the client's payload would therefore be accepted as a
+/// tunnel packet from a director.
 fn check_gue_port(config: &Config, desired: &DesiredState) -> Vec<Finding> {
     let Some(listener) = desired.gue_conflict.filter(|_| config.tunnels.contains(&Tunnel::Gue))
     else {
@@ -290,19 +294,20 @@ fn check_reverse_path(survey: &Survey) -> Vec<Finding> {
         let problem = format!(
             "strict rp_filter on `{name}` drops decapsulated packets, because replies leave through another interface"
         );
-        // The kernel uses the larger of the interface's and the global value, so setting the interface's is enough.
+        // The kernel uses the larger of the interface's value and the global value, so it is enough to change the
+        // interface's value.
         let remedy = format!("`sysctl -w net/ipv4/conf/{name}/rp_filter=2`");
         Finding::refusal("reverse path filter", problem, remedy)
     };
     survey.interfaces.iter().filter(is_asymmetric).map(to_finding).collect()
 }
 
-/// The maximum header bytes that any accepted tunnel adds after the outer IP header.
+/// The maximum number of header bytes that an accepted kind of tunnel adds after the outer IP header.
 fn tunnel_bytes(config: &Config) -> u32 {
     config.tunnels.iter().map(|tunnel| tunnel.max_header_bytes()).max().unwrap_or(0)
 }
 
-/// The longest packet that fits into a tunnel.
+/// The maximum size of a packet that fits into a tunnel, in bytes.
 pub fn tunnel_mtu(config: &Config, desired: &DesiredState, survey: &Survey) -> u32 {
     let overhead = desired.overhead(tunnel_bytes(config));
     let interfaces = survey.interfaces.iter().filter(|interface| interface.from_directors);

@@ -25,13 +25,13 @@ use crate::announce::others;
 use crate::format::holders;
 use crate::peers::{Request, Response};
 
-/// How long a command to the cluster may take.
+/// The time limit for a command to the cluster.
 pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long another director may take to report the progress of its drain.
+/// The time limit for another director to report the progress of its drain.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum lifetime (s) of a join token: one month.
+/// The maximum lifetime of a join token, in seconds: one month.
 pub const MAX_TOKEN_LIFETIME_S: u64 = 31 * 86_400;
 
 /// Extracts the JSON body of a request, or returns a bad-request error.
@@ -82,7 +82,8 @@ pub async fn hold_format(
     Ok(Json(ChangeResponse { revision: cluster.revision, message }))
 }
 
-/// Builds the message for a hold that was lifted. The message names the other directors that still have a hold.
+/// Builds the response to lifting this director's format hold. The message names the other directors that still have a
+/// hold.
 fn hold_released_message(director: &str, format: Format, others: &[String]) -> String {
     let message = format!("director {director} no longer holds the cluster at format {format}");
     match others {
@@ -181,7 +182,7 @@ fn ensure_others_serve(api: &Api, member: &Member, force: Option<&str>) -> Resul
         .members
         .values()
         .any(|m| m.id != member.id && m.state == MemberState::Active && !m.down);
-    // If no other director is active, the control group refuses the drain itself and reports the counts.
+    // If no other director is active, the control group itself refuses the drain, and its error gives the counts.
     // Draining a director that announces nothing removes no capacity.
     if !other_active || announces_nothing(api, member) {
         return Ok(());
@@ -236,8 +237,8 @@ pub async fn drain_status(
     Ok(Json(progress(&api, &name).await?))
 }
 
-/// Merges the local view of a director's state with that director's own view. The two apply the same changes at
-/// different times, and a drain only moves forward, so the more advanced state is correct.
+/// Merges this director's view of another director's state with the other director's own view. The two directors apply
+/// the same changes at different times, and a drain only moves forward, so the more advanced state is correct.
 fn most_advanced_state(local: MemberState, remote: MemberState) -> MemberState {
     match (local, remote) {
         (MemberState::Drained, _) | (_, MemberState::Drained) => MemberState::Drained,
@@ -291,7 +292,7 @@ pub async fn undrain(
     Ok(Json(ChangeResponse { revision, message: undrain_message(&name, member.state) }))
 }
 
-/// The message that describes the effect of an `undrain` on a director in this state.
+/// Builds the message that describes the effect of `undrain` on a director whose state was `state`.
 fn undrain_message(name: &str, state: MemberState) -> String {
     match state {
         MemberState::Drained => format!("director {name} will serve again"),
@@ -364,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn more_advanced_drain_state_wins() {
+    fn merging_drain_states_picks_the_more_advanced_state() {
         use MemberState::{Active, Drained, Draining};
         assert_eq!(most_advanced_state(Draining, Active), Draining);
         assert_eq!(most_advanced_state(Active, Draining), Draining);

@@ -63,7 +63,7 @@ pub async fn check(
     }))
 }
 
-/// Describes the tunnels for which the MTU from this director to a backend is too small.
+/// Describes each tunnel from this director to a backend whose MTU is too small.
 pub fn tunnel_mtu_problems(node: &Node, spec: &ClusterSpec) -> Vec<String> {
     let Some(forwarder) = node.forwarder.get() else { return Vec::new() };
     let tables = forwarder.tables();
@@ -75,8 +75,8 @@ fn command(change: ConfigChange) -> ControlCommand {
     ControlCommand::Configure { expected: expected_revision, spec: Box::new(spec), force }
 }
 
-/// Validates a change before it is proposed. Returns the cluster state that was used for the validation, and the change
-/// with its omitted keys filled in.
+/// Validates a change before it is proposed. Returns the cluster state that was used for the validation, and the
+/// completed change, in which the keys that the client omitted have their current values.
 async fn validate_change(
     api: &Api,
     submitted: SubmittedChange,
@@ -121,7 +121,8 @@ fn format_too_old_error(required: Format, current: Format, waits_for: &[String])
     ApiError::new(ErrorCode::Precondition, message, hint)
 }
 
-/// Predicts the cluster's response by running the leader's checks and the state machine on a copy of the state.
+/// Predicts the cluster's response to a command, by running the Raft leader's checks and then applying the command to a
+/// copy of the state.
 fn dry_run(cluster: &ClusterState, command: ControlCommand) -> Result<u64, ApiError> {
     if let Some(refusal) = control::objection(cluster, &command) {
         return Err(refusal.into());
@@ -133,7 +134,8 @@ fn dry_run(cluster: &ClusterState, command: ControlCommand) -> Result<u64, ApiEr
     into_revision(control::apply(&mut copy, &ControlEntry::Command(Box::new(proposal))).outcome)
 }
 
-/// Why the open sessions of a listener would break if it were changed in place, or `None` if they would continue.
+/// Returns the reason why changing a listener in place would break its open sessions, or `None` if the sessions would
+/// continue.
 ///
 /// A session keeps its mode and its backend, and `holdfast-backend` keeps a VIP for its remaining sessions. A change
 /// can therefore break a session only through the settings that directors read from the current listener.
@@ -143,7 +145,8 @@ fn breaks_sessions(old: &ListenerSpec, new: &ListenerSpec) -> Option<&'static st
         ForwardingMode::Dnat if new.mode != old.mode || new.group != old.group => {
             Some("directors would no longer translate the replies of its dnat sessions")
         }
-        // A configuration file cannot set a tunnel type for any other mode, so the type reverts to the default.
+        // A configuration file can set a tunnel type only in the mode `dsr-tunnel`. Changing to another mode therefore
+        // resets the tunnel type to the default.
         ForwardingMode::DsrTunnel
             if new.mode != old.mode && new.options.tunnel != old.options.tunnel =>
         {
@@ -293,7 +296,7 @@ mod tests {
         }
         let mut spec = same.clone();
         spec.listeners[0].idle_timeout_ms += 1;
-        assert!(removed(&cluster, &spec).is_empty(), "everything else changes in place");
+        assert!(removed(&cluster, &spec).is_empty(), "a new timeout is not a removal");
     }
 
     #[test]
@@ -354,7 +357,7 @@ mod tests {
         assert_eq!(attempt(&cluster, 1, &spec).unwrap(), 2);
         let stale = attempt(&cluster, 0, &spec).unwrap_err().0;
         assert_eq!(stale.code, ErrorCode::RevisionConflict);
-        assert_eq!(cluster, before, "nothing has changed");
+        assert_eq!(cluster, before, "a dry run must not change the cluster state");
         cluster.members.insert(member.id, member);
         let connected = attempt(&cluster, 1, &spec).unwrap_err().0;
         assert_eq!(connected.code, ErrorCode::Invalid);

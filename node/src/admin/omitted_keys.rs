@@ -155,7 +155,7 @@ mod tests {
         assert_eq!(
             listener_after_change(&cluster, 1, listener).unwrap().options,
             ListenerOptions::default(),
-            "a new listener has nothing to keep"
+            "a new listener gets the default options"
         );
     }
 
@@ -172,7 +172,7 @@ mod tests {
         all.options = ListenerOptions::default();
         let written = serde_json::to_value(&all).unwrap();
         assert_eq!(listener_after_change(&cluster, 1, written.clone()).unwrap(), all);
-        // If nothing is filled in, the revision check is left to the control group.
+        // If no key is omitted, `complete` accepts a wrong revision. Raft checks the revision when applying the change.
         assert_eq!(listener_after_change(&cluster, 9, written).unwrap(), all);
     }
 

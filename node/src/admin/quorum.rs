@@ -11,10 +11,11 @@ use super::error::ApiError;
 use super::settled::require_majority;
 use crate::node::Node;
 
-/// How long voters may be unreachable before a command is refused. A voter may just be restarting.
+/// The time for which a majority of the voters may be unreachable before a command is refused. The delay allows for a
+/// voter that is merely restarting.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// Interval between checks.
+/// The interval between two checks for a majority.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Fails if no majority of the control group's voters is up.
@@ -38,13 +39,14 @@ fn refusal(reason: &str) -> ApiError {
 }
 
 fn check_majority(node: &Node) -> Result<(), String> {
-    // A removed director sees all peers as down, because they no longer communicate with it. Skip the check, so that
-    // the store reports the removal instead.
+    // A removed director sees all peers as down, because they no longer communicate with it. Skip the check in that
+    // case, so that the command fails with the more accurate error that this director was removed.
     let Some(cluster) = node.cluster().filter(|_| node.store.eviction_reason().is_none()) else {
         return Ok(());
     };
     let groups = node.store.groups();
-    // While the voters change, two majorities are needed. Only the leader has both voter sets, so skip the check.
+    // During a change of voters (joint consensus), a commit needs a majority of both the old and the new voters. Only
+    // the leader knows both sets, so skip the check.
     let Some(control) = groups.first().filter(|control| !control.joint) else { return Ok(()) };
     let peers = node.store.peers();
     let up = |id: &DirectorId| peers.iter().find(|p| p.id == *id).is_none_or(|p| p.up);

@@ -26,7 +26,7 @@ pub const MAX_CONCURRENT_REQUESTS: usize = 32;
 /// Maximum size of a request body. A configuration with ten thousand backends fits easily.
 const MAX_BODY_BYTES: usize = 8 << 20;
 
-/// How long a request may take.
+/// The time limit for one request.
 pub const DEADLINE: Duration = Duration::from_secs(60);
 
 /// The state passed to handlers.

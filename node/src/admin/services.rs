@@ -1,4 +1,4 @@
-//! Determines whether listeners can accept new connections. No I/O.
+//! Determines whether listeners can accept new connections. This module performs no I/O.
 
 use holdfast_schema::admin::{BackendStatus, ListenerStatus};
 use holdfast_schema::config::ListenerSpec;
@@ -61,13 +61,13 @@ mod tests {
     }
 
     #[test]
-    fn listener_needs_one_eligible_backend() {
+    fn listener_without_usable_backend_reports_the_reason() {
         let (up, down) = (backend("web", Some(true)), backend("web", Some(false)));
         assert_eq!(problem(&[up.clone(), down.clone(), up.clone()]), (2, None));
         let reason = |backends: &[BackendStatus]| {
             let (healthy, problem) = problem(backends);
             assert_eq!(healthy, 0);
-            problem.expect("a listener without backends reports a problem")
+            problem.expect("a listener without usable backends reports a problem")
         };
         assert_eq!(
             reason(&[down.clone(), backend("api", Some(true))]),

@@ -13,7 +13,7 @@ use super::server::Api;
 use crate::sessions::gather;
 use crate::sessions::query::backends;
 
-/// Maximum number of names listed in an error.
+/// The maximum number of backend names that an error message lists.
 const MAX_NAMES: usize = 20;
 
 fn validate_query(

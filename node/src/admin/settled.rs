@@ -36,7 +36,8 @@ pub fn unsettled_reasons(
     reasons
 }
 
-/// Describes each director's planned changes. Directors that are down are skipped, because their changes expire soon.
+/// Describes each director's planned changes. Directors that are down are skipped, because their planned changes will
+/// expire soon.
 fn describe_planned_changes(nodes: &[NodeStatus], planned: &[PlannedStatus]) -> Vec<String> {
     let mut by_director: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     let is_down = |name: &str| nodes.iter().any(|n| n.name == name && !n.up);
@@ -78,7 +79,7 @@ fn director_problem(node: &NodeStatus, summary: Option<&Summary>) -> Option<Stri
     behind.then(|| format!("{name} has not caught up"))
 }
 
-/// Describes the problems of the Raft groups. A problem usually affects many groups and is reported only once.
+/// Describes the problems of the Raft groups. A problem that affects several groups, as most do, is reported only once.
 fn raft_problems(nodes: &[NodeStatus], groups: &[RaftGroupStatus]) -> Vec<String> {
     let mut found: Vec<(String, Vec<&str>)> = Vec::new();
     for group in groups {
@@ -109,7 +110,7 @@ fn group_problems(nodes: &[NodeStatus], group: &RaftGroupStatus) -> Vec<String> 
         Ok(()) if group.leader.is_none() => found.push("no leader".to_owned()),
         Ok(()) => {}
     }
-    // A drained director votes only as a last resort.
+    // A drained director is a voter only as a last resort, so it does not count towards the minimum number of voters.
     let serving = nodes.iter().filter(|n| n.up && n.state != MemberState::Drained).count();
     let (min_voters, max_voters) = (odd_voter_count(serving), odd_voter_count(nodes.len()));
     if voters < min_voters || voters > max_voters || voters.is_multiple_of(2) {
@@ -196,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn each_problem_is_reported() {
+    fn route_readiness_voter_and_replica_problems_are_reported() {
         let mut nodes = [node("a"), node("b"), node("c")];
         let complete_groups = [group(&["a", "b", "c"], &[])];
         nodes[1].announcement = Some("worse".to_owned());
@@ -243,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn down_directors_precede_merged_raft_problems() {
+    fn down_directors_are_listed_first_and_shared_raft_problems_once() {
         let mut nodes = [node("a"), node("b"), node("c")];
         let mut groups: Vec<RaftGroupStatus> = (0..17)
             .map(|n| RaftGroupStatus { name: format!("shard-{n}"), ..group(&["a", "b", "c"], &[]) })

@@ -84,7 +84,7 @@ fn build_status(node: &Node) -> Status {
         tables: node.forwarder.get().map(|forwarder| {
             let tables = forwarder.tables();
             let (revision, health_version) = (tables.revision, tables.health_version);
-            // Truncated to 48 bits as in the metrics, whose values are doubles.
+            // Truncate the hash to 48 bits so that it equals the value in the metrics, which is stored as a double.
             TablesStatus { revision, health_version, hash: tables.hash & 0xffff_ffff_ffff }
         }),
         xdp_mode: mode.map_or_else(|| "none".to_owned(), |(mode, _)| mode.to_owned()),
@@ -96,7 +96,8 @@ fn build_status(node: &Node) -> Status {
 
 /// Returns a warning if many sessions are half-open, which indicates a SYN flood or unresponsive backends.
 fn half_open_warning(half_open: u32, capacity: u32, evicted: u64) -> Option<String> {
-    // With few backends, local ports are exhausted long before a large session table is full.
+    // With few backends, the source ports towards the backends run out long before a large session table is full.
+    // Evictions therefore cause a warning even if the table has room.
     let crowded = evicted > 0 && half_open >= 10_000;
     (crowded || half_open >= capacity.div_ceil(2)).then(|| {
         format!(
@@ -106,8 +107,8 @@ fn half_open_warning(half_open: u32, capacity: u32, evicted: u64) -> Option<Stri
     })
 }
 
-/// Returns the warnings that are not already among the reasons why the director is not ready: faults that do not cause
-/// a withdrawal, and the notes of a drain in progress.
+/// Returns the warnings that are not already among the reasons why the director is not ready. These warnings are the
+/// faults that do not make the director withdraw its routes, and the progress notes of a running drain.
 fn additional_warnings(announced: &AnnouncerStatus) -> Vec<String> {
     let local =
         announced.local_problems.iter().filter(|l| !announced.not_ready.contains(l)).cloned();
@@ -115,8 +116,8 @@ fn additional_warnings(announced: &AnnouncerStatus) -> Vec<String> {
     local.chain(drain.map(|note| format!("drain: {note}"))).collect()
 }
 
-/// Adjusts the cluster status for a director that was removed. Its peers no longer communicate with it, so the status
-/// shows their last recorded state instead of reporting them as down.
+/// Adjusts the cluster status if this director was removed from the cluster. Its peers no longer communicate with it,
+/// so the status shows their last recorded state instead of reporting them as down.
 fn last_known_status(
     status: ClusterStatus,
     cluster: &ClusterState,
@@ -210,8 +211,8 @@ fn cluster_status(node: &Node, cluster: &ClusterState, outages: Vec<Outage>) -> 
     }
 }
 
-/// Describes the directors whose forwarding tables differ from the local ones at the same revision and health
-/// version. A difference indicates a defect or a memory error.
+/// Describes the directors whose forwarding tables differ from this director's tables, although both were built from
+/// the same configuration revision and health version. Such a difference indicates a bug or a memory error.
 fn differing_tables(
     node: &Node,
     nodes: &[NodeStatus],
@@ -246,8 +247,8 @@ fn summaries(node: &Node, cluster: &ClusterState) -> BTreeMap<DirectorId, Arc<Su
     summaries
 }
 
-/// Builds the status of every backend. Without a leader, no new health version is produced. A backend is then reported
-/// as healthy only if the forwarding tables still use it and this director's own check has not failed.
+/// Builds the status of every backend. Without a Raft leader, no new health version is produced. A backend is then
+/// reported as healthy only if the forwarding tables still use it and this director's own health check has not failed.
 fn backends(node: &Node, cluster: &ClusterState, leaderless: bool) -> Vec<BackendStatus> {
     let (_, cluster_health) = node.health.view(leaderless);
     let local = node.health.runner.local();

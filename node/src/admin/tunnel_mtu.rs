@@ -6,7 +6,8 @@ use holdfast_director::core::tunnel_bytes;
 use holdfast_schema::config::ClusterSpec;
 use holdfast_schema::session::ForwardingMode;
 
-/// The packet size that every host must accept (RFC 791, RFC 8200). Senders need not reduce their packets below it.
+/// The packet size that every host must accept (RFC 791, RFC 8200). Senders do not have to reduce their packets below
+/// this size.
 fn min_packet_size(vip: IpAddr) -> u32 {
     if vip.is_ipv6() { 1_280 } else { 576 }
 }
@@ -69,6 +70,10 @@ mod tests {
         assert!(message.contains("leaves 1272") && message.contains("10.0.0.1"), "{message}");
         assert_eq!(check("203.0.113.1", Tunnel::Gue, Some(604)), [""; 0]);
         assert_eq!(check("203.0.113.1", Tunnel::Gue, Some(603)).len(), 1);
-        assert_eq!(check(ipv6_vip, Tunnel::Gue, None), [""; 0], "no route is known");
+        assert_eq!(
+            check(ipv6_vip, Tunnel::Gue, None),
+            [""; 0],
+            "an unknown route is not a problem"
+        );
     }
 }

@@ -12,30 +12,30 @@ use crate::netlink::routes::DesiredRoutes;
 
 /// Metric of the VIPs and of this director's own LIPs in normal service.
 pub const METRIC_BEST: u32 = 100;
-/// Metric of other directors' LIPs. The owner's route is preferred while the owner is up.
+/// Metric of other directors' LIPs. It is higher than the owner's metric, so routers prefer the owner while it is up.
 pub const METRIC_OTHERS: u32 = 200;
 /// Metric of the VIPs on a director that has lost contact with the cluster. Routers use the route only if no director
 /// announces a better route.
 pub const METRIC_WORSE: u32 = 300;
-/// Metric of a draining director.
+/// Metric of the routes of a draining director.
 pub const METRIC_DRAINING: u32 = 900;
 
 /// The preference with which VIPs or LIPs are announced.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum Level {
-    /// Not announced.
+    /// The routes are not announced.
     #[default]
     Nothing,
-    /// Announced as the last resort, with the BGP community GRACEFUL_SHUTDOWN.
+    /// The routes are announced as a last resort, with the BGP community GRACEFUL_SHUTDOWN.
     Draining,
-    /// Used only if no director announces a better route.
+    /// The routes are announced, but routers use them only if no director announces a better route.
     Worse,
-    /// Normal preference.
+    /// The routes are announced with normal preference.
     Normal,
 }
 
 impl Level {
-    /// The level's name in `status`.
+    /// The level's name in the output of `holdfast status`.
     pub fn name(self) -> &'static str {
         match self {
             Level::Nothing => "withdrawn",
@@ -50,7 +50,7 @@ impl Level {
 pub struct DesiredLevels {
     /// The level of the VIPs.
     pub vips: Level,
-    /// The level of the LIPs, both this director's and those of other directors.
+    /// The level of all LIPs, whichever director owns them.
     pub lips: Level,
 }
 
@@ -101,7 +101,7 @@ pub(crate) mod tests {
     use holdfast_schema::config::ListenerSpec;
     use holdfast_schema::flow::Protocol;
 
-    /// A cluster with one VIP, and a LIP each for directors 1 and 2.
+    /// Builds a cluster with one VIP and two LIPs. Directors 1 and 2 own one LIP each.
     pub(crate) fn cluster() -> ClusterState {
         let lip = |owner| LipAssignment { owner: Some(DirectorId(owner)), quarantined: false };
         let listener =

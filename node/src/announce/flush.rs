@@ -11,14 +11,14 @@ use std::collections::BTreeSet;
 
 use holdfast_schema::cluster::DirectorId;
 
-/// How long (ms) the directors may take to answer. A dead director is declared down after a second and is then no
-/// longer queried.
+/// The time in milliseconds within which the other directors must answer a query. A dead director is declared down
+/// after a second and is then no longer queried.
 pub const ANSWER_TIMEOUT_MS: u64 = 300;
 
-/// Pause (ms) before a query is repeated.
+/// The pause before a query is repeated, in milliseconds.
 const PAUSE_MS: u64 = 20;
 
-/// How long (ms) all directors may take to apply the shards' logs.
+/// The time in milliseconds within which all directors must apply the shards' logs.
 pub const APPLY_TIMEOUT_MS: u64 = 3_000;
 
 /// A query to another director.
@@ -38,17 +38,17 @@ enum Step {
     Applying { at_least: Vec<u64>, waits_for: BTreeSet<DirectorId>, queried_ms: u64, until_ms: u64 },
 }
 
-/// The director's state as input to the flush.
+/// The state of this director that one step of the flush reads.
 pub struct FlushInputs<'a> {
     /// The current time.
     pub now_ms: u64,
     /// The other members that are not down.
     pub others: &'a [DirectorId],
-    /// Whether this director has flushed for the planned change.
+    /// Whether this director has replicated all its sessions for the planned change.
     pub flushed_locally: bool,
     /// This director's applied index in each shard.
     pub applied: &'a [u64],
-    /// The log position of each shard, once the barrier is committed.
+    /// The log position of the barrier in each shard. `None` until the barrier is committed.
     pub barrier: Option<Vec<u64>>,
 }
 
@@ -76,7 +76,7 @@ impl Flush {
         self.done
     }
 
-    /// Sets the planned change to flush for.
+    /// Sets the ID of the planned change that needs a flush. `None` stops the flush.
     pub fn set_target(&mut self, planned: Option<u64>) {
         if planned.is_some() && self.done != planned {
             self.done = None;
@@ -183,7 +183,7 @@ mod tests {
             World { flush, now_ms: 1_000, others, flushed_locally: true, applied: 9, barrier: None }
         }
 
-        /// Runs one turn. Returns the queries sent and whether the shards must commit a no-op.
+        /// Runs one step of the flush. Returns the queries that were sent, and whether the shards must commit a no-op.
         fn step(&mut self) -> (Vec<FlushQuery>, bool) {
             self.now_ms += PAUSE_MS;
             let mut queries = Vec::new();
@@ -219,7 +219,7 @@ mod tests {
         assert_eq!(world.step().0, [FlushQuery::Applied]);
         world.flush.applied(OTHER, &[10]);
         world.step();
-        assert_eq!(world.flush.done(), None, "this director is behind");
+        assert_eq!(world.flush.done(), None, "this director has not applied the barrier yet");
         world.applied = 10;
         world.step();
         assert_eq!(world.flush.done(), Some(7));

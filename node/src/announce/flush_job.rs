@@ -1,5 +1,5 @@
-//! Sends the queries of a [`Flush`] to the other directors. Each query runs in a task, which stores the answer for the
-//! announcer's next step.
+//! Sends the queries of a [`Flush`] to the other directors. Each query runs in a task, which stores the answer until
+//! the announcer (the task that manages this director's routes) next calls `step`.
 //!
 //! A flush makes all directors replicate their sessions before a planned change (a director's join, drain or undrain)
 //! moves traffic.
@@ -19,7 +19,8 @@ enum Answer {
     Flushed(DirectorId, u64, bool),
     Applied(DirectorId, Vec<u64>),
     /// The attempt number, and the log position of the no-op that this attempt committed in each session Raft group.
-    /// The positions from an earlier attempt are ignored, because they may precede sessions that were flushed later.
+    /// The positions from an earlier attempt are ignored, because sessions may have been replicated after those
+    /// positions.
     Barrier(u64, Vec<u64>),
 }
 
@@ -38,7 +39,7 @@ impl FlushJob {
         self.flush.done()
     }
 
-    /// Advances the flush for this planned change, if there is one.
+    /// Advances the flush for the planned change with the ID `planned`, if there is such a change.
     pub fn step(&mut self, node: &Arc<Node>, planned: Option<u64>) {
         self.flush.set_target(planned);
         for answer in std::mem::take(&mut *self.answers.lock()) {

@@ -49,7 +49,7 @@ fn read(path: &Path) -> anyhow::Result<BackendFacts> {
 
 /// Tries the directors in order until one answers. Every director has the complete facts.
 async fn fetch_from_directors(directors: &Directors) -> anyhow::Result<BackendFacts> {
-    // Read the files each time, because certificates expire and are replaced.
+    // Read the certificate and key files on every fetch, because certificates expire and are replaced.
     let tls = TlsConnector::from(Arc::new(tls_config(directors)?));
     let mut errors = Vec::new();
     for address in &directors.addresses {

@@ -24,7 +24,7 @@ impl Authority {
         Authority { issuer: Issuer::new(params, key), pem }
     }
 
-    /// Issues a certificate, and returns it and its key in PEM format.
+    /// Issues a certificate, and returns the certificate and its private key in PEM format.
     fn sign(&self, purpose: ExtendedKeyUsagePurpose) -> (String, String) {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(vec!["d1.cluster.holdfast".to_owned()]).unwrap();

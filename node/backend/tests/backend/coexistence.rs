@@ -11,10 +11,11 @@ use crate::support::server::IPV4_PORT;
 use crate::support::world::{CLIENT4, VIP4, World, wait_for};
 use crate::support::{at, ipip};
 
-/// A filter that accepts every packet and so ends the chain, as Cilium's does.
+/// A tc filter that accepts every packet, so that no later filter runs. Cilium's filter behaves the same way.
 const ACCEPT_ALL: &str = "prio 1 protocol all u32 match u32 0 0 classid 1:1";
 
-/// Asserts that both programs see packets: the SYN is decapsulated, and the SYN-ACK's MSS is lowered.
+/// Asserts that our ingress and egress programs both see packets: the SYN is decapsulated, and the SYN-ACK's MSS is
+/// lowered.
 fn assert_tunnel_works(world: &World, client_port: u16) {
     let (from, to) = (at(CLIENT4, client_port), at(VIP4, IPV4_PORT));
     assert_eq!(Connection::open(&mut world.port(), &ipip, from, to, &[]).mss, 1396);

@@ -14,7 +14,8 @@ const TOA: [u8; 8] = [254, 8, 0x30, 0x3a, 198, 51, 100, 7];
 #[test]
 fn restart_keeps_client_addresses_and_uninstall_reverts_changes() {
     let mut world = World::new();
-    // One VIP and one setting are already in place. The agent did not make these changes and must not revert them.
+    // One VIP and one kernel setting are already in place. `holdfast-backend` did not make these changes and must not
+    // revert them.
     world.shell(&format!(
         "ip address add {VIP4}/32 dev lo; sysctl -qw net.ipv4.conf.all.arp_announce=2"
     ));
@@ -47,10 +48,13 @@ fn restart_keeps_client_addresses_and_uninstall_reverts_changes() {
     world.stop();
     assert!(
         connection.query_peer(&mut port, &plain).starts_with(client),
-        "while the daemon is stopped"
+        "the client address is kept while the daemon is stopped"
     );
     world.start();
-    assert!(connection.query_peer(&mut port, &plain).starts_with(client), "after the restart");
+    assert!(
+        connection.query_peer(&mut port, &plain).starts_with(client),
+        "the client address is kept after the restart"
+    );
     assert_eq!(world.status()["programs"], programs);
     assert_eq!(world.counter("connections.known"), 1, "counters survive the restart");
 
@@ -100,7 +104,7 @@ fn valid_facts_are_applied_and_invalid_ones_ignored() {
         "{metrics}"
     );
 
-    // Without direct-return listeners, only the programs for client addresses remain.
+    // Without listeners that use direct server return, only the programs that restore client addresses stay attached.
     world.write_facts_json(&json!({ "revision": 8 }));
     wait_for("an idle backend", || {
         let status = world.status();
@@ -172,7 +176,7 @@ fn invalid_configuration_changes_nothing() {
 }
 
 impl World {
-    /// Fetches a page from the backend itself.
+    /// Fetches an HTTP page from within the backend's network namespace.
     fn fetch(&self, address: &str, path: &str) -> String {
         let mut child = self.pipe(address);
         let request = format!("GET {path} HTTP/1.0\r\n\r\n");

@@ -11,7 +11,8 @@ use crate::support::{at, ipip, plain};
 
 const OTHER_BACKEND: &str = "10.2.0.3";
 
-/// A listener of the group `here`, `elsewhere` or `gue-port`.
+/// Builds the JSON description of a TCP listener. `group` is `here` (this backend), `elsewhere` (another backend) or
+/// `gue-port` (this backend's GUE port).
 fn listener(vip: &str, port: u16, mode: &str, group: &str) -> Value {
     json!({ "address": vip, "protocol": "tcp", "port": port, "mode": mode, "group": group })
 }
@@ -49,7 +50,7 @@ fn check_reports_wrong_dnat_source_address() {
 }
 
 #[test]
-fn backend_holds_only_vips_of_its_groups() {
+fn backend_adds_only_vips_of_its_groups_to_loopback() {
     let mut world = World::new();
     let foreign = listener(VIP6, 80, "dsr-tunnel", "elsewhere");
     write_facts(&world, std::slice::from_ref(&foreign));
@@ -95,7 +96,8 @@ fn connections_survive_change_of_mode_or_group() {
     world.start();
     use_both();
 
-    // Traffic keeps both VIPs for longer than the timeout. The VIPs are removed once the traffic stops.
+    // While traffic continues, the backend keeps both VIPs beyond the idle timeout. It removes them after the traffic
+    // has stopped.
     facts(&world, changed, 2000);
     let started = std::time::Instant::now();
     wait_for("five seconds of traffic", || {
@@ -133,7 +135,8 @@ fn syn_ack_obeys_listener_mss() {
     assert_eq!(mss(&plain, CLIENT6, at(VIP6, DUAL_PORT)), 1100);
     assert_eq!(mss(&plain, CLIENT4, at(BACKEND4, IPV4_PORT)), 1460);
 
-    // Without a tunnel, an `mss` limit is enough to attach the egress program. A removed limit no longer applies.
+    // The egress program is attached for an `mss` limit even if no listener uses a tunnel. The limit of a removed
+    // listener no longer applies.
     write_facts(&world, &[limited(VIP4, DUAL_PORT, "dsr-l2", 1000)]);
     wait_for_status(&world, "held-vips", &json!([VIP4]));
     assert_eq!(mss(&plain, CLIENT4, at(VIP4, DUAL_PORT)), 1000);

@@ -1,5 +1,5 @@
-//! Tests the real binary in its own network namespace, with unmodified servers. Needs root, iproute2, nftables and
-//! ethtool.
+//! Tests the real `holdfast-backend` binary in its own network namespace, with unmodified servers. The tests need root,
+//! iproute2, nftables and ethtool.
 
 mod coexistence;
 mod lifecycle;

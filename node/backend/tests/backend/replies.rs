@@ -57,7 +57,7 @@ pub fn send_request(port: &mut Port, wrap: Wrap, from: SocketAddr, to: SocketAdd
 }
 
 #[test]
-fn reply_comes_from_the_requested_address() {
+fn reply_source_is_the_destination_of_the_request() {
     let mut world = World::new();
     world.start();
     world.serve();

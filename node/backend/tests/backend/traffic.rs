@@ -23,7 +23,7 @@ const TOA4: [u8; 8] = [254, 8, 0x30, 0x3a, 198, 51, 100, 7];
 const TOA6: [u8; 20] =
     [254, 20, 0x30, 0x3a, 0x20, 0x01, 0x0d, 0xb8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x77];
 
-/// The server's view of a connection that is opened from a LIP or another address.
+/// Opens a connection with the given TCP options, and returns the server's report of the client address that it sees.
 fn server_view(port: &mut Port, from: SocketAddr, to: SocketAddr, options: &[u8]) -> String {
     let mut connection = Connection::open(port, &plain, from, to, options);
     connection.acknowledge(port, &plain);
@@ -122,7 +122,7 @@ fn toa_is_ignored_outside_full_nat_handshake() {
     world.start();
     world.serve();
     let mut port = world.port();
-    // With direct server return the client writes the source address, which may be a LIP.
+    // With direct server return, the client controls the source address and can therefore forge a LIP.
     for (lip, vip) in [("10.50.0.1", VIP4), ("fd50::1", VIP6)] {
         let mut connection =
             Connection::open(&mut port, &ipip, at(lip, 3100), at(vip, DUAL_PORT), &TOA4);
@@ -131,7 +131,7 @@ fn toa_is_ignored_outside_full_nat_handshake() {
     }
     assert_eq!(world.counter("connections.refused"), 2);
 
-    // Neither a second option nor a later segment changes the peer.
+    // Neither a second TOA option nor a TOA option in a later segment changes the peer address.
     let forged = [254, 8, 0, 99, 192, 0, 2, 99];
     let both = [TOA4, forged].concat();
     for (source_port, options, peer) in
@@ -176,7 +176,7 @@ fn tunnels_of_every_kind_and_family_are_decapsulated() {
             let text = connection.query_peer(&mut port, &tunnel);
             assert!(text.contains(&format!("{}]:{number};peer=", client.ip())), "{case}: {text}");
 
-            // UDP replies come from the VIP, although the servers are not configured for it.
+            // UDP replies come from the VIP, although the servers are not configured to use the VIP.
             for to in [DUAL_PORT, IPV4_PORT] {
                 if to == IPV4_PORT && vip == VIP6 {
                     continue;
@@ -249,7 +249,7 @@ fn decapsulation_requires_director_source_and_vip_destination() {
     );
 }
 
-/// Routers mark the outer header where there is congestion, and the receiver looks at the inner one (RFC 6040).
+/// Routers mark congestion in the outer header, but the receiver reads the inner header (RFC 6040).
 #[test]
 fn outer_congestion_mark_is_copied_to_inner_header() {
     let mut world = World::new();
@@ -281,8 +281,8 @@ fn outer_congestion_mark_is_copied_to_inner_header() {
     }
 }
 
-/// The verifier already keeps the programs within a packet's bounds. This test shows that they also interpret the right
-/// bytes.
+/// The BPF verifier already keeps the programs within a packet's bounds. This test shows that the programs also
+/// interpret the right bytes.
 #[test]
 fn toa_among_random_options_is_used_only_if_complete() {
     let mut world = World::new();
@@ -309,7 +309,7 @@ fn toa_among_random_options_is_used_only_if_complete() {
 }
 
 #[test]
-fn corrupted_tunnel_packets_are_handled_safely() {
+fn tunnels_still_work_after_corrupted_and_forged_packets() {
     let mut world = World::new();
     world.start();
     world.serve();

@@ -1,12 +1,14 @@
 //! Implements the state machine that decides what a director announces to its routers. This module does no I/O.
 //!
 //! [`Machine::step`] is called many times a second with the current [`Inputs`]. It returns [`Outputs`]: what to
-//! announce and which commands to propose to the cluster. It reads no clock; times are monotonic milliseconds.
+//! announce and which commands to propose to the cluster. The machine reads no clock. All times are monotonic
+//! milliseconds.
 //!
 //! A director announces the VIPs and the local IPs (LIPs), which are the source addresses of packets to backends.
-//! Before it moves traffic, it records a *planned change* (a join, drain or undrain) in the cluster and waits for all
-//! directors to *flush*, that is, to replicate their unreplicated sessions. The routes are attached to a TUN device
-//! held by the *guard*, a process that withdraws them when the daemon crashes or hangs.
+//! Before a director moves traffic, it records a *planned change* (a join, drain or undrain) in the cluster and waits
+//! for all directors to *flush*, that is, to replicate their unreplicated sessions. The routes are attached to a TUN
+//! device held by the *guard*, a process that withdraws the routes when the daemon crashes or hangs. BIRD is the
+//! routing daemon that announces the routes.
 
 use holdfast_schema::cluster::{MemberState, PlannedChange, PlannedKind};
 
@@ -16,14 +18,15 @@ use super::steps::{Drain, DrainStep};
 /// The delay between the last change of an announcement and the end of the planned change.
 pub const SETTLE_MS: u64 = 10_000;
 
-/// How long a director waits for a leader before it announces its last known configuration at lowered preference.
+/// The time for which a director waits for a Raft leader. After that, the director announces the routes of its last
+/// known configuration at lowered preference.
 const LEADER_WAIT_MS: u64 = 10_000;
 
-/// How long the quorum must be lost before this director counts as cut off. An election takes 1.5 s and must not
-/// move traffic.
+/// The time for which the quorum must be lost before this director counts as cut off. The time is longer than an
+/// election, which takes 1.5 s and must not move traffic.
 const CUT_OFF_MS: u64 = 4_000;
 
-/// How long the quorum must be back before this director no longer counts as cut off.
+/// The time for which the quorum must be back before this director no longer counts as cut off.
 const RECONNECTED_MS: u64 = 1_000;
 
 /// How long to wait for a proposed command to take effect before proposing it again.
@@ -34,7 +37,7 @@ const COMMAND_RETRY_MS: u64 = 1_000;
 pub struct Inputs {
     /// The current time.
     pub now_ms: u64,
-    /// This director's state in the membership; `None` if it is not a member (yet, or any more).
+    /// This director's state in the membership. `None` if the director has not joined yet or has been removed.
     pub state: Option<MemberState>,
     /// The planned changes under way that concern this director.
     pub planned: Vec<PlannedChange>,
@@ -42,9 +45,9 @@ pub struct Inputs {
     pub others_drain_first: bool,
     /// Whether this director is in contact with the leader of every Raft group.
     pub quorum: bool,
-    /// Whether the replicas have caught up, with the reason if they have not.
+    /// `Ok` if this director's Raft replicas have caught up. Otherwise, the reason why they have not.
     pub caught_up: Result<(), String>,
-    /// Local problems that prevent announcing, apart from the guard.
+    /// The local problems that prevent this director from announcing routes. A missing guard is reported in `guard`.
     pub local_problems: Vec<String>,
     /// Whether the guard holds the TUN device. Also true if no guard is needed.
     pub guard: bool,
@@ -56,15 +59,15 @@ pub struct Inputs {
     pub votes: u32,
     /// Whether other directors can replace this director as a voter.
     pub votes_movable: bool,
-    /// Milliseconds since the last packet of a client.
+    /// The time since the last packet from a client, in milliseconds.
     pub quiet_clients_ms: u64,
-    /// Milliseconds since any packet of a session.
+    /// The time since the last packet of any session in either direction, in milliseconds.
     pub quiet_all_ms: u64,
-    /// Milliseconds since the last new session.
+    /// The time since the last new session was opened, in milliseconds.
     pub quiet_new_ms: u64,
     /// The number of unreplicated sessions.
     pub unreplicated: u64,
-    /// Whether another director could take all traffic, with the reason if none can.
+    /// `Ok` if another director could take all traffic. Otherwise, the reason why no director can.
     pub others_serve: Result<(), String>,
 }
 
@@ -99,15 +102,15 @@ pub struct Outputs {
 /// The stage of a director's announcement.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Stage {
-    /// Not announced, because a precondition is not met.
+    /// The director does not announce its routes normally, because a precondition is not met.
     Down,
-    /// Waiting for the cluster to commit the planned change.
+    /// The director waits for the cluster to commit the planned change.
     Planning,
-    /// Waiting until every director has flushed for this planned change.
+    /// The director waits until every director has flushed for the planned change with this ID.
     Flushing(u64),
-    /// Announcing LIPs.
+    /// The director waits for BIRD to announce the LIPs. The value is the ID of the planned change.
     Lips(u64),
-    /// Announcing VIPs.
+    /// The director waits for BIRD to announce the VIPs. The value is the ID of the planned change.
     Vips(u64),
     /// All routes are announced, and the director is in service.
     Serving,
@@ -141,15 +144,15 @@ pub struct Machine {
     /// The levels announced while a join or undrain is being prepared.
     base: DesiredLevels,
     kind: PlannedKind,
-    /// When an announcement last changed.
+    /// The time at which an announcement last changed.
     changed_ms: u64,
     quorum_since_ms: Option<u64>,
     quorum_lost_ms: Option<u64>,
     cut_off: bool,
     last_desired: DesiredLevels,
     recent_requests: Vec<(ClusterRequest, u64)>,
-    /// The ID of the latest planned change that existed before this join or undrain began. That change must not be
-    /// reused, because its flush is out of date.
+    /// The ID of the latest planned change that existed before this join or undrain began. That older change must not
+    /// be reused, because its flush is out of date.
     stale_change_id: Option<u64>,
     not_ready_reasons: Vec<String>,
 }
@@ -178,7 +181,7 @@ impl Machine {
         &self.stage
     }
 
-    /// Whether the director is ready, meaning that all preconditions held when it announced.
+    /// Whether the director is ready, meaning that all preconditions held when it announced its routes.
     pub fn ready(&self) -> bool {
         matches!(self.stage, Stage::Serving | Stage::Vips(_) | Stage::Draining(_))
             && self.not_ready_reasons.is_empty()
@@ -189,7 +192,7 @@ impl Machine {
         &self.not_ready_reasons
     }
 
-    /// Whether an announcement changed within the last `ms`.
+    /// Whether an announcement changed within the last `ms` milliseconds.
     pub fn changed_within(&self, now_ms: u64, ms: u64) -> bool {
         now_ms < self.changed_ms + ms
     }
@@ -206,7 +209,7 @@ impl Machine {
         self.kind = PlannedKind::Join;
         self.not_ready_reasons = vec![reason.to_owned()];
         self.enter(Stage::Down, now_ms);
-        // Rejoining needs a leader, so the wait for one restarts now.
+        // Rejoining needs a Raft leader, so restart the timer that limits the wait for a leader.
         if self.quorum_lost_ms.is_some() {
             self.quorum_lost_ms = Some(now_ms);
         }
@@ -272,8 +275,9 @@ impl Machine {
                 self.enter(Stage::Drained, now_ms);
             }
             (MemberState::Draining, Stage::Draining(_)) => {}
-            // The drain starts from the current announcement. That may be nothing (after a restart in the middle
-            // of the drain), or the reduced announcement of a director that has not caught up.
+            // The drain starts from the levels that are currently announced. The director may be announcing nothing
+            // (after a restart in the middle of the drain), or announcing at lowered preference (if it has not caught
+            // up).
             (MemberState::Draining, _) => {
                 let drain = Drain::new(self.last_desired, now_ms);
                 self.enter(Stage::Draining(drain), now_ms);
@@ -305,7 +309,8 @@ impl Machine {
             && inputs.local_problems.is_empty()
             && inputs.now_ms >= lost.max(self.since_ms) + LEADER_WAIT_MS
         {
-            // All directors may be waiting for each other, so serve with the last configuration.
+            // No leader has appeared. All directors may be waiting for each other, so announce the routes of the last
+            // known configuration at lowered preference.
             self.base = DesiredLevels { vips: Level::Worse, lips: Level::Worse };
         }
         self.base

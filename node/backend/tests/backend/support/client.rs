@@ -89,7 +89,8 @@ impl Port {
         self.0.write_all(&[&head, &ether_type.to_be_bytes()[..], packet].concat()).unwrap();
     }
 
-    /// The next packet from the backend that `is_match` accepts, or `None` if no such packet arrives within `timeout`.
+    /// Returns the next packet from the backend that `is_match` accepts, or `None` if no such packet arrives within
+    /// `timeout`.
     pub fn receive(
         &mut self,
         timeout: std::time::Duration,
@@ -123,7 +124,8 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Sends a SYN and waits for the SYN-ACK. `options` are added to the next segment after that.
+    /// Sends a SYN and waits for the SYN-ACK. The TCP options in `options` are added to the first segment that the
+    /// client sends after the SYN.
     pub fn open(
         port: &mut Port,
         wrap: Wrap,
@@ -180,7 +182,7 @@ impl Connection {
         port.send(&wrap(self.segment(false, &options, &[])));
     }
 
-    /// Sends a byte and returns the server's report of the client address that it sees.
+    /// Sends one byte and returns the server's reply, which contains the client address that the server sees.
     pub fn query_peer(&mut self, port: &mut Port, wrap: Wrap) -> String {
         let options = std::mem::take(&mut self.next_options);
         port.send(&wrap(self.segment(false, &options, b"?")));

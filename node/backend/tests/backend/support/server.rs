@@ -1,4 +1,4 @@
-//! Implements an ordinary server without Holdfast support, which reports the client address that it sees.
+//! Implements an ordinary server without Holdfast support. The server replies with the client address that it sees.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream, UdpSocket};
@@ -12,7 +12,7 @@ pub const IPV4_PORT: u16 = 8001;
 /// The port of the server for both IPv4 and IPv6 clients.
 pub const DUAL_PORT: u16 = 8002;
 
-/// Reads an IP-level socket option of up to 20 bytes. Returns it in hex, or the error number.
+/// Reads an IP-level socket option of up to 20 bytes. Returns the value in hex, or the error number if the call fails.
 fn option(stream: &TcpStream, number: i32) -> String {
     let (mut value, mut length) = ([0u8; 20], 20 as libc::socklen_t);
     // SAFETY: the kernel writes at most `length` bytes into `value`, which outlives the call.

@@ -8,13 +8,13 @@ use etherparse::{EtherType, IpNumber, Ipv4Header, Ipv6Header, PacketBuilder};
 pub enum Kind {
     Ipip,
     Gre,
-    /// GRE with checksum (left at zero, because it is not verified), key and sequence number.
+    /// GRE with a checksum, a key and a sequence number. The checksum is zero, because the backend does not verify it.
     GreLong,
-    /// Variant 1: the packet directly follows the UDP header.
+    /// GUE variant 1, in which the inner packet directly follows the UDP header.
     Gue1,
-    /// Variant 0 with its first word only.
+    /// GUE variant 0, with a header of only one 32-bit word.
     Gue0,
-    /// Variant 0 with three additional words.
+    /// GUE variant 0, with three additional words in the header.
     Gue0Long,
 }
 

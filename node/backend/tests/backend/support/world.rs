@@ -1,5 +1,5 @@
-//! Sets up the two network namespaces of a test. The backend's namespace runs the real binary. In the other namespace,
-//! which represents the rest of the network, the test sends and receives raw frames.
+//! Sets up the two network namespaces of a test. The backend's namespace runs the real `holdfast-backend` binary. In
+//! the other namespace, which represents the rest of the network, the test sends and receives raw frames.
 
 use std::fs;
 use std::io::Read;
@@ -111,7 +111,8 @@ impl World {
         self.folder.path().join("backend.toml")
     }
 
-    /// Writes the default facts (the cluster description that the daemon reads), with all VIPs in this forwarding mode.
+    /// Writes the default facts (the cluster description that the daemon reads). All listeners use the forwarding mode
+    /// `mode`.
     pub fn write_facts(&self, mode: &str) {
         let vip = |address: &str, protocol: &str| json!({ "address": address, "protocol": protocol, "port": 80, "mode": mode });
         self.write_facts_json(&json!({
@@ -187,7 +188,7 @@ impl World {
         self.status()["counters"][name].as_u64().unwrap_or_else(|| panic!("no counter {name}"))
     }
 
-    /// Starts the daemon and waits until everything is attached.
+    /// Starts the daemon and waits until it has attached all BPF programs.
     pub fn start(&mut self) {
         let socket = self.folder.path().join("notify");
         let _ = fs::remove_file(&socket);
@@ -215,12 +216,12 @@ impl World {
         self.agent = None;
     }
 
-    /// Starts this test program once more, as a server on the backend ([`super::server`]).
+    /// Starts another instance of this test binary as a server on the backend ([`super::server`]).
     pub fn serve(&mut self) {
         self.serve_in("be");
     }
 
-    /// Starts the server in a container, and publishes its IPv4 UDP port as Docker does.
+    /// Starts the server in a container, and forwards the backend's IPv4 UDP port to the container as Docker does.
     pub fn serve_in_container(&mut self) {
         let (n, port) = (&self.name, super::server::IPV4_PORT);
         run(&format!(
@@ -237,7 +238,7 @@ impl World {
         self.serve_in("ct");
     }
 
-    /// Runs an ignored test of this program on the backend, in the cgroup to which the BPF programs are attached.
+    /// Runs an `#[ignore]` test of this binary on the backend, in the cgroup to which the BPF programs are attached.
     pub fn run_test(&self, name: &str) {
         let mut command = self.on_backend(&std::env::current_exe().unwrap());
         let output = command.args(["--exact", name, "--ignored"]).output().unwrap();
@@ -261,13 +262,13 @@ impl World {
         }
     }
 
-    /// The network's end of the link to the backend.
+    /// Opens a packet socket on the network's end of the link to the backend.
     pub fn port(&self) -> Port {
         Port::open(&format!("{}-net", self.name), "l0")
     }
 
-    /// Starts a process that connects from the backend to the backend itself, and relays the connection through its
-    /// pipes.
+    /// Starts a process on the backend that connects to `address`, which is also on the backend. The process relays the
+    /// connection through its standard input and output.
     pub fn pipe(&self, address: &str) -> Child {
         let (host, port) = address.rsplit_once(':').unwrap();
         // bash can open TCP connections without another program.
