@@ -16,8 +16,8 @@ const PAGE_HEADER: &str = "\
 
 `holdfast` connects to a director's admin API over its unix socket. You can use any director of the cluster.
 Results go to standard output, notes and errors to standard error. With `--output json` results are
-the API's JSON, and an error is one JSON object: `code`, `message`, `hint`, and for configurations
-`errors` or `changes`. Durations have units: `500ms`, `3s`, `15m`, `1h`.
+the API's JSON, and an error is one JSON object with `code`, `message` and `hint`. If a configuration
+is refused, the object also has `errors` or `changes`. Durations have units: `500ms`, `3s`, `15m`, `1h`.
 ";
 
 fn markdown() -> String {
