@@ -1,9 +1,9 @@
 //! Defines the limits of one worker's packet core.
 //!
 //! The packet core is the part of a worker thread that decides what happens to each packet. The waiting room holds
-//! packets while a worker queries the other directors for their session. A denial is an authoritative reply from the
-//! other directors that a session does not exist. A witness is a director that keeps a copy of another director's
-//! session until the session is replicated.
+//! packets while a worker queries the other directors for those packets' session. A denial is an authoritative reply
+//! from the other directors that a session does not exist. A witness is a director that keeps a copy of another
+//! director's session until the session is replicated.
 
 /// Limits of a [`Core`](super::Core). Each rate and size is one worker's share of the director's total; see
 /// [`CoreConfig::for_workers`].
@@ -17,7 +17,8 @@ pub struct CoreConfig {
     pub waiting_flows: u32,
     /// The maximum number of waiting packets per flow.
     pub waiting_packets_per_flow: u32,
-    /// The maximum size of a waiting packet, in bytes. A reply that the director writes over the packet must also fit.
+    /// The maximum size of a waiting packet, in bytes. The director may overwrite the packet with a reset or an ICMP
+    /// error, so this size must also suffice for those.
     pub waiting_bytes: u32,
     /// The maximum time that a packet may wait, in nanoseconds.
     pub wait_ns: u64,
@@ -38,7 +39,8 @@ pub struct CoreConfig {
     /// The maximum burst of queries about the clients of one /24.
     pub prefix_query_burst: u32,
     /// The maximum number of fruitless queries per second about one listener's UDP flows. A query is fruitless if it
-    /// finds no session. Such queries are sent after a change in the cluster.
+    /// finds no session. Directors query for unknown UDP flows after a change in the cluster, and the queries for new
+    /// flows are fruitless.
     pub futile_udp_queries_per_second: u32,
     /// The maximum burst of queries about one listener's UDP flows.
     pub futile_udp_query_burst: u32,

@@ -2,14 +2,14 @@
 //!
 //! A local IP (LIP) is an address that directors use as the source of full-NAT and tunnel packets. A bucket is one of
 //! 64 hash values of the client's address, port and protocol. A port class belongs to a (LIP, backend, bucket) triple.
-//! The class contains the ports from 1024 up whose low six bits equal the bucket, which are about a thousand ports. A
-//! port is free if the shared session index has no entry for the backend's replies to that port. This module therefore
-//! need not track free ports. It keeps only rotating cursors, so that a recently used port is the last to be tried.
+//! The class contains about a thousand ports: those from 1024 up whose low six bits equal the bucket. A port is free if
+//! the shared session index has no entry for the backend's replies to that port. This module therefore need not track
+//! free ports. It keeps only rotating cursors, so that a recently used port is the last to be tried.
 //!
-//! Each class has two halves, and a director prefers the half that matches the parity of its incarnation, the number
-//! that distinguishes its successive starts. After an unclean shutdown, the director cannot determine which ports of
-//! its previous half are still in use. It is therefore *confined* to the new half until it has learned of the old
-//! sessions or they have ended.
+//! Each class has two halves, and a director prefers a different half each time it starts. The parity of its
+//! *incarnation*, a count of its starts, selects the half. After an unclean shutdown, the director cannot determine
+//! which ports of its previous half are still in use. It is therefore *confined* to the new half until it has learned
+//! of the old sessions or they have ended.
 
 use std::hash::Hasher;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -52,8 +52,8 @@ impl PortCursors {
         }
     }
 
-    /// Raises the incarnation, but never lowers it. Until Raft has committed the director's current start, the cluster
-    /// state may still hold an earlier incarnation, whose half of the ports must be avoided.
+    /// Raises the incarnation, but never lowers it. Until Raft has committed the log entry that records this start of
+    /// the director, the cluster state may still hold an earlier incarnation, whose half of the ports must be avoided.
     pub fn set_incarnation(&self, incarnation: u64) {
         self.incarnation.fetch_max(incarnation, Ordering::Relaxed);
     }

@@ -33,8 +33,8 @@ struct Health {
     failures: AtomicU64,
 }
 
-/// Runs the daemon until SIGTERM or SIGINT. The BPF programs stay attached afterwards, so connections keep their client
-/// address across a restart of the daemon.
+/// Runs the daemon until SIGTERM or SIGINT. The BPF programs stay attached afterwards, so they keep showing servers the
+/// clients' addresses while the daemon restarts.
 pub async fn run(config: Config) -> anyhow::Result<()> {
     let started = Instant::now();
     let health = Arc::new(Health::default());

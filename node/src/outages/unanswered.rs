@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn floods_exempt_pairs_and_old_connections_are_not_outages() {
+    fn no_outage_for_a_flood_an_exempt_pair_or_old_connections() {
         // There are three cases: a flood of which few packets are answered; a pair that is exempt from evaluation, such
         // as one-way UDP or an unhealthy backend; and client packets that all belong to old connections.
         for (rule, new) in [(FULL_NAT, [9_999, 9_999, 1]), (None, [9, 9, 0]), (DNAT, [0, 99, 0])] {

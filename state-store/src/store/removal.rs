@@ -48,7 +48,7 @@ impl Store {
         member: &Member,
         director: DirectorId,
     ) -> Option<Objection> {
-        // The state machine itself refuses to remove the last member, with a clearer message.
+        // Skip this check for the last member. The state machine refuses that removal with a more specific message.
         let view = self.shared.published.view().filter(|v| v.cluster.members.len() > 1)?;
         let conf = member.control.states[0].conf();
         let to_directors = |half: &[u64]| half.iter().map(|r| view.control_director(*r)).collect();

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use holdfast_schema::cluster::DirectorId;
 
 /// The time for which a witness must have been in sync with every owner before its denials are authoritative, in
-/// milliseconds. The delay is long enough for two more batches, so that registrations that were in flight have arrived.
+/// milliseconds. The delay lets the copies of new sessions that were still in flight arrive.
 pub const SETTLING_MS: u64 = 10;
 
 /// The longest permitted gap between an owner's batches, in milliseconds. It is three times

@@ -2,11 +2,11 @@
 //! is a session that has not been replicated yet. A witness is a director that keeps a copy of a young session in
 //! memory. A *registration* is the message that gives a witness this copy.
 //!
-//! Two streams can keep a session from a witness. The first is the control stream from the session's director to the
-//! witness, which carries the registrations. The second is the Raft leader's log stream to a witness that has
-//! restarted. A restarted director sends no heartbeats until it has received the log entry that records its start. If
-//! that entry is delayed, the director is declared down and receives no more registrations. A stall of any other stream
-//! does not justify the loss of a session.
+//! A stall of either of two streams can prevent a registration. The first is the control stream from the session's
+//! director to the witness, which carries the registrations. The second is the Raft leader's log stream to a witness
+//! that has restarted. A restarted director sends no heartbeats until it has received the log entry that records its
+//! start. If that entry is delayed, the director is declared down and receives no more registrations. The simulation
+//! permits the loss of a young session after a stall of these two streams, but of no other.
 //!
 //! The loss of a young session is permitted if stalled streams affect all its witnesses. Each stream must have stalled
 //! before the registration was due. The stream must also still be stalled, or have resumed too recently for the
@@ -45,7 +45,8 @@ impl World {
         let control_stalled =
             |witness: u32| self.was_stalled((id, witness, Stream::Control), deadline_us);
         match witnesses.is_empty() {
-            // A director that has no witness could have registered the session with any other director.
+            // No witness was available. Any other director could have been one, so the loss is permitted only if the
+            // start of every other director was still unrecorded.
             true => (1..=self.plan.directors).filter(|other| *other != id).all(unrecorded),
             false => witnesses
                 .into_iter()
@@ -55,8 +56,8 @@ impl World {
     }
 
     /// Whether a witness received no registrations because the log entry that records its start is stalled or has only
-    /// just arrived. `process` is the sender of the registrations, which has just ended. A sender stops sending
-    /// registrations only once it sees that the witness has been declared down.
+    /// just arrived. `process` sent the registrations and has just ended. A sender stops sending registrations only
+    /// once it sees that the witness has been declared down.
     fn is_start_unrecorded(&self, witness: u32, process: &Process, deadline_us: u64) -> bool {
         let Some(leader) = process.store.control_leader() else { return false };
         let stream = (leader.0, witness, Stream::Log);
@@ -164,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn only_stalled_log_stream_from_leader_delays_record_of_restart() {
+    fn restart_is_recorded_late_only_if_the_leaders_log_stream_stalls() {
         assert!(!unrecorded(true, 14 * S), "the follower is not declared down yet");
         assert!(unrecorded(true, 17 * S - S / 2));
         assert!(unrecorded(true, 17 * S + S / 4), "the entry has only just arrived");

@@ -10,8 +10,9 @@
 //! - A segment whose sequence numbers are far from all known numbers of the connection. Initial sequence numbers come
 //!   from a hash and a clock (RFC 6528), so another connection's numbers seldom match. The segments of a
 //!   high-throughput session that moves to this director may not match either, which costs that session one query.
-//! - For a closed session, only a mismatching segment from the client or, with `dnat`, a mismatching SYN-ACK. The
-//!   client's segment causes a query even if this director saw the session recently, or knows no sequence numbers.
+//! - For a closed session, a mismatching segment from the client. It causes a query even if this director saw the
+//!   session recently, and also if the record has no sequence numbers to compare it with. With `dnat`, a mismatching
+//!   SYN-ACK causes a query too. No other packet of a closed session does.
 //! - For a session that one endpoint has closed, a mismatching segment from the client. It causes a query even if this
 //!   director saw the session recently, because the other endpoint may have closed through another director.
 //! - For an open session, a SYN or SYN-ACK that does not belong to the session's handshake.
@@ -22,10 +23,11 @@
 //! ([`contradicts_record`]). Such a segment is not forwarded, because the record's backend would reset the newer
 //! connection.
 //!
-//! Heavy traffic in one direction does not contradict a record, but heavy traffic in both directions can. So in place
-//! of a contradicting segment, the director sends the backend a probe, a bare ACK that makes the backend report its
-//! sequence numbers ([`super::tcp_probe`]). Backend segments are always forwarded, and their sequence numbers are
-//! replicated at once. The client's retransmission then matches the updated record.
+//! A record can also be contradicted falsely, if heavy traffic has advanced the sequence numbers of both directions
+//! since the record was written. So in place of a contradicting segment, the director sends the backend a probe, a bare
+//! ACK that makes the backend report its sequence numbers ([`super::tcp_probe`]). Backend segments are always
+//! forwarded, and their sequence numbers are replicated at once. The client's retransmission then matches the updated
+//! record.
 //!
 //! Packets that match the record are always forwarded, and so are the last segments of a closing connection.
 

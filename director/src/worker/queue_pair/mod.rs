@@ -6,8 +6,9 @@
 //! happens to each frame, rewrites a forwarded frame in place. The frame is then sent from the same chunk.
 //!
 //! The XDP program forwards some packets inside the kernel (the fast lane) and passes the others to the worker. It may
-//! put a number, called a ticket, in front of a packet that it passes. The worker reports the ticket once the packet
-//! has left, so that later packets in the fast lane do not overtake that packet.
+//! put a number, called a ticket, in front of a packet that it passes. The worker reports the ticket to the XDP program
+//! once the packet has left. Until then, the program passes the flow's later packets to the worker too, so that they
+//! cannot overtake that packet.
 
 mod reassembly;
 

@@ -30,7 +30,7 @@ pub struct World {
     name: String,
     cgroup: PathBuf,
     folder: tempfile::TempDir,
-    /// The name of the directory for pinned BPF objects. A different name gives an independent installation.
+    /// The name of the directory for pinned BPF objects. Agents with different names do not share programs or maps.
     pub installation: &'static str,
     agent: Option<Child>,
     servers: Vec<Child>,
