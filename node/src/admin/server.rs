@@ -4,7 +4,7 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use axum::extract::{DefaultBodyLimit, Request, State};
@@ -88,10 +88,8 @@ async fn enforce_limits(State(api): State<Api>, request: Request, next: Next) ->
         let message = format!("{MAX_CONCURRENT_REQUESTS} requests are already in progress");
         return ApiError::new(ErrorCode::Unavailable, message, "try again").into_response();
     };
-    let in_progress = &api.node.counters.admin_in_progress;
-    in_progress.fetch_add(1, Ordering::Relaxed);
-    let result = tokio::time::timeout(DEADLINE, next.run(request)).await;
-    in_progress.fetch_sub(1, Ordering::Relaxed);
+    let response = count_while_running(&api.node.counters.admin_in_progress, next.run(request));
+    let result = tokio::time::timeout(DEADLINE, response).await;
     match result {
         Ok(response) => response,
         Err(_) => {
@@ -99,6 +97,19 @@ async fn enforce_limits(State(api): State<Api>, request: Request, next: Next) ->
             ApiError::new(ErrorCode::Unavailable, message, "see `holdfast status`").into_response()
         }
     }
+}
+
+/// Counts `work` in `gauge` until it completes or is dropped. A request is dropped when its client disconnects.
+async fn count_while_running<T>(gauge: &AtomicU64, work: impl Future<Output = T>) -> T {
+    struct Decrement<'g>(&'g AtomicU64);
+    impl Drop for Decrement<'_> {
+        fn drop(&mut self) {
+            self.0.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+    gauge.fetch_add(1, Ordering::Relaxed);
+    let _decrement = Decrement(gauge);
+    work.await
 }
 
 /// Binds the socket, with read and write access for owner and group only. A stale socket left by a dead daemon is
@@ -132,5 +143,20 @@ pub fn bind(path: &Path) -> io::Result<UnixListener> {
 pub async fn run(listener: UnixListener, node: Arc<Node>) {
     if let Err(error) = axum::serve(listener, router(node)).await {
         tracing::error!(%error, "the admin API server stopped");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn abandoned_request_is_no_longer_counted() {
+        let gauge = AtomicU64::new(0);
+        let mut request = Box::pin(count_while_running(&gauge, std::future::pending::<()>()));
+        assert!(futures_util::FutureExt::now_or_never(&mut request).is_none());
+        assert_eq!(gauge.load(Ordering::Relaxed), 1);
+        drop(request);
+        assert_eq!(gauge.load(Ordering::Relaxed), 0);
     }
 }
