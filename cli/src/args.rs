@@ -1,15 +1,15 @@
 //! Defines the command line. The doc comments on commands and options are the `--help` text, and docs/cli.md is
 //! generated from them.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use holdfast_schema::admin::{Endpoint, SESSION_STATES};
-use holdfast_schema::config::keys::{BACKEND, HEALTH, LISTENER};
 
-use crate::values::{self, MillisOrNever};
+use crate::flags::{self, Flags, Unset};
+use crate::values;
 
 /// Layer-4 load balancing whose connections do not break
 ///
@@ -221,37 +221,18 @@ pub enum ListenerCommand {
         /// The listener's name
         #[arg(value_parser = values::name)]
         name: String,
-        /// The virtual IP that clients connect to
-        #[arg(long, value_parser = values::address)]
-        vip: IpAddr,
-        /// The port that clients connect to
-        #[arg(long, value_parser = values::number::<u16>(&LISTENER, "port"))]
-        port: u16,
-        /// The transport protocol
-        #[arg(long, default_value = "tcp", value_parser = values::keyword(&LISTENER, "protocol"))]
-        protocol: &'static str,
-        /// The server group whose backends receive the sessions
-        #[arg(long, value_parser = values::name)]
-        group: String,
         #[command(flatten)]
-        policy: ListenerPolicy,
+        flags: Flags<flags::NewListener>,
     },
     /// Change a listener; settings that you omit keep their values
     Set {
         /// The listener's name
         #[arg(value_parser = values::name)]
         name: String,
-        /// The virtual IP that clients connect to
-        #[arg(long, value_parser = values::address)]
-        vip: Option<IpAddr>,
-        /// The port that clients connect to
-        #[arg(long, value_parser = values::number::<u16>(&LISTENER, "port"))]
-        port: Option<u16>,
-        /// The server group whose backends receive the sessions
-        #[arg(long, value_parser = values::name)]
-        group: Option<String>,
         #[command(flatten)]
-        policy: ListenerPolicy,
+        flags: Flags<flags::ChangedListener>,
+        #[command(flatten)]
+        unset: Unset,
         #[command(flatten)]
         force: Force,
     },
@@ -265,46 +246,6 @@ pub enum ListenerCommand {
     },
 }
 
-#[derive(Args, Debug)]
-pub struct ListenerPolicy {
-    /// How packets reach the backends
-    #[arg(long, value_parser = values::keyword(&LISTENER, "mode"))]
-    pub mode: Option<&'static str>,
-    /// How the backend for a new session is selected
-    #[arg(long, value_parser = values::keyword(&LISTENER, "scheduler"))]
-    pub scheduler: Option<&'static str>,
-    /// Age at which a session is replicated: a duration, 0 (immediately) or `never`
-    #[arg(long, value_name = "DURATION",
-          value_parser = values::millis_or_never(&LISTENER, "replicate-after"))]
-    pub replicate_after: Option<MillisOrNever>,
-    /// How long a session may be idle before it expires
-    #[arg(long, value_name = "DURATION",
-          value_parser = values::millis(&LISTENER, "idle-timeout"))]
-    pub idle_timeout: Option<u32>,
-    /// Action for a TCP packet whose session exists on no director
-    #[arg(long, value_parser = values::keyword(&LISTENER, "unknown-session"))]
-    pub unknown_session: Option<&'static str>,
-    /// Action for the first datagram of an unknown UDP flow
-    #[arg(long, value_parser = values::keyword(&LISTENER, "new-udp"))]
-    pub new_udp: Option<&'static str>,
-    /// The tunnel to the backends, with mode `dsr-tunnel`
-    #[arg(long, value_parser = values::keyword(&LISTENER, "tunnel"))]
-    pub tunnel: Option<&'static str>,
-    /// How backends learn the client's address
-    #[arg(long, value_parser = values::keyword(&LISTENER, "client-address"))]
-    pub client_address: Option<&'static str>,
-    /// Largest TCP segment that either side may announce
-    #[arg(long, value_name = "BYTES", value_parser = values::number::<u16>(&LISTENER, "mss"))]
-    pub mss: Option<u16>,
-    /// Delay before connections to an unhealthy backend are reset: a duration or `never`
-    #[arg(long, value_name = "DURATION",
-          value_parser = values::millis_or_never(&LISTENER, "reset-dead-after"))]
-    pub reset_dead_after: Option<MillisOrNever>,
-    /// Whether the XDP program may forward the listener's established sessions
-    #[arg(long, value_name = "true|false")]
-    pub fast_lane: Option<bool>,
-}
-
 /// Server groups.
 #[derive(Subcommand, Debug)]
 pub enum GroupCommand {
@@ -316,15 +257,21 @@ pub enum GroupCommand {
         #[arg(value_parser = values::name)]
         name: String,
         #[command(flatten)]
-        health: HealthArgs,
+        flags: Flags<flags::Group>,
+        #[command(flatten, next_help_heading = "Health check")]
+        health: Flags<flags::Health>,
     },
-    /// Change a group's health check; settings that you omit keep their values
+    /// Change a group or its health check; settings that you omit keep their values
     Set {
         /// The group's name
         #[arg(value_parser = values::name)]
         name: String,
         #[command(flatten)]
-        health: HealthArgs,
+        unset: Unset,
+        #[command(flatten)]
+        flags: Flags<flags::Group>,
+        #[command(flatten, next_help_heading = "Health check")]
+        health: Flags<flags::Health>,
     },
     /// Remove a group and its backends; refused while they have sessions, unless forced
     Remove {
@@ -334,37 +281,6 @@ pub enum GroupCommand {
         #[command(flatten)]
         force: Force,
     },
-}
-
-#[derive(Args, Debug)]
-pub struct HealthArgs {
-    /// How the backends are checked
-    #[arg(long, value_name = "TYPE", value_parser = values::keyword(&HEALTH, "type"))]
-    pub health: Option<&'static str>,
-    /// Time between two checks of a backend
-    #[arg(long, value_name = "DURATION", value_parser = values::millis(&HEALTH, "interval"))]
-    pub interval: Option<u32>,
-    /// Time after which a check counts as failed
-    #[arg(long, value_name = "DURATION", value_parser = values::millis(&HEALTH, "timeout"))]
-    pub timeout: Option<u32>,
-    /// Successes in a row that make a backend healthy
-    #[arg(long, value_name = "N", value_parser = values::number::<u8>(&HEALTH, "rise"))]
-    pub rise: Option<u8>,
-    /// Failures in a row that make a backend unhealthy
-    #[arg(long, value_name = "N", value_parser = values::number::<u8>(&HEALTH, "fall"))]
-    pub fall: Option<u8>,
-    /// The port to check, if not the backend's own
-    #[arg(long, value_name = "PORT", value_parser = values::number::<u16>(&HEALTH, "port"))]
-    pub health_port: Option<u16>,
-    /// The request path (http)
-    #[arg(long)]
-    pub path: Option<String>,
-    /// The `Host` header (http)
-    #[arg(long)]
-    pub host: Option<String>,
-    /// The expected status (http)
-    #[arg(long, value_parser = values::number::<u16>(&HEALTH, "status"))]
-    pub status: Option<u16>,
 }
 
 /// Backends.
@@ -380,21 +296,24 @@ pub enum BackendCommand {
     Add {
         #[command(flatten)]
         id: BackendId,
-        /// The backend's address and port
-        #[arg(value_parser = values::socket)]
+        /// The backend's address, with or without a port
+        #[arg(value_parser = values::endpoint)]
         address: SocketAddr,
-        /// The backend's share of new sessions, relative to the other backends of the group
-        #[arg(long, default_value_t = 100,
-              value_parser = values::number::<u16>(&BACKEND, "weight"))]
-        weight: u16,
+        #[command(flatten)]
+        flags: Flags<flags::Backend>,
+        #[command(flatten, next_help_heading = "Overrides of the group's health check")]
+        health: Flags<flags::Health>,
     },
-    /// Change a backend's weight
+    /// Change a backend; settings that you omit keep their values
     Set {
         #[command(flatten)]
         id: BackendId,
-        /// The backend's relative share of new sessions; with 0 it receives none
-        #[arg(long, value_parser = values::number::<u16>(&BACKEND, "weight"))]
-        weight: u16,
+        #[command(flatten)]
+        unset: Unset,
+        #[command(flatten)]
+        flags: Flags<flags::Backend>,
+        #[command(flatten, next_help_heading = "Overrides of the group's health check")]
+        health: Flags<flags::Health>,
     },
     /// Stop sending new sessions to a backend; existing sessions continue
     Drain {

@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use holdfast_schema::config::keys::{HEALTH, Key};
 use holdfast_schema::config::{
-    BackendSpec, ClusterSpec, GroupSpec, HealthCheck, HealthSpec, ListenerOptions, ListenerSpec,
-    ReplicateAfter, format_millis,
+    BackendSpec, CheckType, ClusterSpec, DiscoverySpec, GroupSpec, HealthSpec, Keys, ListenerSpec,
+    Settings, endpoint_text, format_millis,
 };
 use serde::Serialize;
 
@@ -55,15 +56,17 @@ pub fn changes(old: &ClusterSpec, new: &ClusterSpec) -> Vec<Change> {
     let (old_items, new_items) =
         (by_name(&old.groups, |g| &g.name), by_name(&new.groups, |g| &g.name));
     compare(&mut found, "group", &old_items, &new_items, group, |old, new| {
-        let mut details = Vec::new();
+        let mut details = differences(old, new);
         push_if_changed(&mut details, "health", health(&old.health), health(&new.health));
         details
     });
-    let (old_items, new_items) = (backends(old), backends(new));
-    compare(&mut found, "backend", &old_items, &new_items, backend, backend_changes);
+    let (old_items, new_items) = (members(old, |g| &g.backends), members(new, |g| &g.backends));
+    compare(&mut found, "backend", &old_items, &new_items, backend, differences);
+    let (old_items, new_items) = (members(old, |g| &g.discovery), members(new, |g| &g.discovery));
+    compare(&mut found, "discovery", &old_items, &new_items, source, differences);
     let (old_items, new_items) =
         (by_name(&old.listeners, |l| &l.name), by_name(&new.listeners, |l| &l.name));
-    compare(&mut found, "listener", &old_items, &new_items, listener, listener_changes);
+    compare(&mut found, "listener", &old_items, &new_items, listener, differences);
     found
 }
 
@@ -97,9 +100,20 @@ fn by_name<T>(all: &[T], name: impl Fn(&T) -> &String) -> BTreeMap<String, &T> {
     all.iter().map(|item| (name(item).clone(), item)).collect()
 }
 
-fn backends(spec: &ClusterSpec) -> BTreeMap<String, &BackendSpec> {
-    let full_name = |g: &'_ GroupSpec, b: &BackendSpec| format!("{}/{}", g.name, b.name);
-    spec.groups.iter().flat_map(|g| g.backends.iter().map(move |b| (full_name(g, b), b))).collect()
+/// The backends or the discovery sources of all groups, by their full names.
+fn members<T: Keys>(spec: &ClusterSpec, of: fn(&GroupSpec) -> &Vec<T>) -> BTreeMap<String, &T> {
+    let full_name = |group: &GroupSpec, item: &T| {
+        let name = item.get("name");
+        format!(
+            "{}/{}",
+            group.name,
+            name.as_ref().and_then(|name| name.as_text()).unwrap_or_default()
+        )
+    };
+    spec.groups
+        .iter()
+        .flat_map(|g| of(g).iter().map(move |item| (full_name(g, item), item)))
+        .collect()
 }
 
 fn compare<T>(
@@ -148,100 +162,70 @@ pub fn variant_name<T: Serialize>(value: &T) -> String {
     }
 }
 
-/// Formats a `replicate-after` value, for example as `3s`, `0` or `never`.
-pub fn replicate_after(after: ReplicateAfter) -> String {
-    match after {
-        ReplicateAfter::Millis(millis) => format_millis(millis),
-        ReplicateAfter::Never => "never".to_owned(),
-    }
+/// Describes each key whose value differs, except nested tables.
+fn differences<T: Settings>(old: &T, new: &T) -> Vec<String> {
+    let changed = T::section().keys().filter(|key| !key.is_nested() && !old.same(new, key.name));
+    let shown = |key: &Key, settings: &T| key.display(settings.get(key.name).as_ref());
+    changed.map(|key| format!("{}: {} -> {}", key.name, shown(key, old), shown(key, new))).collect()
+}
+
+/// Lists the keys that differ from their defaults, each after a comma. `described` selects the keys to omit.
+fn other_keys<T: Settings>(settings: &T, described: impl Fn(&Key) -> bool) -> String {
+    let defaults = T::default();
+    let keys = T::section().keys().filter(|key| !key.is_nested() && !described(key));
+    let changed = keys.filter(|key| !settings.same(&defaults, key.name));
+    changed
+        .map(|key| format!(", {} {}", key.name, key.display(settings.get(key.name).as_ref())))
+        .collect()
 }
 
 fn listener(l: &ListenerSpec) -> String {
-    let front = std::net::SocketAddr::new(l.vip, l.port);
-    format!("{} {front} to group {}", l.protocol, l.group)
-}
-
-fn listener_changes(old: &ListenerSpec, new: &ListenerSpec) -> Vec<String> {
-    let mut details = Vec::new();
-    push_if_changed(&mut details, "vip", old.vip, new.vip);
-    push_if_changed(&mut details, "port", old.port, new.port);
-    push_if_changed(&mut details, "protocol", old.protocol, new.protocol);
-    push_if_changed(&mut details, "group", old.group.clone(), new.group.clone());
-    push_if_changed(&mut details, "mode", variant_name(&old.mode), variant_name(&new.mode));
-    let after = replicate_after;
-    push_if_changed(
-        &mut details,
-        "replicate-after",
-        after(old.replicate_after),
-        after(new.replicate_after),
-    );
-    let idle = |l: &ListenerSpec| format_millis(l.idle_timeout_ms);
-    push_if_changed(&mut details, "idle-timeout", idle(old), idle(new));
-    push_if_changed(
-        &mut details,
-        "unknown-session",
-        variant_name(&old.unknown_session),
-        variant_name(&new.unknown_session),
-    );
-    push_if_changed(
-        &mut details,
-        "new-udp",
-        variant_name(&old.new_udp),
-        variant_name(&new.new_udp),
-    );
-    let (old, new) = (&old.options, &new.options);
-    push_if_changed(&mut details, "tunnel", variant_name(&old.tunnel), variant_name(&new.tunnel));
-    push_if_changed(
-        &mut details,
-        "client-address",
-        variant_name(&old.client_address),
-        variant_name(&new.client_address),
-    );
-    let mss = |o: &ListenerOptions| o.mss.map_or("as announced".to_owned(), |mss| mss.to_string());
-    push_if_changed(&mut details, "mss", mss(old), mss(new));
-    let after =
-        |o: &ListenerOptions| o.reset_dead_after_ms.map_or("never".to_owned(), format_millis);
-    push_if_changed(&mut details, "reset-dead-after", after(old), after(new));
-    push_if_changed(&mut details, "fast-lane", old.fast_lane, new.fast_lane);
-    details
+    let others = other_keys(l, |key| key.since < 4 || key.name == "ports");
+    format!("{} {} to group {}{others}", l.protocol, l.front(), l.group)
 }
 
 fn group(g: &GroupSpec) -> String {
-    format!("health {}", health(&g.health))
+    format!("health {}{}", health(&g.health), other_keys(g, |key| key.name == "name"))
 }
 
 /// Summarises a health check, for example as `http :8080 /healthz every 2s within 1s, rise 2 fall 3`.
 pub fn health(health: &HealthSpec) -> String {
-    let port = |port: &Option<u16>| port.map(|p| format!(" :{p}")).unwrap_or_default();
-    let check = match &health.check {
-        HealthCheck::None => return "none".to_owned(),
-        HealthCheck::Tcp { port: p } => format!("tcp{}", port(p)),
-        HealthCheck::Http { port: p, path, host, status } => {
-            let host = host.as_ref().map(|h| format!(" host {h}")).unwrap_or_default();
-            let status = status.map(|s| format!(" status {s}")).unwrap_or_default();
-            format!("http{} {path}{host}{status}", port(p))
-        }
-    };
+    let check = &health.check;
+    let mut text = check.kind.word().to_owned();
+    if check.kind == CheckType::None {
+        return text;
+    }
+    text.extend(check.port.map(|port| format!(" :{port}")));
+    if HEALTH.key("path").is_some_and(|path| health.objection(path).is_none()) {
+        text += &format!(" {}", check.path);
+    }
+    text.extend(check.host.as_ref().map(|host| format!(" host {host}")));
+    text.extend(check.status.as_ref().map(|status| format!(" status {status}")));
     let (interval, timeout) = (format_millis(health.interval_ms), format_millis(health.timeout_ms));
-    format!("{check} every {interval} within {timeout}, rise {} fall {}", health.rise, health.fall)
+    let others = other_keys(health, |key| key.since == 1);
+    format!(
+        "{text} every {interval} within {timeout}, rise {} fall {}{others}",
+        health.rise, health.fall
+    )
 }
 
 fn backend(b: &BackendSpec) -> String {
     let drains = if b.draining { ", draining" } else { "" };
-    format!("{} weight {}{drains}", b.address, b.weight)
+    let others = other_keys(b, |key| key.since == 1);
+    format!("{} weight {}{drains}{others}", endpoint_text(b.address), b.weight)
 }
 
-fn backend_changes(old: &BackendSpec, new: &BackendSpec) -> Vec<String> {
-    let mut details = Vec::new();
-    push_if_changed(&mut details, "address", old.address, new.address);
-    push_if_changed(&mut details, "weight", old.weight, new.weight);
-    push_if_changed(&mut details, "drain", old.draining, new.draining);
-    details
+fn source(source: &DiscoverySpec) -> String {
+    format!(
+        "{}{}",
+        source.kind.word(),
+        other_keys(source, |key| matches!(key.name, "name" | "type"))
+    )
 }
 
 #[cfg(test)]
 mod tests {
-    use holdfast_schema::config::{parse_cluster, reference::EXAMPLE_CLUSTER};
+    use holdfast_schema::config::{ReplicateAfter, parse_cluster, reference::EXAMPLE_CLUSTER};
 
     use super::*;
 

@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use holdfast_schema::admin::{ChangeResponse, ConfigChange, ConfigDocument};
+use holdfast_schema::admin::{ChangeResponse, ConfigChange, ConfigDocument, Status};
+use holdfast_schema::config::keys::{KEY_LEVEL, UNREPORTED_KEY_LEVEL};
 use holdfast_schema::config::{ClusterSpec, SpecError, validate, warnings};
 use hyper::Method;
 
@@ -19,26 +20,49 @@ pub async fn current(client: &Client) -> Result<Response<ConfigDocument>, Failur
     client.get("/v1/config").await
 }
 
-/// Writes a configuration. The cluster rejects the write unless its current revision is still `revision`.
+/// Builds the request that replaces the configuration in `current`. Fails if the director does not support one of the
+/// keys, because the director would ignore that key.
+async fn request(
+    client: &Client,
+    current: &ConfigDocument,
+    spec: ClusterSpec,
+    force: Option<String>,
+) -> Result<ConfigChange, Failure> {
+    if let Some(key) = spec.keys_above(current.key_level.unwrap_or(UNREPORTED_KEY_LEVEL)).first() {
+        let director = client.get::<Status>("/v1/status").await?.value.director;
+        let message = format!("director {director} does not support {key}");
+        return Err(Failure::precondition(
+            message,
+            "upgrade all directors first; nothing was changed",
+        ));
+    }
+    Ok(ConfigChange {
+        expected_revision: current.revision,
+        spec,
+        key_level: Some(KEY_LEVEL),
+        force,
+    })
+}
+
+/// Writes a configuration. The cluster rejects the write unless its revision is still that of `current`.
 pub async fn put(
     client: &Client,
-    revision: u64,
+    current: &ConfigDocument,
     spec: ClusterSpec,
     force: Option<String>,
 ) -> Result<Response<ChangeResponse>, Failure> {
-    let change = ConfigChange { expected_revision: revision, spec, force };
-    client.send(Method::PUT, "/v1/config", &change).await
+    client.send(Method::PUT, "/v1/config", &request(client, current, spec, force).await?).await
 }
 
 /// Asks the cluster whether it would accept this configuration. A rejection is returned as the same error that [`put`]
 /// would return. Returns `Ok(false)` if the director's version of Holdfast does not support this check.
 pub async fn validate_on_cluster(
     client: &Client,
-    revision: u64,
+    current: &ConfigDocument,
     spec: ClusterSpec,
     force: Option<String>,
 ) -> Result<bool, Failure> {
-    let change = ConfigChange { expected_revision: revision, spec, force };
+    let change = request(client, current, spec, force).await?;
     match client.send::<ChangeResponse>(Method::POST, "/v1/config/check", &change).await {
         Ok(_) => Ok(true),
         Err(failure) if failure.code() == "not-found" => Ok(false),
@@ -70,7 +94,7 @@ pub async fn edit(
             return Err(Failure::spec(&errors));
         }
         let notes = new_errors(&warnings(&document.spec), warnings(&spec));
-        match put(client, document.revision, spec, force.clone()).await {
+        match put(client, &document, spec, force.clone()).await {
             Ok(response) => {
                 for note in notes.iter().filter(|_| !output.is_json()) {
                     output.note(&format!("note: {} ({})", note.message, note.hint));

@@ -10,6 +10,7 @@ mod commands;
 mod diff;
 mod edit;
 mod failure;
+mod flags;
 mod output;
 mod passphrase;
 mod private_file;

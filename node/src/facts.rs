@@ -181,7 +181,13 @@ mod tests {
     fn listener_facts_include_backends_mss_and_timeout() {
         let mut cluster = cluster();
         let address: SocketAddr = "10.0.0.1:80".parse().unwrap();
-        let spec = BackendSpec { name: "b1".to_owned(), address, weight: 0, draining: true };
+        let spec = BackendSpec {
+            name: "b1".to_owned(),
+            address,
+            weight: 0,
+            draining: true,
+            ..Default::default()
+        };
         for name in ["web", "unused"] {
             let backends =
                 [("b1".to_owned(), Backend { id: BackendId(7), spec: spec.clone() })].into();
@@ -189,6 +195,7 @@ mod tests {
                 name: name.to_owned(),
                 health: Default::default(),
                 backends: vec![spec.clone()],
+                ..Default::default()
             };
             cluster.groups.insert(name.to_owned(), Group { id: GroupId(1), spec, backends });
         }

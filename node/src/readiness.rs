@@ -31,6 +31,11 @@ pub fn local_problems(node: &Node) -> Vec<String> {
             }
         }
     }
+    // A director that ignored a key would handle connections differently from the other directors. The check is slow
+    // with many backends, so it is skipped unless the tables show that there is such a key.
+    if node.forwarder.get().is_some_and(|forwarder| forwarder.tables().has_unknown_keys) {
+        problems.extend(crate::admin::key_support::own_problem(&cluster.spec));
+    }
     problems.extend(node.network.borrow().problems(&cluster.vips()));
     match node.health.runner.unchecked() {
         0 => {}

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_schema::config::keys::KEY_LEVEL;
 use holdfast_schema::format::Format;
 
 use crate::health::service::broadcast;
@@ -36,6 +37,7 @@ pub fn build(node: &Node) -> Summary {
         table_hash: tables.as_ref().map_or(0, |t| t.hash),
         caught_up: node.store.caught_up().is_ok(),
         reads: Format::NEWEST,
+        key_level: Some(KEY_LEVEL),
         holds_format: node.format_hold.is_held(),
         certificate_ends_s: node.store.certificate_expiry_s(),
     }

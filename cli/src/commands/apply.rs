@@ -55,8 +55,7 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     }
     let force = args.force.force;
     if args.dry_run {
-        let validated =
-            edit::validate_on_cluster(client, document.revision, checked.spec, force).await?;
+        let validated = edit::validate_on_cluster(client, &document, checked.spec, force).await?;
         report["judged"] = validated.into();
         if !validated && !output.is_json() {
             output.note(
@@ -72,7 +71,7 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     if needs_confirmation {
         confirm()?;
     }
-    let response = edit::put(client, document.revision, checked.spec, force).await;
+    let response = edit::put(client, &document, checked.spec, force).await;
     let response = response.map_err(|failure| match failure.code() {
         "revision-conflict" => failure.with_hint(
             "the configuration changed after the difference was shown; apply the file again",

@@ -1,7 +1,7 @@
 //! Implements `holdfast backend`, which lists, adds, changes, drains and removes backends.
 
 use holdfast_schema::admin::Status;
-use holdfast_schema::config::{BackendSpec, ClusterSpec};
+use holdfast_schema::config::{BackendSpec, ClusterSpec, GroupSpec, Value as KeyValue};
 use serde_json::{Value, json};
 
 use super::listener::already_exists;
@@ -9,31 +9,54 @@ use super::{Context, group, node, status, unknown_name};
 use crate::args::{BackendCommand, BackendId};
 use crate::edit;
 use crate::failure::Failure;
+use crate::flags::{self, Flags};
 
 pub async fn run(context: &Context, command: BackendCommand) -> Result<(), Failure> {
     match command {
         BackendCommand::List { group } => list(context, group.as_deref()).await,
-        BackendCommand::Add { id, address, weight } => {
+        BackendCommand::Add { id, address, flags, health } => {
             let mut backend = BackendSpec::new(&id.name, address);
-            backend.weight = weight;
+            flags.apply(&mut backend)?;
+            backend.health = health.fields.clone();
             let message = format!("backend {id} added");
             edit::edit(&context.client, context.output, None, &message, |spec| {
                 let group = group::find(spec, &id.group)?;
                 if group.backends.iter().any(|b| b.name == id.name) {
-                    let hint = format!(
-                        "change its weight with `holdfast backend set {} {}`",
-                        id.group, id.name
-                    );
+                    let hint =
+                        format!("change it with `holdfast backend set {} {}`", id.group, id.name);
                     return Err(already_exists(&format!("backend \"{id}\""), hint));
                 }
                 group.backends.push(backend.clone());
-                Ok(())
+                check_overrides(group, &id, &health)
             })
             .await
         }
-        BackendCommand::Set { id, weight } => {
-            let message = format!("backend {id} has weight {weight}");
-            change(context, &id, &message, |b| b.weight = weight).await
+        BackendCommand::Set { id, unset, flags, health } => {
+            unset.validate::<flags::Backend, flags::Health>()?;
+            let message =
+                match (flags.fields.get("weight"), flags.fields.len() + health.fields.len()) {
+                    (_, 0) if unset.is_empty() => {
+                        return Err(Failure::usage(
+                            "no setting was given",
+                            "for example, add --weight 50",
+                        ));
+                    }
+                    (Some(KeyValue::Number(weight)), 1) => {
+                        format!("backend {id} has weight {weight}")
+                    }
+                    _ => format!("backend {id} changed"),
+                };
+            edit::edit(&context.client, context.output, None, &message, |spec| {
+                let backend = find(spec, &id)?;
+                unset.apply::<flags::Backend>(backend);
+                flags.apply(backend)?;
+                for key in unset.keys::<flags::Health>() {
+                    backend.health.remove(key.name);
+                }
+                backend.health.extend(health.fields.clone());
+                check_overrides(group::find(spec, &id.group)?, &id, &health)
+            })
+            .await
         }
         BackendCommand::Drain { id } => {
             let message = format!(
@@ -55,6 +78,16 @@ pub async fn run(context: &Context, command: BackendCommand) -> Result<(), Failu
             .await
         }
     }
+}
+
+/// Fails if one of the given overrides of a backend's health check has no effect.
+fn check_overrides(
+    group: &GroupSpec,
+    id: &BackendId,
+    given: &Flags<flags::Health>,
+) -> Result<(), Failure> {
+    let backend = group.backends.iter().find(|backend| backend.name == id.name);
+    backend.map_or(Ok(()), |backend| given.check(&group.health_of(backend)))
 }
 
 impl std::fmt::Display for BackendId {

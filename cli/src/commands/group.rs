@@ -1,23 +1,24 @@
 //! Implements `holdfast group`, which lists, adds, changes and removes groups of backends.
 
-use holdfast_schema::config::{ClusterSpec, GroupSpec, HealthCheck, HealthSpec};
+use holdfast_schema::config::{ClusterSpec, GroupSpec, Settings};
 use serde_json::json;
 
 use super::listener::already_exists;
 use super::{Context, unknown_name};
-use crate::args::{GroupCommand, HealthArgs};
+use crate::args::GroupCommand;
 use crate::diff::health as health_text;
 use crate::edit;
 use crate::failure::Failure;
+use crate::flags::{self, Flags};
 use crate::table::Table;
 
 pub async fn run(context: &Context, command: GroupCommand) -> Result<(), Failure> {
     let Context { output, client } = context;
     match command {
         GroupCommand::List => list(context).await,
-        GroupCommand::Add { name, health } => {
+        GroupCommand::Add { name, flags, health } => {
             let mut group = GroupSpec::new(&name);
-            set(&mut group.health, &health)?;
+            set(&mut group, &flags, &health)?;
             edit::edit(client, *output, None, &format!("group {name} added"), |spec| {
                 if spec.groups.iter().any(|g| g.name == name) {
                     let hint = format!("change it with `holdfast group set {name}`");
@@ -28,9 +29,13 @@ pub async fn run(context: &Context, command: GroupCommand) -> Result<(), Failure
             })
             .await
         }
-        GroupCommand::Set { name, health } => {
+        GroupCommand::Set { name, unset, flags, health } => {
+            unset.validate::<flags::Group, flags::Health>()?;
             edit::edit(client, *output, None, &format!("group {name} changed"), |spec| {
-                set(&mut find(spec, &name)?.health, &health)
+                let group = find(spec, &name)?;
+                unset.apply::<flags::Group>(group);
+                unset.apply::<flags::Health>(&mut group.health);
+                set(group, &flags, &health)
             })
             .await
         }
@@ -66,55 +71,15 @@ pub fn find<'s>(spec: &'s mut ClusterSpec, name: &str) -> Result<&'s mut GroupSp
     }
 }
 
-fn set(health: &mut HealthSpec, args: &HealthArgs) -> Result<(), Failure> {
-    match (args.health, &health.check) {
-        (None, _)
-        | (Some("tcp"), HealthCheck::Tcp { .. })
-        | (Some("http"), HealthCheck::Http { .. }) => {}
-        (Some("tcp"), _) => health.check = HealthCheck::Tcp { port: None },
-        (Some("http"), _) => {
-            let (port, host, status) = (None, None, None);
-            health.check = HealthCheck::Http { port, path: "/".to_owned(), host, status };
-        }
-        (Some(_), _) => health.check = HealthCheck::None,
-    }
-    let HealthArgs { health_port, path, host, status, .. } = args;
-    let http_only = path.is_some() || host.is_some() || status.is_some();
-    match &mut health.check {
-        HealthCheck::Http { port, path: p, host: h, status: s } => {
-            *port = health_port.or(*port);
-            *s = status.or(*s);
-            if let Some(host) = host {
-                *h = Some(host.clone());
-            }
-            if let Some(path) = path {
-                p.clone_from(path);
-            }
-        }
-        _ if http_only => {
-            return Err(Failure::usage(
-                "--path, --host and --status belong to HTTP checks",
-                "add --health http",
-            ));
-        }
-        HealthCheck::Tcp { port } => *port = health_port.or(*port),
-        HealthCheck::None if health_port.is_some() => {
-            return Err(Failure::usage(
-                "--health-port has no effect without a check",
-                "add --health tcp or --health http",
-            ));
-        }
-        HealthCheck::None => {}
-    }
-    health.interval_ms = args.interval.unwrap_or(health.interval_ms);
-    health.timeout_ms = match args.timeout {
-        Some(timeout) => timeout,
-        // If only the interval is given, the timeout is capped at the new interval, as in configuration files.
-        None if args.interval.is_some() => health.timeout_ms.min(health.interval_ms),
-        None => health.timeout_ms,
-    };
-    health.rise = args.rise.unwrap_or(health.rise);
-    health.fall = args.fall.unwrap_or(health.fall);
+fn set(
+    group: &mut GroupSpec,
+    flags: &Flags<flags::Group>,
+    health: &Flags<flags::Health>,
+) -> Result<(), Failure> {
+    flags.apply(group)?;
+    health.apply(&mut group.health)?;
+    // After a change of the check's type, the settings of the previous type no longer apply.
+    group.health.reset_ineffective(&|_| false);
     Ok(())
 }
 

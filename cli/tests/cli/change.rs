@@ -166,7 +166,10 @@ fn groups_and_backends_are_added_changed_and_removed() {
     let health = last_put_body(&fake)["spec"]["groups"][1]["health"].clone();
     assert_eq!(
         (&health["check"], &health["fall"]),
-        (&json!({ "type": "tcp", "port": 81 }), &json!(9))
+        (
+            &json!({ "type": "tcp", "port": 81, "path": "/", "host": null, "status": null }),
+            &json!(9)
+        )
     );
     fake.run(&["group", "set", "api", "--health", "none"]).ok();
     assert_eq!(

@@ -154,7 +154,7 @@ fn wrong_usage_exits_with_2() {
         ],
         &["group", "add", "g", "--path", "/up"],
         &["group", "add", "g", "--health", "none", "--health-port", "5"],
-        &["backend", "add", "g", "b", "10.0.0.1"],
+        &["backend", "add", "g", "b", "10.0.0.1:0"],
         &["backend", "set", "g", "b", "--weight", "1001"],
         &["session", "list", "--client", "nobody"],
         &["session", "list", "--backend", "web"],
@@ -175,7 +175,10 @@ fn wrong_usage_exits_with_2() {
     }
     let add = ["listener", "add", "x", "--port", "80", "--group", "g", "--vip"];
     for (args, remedy) in [
-        (&["backend", "add", "g", "b", "10.0.0.1"][..], "add the port: \"10.0.0.1:8080\""),
+        (
+            &["backend", "add", "g", "b", "web1:80"][..],
+            "for a host name, add a [[group.discovery]]",
+        ),
         (&["backend", "add", "g", "b", "2001:db8::5"], "add the port: \"[2001:db8::5]:8080\"\n"),
         (&["backend", "add", "g", "b", "2001:db8::5:80"], "or \"[2001:db8::5]:80\""),
         (&["backend", "add", "g", "b", "web1:80"], "names are not resolved"),
@@ -195,7 +198,7 @@ fn invalid_listener_values_are_rejected_with_a_reason() {
     let add = ["listener", "add", "x", "--vip", "203.0.113.1", "--port", "80", "--group", "g"];
     for (flag, value, reason) in [
         ("--mode", "dsr-l3", "cannot be \"dsr-l3\""),
-        ("--scheduler", "least-connections", "only `maglev` is supported"),
+        ("--scheduler", "least-connection", "did you mean \"least-connections\"?"),
         ("--mode", "fullnat", "cannot be \"fullnat\" (did you mean \"full-nat\"?)"),
         ("--replicate-after", "3", "a number alone has no unit; write `3ms` or `3s`"),
         ("--idle-timeout", "1ms", "it must be from 100ms to 7d"),

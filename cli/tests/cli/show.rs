@@ -252,8 +252,8 @@ fn configuration_is_shown_as_tables_and_toml() {
     assert_eq!(
         fake.run(&["listener", "list"]).ok(),
         "\
-LISTENER  PROTOCOL  VIP               GROUP  MODE      REPLICATE AFTER  IDLE TIMEOUT  UNKNOWN
-web       tcp       203.0.113.10:443  web    full-nat  3s               15m           reset
+LISTENER  PROTOCOL  VIP               GROUP  MODE      REPLICATE AFTER  IDLE TIMEOUT  UNKNOWN  SCHEDULER  PERSISTENCE
+web       tcp       203.0.113.10:443  web    full-nat  3s               15m           reset    maglev     -
 "
     );
     assert_eq!(

@@ -131,7 +131,7 @@ impl Run {
         Run {
             lab: director(&setup, 1),
             previous: None,
-            oracle: Oracle::new(setup),
+            oracle: Oracle::new(setup.clone()),
             setup,
             tally: Tally::default(),
             flows: Default::default(),

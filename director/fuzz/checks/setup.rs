@@ -31,7 +31,7 @@ pub const VARIANTS: [(ForwardingMode, ClientAddress, Tunnel); 8] = [
     (ForwardingMode::DsrTunnel, ClientAddress::None, Tunnel::Gue),
 ];
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Setup {
     pub mode: ForwardingMode,
     pub options: ListenerOptions,
@@ -96,7 +96,7 @@ impl Setup {
         for (protocol, id) in [Protocol::Tcp, Protocol::Udp].into_iter().zip(LISTENER.0..) {
             let (name, vip) = (format!("fuzz-{protocol}"), self.vip());
             let mut spec = ListenerSpec::new(&name, vip.ip(), vip.port(), protocol, "fuzz");
-            (spec.mode, spec.options) = (self.mode, self.options);
+            (spec.mode, spec.options) = (self.mode, self.options.clone());
             cluster.listeners.insert(name, Listener { id: ListenerId(id), spec });
         }
         (cluster.next.listener, cluster.next.group, cluster.next.backend) = (22, 10, 21);

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use ahash::RandomState;
 use holdfast_schema::cluster::{BackendId, ClusterState, DirectorId, Group, GroupId};
+use holdfast_schema::config::keys::KEY_LEVEL;
 use holdfast_schema::config::{
     ClientAddress, ListenerOptions, NewUdp, ReplicateAfter, Tunnel, UnknownSession,
 };
@@ -77,6 +78,7 @@ impl ForwardingTables {
             revision: cluster.revision,
             health_version: 0,
             hash: 0,
+            has_unknown_keys: !cluster.spec.keys_above(KEY_LEVEL).is_empty(),
             bucket_key: cluster.bucket_key,
             shards: cluster.shards.clone(),
             boot_counts: cluster.members.values().map(|m| (m.id, m.incarnation)).collect(),
@@ -175,7 +177,7 @@ fn listeners(
                 idle_timeout_ms: spec.idle_timeout_ms,
                 unknown_session: spec.unknown_session,
                 new_udp: spec.new_udp,
-                options: spec.options,
+                options: spec.options.clone(),
                 group,
                 scheduler: group.and_then(|id| schedulers.get(&id).cloned()),
             }
@@ -192,8 +194,8 @@ fn listeners(
 /// existing text.
 /// Every configuration that an older software release can read then keeps its hash.
 fn option_bytes(options: &ListenerOptions) -> String {
-    // The pattern has no `..`, so that a new field causes a compile error until this function handles it.
-    let ListenerOptions { fast_lane, reset_dead_after_ms, tunnel, client_address, mss } = *options;
+    let ListenerOptions { fast_lane, reset_dead_after_ms, tunnel, client_address, mss, .. } =
+        *options;
     // The first release had no options, and behaved as these values do.
     if (fast_lane, reset_dead_after_ms, tunnel, client_address, mss)
         == (true, None, Tunnel::Ipip, ClientAddress::None, None)
@@ -211,6 +213,7 @@ fn option_bytes(options: &ListenerOptions) -> String {
         ClientAddress::None => "None",
         ClientAddress::Toa => "Toa",
         ClientAddress::ProxyV2 => "ProxyV2",
+        ClientAddress::ProxyV1 => "ProxyV1",
     };
     format!(
         "ListenerOptions {{ fast_lane: {fast_lane}, reset_dead_after_ms: {reset}, tunnel: {tunnel}, \

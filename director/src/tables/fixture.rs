@@ -40,8 +40,13 @@ pub(crate) fn cluster(weights: &[u16]) -> ClusterState {
             let name = format!("b{id}");
             let [_, _, high, low] = id.to_be_bytes();
             let address = format!("198.51.{high}.{low}:8080").parse().unwrap();
-            let spec =
-                BackendSpec { name: name.clone(), address, weight: *weight, draining: false };
+            let spec = BackendSpec {
+                name: name.clone(),
+                address,
+                weight: *weight,
+                draining: false,
+                ..Default::default()
+            };
             (name, Backend { id: BackendId(id), spec })
         })
         .collect();
@@ -49,6 +54,7 @@ pub(crate) fn cluster(weights: &[u16]) -> ClusterState {
         name: "web".into(),
         health: HealthSpec::default(),
         backends: backends.values().map(|b| b.spec.clone()).collect(),
+        ..Default::default()
     };
     let listener = ListenerSpec::new("http", VIP.parse().unwrap(), 80, Protocol::Tcp, "web");
     let lips = (1..=4).map(|n: u32| {

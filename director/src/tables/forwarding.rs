@@ -110,6 +110,8 @@ pub struct ForwardingTables {
     /// Hash of everything that determines how new sessions are handled. It is equal on all directors with the same
     /// revision and health version. It does not cover LIP ownership or next hops.
     pub hash: u64,
+    /// Whether the configuration has keys that only a later release supports.
+    pub has_unknown_keys: bool,
     pub(super) bucket_key: BucketKey,
     pub(super) shards: ShardTable,
     /// The number of times that each director in the cluster has started.

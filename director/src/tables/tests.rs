@@ -88,34 +88,34 @@ fn hash_changes_with_table_contents() {
 #[test]
 fn hash_values_match_the_previous_release() {
     use ForwardingMode::{Dnat, DsrL2, DsrTunnel, FullNat};
-    let default = ListenerOptions::default();
+    let default = ListenerOptions::default;
     let all = ListenerOptions {
         fast_lane: false,
         reset_dead_after_ms: Some(u32::MAX),
         client_address: ClientAddress::ProxyV2,
         mss: Some(536),
-        ..default
+        ..default()
     };
     let cases = [
-        (FullNat, default, 0xea76_846b_4dfe_6eae),
-        (Dnat, default, 0x5e70_5e6d_6d67_fc61),
-        (DsrL2, ListenerOptions { fast_lane: false, ..default }, 0x23ef_0f6f_2be2_e7b3),
+        (FullNat, default(), 0xea76_846b_4dfe_6eae),
+        (Dnat, default(), 0x5e70_5e6d_6d67_fc61),
+        (DsrL2, ListenerOptions { fast_lane: false, ..default() }, 0x23ef_0f6f_2be2_e7b3),
         (
             FullNat,
-            ListenerOptions { reset_dead_after_ms: Some(0), ..default },
+            ListenerOptions { reset_dead_after_ms: Some(0), ..default() },
             0x2b9a_af22_b0be_70eb,
         ),
-        (DsrTunnel, ListenerOptions { tunnel: Tunnel::Gre, ..default }, 0xd6a6_60fd_58f7_92ad),
-        (DsrTunnel, ListenerOptions { tunnel: Tunnel::Gue, ..default }, 0xd86c_b613_9b37_6dc2),
+        (DsrTunnel, ListenerOptions { tunnel: Tunnel::Gre, ..default() }, 0xd6a6_60fd_58f7_92ad),
+        (DsrTunnel, ListenerOptions { tunnel: Tunnel::Gue, ..default() }, 0xd86c_b613_9b37_6dc2),
         (
             FullNat,
-            ListenerOptions { client_address: ClientAddress::Toa, ..default },
+            ListenerOptions { client_address: ClientAddress::Toa, ..default() },
             0x0129_e45d_c526_84b3,
         ),
-        (FullNat, ListenerOptions { mss: Some(1_400), ..default }, 0x1afd_b8ea_35ea_d990),
+        (FullNat, ListenerOptions { mss: Some(1_400), ..default() }, 0x1afd_b8ea_35ea_d990),
         (FullNat, all, 0x3474_60c8_3ea5_a6b4),
     ];
-    let hashes = cases.map(|(mode, options, _)| {
+    let hashes = cases.clone().map(|(mode, options, _)| {
         let mut state = cluster(&[1, 2, 3]);
         let spec = &mut state.listeners.get_mut("http").unwrap().spec;
         (spec.mode, spec.options) = (mode, options);

@@ -26,8 +26,13 @@ pub fn cluster(vip: SocketAddr, lips: &[IpAddr], backends: &[SocketAddr]) -> Clu
         .zip(backends)
         .map(|(n, address)| {
             let name = format!("backend-{n}");
-            let spec =
-                BackendSpec { name: name.clone(), address: *address, weight: 1, draining: false };
+            let spec = BackendSpec {
+                name: name.clone(),
+                address: *address,
+                weight: 1,
+                draining: false,
+                ..Default::default()
+            };
             (name, Backend { id: BackendId(n), spec })
         })
         .collect();
@@ -38,6 +43,7 @@ pub fn cluster(vip: SocketAddr, lips: &[IpAddr], backends: &[SocketAddr]) -> Clu
             name: "group".into(),
             health: HealthSpec::default(),
             backends: backends.values().map(|b| b.spec.clone()).collect(),
+            ..Default::default()
         },
         backends,
     };

@@ -327,7 +327,7 @@ proptest! {
         (mode, ipv6, options) in listeners(),
         script in vec((inputs(), damage()), 1..25),
     ) {
-        let mut case = Case::new(mode, ipv6, options);
+        let mut case = Case::new(mode, ipv6, options.clone());
         let tunnel = (mode == ForwardingMode::DsrTunnel).then_some(options.tunnel);
         let mut all = Vec::<Vec<u8>>::new();
         for (input, damage) in script {

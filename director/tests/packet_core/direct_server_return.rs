@@ -25,7 +25,7 @@ fn direct_server_return_preserves_packets() {
     {
         for tunnel in tunnels {
             let options = ListenerOptions { tunnel, ..Default::default() };
-            let mut case = Case::new(ForwardingMode::DsrTunnel, ipv6, options);
+            let mut case = Case::new(ForwardingMode::DsrTunnel, ipv6, options.clone());
             let sent = case.to_vip(protocol, (SYN, 100, 0), b"payload");
             // Ethernet padding is not encapsulated.
             let got = case.lab.sent(&[write(&sent), vec![0x5a; 5]].concat());
@@ -199,7 +199,7 @@ fn tunnel_path_mtu_is_reported_to_clients() {
     let kinds = [(Tunnel::Ipip, 0), (Tunnel::Gre, 4), (Tunnel::Gue, 8)];
     for (ipv6, (tunnel, shim)) in family_pairs().flat_map(|ipv6| kinds.map(|kind| (ipv6, kind))) {
         let options = ListenerOptions { tunnel, ..Default::default() };
-        let mut case = Case::new(ForwardingMode::DsrTunnel, ipv6, options);
+        let mut case = Case::new(ForwardingMode::DsrTunnel, ipv6, options.clone());
         let sent = case.to_vip(Protocol::Tcp, (SYN, 100, 0), &[7; 900]);
         let wrapped = case.lab.sent(&write(&sent));
         let (lip, ..) = decapsulate(&wrapped, tunnel, ipv6.0, CLASS);

@@ -185,7 +185,7 @@ impl Case {
         for (protocol, id) in [(Protocol::Tcp, 20), (Protocol::Udp, 21)] {
             let name = format!("modes-{protocol}");
             let mut spec = ListenerSpec::new(&name, vip.ip(), vip.port(), protocol, "modes");
-            (spec.mode, spec.options) = (mode, options);
+            (spec.mode, spec.options) = (mode, options.clone());
             cluster.listeners.insert(name, Listener { id: ListenerId(id), spec });
         }
         (cluster.next.listener, cluster.next.group, cluster.next.backend) = (22, 10, 21);

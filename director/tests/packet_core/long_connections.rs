@@ -31,7 +31,7 @@ fn upload(case: &mut Case, mode: ForwardingMode, tcp: (u8, u32, u32)) -> (Parsed
 fn carry_past_the_wrap(mode: ForwardingMode, ipv6: (bool, bool), listener: ListenerOptions) {
     let name = format!("{mode:?} {ipv6:?} {listener:?}");
     let director = || {
-        let mut case = Case::new(mode, ipv6, listener);
+        let mut case = Case::new(mode, ipv6, listener.clone());
         case.lab.skip_counter_slot_checks();
         case
     };

@@ -86,6 +86,7 @@ pub fn cluster() -> ClusterState {
                 address: (*address, BACKEND_PORT).into(),
                 weight: 1,
                 draining: false,
+                ..Default::default()
             })
             .collect();
         let numbered = specs
@@ -95,7 +96,12 @@ pub fn cluster() -> ClusterState {
                 (spec.name.clone(), Backend { id: BackendId(backends), spec: spec.clone() })
             })
             .collect();
-        let spec = GroupSpec { name: name.into(), health: HealthSpec::default(), backends: specs };
+        let spec = GroupSpec {
+            name: name.into(),
+            health: HealthSpec::default(),
+            backends: specs,
+            ..Default::default()
+        };
         (name.to_owned(), Group { id: GroupId(id), spec, backends: numbered })
     };
     let groups: BTreeMap<String, Group> = [

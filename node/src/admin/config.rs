@@ -12,6 +12,7 @@ use holdfast_schema::admin::{
     ChangeResponse, ConfigChange, ConfigDocument, ErrorCode, SessionCount,
 };
 use holdfast_schema::cluster::{ClusterState, ControlCommand, RequestId};
+use holdfast_schema::config::keys::KEY_LEVEL;
 use holdfast_schema::config::{ClusterSpec, ListenerSpec, validate};
 use holdfast_schema::format::Format;
 use holdfast_schema::session::ForwardingMode;
@@ -21,6 +22,7 @@ use holdfast_state_store::{StoreError, control};
 
 use super::cluster::COMMAND_TIMEOUT;
 use super::error::{ApiError, into_revision};
+use super::key_support;
 use super::omitted_keys::SubmittedChange;
 use super::quorum;
 use super::server::Api;
@@ -33,7 +35,11 @@ use crate::sessions::gather;
 /// `GET /v1/config`
 pub async fn read(State(api): State<Api>) -> Result<Json<ConfigDocument>, ApiError> {
     let cluster = api.node.cluster().ok_or(StoreError::NotMember)?;
-    Ok(Json(ConfigDocument { revision: cluster.revision, spec: cluster.spec.clone() }))
+    Ok(Json(ConfigDocument {
+        revision: cluster.revision,
+        spec: cluster.spec.clone(),
+        key_level: Some(KEY_LEVEL),
+    }))
 }
 
 /// `PUT /v1/config`
@@ -71,7 +77,7 @@ pub fn tunnel_mtu_problems(node: &Node, spec: &ClusterSpec) -> Vec<String> {
 }
 
 fn command(change: ConfigChange) -> ControlCommand {
-    let ConfigChange { expected_revision, spec, force } = change;
+    let ConfigChange { expected_revision, spec, force, .. } = change;
     ControlCommand::Configure { expected: expected_revision, spec: Box::new(spec), force }
 }
 
@@ -96,6 +102,7 @@ async fn validate_change(
         let message = format!("as seen from {}: {}", api.node.spec.id, mtu_problems.join("; "));
         return Err(ApiError::new(ErrorCode::Invalid, message, "nothing was changed"));
     }
+    key_support::require(&api.node, &cluster, &change.spec)?;
     let required = change.spec.required_format();
     if required > cluster.format {
         let waits_for = format::status(&api.node, &cluster).waits_for;
@@ -111,8 +118,7 @@ async fn validate_change(
 /// The error for a configuration that needs a newer format than the cluster uses.
 fn format_too_old_error(required: Format, current: Format, waits_for: &[String]) -> ApiError {
     let message = format!(
-        "IPv6, modes other than full-nat and the newer options of listeners need format {required}, and the cluster is \
-         at format {current}"
+        "this configuration needs format {required}, and the cluster is at format {current}"
     );
     let hint = match waits_for {
         [] => "all directors support that format: the cluster will switch to it within a minute or two".to_owned(),
@@ -163,13 +169,12 @@ fn breaks_sessions(old: &ListenerSpec, new: &ListenerSpec) -> Option<&'static st
 /// removed, because existing sessions refer to the old ID.
 fn removed(cluster: &ClusterState, spec: &ClusterSpec) -> ResourceSet {
     let mut removed_items = ResourceSet::default();
-    for (name, listener) in &cluster.listeners {
+    for listener in cluster.listeners.values() {
         let old = &listener.spec;
-        let kept = spec.listeners.iter().any(|new| {
-            new.name == *name
-                && breaks_sessions(old, new).is_none()
-                && (new.vip, new.port, new.protocol) == (old.vip, old.port, old.protocol)
-        });
+        let kept = spec
+            .listeners
+            .iter()
+            .any(|new| old.continues_as(new) && breaks_sessions(old, new).is_none());
         if !kept {
             removed_items.listeners.insert(listener.id);
         }
@@ -262,11 +267,13 @@ mod tests {
             address: "10.0.0.1:80".parse().unwrap(),
             weight: 100,
             draining: false,
+            ..Default::default()
         };
         let group = GroupSpec {
             name: "web".to_owned(),
             health: Default::default(),
             backends: vec![backend.clone()],
+            ..Default::default()
         };
         let listeners = cluster.listeners.values().map(|l| l.spec.clone()).collect();
         cluster.spec = ClusterSpec { listeners, groups: vec![group.clone()], ..cluster.spec };
@@ -351,7 +358,10 @@ mod tests {
         );
         let attempt = |cluster: &ClusterState, expected_revision, spec: &ClusterSpec| {
             let spec = spec.clone();
-            dry_run(cluster, command(ConfigChange { expected_revision, spec, force: None }))
+            dry_run(
+                cluster,
+                command(ConfigChange { key_level: None, expected_revision, spec, force: None }),
+            )
         };
         let before = cluster.clone();
         assert_eq!(attempt(&cluster, 1, &spec).unwrap(), 2);

@@ -5,6 +5,7 @@ mod backup;
 mod cluster;
 mod config;
 pub mod error;
+pub mod key_support;
 mod omitted_keys;
 mod quorum;
 mod recovery;

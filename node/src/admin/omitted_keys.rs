@@ -1,18 +1,17 @@
 //! Completes a configuration written by a client that does not support every key.
 //!
 //! A client of an older software release reads the configuration, changes something and writes back only the keys that
-//! it supports. Such omissions are unintentional, so a listener keeps its current values for the omitted keys.
-
-use std::collections::BTreeSet;
+//! it supports. Such omissions are unintentional, so listeners, groups, health checks and backends keep their current
+//! values for the omitted keys. A key level is a version of the set of configuration keys.
 
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::rejection::BytesRejection;
 use holdfast_schema::admin::{ConfigChange, ErrorCode};
 use holdfast_schema::cluster::ClusterState;
-use holdfast_schema::config::ListenerOptions;
-use serde::Deserialize;
-use serde_json::{Map, Value};
+use holdfast_schema::config::keys::{KEY_LEVEL, Key};
+use holdfast_schema::config::{GroupSpec, Settings};
+use serde_json::Value;
 
 use super::cluster::body;
 use super::error::ApiError;
@@ -20,19 +19,50 @@ use super::error::ApiError;
 /// A configuration change as the client sent it.
 pub struct SubmittedChange {
     change: ConfigChange,
-    /// The keys that the client sent for each listener, in the order of the listeners in the configuration.
-    present_keys: Vec<BTreeSet<String>>,
+    /// The request's body, which shows the keys that are present. It is `Null` if the client names its key level.
+    json: Value,
 }
 
-/// The request body, parsed a second time to find out which keys are present.
-#[derive(Deserialize)]
-struct Keys {
-    spec: ListenerKeys,
+/// Copies the keys that a client omitted.
+struct Completer {
+    client_level: Option<u16>,
+    /// Whether the client omitted any key of an existing item.
+    any_omitted: bool,
 }
 
-#[derive(Deserialize)]
-struct ListenerKeys {
-    listeners: Vec<Map<String, Value>>,
+impl Completer {
+    /// Completes one item. `objects` are the JSON objects that hold the item's keys.
+    fn complete<T: Settings>(&mut self, new: &mut T, current: &T, objects: &[&Value]) {
+        let level = self.client_level;
+        let is_omitted = |key: &&Key| match level {
+            Some(level) => key.since > level,
+            None => key.since > 1 && objects.iter().all(|object| object.get(key.field).is_none()),
+        };
+        for key in T::section().keys().filter(is_omitted) {
+            self.any_omitted = true;
+            new.set(key.name, current.get(key.name).as_ref());
+        }
+    }
+
+    fn complete_group(&mut self, group: &mut GroupSpec, cluster: &ClusterState, json: &Value) {
+        let Some(current) = cluster.groups.get(&group.name) else { return };
+        for (index, source) in group.discovery.iter_mut().enumerate() {
+            if let Some(current) = current.spec.discovery.iter().find(|s| s.name == source.name) {
+                self.complete(source, current, &[&json["discovery"][index]]);
+            }
+        }
+        self.complete(group, &current.spec, &[json]);
+        self.complete(
+            &mut group.health,
+            &current.spec.health,
+            &[&json["health"], &json["health"]["check"]],
+        );
+        for (index, backend) in group.backends.iter_mut().enumerate() {
+            if let Some(current) = current.backends.get(&backend.name) {
+                self.complete(backend, &current.spec, &[&json["backends"][index]]);
+            }
+        }
+    }
 }
 
 impl SubmittedChange {
@@ -41,30 +71,28 @@ impl SubmittedChange {
         let bad = |message| ApiError::new(ErrorCode::BadRequest, message, "");
         let bytes = request.map_err(|rejection| bad(rejection.body_text()))?;
         let change: ConfigChange = body(Json::from_bytes(&bytes))?;
-        let keys: Keys = body(Json::from_bytes(&bytes))?;
-        let present_keys =
-            keys.spec.listeners.into_iter().map(|l| l.into_iter().map(|(key, _)| key));
-        Ok(SubmittedChange { change, present_keys: present_keys.map(Iterator::collect).collect() })
+        let json =
+            if change.key_level.is_some() { Value::Null } else { body(Json::from_bytes(&bytes))? };
+        Ok(SubmittedChange { change, json })
     }
 
-    /// Returns the change, with omitted listener options filled in from `cluster`.
+    /// Returns the change, with omitted keys filled in from `cluster`.
     pub fn complete(self, cluster: &ClusterState) -> Result<ConfigChange, ApiError> {
-        let SubmittedChange { mut change, present_keys } = self;
-        let mut any_omitted = false;
-        for (listener, present_keys) in change.spec.listeners.iter_mut().zip(&present_keys) {
-            let Some(current) = cluster.listeners.get(&listener.name) else { continue };
-            let mut options = fields(&listener.options)?;
-            for (key, value) in fields(&current.spec.options)? {
-                if !present_keys.contains(&key) {
-                    options.insert(key, value);
-                    any_omitted = true;
-                }
+        let SubmittedChange { mut change, json } = self;
+        if change.key_level >= Some(KEY_LEVEL) {
+            return Ok(change);
+        }
+        let mut completer = Completer { client_level: change.key_level, any_omitted: false };
+        for (index, listener) in change.spec.listeners.iter_mut().enumerate() {
+            if let Some(current) = cluster.listeners.get(&listener.name) {
+                completer.complete(listener, &current.spec, &[&json["spec"]["listeners"][index]]);
             }
-            listener.options =
-                serde_json::from_value(Value::Object(options)).map_err(internal_error)?;
+        }
+        for (index, group) in change.spec.groups.iter_mut().enumerate() {
+            completer.complete_group(group, cluster, &json["spec"]["groups"][index]);
         }
         // Filled-in values must come from the revision that the change was made against.
-        if any_omitted && change.expected_revision != cluster.revision {
+        if completer.any_omitted && change.expected_revision != cluster.revision {
             let message = format!(
                 "the configuration is at revision {} here, the change was made against {}",
                 cluster.revision, change.expected_revision
@@ -76,19 +104,13 @@ impl SubmittedChange {
     }
 }
 
-fn fields(options: &ListenerOptions) -> Result<Map<String, Value>, ApiError> {
-    serde_json::to_value(options).and_then(serde_json::from_value).map_err(internal_error)
-}
-
-fn internal_error(error: serde_json::Error) -> ApiError {
-    ApiError::new(ErrorCode::Internal, error.to_string(), "")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::announce::desired::tests::cluster;
-    use holdfast_schema::config::{ClientAddress, ListenerSpec};
+    use holdfast_schema::config::{
+        CheckType, ClientAddress, ListenerOptions, ListenerSpec, Scheduler,
+    };
     use serde_json::json;
 
     /// The listener keys that release 0.1.0 (commit `9c75bef`) supports.
@@ -165,15 +187,13 @@ mod tests {
         let mut listener = first_release_listener(&cluster);
         listener["mss"] = Value::Null;
         listener["fast_lane"] = json!(true);
-        let kept = cluster.spec.listeners[0].options;
+        let kept = cluster.spec.listeners[0].options.clone();
         let options = ListenerOptions { mss: None, fast_lane: true, ..kept };
         assert_eq!(listener_after_change(&cluster, 1, listener).unwrap().options, options);
         let mut all = cluster.spec.listeners[0].clone();
         all.options = ListenerOptions::default();
         let written = serde_json::to_value(&all).unwrap();
-        assert_eq!(listener_after_change(&cluster, 1, written.clone()).unwrap(), all);
-        // If no key is omitted, `complete` accepts a wrong revision. Raft checks the revision when applying the change.
-        assert_eq!(listener_after_change(&cluster, 9, written).unwrap(), all);
+        assert_eq!(listener_after_change(&cluster, 1, written).unwrap(), all);
     }
 
     #[test]
@@ -186,6 +206,45 @@ mod tests {
                     .0;
             assert_eq!(refused.code, ErrorCode::RevisionConflict);
         }
+    }
+
+    #[test]
+    fn newer_keys_are_kept_unless_client_knows_them() {
+        let mut cluster = cluster_with_options();
+        let mut group = GroupSpec::new("g");
+        group
+            .backends
+            .push(holdfast_schema::config::BackendSpec::new("b", "10.0.0.1:80".parse().unwrap()));
+        group.health.check.kind = CheckType::Http;
+        cluster.spec.groups = vec![group.clone()];
+        let plain = cluster.spec.clone();
+        (group.slow_start_ms, group.backends[0].backup) = (5_000, true);
+        group.health.check.method = Some("HEAD".to_owned());
+        let backend = holdfast_schema::cluster::Backend {
+            id: Default::default(),
+            spec: group.backends[0].clone(),
+        };
+        let backends = [("b".to_owned(), backend)].into();
+        let stored = holdfast_schema::cluster::Group {
+            id: Default::default(),
+            spec: group.clone(),
+            backends,
+        };
+        cluster.groups.insert("g".to_owned(), stored);
+        cluster.listeners.get_mut("web").unwrap().spec.options.scheduler = Scheduler::RoundRobin;
+        let submit = |key_level: Option<u16>| {
+            let body = json!({ "expected_revision": 1, "spec": plain, "key_level": key_level })
+                .to_string();
+            SubmittedChange::read(Ok(body.into())).unwrap().complete(&cluster).unwrap().spec
+        };
+        for older_client in [None, Some(3)] {
+            let spec = submit(older_client);
+            assert_eq!(
+                (&spec.groups[0], spec.listeners[0].options.scheduler),
+                (&group, Scheduler::RoundRobin)
+            );
+        }
+        assert_eq!(submit(Some(KEY_LEVEL)), plain);
     }
 
     #[test]

@@ -84,6 +84,7 @@ mod tests {
                 name: (*name).to_owned(),
                 health: Default::default(),
                 backends: Vec::new(),
+                ..Default::default()
             };
             let backends = (0..*count).map(|n| {
                 let spec = BackendSpec {
@@ -91,6 +92,7 @@ mod tests {
                     address: ([10, 0, 0, 1], n).into(),
                     weight: 100,
                     draining: false,
+                    ..Default::default()
                 };
                 (spec.name.clone(), Backend { id: BackendId(u32::from(n)), spec })
             });

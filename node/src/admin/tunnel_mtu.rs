@@ -54,11 +54,13 @@ mod tests {
                 address: "10.0.0.1:80".parse().unwrap(),
                 weight: 100,
                 draining: false,
+                ..Default::default()
             };
             let groups = vec![GroupSpec {
                 name: listener.group.clone(),
                 health: Default::default(),
                 backends: vec![backend],
+                ..Default::default()
             }];
             let spec = ClusterSpec { listeners: vec![listener], groups, ..cluster().spec };
             problems(&spec, |_| mtu)

@@ -7,7 +7,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use holdfast_schema::config::HealthCheck;
+use holdfast_schema::config::{CheckType, HealthCheck};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -85,21 +85,23 @@ async fn attempt(
     let header: &[u8] = if header { LOCAL_HEADER } else { &[] };
     let mut connection = None;
     let exchange = async {
-        match method {
-            HealthCheck::None => Ok(()),
-            HealthCheck::Tcp { port } => {
+        let HealthCheck { port, path, host, status, .. } = method;
+        match method.kind {
+            CheckType::None => Ok(()),
+            CheckType::Tcp => {
                 let stream = connection.insert(connect(backend, *port).await?);
                 // The backend is healthy even if it has already closed the connection.
                 let _ = stream.write_all(header).await;
                 let _ = stream.shutdown().await;
                 Ok(())
             }
-            HealthCheck::Http { port, path, host, status } => {
+            CheckType::Http => {
                 let stream = connection.insert(connect(backend, *port).await?);
                 let fallback = backend.to_string();
                 let host = host.as_deref().unwrap_or(&fallback);
-                http(stream, header, path, host, *status).await
+                http(stream, header, path, host, status.as_ref().map(|s| s.first())).await
             }
+            _ => Err(Failure::Local("this type of check is not implemented".to_owned())),
         }
     };
     let timed_result = tokio::time::timeout(timeout, exchange).await;
@@ -229,12 +231,16 @@ mod tests {
     }
 
     fn http(status: Option<u16>) -> HealthCheck {
-        HealthCheck::Http { port: None, path: "/up".to_owned(), host: None, status }
+        HealthCheck {
+            path: "/up".to_owned(),
+            status: status.map(holdfast_schema::config::NumberSet::single),
+            ..HealthCheck::new(CheckType::Http)
+        }
     }
 
     #[tokio::test]
     async fn tcp_check_requires_a_connection() {
-        let tcp = HealthCheck::Tcp { port: None };
+        let tcp = HealthCheck::default();
         let (address, _ended) = server(b"").await;
         assert_eq!(result(&tcp, address).await, Ok(()));
         let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
@@ -285,7 +291,7 @@ mod tests {
             "a check that got the wrong status must close cleanly"
         );
         let (greeting_server, mut ended) = server(b"220 mail.example.com ESMTP\r\n").await;
-        assert_eq!(result(&HealthCheck::Tcp { port: None }, greeting_server).await, Ok(()));
+        assert_eq!(result(&HealthCheck::default(), greeting_server).await, Ok(()));
         assert_eq!(
             ended.recv().await,
             Some("closed"),
@@ -346,7 +352,7 @@ mod tests {
     #[tokio::test]
     async fn check_sends_proxy_header_if_backend_expects_it() {
         let (address, mut reports) = selective_server(OK, BAD_REQUEST).await;
-        for method in [HealthCheck::Tcp { port: None }, http(None)] {
+        for method in [HealthCheck::default(), http(None)] {
             let outcome = check(&method, address, &mut ProxyHeader::new(true), TIMEOUT).await;
             assert_eq!((outcome.result, reports.recv().await), (Ok(()), Some(true)));
         }

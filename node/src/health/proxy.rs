@@ -1,7 +1,7 @@
 //! Decides whether a health check starts with a PROXY protocol header. This module does no I/O.
 
 use holdfast_schema::cluster::ClusterState;
-use holdfast_schema::config::{ClientAddress, HealthCheck};
+use holdfast_schema::config::{CheckType, ClientAddress, HealthCheck};
 use holdfast_schema::flow::Protocol;
 
 /// A PROXY protocol version 2 header with the command LOCAL and no addresses. LOCAL means that the director opened the
@@ -18,12 +18,7 @@ pub fn group_expects_header(cluster: &ClusterState, group: &str) -> bool {
 
 /// Whether a check connects to the port that receives clients' connections.
 pub fn checks_service_port(check: &HealthCheck, service_port: u16) -> bool {
-    match check {
-        HealthCheck::None => false,
-        HealthCheck::Tcp { port } | HealthCheck::Http { port, .. } => {
-            port.is_none_or(|port| port == service_port)
-        }
-    }
+    check.kind != CheckType::None && check.port.is_none_or(|port| port == service_port)
 }
 
 /// Tracks whether the health checks of one backend send the PROXY header.
@@ -97,7 +92,7 @@ mod tests {
 
     #[test]
     fn check_on_other_port_does_not_count_as_service_port_check() {
-        let on = |port| checks_service_port(&HealthCheck::Tcp { port }, 443);
+        let on = |port| checks_service_port(&HealthCheck { port, ..Default::default() }, 443);
         assert_eq!([on(None), on(Some(443)), on(Some(8080))], [true, true, false]);
     }
 }

@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use holdfast_schema::cluster::{BackendId, ClusterState};
-use holdfast_schema::config::{HealthCheck, HealthSpec};
+use holdfast_schema::config::{CheckType, HealthSpec};
 use parking_lot::Mutex;
 use rand::Rng;
 use tokio::sync::{Notify, Semaphore};
@@ -109,7 +109,8 @@ impl Runner {
 
     /// Starts checks for the backends in `cluster` and stops all other checks. Must be called within a tokio runtime.
     pub fn configure(self: &Arc<Self>, cluster: &ClusterState) {
-        let checked = cluster.groups.values().filter(|g| g.spec.health.check != HealthCheck::None);
+        let checked =
+            cluster.groups.values().filter(|g| g.spec.health.check.kind != CheckType::None);
         let checks =
             checked.map(|g| pace::required_rate(g.backends.len(), g.spec.health.interval_ms));
         let rate_limit = pace::group_rate_limit(checks.collect());
@@ -179,7 +180,7 @@ impl Runner {
         loop {
             tokio::time::sleep_until(next).await;
             let Some(healthy) = self.health_state(id) else { return };
-            if health.check == HealthCheck::None && healthy == Some(true) {
+            if health.check.kind == CheckType::None && healthy == Some(true) {
                 return;
             }
             // An unhealthy backend that passed its last check needs no permit from its group. Its recovery is therefore
@@ -193,7 +194,7 @@ impl Runner {
                 header.unconfirm();
             }
             let mut checked = check(&health.check, target.address, &mut header, timeout).await;
-            if checked.result.is_ok() && health.check != HealthCheck::None {
+            if checked.result.is_ok() && health.check.kind != CheckType::None {
                 checked.result = self.reach(id, &target, timeout).await;
             }
             failed = checked.result.is_err();
@@ -336,12 +337,29 @@ mod tests {
 
     /// A group of `count` backends at one address, with an HTTP check every `interval_ms`.
     fn group(first: BackendId, count: usize, address: SocketAddr, interval_ms: u32) -> Group {
-        let check =
-            HealthCheck::Http { port: None, path: "/".to_owned(), host: None, status: None };
-        let health = HealthSpec { check, interval_ms, timeout_ms: interval_ms, rise: 2, fall: 2 };
-        let spec = GroupSpec { name: "any".to_owned(), health, backends: Vec::new() };
+        let check = holdfast_schema::config::HealthCheck::new(CheckType::Http);
+        let health = HealthSpec {
+            check,
+            interval_ms,
+            timeout_ms: interval_ms,
+            rise: 2,
+            fall: 2,
+            ..Default::default()
+        };
+        let spec = GroupSpec {
+            name: "any".to_owned(),
+            health,
+            backends: Vec::new(),
+            ..Default::default()
+        };
         let backends = (0..count as u32).map(|n| {
-            let spec = BackendSpec { name: format!("b{n}"), address, weight: 100, draining: false };
+            let spec = BackendSpec {
+                name: format!("b{n}"),
+                address,
+                weight: 100,
+                draining: false,
+                ..Default::default()
+            };
             (spec.name.clone(), Backend { id: BackendId(first.0 + n), spec })
         });
         Group { id: GroupId(first.0), spec, backends: backends.collect() }

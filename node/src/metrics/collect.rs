@@ -422,7 +422,13 @@ mod tests {
         let listener = cluster.listeners.values().next().unwrap().spec.clone();
         let backend = |n: u32, weight, draining| {
             let address = ([10, 0, 0, 1], n as u16).into();
-            let spec = BackendSpec { name: format!("b{n}"), address, weight, draining };
+            let spec = BackendSpec {
+                name: format!("b{n}"),
+                address,
+                weight,
+                draining,
+                ..Default::default()
+            };
             (spec.name.clone(), Backend { id: BackendId(n), spec })
         };
         let backends =
@@ -431,6 +437,7 @@ mod tests {
             name: listener.group.clone(),
             health: Default::default(),
             backends: Vec::new(),
+            ..Default::default()
         };
         let group = Group { id: GroupId(1), spec, backends: backends.into() };
         cluster.groups = [(listener.group.clone(), group)].into();

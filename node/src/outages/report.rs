@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use holdfast_schema::admin::{Outage, OutageKind};
 use holdfast_schema::cluster::{ClusterState, Listener, ListenerId};
-use holdfast_schema::config::HealthCheck;
+use holdfast_schema::config::CheckType;
 use holdfast_schema::session::ForwardingMode;
 use serde::{Deserialize, Serialize};
 
@@ -161,8 +161,8 @@ fn unanswered_finding(
             "the backends' firewalls accept the LIP pool, and that the backends have a route to it"
         }
     };
-    let (health, running) = match group.spec.health.check {
-        HealthCheck::None => (", and the group has no health check", "the backends run, that "),
+    let (health, running) = match group.spec.health.check.kind {
+        CheckType::None => (", and the group has no health check", "the backends run, that "),
         // The remedy still asks whether the backends run, because a slow health check may be failing without having
         // reached the `fall` consecutive failures that mark a backend as unhealthy.
         _ if silent.len() == 1 => {

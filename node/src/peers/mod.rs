@@ -72,6 +72,10 @@ pub struct Summary {
     /// The newest data format that the director can read. The first software release does not send this field.
     #[serde(default)]
     pub reads: Format,
+    /// The director's key level, which determines the configuration keys that it supports. Releases before level 4 do
+    /// not send this field.
+    #[serde(default)]
+    pub key_level: Option<u16>,
     /// Whether an operator has configured this director to keep the cluster at its current data format.
     #[serde(default)]
     pub holds_format: bool,

@@ -53,6 +53,7 @@ fn messages() -> Vec<Message> {
         table_hash: 5,
         caught_up: true,
         reads: Format::FIRST,
+        key_level: None,
         holds_format: false,
         certificate_ends_s: None,
     };

@@ -24,8 +24,11 @@ impl Format {
     pub const SECOND: Format = Format(2);
     /// Adds IPv6, the forwarding modes other than full NAT, and listener options.
     pub const THIRD: Format = Format(3);
+    /// Adds tagged keys to listeners, groups and backends, so that further keys need no new format. Also adds
+    /// discovered backends.
+    pub const FOURTH: Format = Format(4);
     /// The newest format that this release reads and writes.
-    pub const NEWEST: Format = Format::THIRD;
+    pub const NEWEST: Format = Format::FOURTH;
 }
 
 impl Default for Format {

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
+use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 use ipnet::IpNet;
@@ -139,6 +140,37 @@ impl fmt::Display for Prefix {
 impl fmt::Debug for Prefix {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
+    }
+}
+
+/// A list of prefixes. Such a list can be long, so its clones share their memory.
+#[derive(Clone, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(from = "Vec<Prefix>", into = "Vec<Prefix>")]
+pub struct PrefixList(Arc<[Prefix]>);
+
+impl PartialEq for PrefixList {
+    fn eq(&self, other: &PrefixList) -> bool {
+        Arc::ptr_eq(&self.0, &other.0) || self.0 == other.0
+    }
+}
+
+impl std::ops::Deref for PrefixList {
+    type Target = [Prefix];
+
+    fn deref(&self) -> &[Prefix] {
+        &self.0
+    }
+}
+
+impl From<Vec<Prefix>> for PrefixList {
+    fn from(prefixes: Vec<Prefix>) -> PrefixList {
+        PrefixList(prefixes.into())
+    }
+}
+
+impl From<PrefixList> for Vec<Prefix> {
+    fn from(list: PrefixList) -> Vec<Prefix> {
+        list.to_vec()
     }
 }
 

@@ -43,16 +43,14 @@ pub(super) fn configure(
     Ok(None)
 }
 
-/// A listener keeps its ID as long as its name, VIP, port and protocol are unchanged.
+/// A listener keeps its ID as long as its name, VIP and protocol are unchanged and it keeps one of its ports.
 fn assign_listener_ids(
     cluster: &mut ClusterState,
     spec: &ClusterSpec,
 ) -> BTreeMap<String, Listener> {
     let mut listeners = BTreeMap::new();
     for new in &spec.listeners {
-        let existing = cluster.listeners.get(&new.name).filter(|old| {
-            (old.spec.vip, old.spec.port, old.spec.protocol) == (new.vip, new.port, new.protocol)
-        });
+        let existing = cluster.listeners.get(&new.name).filter(|old| old.spec.continues_as(new));
         let id = existing.map(|old| old.id).unwrap_or_else(|| {
             let id = ListenerId(cluster.next.listener);
             cluster.next.listener += 1;

@@ -179,7 +179,9 @@ fn spec(lips_per_director: u16) -> ClusterSpec {
                 address: "10.9.0.1:80".parse().unwrap(),
                 weight: 1,
                 draining: false,
+                ..Default::default()
             }],
+            ..Default::default()
         }],
     }
 }

@@ -9,8 +9,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use holdfast_schema::bucket::BucketKey;
 use holdfast_schema::cluster::{ControlCommand, ControlOutcome, JoinSlot, RequestId};
 use holdfast_schema::config::{
-    BackendSpec, ClientAddress, ClusterSpec, GroupSpec, HealthCheck, HealthSpec, ListenerOptions,
-    ListenerSpec, NewUdp, ReplicateAfter, UnknownSession,
+    BackendSpec, CheckType, ClientAddress, ClusterSpec, GroupSpec, HealthCheck, HealthSpec,
+    ListenerOptions, ListenerSpec, NewUdp, ReplicateAfter, UnknownSession,
 };
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::prefix::Prefix;
@@ -65,12 +65,14 @@ pub fn spec(plan: &Plan, draining: &[u32]) -> ClusterSpec {
             tunnel: plan.forwarding.tunnel,
             ..Default::default()
         },
+        ..Default::default()
     };
     let backends = (0..plan.backends).map(|n| BackendSpec {
         name: format!("b{n}"),
         address: plan.forwarding.backend(n),
         weight: 1,
         draining: draining.contains(&n),
+        ..Default::default()
     });
     ClusterSpec {
         lip_pool: vec![subnet(plan.forwarding.backends, Ipv4Addr::new(10, 9, 0, 0), 26)],
@@ -81,8 +83,12 @@ pub fn spec(plan: &Plan, draining: &[u32]) -> ClusterSpec {
         ],
         groups: vec![GroupSpec {
             name: "backends".to_owned(),
-            health: HealthSpec { check: HealthCheck::None, ..HealthSpec::default() },
+            health: HealthSpec {
+                check: HealthCheck::new(CheckType::None),
+                ..HealthSpec::default()
+            },
             backends: backends.collect(),
+            ..Default::default()
         }],
     }
 }

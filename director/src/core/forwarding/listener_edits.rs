@@ -31,10 +31,10 @@ const MIN_MTU_V4: u16 = 68;
 
 /// The method by which the client's address is passed to a session's backend. A session uses a PROXY header if its
 /// listener did when the session opened, even if the listener is reconfigured later.
-fn address_method(session: &Session<'_>, options: &ListenerOptions) -> ClientAddress {
-    match (session.flags().has(SessionFlags::PROXY_HEADER), options.client_address) {
+fn address_method(session: &Session<'_>, options: Option<&ListenerOptions>) -> ClientAddress {
+    match (session.flags().has(SessionFlags::PROXY_HEADER), options.map(|o| o.client_address)) {
         (true, _) => ClientAddress::ProxyV2,
-        (false, ClientAddress::Toa) => ClientAddress::Toa,
+        (false, Some(ClientAddress::Toa)) => ClientAddress::Toa,
         (false, _) => ClientAddress::None,
     }
 }
@@ -42,14 +42,16 @@ fn address_method(session: &Session<'_>, options: &ListenerOptions) -> ClientAdd
 /// The maximum number of bytes that a director adds to one client segment.
 fn overhead(session: &Session<'_>, method: ClientAddress) -> u16 {
     match method {
-        ClientAddress::ProxyV2 => proxy_header::header_len(&session.key()) as u16,
+        ClientAddress::ProxyV1 | ClientAddress::ProxyV2 => {
+            proxy_header::header_len(&session.key()) as u16
+        }
         ClientAddress::Toa => toa::option_len(&session.key()),
         ClientAddress::None => 0,
     }
 }
 
-fn options_of(ctx: &BatchContext<'_>, session: &Session<'_>) -> ListenerOptions {
-    ctx.tables.listener_by_id(session.listener()).map(|l| l.options).unwrap_or_default()
+fn options_of<'t>(ctx: &BatchContext<'t>, session: &Session<'_>) -> Option<&'t ListenerOptions> {
+    ctx.tables.listener_by_id(session.listener()).map(|listener| &listener.options)
 }
 
 /// Limits the MSS of a SYN or SYN-ACK, and removes the options of the given kinds.
@@ -76,7 +78,7 @@ fn edit_client_syn(
 ) -> Option<Meta> {
     let removed: &[u8] = match method {
         ClientAddress::None => &[],
-        ClientAddress::ProxyV2 => &[FAST_OPEN],
+        ClientAddress::ProxyV1 | ClientAddress::ProxyV2 => &[FAST_OPEN],
         ClientAddress::Toa => &[FAST_OPEN, MULTIPATH],
     };
     edit_syn(segment_of(frame, meta)?, limit, 0, removed)?;
@@ -113,13 +115,14 @@ impl Core {
     ) -> Result<Meta, Obstacle> {
         let session = self.table.session(slot);
         let options = options_of(ctx, &session);
-        let method = address_method(&session, &options);
+        let method = address_method(&session, options);
+        let mss = options.and_then(|options| options.mss);
         let syn = segment.flags.has(TcpFlags::SYN);
         let edited = match (side, method) {
-            (_, ClientAddress::None) if options.mss.is_none() => Some(*meta),
-            (Side::Client, _) if syn => edit_client_syn(frame, meta, options.mss, method),
+            (_, ClientAddress::None) if mss.is_none() => Some(*meta),
+            (Side::Client, _) if syn => edit_client_syn(frame, meta, mss, method),
             (Side::Backend, _) if syn => segment_of(frame, meta)
-                .and_then(|bytes| edit_syn(bytes, options.mss, overhead(&session, method), &[]))
+                .and_then(|bytes| edit_syn(bytes, mss, overhead(&session, method), &[]))
                 .map(|()| *meta),
             (Side::Client, ClientAddress::ProxyV2) => {
                 proxy_header::edit_for_backend(frame, meta, segment, &session)
@@ -200,7 +203,7 @@ impl Core {
         slot: Slot,
     ) -> Option<()> {
         let session = self.table.session(slot);
-        let method = address_method(&session, &options_of(ctx, &session));
+        let method = address_method(&session, options_of(ctx, &session));
         let overhead = overhead(&session, method);
         if overhead == 0 {
             return Some(());

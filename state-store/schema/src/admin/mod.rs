@@ -22,9 +22,9 @@
 //! | `GET /v1/sessions?client=&vip=&backend=&state=&limit=` ([`SessionQuery`]) | | [`SessionList`], of all live directors |
 //! | `GET /v1/sessions/count?client=&vip=&backend=&state=` ([`SessionQuery`]) | | [`SessionCount`] |
 //!
-//! Listener keys that were added after release 0.1.0 ([`ListenerOptions`](crate::config::ListenerOptions)) may be
-//! absent from a [`ConfigChange`]. If a listener of the same name exists, it keeps its current values for the absent
-//! keys. A new listener gets the defaults. A key that is set to `null` does not count as absent.
+//! Keys that were added after release 0.1.0 may be absent from a [`ConfigChange`]. If a listener, group or backend of
+//! the same name exists, it keeps its current values for the absent keys, unless the change names its `key_level`. A
+//! new item gets the defaults. A key that is present does not count as absent, even if it is `null`.
 //!
 //! Every error is an [`ErrorBody`], with an HTTP status that indicates its class.
 //!
@@ -200,6 +200,9 @@ pub struct ConfigDocument {
     pub revision: u64,
     /// The configuration.
     pub spec: ClusterSpec,
+    /// The [key level](crate::config::keys::KEY_LEVEL) of the responding director. Earlier releases do not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_level: Option<u16>,
 }
 
 /// Request to replace the configuration.
@@ -209,6 +212,10 @@ pub struct ConfigChange {
     pub expected_revision: u64,
     /// The whole new configuration.
     pub spec: ClusterSpec,
+    /// The client's [key level](crate::config::keys::KEY_LEVEL). If it is given, an absent key of at most that level is
+    /// reset to its default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_level: Option<u16>,
     /// The operator's reason for forcing the change even if it removes listeners or backends with live sessions. The
     /// reason is recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]

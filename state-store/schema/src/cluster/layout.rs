@@ -53,7 +53,8 @@ bincode::impl_borrow_decode!(ClusterState);
 
 impl<Context> Decode<Context> for ClusterState {
     fn decode<D: Decoder<Context = Context>>(from: &mut D) -> Result<Self, DecodeError> {
-        let (layout, cluster_id) = layout::read_header(Format::THIRD, "the cluster's state", from)?;
+        let (layout, cluster_id) =
+            layout::read_header(Format::FOURTH, "the cluster's state", from)?;
         let mut cluster = ClusterState {
             cluster_id,
             bucket_key: Decode::decode(from)?,

@@ -3,9 +3,8 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use super::ClientAddress;
-use super::spec::{BackendSpec, GroupSpec, ListenerSpec};
 use super::validate::{Location, Validator};
+use super::{BackendSpec, ClientAddress, GroupSpec, ListenerSpec};
 use crate::session::ForwardingMode;
 
 /// Whether an address is a usable unicast address.
@@ -55,12 +54,14 @@ impl Validator<'_> {
             for (backend_index, backend) in group.backends.iter().enumerate() {
                 let location = Location::Backend(group_index, backend_index, "address");
                 let full_name = FullName(group, backend);
-                if !translates && backend.address.port() != listener.port {
+                let port = backend.address.port();
+                if !translates && port != 0 && listener.ports().only() != Some(port) {
                     let message = format!(
                         "backend \"{full_name}\" is {}, but listener \"{name}\" does not change the port {}",
-                        backend.address, listener.port
+                        backend.address,
+                        listener.ports()
                     );
-                    let hint = "packets reach the backend as the client sent them: give both the same port";
+                    let hint = "packets reach the backend as the client sent them: omit the backend's port";
                     self.add(location, message, hint);
                 }
                 self.check_families(location, &full_name, backend, listener);

@@ -1,6 +1,6 @@
 //! Limits on the sizes, counts and durations in the configuration.
 //!
-//! The table of configuration keys (`keys.rs`), the parsers and [`mod@super::validate`] share these limits, so that a
+//! The table of configuration keys (`keys`), the parsers and [`mod@super::validate`] share these limits, so that a
 //! value is rejected in the same way whether it comes from a file or from the admin API.
 
 use std::ops::RangeInclusive;
@@ -65,3 +65,33 @@ pub const GUARD_TIMEOUT_MS: RangeInclusive<u32> = 10..=5_000;
 pub const UDP_ASK_MS: RangeInclusive<u32> = 0..=600_000;
 /// The range of routing table numbers. Tables 253 to 255 are reserved for the kernel.
 pub const ROUTING_TABLE: RangeInclusive<u32> = 1..=4_294_967_294;
+/// Maximum number of separate ranges in a set of ports or status codes.
+pub const RANGES: usize = 256;
+/// Maximum number of prefixes in one allow or deny list.
+pub const LIST_PREFIXES: usize = 100_000;
+/// Maximum number of prefixes in the allow and deny lists of all listeners together.
+pub const ALL_LIST_PREFIXES: usize = 400_000;
+/// Maximum length of a text value in bytes.
+pub const TEXT_BYTES: usize = 4_096;
+/// Maximum number of items in a list of texts.
+pub const TEXTS: usize = 64;
+/// The range of `persistence` (ms).
+pub const PERSISTENCE_MS: RangeInclusive<u32> = 1_000..=2_678_400_000;
+/// The range of `max-persistence-entries`.
+pub const MAX_PERSISTENCE_ENTRIES: RangeInclusive<u32> = 256..=64_000_000;
+/// The range of the length of an IPv4 prefix.
+pub const PREFIX_LENGTH: RangeInclusive<u32> = 0..=32;
+/// The range of the length of an IPv6 prefix.
+pub const PREFIX6_LENGTH: RangeInclusive<u32> = 1..=128;
+/// The range of the limits on open sessions.
+pub const CONNECTIONS: RangeInclusive<u32> = 1..=64_000_000;
+/// The range of the limits on new sessions per second.
+pub const NEW_CONNECTIONS: RangeInclusive<u32> = 1..=10_000_000;
+/// The range of `retries`.
+pub const RETRIES: RangeInclusive<u32> = 0..=3;
+/// The range of `min-healthy`.
+pub const MIN_HEALTHY: RangeInclusive<u32> = 1..=10_000;
+/// The range of `failback-delay` (ms).
+pub const FAILBACK_DELAY_MS: RangeInclusive<u32> = 0..=604_800_000;
+/// The range of `slow-start` (ms).
+pub const SLOW_START_MS: RangeInclusive<u32> = 0..=3_600_000;

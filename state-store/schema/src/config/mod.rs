@@ -1,37 +1,59 @@
 //! Parses, validates and writes configuration files. The first key, `kind`, distinguishes the two kinds of file. A node
 //! file configures one machine, and a cluster file configures the services of the whole cluster.
 //!
-//! [`spec`] holds the types. [`keys`] is the table of all keys, from which the parsers, the defaults and the reference
-//! in docs/configuration.md are derived. [`mod@validate`] checks the rules that involve more than one key. The parsers
-//! do not stop at the first error: they report every error, each with its line and a hint.
+//! [`keys`] is the table of all keys, from which the parsers, the writer, the flags and the reference in
+//! docs/configuration.md are derived. [`mod@validate`] checks the rules that involve more than one key. The parsers do
+//! not stop at the first error: they report every error, each with its line and a hint.
 
+mod backend;
 mod cluster_file;
-mod defaults;
+mod discovery;
 mod duration;
+mod encoding;
 mod error;
+mod flag;
 mod forwarding;
+mod group;
+mod health;
 pub mod keys;
 pub mod limits;
+mod listener;
+mod node;
 mod node_file;
-mod options;
+mod numbers;
 mod read;
 pub mod reference;
-pub mod spec;
+mod rules;
+mod settings;
+mod spec;
 mod suggest;
 mod text;
 pub mod validate;
+mod value;
 mod values;
 mod write;
 
+pub use backend::{BackendSpec, endpoint_text};
 pub use cluster_file::{CheckedCluster, check_cluster, parse_cluster};
+pub use discovery::{DiscoverySpec, DiscoveryType};
 pub use duration::{DurationError, format_millis, parse_millis};
 pub use error::{ConfigError, ConfigErrors};
 pub use forwarding::groups_of;
+pub use group::{GroupKind, GroupSpec};
+pub use health::{CheckProxyHeader, CheckType, HealthCheck, HealthSpec};
+pub use listener::{
+    ClientAddress, DEFAULT_GROUP, ListenerOptions, ListenerSpec, NewUdp, NoBackend, ReplicateAfter,
+    Scheduler, Tunnel, UnknownSession,
+};
+pub use node::{AnnounceSpec, DEFAULT_ADMIN_SOCKET, NodeSpec, XdpMode};
 pub use node_file::parse_node;
-pub use options::{ClientAddress, ListenerOptions, Tunnel};
+pub use numbers::NumberSet;
 pub use read::{FileKind, kind_of};
-pub use spec::*;
+pub use settings::{Keys, Settings};
+pub use spec::{ClusterSpec, UsedKey};
 pub use suggest::{closest, list_existing};
 pub use text::{TextError, decode};
 pub use validate::{Location, SpecError, validate, validate_for, warnings};
-pub use values::{ValueError, check_name, parse_address, parse_socket};
+pub use value::{Fields, Setting, Value};
+pub use values::{ValueError, check_name, parse_address, parse_endpoint, parse_socket};
+pub use write::table_text;

@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 
 use super::error::ConfigErrors;
 use super::limits;
+use super::node::{AnnounceSpec, NodeSpec, XdpMode};
 use super::read::{FileKind, Table, read_file};
-use super::spec::{AnnounceSpec, NodeSpec, XdpMode};
 
 /// Reads a node file (`kind = "node"`). `file` is the name used in error messages.
 pub fn parse_node(text: &str, file: &str) -> Result<NodeSpec, ConfigErrors> {
@@ -38,6 +38,7 @@ fn node(top: &Table<'_, '_>) -> Option<NodeSpec> {
     let backends_address = top.socket("backends-address");
     let max_sessions = top.integer("max-sessions");
     let max_young_sessions = top.integer("max-young-sessions");
+    let max_persistence_entries = top.integer("max-persistence-entries");
     let asks_per_second = top.integer("asks-per-second");
     let asks_per_second_and_prefix = top.integer("asks-per-second-and-prefix");
     let guard_timeout_ms = top.millis("guard-timeout");
@@ -60,6 +61,7 @@ fn node(top: &Table<'_, '_>) -> Option<NodeSpec> {
         asks_per_second: asks_per_second?,
         asks_per_second_and_prefix: asks_per_second_and_prefix?,
         max_young_sessions: max_young_sessions.or(max_sessions.map(|max| max / 4))?,
+        max_persistence_entries: max_persistence_entries?,
         announce,
         guard_timeout_ms: guard_timeout_ms?,
         udp_ask_ms: udp_ask_ms?,

@@ -1,10 +1,10 @@
 //! Parses the TOML tables of a configuration file and collects every error. The parser follows the key table in
-//! `keys.rs`, which defines the type, range and default of every key.
+//! `keys`, which defines the type, range and default of every key.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Ordering;
 use std::collections::{HashMap, HashSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::path::PathBuf;
 
@@ -14,11 +14,8 @@ use toml::de::{DeTable, DeValue};
 use super::error::{ConfigError, ConfigErrors, Source};
 use super::keys::{self, Key, Kind, Presence};
 use super::text::{Lookalike, lookalike};
-use super::values::{
-    Problem, check_name, duration, in_range, list, parse_address, parse_socket, problem, string,
-    type_name,
-};
-use super::{closest, limits};
+use super::values::{ValueError, list, problem, string, type_name};
+use super::{Fields, Setting, Settings, Value, closest, limits};
 use crate::prefix::Prefix;
 
 /// The kinds of configuration file.
@@ -242,7 +239,7 @@ impl<'r, 'd> Table<'r, 'd> {
                 self.report.invalid(&key.span(), message, refused.hint);
                 continue;
             }
-            let known = || self.section.keys.iter().map(|key| key.name);
+            let known = || self.section.keys().map(|key| key.name);
             let hint = match closest(name, known()) {
                 Some(suggestion) => format!("did you mean `{suggestion}`?"),
                 None => format!("the keys here are {}", list(known())),
@@ -256,17 +253,17 @@ impl<'r, 'd> Table<'r, 'd> {
     pub(super) fn finish(&self) {
         debug_assert_eq!(
             self.keys_read.get(),
-            (1u64 << self.section.keys.len()) - 1,
+            (1u64 << self.section.keys().count()) - 1,
             "a key of {:?} is in the key table, but nothing reads it",
             self.section.title
         );
     }
 
     fn key(&self, name: &str) -> &'static Key {
-        let at = self.section.keys.iter().position(|key| key.name == name);
-        let at = at.expect("the key must be in the key table");
+        let found = self.section.keys().enumerate().find(|(_, key)| key.name == name);
+        let (at, key) = found.expect("the key must be in the key table");
         self.keys_read.set(self.keys_read.get() | 1 << at);
-        &self.section.keys[at]
+        key
     }
 
     /// The span of a key's value, or of the table's header if the key is absent.
@@ -291,7 +288,7 @@ impl<'r, 'd> Table<'r, 'd> {
             "kind" => {
                 "the first line must give the kind of file: kind = \"node\" or kind = \"cluster\""
             }
-            _ => key.description,
+            _ => key.summary(),
         };
         self.report.add(&self.span, Class::Missing, message, example);
     }
@@ -299,7 +296,7 @@ impl<'r, 'd> Table<'r, 'd> {
     fn value<T>(
         &self,
         name: &str,
-        read: impl Fn(&DeValue<'_>, &'static Key) -> Result<T, Problem>,
+        read: impl Fn(&DeValue<'_>, &'static Key) -> Result<T, ValueError>,
     ) -> Option<T> {
         let key = self.key(name);
         if let Some(value) = self.table.get(name) {
@@ -322,86 +319,84 @@ impl<'r, 'd> Table<'r, 'd> {
                 let read = read(value.get_ref(), key).ok();
                 Some(read.expect("defaults in the key table are allowed values"))
             }
-            Presence::Absent(_) => None,
+            Presence::Optional | Presence::Absent(_) => None,
         }
     }
 
-    pub(super) fn name(&self, name: &str) -> Option<String> {
-        self.value(name, |value, _| {
-            let text = string(value)?;
-            check_name(text).map_err(|message| problem(message, "for example `web-1`"))?;
-            Ok(text.to_owned())
-        })
+    fn typed<T: Setting>(&self, name: &str) -> Option<T> {
+        T::from_value(&self.value(name, |value, key| key.read(value))?)
     }
 
-    pub(super) fn text(&self, name: &str) -> Option<String> {
-        self.value(name, |value, _| string(value).map(str::to_owned))
+    pub(super) fn name(&self, name: &str) -> Option<String> {
+        self.typed(name)
     }
 
     pub(super) fn boolean(&self, name: &str) -> Option<bool> {
-        self.value(name, |value, _| {
-            value.as_bool().ok_or_else(|| {
-                problem(
-                    format!("must be true or false, not {}", type_name(value)),
-                    "write it without quotes",
-                )
-            })
-        })
+        self.typed(name)
     }
 
     pub(super) fn integer(&self, name: &str) -> Option<u32> {
-        self.value(name, |value, key| {
-            let Kind::Integer(range) = &key.kind else {
-                unreachable!("{} is not an integer key", key.name)
-            };
-            let expected = || format!("a whole number from {} to {}", range.start(), range.end());
-            let number = value.as_integer().ok_or_else(|| {
-                let hint = match value.as_str() {
-                    Some(text) if text.parse::<u32>().is_ok() => "write it without quotes",
-                    _ => "",
-                };
-                problem(format!("must be {}, not {}", expected(), type_name(value)), hint)
-            })?;
-            in_range(number, range)
-                .ok_or_else(|| problem(format!("is {number}; it must be {}", expected()), ""))
-        })
+        self.typed(name)
     }
 
     pub(super) fn millis(&self, name: &str) -> Option<u32> {
-        self.value(name, |value, key| {
-            let Kind::Millis(range) = &key.kind else {
-                unreachable!("{} is not a duration key", key.name)
-            };
-            duration(value, range)
-        })
-    }
-
-    /// Reads a duration in milliseconds. The inner `None` stands for `"never"`.
-    pub(super) fn millis_or_never(&self, name: &str) -> Option<Option<u32>> {
-        self.value(name, |value, key| {
-            let Kind::MillisOrNever(range) = &key.kind else {
-                unreachable!("{} does not allow `never`", key.name)
-            };
-            match value.as_str() {
-                Some("never") => Ok(None),
-                _ => duration(value, range).map(Some).map_err(|p| Problem {
-                    hint: if p.hint.is_empty() { "or \"never\"".into() } else { p.hint },
-                    ..p
-                }),
-            }
-        })
+        self.typed(name)
     }
 
     pub(super) fn one_of(&self, name: &str) -> Option<&'static str> {
-        self.value(name, |value, key| Ok(key.word(string(value)?)?))
-    }
-
-    pub(super) fn address(&self, name: &str) -> Option<IpAddr> {
-        self.value(name, |value, _| Ok(parse_address(string(value)?)?))
+        self.value(name, |value, key| key.word(string(value)?))
     }
 
     pub(super) fn socket(&self, name: &str) -> Option<SocketAddr> {
-        self.value(name, |value, _| Ok(parse_socket(string(value)?)?))
+        self.typed(name)
+    }
+
+    /// Reads the keys that are present, except nested tables. Invalid values are reported and omitted.
+    fn fields(&self) -> Fields {
+        let mut fields = Fields::new();
+        for key in self.section.keys().filter(|key| !key.is_nested() && self.has(key.name)) {
+            let value = match key.kind {
+                Kind::Prefixes => self.prefixes(key.name).map(|all| {
+                    Value::List(all.into_iter().map(|(prefix, _)| Value::text(prefix)).collect())
+                }),
+                Kind::Overrides(_) => {
+                    self.table(key.name).map(|table| Value::Table(table.fields()))
+                }
+                _ => self.value(key.name, |value, key| key.read(value)),
+            };
+            fields.extend(value.map(|value| (key.name.to_owned(), value)));
+        }
+        fields
+    }
+
+    /// Reads all keys of the table, except nested tables. After an error, the affected key has its default value.
+    pub(super) fn settings<T: Settings>(&self) -> T {
+        let fields = self.fields();
+        let mut settings = T::default();
+        settings.update(&fields);
+        let is_invalid = |name: &str| self.has(name) && !fields.contains_key(name);
+        for key in self.section.keys() {
+            // The conditions of a key cannot be evaluated if they depend on an invalid value.
+            if key.only.iter().any(|only| is_invalid(only.key())) {
+                continue;
+            }
+            if fields.contains_key(key.name) {
+                if let Some(error) = settings.objection(key) {
+                    self.invalid(key.name, &error.message, error.hint);
+                }
+            } else if matches!(key.presence, Presence::Required)
+                && !self.has(key.name)
+                && settings.objection(key).is_none()
+            {
+                self.missing(key);
+            }
+        }
+        settings
+    }
+
+    /// The names of all keys of the table's section.
+    pub(super) fn key_names(&self) -> impl Iterator<Item = &'static str> + use<> {
+        self.section.keys().map(|key| key.name)
     }
 
     pub(super) fn path(&self, name: &str) -> Option<PathBuf> {
@@ -473,7 +468,7 @@ impl<'r, 'd> Table<'r, 'd> {
 
     /// Returns the nested table that is the value of a key, or `None` if there is no such table.
     pub(super) fn table(&self, name: &str) -> Option<Table<'r, 'd>> {
-        let Kind::Table(section) = self.key(name).kind else {
+        let (Kind::Table(section) | Kind::Overrides(section)) = self.key(name).kind else {
             unreachable!("{name} is not a table")
         };
         let value = self.table.get(name)?;

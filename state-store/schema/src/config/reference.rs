@@ -1,11 +1,11 @@
 //! Generates docs/configuration.md, the reference page for node files and cluster files. The page is generated from
-//! the table in `keys.rs` that defines every configuration key.
+//! the key table, which defines every configuration key.
 
 use std::fmt::Write;
 
-use super::format_millis;
-use super::keys::{
-    ANNOUNCE, BACKEND, CLUSTER, GROUP, HEALTH, Key, Kind, LISTENER, NODE, Presence, Section,
+use super::keys::{ANNOUNCE, CLUSTER, Key, Kind, NODE, Only, Presence, Section};
+use super::{
+    BackendSpec, DiscoverySpec, GroupSpec, HealthSpec, ListenerSpec, Settings, Value, format_millis,
 };
 
 const PAGE_HEADER: &str = "\
@@ -30,14 +30,17 @@ pub fn markdown() -> String {
     out.push_str(EXAMPLE_NODE);
     out.push_str("```\n");
     for section in [&NODE, &ANNOUNCE] {
-        print(&mut out, section);
+        print(&mut out, section, &|_| None);
     }
     out.push_str("\n## The cluster file\n\n```toml\n");
     out.push_str(EXAMPLE_CLUSTER);
     out.push_str("```\n");
-    for section in [&CLUSTER, &LISTENER, &GROUP, &HEALTH, &BACKEND] {
-        print(&mut out, section);
-    }
+    print(&mut out, &CLUSTER, &|_| None);
+    print_settings::<ListenerSpec>(&mut out);
+    print_settings::<GroupSpec>(&mut out);
+    print_settings::<HealthSpec>(&mut out);
+    print_settings::<BackendSpec>(&mut out);
+    print_settings::<DiscoverySpec>(&mut out);
     out
 }
 
@@ -76,44 +79,61 @@ address = "10.0.0.12:443"
 weight = 50
 "#;
 
-fn print(out: &mut String, section: &Section) {
+fn print_settings<T: Settings>(out: &mut String) {
+    print(out, T::section(), &|key| T::default().get(key));
+}
+
+fn print(out: &mut String, section: &Section, default: &dyn Fn(&str) -> Option<Value>) {
     let title = match section.title {
         "" => "Top of the file".to_owned(),
         title => format!("`{title}`"),
     };
     let _ = write!(out, "\n### {title}\n\n{}\n\n", section.intro);
     out.push_str("| key | value | when absent | meaning |\n|---|---|---|---|\n");
-    for key in section.keys {
+    for key in section.keys() {
+        let (kind, absent) = (kind(&key.kind), absent(key, default(key.name)));
         let _ = writeln!(
             out,
-            "| `{}` | {} | {} | {} |",
+            "| `{}` | {kind} | {absent} | {}{} |",
             key.name,
-            kind(&key.kind),
-            absent(key),
-            key.description
+            key.description,
+            conditions(key)
         );
     }
-    let mut unsupported: Vec<String> =
-        section.unsupported.iter().map(|r| format!("`{}`: {}", r.name, r.hint)).collect();
-    for key in section.keys {
-        if let Kind::OneOf(_, refused) = key.kind {
-            unsupported.extend(
-                refused.iter().map(|r| format!("`{} = \"{}\"`: {}", key.name, r.name, r.hint)),
-            );
-        }
-    }
-    if !unsupported.is_empty() {
+    if !section.unsupported.is_empty() {
         let _ = writeln!(out, "\nRecognised but not supported:\n");
-        for line in unsupported {
-            let _ = writeln!(out, "- {line}.");
+        for unsupported in section.unsupported {
+            let _ = writeln!(out, "- `{}`: {}.", unsupported.name, unsupported.hint);
         }
     }
+}
+
+/// Describes when a key has an effect.
+fn conditions(key: &Key) -> String {
+    let sentence = |only: &Only| match only {
+        Only::Is(other, words) => {
+            format!(" Only with {other} {}.", super::values::list(words.iter().copied()))
+        }
+        Only::With(other) => format!(" Only with `{other}`."),
+        Only::Without(other) => format!(" Not with `{other}`."),
+    };
+    key.only.iter().map(sentence).collect()
 }
 
 fn kind(kind: &Kind) -> String {
     match kind {
         Kind::Name => "name".to_owned(),
         Kind::Text => "string".to_owned(),
+        Kind::Texts => "list of strings".to_owned(),
+        Kind::Numbers(range) => {
+            format!(
+                "number, `\"FIRST-LAST\"`, a list of both, or `\"all\"`; {} to {}",
+                range.start(),
+                range.end()
+            )
+        }
+        Kind::Endpoint => "`\"ADDRESS:PORT\"` or `\"ADDRESS\"`".to_owned(),
+        Kind::Overrides(section) => format!("any keys of `{}`", section.title),
         Kind::Bool => "`true` or `false`".to_owned(),
         Kind::Integer(range) => format!("number, {} to {}", range.start(), range.end()),
         Kind::Millis(range) => {
@@ -124,7 +144,7 @@ fn kind(kind: &Kind) -> String {
             let (from, to) = (format_millis(*range.start()), format_millis(*range.end()));
             format!("duration, {from} to {to}, or `\"never\"`")
         }
-        Kind::OneOf(words, _) => {
+        Kind::OneOf(words) => {
             words.iter().map(|word| format!("`\"{word}\"`")).collect::<Vec<_>>().join(", ")
         }
         Kind::Address => "IP address".to_owned(),
@@ -137,8 +157,11 @@ fn kind(kind: &Kind) -> String {
     }
 }
 
-fn absent(key: &Key) -> String {
+fn absent(key: &Key, default: Option<Value>) -> String {
     match key.presence {
+        Presence::Optional => {
+            default.map_or("not set".to_owned(), |value| format!("`{}`", key.kind.toml(&value)))
+        }
         Presence::Required => "an error".to_owned(),
         Presence::Default(text) => format!("`{text}`"),
         Presence::Absent(text) => text.to_owned(),

@@ -13,9 +13,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
 use super::forwarding::is_unicast;
-use super::spec::{ClusterSpec, GroupSpec, HealthCheck, ListenerSpec, ReplicateAfter};
 use super::values::check_name;
-use super::{closest, format_millis, limits};
+use super::{
+    CheckType, ClusterSpec, DEFAULT_GROUP, HealthSpec, ListenerSpec, NumberSet, ReplicateAfter,
+    closest, format_millis, limits,
+};
 use crate::flow::Protocol;
 use crate::format::Format;
 use crate::session::ForwardingMode;
@@ -75,6 +77,21 @@ pub enum Location {
     Group(usize, &'static str),
     /// A backend's key. The indexes are those of the group and of the backend within the group.
     Backend(usize, usize, &'static str),
+    /// A discovery source's key. The indexes are those of the group and of the source within the group.
+    Discovery(usize, usize, &'static str),
+}
+
+impl Location {
+    /// The location of another key of the same table. The empty key stands for the table's header.
+    pub(super) fn with_key(self, key: &'static str) -> Location {
+        match self {
+            Location::Cluster(_) | Location::LipPool(_) => self,
+            Location::Listener(index, _) => Location::Listener(index, key),
+            Location::Group(index, _) => Location::Group(index, key),
+            Location::Backend(group, index, _) => Location::Backend(group, index, key),
+            Location::Discovery(group, index, _) => Location::Discovery(group, index, key),
+        }
+    }
 }
 
 /// Returns an error for every rule that the configuration breaks. The list is empty if the configuration is valid.
@@ -90,6 +107,9 @@ pub fn validate_for(spec: &ClusterSpec, format: Format) -> Vec<SpecError> {
     validator.check_pool();
     validator.check_listeners(within_limits);
     validator.check_groups();
+    if format >= Format::FOURTH {
+        validator.check_newer_keys();
+    }
     validator.errors
 }
 
@@ -100,7 +120,9 @@ pub fn warnings(spec: &ClusterSpec) -> Vec<SpecError> {
     for (index, group) in spec.groups.iter().enumerate() {
         let name = &group.name;
         let accepts_sessions = |b: &super::BackendSpec| b.weight > 0 && !b.draining;
-        if group.backends.is_empty() {
+        if !group.discovery.is_empty() {
+            // The group may have discovered backends.
+        } else if group.backends.is_empty() {
             validator.add(
                 Location::Group(index, "name"),
                 format!("group \"{name}\" has no backends"),
@@ -120,13 +142,13 @@ pub fn warnings(spec: &ClusterSpec) -> Vec<SpecError> {
                 message,
                 "use it in a listener, or remove it",
             );
-        } else if matches!(group.health.check, HealthCheck::Tcp { port: None })
+        } else if (group.health.check.kind, group.health.check.port) == (CheckType::Tcp, None)
             && only_udp.get(name.as_str()) == Some(&true)
         {
             let message = format!(
                 "group \"{name}\" serves UDP only, but is checked by TCP connections to the same port"
             );
-            let hint = "set a port that accepts TCP: health = { type = \"tcp\", port = ... }, or type = \"none\"";
+            let hint = "set a port that accepts TCP: health = { type = \"tcp\", port = ... }, or type = \"udp\"";
             validator.add(Location::Group(index, "health"), message, hint);
         }
     }
@@ -287,7 +309,9 @@ impl Validator<'_> {
             self.check_vip(index, listener);
             let subject = format!("the port of listener \"{name}\"");
             self.number(location("port"), subject, u32::from(*port), &limits::PORT);
-            if let Some(other) = endpoints.insert((*vip, *port, *protocol), name) {
+            if listener.options.ports.is_none()
+                && let Some(other) = endpoints.insert((*vip, *port, *protocol), name)
+            {
                 let endpoint = SocketAddr::new(*vip, *port);
                 let message =
                     format!("listeners \"{other}\" and \"{name}\" are both {protocol} {endpoint}");
@@ -302,6 +326,9 @@ impl Validator<'_> {
                     format!("listener \"{name}\" sends to group \"{group}\", which does not exist");
                 let candidates = spec.groups.iter().take(limits::GROUPS).map(|g| g.name.as_str());
                 let hint = match suggestions.next().and_then(|_| closest(group, candidates)) {
+                    _ if group == DEFAULT_GROUP => {
+                        "set the listener's `group`, or add a group named \"default\"".to_owned()
+                    }
                     Some(suggestion) => format!("did you mean \"{suggestion}\"?"),
                     None => "add a [[group]] of this name".to_owned(),
                 };
@@ -370,7 +397,10 @@ impl Validator<'_> {
                 let message = format!("two groups are called \"{name}\"");
                 self.add(Location::Group(index, "name"), message, "group names must be unique");
             }
-            self.check_health(index, group, only_udp.get(name.as_str()) == Some(&true));
+            let only_udp = only_udp.get(name.as_str()) == Some(&true);
+            self.check_health(&group.health, &format!("group \"{name}\""), only_udp, |key| {
+                Location::Group(index, key)
+            });
             let mut backends = HashSet::new();
             let mut addresses: HashMap<SocketAddr, &str> = HashMap::new();
             for (backend_index, backend) in group.backends.iter().enumerate() {
@@ -412,7 +442,7 @@ impl Validator<'_> {
             let message =
                 format!("backend \"{name}\" is {address}; IPv6 backends are not there yet");
             self.add_unsupported(location, message, "use an IPv4 address for now");
-        } else if !is_unicast(ip) || address.port() == 0 {
+        } else if !is_unicast(ip) || address.port() == 0 && self.format < Format::FOURTH {
             let message =
                 format!("backend \"{name}\" is {address}, which nobody can be reached at");
             self.add(location, message, "use a unicast address and a port from 1 to 65535");
@@ -426,10 +456,15 @@ impl Validator<'_> {
         }
     }
 
-    fn check_health(&mut self, index: usize, group: &GroupSpec, only_udp: bool) {
-        let location = |key| Location::Group(index, key);
-        let (health, name) = (&group.health, &group.name);
-        let subject = |key: &str| format!("health `{key}` of group \"{name}\"");
+    /// Checks a health check. `item` describes the group or backend that has the check.
+    pub(super) fn check_health(
+        &mut self,
+        health: &HealthSpec,
+        item: &str,
+        only_udp: bool,
+        location: impl Fn(&'static str) -> Location,
+    ) {
+        let subject = |key: &str| format!("health `{key}` of {item}");
         self.millis(
             location("interval"),
             subject("interval"),
@@ -464,12 +499,20 @@ impl Validator<'_> {
             u32::from(health.fall),
             &limits::HEALTH_COUNT,
         );
-        if let HealthCheck::Tcp { port: Some(0) } | HealthCheck::Http { port: Some(0), .. } =
-            health.check
-        {
+        if health.check.port == Some(0) {
             self.add(location("port"), format!("{} is 0", subject("port")), "use 1 to 65535");
         }
-        let HealthCheck::Http { port, path, host, status } = &health.check else { return };
+        let super::HealthCheck {
+            kind: CheckType::Http | CheckType::Https,
+            port,
+            path,
+            host,
+            status,
+            ..
+        } = &health.check
+        else {
+            return;
+        };
         // A value must not be able to terminate the request line or a header (RFC 9112 section 11).
         let bad = |c: char| c.is_control() || c.is_whitespace() || !c.is_ascii();
         if !path.starts_with('/') || path.contains(bad) {
@@ -480,18 +523,17 @@ impl Validator<'_> {
             let message = format!("{} is \"{}\"", subject("host"), host.escape_debug());
             self.add(location("host"), message, "write a host name");
         }
-        if let Some(status) = status {
+        if let Some(status) = status.as_ref().and_then(NumberSet::only) {
             self.number(
                 location("status"),
                 subject("status"),
-                u32::from(*status),
+                u32::from(status),
                 &limits::HTTP_STATUS,
             );
         }
         if port.is_none() && only_udp {
-            let message = format!(
-                "group \"{name}\" serves UDP only, but is checked by HTTP on the same port"
-            );
+            let message =
+                format!("{item} serves UDP only, but is checked by HTTP on the same port");
             self.add(location("health"), message, "set `port` to a port that serves HTTP");
         }
     }

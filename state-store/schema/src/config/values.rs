@@ -5,24 +5,14 @@ use std::ops::RangeInclusive;
 
 use toml::de::{DeInteger, DeValue};
 
-use super::keys::{Key, Kind, Unsupported};
-use super::{DurationError, closest, format_millis, limits, parse_millis};
+use super::keys::{Key, Kind};
+use super::numbers::joined;
+use super::{
+    DurationError, NumberSet, Setting, Value, closest, format_millis, limits, parse_millis,
+};
 
-/// The reason why a value is invalid. The message continues a sentence that begins with the key's name. For example,
-/// the message "is 0; it must be 1 to 65535" is printed after the name `port`.
-pub(super) struct Problem {
-    pub(super) message: String,
-    pub(super) hint: String,
-}
-
-impl From<ValueError> for Problem {
-    fn from(ValueError { message, hint }: ValueError) -> Problem {
-        Problem { message, hint }
-    }
-}
-
-pub(super) fn problem(message: impl Into<String>, hint: impl Into<String>) -> Problem {
-    Problem { message: message.into(), hint: hint.into() }
+pub(super) fn problem(message: impl Into<String>, hint: impl Into<String>) -> ValueError {
+    ValueError { message: message.into(), hint: hint.into() }
 }
 
 /// Checks that a name is valid.
@@ -39,7 +29,7 @@ pub fn check_name(name: &str) -> Result<(), String> {
     ))
 }
 
-pub(super) fn string<'v>(value: &'v DeValue<'_>) -> Result<&'v str, Problem> {
+pub(super) fn string<'v>(value: &'v DeValue<'_>) -> Result<&'v str, ValueError> {
     value.as_str().ok_or_else(|| {
         problem(format!("must be a string, not {}", type_name(value)), "write it in quotes")
     })
@@ -57,12 +47,48 @@ pub(super) fn type_name(value: &DeValue<'_>) -> &'static str {
     }
 }
 
-pub(super) fn in_range(number: &DeInteger<'_>, range: &RangeInclusive<u32>) -> Option<u32> {
+const NUMBERS_HINT: &str =
+    "write a number, a range in quotes such as \"200-299\", or a list of both";
+
+/// Joins the numbers and ranges in a TOML value with commas.
+fn numbers_text(value: &DeValue<'_>) -> String {
+    match value {
+        DeValue::Integer(number) => {
+            in_range(number, &(0..=u32::MAX)).map_or(number.to_string(), |n| n.to_string())
+        }
+        DeValue::String(text) => text.to_string(),
+        DeValue::Array(items) => {
+            items.iter().map(|item| numbers_text(item.get_ref())).collect::<Vec<_>>().join(",")
+        }
+        other => type_name(other).to_owned(),
+    }
+}
+
+fn expected_integer(range: &RangeInclusive<u32>) -> String {
+    format!("a whole number from {} to {}", range.start(), range.end())
+}
+
+fn integer(value: &DeValue<'_>, range: &RangeInclusive<u32>) -> Result<u32, ValueError> {
+    let number = value.as_integer().ok_or_else(|| {
+        let hint = match value.as_str() {
+            Some(text) if text.parse::<u32>().is_ok() => "write it without quotes",
+            Some(_) | None if *range == limits::PORT => {
+                "for a listener with several ports, use the key `ports`"
+            }
+            _ => "",
+        };
+        problem(format!("must be {}, not {}", expected_integer(range), type_name(value)), hint)
+    })?;
+    in_range(number, range)
+        .ok_or_else(|| problem(format!("is {number}; it must be {}", expected_integer(range)), ""))
+}
+
+fn in_range(number: &DeInteger<'_>, range: &RangeInclusive<u32>) -> Option<u32> {
     let number = i128::from_str_radix(number.as_str(), number.radix()).ok()?;
     u32::try_from(number).ok().filter(|number| range.contains(number))
 }
 
-pub(super) fn duration(value: &DeValue<'_>, range: &RangeInclusive<u32>) -> Result<u32, Problem> {
+fn duration(value: &DeValue<'_>, range: &RangeInclusive<u32>) -> Result<u32, ValueError> {
     let millis = match value {
         DeValue::Integer(number) if number.as_str() == "0" => 0,
         DeValue::Integer(number) => {
@@ -139,6 +165,22 @@ pub fn parse_socket(text: &str) -> Result<SocketAddr, ValueError> {
     Ok(read)
 }
 
+/// Parses an IP address with an optional port. An address without a port gets port 0. The error includes a hint.
+pub fn parse_endpoint(text: &str) -> Result<SocketAddr, ValueError> {
+    let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
+    if let Ok(ip) = bare.parse() {
+        return Ok(SocketAddr::new(ip, 0));
+    }
+    parse_socket(text).map_err(|error| {
+        let host = text.rsplit_once(':').map_or(text, |(host, _)| host);
+        let is_host_name =
+            check_name(host).is_ok() && host.contains(|c: char| c.is_ascii_alphabetic());
+        let hint =
+            format!("for a host name, add a [[group.discovery]] table with host = \"{host}\"");
+        ValueError { hint: if is_host_name { hint } else { error.hint }, ..error }
+    })
+}
+
 pub(super) fn list<'w>(words: impl Iterator<Item = &'w str>) -> String {
     words.map(|word| format!("`{word}`")).collect::<Vec<_>>().join(", ")
 }
@@ -153,18 +195,114 @@ pub struct ValueError {
 }
 
 impl Key {
+    /// Converts a TOML value to a value of this key. The file reader handles tables and lists of prefixes itself,
+    /// because it reports the position of each invalid item.
+    pub(super) fn read(&self, value: &DeValue<'_>) -> Result<Value, ValueError> {
+        let read = match &self.kind {
+            Kind::Name | Kind::Text | Kind::Path | Kind::Interface | Kind::OneOf(_) => {
+                Value::text(string(value)?)
+            }
+            Kind::Texts => {
+                let message = || format!("must be a list of strings, not {}", type_name(value));
+                let items =
+                    value.as_array().ok_or_else(|| problem(message(), "write it in brackets"))?;
+                Value::List(
+                    items
+                        .iter()
+                        .map(|item| string(item.get_ref()).map(Value::text))
+                        .collect::<Result<_, _>>()?,
+                )
+            }
+            Kind::Bool => Value::Bool(value.as_bool().ok_or_else(|| {
+                problem(
+                    format!("must be true or false, not {}", type_name(value)),
+                    "write it without quotes",
+                )
+            })?),
+            Kind::Integer(range) => Value::Number(integer(value, range)?),
+            Kind::Numbers(range) => NumberSet::parse(&numbers_text(value), range)
+                .map_err(|e| problem(e, NUMBERS_HINT))?
+                .into(),
+            Kind::Millis(range) => Value::Number(duration(value, range)?),
+            Kind::MillisOrNever(_) if value.as_str() == Some("never") => Value::text("never"),
+            Kind::MillisOrNever(range) => Value::Number(duration(value, range).map_err(
+                |error| match error.hint.as_str() {
+                    "" => problem(error.message, "or \"never\""),
+                    _ => error,
+                },
+            )?),
+            Kind::Address => Value::text(parse_address(string(value)?)?),
+            Kind::Socket => Value::text(parse_socket(string(value)?)?),
+            Kind::Endpoint => {
+                parse_endpoint(string(value)?)?.to_value().ok_or_else(|| problem("is empty", ""))?
+            }
+            Kind::Prefixes | Kind::Table(_) | Kind::Tables(_) | Kind::Overrides(_) => {
+                return Err(problem("cannot be given here", ""));
+            }
+        };
+        // The first releases set no limit on the length of their texts.
+        if self.since > 1 || !matches!(self.kind, Kind::Text) {
+            self.check(&read)?;
+        }
+        Ok(read)
+    }
+
+    /// Checks that a value has this key's type and is within its range.
+    pub fn check(&self, value: &Value) -> Result<(), ValueError> {
+        match (&self.kind, value) {
+            (Kind::Name, Value::Text(text)) => {
+                check_name(text).map_err(|e| problem(e, "for example `web-1`"))
+            }
+            (Kind::Text | Kind::Texts, Value::Text(text)) if text.len() > limits::TEXT_BYTES => {
+                Err(problem(
+                    format!("has {} bytes; the limit is {}", text.len(), limits::TEXT_BYTES),
+                    "shorten it",
+                ))
+            }
+            (Kind::Texts, Value::List(items)) if items.len() > limits::TEXTS => Err(problem(
+                format!("has {} items; the limit is {}", items.len(), limits::TEXTS),
+                "shorten it",
+            )),
+            (Kind::Texts, Value::List(items)) => items.iter().try_for_each(|item| self.check(item)),
+            (Kind::Integer(range), Value::Number(number)) if !range.contains(number) => {
+                Err(problem(format!("is {number}; it must be {}", expected_integer(range)), ""))
+            }
+            (Kind::Numbers(range), value) => NumberSet::parse(&joined(value), range)
+                .map(drop)
+                .map_err(|e| problem(e, NUMBERS_HINT)),
+            (Kind::Millis(range) | Kind::MillisOrNever(range), Value::Number(ms))
+                if !range.contains(ms) =>
+            {
+                Err(problem(format!("is {}; {}", format_millis(*ms), range_message(range)), ""))
+            }
+            (Kind::OneOf(_), Value::Text(text)) => self.word(text).map(drop),
+            (Kind::Address, Value::Text(text)) => parse_address(text).map(drop),
+            (Kind::MillisOrNever(_), Value::Text(text)) if text == "never" => Ok(()),
+            (
+                Kind::Text
+                | Kind::Texts
+                | Kind::Path
+                | Kind::Interface
+                | Kind::Socket
+                | Kind::Endpoint,
+                Value::Text(_),
+            )
+            | (Kind::Bool, Value::Bool(_))
+            | (Kind::Integer(_) | Kind::Millis(_) | Kind::MillisOrNever(_), Value::Number(_))
+            | (Kind::Prefixes | Kind::Tables(_), Value::List(_))
+            | (Kind::Table(_) | Kind::Overrides(_), Value::Table(_)) => Ok(()),
+            _ => Err(problem("has a value of the wrong type", "see docs/configuration.md")),
+        }
+    }
+
     /// Returns the keyword that equals `text`, if this key accepts that keyword ([`Kind::OneOf`]).
     pub fn word(&self, text: &str) -> Result<&'static str, ValueError> {
-        let Kind::OneOf(words, refused) = &self.kind else {
+        let Kind::OneOf(words) = &self.kind else {
             let message = "does not take a keyword".to_owned();
             return Err(ValueError { message, hint: String::new() });
         };
         if let Some(word) = words.iter().find(|word| **word == text) {
             return Ok(*word);
-        }
-        if let Some(Unsupported { hint, .. }) = refused.iter().find(|r| r.name == text) {
-            let message = format!("= \"{text}\" is not supported yet");
-            return Err(ValueError { message, hint: (*hint).to_owned() });
         }
         let all = || words.iter().copied();
         let hint = match closest(text, all()) {

@@ -2,15 +2,93 @@
 
 use std::fmt::Write;
 
-use super::spec::{ClusterSpec, GroupSpec, HealthCheck, ListenerSpec, NewUdp, ReplicateAfter};
-use super::spec::{HealthSpec, UnknownSession};
-use super::{ClientAddress, ListenerOptions, Tunnel, format_millis};
-use crate::flow::Protocol;
-use crate::session::ForwardingMode;
+use super::keys::{Key, Kind, Presence, Section};
+use super::{ClusterSpec, Fields, Settings, Value, format_millis};
 
-/// Quotes text as a TOML basic string.
+/// A list with more items than this is written with one item on each line.
+const INLINE_ITEMS: usize = 6;
+
+/// Quotes text as a TOML basic string on one line.
 fn quoted(text: &str) -> String {
-    toml::Value::String(text.to_owned()).to_string()
+    let mut out = String::from('"');
+    for c in text.chars() {
+        match c {
+            '"' | '\\' => out.extend(['\\', c]),
+            '\n' => out.push_str("\\n"),
+            '\r' => out.push_str("\\r"),
+            c if c.is_control() => out += &format!("\\u{:04X}", u32::from(c)),
+            c => out.push(c),
+        }
+    }
+    out + "\""
+}
+
+impl Kind {
+    /// Formats a value of this kind in TOML syntax.
+    pub fn toml(&self, value: &Value) -> String {
+        match (value, self) {
+            (Value::Bool(value), _) => value.to_string(),
+            (Value::Number(millis @ 1..), Kind::Millis(_) | Kind::MillisOrNever(_)) => {
+                quoted(&format_millis(*millis))
+            }
+            (Value::Number(number), _) => number.to_string(),
+            (Value::Text(text), _) => quoted(text),
+            (Value::List(items), Kind::Prefixes) if items.len() > INLINE_ITEMS => {
+                let lines: String =
+                    items.iter().map(|item| format!("    {},\n", self.toml(item))).collect();
+                format!("[\n{lines}]")
+            }
+            (Value::List(items), _) => {
+                format!(
+                    "[{}]",
+                    items.iter().map(|item| self.toml(item)).collect::<Vec<_>>().join(", ")
+                )
+            }
+            (
+                Value::Table(fields),
+                Kind::Overrides(section) | Kind::Table(section) | Kind::Tables(section),
+            ) => inline_table(in_order(section, fields)),
+            (Value::Table(_), _) => "{}".to_owned(),
+        }
+    }
+}
+
+fn in_order(section: &Section, fields: &Fields) -> Vec<(&'static Key, Value)> {
+    section.keys().filter_map(|key| Some((key, fields.get(key.name)?.clone()))).collect()
+}
+
+fn inline_table(entries: Vec<(&Key, Value)>) -> String {
+    let pairs =
+        entries.iter().map(|(key, value)| format!("{} = {}", key.name, key.kind.toml(value)));
+    format!("{{ {} }}", pairs.collect::<Vec<_>>().join(", "))
+}
+
+/// The keys to write, without nested tables. Keys that were added after the first release are omitted at their
+/// defaults, so that older releases can read the file too.
+fn entries<T: Settings>(settings: &T) -> Vec<(&'static Key, Value)> {
+    let defaults = T::default();
+    let is_written = |key: &&Key| {
+        let always = key.since == 1 && !matches!(key.kind, Kind::Bool);
+        let wanted = always
+            || matches!(key.presence, Presence::Required)
+            || !settings.same(&defaults, key.name);
+        wanted && !key.is_nested() && settings.objection(key).is_none()
+    };
+    T::section()
+        .keys()
+        .filter(is_written)
+        .filter_map(|key| Some((key, settings.get(key.name)?)))
+        .collect()
+}
+
+/// Formats a table as it appears in a cluster file, with its header but without its nested tables.
+pub fn table_text<T: Settings>(settings: &T) -> String {
+    let mut out = format!("\n{}\n", T::section().title);
+    for (key, value) in entries(settings) {
+        // Writing to a String cannot fail.
+        let _ = writeln!(out, "{} = {}", key.name, key.kind.toml(&value));
+    }
+    out
 }
 
 impl ClusterSpec {
@@ -27,128 +105,13 @@ impl ClusterSpec {
         let mut out = String::from("kind = \"cluster\"\n");
         let _ = writeln!(out, "lip-pool = [{}]", pool.join(", "));
         let _ = writeln!(out, "lips-per-director = {}", self.lips_per_director);
-        for listener in &self.listeners {
-            listener.write(&mut out);
-        }
+        out.extend(self.listeners.iter().map(table_text));
         for group in &self.groups {
-            group.write(&mut out);
+            out += &table_text(group);
+            let _ = writeln!(out, "health = {}", inline_table(entries(&group.health)));
+            out.extend(group.backends.iter().map(table_text));
+            out.extend(group.discovery.iter().map(table_text));
         }
         out
     }
-}
-
-impl ListenerSpec {
-    fn write(&self, out: &mut String) {
-        let mode = match self.mode {
-            ForwardingMode::FullNat => "full-nat",
-            ForwardingMode::Dnat => "dnat",
-            ForwardingMode::DsrL2 => "dsr-l2",
-            ForwardingMode::DsrTunnel => "dsr-tunnel",
-        };
-        let after = match self.replicate_after {
-            ReplicateAfter::Millis(millis) => duration(millis),
-            ReplicateAfter::Never => quoted("never"),
-        };
-        let policy = match (self.protocol, self.unknown_session, self.new_udp) {
-            (Protocol::Tcp, UnknownSession::Reset, _) => "unknown-session = \"reset\"",
-            (Protocol::Tcp, UnknownSession::Drop, _) => "unknown-session = \"drop\"",
-            (Protocol::Udp, _, NewUdp::Schedule) => "new-udp = \"schedule\"",
-            (Protocol::Udp, _, NewUdp::Ask) => "new-udp = \"ask\"",
-        };
-        // Writing to a String cannot fail.
-        let _ = write!(
-            out,
-            "\n[[listener]]\nname = {}\nvip = \"{}\"\nport = {}\nprotocol = \"{}\"\ngroup = {}\n\
-             mode = \"{mode}\"\nreplicate-after = {after}\nidle-timeout = {}\n{policy}\n",
-            quoted(&self.name),
-            self.vip,
-            self.port,
-            self.protocol,
-            quoted(&self.group),
-            duration(self.idle_timeout_ms),
-        );
-        self.write_options(out);
-    }
-
-    /// Writes only the options that differ from the defaults, so that older releases of Holdfast can read the file too.
-    fn write_options(&self, out: &mut String) {
-        let ListenerOptions { fast_lane, reset_dead_after_ms, tunnel, client_address, mss } =
-            self.options;
-        if self.mode == ForwardingMode::DsrTunnel {
-            let word = match tunnel {
-                Tunnel::Ipip => "ipip",
-                Tunnel::Gre => "gre",
-                Tunnel::Gue => "gue",
-            };
-            let _ = writeln!(out, "tunnel = \"{word}\"");
-        }
-        match client_address {
-            ClientAddress::None => {}
-            ClientAddress::Toa => out.push_str("client-address = \"toa\"\n"),
-            ClientAddress::ProxyV2 => out.push_str("client-address = \"proxy-v2\"\n"),
-        }
-        if let Some(mss) = mss {
-            let _ = writeln!(out, "mss = {mss}");
-        }
-        if let Some(after) = reset_dead_after_ms {
-            let _ = writeln!(out, "reset-dead-after = {}", duration(after));
-        }
-        if !fast_lane {
-            out.push_str("fast-lane = false\n");
-        }
-    }
-}
-
-impl GroupSpec {
-    fn write(&self, out: &mut String) {
-        let _ = writeln!(out, "\n[[group]]\nname = {}", quoted(&self.name));
-        let _ = writeln!(out, "health = {}", health(&self.health));
-        for backend in &self.backends {
-            let _ = write!(
-                out,
-                "\n[[group.backend]]\nname = {}\naddress = \"{}\"\nweight = {}\n",
-                quoted(&backend.name),
-                backend.address,
-                backend.weight
-            );
-            if backend.draining {
-                out.push_str("drain = true\n");
-            }
-        }
-    }
-}
-
-fn duration(millis: u32) -> String {
-    if millis == 0 { "0".to_owned() } else { quoted(&format_millis(millis)) }
-}
-
-fn health(spec: &HealthSpec) -> String {
-    let mut out = String::from("{ ");
-    let mut pair = |key: &str, value: Option<String>| {
-        if let Some(value) = value {
-            let comma = if out.len() > 2 { ", " } else { "" };
-            let _ = write!(out, "{comma}{key} = {value}");
-        }
-    };
-    let number = |n: &Option<u16>| n.map(|n| n.to_string());
-    match &spec.check {
-        HealthCheck::None => pair("type", Some(quoted("none"))),
-        HealthCheck::Tcp { port } => {
-            pair("type", Some(quoted("tcp")));
-            pair("port", number(port));
-        }
-        HealthCheck::Http { port, path, host, status } => {
-            pair("type", Some(quoted("http")));
-            pair("port", number(port));
-            pair("path", Some(quoted(path)));
-            pair("host", host.as_deref().map(quoted));
-            pair("status", number(status));
-        }
-    }
-    pair("interval", Some(duration(spec.interval_ms)));
-    pair("timeout", Some(duration(spec.timeout_ms)));
-    pair("rise", Some(spec.rise.to_string()));
-    pair("fall", Some(spec.fall.to_string()));
-    out.push_str(" }");
-    out
 }

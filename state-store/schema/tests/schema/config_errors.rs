@@ -44,7 +44,7 @@ idle-timeout = "soon"
 proxy-protocol = true
 [[group]]
 name = "web"
-kind = "virtual"
+kind = "vertual"
 health = { type = "tcp", path = "/" }
 [[group.backend]]
 name = "b 1"
@@ -84,14 +84,14 @@ c.toml:13:1: `proxy-protocol` in [[listener]] "web" is not a key
   13 | proxy-protocol = true
      | ^^^^^^^^^^^^^^
   hint: set `client-address` on the listener
-c.toml:16:8: `kind` in [[group]] "web" = "virtual" is not supported yet
-  16 | kind = "virtual"
+c.toml:16:8: `kind` in [[group]] "web" cannot be "vertual"
+  16 | kind = "vertual"
      |        ^^^^^^^^^
-  hint: only `default` groups are supported
+  hint: did you mean "virtual"?
 c.toml:17:33: `path` in health = { ... } in [[group]] "web" has no effect with type = "tcp"
   17 | health = { type = "tcp", path = "/" }
      |                                 ^^^
-  hint: did you mean type = "http"?
+  hint: omit it; it applies to type `http`, `https`
 c.toml:18:1: `address` is missing in [[group.backend]] "b 1" in [[group]] "web"
   18 | [[group.backend]]
      | ^^^^^^^^^^^^^^^^^
@@ -178,7 +178,7 @@ fn incompatible_mode_settings_are_refused() {
             "does not change the port 81",
         ),
         (listener_with("mode = \"dnat\"\nclient-address = \"toa\""), "but not mode \"full-nat\""),
-        (listener_with("tunnel = \"gre\""), "has no effect without mode = \"dsr-tunnel\""),
+        (listener_with("tunnel = \"gre\""), "has no effect with mode = \"full-nat\""),
         (listener_with("protocol = \"udp\"\nmss = 1400"), "has no effect with protocol = \"udp\""),
         (pool, "but `lip-pool` has no IPv4 prefix"),
     ] {
@@ -190,7 +190,6 @@ fn incompatible_mode_settings_are_refused() {
 #[test]
 fn recognised_but_unsupported_names_are_rejected() {
     for (line, name, reason) in [
-        ("scheduler = \"least-connections\"", "least-connections", "is not supported yet"),
         ("toa = true", "toa", "is not a key"),
         ("proxy-protocol = \"v2\"", "proxy-protocol", "is not a key"),
     ] {
@@ -199,11 +198,6 @@ fn recognised_but_unsupported_names_are_rejected() {
         assert!(errors.0[0].message.contains(reason), "{errors}");
         assert!(errors.0[0].message.contains(name), "{errors}");
         assert_eq!(errors.0[0].line, 8);
-    }
-    for kind in ["virtual", "primary-backup"] {
-        let text =
-            listener_with("").replace("[[group]]\n", &format!("[[group]]\nkind = \"{kind}\"\n"));
-        assert!(cluster_errors(&text).contains(&format!("= \"{kind}\" is not supported yet")));
     }
 }
 

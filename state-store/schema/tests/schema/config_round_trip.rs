@@ -4,9 +4,9 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use holdfast_schema::config::{
-    BackendSpec, ClientAddress, ClusterSpec, GroupSpec, HealthCheck, HealthSpec, ListenerOptions,
-    ListenerSpec, NewUdp, ReplicateAfter, UnknownSession, keys, parse_cluster, parse_node,
-    reference, validate,
+    BackendSpec, CheckType, ClientAddress, ClusterSpec, GroupSpec, HealthCheck, HealthSpec,
+    ListenerOptions, ListenerSpec, NewUdp, NumberSet, ReplicateAfter, UnknownSession, keys,
+    parse_cluster, parse_node, reference, validate,
 };
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::ForwardingMode;
@@ -17,10 +17,16 @@ use proptest::prelude::*;
 fn health() -> impl Strategy<Value = HealthSpec> {
     let port = || option::of(1u16..);
     let check = prop_oneof![
-        Just(HealthCheck::None),
-        port().prop_map(|port| HealthCheck::Tcp { port }),
+        Just(HealthCheck::new(CheckType::None)),
+        port().prop_map(|port| HealthCheck { port, ..Default::default() }),
         (1u16.., "/[!-~]{0,12}", option::of("[!-~]{1,12}"), option::of(100u16..600)).prop_map(
-            |(port, path, host, status)| HealthCheck::Http { port: Some(port), path, host, status }
+            |(port, path, host, status)| HealthCheck {
+                port: Some(port),
+                path,
+                host,
+                status: status.map(NumberSet::single),
+                ..HealthCheck::new(CheckType::Http)
+            }
         ),
     ];
     (check, 50u32..3_600_000, 10u32..60_000, 1u8..=100, 1u8..=100).prop_map(
@@ -30,6 +36,7 @@ fn health() -> impl Strategy<Value = HealthSpec> {
             timeout_ms: timeout_ms.min(interval_ms),
             rise,
             fall,
+            ..Default::default()
         },
     )
 }
@@ -82,10 +89,8 @@ prop_compose! {
                         name: format!("b{b}"),
                         address: SocketAddr::from(([10, 0, g as u8, b as u8], port)),
                         weight,
-                        draining,
-                    })
-                    .collect(),
-            })
+                        draining, ..Default::default() })
+                    .collect(), ..Default::default() })
             .collect();
         let listeners = listeners
             .into_iter()
@@ -101,8 +106,7 @@ prop_compose! {
                 idle_timeout_ms,
                 unknown_session: if udp || policy { UnknownSession::Drop } else { UnknownSession::Reset },
                 new_udp: if udp && policy { NewUdp::Ask } else { NewUdp::Schedule },
-                options: options(udp, host),
-            })
+                options: options(udp, host), ..Default::default() })
             .collect();
         let lip_pool = vec!["198.51.100.0/28".parse().unwrap(), "198.18.0.7/32".parse().unwrap()];
         ClusterSpec { lip_pool, lips_per_director, listeners, groups }
@@ -121,7 +125,7 @@ fn toml_tokens() -> Vec<&'static str> {
         &keys::BACKEND,
     ];
     let mut toml_tokens: Vec<&str> =
-        sections.iter().flat_map(|s| s.keys.iter().map(|k| k.name)).collect();
+        sections.iter().flat_map(|s| s.keys().map(|k| k.name)).collect();
     toml_tokens.extend([
         "[[listener]]",
         "[[group]]",

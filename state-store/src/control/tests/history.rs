@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use holdfast_schema::cluster::{ClusterState, PlannedKind};
 use holdfast_schema::config::HealthCheck;
+use holdfast_schema::config::{CheckType, NumberSet};
 use holdfast_schema::format::Format;
 
 use super::*;
@@ -84,12 +85,13 @@ fn configuration(rng: &mut SplitMix64) -> ClusterSpec {
             18 => front.unknown_session = UnknownSession::Drop,
             19 => front.new_udp = NewUdp::Ask,
             20 => back.name = rng.pick(&names).into(),
-            21 => back.health.check = HealthCheck::None,
+            21 => back.health.check = HealthCheck::new(CheckType::None),
             22 => {
-                back.health.check = HealthCheck::Tcp { port: rng.pick(&[None, Some(0), Some(81)]) }
+                back.health.check =
+                    HealthCheck { port: rng.pick(&[None, Some(0), Some(81)]), ..Default::default() }
             }
             23 => {
-                back.health.check = HealthCheck::Http {
+                back.health.check = HealthCheck {
                     port: rng.pick(&[None, Some(0), Some(82)]),
                     path: rng.pick(&["/", "/health", "health", "/a b", "/\n"]).into(),
                     host: rng.pick(&[
@@ -98,7 +100,10 @@ fn configuration(rng: &mut SplitMix64) -> ClusterSpec {
                         Some("".into()),
                         Some("a b".into()),
                     ]),
-                    status: rng.pick(&[None, Some(200), Some(99), Some(600)]),
+                    status: rng
+                        .pick(&[None, Some(200), Some(99), Some(600)])
+                        .map(NumberSet::single),
+                    ..HealthCheck::new(CheckType::Http)
                 }
             }
             24 => back.health.interval_ms = rng.pick(&millis),
@@ -113,6 +118,7 @@ fn configuration(rng: &mut SplitMix64) -> ClusterSpec {
                     address: SocketAddr::from(([10, 9, 0, n], 80 * u16::from(n % 4))),
                     weight: rng.pick(&[0, 1, 7, 1_000, 1_001]),
                     draining: rng.once_in(2),
+                    ..Default::default()
                 });
             }
             _ => {

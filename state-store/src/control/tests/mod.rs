@@ -166,6 +166,7 @@ pub(super) fn spec() -> ClusterSpec {
         address: SocketAddr::from(([10, 9, 0, n], 80)),
         weight: 1,
         draining: false,
+        ..Default::default()
     };
     ClusterSpec {
         lip_pool: vec!["10.99.0.0/28".parse().unwrap()],
@@ -181,6 +182,7 @@ pub(super) fn spec() -> ClusterSpec {
             name: "web".into(),
             health: HealthSpec::default(),
             backends: vec![backend(1), backend(2)],
+            ..Default::default()
         }],
     }
 }

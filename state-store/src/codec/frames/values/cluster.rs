@@ -54,6 +54,7 @@ impl Samples {
             unknown_session: nth_wrapping(&unknown, n),
             new_udp: nth_wrapping(&new_udp, n + 1),
             options: nth_wrapping(&options, n),
+            ..Default::default()
         };
         covering_range(lengths).map(listener).collect()
     }
@@ -71,6 +72,7 @@ impl Samples {
             3 ClientAddress::None => ClientAddress::None,
             3 ClientAddress::Toa => ClientAddress::Toa,
             3 ClientAddress::ProxyV2 => ClientAddress::ProxyV2,
+            4 ClientAddress::ProxyV1 => ClientAddress::ProxyV1,
         }));
         let option = |n: usize| ListenerOptions {
             fast_lane: n % 2 == 1,
@@ -78,32 +80,66 @@ impl Samples {
             tunnel: nth_wrapping(&tunnels, n),
             client_address: nth_wrapping(&addresses, n),
             mss: n.is_multiple_of(2).then_some(1_400),
+            // The tagged layout encodes every key in the same way, so a few keys of different types suffice.
+            ports: NumberSet::new([83..=83, 8_000..=8_100]).filter(|_| n == 3),
+            retries: u8::from(n == 3),
+            ..Default::default()
         };
         covering_range([tunnels.len(), addresses.len()]).map(option).collect()
     }
 
     fn groups(&self) -> Vec<GroupSpec> {
-        let checks = values(each!(self.0, HealthCheck {
-            1 HealthCheck::None => HealthCheck::None,
-            1 HealthCheck::Tcp { .. } => HealthCheck::Tcp { port: Some(81) },
-            1 HealthCheck::Http { .. } => HealthCheck::Http {
+        let kinds = values(each!(self.0, CheckType {
+            1 CheckType::None => CheckType::None,
+            1 CheckType::Tcp => CheckType::Tcp,
+            1 CheckType::Http => CheckType::Http,
+            4 CheckType::Https => CheckType::Https,
+            4 CheckType::Udp => CheckType::Udp,
+            4 CheckType::Icmp => CheckType::Icmp,
+            4 CheckType::Grpc => CheckType::Grpc,
+            4 CheckType::Redis => CheckType::Redis,
+            4 CheckType::Mysql => CheckType::Mysql,
+            4 CheckType::Postgresql => CheckType::Postgresql,
+            4 CheckType::Smtp => CheckType::Smtp,
+            4 CheckType::Program => CheckType::Program,
+        }));
+        let check = |kind| match (kind, HealthCheck::new(kind)) {
+            (CheckType::Tcp, new) => HealthCheck { port: Some(81), ..new },
+            (CheckType::Http, new) => HealthCheck {
                 port: Some(82),
                 path: "/health".into(),
                 host: Some("web".into()),
-                status: None,
+                ..new
             },
-        }));
+            (CheckType::Program, new) => HealthCheck { arguments: vec!["-q".into()], ..new },
+            (_, new) => new,
+        };
         let group = |(n, check): (usize, HealthCheck)| GroupSpec {
             name: format!("g{n}"),
-            health: HealthSpec { check, interval_ms: 2_001, timeout_ms: 1_002, rise: 3, fall: 4 },
+            health: HealthSpec {
+                check,
+                interval_ms: 2_001,
+                timeout_ms: 1_002,
+                rise: 3,
+                fall: 4,
+                ..Default::default()
+            },
             backends: vec![self.backend(n as u8), self.backend(n as u8 + 1)],
+            ..Default::default()
         };
-        checks.into_iter().enumerate().map(group).collect()
+        kinds.into_iter().map(check).enumerate().map(group).collect()
     }
 
     fn backend(&self, n: u8) -> BackendSpec {
         let (weight, draining) = (5 + u16::from(n), n % 2 == 1);
-        BackendSpec { name: format!("b{n}"), address: socket(n), weight, draining }
+        BackendSpec {
+            name: format!("b{n}"),
+            address: socket(n),
+            weight,
+            draining,
+            backup: self.0 >= 4 && n == 5,
+            ..Default::default()
+        }
     }
 
     pub(super) fn slot(&self) -> JoinSlot {

@@ -1,0 +1,77 @@
+//! Refuses a configuration that uses a key which one of the directors does not support. A key level is a version of the
+//! set of configuration keys; every director reports its level to the others.
+
+use holdfast_schema::admin::ErrorCode;
+use holdfast_schema::cluster::{ClusterState, Member};
+use holdfast_schema::config::ClusterSpec;
+use holdfast_schema::config::keys::KEY_LEVEL;
+
+use super::error::ApiError;
+use crate::node::Node;
+
+/// Fails unless every member supports every key of `spec`.
+pub(super) fn require(
+    node: &Node,
+    cluster: &ClusterState,
+    spec: &ClusterSpec,
+) -> Result<(), ApiError> {
+    let level = |member: &Member| match node.summaries.get(member.id) {
+        _ if node.me() == Some(member.id) => KEY_LEVEL,
+        Some(summary) => summary.key_level.unwrap_or(summary.reads.0),
+        // A member that does not report supports at least the keys of the cluster's format.
+        None => cluster.format.0,
+    };
+    // This director cannot send keys that it does not know to a client, so the client's change would erase them.
+    let problem =
+        own_problem(&cluster.spec).map(|problem| format!("director {}: {problem}", node.spec.id));
+    let members: Vec<(&str, u16)> =
+        cluster.members.values().map(|m| (m.name.as_str(), level(m))).collect();
+    match problem.or_else(|| unsupported(spec, &members)) {
+        Some(message) => {
+            let hint = "upgrade or start the directors that are named; nothing was changed";
+            Err(ApiError::new(ErrorCode::Precondition, message, hint))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Describes the first key of the configuration that this release does not support, if there is one.
+pub fn own_problem(spec: &ClusterSpec) -> Option<String> {
+    let key = spec.keys_above(KEY_LEVEL).into_iter().next()?;
+    Some(format!("the configuration has {key}, which this release does not support"))
+}
+
+/// Describes the first key that some members do not support. `members` holds each member's name and key level.
+fn unsupported(spec: &ClusterSpec, members: &[(&str, u16)]) -> Option<String> {
+    let lowest = members.iter().map(|(_, level)| *level).min()?;
+    let key = spec.keys_above(lowest).into_iter().next()?;
+    let names: Vec<&str> =
+        members.iter().filter(|(_, level)| *level < key.since).map(|(name, _)| *name).collect();
+    Some(format!("{key} is not supported by director {}", names.join(", ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_schema::config::{Scheduler, Value, parse_cluster, reference::EXAMPLE_CLUSTER};
+
+    use super::*;
+
+    #[test]
+    fn refusal_names_key_and_older_members() {
+        let mut spec = parse_cluster(EXAMPLE_CLUSTER, "").unwrap();
+        let members = [("d1", 4), ("d2", 3), ("d3", 1)];
+        assert_eq!(unsupported(&spec, &members), None);
+        spec.listeners[0].options.scheduler = Scheduler::RoundRobin;
+        let expected = "`scheduler` of listener \"web\" is not supported by director d2, d3";
+        assert_eq!(unsupported(&spec, &members).as_deref(), Some(expected));
+        assert_eq!(unsupported(&spec, &members[..1]), None);
+    }
+
+    #[test]
+    fn key_of_later_release_is_a_problem() {
+        let mut spec = parse_cluster(EXAMPLE_CLUSTER, "").unwrap();
+        assert_eq!(own_problem(&spec), None);
+        spec.groups[0].backends[1].unknown.insert("zone".to_owned(), Value::text("a"));
+        assert!(own_problem(&spec).unwrap().contains("`zone` of backend \"web/web-2\""));
+    }
+}

@@ -1,0 +1,63 @@
+//! Declares the keys of a backend.
+
+use std::net::{Ipv4Addr, SocketAddr};
+
+use super::keys::{HEALTH, Kind, Section, Unsupported};
+use super::listener::CLIENT_ADDRESS_HINT;
+use super::settings::{nested_table, section, settings};
+use super::{Fields, Settings, limits};
+
+/// The keys of a `[[group.backend]]` in a cluster file.
+pub static BACKEND: Section = Section {
+    title: "[[group.backend]]",
+    intro: "One server of the preceding `[[group]]`.",
+    parts: &[BackendSpec::KEYS],
+    unsupported: &[Unsupported { name: "proxy-protocol", hint: CLIENT_ADDRESS_HINT }],
+};
+
+settings! {
+    /// A server that receives sessions. Port 0 in its address means that the address has no port.
+    pub struct BackendSpec {
+        /// The backend's name, unique within the group. A backend whose address changes is treated as a new backend.
+        "name" name: String = String::new() => Kind::Name, required();
+        /// The backend's address and port. Without a port, the backend gets the listener's `backend-port`, or else the
+        /// port that the client used.
+        "address" address: SocketAddr = (Ipv4Addr::UNSPECIFIED, 0).into() => Kind::Endpoint, required();
+        /// The backend's share of new sessions, relative to the other backends of the group. With 0 it receives none,
+        /// except from clients that it keeps through `persistence`.
+        "weight" weight: u16 = 100 => Kind::Integer(limits::WEIGHT);
+        /// If `true`, the backend receives no new sessions. Existing sessions continue.
+        "drain" draining: bool = false => Kind::Bool;
+    }
+    since 4 {
+        /// Whether the backend receives new sessions only while the group has too few available primary backends.
+        "backup" backup: bool => Kind::Bool;
+        /// The number of open sessions, in the whole cluster, at which the scheduler skips this backend.
+        "max-connections" max_connections: Option<u32> => Kind::Integer(limits::CONNECTIONS), absent("no limit");
+        /// Keys of the group's health check that have other values for this backend.
+        "health" health: Fields => Kind::Overrides(&HEALTH), absent("the group's check");
+    }
+    other {
+        /// See [`Settings::unknown`].
+        #[serde(skip)]
+        unknown: Fields,
+    }
+}
+
+impl Settings for BackendSpec {
+    section!(BACKEND);
+}
+
+nested_table!(BackendSpec);
+
+impl BackendSpec {
+    /// A backend with the default weight.
+    pub fn new(name: impl Into<String>, address: SocketAddr) -> BackendSpec {
+        BackendSpec { name: name.into(), address, ..Default::default() }
+    }
+}
+
+/// Formats a backend's address, omitting port 0.
+pub fn endpoint_text(address: SocketAddr) -> String {
+    if address.port() == 0 { address.ip().to_string() } else { address.to_string() }
+}

@@ -1,0 +1,83 @@
+//! Declares the keys of a server group.
+
+use serde::{Deserialize, Serialize};
+
+use super::keys::{BACKEND, DISCOVERY, HEALTH, Kind, Section};
+use super::settings::{section, settings};
+use super::value::keywords;
+use super::{BackendSpec, DiscoverySpec, Fields, HealthSpec, Settings, limits};
+
+/// The keys of a `[[group]]` in a cluster file.
+pub static GROUP: Section = Section {
+    title: "[[group]]",
+    intro: "A set of backends.",
+    parts: &[GroupSpec::KEYS],
+    unsupported: &[],
+};
+
+settings! {
+    /// A set of backends.
+    pub struct GroupSpec {
+        /// The group's name, unique among the groups. Listeners without a `group` use the group named `default`.
+        "name" name: String = String::new() => Kind::Name, required();
+        /// How the backends are checked.
+        "health" health: HealthSpec = HealthSpec::default() => Kind::Table(&HEALTH), absent("`{ type = \"tcp\" }`");
+        /// The backends.
+        "backend" backends: Vec<BackendSpec> = Vec::new() => Kind::Tables(&BACKEND), absent("no declared backends");
+    }
+    since 4 {
+        /// The kind of group. `default`: sessions are spread over the healthy backends. `virtual`: the same, but every
+        /// backend must have a port of its own. `primary-backup`: one backend serves, and a second one, which has
+        /// `backup = true`, takes over while the first is unavailable.
+        "kind" kind: GroupKind => Kind::OneOf(GroupKind::WORDS);
+        /// The number of available primary backends below which the backup backends get all new sessions.
+        "min-healthy" min_healthy: Option<u16> => Kind::Integer(limits::MIN_HEALTHY), absent("1");
+        /// How long enough primary backends must be available again before they replace the backup backends.
+        "failback-delay" failback_delay_ms: u32 => Kind::Millis(limits::FAILBACK_DELAY_MS);
+        /// The time over which the weight of a new or recovered backend rises to its full value.
+        "slow-start" slow_start_ms: u32 => Kind::Millis(limits::SLOW_START_MS);
+        /// The sources from which further backends are discovered.
+        "discovery" discovery: Vec<DiscoverySpec> => Kind::Tables(&DISCOVERY), absent("no discovery");
+    }
+    other {
+        /// See [`Settings::unknown`].
+        #[serde(skip)]
+        unknown: Fields,
+    }
+}
+
+impl Settings for GroupSpec {
+    section!(GROUP);
+}
+
+impl GroupSpec {
+    /// A group without backends.
+    pub fn new(name: impl Into<String>) -> GroupSpec {
+        GroupSpec { name: name.into(), ..Default::default() }
+    }
+
+    /// The health check of one backend: the group's check with the backend's overrides.
+    pub fn health_of(&self, backend: &BackendSpec) -> HealthSpec {
+        let mut health = self.health.clone();
+        if !backend.health.is_empty() {
+            health.update(&backend.health);
+            health.reset_ineffective(&|key| backend.health.contains_key(key.name));
+        }
+        health
+    }
+}
+
+/// The kinds of group.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum GroupKind {
+    /// Any number of backends, with or without ports.
+    #[default]
+    Default,
+    /// Any number of backends, each with a port of its own.
+    Virtual,
+    /// One primary backend and one backup backend.
+    PrimaryBackup,
+}
+
+keywords!(GroupKind { Default = "default", Virtual = "virtual", PrimaryBackup = "primary-backup", });

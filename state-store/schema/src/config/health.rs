@@ -1,0 +1,197 @@
+//! Declares the keys of a health check.
+
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::keys::{Kind, Only, Section};
+use super::settings::{nested_table, section, settings};
+use super::value::keywords;
+use super::{Fields, NumberSet, Settings, limits};
+
+/// The keys of a group's `health` table.
+pub static HEALTH: Section = Section {
+    title: "health = { ... }",
+    intro: "How the backends of a group are checked; also written as a table `[group.health]`. Every director checks \
+            every backend. See docs/health-checks.md.",
+    parts: &[HealthCheck::KEYS, HealthSpec::KEYS],
+    unsupported: &[],
+};
+
+const HTTP: Only = Only::Is("type", &["http", "https"]);
+const RAW: Only = Only::Is("type", &["tcp", "udp"]);
+
+settings! {
+    /// How often backends are checked, and how many results change their health.
+    pub struct HealthSpec {
+        /// The time between two checks of a backend.
+        "interval" interval_ms: u32 = 2_000 => Kind::Millis(limits::HEALTH_INTERVAL_MS);
+        /// The time after which a check counts as failed. It must not exceed `interval`.
+        "timeout" timeout_ms: u32 = 1_000
+            => Kind::Millis(limits::HEALTH_TIMEOUT_MS), absent("`\"1s\"`, or `interval` if that is shorter");
+        /// Successes in a row that make a backend healthy.
+        "rise" rise: u8 = 2 => Kind::Integer(limits::HEALTH_COUNT);
+        /// Failures in a row that make a backend unhealthy.
+        "fall" fall: u8 = 3 => Kind::Integer(limits::HEALTH_COUNT);
+    }
+    nested {
+        /// The check.
+        check: HealthCheck
+    }
+    other {
+        /// See [`Settings::unknown`].
+        #[serde(skip)]
+        unknown: Fields,
+    }
+}
+
+settings! {
+    /// What a single check sends and expects.
+    pub struct HealthCheck {
+        /// The kind of check. `tcp`: a connection can be opened, and the server replies to `send` with `expect`.
+        /// `http`, `https`: a request returns the expected status and body. `udp`: a datagram causes no error, or the
+        /// expected reply. `icmp`: the host answers a ping. `grpc`: the standard health service reports `SERVING`.
+        /// `redis`, `mysql`, `postgresql`, `smtp`: the server answers in that protocol. `program`: a program exits with
+        /// 0. `none`: the backend is always healthy.
+        #[serde(rename = "type")]
+        "type" kind: CheckType = CheckType::Tcp => Kind::OneOf(CheckType::WORDS), required(), flag("health");
+        /// The port to check.
+        #[serde(default)]
+        "port" port: Option<u16> = None => Kind::Integer(limits::PORT), flag("health-port"),
+            absent("the backend's own port"),
+            only(&[Only::Is(
+                "type",
+                &["tcp", "http", "https", "udp", "grpc", "redis", "mysql", "postgresql", "smtp", "program"],
+            )]);
+        /// The request path.
+        #[serde(default = "root_path")]
+        "path" path: String = root_path() => Kind::Text, only(&[HTTP]);
+        /// The `Host` header, and the server name in a TLS handshake.
+        #[serde(default)]
+        "host" host: Option<String> = None => Kind::Text, absent("the backend's address"),
+            only(&[Only::Is("type", &["http", "https", "grpc"])]);
+        /// The expected status codes.
+        #[serde(default)]
+        "status" status: Option<NumberSet> = None
+            => Kind::Numbers(limits::HTTP_STATUS), only(&[HTTP]), absent("any 2xx or 3xx");
+    }
+    since 4 {
+        /// The address to check.
+        "address" address: Option<IpAddr> => Kind::Address, flag("health-address"), absent("the backend's address");
+        /// The request method.
+        "method" method: Option<String> => Kind::Text, only(&[HTTP]), absent("`\"GET\"`");
+        /// The text to send.
+        "send" send: Option<String> => Kind::Text, only(&[RAW, Only::Without("send-hex")]), absent("nothing is sent");
+        /// The bytes to send, as hexadecimal digits.
+        "send-hex" send_hex: Option<String> => Kind::Text, only(&[RAW]), absent("`send` applies");
+        /// The text that the reply, or the body of an HTTP response, must contain.
+        "expect" expect: Option<String> => Kind::Text, absent("the reply is not examined"),
+            only(&[Only::Is("type", &["tcp", "udp", "http", "https"]), Only::Without("expect-hex")]);
+        /// The bytes that the reply must contain, as hexadecimal digits.
+        "expect-hex" expect_hex: Option<String> => Kind::Text, only(&[RAW]), absent("`expect` applies");
+        /// The MD5 or SHA-256 digest of the response's body, as hexadecimal digits.
+        "digest" digest: Option<String> => Kind::Text, only(&[HTTP]), absent("the digest is not compared");
+        /// Whether the check uses TLS.
+        "tls" tls: bool => Kind::Bool, only(&[Only::Is("type", &["tcp", "grpc", "redis", "smtp"])]);
+        /// The name of the gRPC service whose health is queried.
+        "service" service: Option<String> => Kind::Text, only(&[Only::Is("type", &["grpc"])]),
+            absent("the whole server");
+        /// The database user that the check names. No password is sent.
+        "user" user: Option<String> => Kind::Text, only(&[Only::Is("type", &["mysql", "postgresql"])]),
+            absent("MySQL: only the greeting is read; PostgreSQL: `\"holdfast\"`");
+        /// The file name of the program, in the folder that the node file's `check-programs` names.
+        "program" program: Option<String> => Kind::Name, only(&[Only::Is("type", &["program"])]),
+            absent("an error");
+        /// The program's arguments.
+        "arguments" arguments: Vec<String> => Kind::Texts, only(&[Only::Is("type", &["program"])]), absent("none");
+        /// Whether a check begins with a PROXY protocol header. `auto`: if the checked port receives such headers from
+        /// the group's listeners.
+        "proxy-header" proxy_header: CheckProxyHeader => Kind::OneOf(CheckProxyHeader::WORDS),
+            only(&[Only::Is("type", &["tcp", "http", "https", "grpc", "redis", "mysql", "postgresql", "smtp"])]);
+    }
+}
+
+fn root_path() -> String {
+    "/".to_owned()
+}
+
+impl Settings for HealthSpec {
+    section!(HEALTH);
+
+    fn complete(&mut self, given: &dyn Fn(&str) -> bool) {
+        if given("interval") && !given("timeout") {
+            self.timeout_ms = self.timeout_ms.min(self.interval_ms);
+        }
+    }
+}
+
+nested_table!(HealthSpec);
+
+impl HealthCheck {
+    /// A check of this type, with defaults for all other settings.
+    pub fn new(kind: CheckType) -> HealthCheck {
+        HealthCheck { kind, ..Default::default() }
+    }
+}
+
+/// The kinds of health check.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum CheckType {
+    /// The backend is not checked and always counts as healthy.
+    None,
+    /// A TCP connection, optionally with an exchange of data.
+    Tcp,
+    /// An HTTP request.
+    Http,
+    /// An HTTP request over TLS.
+    Https,
+    /// A UDP datagram.
+    Udp,
+    /// An ICMP echo request.
+    Icmp,
+    /// A call of the gRPC health service.
+    Grpc,
+    /// A Redis `PING`.
+    Redis,
+    /// The greeting of a MySQL or MariaDB server.
+    Mysql,
+    /// A PostgreSQL startup message.
+    Postgresql,
+    /// An SMTP greeting and `HELO`.
+    Smtp,
+    /// A program on the director.
+    Program,
+}
+
+keywords!(CheckType {
+    Tcp = "tcp",
+    Http = "http",
+    Https = "https" since 4,
+    Udp = "udp" since 4,
+    Icmp = "icmp" since 4,
+    Grpc = "grpc" since 4,
+    Redis = "redis" since 4,
+    Mysql = "mysql" since 4,
+    Postgresql = "postgresql" since 4,
+    Smtp = "smtp" since 4,
+    Program = "program" since 4,
+    None = "none",
+});
+
+/// Whether a check begins with a PROXY protocol header.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum CheckProxyHeader {
+    /// The header is sent if the checked port receives it from the group's listeners.
+    #[default]
+    Auto,
+    /// The header is never sent.
+    None,
+    /// A version 1 header is sent.
+    V1,
+    /// A version 2 header is sent.
+    V2,
+}
+
+keywords!(CheckProxyHeader { Auto = "auto", None = "none", V1 = "v1", V2 = "v2", });

@@ -1,0 +1,386 @@
+//! Declares the keys of a listener.
+//!
+//! A local IP (LIP) is an address that directors use as the source of their packets to backends.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use bincode::{Decode, Encode};
+use serde::{Deserialize, Serialize};
+
+use super::keys::{Kind, Only, Section, Unsupported};
+use super::settings::{section, settings};
+use super::value::keywords;
+use super::{Fields, NumberSet, Setting, Settings, Value, ValueError, limits};
+use crate::flow::Protocol;
+use crate::prefix::PrefixList;
+use crate::session::{ForwardingMode, default_idle_timeout_ms};
+
+/// The name of the group that a listener uses if it names none.
+pub const DEFAULT_GROUP: &str = "default";
+
+pub(super) const CLIENT_ADDRESS_HINT: &str = "set `client-address` on the listener";
+
+const TCP: Only = Only::Is("protocol", &["tcp"]);
+
+/// The keys of a `[[listener]]` in a cluster file.
+pub static LISTENER: Section = Section {
+    title: "[[listener]]",
+    intro: "The VIP, ports and protocol that clients connect to, and how their traffic is handled.",
+    parts: &[ListenerSpec::KEYS, ListenerOptions::KEYS],
+    unsupported: &[
+        Unsupported { name: "toa", hint: CLIENT_ADDRESS_HINT },
+        Unsupported { name: "uoa", hint: CLIENT_ADDRESS_HINT },
+        Unsupported { name: "proxy-protocol", hint: CLIENT_ADDRESS_HINT },
+    ],
+};
+
+settings! {
+    /// A VIP, its ports and protocol, and how their traffic is handled.
+    pub struct ListenerSpec {
+        /// The listener's name, unique among the listeners.
+        "name" name: String = String::new() => Kind::Name, required();
+        /// The virtual IP that clients connect to. It must not lie in the LIP pool, or in a subnet that a director is
+        /// connected to.
+        "vip" vip: IpAddr = Ipv4Addr::UNSPECIFIED.into() => Kind::Address, required();
+        /// The port that clients connect to. For several ports, set `ports` instead.
+        "port" port: u16 = 0 => Kind::Integer(limits::PORT), required(), only(&[Only::Without("ports")]);
+        /// The transport protocol.
+        "protocol" protocol: Protocol = Protocol::Tcp => Kind::OneOf(Protocol::WORDS);
+        /// The server group whose backends receive the sessions.
+        "group" group: String = DEFAULT_GROUP.to_owned() => Kind::Name;
+        /// How packets reach the backends. `full-nat`: the source is rewritten to a LIP and the destination to the
+        /// backend. `dnat`: only the destination is rewritten, and replies must return through a director. `dsr-l2`:
+        /// only the destination MAC address is rewritten. `dsr-tunnel`: the whole packet is sent through a tunnel. In
+        /// both `dsr` modes, backends reply directly to clients. See docs/forwarding.md.
+        "mode" mode: ForwardingMode = ForwardingMode::FullNat => Kind::OneOf(ForwardingMode::WORDS);
+        /// The age at which an established session is replicated, so that it survives its director. 0 replicates
+        /// immediately. `"never"` disables replication, which suits DNS-like UDP; such sessions end when their director
+        /// is drained or fails.
+        "replicate-after" replicate_after: ReplicateAfter = ReplicateAfter::Millis(3_000)
+            => Kind::MillisOrNever(limits::REPLICATE_AFTER_MS);
+        /// How long an established session may be idle. After this time a UDP flow expires, and both ends of a TCP
+        /// connection are probed. If both respond, the session is kept; if one is gone, the other receives a reset.
+        /// This can be delayed by up to a quarter of the timeout plus eight seconds. The timeout restarts if the
+        /// session's director stops, and no session expires while there is no quorum.
+        "idle-timeout" idle_timeout_ms: u32 = default_idle_timeout_ms(Protocol::Tcp)
+            => Kind::Millis(limits::IDLE_TIMEOUT_MS), absent("`\"15m\"` for TCP, `\"2m\"` for UDP");
+        /// The action for a TCP packet whose session exists on no director: send a RST, or drop the packet silently.
+        /// The RST is sent only after all directors have denied the session twice, at least 150 ms apart, because the
+        /// record of a new session may still be in transit.
+        "unknown-session" unknown_session: UnknownSession = UnknownSession::Reset
+            => Kind::OneOf(UnknownSession::WORDS), absent("`\"reset\"` for TCP; UDP supports only `\"drop\"`");
+        /// The action for the first datagram of an unknown UDP flow. `schedule`: select a backend immediately. `ask`:
+        /// query the other directors first, and select a backend if no answer arrives within 20 ms.
+        "new-udp" new_udp: NewUdp = NewUdp::Schedule
+            => Kind::OneOf(NewUdp::WORDS), only(&[Only::Is("protocol", &["udp"])]);
+    }
+    nested {
+        /// The keys that were added after the first release.
+        #[serde(flatten, default)]
+        options: ListenerOptions
+    }
+    other {
+        /// See [`Settings::unknown`].
+        #[serde(skip)]
+        unknown: Fields,
+    }
+}
+
+settings! {
+    /// The keys of a listener that were added after the first release.
+    #[serde(default)]
+    pub struct ListenerOptions {
+        /// The tunnel to the backends. With `gue`, the packet directly follows a UDP header with destination port 6080,
+        /// and the UDP source port spreads sessions over network paths.
+        "tunnel" tunnel: Tunnel = Tunnel::Ipip
+            => Kind::OneOf(Tunnel::WORDS), since(3), only(&[Only::Is("mode", &["dsr-tunnel"])]);
+        /// How the client's address is passed to backends, which otherwise see only a LIP. `toa`: in TCP option 254,
+        /// which `holdfast-backend` reads. `proxy-v1` and `proxy-v2`: in a PROXY protocol header before the client's
+        /// data; the server must expect this header.
+        "client-address" client_address: ClientAddress = ClientAddress::None
+            => Kind::OneOf(ClientAddress::WORDS), since(3), only(&[TCP]);
+        /// The largest TCP segment that client and backend may announce to each other, in bytes. With `dsr-l2` and
+        /// `dsr-tunnel`, `holdfast-backend` applies it to the backend's SYN-ACK, which directors do not see.
+        "mss" mss: Option<u16> = None
+            => Kind::Integer(limits::MSS), since(3), only(&[TCP]), absent("the announced values are not changed");
+        /// The delay before clients of established TCP connections are reset, so that they reconnect, after health
+        /// checks have marked their backend unhealthy. With `"never"` they are not reset, because a server that fails
+        /// its check may still serve existing connections.
+        "reset-dead-after" reset_dead_after_ms: Option<u32> = None
+            => Kind::MillisOrNever(limits::RESET_DEAD_MS), since(3), only(&[TCP]), absent("`\"never\"`");
+        /// Whether the XDP program may forward packets of established sessions by itself.
+        "fast-lane" fast_lane: bool = true => Kind::Bool, since(3);
+    }
+    since 4 {
+        /// The ports that clients connect to, instead of a single `port`. A listener with a single port takes
+        /// precedence over a listener whose `ports` include that port.
+        "ports" ports: Option<NumberSet> => Kind::Numbers(limits::PORT), absent("`port` is required");
+        /// The port of the backends whose `address` has none.
+        "backend-port" backend_port: Option<u16> => Kind::Integer(limits::PORT),
+            only(&[Only::Is("mode", &["full-nat", "dnat"])]), absent("the port that the client used");
+        /// How the backend for a new session is selected. All schedulers respect weights. `maglev`: by a consistent
+        /// hash of the client's address and port. `source-hash`: by a consistent hash of the address alone.
+        /// `round-robin`: in turn. `least-connections`: the backend with the fewest open sessions in the whole cluster.
+        /// See docs/scheduling.md.
+        "scheduler" scheduler: Scheduler => Kind::OneOf(Scheduler::WORDS);
+        /// How long a client keeps its backend after its last connection. See docs/persistence.md.
+        "persistence" persistence_ms: Option<u32> => Kind::Millis(limits::PERSISTENCE_MS),
+            absent("each connection is scheduled separately");
+        /// The length of the prefix whose IPv4 clients share a backend.
+        "persistence-prefix" persistence_prefix: Option<u8> => Kind::Integer(limits::PREFIX_LENGTH),
+            only(&[Only::With("persistence")]), absent("32");
+        /// The length of the prefix whose IPv6 clients share a backend.
+        "persistence-prefix6" persistence_prefix6: Option<u8> => Kind::Integer(limits::PREFIX6_LENGTH),
+            only(&[Only::With("persistence")]), absent("128");
+        /// The name of the table that holds the clients' backends. Listeners with the same table send a client to the
+        /// same server, even if they use different groups.
+        "persistence-table" persistence_table: Option<String> => Kind::Name,
+            only(&[Only::With("persistence")]), absent("the listener's name");
+        /// The clients that may use the listener. If a client is in prefixes of both `allow` and `deny`, the longest
+        /// prefix decides.
+        "allow" allow: PrefixList => Kind::Prefixes, absent("all clients that are not denied");
+        /// The clients whose packets are dropped. This also applies to their existing connections.
+        "deny" deny: PrefixList => Kind::Prefixes, absent("no client is denied");
+        /// The maximum number of open sessions in the whole cluster. Packets that would open more are dropped.
+        "max-connections" max_connections: Option<u32> => Kind::Integer(limits::CONNECTIONS), absent("no limit");
+        /// The maximum number of open sessions of one client prefix.
+        "max-connections-per-client" max_connections_per_client: Option<u32>
+            => Kind::Integer(limits::CONNECTIONS), absent("no limit");
+        /// The maximum number of new sessions per second in the whole cluster. A second's worth may arrive at once.
+        "max-new-connections" max_new_connections: Option<u32>
+            => Kind::Integer(limits::NEW_CONNECTIONS), absent("no limit");
+        /// The maximum number of new sessions per second of one client prefix.
+        "max-new-connections-per-client" max_new_connections_per_client: Option<u32>
+            => Kind::Integer(limits::NEW_CONNECTIONS), absent("no limit");
+        /// The length of the prefix whose IPv4 addresses count as one client in the limits per client.
+        "client-prefix" client_prefix: Option<u8> => Kind::Integer(limits::PREFIX_LENGTH), absent("32");
+        /// The length of the prefix whose IPv6 addresses count as one client in the limits per client.
+        "client-prefix6" client_prefix6: Option<u8> => Kind::Integer(limits::PREFIX6_LENGTH), absent("64");
+        /// The number of other backends to try when a backend answers a client's SYN with a reset. The client does not
+        /// notice a successful retry.
+        "retries" retries: u8 => Kind::Integer(limits::RETRIES), only(&[TCP, Only::Is("mode", &["full-nat"])]);
+        /// The action for a new connection when no backend is available. `drop`: the client retries until it times
+        /// out. `reject`: the client receives a TCP reset or an ICMP port unreachable error.
+        "no-backend" no_backend: NoBackend => Kind::OneOf(NoBackend::WORDS);
+    }
+}
+
+impl Settings for ListenerSpec {
+    section!(LISTENER);
+
+    fn complete(&mut self, given: &dyn Fn(&str) -> bool) {
+        if given("protocol") && !given("idle-timeout") {
+            self.idle_timeout_ms = default_idle_timeout_ms(self.protocol);
+        }
+        if given("protocol") && !given("unknown-session") && self.protocol == Protocol::Udp {
+            self.unknown_session = UnknownSession::Drop;
+        }
+        if given("port") && !given("ports") {
+            self.options.ports = None;
+        }
+        // The admin API always has the field `port`, because older clients require it.
+        if let Some(ports) = &self.options.ports {
+            self.port = ports.first();
+        }
+    }
+
+    fn conflict(&self, key: &str) -> Option<ValueError> {
+        let options = &self.options;
+        let (message, hint) = match key {
+            "unknown-session"
+                if (self.protocol, self.unknown_session)
+                    == (Protocol::Udp, UnknownSession::Reset) =>
+            {
+                ("cannot be \"reset\" with protocol = \"udp\"", "UDP has no resets; omit it")
+            }
+            "client-prefix" | "client-prefix6"
+                if options
+                    .max_connections_per_client
+                    .or(options.max_new_connections_per_client)
+                    .is_none() =>
+            {
+                (
+                    "has no effect without a limit per client",
+                    "omit it, or set `max-connections-per-client` or `max-new-connections-per-client`",
+                )
+            }
+            _ => return None,
+        };
+        Some(ValueError { message: message.to_owned(), hint: hint.to_owned() })
+    }
+}
+
+impl ListenerSpec {
+    /// A listener with defaults for all optional settings.
+    pub fn new(
+        name: impl Into<String>,
+        vip: IpAddr,
+        port: u16,
+        protocol: Protocol,
+        group: impl Into<String>,
+    ) -> ListenerSpec {
+        let (name, group) = (name.into(), group.into());
+        let mut listener = ListenerSpec { name, vip, port, protocol, group, ..Default::default() };
+        listener.complete(&|key| key == "protocol");
+        listener
+    }
+
+    /// The ports that clients connect to.
+    pub fn ports(&self) -> NumberSet {
+        self.options.ports.clone().unwrap_or_else(|| NumberSet::single(self.port))
+    }
+
+    /// The VIP and the ports as text, such as `203.0.113.10:80,443`.
+    pub fn front(&self) -> String {
+        match self.vip {
+            IpAddr::V4(vip) => format!("{vip}:{}", self.ports()),
+            IpAddr::V6(vip) => format!("[{vip}]:{}", self.ports()),
+        }
+    }
+
+    /// The ports of a backend to which this listener sends packets.
+    pub fn backend_ports(&self, backend: SocketAddr) -> NumberSet {
+        let fixed = Some(backend.port()).filter(|port| *port != 0).or(self.options.backend_port);
+        fixed.map_or_else(|| self.ports(), NumberSet::single)
+    }
+
+    /// Whether `new` is a changed version of this listener, which keeps its ID and its sessions. That requires the same
+    /// name, VIP and protocol, and at least one common port.
+    pub fn continues_as(&self, new: &ListenerSpec) -> bool {
+        (&self.name, self.vip, self.protocol) == (&new.name, new.vip, new.protocol)
+            && (self.port == new.port || self.ports().first_common(&new.ports()).is_some())
+    }
+
+    /// The name of the listener's persistence table, if it has persistence.
+    pub fn persistence_table(&self) -> Option<&str> {
+        let name = self.options.persistence_table.as_deref().unwrap_or(&self.name);
+        self.options.persistence_ms.map(|_| name)
+    }
+
+    /// The length of the prefix whose clients share a backend.
+    pub fn persistence_prefix_length(&self) -> u8 {
+        match self.vip {
+            IpAddr::V4(_) => self.options.persistence_prefix.unwrap_or(32),
+            IpAddr::V6(_) => self.options.persistence_prefix6.unwrap_or(128),
+        }
+    }
+
+    /// The length of the prefix whose addresses count as one client in the limits per client.
+    pub fn client_prefix_length(&self) -> u8 {
+        match self.vip {
+            IpAddr::V4(_) => self.options.client_prefix.unwrap_or(32),
+            IpAddr::V6(_) => self.options.client_prefix6.unwrap_or(64),
+        }
+    }
+}
+
+keywords!(Protocol { Tcp = "tcp", Udp = "udp", });
+keywords!(ForwardingMode { FullNat = "full-nat", Dnat = "dnat", DsrL2 = "dsr-l2", DsrTunnel = "dsr-tunnel", });
+
+/// When a session is replicated.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ReplicateAfter {
+    /// The session is replicated once it is established and has reached this age in milliseconds. An age of 0 means
+    /// that it is replicated immediately.
+    Millis(u32),
+    /// The session is never replicated, so it is lost if its director fails.
+    Never,
+}
+
+/// The policy for a TCP packet that has no session, once the cluster has confirmed that no director has the session.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum UnknownSession {
+    /// Answer with a RST.
+    Reset,
+    /// Drop the packet silently.
+    Drop,
+}
+
+/// Policy for the first datagram of an unknown UDP flow.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum NewUdp {
+    /// Select a backend immediately.
+    Schedule,
+    /// First ask the other directors whether one of them has a session for the flow.
+    Ask,
+}
+
+/// The encapsulation of packets sent to a backend.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Encode, Decode, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Tunnel {
+    /// IP in IP (RFC 2003, RFC 2473).
+    Ipip,
+    /// GRE without key and checksum (RFC 2784).
+    Gre,
+    /// Generic UDP Encapsulation, variant 1: the IP packet directly follows the UDP header.
+    Gue,
+}
+
+/// The methods by which backends can learn the client's address.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Encode, Decode, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ClientAddress {
+    /// The address is not passed on. With full NAT, backends see only a local IP (LIP) of the directors.
+    None,
+    /// The address is passed in TCP option 254 on the first packets of a connection.
+    Toa,
+    /// The address is passed in a PROXY protocol header, version 2, in front of the client's data.
+    ProxyV2,
+    /// The address is passed in a PROXY protocol header, version 1, which is a line of text.
+    ProxyV1,
+}
+
+/// The methods of selecting the backend for a new session.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Scheduler {
+    /// Consistent hashing of the client's address, port and protocol.
+    #[default]
+    Maglev,
+    /// Consistent hashing of the client's address.
+    SourceHash,
+    /// The backends take turns.
+    RoundRobin,
+    /// The backend with the fewest open sessions for its weight.
+    LeastConnections,
+}
+
+/// The action for a new connection when no backend is available.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum NoBackend {
+    /// Drop the packet silently.
+    #[default]
+    Drop,
+    /// Answer with a TCP reset or an ICMP port unreachable error.
+    Reject,
+}
+
+keywords!(UnknownSession { Reset = "reset", Drop = "drop", });
+keywords!(NewUdp { Schedule = "schedule", Ask = "ask", });
+keywords!(Tunnel { Ipip = "ipip", Gre = "gre", Gue = "gue", });
+keywords!(NoBackend { Drop = "drop", Reject = "reject", });
+keywords!(ClientAddress { None = "none", Toa = "toa", ProxyV1 = "proxy-v1" since 4, ProxyV2 = "proxy-v2", });
+keywords!(Scheduler {
+    Maglev = "maglev",
+    SourceHash = "source-hash",
+    RoundRobin = "round-robin",
+    LeastConnections = "least-connections",
+});
+
+impl Setting for ReplicateAfter {
+    fn to_value(&self) -> Option<Value> {
+        Some(match self {
+            ReplicateAfter::Millis(millis) => Value::Number(*millis),
+            ReplicateAfter::Never => Value::text("never"),
+        })
+    }
+
+    fn from_value(value: &Value) -> Option<ReplicateAfter> {
+        Some(Option::from_value(value)?.map_or(ReplicateAfter::Never, ReplicateAfter::Millis))
+    }
+}

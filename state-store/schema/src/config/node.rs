@@ -1,0 +1,89 @@
+//! Defines the settings of one machine, as a node file gives them.
+//!
+//! A local IP (LIP) is an address that directors use as the source of their packets to backends.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+/// The default path of the admin API's socket. Both the node file and the `holdfast` command use this default.
+pub const DEFAULT_ADMIN_SOCKET: &str = "/run/holdfast/admin.sock";
+
+/// The settings of one machine (`kind = "node"`).
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct NodeSpec {
+    /// The director's name.
+    pub id: String,
+    /// The address on which this director listens for the other directors (QUIC over UDP).
+    pub peer_address: SocketAddr,
+    /// Data directory.
+    pub data_dir: PathBuf,
+    /// The interface that carries VIP and LIP traffic.
+    pub interface: String,
+    /// An optional second interface, for example towards the backends.
+    #[serde(default)]
+    pub second_interface: Option<String>,
+    /// The number of the interface's receive queues that have a worker. A worker is a thread with an AF_XDP socket.
+    pub workers: u16,
+    /// The mode in which the XDP program is attached: native mode, SKB mode, or native mode with fallback to SKB mode.
+    pub xdp_mode: XdpMode,
+    /// Whether the XDP program forwards established sessions by itself.
+    pub fast_lane: bool,
+    /// Unix socket of the admin API.
+    pub admin_socket: PathBuf,
+    /// The address on which `/metrics` is served, if any.
+    pub metrics_address: Option<SocketAddr>,
+    /// The address from which backends fetch the cluster's addresses and listeners, if any.
+    pub backends_address: Option<SocketAddr>,
+    /// Maximum number of sessions that this director can hold.
+    pub max_sessions: u32,
+    /// The maximum number of young sessions that this director keeps copies of for other directors. A session is young
+    /// until it has been replicated.
+    pub max_young_sessions: u32,
+    /// The number of clients whose backend this director can remember for listeners with `persistence`.
+    pub max_persistence_entries: u32,
+    /// The maximum number of queries per second in which this director asks other directors for an unknown session.
+    pub asks_per_second: u32,
+    /// The maximum number of queries per second for unknown sessions whose clients are in the same /24 prefix.
+    pub asks_per_second_and_prefix: u32,
+    /// Route announcement settings. With `None` nothing is announced, which suits tests and trials.
+    pub announce: Option<AnnounceSpec>,
+    /// The guard, a separate process, withdraws the routes if the daemon sends no heartbeat for this many milliseconds.
+    pub guard_timeout_ms: u32,
+    /// For this many milliseconds after the membership or the route announcements change, the director asks the other
+    /// directors about unknown UDP flows.
+    pub udp_ask_ms: u32,
+}
+
+impl NodeSpec {
+    /// The interfaces that carry VIP and LIP traffic.
+    pub fn interfaces(&self) -> impl Iterator<Item = &str> {
+        std::iter::once(self.interface.as_str()).chain(self.second_interface.as_deref())
+    }
+}
+
+/// How routes are announced.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct AnnounceSpec {
+    /// BIRD's control socket.
+    pub bird_socket: PathBuf,
+    /// Name of the TUN device that carries the routes. The guard process holds the device open.
+    pub device: String,
+    /// The routing table from which BIRD imports the routes.
+    pub table: u32,
+    /// The routing table that holds the blackhole routes for the VIP and LIP prefixes.
+    pub blackhole_table: u32,
+}
+
+/// How the XDP program is attached.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum XdpMode {
+    /// Use native mode, and fall back to SKB mode if that fails.
+    Auto,
+    /// Use native mode, and fail if it is unavailable.
+    Native,
+    /// SKB mode.
+    Skb,
+}
