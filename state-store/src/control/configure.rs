@@ -9,7 +9,7 @@ use holdfast_schema::cluster::{
 use holdfast_schema::config::{ClusterSpec, GroupSpec};
 use holdfast_schema::format::Format;
 
-use super::{CommandResult, lips, refuse, validate};
+use super::{CommandResult, discovery, lips, refuse, validate};
 
 /// Applies a new configuration if the current revision is still `expected`.
 pub(super) fn configure(
@@ -36,6 +36,7 @@ pub(super) fn configure(
         spec.groups.iter().map(|g| (g.name.clone(), assign_group_ids(cluster, g))).collect();
     let listeners = assign_listener_ids(cluster, spec);
     cluster.groups = groups;
+    discovery::discard_removed_sources(cluster);
     cluster.listeners = listeners;
     cluster.spec = spec.clone();
     cluster.revision += 1;
@@ -62,9 +63,11 @@ fn assign_listener_ids(
 }
 
 /// Assigns IDs to a backend group and its backends. A group keeps its ID as long as its name is unchanged. A backend
-/// keeps its ID as long as both its name and its address are unchanged.
+/// keeps its ID as long as both its name and its address are unchanged. The group keeps the backends of its
+/// remaining discovery sources.
 fn assign_group_ids(cluster: &mut ClusterState, spec: &GroupSpec) -> Group {
     let old = cluster.groups.get(&spec.name);
+    let discovered = discovery::backends(cluster, spec);
     let next = &mut cluster.next;
     let id = old.map(|g| g.id).unwrap_or_else(|| {
         let id = GroupId(next.group);
@@ -72,7 +75,7 @@ fn assign_group_ids(cluster: &mut ClusterState, spec: &GroupSpec) -> Group {
         id
     });
     let mut backends = BTreeMap::new();
-    for new in &spec.backends {
+    for new in spec.backends.iter().chain(&discovered) {
         let existing = old
             .and_then(|g| g.backends.get(&new.name))
             .filter(|b| b.spec.address == new.address)

@@ -11,6 +11,7 @@
 //! differ between releases, such as which configurations are valid, are checked by the leader ([`objection`]).
 
 mod configure;
+mod discovery;
 pub mod format;
 mod lips;
 mod members;
@@ -182,6 +183,9 @@ fn command(record: &mut ControlRecord, proposal: &Proposal) -> CommandResult {
                 record_forced(record, "configure", reason);
             }
             Ok(None)
+        }
+        ControlCommand::Discover { revision, version, updates } => {
+            discovery::discover(cluster, (*revision, *version), updates)
         }
         ControlCommand::IssueToken { name, slot, now_s } => {
             tokens::issue(cluster, name, slot, *now_s)

@@ -10,7 +10,7 @@ use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
 use holdfast_schema::session::ForwardingMode;
 
-use super::lips;
+use super::{discovery, lips};
 
 /// Checks that a configuration is consistent and suits the cluster's members. All problems are reported at once.
 pub fn check(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), Refusal> {
@@ -66,7 +66,8 @@ pub fn objection(cluster: &ClusterState, command: &ControlCommand) -> Option<Ref
             for member in cluster.members.values() {
                 check_local_backends(spec, &member.name, &member.connected, &mut local);
             }
-            to_result(local, Vec::new()).and_then(|()| check(cluster, spec)).err()
+            let valid = to_result(local, Vec::new()).and_then(|()| check(cluster, spec));
+            valid.and_then(|()| discovery::check_room(cluster, spec)).err()
         }
         ControlCommand::Join { name, connected, .. } if cluster.member_named(name).is_none() => {
             let mut foreign = Vec::new();

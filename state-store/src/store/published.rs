@@ -104,6 +104,8 @@ impl Published {
             let current_cluster = &current_view.cluster;
             cluster.membership_epoch < current_cluster.membership_epoch
                 || cluster.revision < current_cluster.revision
+                || (cluster.membership_epoch == current_cluster.membership_epoch
+                    && cluster.discovery.version < current_cluster.discovery.version)
         };
         if current.as_ref().is_some_and(older) {
             return;

@@ -16,6 +16,7 @@
 //! | `GET /v1/nodes/NAME/drain` | | [`DrainStatus`] |
 //! | `POST /v1/nodes/NAME/undrain` | | [`ChangeResponse`] |
 //! | `DELETE /v1/nodes/NAME` | [`ForceRequest`] | [`ChangeResponse`] |
+//! | `GET /v1/discovery` | | [`SourceList`] |
 //! | `GET /v1/config` | | [`ConfigDocument`] |
 //! | `PUT /v1/config` | [`ConfigChange`] | [`ChangeResponse`] |
 //! | `POST /v1/config/check` | [`ConfigChange`] | [`ChangeResponse`], or the error that `PUT` would return; changes nothing |
@@ -32,12 +33,14 @@
 //! *shards* are the Raft groups that store sessions. A local IP (LIP) is an address that directors use as the source of
 //! their packets to backends. A format is a version of the data that directors store and exchange.
 
+mod discovery;
 mod outage;
 mod query;
 mod recovery;
 
 use std::net::SocketAddr;
 
+pub use discovery::{SourceList, SourceStatus};
 pub use outage::{LeadingDrop, Outage, OutageKind};
 pub use query::{
     DEFAULT_SESSION_LIMIT, Endpoint, EndpointError, MAX_SESSION_LIMIT, SESSION_STATES, SessionQuery,

@@ -16,6 +16,9 @@ use crate::layout;
 impl ClusterState {
     /// The oldest format that can represent this state. Directors that support that format can read the state.
     pub fn layout(&self) -> Format {
+        if self.discovery.version > 0 {
+            return Format::FOURTH;
+        }
         self.format.min(Format::SECOND).max(self.spec.layout())
     }
 }
@@ -44,6 +47,9 @@ impl Encode for ClusterState {
         if layout > Format::FIRST {
             self.format.encode(to)?;
             self.control.encode(to)?;
+        }
+        if layout >= Format::FOURTH {
+            self.discovery.encode(to)?;
         }
         Ok(())
     }
@@ -75,10 +81,14 @@ impl<Context> Decode<Context> for ClusterState {
             requests: Decode::decode(from)?,
             format: Format::FIRST,
             control: Default::default(),
+            discovery: Default::default(),
         };
         if layout > Format::FIRST {
             cluster.format = Decode::decode(from)?;
             cluster.control = Decode::decode(from)?;
+        }
+        if layout >= Format::FOURTH {
+            cluster.discovery = Decode::decode(from)?;
         }
         Ok(cluster)
     }

@@ -5,12 +5,16 @@
 //! every replica applies the commands deterministically. Sessions are stored in separate Raft groups, the *session
 //! groups* or *shards*. A format is a version of the data that directors store and exchange.
 
+mod discovery;
 mod layout;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use bincode::{Decode, Encode};
+pub use discovery::{
+    DiscoveredBackend, Discovery, SourceState, SourceUpdate, discovered_name, source_of,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::bucket::{BucketKey, ShardTable};
@@ -103,6 +107,9 @@ pub struct ClusterState {
     /// The generation and the replica IDs of the control group itself.
     #[serde(default)]
     pub control: ControlFormation,
+    /// The results of the discovery sources. The backends that follow from them are in `groups`, but not in `spec`.
+    #[serde(default)]
+    pub discovery: Discovery,
 }
 
 /// Records how the control group was last created, and which of its replicas have been replaced.
@@ -230,7 +237,7 @@ pub struct Group {
     pub id: GroupId,
     /// The group's configuration. The `backends` field below repeats the configured backends with their IDs.
     pub spec: GroupSpec,
-    /// The backends by name.
+    /// The declared and the discovered backends, by name.
     pub backends: BTreeMap<String, Backend>,
 }
 
@@ -409,6 +416,16 @@ pub enum ControlCommand {
         /// The new CA's private key in PEM form.
         key: String,
     },
+    /// Replace the results of some discovery sources. The configuration's revision does not change. This command was
+    /// added in format 4.
+    Discover {
+        /// The configuration revision against which the results were validated.
+        revision: u64,
+        /// The [`Discovery::version`] on which the results are based.
+        version: u64,
+        /// The sources whose results have changed.
+        updates: Vec<SourceUpdate>,
+    },
 }
 
 impl ControlCommand {
@@ -419,6 +436,7 @@ impl ControlCommand {
             | ControlCommand::TakeSeat { .. }
             | ControlCommand::ReplaceAuthority { .. } => Format::SECOND,
             ControlCommand::Configure { spec, .. } => spec.layout(),
+            ControlCommand::Discover { .. } => Format::FOURTH,
             _ => Format::FIRST,
         }
     }
@@ -504,6 +522,7 @@ impl ClusterState {
             requests: Vec::new(),
             format: Format::default(),
             control: ControlFormation::default(),
+            discovery: Discovery::default(),
         }
     }
 

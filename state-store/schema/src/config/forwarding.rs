@@ -8,7 +8,7 @@ use super::{BackendSpec, ClientAddress, GroupSpec, ListenerSpec};
 use crate::session::ForwardingMode;
 
 /// Whether an address is a usable unicast address.
-pub(super) fn is_unicast(address: IpAddr) -> bool {
+pub fn is_unicast(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(a) => {
             // Exclude 0.0.0.0/8, multicast and 240.0.0.0/4 (RFC 6890 section 2.2.2).

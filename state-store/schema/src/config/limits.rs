@@ -13,6 +13,10 @@ pub const LISTENERS: usize = 1_000;
 pub const GROUPS: usize = 1_000;
 /// Maximum number of backends in a cluster, over all groups.
 pub const BACKENDS: usize = 10_000;
+/// Maximum number of discovery sources in a cluster, over all groups.
+pub const SOURCES: usize = 1_000;
+/// The range of a discovery source's `interval` (ms).
+pub const DISCOVERY_INTERVAL_MS: RangeInclusive<u32> = 200..=86_400_000;
 /// Maximum number of prefixes in the pool of local IPs (LIPs), which directors use as source addresses.
 pub const POOL_PREFIXES: usize = 64;
 /// Maximum number of addresses in the LIP pool.

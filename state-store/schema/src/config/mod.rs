@@ -8,6 +8,7 @@
 mod backend;
 mod cluster_file;
 mod discovery;
+mod discovery_rules;
 mod duration;
 mod encoding;
 mod error;
@@ -35,10 +36,10 @@ mod write;
 
 pub use backend::{BackendSpec, endpoint_text};
 pub use cluster_file::{CheckedCluster, check_cluster, parse_cluster};
-pub use discovery::{DiscoverySpec, DiscoveryType};
+pub use discovery::{AddressFamily, DiscoverySpec, DiscoveryType, EtcdEndpoint};
 pub use duration::{DurationError, format_millis, parse_millis};
 pub use error::{ConfigError, ConfigErrors};
-pub use forwarding::groups_of;
+pub use forwarding::{groups_of, is_unicast};
 pub use group::{GroupKind, GroupSpec};
 pub use health::{CheckProxyHeader, CheckType, HealthCheck, HealthSpec};
 pub use listener::{

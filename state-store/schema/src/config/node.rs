@@ -36,6 +36,8 @@ pub struct NodeSpec {
     pub metrics_address: Option<SocketAddr>,
     /// The address from which backends fetch the cluster's addresses and listeners, if any.
     pub backends_address: Option<SocketAddr>,
+    /// The folder with the files that discovery sources name.
+    pub discovery_dir: PathBuf,
     /// Maximum number of sessions that this director can hold.
     pub max_sessions: u32,
     /// The maximum number of young sessions that this director keeps copies of for other directors. A session is young

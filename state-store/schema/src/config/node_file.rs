@@ -36,6 +36,7 @@ fn node(top: &Table<'_, '_>) -> Option<NodeSpec> {
     let admin_socket = socket_path(top, "admin-socket");
     let metrics_address = top.socket("metrics-address");
     let backends_address = top.socket("backends-address");
+    let discovery_dir = top.path("discovery-dir");
     let max_sessions = top.integer("max-sessions");
     let max_young_sessions = top.integer("max-young-sessions");
     let max_persistence_entries = top.integer("max-persistence-entries");
@@ -57,6 +58,7 @@ fn node(top: &Table<'_, '_>) -> Option<NodeSpec> {
         admin_socket: admin_socket?,
         metrics_address,
         backends_address,
+        discovery_dir: discovery_dir?,
         max_sessions: max_sessions?,
         asks_per_second: asks_per_second?,
         asks_per_second_and_prefix: asks_per_second_and_prefix?,

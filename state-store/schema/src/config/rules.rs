@@ -43,6 +43,7 @@ impl Validator<'_> {
         }
         self.check_list_total();
         self.check_port_ranges();
+        self.check_discovery();
         self.check_persistence_tables();
         for (index, group) in spec.groups.iter().enumerate() {
             let (name, location) = (&group.name, |key| Location::Group(index, key));

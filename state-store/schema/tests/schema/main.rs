@@ -4,4 +4,5 @@
 mod compatibility;
 mod config_errors;
 mod config_round_trip;
+mod discovery;
 mod reference;

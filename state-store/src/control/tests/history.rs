@@ -4,7 +4,9 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_schema::cluster::{ClusterState, PlannedKind};
+use holdfast_schema::cluster::{
+    ClusterState, DiscoveredBackend, PlannedKind, SourceState, SourceUpdate,
+};
 use holdfast_schema::config::HealthCheck;
 use holdfast_schema::config::{CheckType, NumberSet};
 use holdfast_schema::format::Format;
@@ -130,6 +132,29 @@ fn configuration(rng: &mut SplitMix64) -> ClusterSpec {
     spec
 }
 
+/// Adds a discovery source to most groups, if the format allows it.
+fn with_sources(mut spec: ClusterSpec, rng: &mut SplitMix64, format: Format) -> ClusterSpec {
+    for group in spec.groups.iter_mut().filter(|_| format >= Format::FOURTH) {
+        let mut source = super::discovery::source();
+        (source.weight, source.backup, source.draining) =
+            (rng.pick(&[1, 100]), rng.once_in(3), rng.once_in(3));
+        group.discovery.extend((!rng.once_in(5)).then_some(source));
+    }
+    spec
+}
+
+fn source_update(rng: &mut SplitMix64) -> SourceUpdate {
+    let mut state = SourceState::default();
+    for _ in 0..rng.below(5) {
+        let (weight, backup, vanished) =
+            (rng.pick(&[None, Some(7)]), rng.once_in(3), rng.once_in(3));
+        state
+            .backends
+            .insert(address(rng.below(6) as u8), DiscoveredBackend { weight, backup, vanished });
+    }
+    SourceUpdate { group: rng.pick(&["web", "web", "db"]).into(), source: "app".into(), state }
+}
+
 /// Generates a random command of the variant called `name`. Every new [`ControlCommand`] variant needs a case here.
 fn draw(name: &str, rng: &mut SplitMix64, cluster: &ClusterState) -> ControlCommand {
     let n = rng.below(9) as u8 + 1;
@@ -138,8 +163,13 @@ fn draw(name: &str, rng: &mut SplitMix64, cluster: &ClusterState) -> ControlComm
     match name {
         "Configure" => ControlCommand::Configure {
             expected: cluster.revision - u64::from(rng.once_in(10)),
-            spec: Box::new(configuration(rng)),
+            spec: Box::new(with_sources(configuration(rng), rng, cluster.format)),
             force: reason(rng),
+        },
+        "Discover" => ControlCommand::Discover {
+            revision: cluster.revision - u64::from(rng.once_in(10)),
+            version: cluster.discovery.version + u64::from(rng.once_in(10)),
+            updates: (0..=rng.below(2)).map(|_| source_update(rng)).collect(),
         },
         "IssueToken" => ControlCommand::IssueToken {
             name: rng.pick(&[

@@ -2,6 +2,7 @@
 //! group that stores the cluster's membership and configuration.
 
 mod config;
+mod discovery;
 mod format;
 mod history;
 mod members;

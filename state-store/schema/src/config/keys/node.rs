@@ -77,6 +77,13 @@ Kind::Socket,
                       HTTPS. Clients need a certificate from `holdfast cluster backend-certificate`.",
 ).absent("backends cannot fetch this information"),
         Key::new(
+            "discovery-dir",
+            Kind::Path,
+            "The folder with the files that discovery sources name: lists of backends, and TLS files for etcd. The \
+             cluster file cannot name a file outside it.",
+        )
+        .default("\"/etc/holdfast/discovery\""),
+        Key::new(
 "max-sessions",
 Kind::Integer(limits::MAX_SESSIONS),
 "The maximum number of sessions on this director, including those replicated from other \

@@ -246,6 +246,27 @@ impl Samples {
             requests: (70..).map(RequestId).zip(self.outcomes()).collect(),
             format: Format(self.0),
             control: self.control(),
+            discovery: self.discovery(),
+        }
+    }
+
+    pub(super) fn source_state(&self) -> SourceState {
+        let backend = DiscoveredBackend { weight: Some(2), backup: false, vanished: true };
+        SourceState {
+            backends: [(socket(1), backend)].into(),
+            error: Some("cause".into()),
+            left_out: 3,
+            left_out_reasons: vec!["reason".into()],
+        }
+    }
+
+    fn discovery(&self) -> Discovery {
+        if self.0 < 4 {
+            return Discovery::default();
+        }
+        Discovery {
+            version: 80,
+            groups: [("g0".into(), [("s".into(), self.source_state())].into())].into(),
         }
     }
 

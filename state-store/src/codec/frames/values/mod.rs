@@ -326,6 +326,11 @@ impl Samples {
             2 ControlCommand::RaiseFormat { .. } => ControlCommand::RaiseFormat { to: Format(15), next_director: 18 },
             2 ControlCommand::TakeSeat { .. } => ControlCommand::TakeSeat { director: DirectorId(16), seat: 17 },
             2 ControlCommand::ReplaceAuthority { .. } => ControlCommand::ReplaceAuthority { certificate: "c".into(), key: "k".into() },
+            4 ControlCommand::Discover { .. } => ControlCommand::Discover {
+                revision: 19,
+                version: 20,
+                updates: vec![SourceUpdate { group: "g0".into(), source: "s".into(), state: self.source_state() }],
+            },
         })
     }
 

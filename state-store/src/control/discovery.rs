@@ -1,0 +1,104 @@
+//! Stores the results of discovery sources, and derives the groups' discovered backends from them. A source is a DNS
+//! name, an etcd prefix or a file that lists backends. The leader has already validated the results.
+
+use holdfast_schema::cluster::{Backend, Group};
+use holdfast_schema::cluster::{
+    BackendId, ClusterState, Refusal, RefusalCode, SourceUpdate, source_of,
+};
+use holdfast_schema::config::{BackendSpec, ClusterSpec, GroupSpec, limits};
+
+use super::{CommandResult, refuse};
+
+/// Replaces the results of some sources, if neither the configuration nor any result has changed since the leader
+/// computed them.
+pub(super) fn discover(
+    cluster: &mut ClusterState,
+    (revision, version): (u64, u64),
+    updates: &[SourceUpdate],
+) -> CommandResult {
+    if (revision, version) != (cluster.revision, cluster.discovery.version) {
+        let message = "the configuration or the discovered backends have changed";
+        return refuse(
+            RefusalCode::RevisionConflict,
+            message,
+            "the leader computes the change again",
+        );
+    }
+    for SourceUpdate { group, source, .. } in updates {
+        if !cluster.groups.get(group).is_some_and(|group| has_source(&group.spec, source)) {
+            return refuse(
+                RefusalCode::NotFound,
+                format!("there is no discovery source {group}/{source}"),
+                "",
+            );
+        }
+    }
+    for SourceUpdate { group, source, state } in updates {
+        cluster
+            .discovery
+            .groups
+            .entry(group.clone())
+            .or_default()
+            .insert(source.clone(), state.clone());
+    }
+    let changed: std::collections::BTreeSet<&String> =
+        updates.iter().map(|update| &update.group).collect();
+    for name in changed {
+        let specs = backends(cluster, &cluster.groups[name].spec);
+        let Some(Group { backends, .. }) = cluster.groups.get_mut(name) else { continue };
+        let old = std::mem::take(backends);
+        for spec in specs {
+            let id = old.get(&spec.name).map_or_else(
+                || {
+                    cluster.next.backend += 1;
+                    BackendId(cluster.next.backend - 1)
+                },
+                |backend| backend.id,
+            );
+            backends.insert(spec.name.clone(), Backend { id, spec });
+        }
+        backends.extend(old.into_iter().filter(|(name, _)| source_of(name).is_none()));
+    }
+    cluster.discovery.version += 1;
+    Ok(None)
+}
+
+fn has_source(group: &GroupSpec, source: &str) -> bool {
+    group.discovery.iter().any(|candidate| candidate.name == source)
+}
+
+/// The discovered backends that a group has with this configuration.
+pub(super) fn backends(cluster: &ClusterState, group: &GroupSpec) -> Vec<BackendSpec> {
+    let mut specs = Vec::new();
+    for source in &group.discovery {
+        let Some(state) = cluster.discovery.source(&group.name, &source.name) else { continue };
+        specs.extend(state.backends.iter().map(|(address, found)| found.to_spec(source, *address)));
+    }
+    specs
+}
+
+/// Discards the results of the sources that are no longer configured.
+pub(super) fn discard_removed_sources(cluster: &mut ClusterState) {
+    cluster.discovery.groups.retain(|name, sources| {
+        let group = cluster.groups.get(name);
+        sources.retain(|source, _| group.is_some_and(|group| has_source(&group.spec, source)));
+        !sources.is_empty()
+    });
+}
+
+/// Checks that a new configuration leaves room for the discovered backends that it keeps.
+pub(super) fn check_room(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), Refusal> {
+    let declared: usize = spec.groups.iter().map(|group| group.backends.len()).sum();
+    let discovered: usize = spec.groups.iter().map(|group| backends(cluster, group).len()).sum();
+    let max = limits::BACKENDS;
+    if declared + discovered <= max {
+        return Ok(());
+    }
+    refuse(
+        RefusalCode::Invalid,
+        format!(
+            "there would be {declared} declared and {discovered} discovered backends; the limit is {max}"
+        ),
+        "nothing was changed; remove backends or a discovery source",
+    )
+}
