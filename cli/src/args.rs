@@ -68,6 +68,9 @@ pub enum Command {
     /// Sessions: list, show, count
     #[command(subcommand)]
     Session(SessionCommand),
+    /// Persistence entries, which keep clients on their backends: list, clear
+    #[command(subcommand)]
+    Persistence(crate::commands::persistence::PersistenceCommand),
     /// Print the version of this client; `holdfast status` shows the director's version
     Version,
     /// Print completions for a shell

@@ -75,6 +75,12 @@ reasons! {
     BadSource "bad_source" "The source is not a valid client address: it is a VIP, a LIP, or not unicast.";
     NoListener "no_listener" "No listener has this VIP, port and protocol.";
     NoBackend "no_backend" "The listener has no backend that accepts new sessions.";
+    BackendLimit "backend_limit" "Every backend that could take the new session has reached its `max-connections`.";
+    ConnectionLimit "connection_limit" "The listener has reached its `max-connections`.";
+    ClientConnectionLimit "client_connection_limit"
+        "The client has reached the listener's `max-connections-per-client`.";
+    RateLimit "rate_limit" "The listener has reached its `max-new-connections`.";
+    ClientRateLimit "client_rate_limit" "The client has reached the listener's `max-new-connections-per-client`.";
     NoLip "no_lip" "This director owns no LIP from which to open a session.";
     NoFreePort "no_free_port" "No local port was free for a new session.";
     SessionTableFull "session_table_full" "The session table is full.";

@@ -181,6 +181,8 @@ async fn prepare(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Arc<Node
             stage: "down".to_owned(),
             ..AnnouncerStatus::default()
         })),
+        load: Mutex::default(),
+        persistence: Default::default(),
         flushes: Mutex::default(),
         rule_problems: Mutex::new(vec!["the kernel's rules have not been read yet".to_owned()]),
         outages: Default::default(),
@@ -309,7 +311,7 @@ async fn start_forwarder(
         sessions.tick(mono_ms());
         sessions.set_cluster(&cluster.bucket_key, &cluster.shards);
         let hops = node.network.borrow().hops.clone();
-        let first = tables::build(&cluster, me, &node.health.view(true), &hops, None);
+        let first = tables::build(&cluster, (me, spec), &node.health.view(true), &hops, None);
         // The cluster state may still contain the incarnation (start counter) of this director's previous run.
         first.ports().set_incarnation(incarnation);
         sessions.configure(first.configured());
@@ -357,6 +359,9 @@ async fn start_forwarder(
         "the packet forwarder is running"
     );
     essential(node, "the forwarding table builder", fail).spawn(tables::run(node.clone()));
+    essential(node, "the exchange of session counts", fail).spawn(crate::load::run(node.clone()));
+    essential(node, "the persistence task", fail)
+        .spawn(crate::persistence::service::run(node.clone()));
     essential(node, "the precautions task", fail).spawn(precautions::run(node.clone()));
     let (sweep_node, sweep_marker) = (node.clone(), essential(node, "the session sweep", fail));
     std::thread::Builder::new().name("hf-sweep".to_owned()).spawn(move || {
@@ -450,6 +455,7 @@ async fn stop(node: &Arc<Node>, running: Running, clean: bool) {
             forwarder.sessions().mark_clean_shutdown();
         }
     }
+    crate::persistence::saved::save(node).await;
     node.stopping.store(true, Ordering::Release);
     // The XDP program is detached last, when the process exits.
     node.store.clone().shutdown().await;

@@ -103,6 +103,10 @@ pub struct Node {
     pub summaries: Summaries,
     /// The status that the announcer last published.
     pub announced: Mutex<Arc<AnnouncerStatus>>,
+    /// The exchange of session counts with the other directors.
+    pub load: Mutex<holdfast_director::load::LoadExchange>,
+    /// The state of session persistence.
+    pub persistence: crate::persistence::service::Persistence,
     /// The progress of this director's flush for each planned change.
     pub flushes: Mutex<Flushes>,
     /// Descriptions of the routing rules and blackhole routes that are missing.

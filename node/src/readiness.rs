@@ -37,6 +37,9 @@ pub fn local_problems(node: &Node) -> Vec<String> {
         problems.extend(crate::admin::key_support::own_problem(&cluster.spec));
     }
     problems.extend(node.network.borrow().problems(&cluster.vips()));
+    if crate::persistence::service::is_copying(node) {
+        problems.push("the persistence entries of the other directors are being copied".to_owned());
+    }
     match node.health.runner.unchecked() {
         0 => {}
         n => problems.push(format!("{n} backends have not been checked yet")),

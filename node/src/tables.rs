@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use holdfast_director::tables::{ForwardingTables, NeighbourRequests, NextHops};
+use holdfast_director::tables::{ForwardingTables, NeighbourRequests, NextHops, TableInputs};
 use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_schema::config::NodeSpec;
 
 use crate::clock::mono_ms;
+use crate::health::aggregate::HealthVersion;
 use crate::netlink::hops::Hops;
 use crate::node::Node;
 
@@ -35,33 +37,46 @@ const LEADERLESS_REFRESHES: u32 = 6;
 #[derive(Clone, PartialEq)]
 struct Inputs {
     hops: Arc<Hops>,
-    health: (u64, std::collections::BTreeMap<holdfast_schema::cluster::BackendId, bool>),
+    health: Arc<HealthVersion>,
 }
 
 /// Builds the tables that the forwarder starts with. These tables cannot request neighbour resolution, so [`run`]
 /// replaces them immediately.
 pub fn build(
     cluster: &ClusterState,
-    me: DirectorId,
-    health: &(u64, std::collections::BTreeMap<holdfast_schema::cluster::BackendId, bool>),
+    (me, spec): (DirectorId, &NodeSpec),
+    health: &HealthVersion,
     hops: &Hops,
     previous: Option<&ForwardingTables>,
 ) -> ForwardingTables {
-    build_with(cluster, me, health, NextHops::from_routes(hops.table.clone(), None), previous)
+    build_with(
+        cluster,
+        (me, spec),
+        health,
+        NextHops::from_routes(hops.table.clone(), None),
+        previous,
+    )
 }
 
 /// Builds the tables. With many listeners the build takes milliseconds, so it must not run on an async task.
 fn build_with(
     cluster: &ClusterState,
-    me: DirectorId,
-    health: &(u64, std::collections::BTreeMap<holdfast_schema::cluster::BackendId, bool>),
+    (me, spec): (DirectorId, &NodeSpec),
+    health: &HealthVersion,
     hops: NextHops,
     previous: Option<&ForwardingTables>,
 ) -> ForwardingTables {
-    let healthy = |id| health.1.get(&id).copied().unwrap_or(false);
-    ForwardingTables::build(cluster, me, &healthy, Arc::new(hops), previous)
-        .with_health_version(health.0)
-        .with_dead_since(mono_ms(), |id| health.1.contains_key(&id), previous)
+    let healthy = |id| health.healthy.get(&id).copied().unwrap_or(false);
+    let inputs = TableInputs {
+        own_id: me,
+        health: &healthy,
+        transitions: &health.transitions,
+        next_hops: Arc::new(hops),
+        max_bindings: spec.max_persistence_entries,
+    };
+    ForwardingTables::build_from(cluster, inputs, previous)
+        .with_health_version(health.version)
+        .with_dead_since(mono_ms(), |id| health.healthy.contains_key(&id), previous)
 }
 
 /// Rebuilds the tables whenever something they depend on changes. The forwarder must have started.
@@ -83,7 +98,7 @@ pub async fn run(node: Arc<Node>) {
             let same = built.as_ref().is_some_and(|(c, i)| {
                 Arc::ptr_eq(c, &cluster)
                     && i.hops.table == inputs.hops.table
-                    && i.health == inputs.health
+                    && (Arc::ptr_eq(&i.health, &inputs.health) || i.health == inputs.health)
             });
             if !built.as_ref().is_some_and(|(c, _)| Arc::ptr_eq(c, &cluster)) {
                 let backends = cluster.groups.values().flat_map(|group| group.backends.values());
@@ -117,7 +132,7 @@ async fn install(
         let Some(forwarder) = node.forwarder.get() else { return false };
         let previous = forwarder.tables();
         let hops = NextHops::from_routes(inputs.hops.table.iter().copied(), Some(requests));
-        let tables = build_with(&cluster, me, &inputs.health, hops, Some(&previous));
+        let tables = build_with(&cluster, (me, &node.spec), &inputs.health, hops, Some(&previous));
         tracing::debug!(
             revision = tables.revision,
             health = tables.health_version,

@@ -8,6 +8,7 @@ mod drain;
 mod group;
 mod listener;
 mod node;
+pub mod persistence;
 mod problems;
 mod recovery;
 mod session;
@@ -51,6 +52,7 @@ pub async fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Apply(args) => apply::run(&context, args).await,
         Command::Config(command) => config::run(&context, command).await,
         Command::Session(command) => session::run(&context, command).await,
+        Command::Persistence(command) => persistence::run(&context, command).await,
         Command::Version => {
             let version = env!("CARGO_PKG_VERSION");
             output.result(&json!({ "version": version }), || format!("holdfast {version}"))

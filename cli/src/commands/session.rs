@@ -91,7 +91,7 @@ fn table(sessions: &[SessionEntry]) -> String {
 }
 
 /// Formats a duration compactly: `250ms`, `12s`, `5m07s`, `3h20m`.
-fn compact_duration(millis: u32) -> String {
+pub(super) fn compact_duration(millis: u32) -> String {
     let seconds = millis / 1_000;
     match seconds {
         0 => format!("{millis}ms"),

@@ -57,6 +57,9 @@ counts! {
     AnsweredDead "answered_dead"
         "Client packets answered with a TCP reset because their backend has been dead for the listener's \
          `reset-dead-after`.";
+    AnsweredRejected "answered_rejected"
+        "New connections answered with a TCP reset or an ICMP error because their listener has no available backend \
+         and sets `no-backend = \"reject\"`.";
     AnsweredTooBig "answered_too_big" "Packets answered with ICMP fragmentation needed.";
     AnsweredTtl "answered_ttl" "Packets answered with ICMP time exceeded.";
     AnsweredProbe "answered_probe"
@@ -97,6 +100,13 @@ counts! {
     OpenedNextLip "opened_next_lip" "Sessions opened on another LIP because the first choice had no free port.";
     OpenedNextBackend "opened_next_backend"
         "Sessions opened with another backend because the first choice had no free local port or no next hop.";
+    SynsRetried "syns_retried" "SYNs sent to another backend because a backend had answered them with a reset.";
+    PlacedUnqueried "placed_unqueried"
+        "New sessions whose backend was chosen by a hash instead of the listener's scheduler, because the other \
+         directors could not be queried first.";
+    PersistenceHits "persistence_hits" "New sessions that went to the backend to which their client was bound.";
+    PersistenceUsesDropped "persistence_uses_dropped"
+        "Sessions that could not confirm or prolong their client's persistence entry, because a queue was full.";
     SharedLookups "shared_lookups" "Packets whose session was not in the worker's own flow cache.";
     ContendedLookups "contended_lookups" "Accesses to the shared session table that found a lock held.";
     Parked "parked" "Packets put into the waiting room.";
@@ -177,6 +187,7 @@ impl Counters {
             + self.count(Count::ExpiredClientsReset)
             + self.count(Count::ExpiredBackendsReset)
             + self.count(Count::AnsweredDead)
+            + self.count(Count::AnsweredRejected)
             + self.count(Count::AnsweredTooBig)
             + self.count(Count::AnsweredTtl)
     }

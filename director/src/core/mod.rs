@@ -122,6 +122,8 @@ pub struct Core {
     waited_since_ns: Option<u64>,
     /// Whether a query was sent for the packets that are being released.
     was_queried: bool,
+    /// Whether the packets that are being released have waited for the choice of their backend.
+    was_placed: bool,
     /// Counts session replacements. A change invalidates the lookups already made for the current batch.
     replaced: u64,
     next_lip: usize,
@@ -180,6 +182,7 @@ impl Core {
             icmp_bucket: TokenBucket::default(),
             waited_since_ns: None,
             was_queried: false,
+            was_placed: false,
             replaced: 0,
             next_lip: 0,
             hops: HopCache::new(),

@@ -72,6 +72,8 @@ pub enum Failure {
     SessionTableFull,
     /// The limit on half-open sessions was reached.
     HalfOpenFull,
+    /// A limit of the listener, or the limits of all its backends, were reached.
+    Limit,
 }
 
 impl Failure {
@@ -86,6 +88,7 @@ impl Failure {
         Failure::NoFreePort,
         Failure::SessionTableFull,
         Failure::HalfOpenFull,
+        Failure::Limit,
     ];
 
     /// The failures that can be attributed to a backend.
@@ -97,7 +100,7 @@ impl Failure {
         Failure::NoFreePort,
     ];
 
-    /// The metric label. A failure that drops the packet has the label of its drop reason.
+    /// The metric label. A failure with a single drop reason has the label of its drop reason.
     pub const fn label(self) -> &'static str {
         match self {
             Failure::Unanswered => "unanswered",
@@ -109,6 +112,7 @@ impl Failure {
             Failure::NoFreePort => DropReason::NoFreePort.label(),
             Failure::SessionTableFull => DropReason::SessionTableFull.label(),
             Failure::HalfOpenFull => DropReason::HalfOpenFull.label(),
+            Failure::Limit => "limit",
         }
     }
 
@@ -121,6 +125,11 @@ impl Failure {
             DropReason::NoFreePort => Failure::NoFreePort,
             DropReason::SessionTableFull => Failure::SessionTableFull,
             DropReason::HalfOpenFull => Failure::HalfOpenFull,
+            DropReason::ConnectionLimit
+            | DropReason::ClientConnectionLimit
+            | DropReason::RateLimit
+            | DropReason::ClientRateLimit
+            | DropReason::BackendLimit => Failure::Limit,
             _ => return None,
         })
     }

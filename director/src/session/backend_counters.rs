@@ -4,6 +4,7 @@
 //! forwards the client's packets.
 #![forbid(unsafe_code)]
 
+use holdfast_schema::cluster::{BackendId, ListenerId};
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::SessionFlags;
 
@@ -11,15 +12,17 @@ use super::stats::count;
 use super::table::SessionTable;
 use super::{Side, Slot};
 use crate::counter_slots::{CounterSlot, CounterSlots, Failure, PairTotals, Totals};
-use crate::session::storage::record::{Record, TIME_BASE_MS, state};
+use crate::load::{Change, Load, Standing};
+use crate::session::storage::record::{Record, TIME_BASE_MS, high, low, state, word};
 use crate::tables::ConfiguredIds;
 
 /// The gauges in which a session is currently counted.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 struct Gauges {
     owned: bool,
     replicated: bool,
     unreplicated: bool,
+    established: bool,
 }
 
 impl Gauges {
@@ -28,7 +31,13 @@ impl Gauges {
             && !SessionFlags((bits & state::FLAGS) as u16).closing();
         let owned = open && bits & state::OWNED != 0;
         let replicated = open && bits & state::ACKED != 0;
-        Gauges { owned, replicated, unreplicated: owned && !replicated }
+        let established = open && SessionFlags((bits & state::FLAGS) as u16).established();
+        Gauges { owned, replicated, unreplicated: owned && !replicated, established }
+    }
+
+    fn standing(self, protocol: Protocol) -> Standing {
+        let connected = self.established || protocol == Protocol::Udp;
+        Standing { replicated: self.replicated, young: self.unreplicated, connected }
     }
 }
 
@@ -36,6 +45,12 @@ impl SessionTable {
     /// Returns the counters of each listener and backend, and the combined totals of sessions without a counter slot.
     pub fn counter_values(&self) -> (Vec<PairTotals>, Totals) {
         self.counter_slots.read()
+    }
+
+    /// The numbers of sessions in the whole cluster.
+    #[inline]
+    pub fn load(&self) -> &Load {
+        &self.load
     }
 
     #[inline]
@@ -58,6 +73,17 @@ impl SessionTable {
     #[inline]
     pub(super) fn count_session(&self, record: Record<'_>, old: u64, new: u64) {
         let (old, new) = (Gauges::from_state(old), Gauges::from_state(new));
+        if new == old {
+            return;
+        }
+        let key = record.key(Side::Client).unpack();
+        if let Some(change) =
+            Change::between(old.standing(key.protocol), new.standing(key.protocol))
+        {
+            let target = record.get(word::TARGET);
+            let target = (ListenerId(high(target)), BackendId(low(target)));
+            self.load.adjust(target, (&key.src, record.client_bits()), &change);
+        }
         if new.owned != old.owned {
             self.counter_slots.adjust_sessions(record.counter_slot(), new.owned);
         }
@@ -73,8 +99,7 @@ impl SessionTable {
     /// counts the failure.
     pub(super) fn count_if_failed(&self, slot: Slot) {
         let record = self.record(slot);
-        let (bits, flags) =
-            (record.get(crate::session::storage::record::word::STATE), record.flags());
+        let (bits, flags) = (record.get(word::STATE), record.flags());
         if bits & state::OWNED == 0
             || flags.established()
             || flags.closing()
@@ -89,6 +114,7 @@ impl SessionTable {
     }
 
     pub(super) fn release_counter_slots(&self, configured: &ConfiguredIds) {
+        self.load.configure(configured);
         self.counter_slots.close(configured, self.now() - TIME_BASE_MS);
     }
 }

@@ -29,6 +29,7 @@ use super::transition::Transition;
 use super::{Side, Slot};
 use crate::counter_slots::CounterSlots;
 use crate::fast_lane::FastLane;
+use crate::load::Load;
 use crate::reach::ReachChecks;
 use crate::session::storage::duplicate_queues::Duplicates;
 use crate::session::storage::index::{Busy, Index, Target, Wait};
@@ -62,6 +63,7 @@ pub struct SessionTable {
     pub(super) classes: ClassCounts,
     pub(super) counts: Counts,
     pub(super) counter_slots: CounterSlots,
+    pub(super) load: Load,
     pub(super) refused: RefusedRecords,
     pub(super) duplicates: Duplicates,
     pub(super) registrations: RegistrationTimes,
@@ -131,6 +133,7 @@ impl SessionTable {
             classes: ClassCounts::new(hasher),
             counts: Counts::default(),
             counter_slots: CounterSlots::new(),
+            load: Load::new(),
             refused: RefusedRecords::new(max_sessions),
             duplicates: Duplicates::new(),
             fragments: FragmentTable::new(second_hasher.clone()),

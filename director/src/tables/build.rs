@@ -1,32 +1,61 @@
 //! Builds forwarding tables from the cluster state, deterministically.
 //!
-//! A backend is eligible if it may receive new sessions. A group's scheduler distributes new sessions among the group's
-//! eligible backends.
+//! A backend is eligible if it may receive new sessions. A group's schedule distributes new sessions among the group's
+//! eligible backends. A group's primary backends and its backup backends are its two tiers.
 
 use std::collections::{HashMap, HashSet};
-use std::hash::Hasher;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use ahash::RandomState;
-use holdfast_schema::cluster::{BackendId, ClusterState, DirectorId, Group, GroupId};
+use holdfast_schema::availability::{RAMP_STEPS, Transitions};
+use holdfast_schema::cluster::{BackendId, ClusterState, DirectorId, Group, GroupId, Listener};
 use holdfast_schema::config::keys::KEY_LEVEL;
-use holdfast_schema::config::{
-    ClientAddress, ListenerOptions, NewUdp, ReplicateAfter, Tunnel, UnknownSession,
-};
+use holdfast_schema::config::{ClientAddress, Scheduler};
 use holdfast_schema::flow::{Addr, Protocol};
 use holdfast_schema::session::ForwardingMode;
-use siphasher::sip::SipHasher13;
 
+use super::affinity::Affinity;
 use super::configured::ConfiguredIds;
-use super::forwarding::{BackendEntry, ForwardingTables, ListenerEntry, Scheduler};
+use super::forwarding::{BackendEntry, ForwardingTables, ListenerEntry};
+use super::hash::{content_hash, newer_keys_digest};
+use super::listener_index::ListenerIndex;
 use super::maglev::Maglev;
 use super::next_hop_ids::NextHopIds;
 use super::next_hops::NextHops;
 use super::ports::PortCursors;
+use super::schedule::Schedule;
+use super::syn_copies::SynCopies;
+use crate::persistence::Bindings;
+
+/// The number of persistence bindings for which [`ForwardingTables::build`] allocates room.
+const DEFAULT_BINDINGS: u32 = 4_096;
+
+/// The inputs of the tables other than the cluster state.
+pub struct TableInputs<'i> {
+    /// This director's ID.
+    pub own_id: DirectorId,
+    /// Returns whether a backend is healthy.
+    pub health: &'i dyn Fn(BackendId) -> bool,
+    /// The failback delays and slow starts that are in progress.
+    pub transitions: &'i Transitions,
+    /// The next hops.
+    pub next_hops: Arc<NextHops>,
+    /// The number of persistence bindings for which room is allocated, once a listener has persistence.
+    pub max_bindings: u32,
+}
+
+/// What the listeners of a group need to know about the group.
+struct GroupEntry {
+    schedule: Arc<Schedule>,
+    /// Whether a backend of the group has a connection limit.
+    has_limits: bool,
+    /// Whether a backend's weight is rising.
+    has_ramp: bool,
+}
 
 impl ForwardingTables {
-    /// Builds the tables of one director. `health` returns whether a backend is healthy. `previous`, the tables that
-    /// are being replaced, supplies the cursors for allocating local ports and any results that need not be recomputed.
+    /// Like [`ForwardingTables::build_from`], without failback delays or slow starts.
     pub fn build(
         cluster: &ClusterState,
         own_id: DirectorId,
@@ -34,34 +63,36 @@ impl ForwardingTables {
         next_hops: Arc<NextHops>,
         previous: Option<&ForwardingTables>,
     ) -> ForwardingTables {
+        let (transitions, max_bindings) = (&Transitions::default(), DEFAULT_BINDINGS);
+        Self::build_from(
+            cluster,
+            TableInputs { own_id, health, transitions, next_hops, max_bindings },
+            previous,
+        )
+    }
+
+    /// Builds the tables of one director. `previous`, the tables that are being replaced, supplies the state that
+    /// outlives a rebuild, such as the cursors for allocating local ports, and any results that need not be recomputed.
+    pub fn build_from(
+        cluster: &ClusterState,
+        inputs: TableInputs<'_>,
+        previous: Option<&ForwardingTables>,
+    ) -> ForwardingTables {
         let mut backends = HashMap::with_hasher(RandomState::new());
-        let mut schedulers = HashMap::with_hasher(RandomState::new());
-        for group in cluster.groups.values() {
-            let mut eligible = Vec::new();
-            for (name, backend) in &group.backends {
-                let entry = BackendEntry {
-                    id: backend.id,
-                    name: name.as_str().into(),
-                    group: group.id,
-                    addr: backend.spec.address.ip().into(),
-                    port: backend.spec.address.port(),
-                    weight: backend.spec.weight,
-                    draining: backend.spec.draining,
-                    healthy: health(backend.id),
-                };
-                if entry.eligible() {
-                    eligible.push((entry.id, entry.weight));
-                }
-                backends.insert(entry.id, entry);
-            }
-            eligible.sort();
-            schedulers.insert(group.id, scheduler(cluster, group, eligible, previous));
-        }
-        let listeners = listeners(cluster, &schedulers);
+        let group_entry = |group: &Group| {
+            (group.id, group_entry(cluster, group, &inputs, previous, &mut backends))
+        };
+        let groups: HashMap<GroupId, GroupEntry> =
+            cluster.groups.values().map(group_entry).collect();
+        let TableInputs { own_id, next_hops, max_bindings, .. } = inputs;
+        let listener_entry =
+            |listener| listener_entry(cluster, listener, own_id, &groups, previous);
+        let mut listeners: Vec<ListenerEntry> =
+            cluster.listeners.values().map(listener_entry).collect();
+        listeners.sort_by_key(|listener| listener.id);
         let mut vips = HashMap::with_hasher(RandomState::new());
         for listener in &listeners {
-            let has_backend = listener.scheduler.as_ref().is_some_and(|s| !s.eligible.is_empty());
-            *vips.entry(listener.vip).or_insert(false) |= has_backend;
+            *vips.entry(listener.vip).or_insert(false) |= listener.has_backend();
         }
         let incarnation = cluster.members.get(&own_id).map_or(0, |member| member.incarnation);
         let ports = match previous {
@@ -74,6 +105,16 @@ impl ForwardingTables {
         let own =
             cluster.lips.iter().filter(|(_, lip)| lip.owner == Some(own_id) && !lip.quarantined);
         let hop_ids = NextHopIds::new(&next_hops, previous.map(|p| (&*p.next_hops, &p.hop_ids)));
+        let table_groups: HashSet<_, RandomState> =
+            listeners.iter().filter_map(|l| Some((l.affinity?.table, l.group?))).collect();
+        let shortest_persistence_ms =
+            listeners.iter().filter_map(|l| l.options.persistence_ms).min();
+        let new_bindings = || {
+            shortest_persistence_ms
+                .map(|_| Arc::new(Bindings::new(max_bindings, &cluster.bucket_key)))
+        };
+        let new_copies =
+            || listeners.iter().any(|l| l.options.retries > 0).then(|| Arc::new(SynCopies::new()));
         let mut tables = ForwardingTables {
             revision: cluster.revision,
             health_version: 0,
@@ -86,11 +127,7 @@ impl ForwardingTables {
             lips: cluster.lips.keys().map(|ip| Addr::from(*ip)).collect(),
             configured: Arc::new(ConfiguredIds::from_cluster(cluster)),
             own_lips: own.map(|(ip, _)| Addr::from(*ip)).collect(),
-            by_address: listeners
-                .iter()
-                .enumerate()
-                .map(|(index, l)| ((l.vip, l.port, l.protocol), index))
-                .collect(),
+            by_address: ListenerIndex::new(&listeners),
             by_id: listeners.iter().enumerate().map(|(index, l)| (l.id, index)).collect(),
             dead: dead_backends(&backends),
             dead_since: HashMap::default(),
@@ -98,16 +135,49 @@ impl ForwardingTables {
                 l.options.mss.is_some() || l.options.client_address != ClientAddress::None
             }),
             dnat: dnat_sources(&listeners, &backends),
+            counted_listeners: listeners.iter().filter(|l| l.has_limits).map(|l| l.id).collect(),
+            counted_backends: counted_backends(&listeners, &backends),
+            servers: servers(&backends, &table_groups.iter().map(|(_, group)| *group).collect()),
+            table_groups,
+            shortest_persistence_ms,
+            bindings: previous.and_then(|p| p.bindings.clone()).or_else(new_bindings),
+            syn_copies: previous.and_then(|p| p.syn_copies.clone()).or_else(new_copies),
             listeners,
             backends,
-            schedulers,
+            schedules: groups.into_iter().map(|(id, group)| (id, group.schedule)).collect(),
             next_hops,
             hop_ids,
             ports,
         };
-        tables.hash = content_hash(&tables);
+        tables.hash = content_hash(&tables, cluster.format);
         tables
     }
+}
+
+/// The backends whose sessions a scheduler or a limit counts, sorted.
+fn counted_backends(
+    listeners: &[ListenerEntry],
+    backends: &HashMap<BackendId, BackendEntry, RandomState>,
+) -> Vec<BackendId> {
+    let counting = listeners.iter().filter(|l| l.options.scheduler == Scheduler::LeastConnections);
+    let groups: HashSet<GroupId> = counting.filter_map(|listener| listener.group).collect();
+    let counted =
+        backends.values().filter(|b| b.max_connections.is_some() || groups.contains(&b.group));
+    let mut ids: Vec<BackendId> = counted.map(|backend| backend.id).collect();
+    ids.sort_unstable();
+    ids
+}
+
+/// Maps each IP address in the given groups to its backend. Of several backends with one address, the map has the first
+/// that keeps its clients.
+fn servers(
+    backends: &HashMap<BackendId, BackendEntry, RandomState>,
+    groups: &HashSet<GroupId>,
+) -> HashMap<(GroupId, Addr), BackendId, RandomState> {
+    let mut members: Vec<_> =
+        backends.values().filter(|backend| groups.contains(&backend.group)).collect();
+    members.sort_by_key(|backend| (backend.keeps_clients(), std::cmp::Reverse(backend.id)));
+    members.into_iter().map(|backend| ((backend.group, backend.addr), backend.id)).collect()
 }
 
 /// The source addresses of replies from backends of `dnat` listeners. Port 0 matches fragments that carry no port.
@@ -134,138 +204,102 @@ fn dead_backends(
     dead.map(|b| b.id).collect()
 }
 
-/// Returns a group's scheduler, reusing the previous one if the eligible backends are unchanged.
-fn scheduler(
+/// Adds a group's backends to `backends`, and builds the group's schedule. The previous schedule is reused if the
+/// eligible backends and their weights are unchanged.
+fn group_entry(
     cluster: &ClusterState,
     group: &Group,
-    eligible: Vec<(BackendId, u16)>,
+    TableInputs { health, transitions, .. }: &TableInputs<'_>,
     previous: Option<&ForwardingTables>,
-) -> Arc<Scheduler> {
+    backends: &mut HashMap<BackendId, BackendEntry, RandomState>,
+) -> GroupEntry {
+    let uses_backups = group.uses_backups(health, transitions);
+    let mut eligible = Vec::new();
+    for (name, backend) in &group.backends {
+        let entry = BackendEntry {
+            id: backend.id,
+            name: name.as_str().into(),
+            group: group.id,
+            addr: backend.spec.address.ip().into(),
+            port: backend.spec.address.port(),
+            weight: backend.spec.weight,
+            draining: backend.spec.draining,
+            healthy: health(backend.id),
+            in_serving_tier: backend.spec.backup == uses_backups,
+            max_connections: backend.spec.max_connections,
+        };
+        if entry.eligible() {
+            eligible.push((entry.id, entry.weight));
+        }
+        backends.insert(entry.id, entry);
+    }
+    eligible.sort();
+    let has_ramp = eligible.iter().any(|(id, _)| transitions.ramp.contains_key(id));
+    if has_ramp {
+        for (id, weight) in &mut eligible {
+            let step =
+                transitions.ramp.get(id).map_or(RAMP_STEPS, |step| (*step).clamp(1, RAMP_STEPS));
+            *weight = weight.saturating_mul(step.into());
+        }
+    }
     let size = Maglev::size_for(group.backends.len());
     let same = previous
         .filter(|previous| previous.bucket_key == cluster.bucket_key)
-        .and_then(|previous| previous.schedulers.get(&group.id))
-        .filter(|scheduler| scheduler.eligible == eligible)
-        .filter(|scheduler| eligible.is_empty() || scheduler.maglev.size() == size);
-    match same {
-        Some(same) => same.clone(),
-        None => {
-            let maglev = Maglev::build(&cluster.bucket_key, &eligible, size);
-            Arc::new(Scheduler { eligible, maglev })
-        }
-    }
+        .and_then(|previous| previous.schedules.get(&group.id))
+        .filter(|schedule| schedule.eligible == eligible)
+        .filter(|schedule| eligible.is_empty() || schedule.maglev.size() == size);
+    let schedule = same
+        .cloned()
+        .unwrap_or_else(|| Arc::new(Schedule::new(&cluster.bucket_key, eligible, size)));
+    let has_limits = group.backends.values().any(|backend| backend.spec.max_connections.is_some());
+    GroupEntry { schedule, has_limits, has_ramp }
 }
 
-fn listeners(
+fn listener_entry(
     cluster: &ClusterState,
-    schedulers: &HashMap<GroupId, Arc<Scheduler>, RandomState>,
-) -> Vec<ListenerEntry> {
-    let mut all: Vec<ListenerEntry> = cluster
-        .listeners
-        .values()
-        .map(|listener| {
-            let spec = &listener.spec;
-            let group = cluster.groups.get(&spec.group).map(|group| group.id);
-            ListenerEntry {
-                id: listener.id,
-                name: spec.name.as_str().into(),
-                vip: spec.vip.into(),
-                port: spec.port,
-                protocol: spec.protocol,
-                mode: spec.mode,
-                replicate_after: spec.replicate_after,
-                idle_timeout_ms: spec.idle_timeout_ms,
-                unknown_session: spec.unknown_session,
-                new_udp: spec.new_udp,
-                options: spec.options.clone(),
-                group,
-                scheduler: group.and_then(|id| schedulers.get(&id).cloned()),
-            }
-        })
-        .collect();
-    all.sort_by_key(|listener| listener.id);
-    all
-}
-
-/// Returns the text that a listener's options contribute to `content_hash`. The text must never change, even if the
-/// Rust types are renamed.
-///
-/// A new option must add no bytes while it has its default value. With any other value, it must append its bytes to the
-/// existing text.
-/// Every configuration that an older software release can read then keeps its hash.
-fn option_bytes(options: &ListenerOptions) -> String {
-    let ListenerOptions { fast_lane, reset_dead_after_ms, tunnel, client_address, mss, .. } =
-        *options;
-    // The first release had no options, and behaved as these values do.
-    if (fast_lane, reset_dead_after_ms, tunnel, client_address, mss)
-        == (true, None, Tunnel::Ipip, ClientAddress::None, None)
-    {
-        return String::new();
+    Listener { id, spec }: &Listener,
+    own_id: DirectorId,
+    groups: &HashMap<GroupId, GroupEntry>,
+    previous: Option<&ForwardingTables>,
+) -> ListenerEntry {
+    let group_id = cluster.groups.get(&spec.group).map(|group| group.id);
+    let (group, options) = (group_id.and_then(|id| groups.get(&id)), &spec.options);
+    let before = previous.and_then(|previous| previous.listener_by_id(*id));
+    let limits_backends = group.is_some_and(|group| group.has_limits);
+    let is_hashed = matches!(options.scheduler, Scheduler::Maglev | Scheduler::SourceHash);
+    let limits = [
+        options.max_connections,
+        options.max_connections_per_client,
+        options.max_new_connections,
+        options.max_new_connections_per_client,
+    ];
+    ListenerEntry {
+        id: *id,
+        name: spec.name.as_str().into(),
+        vip: spec.vip.into(),
+        port: spec.port,
+        ports: spec.ports(),
+        protocol: spec.protocol,
+        mode: spec.mode,
+        replicate_after: spec.replicate_after,
+        idle_timeout_ms: spec.idle_timeout_ms,
+        unknown_session: spec.unknown_session,
+        new_udp: spec.new_udp,
+        options: options.clone(),
+        group: group_id,
+        affinity: Affinity::of(spec),
+        has_limits: limits.iter().any(Option::is_some),
+        limits_backends,
+        choice_varies: !is_hashed || limits_backends || group.is_some_and(|group| group.has_ramp),
+        schedule: group.map(|group| group.schedule.clone()),
+        // Each director begins its rotation with another backend.
+        turn: before.map_or_else(
+            || Arc::new(AtomicU64::new(own_id.0.into())),
+            |before| before.turn.clone(),
+        ),
+        digest: match before {
+            Some(before) if before.options == *options => before.digest,
+            _ => newer_keys_digest(options),
+        },
     }
-    let optional = |number: Option<u32>| number.map_or("None".to_owned(), |n| format!("Some({n})"));
-    let (reset, mss) = (optional(reset_dead_after_ms), optional(mss.map(u32::from)));
-    let tunnel = match tunnel {
-        Tunnel::Ipip => "Ipip",
-        Tunnel::Gre => "Gre",
-        Tunnel::Gue => "Gue",
-    };
-    let client_address = match client_address {
-        ClientAddress::None => "None",
-        ClientAddress::Toa => "Toa",
-        ClientAddress::ProxyV2 => "ProxyV2",
-        ClientAddress::ProxyV1 => "ProxyV1",
-    };
-    format!(
-        "ListenerOptions {{ fast_lane: {fast_lane}, reset_dead_after_ms: {reset}, tunnel: {tunnel}, \
-         client_address: {client_address}, mss: {mss} }}"
-    )
-}
-
-/// Hashes everything that determines how new sessions are handled. The hash does not depend on the director or on the
-/// time. Directors of different releases compare this hash, so its input must not change for an existing configuration.
-fn content_hash(tables: &ForwardingTables) -> u64 {
-    let mut hasher = SipHasher13::new_with_key(&tables.bucket_key.0);
-    for shard in holdfast_schema::bucket::Bucket::all().map(|bucket| tables.shards.shard(bucket)) {
-        hasher.write_u16(shard.0);
-    }
-    for listener in &tables.listeners {
-        hasher.write_u32(listener.id.0);
-        hasher.write(&listener.vip.0);
-        hasher.write_u16(listener.port);
-        hasher.write_u8(listener.protocol.number());
-        hasher.write_u8(match listener.mode {
-            ForwardingMode::FullNat => 0,
-            ForwardingMode::Dnat => 1,
-            ForwardingMode::DsrL2 => 2,
-            ForwardingMode::DsrTunnel => 3,
-        });
-        hasher.write_u64(match listener.replicate_after {
-            ReplicateAfter::Millis(ms) => u64::from(ms),
-            ReplicateAfter::Never => u64::MAX,
-        });
-        hasher.write_u32(listener.idle_timeout_ms);
-        hasher.write_u8(u8::from(listener.unknown_session == UnknownSession::Reset));
-        hasher.write_u8(u8::from(listener.new_udp == NewUdp::Ask));
-        hasher.write_u64(listener.group.map_or(u64::MAX, |group| u64::from(group.0)));
-        hasher.write(option_bytes(&listener.options).as_bytes());
-    }
-    let mut backends: Vec<&BackendEntry> = tables.backends.values().collect();
-    backends.sort_by_key(|backend| backend.id);
-    for backend in backends {
-        hasher.write_u32(backend.id.0);
-        hasher.write_u32(backend.group.0);
-        hasher.write(&backend.addr.0);
-        hasher.write_u16(backend.port);
-        hasher.write_u16(backend.weight);
-        hasher.write_u8(u8::from(backend.draining) << 1 | u8::from(backend.healthy));
-    }
-    let mut groups: Vec<_> = tables.schedulers.iter().collect();
-    groups.sort_by_key(|(id, _)| **id);
-    for (id, scheduler) in groups {
-        hasher.write_u32(id.0);
-        for slot in scheduler.maglev.slots() {
-            hasher.write_u16(*slot);
-        }
-    }
-    hasher.finish()
 }

@@ -1,7 +1,8 @@
 //! Tracks which listeners and backends exist and which were removed.
 #![forbid(unsafe_code)]
 
-use holdfast_schema::cluster::{BackendId, ClusterState, ListenerId};
+use holdfast_schema::bucket::BucketKey;
+use holdfast_schema::cluster::{BackendId, ClusterState, Listener, ListenerId};
 
 /// The IDs of listeners or of backends. IDs are allocated in order and never reused, so an ID that is not in use was
 /// either removed or belongs to a configuration that this director has not received yet.
@@ -37,6 +38,9 @@ impl IdSet {
 pub struct ConfiguredIds {
     listeners: IdSet,
     backends: IdSet,
+    /// The cluster's hash key, and the listeners with a limit per client, sorted. Each listener comes with the number
+    /// of leading bits that identify a client in the 128-bit form of its address.
+    client_limits: Option<(BucketKey, Vec<(ListenerId, u8)>)>,
 }
 
 impl ConfiguredIds {
@@ -44,7 +48,27 @@ impl ConfiguredIds {
     pub fn from_cluster(cluster: &ClusterState) -> ConfiguredIds {
         let listeners = cluster.listeners.values().map(|listener| listener.id.0);
         let backends = cluster.groups.values().flat_map(|group| group.backends.values());
+        let mut limited = Vec::new();
+        for Listener { id, spec } in cluster.listeners.values() {
+            if spec
+                .options
+                .max_connections_per_client
+                .or(spec.options.max_new_connections_per_client)
+                .is_some()
+            {
+                limited.push((
+                    *id,
+                    spec.client_prefix_length().saturating_add(if spec.vip.is_ipv4() {
+                        96
+                    } else {
+                        0
+                    }),
+                ));
+            }
+        }
+        limited.sort_unstable();
         ConfiguredIds {
+            client_limits: (!limited.is_empty()).then_some((cluster.bucket_key, limited)),
             listeners: IdSet::new(listeners, cluster.next.listener),
             backends: IdSet::new(backends.map(|backend| backend.id.0), cluster.next.backend),
         }
@@ -54,6 +78,16 @@ impl ConfiguredIds {
     /// removed, and neither does an ID that this director has not seen yet.
     pub fn is_removed(&self, listener: ListenerId, backend: BackendId) -> bool {
         self.listeners.is_removed(listener.0) || self.backends.is_removed(backend.0)
+    }
+
+    /// Whether a backend belongs to a configuration that this director has not received yet.
+    pub(crate) fn is_future(&self, backend: BackendId) -> bool {
+        backend.0 >= self.backends.next
+    }
+
+    /// The cluster's hash key and the listeners with a limit per client, if there is such a listener.
+    pub(crate) fn client_limits(&self) -> Option<(&BucketKey, &[(ListenerId, u8)])> {
+        self.client_limits.as_ref().map(|(key, listeners)| (key, listeners.as_slice()))
     }
 
     /// Whether any listener or backend was removed since `before`.

@@ -6,21 +6,28 @@
 //! store sessions. The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a
 //! worker thread.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use ahash::RandomState;
 use holdfast_schema::bucket::{BUCKETS, Bucket, BucketKey, ShardId, ShardTable};
 use holdfast_schema::cluster::{BackendId, DirectorId, GroupId, ListenerId};
-use holdfast_schema::config::{ListenerOptions, NewUdp, ReplicateAfter, UnknownSession};
+use holdfast_schema::config::{ListenerOptions, NewUdp, NumberSet, ReplicateAfter, UnknownSession};
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
+use holdfast_schema::persistence::TableId;
 use holdfast_schema::session::ForwardingMode;
 
+use super::affinity::Affinity;
 use super::configured::ConfiguredIds;
+use super::listener_index::ListenerIndex;
 use super::maglev::Maglev;
 use super::next_hop_ids::NextHopIds;
 use super::next_hops::{NextHop, NextHops};
 use super::ports::{CLASS_PORTS, PortCursors};
+use super::schedule::Schedule;
+use super::syn_copies::SynCopies;
+use crate::persistence::Bindings;
 
 /// A listener.
 #[derive(Clone, Debug)]
@@ -31,8 +38,10 @@ pub struct ListenerEntry {
     pub name: Arc<str>,
     /// The virtual IP.
     pub vip: Addr,
-    /// The port.
+    /// The lowest port.
     pub port: u16,
+    /// All ports.
+    pub ports: NumberSet,
     /// TCP or UDP.
     pub protocol: Protocol,
     /// The forwarding mode, which determines how packets reach the backends.
@@ -49,8 +58,43 @@ pub struct ListenerEntry {
     pub group: Option<GroupId>,
     /// The listener's other options.
     pub options: ListenerOptions,
-    /// The group's scheduler.
-    pub(super) scheduler: Option<Arc<Scheduler>>,
+    /// The persistence settings, if the listener has persistence.
+    pub affinity: Option<Affinity>,
+    /// Whether the listener limits its open or new sessions.
+    pub has_limits: bool,
+    /// Whether a backend of the group has a connection limit.
+    pub limits_backends: bool,
+    /// Whether two directors, or one director at two times, may choose different backends for the same flow.
+    pub choice_varies: bool,
+    /// The group's schedule.
+    pub(super) schedule: Option<Arc<Schedule>>,
+    /// The number of turns that the rotation has made. All workers share it, and it is kept across rebuilds.
+    pub(super) turn: Arc<AtomicU64>,
+    /// The contribution of the newer keys to the tables' hash.
+    pub(super) digest: Option<u64>,
+}
+
+impl ListenerEntry {
+    /// The eligible backends of the listener's group.
+    pub fn schedule(&self) -> Option<&Schedule> {
+        self.schedule.as_deref()
+    }
+
+    /// Whether any backend receives the listener's new sessions.
+    pub fn has_backend(&self) -> bool {
+        self.schedule().is_some_and(|schedule| !schedule.eligible.is_empty())
+    }
+
+    /// Advances the rotation, and returns the index of the eligible backend whose turn it is.
+    pub fn take_turn(&self) -> Option<usize> {
+        self.schedule()?.in_turn(self.turn.fetch_add(1, Ordering::Relaxed))
+    }
+
+    /// The port of `backend` for a client that connected to `port`.
+    #[inline]
+    pub fn backend_port(&self, backend: &BackendEntry, port: u16) -> u16 {
+        if backend.port == 0 { self.options.backend_port.unwrap_or(port) } else { backend.port }
+    }
 }
 
 /// A backend.
@@ -64,7 +108,7 @@ pub struct BackendEntry {
     pub group: GroupId,
     /// The backend's address.
     pub addr: Addr,
-    /// The backend's port.
+    /// The backend's port, or 0 if it has none of its own.
     pub port: u16,
     /// The backend's share of new sessions.
     pub weight: u16,
@@ -72,21 +116,22 @@ pub struct BackendEntry {
     pub draining: bool,
     /// Whether the backend is healthy in the health version that the tables were built from.
     pub healthy: bool,
+    /// Whether the backend is a primary backend while those serve, or a backup backend while those serve.
+    pub in_serving_tier: bool,
+    /// The number of open sessions at which the schedulers skip the backend.
+    pub max_connections: Option<u32>,
 }
 
 impl BackendEntry {
     /// Whether the backend gets new sessions.
     pub fn eligible(&self) -> bool {
-        self.healthy && !self.draining && self.weight > 0
+        self.keeps_clients() && self.weight > 0
     }
-}
 
-/// Distributes a group's new sessions among its backends. Holds the eligible backends, sorted by ID, and their Maglev
-/// (consistent hashing) table.
-#[derive(PartialEq, Eq, Debug)]
-pub(super) struct Scheduler {
-    pub(super) eligible: Vec<(BackendId, u16)>,
-    pub(super) maglev: Maglev,
+    /// Whether the backend gets the new sessions of the clients that are bound to it by session persistence.
+    pub fn keeps_clients(&self) -> bool {
+        self.healthy && !self.draining && self.in_serving_tier
+    }
 }
 
 /// Usage of the local ports on a director's own LIPs, summed over all backends.
@@ -121,7 +166,7 @@ pub struct ForwardingTables {
     pub(super) own_lips: Vec<Addr>,
     pub(super) configured: Arc<ConfiguredIds>,
     pub(super) listeners: Vec<ListenerEntry>,
-    pub(super) by_address: HashMap<(Addr, u16, Protocol), usize, RandomState>,
+    pub(super) by_address: ListenerIndex,
     pub(super) by_id: HashMap<ListenerId, usize, RandomState>,
     pub(super) backends: HashMap<BackendId, BackendEntry, RandomState>,
     /// Dead backends: those that are unhealthy while another backend of their group is eligible.
@@ -132,7 +177,17 @@ pub struct ForwardingTables {
     pub(super) dnat: HashSet<(Addr, u16, Protocol), RandomState>,
     /// The time at which each dead backend became dead, in milliseconds of `CLOCK_MONOTONIC`.
     pub(super) dead_since: HashMap<BackendId, u64, RandomState>,
-    pub(super) schedulers: HashMap<GroupId, Arc<Scheduler>, RandomState>,
+    pub(super) schedules: HashMap<GroupId, Arc<Schedule>, RandomState>,
+    /// The listeners and backends whose sessions a limit or a scheduler counts.
+    pub(super) counted_listeners: Vec<ListenerId>,
+    pub(super) counted_backends: Vec<BackendId>,
+    /// The backend with each IP address, for the groups of listeners with persistence.
+    pub(super) servers: HashMap<(GroupId, Addr), BackendId, RandomState>,
+    /// The groups whose listeners use each persistence table.
+    pub(super) table_groups: HashSet<(TableId, GroupId), RandomState>,
+    pub(super) shortest_persistence_ms: Option<u32>,
+    pub(super) bindings: Option<Arc<Bindings>>,
+    pub(super) syn_copies: Option<Arc<SynCopies>>,
     pub(super) next_hops: Arc<NextHops>,
     pub(super) hop_ids: Arc<NextHopIds>,
     pub(super) ports: Arc<PortCursors>,
@@ -249,7 +304,7 @@ impl ForwardingTables {
     /// The listener on an address, port and protocol.
     #[inline]
     pub fn listener(&self, vip: &Addr, port: u16, protocol: Protocol) -> Option<&ListenerEntry> {
-        self.by_address.get(&(*vip, port, protocol)).and_then(|index| self.listeners.get(*index))
+        self.listeners.get(self.by_address.get(vip, port, protocol)?)
     }
 
     /// The listener with this ID.
@@ -284,7 +339,17 @@ impl ForwardingTables {
         self.backends.values()
     }
 
-    /// Chooses the backend for a new session. Returns `None` if the group has no eligible backend.
+    /// The listeners and backends whose sessions a limit or a scheduler counts.
+    pub fn counted(&self) -> (&[ListenerId], &[BackendId]) {
+        (&self.counted_listeners, &self.counted_backends)
+    }
+
+    /// The copies of recent SYNs. They exist once a listener has had `retries`.
+    pub fn syn_copies(&self) -> Option<&SynCopies> {
+        self.syn_copies.as_deref()
+    }
+
+    /// Chooses the backend for a new session by the hash of its flow. Returns `None` if the group has no eligible backend.
     pub fn schedule(
         &self,
         listener: &ListenerEntry,
@@ -303,10 +368,32 @@ impl ForwardingTables {
         client_port: u16,
         nth: usize,
     ) -> Option<&BackendEntry> {
-        let scheduler = listener.scheduler.as_ref()?;
-        let hash = Maglev::hash(&self.bucket_key, listener.protocol, client, client_port);
-        let position = scheduler.maglev.lookup_nth(hash, nth)?;
-        self.backends.get(&scheduler.eligible.get(position)?.0)
+        self.hashed_nth(
+            listener,
+            Maglev::hash(&self.bucket_key, listener.protocol, client, client_port),
+            nth,
+        )
+    }
+
+    /// Returns the `nth` choice of backend (0 to 7) for a hash value.
+    pub fn hashed_nth(
+        &self,
+        listener: &ListenerEntry,
+        hash: u64,
+        nth: usize,
+    ) -> Option<&BackendEntry> {
+        let schedule = listener.schedule()?;
+        self.backends.get(&schedule.eligible.get(schedule.maglev.lookup_nth(hash, nth)?)?.0)
+    }
+
+    /// The hash of a client's flow. It is the same on all directors.
+    pub fn flow_hash(&self, key: &FlowKey) -> u64 {
+        Maglev::hash(&self.bucket_key, key.protocol, &key.src, key.src_port)
+    }
+
+    /// The hash of a client's address. It is the same on all directors, and for TCP and UDP.
+    pub fn source_hash(&self, client: &Addr) -> u64 {
+        Maglev::hash(&self.bucket_key, Protocol::Tcp, client, 0)
     }
 
     /// The bucket of a client's flow.
@@ -364,21 +451,25 @@ impl ForwardingTables {
     /// in that key's class.
     pub fn ports_free(&self, class_used: impl Fn(&FlowKey) -> u32) -> PortsFree {
         let mut free = PortsFree { min_per_class: u64::from(CLASS_PORTS), ..PortsFree::default() };
-        let protocols = |id: GroupId| {
-            let mut all: Vec<Protocol> =
-                self.listeners.iter().filter(|l| l.group == Some(id)).map(|l| l.protocol).collect();
-            all.sort();
-            all.dedup();
-            all
-        };
+        let mut users: HashMap<GroupId, Vec<&ListenerEntry>> = HashMap::new();
+        for listener in &self.listeners {
+            listener
+                .group
+                .into_iter()
+                .for_each(|group| users.entry(group).or_default().push(listener));
+        }
         for backend in self.backends.values() {
-            for protocol in protocols(backend.group) {
+            // For a listener with several ports, only the backend's port for the lowest of them is examined.
+            let listeners = users.get(&backend.group).into_iter().flatten();
+            let services: BTreeSet<_> =
+                listeners.map(|l| (l.protocol, l.backend_port(backend, l.port))).collect();
+            for (protocol, port) in services {
                 for lip in &self.own_lips {
                     for bucket in 0..BUCKETS as u16 {
                         let reply = FlowKey {
                             src: backend.addr,
                             dst: *lip,
-                            src_port: backend.port,
+                            src_port: port,
                             dst_port: bucket,
                             protocol,
                         };

@@ -2,19 +2,26 @@
 //! change builds a new [`ForwardingTables`], which workers pick up between two batches of packets.
 #![forbid(unsafe_code)]
 
+mod affinity;
 mod build;
 mod configured;
 #[cfg(test)]
 pub(crate) mod fixture;
 mod forwarding;
+mod hash;
+mod listener_index;
 mod maglev;
 mod next_hop_ids;
 mod next_hops;
 mod ports;
 mod requests;
+mod schedule;
+mod syn_copies;
 #[cfg(test)]
 mod tests;
 
+pub use affinity::{Affinity, Bound};
+pub use build::TableInputs;
 pub use configured::ConfiguredIds;
 pub use forwarding::{BackendEntry, ForwardingTables, ListenerEntry, PortsFree};
 pub use maglev::Maglev;
@@ -22,3 +29,5 @@ pub(crate) use next_hop_ids::MAX_NEXT_HOP_IDS;
 pub use next_hops::{NextHop, NextHops, Route};
 pub use ports::{CLASS_PORTS, Candidates, PORT_TRIES, PortCursors};
 pub use requests::NeighbourRequests;
+pub use schedule::Schedule;
+pub use syn_copies::{Refusals, SynCopies, SynCopy};

@@ -19,6 +19,7 @@ use tokio::sync::Semaphore;
 use super::error::ApiError;
 use super::{backup, cluster, config, recovery, sessions, status};
 use crate::node::Node;
+use crate::persistence::operator;
 
 /// Maximum number of concurrent requests. Further requests are refused with 503.
 pub const MAX_CONCURRENT_REQUESTS: usize = 32;
@@ -60,6 +61,7 @@ pub fn router(node: Arc<Node>) -> Router {
         .route("/v1/config/check", post(config::check))
         .route("/v1/sessions", get(sessions::list))
         .route("/v1/sessions/count", get(sessions::count))
+        .route("/v1/persistence", get(operator::list).delete(operator::clear))
         .fallback(not_found)
         .method_not_allowed_fallback(wrong_method)
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))

@@ -250,7 +250,7 @@ fn summaries(node: &Node, cluster: &ClusterState) -> BTreeMap<DirectorId, Arc<Su
 /// Builds the status of every backend. Without a Raft leader, no new health version is produced. A backend is then
 /// reported as healthy only if the forwarding tables still use it and this director's own health check has not failed.
 fn backends(node: &Node, cluster: &ClusterState, leaderless: bool) -> Vec<BackendStatus> {
-    let (_, cluster_health) = node.health.view(leaderless);
+    let cluster_health = &node.health.view(leaderless).healthy;
     let local = node.health.runner.local();
     let mut rows = Vec::new();
     for (group, g) in &cluster.groups {

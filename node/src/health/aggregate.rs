@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use holdfast_schema::availability::Transitions;
 use holdfast_schema::cluster::{BackendId, DirectorId};
 use serde::{Deserialize, Serialize};
 
@@ -33,6 +34,9 @@ pub struct HealthVersion {
     pub version: u64,
     /// Whether each backend with a known state is healthy.
     pub healthy: BTreeMap<BackendId, bool>,
+    /// The failback delays and slow starts that are in progress. Earlier releases do not send this field.
+    #[serde(default)]
+    pub transitions: Transitions,
 }
 
 /// One director's results for the backends that it has checked.
@@ -107,7 +111,11 @@ impl Aggregator {
         }
         self.last_version_ms = now_ms;
         let count = if first_of_term { 1 } else { (current.version & 0xffff_ffff) + 1 };
-        Some(HealthVersion { version: term << 32 | count, healthy })
+        Some(HealthVersion {
+            version: term << 32 | count,
+            healthy,
+            transitions: current.transitions.clone(),
+        })
     }
 
     fn evaluate(

@@ -17,4 +17,5 @@ pub mod reach;
 pub mod response;
 pub mod runner;
 pub mod service;
+pub mod timers;
 pub mod tracker;

@@ -16,6 +16,7 @@ use tokio::time::Instant;
 
 use super::aggregate::{Aggregator, HealthReport, HealthVersion};
 use super::runner::Runner;
+use super::timers::Timers;
 use crate::clock::mono_ms;
 use crate::node::Node;
 use crate::os;
@@ -91,20 +92,20 @@ impl Health {
         self.version.borrow().clone()
     }
 
-    /// Returns the current version number and each backend's health, for building the forwarding tables. While there is
+    /// Returns the current version, for building the forwarding tables. While there is
     /// no leader, or no version has arrived since the start, this director's own results are used for backends that the
     /// current version does not list.
-    pub fn view(&self, leaderless: bool) -> (u64, BTreeMap<BackendId, bool>) {
-        let version = self.current();
-        let mut healthy = version.healthy.clone();
+    pub fn view(&self, leaderless: bool) -> Arc<HealthVersion> {
+        let mut version = self.current();
         if leaderless || version.version == 0 {
+            let healthy = &mut Arc::make_mut(&mut version).healthy;
             for (id, local) in self.runner.local() {
                 if let Some(is_healthy) = local.healthy {
                     healthy.entry(id).or_insert(is_healthy);
                 }
             }
         }
-        (version.version, healthy)
+        version
     }
 
     /// The VIPs that have a healthy backend according to this director's own checks.
@@ -162,6 +163,7 @@ pub async fn run(node: Arc<Node>) {
     health.runner.attach_node(&node);
     let mut next_repeat = Instant::now();
     let mut configured: Option<Arc<ClusterState>> = None;
+    let mut timers = Timers::default();
     loop {
         let changed = tokio::select! {
             () = health.runner.changed.notified() => true,
@@ -190,15 +192,35 @@ pub async fn run(node: Arc<Node>) {
         if let Some(term) = node.control_term() {
             let current = health.current();
             let new_leader = current.version >> 32 < term;
+            if new_leader {
+                timers = Timers::default();
+            }
             // With thousands of backends, aggregation takes milliseconds, so skip it unless needed.
-            if !(cluster_changed || repeat || new_leader || health.aggregator.lock().due()) {
+            let aggregates =
+                cluster_changed || repeat || new_leader || health.aggregator.lock().due();
+            if !aggregates && !timers.is_running() {
                 continue;
             }
-            let backends: BTreeSet<BackendId> =
-                state.groups.values().flat_map(|g| g.backends.values().map(|b| b.id)).collect();
-            let live = state.members.values().filter(|m| !m.down).map(|m| m.id).collect();
-            let next = health.aggregator.lock().next(term, &current, &backends, &live, mono_ms());
-            if let Some(next) = next {
+            let aggregate = || {
+                let backends: BTreeSet<BackendId> =
+                    state.groups.values().flat_map(|g| g.backends.values().map(|b| b.id)).collect();
+                let live = state.members.values().filter(|m| !m.down).map(|m| m.id).collect();
+                health.aggregator.lock().next(term, &current, &backends, &live, mono_ms())
+            };
+            let mut next = aggregates.then(aggregate).flatten();
+            let transitions = timers.advance(
+                &state,
+                &current,
+                &next.as_ref().unwrap_or(&current).healthy,
+                mono_ms(),
+            );
+            if transitions != current.transitions && !new_leader {
+                next.get_or_insert_with(|| HealthVersion {
+                    version: current.version + 1,
+                    ..(*current).clone()
+                });
+            }
+            if let Some(next) = next.map(|next| HealthVersion { transitions, ..next }) {
                 tracing::info!(version = next.version, "new health version");
                 health.apply(next.clone());
                 broadcast(&node, &Message::HealthVersion(next));

@@ -38,6 +38,7 @@ pub fn scrape(node: &Node) -> Scrape {
     if let (Some(forwarder), Some(cluster)) = (node.forwarder.get(), node.cluster()) {
         per_service::collect(&cluster, &forwarder.sessions().counter_values(), &mut out);
     }
+    super::scheduling::collect(node, &mut out);
     store(node, &mut out);
     out
 }
@@ -444,7 +445,11 @@ mod tests {
         let count = |healthy: [bool; 4]| {
             let healthy = (1..).map(BackendId).zip(healthy).collect();
             let mut scrape = Scrape::new(names::all());
-            backends_of(&cluster, &HealthVersion { version: 1, healthy }, &mut scrape);
+            backends_of(
+                &cluster,
+                &HealthVersion { version: 1, healthy, ..Default::default() },
+                &mut scrape,
+            );
             let text = scrape.text(Vec::new()).unwrap();
             let start = format!("holdfast_listener_backends{{listener=\"{}\"}} ", listener.name);
             text.lines().find_map(|l| l.strip_prefix(&start)).unwrap().to_owned()

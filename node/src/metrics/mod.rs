@@ -8,5 +8,6 @@ mod connections;
 pub mod names;
 mod per_service;
 pub mod reference;
+mod scheduling;
 pub mod scrape;
 pub mod server;

@@ -399,6 +399,38 @@ const FIXED: &[(&str, Kind, &[&str], &str)] = &[
          no_route, no_lip, no_free_port, session_table_full, half_open_full).",
     ),
     (
+        "holdfast_group_on_backup",
+        Gauge,
+        &["group"],
+        "Whether the group's backup backends receive its new sessions.",
+    ),
+    (
+        "holdfast_backend_slow_start_ratio",
+        Gauge,
+        &["group", "backend"],
+        "The fraction of its weight that a backend has. Only for groups with `slow-start`.",
+    ),
+    (
+        "holdfast_backend_limit_used_ratio",
+        Gauge,
+        &["group", "backend"],
+        "A backend's connections in the whole cluster, as a fraction of its `max-connections`.",
+    ),
+    (
+        "holdfast_persistence_entries",
+        Gauge,
+        &[],
+        "Clients that are kept on a backend. All directors hold the same entries.",
+    ),
+    ("holdfast_persistence_capacity", Gauge, &[], "The node file's `max-persistence-entries`."),
+    (
+        "holdfast_persistence_events_total",
+        Counter,
+        &["event"],
+        "Events of session persistence: refused (an entry found no room), copies (of another director's entries), \
+         claims_failed (the director that assigns a new client's backend did not do so in time).",
+    ),
+    (
         "holdfast_backend_sessions",
         Gauge,
         &["group", "backend"],

@@ -9,9 +9,11 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
 use futures_util::future::BoxFuture;
+use holdfast_director::load::LoadReport;
 use holdfast_schema::admin::{DrainStatus, SessionQuery};
 use holdfast_schema::cluster::{BackendId, DirectorId, ListenerId};
 use holdfast_schema::format::Format;
+use holdfast_schema::persistence::Binding;
 use holdfast_schema::session::SessionRecord;
 use holdfast_state_store::PeerCalls;
 use holdfast_state_store::control::recovery::RecoveryReport;
@@ -22,6 +24,10 @@ use crate::clock::mono_ms;
 use crate::health::aggregate::{HealthReport, HealthVersion};
 use crate::node::Node;
 use crate::outages::report::Report;
+use crate::persistence::claims::ClaimRequest;
+use crate::persistence::exchange::{Page, Update};
+use crate::persistence::operator::Selection;
+use crate::persistence::service as persistence;
 use crate::recovery;
 
 /// A director's `Summary` is ignored once it is older than this many milliseconds.
@@ -39,6 +45,10 @@ pub enum Message {
     Summary(Box<Summary>),
     /// The outages that the sender has found. Older software releases ignore this message.
     Outages(Box<Report>),
+    /// The sender's counts of sessions that are not replicated yet.
+    Load(LoadReport),
+    /// Persistence entries that the sender has created or prolonged.
+    Bindings(Update),
 }
 
 /// A director's self-reported status.
@@ -126,6 +136,15 @@ pub enum Request {
     Count(SessionQuery),
     /// Counts the open sessions that use any of these resources.
     Live(ResourceSet),
+    /// Requests a page of the director's persistence entries.
+    Bindings {
+        /// The position of the page, which is 0 or was given with the previous page.
+        cursor: usize,
+    },
+    /// Asks the director to assign a backend to a client, unless the client has one.
+    Claim(ClaimRequest),
+    /// Removes persistence entries from the director.
+    ClearBindings(Selection),
     /// Queries the progress of the director's drain.
     Drain,
     /// Queries the director's state in the control group, which may have lost its majority.
@@ -179,6 +198,12 @@ pub enum Response {
     Sessions(HeldSessions),
     /// The session counts.
     Count(HeldCount),
+    /// A page of persistence entries, or `None` if the director has none yet.
+    Bindings(Option<Page>),
+    /// The client's persistence entry, or `None` if the director cannot assign a backend.
+    Claim(Option<Binding>),
+    /// The number of persistence entries that were removed.
+    BindingsCleared(u64),
     /// The progress of the drain.
     Drain(DrainStatus),
     /// The director's state in the control group.
@@ -271,6 +296,8 @@ impl PeerCalls for Inbox {
             Ok(Message::HealthVersion(version)) => node.health.apply(version),
             Ok(Message::Summary(summary)) => node.summaries.put(from, *summary),
             Ok(Message::Outages(report)) => node.outages.put(from, *report),
+            Ok(Message::Load(report)) => crate::load::receive(node, from, &report),
+            Ok(Message::Bindings(update)) => persistence::receive(node, from, &update),
             // The message probably comes from a newer software release, so it is ignored.
             Err(error) => tracing::debug!(%from, %error, "cannot parse a peer message"),
         }
@@ -278,6 +305,10 @@ impl PeerCalls for Inbox {
 }
 
 async fn handle_request(node: Arc<Node>, request: Request) -> Response {
+    // A packet waits for the answer to a claim, which takes less time than starting a blocking task.
+    if let Request::Claim(claim) = &request {
+        return Response::Claim(persistence::grant(&node, claim));
+    }
     // Scanning the session table takes milliseconds, so it must not run on a network task.
     let task = tokio::task::spawn_blocking(move || match request {
         Request::Flush { planned } => {
@@ -287,6 +318,11 @@ async fn handle_request(node: Arc<Node>, request: Request) -> Response {
         Request::Sessions(query) => Response::Sessions(crate::sessions::query::list(&node, &query)),
         Request::Count(query) => Response::Count(crate::sessions::query::count(&node, &query)),
         Request::Live(uses) => Response::Count(crate::sessions::query::live(&node, &uses)),
+        Request::Bindings { cursor } => Response::Bindings(persistence::page(&node, cursor)),
+        Request::Claim(claim) => Response::Claim(persistence::grant(&node, &claim)),
+        Request::ClearBindings(selection) => {
+            Response::BindingsCleared(selection.clear_local(&node))
+        }
         Request::Drain => Response::Drain(node.drain_status()),
         Request::Standing { recovers } => {
             tokio::runtime::Handle::current().block_on(recovery::answer(&node, recovers))

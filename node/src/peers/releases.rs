@@ -59,7 +59,7 @@ fn messages() -> Vec<Message> {
     };
     vec![
         Message::HealthReport(HealthReport { healthy: healthy.clone() }),
-        Message::HealthVersion(HealthVersion { version: 1, healthy }),
+        Message::HealthVersion(HealthVersion { version: 1, healthy, ..Default::default() }),
         Message::Summary(Box::new(summary)),
     ]
 }
@@ -131,7 +131,7 @@ fn add_unknown_fields(value: &mut Value, within: &str) {
             fields.iter_mut().for_each(|(key, value)| add_unknown_fields(value, key));
             // Some objects cannot be extended. In maps, the keys are names or IDs rather than fields. In query filters,
             // an unknown key must not be ignored.
-            let fixed = ["", "healthy", "by_owner", "1", "sessions", "count"];
+            let fixed = ["", "healthy", "ramp", "by_owner", "1", "sessions", "count"];
             if !fixed.contains(&within) {
                 fields.insert("from-a-later-release".to_owned(), Value::Bool(true));
             }

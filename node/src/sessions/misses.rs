@@ -47,10 +47,10 @@ impl MissHandler {
     /// Queries the other directors and passes the result to the worker. Does nothing if the same query is already in
     /// progress.
     pub fn handle(&self, worker: WorkerId, query: MissQuery) {
-        // IP fragments are easy to forge, so queries about fragments are refused once half of the capacity is in use.
-        // The other half remains for queries about sessions. A refused fragment query is repeated later.
+        // IP fragments are easy to forge, so queries about fragments are refused once half of the capacity is in use,
+        // and so are those for new connections. The other half remains for queries about existing sessions.
         let crowded = self.permits.available_permits() < MAX_CONCURRENT_QUERIES / 2;
-        if crowded && query.kind == MissKind::Fragment {
+        if crowded && (query.kind == MissKind::Fragment || query.kind.is_placement()) {
             return reply(&self.node, worker, MissAnswer::Unknown { id: query.id });
         }
         let query_id = (worker, query.id);
@@ -67,6 +67,13 @@ impl MissHandler {
         let (node, in_progress) = (self.node.clone(), self.in_progress.clone());
         self.runtime.spawn(async move {
             let verdict = match query.ack {
+                // The worker finds the result of a claim among its persistence entries.
+                _ if matches!(query.kind, MissKind::Claim(_)) => {
+                    match crate::persistence::service::claim(&node, &query, DEADLINE).await {
+                        true => MissVerdict::Denied,
+                        false => MissVerdict::Unknown,
+                    }
+                }
                 Some(ack) => node.store.query_by_ack(query.key, ack, DEADLINE).await,
                 None => node.store.query(query.key, query.known, DEADLINE).await,
             };
@@ -92,9 +99,11 @@ pub fn answer(
     match verdict {
         MissVerdict::Found(record) => MissAnswer::Found { id, record: *record },
         MissVerdict::Denied if denial_is_authoritative => MissAnswer::Denied { id },
-        // For UDP, a denial only makes this director create a new session for the flow. That is harmless, whereas
+        // For UDP and for a SYN, a denial only makes this director create a new session. That is harmless, whereas
         // waiting for an authoritative answer would block new flows for seconds.
-        MissVerdict::Denied | MissVerdict::NotFound if query.kind == MissKind::Udp => {
+        MissVerdict::Denied | MissVerdict::NotFound
+            if query.kind == MissKind::Udp || query.kind.is_placement() =>
+        {
             MissAnswer::Denied { id }
         }
         MissVerdict::Denied | MissVerdict::NotFound | MissVerdict::Unknown => {

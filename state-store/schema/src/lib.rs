@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 pub mod admin;
+pub mod availability;
 pub mod bucket;
 pub mod cluster;
 pub mod config;
@@ -13,6 +14,7 @@ pub mod facts;
 pub mod flow;
 pub mod format;
 mod layout;
+pub mod persistence;
 pub mod prefix;
 pub mod session;
 pub mod witness;

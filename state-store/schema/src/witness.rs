@@ -43,6 +43,11 @@ impl WitnessTable {
         WitnessTable { order: order.collect() }
     }
 
+    /// The director that ranks first for a bucket among those in `live`.
+    pub fn first(bucket: Bucket, live: impl Iterator<Item = DirectorId>) -> Option<DirectorId> {
+        live.min_by_key(|id| (std::cmp::Reverse(score(bucket, *id)), *id))
+    }
+
     /// The witnesses of the young sessions that `owner` has in a bucket. With fewer than three live directors, there
     /// are fewer than two witnesses.
     pub fn witnesses(

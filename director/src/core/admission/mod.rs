@@ -1,4 +1,8 @@
-//! Chooses a backend for each new flow, and chooses another one when the flow's backend has failed.
+//! Admits new flows and chooses their backends, and chooses another backend when a flow's backend has failed.
 
+mod choice;
 pub(super) mod dead_backend;
+mod handshake;
+mod limits;
 pub(super) mod open_session;
+mod placement;

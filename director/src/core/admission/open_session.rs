@@ -5,22 +5,23 @@
 //! which a session takes its port.
 
 use holdfast_schema::cluster::BackendId;
-use holdfast_schema::config::ClientAddress;
+use holdfast_schema::config::{ClientAddress, NoBackend};
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{ForwardingMode, SessionFlags};
 
+use super::choice::{Chooser, Method};
 use crate::core::counters::Count;
 use crate::core::forwarding::general_path::fixed_reply_key;
 use crate::core::packet::frame::{Frame, Verdict};
-use crate::core::packet::local_reply::IcmpError;
+use crate::core::packet::local_reply::{self, IcmpError};
 use crate::core::packet::packet_meta::{Meta, Segment};
 use crate::core::recovery::unknown_session::may_be_client;
 use crate::core::recovery::waiting_room::WaitFor;
 use crate::core::{BatchContext, Core};
-use crate::counter_slots::Failure;
+use crate::counter_slots::{Failure, Sender};
 use crate::drop_reason::DropReason;
 use crate::session::{NewSession, OpenError, Side, Slot};
-use crate::tables::{BackendEntry, CLASS_PORTS, ForwardingTables, ListenerEntry, PORT_TRIES};
+use crate::tables::{CLASS_PORTS, ListenerEntry, PORT_TRIES, Refusals};
 use crate::wire::Ip;
 use crate::wire::checksum::transport_ok;
 
@@ -45,20 +46,16 @@ fn opening_flags(listener: &ListenerEntry) -> SessionFlags {
     }
 }
 
-/// The backends for a new session, in order of preference. The order depends only on the forwarding tables and the flow
-/// key, so all directors choose the same backends.
-///
-/// With `dnat`, backends at the client's own address are skipped: the packet would arrive with equal source and
-/// destination, and the reply would never leave that host.
-fn backend_choices<'t>(
-    tables: &'t ForwardingTables,
-    listener: &'t ListenerEntry,
-    key: &'t FlowKey,
-) -> impl Iterator<Item = &'t BackendEntry> {
-    let dnat = listener.mode == ForwardingMode::Dnat;
-    (0..)
-        .map_while(|nth| tables.schedule_nth(listener, &key.src, key.src_port, nth))
-        .filter(move |backend| !(dnat && backend.addr == key.src))
+/// A session that is to be opened.
+#[derive(Clone, Copy)]
+pub(super) struct Request<'r> {
+    pub(super) key: &'r FlowKey,
+    pub(super) segment: &'r Segment,
+    pub(super) listener: &'r ListenerEntry,
+    /// The session that has the same client key and is replaced.
+    pub(super) replaces: Option<Slot>,
+    pub(super) method: Method,
+    pub(super) refusals: Refusals,
 }
 
 /// The result of trying to open a session.
@@ -163,21 +160,45 @@ impl Core {
         if meta.ttl <= 1 {
             return self.send_icmp_error(ctx, frame, key, IcmpError::TtlExceeded);
         }
-        let slot = match self.allocate_session(ctx, key, segment, listener, replaces) {
-            OpenOutcome::Opened(slot) => {
-                let count = match key.protocol {
-                    Protocol::Tcp => Count::SessionsOpenedTcp,
-                    Protocol::Udp => Count::SessionsOpenedUdp,
+        // A session that replaces an open one, because its backend is dead, adds nothing to the counts.
+        let is_moved = replaces.is_some_and(|old| !self.table.session(old).flags().closing());
+        if listener.has_limits
+            && !is_moved
+            && let Some(reason) = self.limit_reached(ctx, listener, &key.src)
+        {
+            return self.refuse(ctx, frame, key, listener, (reason, None));
+        }
+        if !listener.has_backend() {
+            return self.refuse(ctx, frame, key, listener, (DropReason::NoBackend, None));
+        }
+        match self.place(ctx, frame, (key, meta, segment), listener, replaces) {
+            Ok(method) => {
+                let request = Request {
+                    key,
+                    segment,
+                    listener,
+                    replaces,
+                    method,
+                    refusals: Refusals::default(),
                 };
-                self.counters.add(count, 1);
-                if replaces.is_some() {
-                    self.counters.add(Count::SessionsReplaced, 1);
-                    self.replaced = self.replaced.wrapping_add(1);
-                }
-                self.queue_registration(slot);
-                let reply = self.table.session(slot).reply();
-                self.cache.insert(key, slot, Side::Client);
-                self.cache.insert(&reply, slot, Side::Backend);
+                self.open_placed(ctx, frame, meta, &request)
+            }
+            Err(verdict) => verdict,
+        }
+    }
+
+    /// Opens the session and forwards its first packet.
+    pub(super) fn open_placed(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
+        meta: &Meta,
+        request: &Request<'_>,
+    ) -> Verdict {
+        let key = request.key;
+        let slot = match self.allocate_session(ctx, request) {
+            OpenOutcome::Opened(slot) => {
+                self.note_opened(ctx, frame, request, slot);
                 slot
             }
             OpenOutcome::Exists(slot) => slot,
@@ -186,26 +207,85 @@ impl Core {
                 return self.park(ctx, frame, key, meta, WaitFor::Lock);
             }
             OpenOutcome::Refused(reason, backend) => {
-                if let Some(failure) = Failure::from_drop_reason(reason) {
-                    let counter_slots = self.table.counter_slots();
-                    counter_slots
-                        .count_failure(counter_slots.slot_for(listener.id, backend), failure);
-                }
-                return self.drop(reason);
+                return self.refuse(ctx, frame, key, request.listener, (reason, backend));
             }
         };
         self.process_known(ctx, frame, key, meta, (slot, Side::Client))
     }
 
-    /// Opens a session with a free combination of backend, local address and local port.
-    fn allocate_session(
+    fn note_opened(
         &mut self,
         ctx: &BatchContext<'_>,
+        frame: &Frame<'_>,
+        request: &Request<'_>,
+        slot: Slot,
+    ) {
+        let Request { key, listener, .. } = *request;
+        let count = match key.protocol {
+            Protocol::Tcp => Count::SessionsOpenedTcp,
+            Protocol::Udp => Count::SessionsOpenedUdp,
+        };
+        self.counters.add(count, 1);
+        if request.replaces.is_some() {
+            self.counters.add(Count::SessionsReplaced, 1);
+            self.replaced = self.replaced.wrapping_add(1);
+        }
+        self.queue_registration(slot);
+        let reply = self.table.session(slot).reply();
+        self.cache.insert(key, slot, Side::Client);
+        self.cache.insert(&reply, slot, Side::Backend);
+        if listener.has_limits && request.refusals.backends().is_empty() {
+            let rates = (
+                listener.options.max_new_connections,
+                listener.options.max_new_connections_per_client,
+            );
+            self.table.load().charge(listener.id, &key.src, rates, ctx.now_ns);
+        }
+        if let Some(copies) = ctx.tables.syn_copies().filter(|_| listener.options.retries > 0) {
+            // Without a copy, the backend's reset is forwarded to the client.
+            let _ = copies.keep(
+                self.table.session(slot).incarnation().counter,
+                request.refusals,
+                frame.packet(),
+            );
+        }
+        // UDP has no handshake, and many flows never get a reply.
+        if key.protocol == Protocol::Udp && listener.affinity.is_some() {
+            self.confirm_binding(ctx, slot);
+        }
+    }
+
+    /// Counts a connection that cannot be opened, and drops or rejects its first packet.
+    fn refuse(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
         key: &FlowKey,
-        segment: &Segment,
         listener: &ListenerEntry,
-        replaces: Option<Slot>,
-    ) -> OpenOutcome {
+        (reason, backend): (DropReason, Option<BackendId>),
+    ) -> Verdict {
+        if let Some(failure) = Failure::from_drop_reason(reason) {
+            let counter_slots = self.table.counter_slots();
+            counter_slots.count_failure(counter_slots.slot_for(listener.id, backend), failure);
+        }
+        if reason != DropReason::NoBackend || listener.options.no_backend == NoBackend::Drop {
+            return self.drop(reason);
+        }
+        if key.protocol == Protocol::Udp {
+            return self.send_icmp_error(ctx, frame, key, IcmpError::PortUnreachable);
+        }
+        if ctx.tables.next_hop(&key.src).and_then(|hop| local_reply::reset(frame, &hop)).is_none() {
+            return self.drop(reason);
+        }
+        self.counters.add(Count::AnsweredRejected, 1);
+        let counter_slots = self.table.counter_slots();
+        counter_slots.count_reset(counter_slots.slot_for(listener.id, None), Sender::Director);
+        Verdict::Transmit
+    }
+
+    /// Opens a session with a free combination of backend, local address and local port.
+    fn allocate_session(&mut self, ctx: &BatchContext<'_>, request: &Request<'_>) -> OpenOutcome {
+        let Request { key, listener, .. } = *request;
         let tables = ctx.tables;
         let lips = tables.own_lips();
         let full_nat = listener.mode == ForwardingMode::FullNat;
@@ -216,14 +296,19 @@ impl Core {
         self.next_lip = self.next_lip.wrapping_add(1);
         let (mut refusal, mut refused_by) = (DropReason::NoRoute, None);
         let mut full_searches = 0;
-        let mut choices = backend_choices(tables, listener, key);
+        let mut tried = [None; BACKEND_TRIES];
         for attempt in 0..BACKEND_TRIES {
-            let Some(backend) = choices.next() else {
-                return match attempt {
-                    0 => OpenOutcome::Refused(DropReason::NoBackend, None),
-                    _ => OpenOutcome::Refused(refusal, refused_by),
-                };
+            let excluded =
+                |id| tried.contains(&Some(id)) || request.refusals.backends().contains(&id);
+            let chooser =
+                Chooser { tables, load: self.table.load(), listener, key, excluded: &excluded };
+            let backend = match chooser.choose(request.method) {
+                Ok(backend) => backend,
+                Err(reason) if attempt == 0 => return OpenOutcome::Refused(reason, None),
+                Err(_) => break,
             };
+            tried[attempt] = Some(backend.id);
+            let backend_port = listener.backend_port(backend, key.dst_port);
             let hop = match backend.addr.v4_octets() {
                 Some(dst) => self.hops.get(ctx, &backend.addr, dst),
                 None => tables.next_hop(&backend.addr),
@@ -233,8 +318,8 @@ impl Core {
                 continue;
             }
             (refusal, refused_by) = (DropReason::NoFreePort, Some(backend.id));
-            if let Some(reply) = fixed_reply_key(listener.mode, key, (backend.addr, backend.port)) {
-                match self.try_open(ctx, key, segment, listener, replaces, backend.id, reply) {
+            if let Some(reply) = fixed_reply_key(listener.mode, key, (backend.addr, backend_port)) {
+                match self.try_open(ctx, request, backend.id, reply) {
                     Ok(slot) => return self.count_fallback(slot, attempt, 0),
                     Err(OpenError::ReplyTaken | OpenError::ClassFull) => continue,
                     Err(other) => return OpenOutcome::from_error(&other),
@@ -251,7 +336,7 @@ impl Core {
                     let reply = FlowKey {
                         src: backend.addr,
                         dst: *lip,
-                        src_port: backend.port,
+                        src_port: backend_port,
                         dst_port: local_port,
                         protocol: key.protocol,
                     };
@@ -263,7 +348,7 @@ impl Core {
                         }
                         full_searches += 1;
                     }
-                    match self.try_open(ctx, key, segment, listener, replaces, backend.id, reply) {
+                    match self.try_open(ctx, request, backend.id, reply) {
                         Ok(slot) => return self.count_fallback(slot, attempt, lip_attempt),
                         Err(OpenError::ReplyTaken) => {}
                         Err(OpenError::ClassFull) => break,
@@ -284,18 +369,15 @@ impl Core {
         OpenOutcome::Opened(slot)
     }
 
-    #[allow(clippy::too_many_arguments)] // all arguments describe one packet
     #[inline]
     fn try_open(
         &self,
         ctx: &BatchContext<'_>,
-        key: &FlowKey,
-        segment: &Segment,
-        listener: &ListenerEntry,
-        replaces: Option<Slot>,
+        request: &Request<'_>,
         backend: BackendId,
         reply: FlowKey,
     ) -> Result<Slot, OpenError> {
+        let Request { key, segment, listener, replaces, .. } = *request;
         let stamp = self.config.unix_ms_at_zero.wrapping_add(ctx.now_ms);
         if let Some(old) = replaces
             && listener.mode != ForwardingMode::FullNat

@@ -50,6 +50,8 @@ pub(in crate::core) enum Obstacle {
     Probe,
     /// The connection has been reset, and the client's segment is answered with another reset.
     Reset,
+    /// The backend has refused the SYN, which can be sent to another backend.
+    Refused,
 }
 
 /// Whether a backend's SYN-ACK accepts a different connection from the one that opened the session.
@@ -193,6 +195,7 @@ impl Core {
             }
             (Obstacle::PeerSilent, Some(_)) => self.query_other_end(ctx, frame, key, meta, slot),
             (Obstacle::PeerGone, Some(_)) => self.reset_end(ctx, frame, key, (slot, side)),
+            (Obstacle::Refused, _) => self.retry_syn(ctx, frame, slot),
             (Obstacle::Reset, _) => self.repeat_reset(ctx, frame, key),
             (Obstacle::Probe, _) => self.probe_backend(ctx, frame, slot, DropReason::ProxyHeader),
             (Obstacle::DeadBackend, Some(_)) => self.reset_dead_connection(ctx, frame, key, slot),
@@ -287,6 +290,9 @@ impl Core {
             && duplicate_session::may_belong_to_duplicate(&session, ctx.now_ms, segment)
         {
             return Err(Obstacle::Duplicate);
+        }
+        if half_open {
+            self.check_handshake(ctx, (slot, side), segment)?;
         }
         let undecided = half_open && session.has_duplicate();
         let other = match side {
@@ -423,6 +429,9 @@ impl Core {
             if newly_set(SessionFlags::ESTABLISHED) {
                 // Update the witnesses, because a director that takes the session over will not see the handshake.
                 self.queue_registration(slot);
+                if tcp && ctx.tables.bindings().is_some() {
+                    self.confirm_binding(ctx, slot);
+                }
                 if undecided {
                     self.table.note_won_over_duplicate(slot);
                 } else if tcp && side == Side::Client {
@@ -535,11 +544,14 @@ impl Core {
         let (count, reason) = match error {
             IcmpError::TooBig(_) => (Count::AnsweredTooBig, DropReason::TooBig),
             IcmpError::TtlExceeded => (Count::AnsweredTtl, DropReason::TtlExpired),
+            IcmpError::PortUnreachable => (Count::AnsweredRejected, DropReason::NoBackend),
         };
         let Some(hop) = ctx.tables.next_hop(&key.src) else { return self.drop(reason) };
         let allowed = match error {
             IcmpError::TooBig(_) => self.too_big_budget.take(Some(&key.src), ctx.now_ns).is_ok(),
-            IcmpError::TtlExceeded => self.icmp_bucket.take(&self.icmp_rate, ctx.now_ns),
+            IcmpError::TtlExceeded | IcmpError::PortUnreachable => {
+                self.icmp_bucket.take(&self.icmp_rate, ctx.now_ns)
+            }
         };
         if !allowed || local_reply::icmp_error(frame, error, &hop).is_none() {
             return self.drop(reason);

@@ -12,6 +12,9 @@ use crate::wire::{Delta, Ip, Ipv4, Tcp, TcpFlags, checksum, ethernet, icmp, ipv4
 /// The maximum length of an ICMP error, including its IP header (RFC 1812 section 4.3.2.3).
 const MAX_ERROR_LEN: usize = 576;
 
+/// The codes of "port unreachable" in ICMP (RFC 792) and ICMPv6 (RFC 4443).
+const CODE_PORT_UNREACHABLE: u8 = 3;
+const CODE_PORT_UNREACHABLE_V6: u8 = 4;
 const IP_OFFSET: usize = ethernet::HEADER_LEN;
 const ERROR_HEADERS_LEN: usize = ipv4::HEADER_LEN + icmp::HEADER_LEN;
 
@@ -22,6 +25,8 @@ pub(in crate::core) enum IcmpError {
     TooBig(u16),
     /// Time to live exceeded in transit.
     TtlExceeded,
+    /// Destination port unreachable.
+    PortUnreachable,
 }
 
 /// Turns an echo request into its reply by swapping the addresses and setting type 0 (RFC 1122 section 3.2.2.6).
@@ -76,6 +81,7 @@ fn icmp_error_v6(frame: &mut Frame<'_>, error: IcmpError, hop: &NextHop) -> Opti
     let report = match error {
         IcmpError::TooBig(mtu) => ErrorReport::TooBig(mtu),
         IcmpError::TtlExceeded => ErrorReport::TimeExceeded(0),
+        IcmpError::PortUnreachable => ErrorReport::Unreachable(CODE_PORT_UNREACHABLE_V6),
     };
     let ip = Ip::in_frame(frame.packet()).ok()?;
     let to = IpEndpoints { src: ip.dst(), dst: ip.src(), ports: [0; 4] };
@@ -152,6 +158,7 @@ pub(in crate::core) fn icmp_error(
     let (icmp_type, code, mtu) = match error {
         IcmpError::TooBig(mtu) => (icmp::UNREACHABLE, icmp::CODE_FRAGMENTATION_NEEDED, mtu),
         IcmpError::TtlExceeded => (icmp::TIME_EXCEEDED, 0, 0),
+        IcmpError::PortUnreachable => (icmp::UNREACHABLE, CODE_PORT_UNREACHABLE, 0),
     };
     emit::icmp_error_header(header, icmp_type, code, mtu, quote);
     emit::ipv4_header(ip, total as u16, ipv4::PROTOCOL_ICMP, local, sender);

@@ -8,6 +8,7 @@
 use std::ops::Range;
 
 use ahash::RandomState;
+use holdfast_schema::cluster::BackendId;
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::{Incarnation, SessionRecord};
 
@@ -24,6 +25,20 @@ pub enum MissKind {
     LipReply,
     /// A fragment. The query's `key` is the key that all fragments of the packet share ([`FlowKey::of_fragment`]).
     Fragment,
+    /// A client's SYN with this initial sequence number. The query asks whether another director has already chosen a
+    /// backend for an earlier copy of the SYN.
+    Syn(u32),
+    /// The first packet of a client that has no persistence entry. The director that arbitrates for this client is
+    /// asked to bind the client to this backend, unless it has bound the client already. The result must be merged into
+    /// the local bindings before any answer is passed to the worker.
+    Claim(BackendId),
+}
+
+impl MissKind {
+    /// Whether the packet will open a session whatever the answer is, and waits only for the choice of its backend.
+    pub fn is_placement(self) -> bool {
+        matches!(self, MissKind::Syn(_) | MissKind::Claim(_))
+    }
 }
 
 /// A query to the other directors for a session.

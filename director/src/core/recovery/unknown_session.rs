@@ -75,10 +75,11 @@ impl Core {
                 (Content::Transport(_), Protocol::Udp) => {
                     // If the listener's sessions are never replicated, other directors never learn of them, so a query
                     // would be useless.
-                    let query_after_cluster_change =
-                        self.query_udp && listener.replicate_after != ReplicateAfter::Never;
-                    let should_query =
-                        query_after_cluster_change || listener.new_udp == NewUdp::Ask;
+                    let may_exist =
+                        self.query_udp || listener.choice_varies && listener.affinity.is_none();
+                    let should_query = may_exist
+                        && listener.replicate_after != ReplicateAfter::Never
+                        || listener.new_udp == NewUdp::Ask;
                     if denied || !should_query {
                         self.open_udp(ctx, frame, key, meta, listener)
                     } else {
@@ -188,6 +189,7 @@ impl Core {
     ) -> Verdict {
         let query_allowed = listener.new_udp == NewUdp::Ask
             || self.room.contains(key)
+            || listener.choice_varies && self.budget.is_half_full(ctx.now_ns)
             || self.udp_budget.allows(listener.id, ctx.now_ns);
         if query_allowed && self.charge_query(ctx, key).is_ok() {
             match self.try_park(ctx, frame, key, meta, WaitFor::Answer) {

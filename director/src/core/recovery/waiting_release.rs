@@ -61,6 +61,12 @@ impl Core {
         let ctx = self.begin_batch(tables, now_ns);
         let queried = self.room.key_of_query(answer.id());
         if let Some(key) = queried
+            && let Some(kind) = self.room.kind_of(&key).filter(|kind| kind.is_placement())
+        {
+            self.answer_placement(&ctx, (&key, kind), Some(answer), release);
+            return self.end_batch();
+        }
+        if let Some(key) = queried
             && let Some(listener) = udp_listener(&ctx, &key)
         {
             self.answer_udp(&ctx, (&key, listener), answer, release);
@@ -212,6 +218,12 @@ impl Core {
                     continue;
                 }
                 let timed_out = self.has_timed_out(now_ns, flow.since_ns);
+                if flow.kind.is_placement() {
+                    if timed_out {
+                        self.answer_placement(&ctx, (&flow.key, flow.kind), None, release);
+                    }
+                    continue;
+                }
                 let retry = match flow.wait_for {
                     WaitFor::Lock => flow.next_ns <= now_ns,
                     WaitFor::Answer if flow.key.is_fragment() => {

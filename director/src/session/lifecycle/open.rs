@@ -174,7 +174,10 @@ impl SessionTable {
         let (replicate_after, never) = pack_replicate_after(new.replicate_after);
         record.begin_write();
         record.put_keys(key, reply, new.mode, new.bucket);
-        record.put_counter_slot(self.counter_slots.slot_for(new.listener, Some(new.backend)));
+        record.put_counters(
+            self.counter_slots.slot_for(new.listener, Some(new.backend)),
+            self.load.client_bits(new.listener),
+        );
         record.put(word::TARGET, pack(new.listener.0, new.backend.0));
         record.put_incarnation(&Incarnation {
             stamp,

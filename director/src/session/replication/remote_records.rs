@@ -306,7 +306,10 @@ impl SessionTable {
         let record = self.record(slot);
         record.begin_write();
         record.put_keys(key, reply, remote.mode, self.bucket_of(remote));
-        record.put_counter_slot(self.counter_slots.slot_for(remote.listener, Some(remote.backend)));
+        record.put_counters(
+            self.counter_slots.slot_for(remote.listener, Some(remote.backend)),
+            self.load.client_bits(remote.listener),
+        );
         record.put(word::TARGET, pack(remote.listener.0, remote.backend.0));
         record.put_incarnation(&remote.incarnation);
         record.put(word::CREATED, now.saturating_sub(u64::from(remote.created_age_ms)).max(1));

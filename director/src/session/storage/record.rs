@@ -176,6 +176,8 @@ pub(in crate::session) const SENT_SHIFT: u32 = 16;
 
 /// The bit offset of the counter slot in the last word of the client's key.
 const COUNTER_SLOT_SHIFT: u32 = 40;
+/// The bit offset of the length of the client's prefix in the same word.
+const CLIENT_BITS_SHIFT: u32 = 56;
 
 /// The `replicate-after` value that means "use the listener's setting". Records from other directors have this value.
 pub(in crate::session) const LISTENER_REPLICATE_AFTER: u32 = u32::MAX;
@@ -292,13 +294,20 @@ impl Record<'_> {
         self.put(word::REPLY + KEY_WORDS - 1, reply.0[KEY_WORDS - 1] | extra);
     }
 
-    /// Stores the index of the session's traffic counters. Call this method after `put_keys`.
-    pub(in crate::session) fn put_counter_slot(&self, counter_slot: CounterSlot) {
+    /// Stores where the session is counted: the index of its traffic counters, and the length of the prefix that
+    /// identifies its client (`Load::client_bits`). Call this method after `put_keys`.
+    pub(in crate::session) fn put_counters(&self, counter_slot: CounterSlot, client_bits: u8) {
         let last = word::KEY + KEY_WORDS - 1;
         self.put(
             last,
-            self.get(last) & LAST_WORD | u64::from(counter_slot.0) << COUNTER_SLOT_SHIFT,
+            self.get(last) & LAST_WORD
+                | u64::from(counter_slot.0) << COUNTER_SLOT_SHIFT
+                | u64::from(client_bits) << CLIENT_BITS_SHIFT,
         );
+    }
+
+    pub(in crate::session) fn client_bits(&self) -> u8 {
+        (self.get(word::KEY + KEY_WORDS - 1) >> CLIENT_BITS_SHIFT) as u8
     }
 
     #[inline]

@@ -22,6 +22,8 @@
 //! | `POST /v1/config/check` | [`ConfigChange`] | [`ChangeResponse`], or the error that `PUT` would return; changes nothing |
 //! | `GET /v1/sessions?client=&vip=&backend=&state=&limit=` ([`SessionQuery`]) | | [`SessionList`], of all live directors |
 //! | `GET /v1/sessions/count?client=&vip=&backend=&state=` ([`SessionQuery`]) | | [`SessionCount`] |
+//! | `GET /v1/persistence?table=&client=&backend=&limit=` | | [`BindingList`](crate::persistence::BindingList) |
+//! | `DELETE /v1/persistence?table=&client=&backend=` | | [`BindingsCleared`](crate::persistence::BindingsCleared) |
 //!
 //! Keys that were added after release 0.1.0 may be absent from a [`ConfigChange`]. If a listener, group or backend of
 //! the same name exists, it keeps its current values for the absent keys, unless the change names its `key_level`. A
@@ -35,7 +37,7 @@
 
 mod discovery;
 mod outage;
-mod query;
+pub(crate) mod query;
 mod recovery;
 
 use std::net::SocketAddr;

@@ -117,7 +117,7 @@ impl fmt::Display for Endpoint {
 }
 
 /// Percent-encodes a text for use in a URL's query (RFC 3986 section 3.4). Only unreserved characters stay unchanged.
-fn percent_encoded(text: &str) -> String {
+pub(crate) fn percent_encoded(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
         match byte {

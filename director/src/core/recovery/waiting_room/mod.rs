@@ -6,6 +6,7 @@
 
 use ahash::RandomState;
 use holdfast_schema::flow::FlowKey;
+use holdfast_schema::session::Incarnation;
 
 use super::miss::{MissKind, MissQuery};
 use super::revalidation::StaleRecord;
@@ -49,6 +50,8 @@ struct Flow {
     queried: bool,
     /// This director's possibly stale record of the flow's session. It is used unless the query finds a newer record.
     stale: Option<StaleRecord>,
+    /// The incarnation of the closed session that a waiting SYN will replace.
+    replaced: Option<Incarnation>,
     /// The acknowledgement number of the first waiting segment that does not match this director's half-open session.
     ack: Option<u32>,
     first: u32,
@@ -65,6 +68,7 @@ struct Flow {
 #[derive(Clone, Copy, Debug)]
 pub(in crate::core) struct WaitingFlow {
     pub(in crate::core) key: FlowKey,
+    pub(in crate::core) kind: MissKind,
     pub(in crate::core) wait_for: WaitFor,
     pub(in crate::core) since_ns: u64,
     pub(in crate::core) next_ns: u64,
@@ -145,6 +149,7 @@ impl WaitingRoom {
                     next_ns: 0,
                     queried: false,
                     stale: None,
+                    replaced: None,
                     ack: None,
                     first: NONE,
                     last: NONE,
@@ -221,6 +226,19 @@ impl WaitingRoom {
         {
             flow.stale = Some(stale);
         }
+    }
+
+    /// Makes a waiting flow's query ask for a session that is newer than the one that the flow will replace.
+    pub(in crate::core) fn set_replaced(&mut self, key: &FlowKey, replaced: Incarnation) {
+        if let Some(flow) = self.position(key).and_then(|index| self.flows.get_mut(index as usize))
+        {
+            flow.replaced = Some(replaced);
+        }
+    }
+
+    /// The kind of packet for which a flow waits.
+    pub(in crate::core) fn kind_of(&self, key: &FlowKey) -> Option<MissKind> {
+        self.position(key).and_then(|index| self.flow(index)).map(|flow| flow.kind)
     }
 
     /// The possibly stale record of a waiting flow.
@@ -344,6 +362,7 @@ impl WaitingRoom {
             next_ns: 0,
             queried: false,
             stale: None,
+            replaced: None,
             ack: None,
             first: NONE,
             last: NONE,
@@ -449,7 +468,7 @@ impl WaitingRoom {
         while let Some(flow) = self.flows.get_mut(index as usize) {
             if flow.wait_for == WaitFor::Answer {
                 if flow.next_ns <= now_ns {
-                    let known = flow.stale.map(|stale| stale.incarnation);
+                    let known = flow.stale.map(|stale| stale.incarnation).or(flow.replaced);
                     let (id, key, kind) = (flow.id, flow.key, flow.kind);
                     let ack = flow.ack.filter(|_| known.is_none());
                     emit(MissQuery { id, key, kind, known, ack }, flow.queried);
@@ -471,6 +490,7 @@ impl WaitingRoom {
         {
             list.push(WaitingFlow {
                 key: flow.key,
+                kind: flow.kind,
                 wait_for: flow.wait_for,
                 since_ns: flow.since_ns,
                 next_ns: flow.next_ns,

@@ -1,0 +1,143 @@
+//! Implements the schedulers, which choose the backend for a new session among the eligible backends of a group. A
+//! backend is eligible if it may receive new sessions.
+
+use holdfast_schema::cluster::BackendId;
+use holdfast_schema::config::Scheduler;
+use holdfast_schema::flow::FlowKey;
+use holdfast_schema::session::ForwardingMode;
+
+use crate::drop_reason::DropReason;
+use crate::load::{Counted, Load};
+use crate::tables::{BackendEntry, ForwardingTables, ListenerEntry};
+
+/// The number of backends that are tried in the scheduler's own order before the list of backends is scanned.
+const PREFERRED_TRIES: usize = 8;
+/// The maximum number of backends that one scan examines. It bounds the work for a packet in a very large group.
+const MAX_SCAN: usize = 256;
+
+/// How the backend for one session is chosen.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Method {
+    /// The backend to which the client is bound, or else by the hash of the client's prefix.
+    Bound(BackendId, u64),
+    /// By this hash value. All directors make the same choice.
+    Hash(u64),
+    /// In turn.
+    RoundRobin,
+    /// The backend with the fewest sessions for its weight.
+    LeastConnections,
+}
+
+impl Method {
+    /// The method of the listener's scheduler.
+    pub(super) fn of(tables: &ForwardingTables, listener: &ListenerEntry, key: &FlowKey) -> Method {
+        match listener.options.scheduler {
+            Scheduler::RoundRobin => Method::RoundRobin,
+            Scheduler::LeastConnections => Method::LeastConnections,
+            Scheduler::Maglev | Scheduler::SourceHash => Method::hashed(tables, listener, key),
+        }
+    }
+
+    /// The method by which all directors choose alike without communicating. With persistence, it also chooses alike
+    /// for all connections of a client.
+    pub(super) fn hashed(
+        tables: &ForwardingTables,
+        listener: &ListenerEntry,
+        key: &FlowKey,
+    ) -> Method {
+        Method::Hash(hash(tables, listener, key))
+    }
+}
+
+/// The hash value of [`Method::hashed`].
+pub(super) fn hash(tables: &ForwardingTables, listener: &ListenerEntry, key: &FlowKey) -> u64 {
+    match (listener.affinity, listener.options.scheduler) {
+        (Some(affinity), _) => tables.source_hash(&affinity.key(&key.src).client.address().into()),
+        (None, Scheduler::SourceHash) => tables.source_hash(&key.src),
+        (None, _) => tables.flow_hash(key),
+    }
+}
+
+/// Chooses the backend for one flow.
+pub(super) struct Chooser<'t, 'c> {
+    pub(super) tables: &'t ForwardingTables,
+    pub(super) load: &'c Load,
+    pub(super) listener: &'c ListenerEntry,
+    pub(super) key: &'c FlowKey,
+    /// Returns whether a backend has already been tried.
+    pub(super) excluded: &'c dyn Fn(BackendId) -> bool,
+}
+
+impl<'t> Chooser<'t, '_> {
+    /// Returns the backend, or the reason why there is none.
+    pub(super) fn choose(&self, method: Method) -> Result<&'t BackendEntry, DropReason> {
+        // A bound client keeps its backend even at the backend's connection limit.
+        if let Method::Bound(id, _) = method
+            && let Some(backend) =
+                self.tables.backend(id).filter(|backend| self.is_candidate(backend))
+        {
+            return Ok(backend);
+        }
+        // Handshakes in progress count towards a backend's limit, so that a burst is spread over the backends. They may
+        // be forged, so they never cause a refusal.
+        self.with_room(method, Counted::Open).map_or_else(
+            || match self.listener.limits_backends {
+                true => self.with_room(method, Counted::Connected).ok_or(DropReason::BackendLimit),
+                false => Err(DropReason::NoBackend),
+            },
+            Ok,
+        )
+    }
+
+    /// With `dnat`, a backend at the client's own address is skipped: the packet would arrive with equal source and
+    /// destination, and the reply would never leave that host.
+    fn is_candidate(&self, backend: &BackendEntry) -> bool {
+        let is_client = self.listener.mode == ForwardingMode::Dnat && backend.addr == self.key.src;
+        !is_client && !(self.excluded)(backend.id)
+    }
+
+    fn with_room(&self, method: Method, counted: Counted) -> Option<&'t BackendEntry> {
+        let (tables, listener) = (self.tables, self.listener);
+        let eligible = listener.schedule()?.eligible();
+        let accepts = |backend: &&BackendEntry| {
+            let has_room = |limit| self.load.backend_sessions(backend.id, counted) < limit;
+            self.is_candidate(backend) && backend.max_connections.is_none_or(has_room)
+        };
+        let scan = |first: usize| {
+            eligible.iter().skip(first).chain(eligible.iter().take(first)).take(MAX_SCAN)
+        };
+        let first_in_scan =
+            |first| scan(first).filter_map(|(id, _)| tables.backend(*id)).find(accepts);
+        match method {
+            Method::Hash(hash) | Method::Bound(_, hash) => {
+                let mut preferred =
+                    (0..PREFERRED_TRIES).map_while(|nth| tables.hashed_nth(listener, hash, nth));
+                preferred
+                    .find(accepts)
+                    .or_else(|| first_in_scan((hash as usize).checked_rem(eligible.len())?))
+            }
+            Method::RoundRobin => {
+                let turn = |_| tables.backend(eligible.get(listener.take_turn()?)?.0);
+                (0..PREFERRED_TRIES)
+                    .map_while(turn)
+                    .find(accepts)
+                    .or_else(|| first_in_scan(listener.take_turn()?))
+            }
+            Method::LeastConnections => {
+                // The scan begins with the backend whose turn it is, so equally loaded backends rotate by weight.
+                let mut best: Option<(&BackendEntry, u64, u64)> = None;
+                for (id, weight) in scan(listener.take_turn()?) {
+                    let (sessions, weight) =
+                        (self.load.backend_sessions(*id, Counted::Open).into(), u64::from(*weight));
+                    if best.is_none_or(|(_, fewest, its_weight)| {
+                        sessions * its_weight < fewest * weight
+                    }) && let Some(backend) = tables.backend(*id).filter(accepts)
+                    {
+                        best = Some((backend, sessions, weight));
+                    }
+                }
+                best.map(|(backend, ..)| backend)
+            }
+        }
+    }
+}

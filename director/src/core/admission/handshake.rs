@@ -1,0 +1,130 @@
+//! Intervenes in the TCP handshake of a session that this director has opened: retries a refused SYN with another
+//! backend, and delays the completion of a handshake that would exceed a connection limit.
+//!
+//! The limits do not count incomplete handshakes, because forged SYNs could otherwise use them up. Many simultaneous
+//! handshakes can therefore all be admitted. Those beyond the limit wait, as in a full accept queue: the client's ACK
+//! is dropped, and is sent again when the backend repeats its SYN-ACK.
+
+use holdfast_schema::session::{ForwardingMode, SessionFlags};
+
+use super::choice::{Chooser, Method};
+use super::open_session::Request;
+use crate::core::counters::Count;
+use crate::core::forwarding::forward::Obstacle;
+use crate::core::packet::frame::{Frame, Verdict};
+use crate::core::packet::packet_meta::{Class, Content, Segment, classify};
+use crate::core::{BatchContext, Core};
+use crate::counter_slots::Failure;
+use crate::drop_reason::DropReason;
+use crate::load::Counted;
+use crate::session::{Session, Side, Slot};
+use crate::tables::{ListenerEntry, Refusals, SynCopy};
+use crate::wire::TcpFlags;
+
+impl Core {
+    /// Checks a segment of a TCP session whose handshake is incomplete.
+    #[cold]
+    #[inline(never)]
+    pub(in crate::core) fn check_handshake(
+        &self,
+        ctx: &BatchContext<'_>,
+        (slot, side): (Slot, Side),
+        segment: &Segment,
+    ) -> Result<(), Obstacle> {
+        let (session, flags) = (self.table.session(slot), segment.flags);
+        let is_reset = flags.has(TcpFlags::RST);
+        if flags.has(TcpFlags::SYN)
+            || !flags.has(TcpFlags::ACK)
+            || is_reset != (side == Side::Backend)
+        {
+            return Ok(());
+        }
+        let incarnation = session.incarnation();
+        let listener = ctx.tables.listener_by_id(session.listener());
+        let Some(listener) = listener.filter(|_| incarnation.creator == self.table.me()) else {
+            return Ok(());
+        };
+        if is_reset {
+            let refuses_syn = segment.ack == incarnation.isn.wrapping_add(1)
+                && !session.flags().has(SessionFlags::BACKEND_ANSWERED);
+            let retries = refuses_syn && self.next_attempt(ctx, &session, listener).is_some();
+            return if retries { Err(Obstacle::Refused) } else { Ok(()) };
+        }
+        // If the client acknowledges more than the SYN-ACK, another director has seen the handshake complete.
+        let completes =
+            || session.seq_numbers(Side::Backend).is_none_or(|(end, _)| end == segment.ack);
+        if !(listener.has_limits || listener.limits_backends) || !completes() {
+            return Ok(());
+        }
+        let backend_is_full = || {
+            let limit = ctx
+                .tables
+                .backend(session.backend())?
+                .max_connections
+                .filter(|_| listener.affinity.is_none())?;
+            let sessions =
+                self.table.load().backend_sessions(session.backend(), Counted::Connected);
+            (sessions >= limit).then_some(DropReason::BackendLimit)
+        };
+        let reached =
+            self.connection_limit_reached(listener, &session.key().src).or_else(backend_is_full);
+        reached.map_or(Ok(()), |reason| Err(Obstacle::Drop(reason)))
+    }
+
+    /// Returns the session's SYN and the backends that have refused it, if it can be sent to another backend.
+    fn next_attempt(
+        &self,
+        ctx: &BatchContext<'_>,
+        session: &Session<'_>,
+        listener: &ListenerEntry,
+    ) -> Option<(SynCopy, Refusals)> {
+        let full_nat =
+            session.mode() == ForwardingMode::FullNat && listener.mode == ForwardingMode::FullNat;
+        let copy =
+            ctx.tables.syn_copies().filter(|_| full_nat)?.get(session.incarnation().counter)?;
+        let refusals = copy.refusals.with(session.backend(), listener.options.retries)?;
+        let (tables, key) = (ctx.tables, &session.key());
+        let excluded = |id| refusals.backends().contains(&id);
+        let chooser =
+            Chooser { tables, load: self.table.load(), listener, key, excluded: &excluded };
+        chooser.choose(Method::hashed(tables, listener, key)).ok().map(|_| (copy, refusals))
+    }
+
+    /// Replaces a backend's reset with the client's SYN, and opens a session with another backend for that SYN.
+    #[cold]
+    pub(in crate::core) fn retry_syn(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
+        slot: Slot,
+    ) -> Verdict {
+        let session = self.table.session(slot);
+        let listener = ctx.tables.listener_by_id(session.listener());
+        // Another worker may have overwritten the copy meanwhile. The client then retransmits its SYN.
+        let Some((listener, (copy, refusals))) =
+            listener.and_then(|l| Some((l, self.next_attempt(ctx, &session, l)?)))
+        else {
+            return self.drop(DropReason::Contended);
+        };
+        if !frame.resize(copy.frame().len()) {
+            return self.drop(DropReason::Internal);
+        }
+        frame.packet_mut().iter_mut().zip(copy.frame()).for_each(|(to, from)| *to = *from);
+        let Ok(Class::Flow(key, meta)) = classify(frame.packet()) else {
+            return self.drop(DropReason::Internal);
+        };
+        let Content::Transport(segment) = &meta.content else {
+            return self.drop(DropReason::Internal);
+        };
+        self.counters.add(Count::SynsRetried, 1);
+        self.table.counter_slots().count_failure(self.table.counter_slot(slot), Failure::Refused);
+        // With persistence, a hash sends all retries of a client to the same backend.
+        let method = match listener.affinity {
+            Some(_) => Method::hashed(ctx.tables, listener, &key),
+            None => Method::of(ctx.tables, listener, &key),
+        };
+        let request =
+            Request { key: &key, segment, listener, replaces: Some(slot), method, refusals };
+        self.open_placed(ctx, frame, &meta, &request)
+    }
+}

@@ -1,0 +1,187 @@
+//! Decides how the backend for a new session is chosen, where the other directors must make the same choice.
+//!
+//! Two cases need a round trip to other directors, during which the packet waits:
+//!
+//! - **A SYN without full NAT**, if the listener's choice is not a pure hash. A retransmitted SYN may reach another
+//!   director, and the two backends would then both answer from the same address and port. So the director first
+//!   queries whether a session for that SYN exists. With full NAT, duplicates are resolved afterwards instead.
+//! - **A client without a persistence binding.** Its simultaneous connections may reach several directors. Each sends a
+//!   *claim* to the one director that arbitrates for this client, and the first claim wins.
+//!
+//! If no query is possible, a hash decides, so that the directors still agree.
+
+use holdfast_schema::flow::{FlowKey, Protocol};
+use holdfast_schema::persistence::Evidence;
+use holdfast_schema::session::ForwardingMode;
+
+use super::choice::{Chooser, Method, hash};
+use crate::core::counters::Count;
+use crate::core::packet::frame::{Frame, Verdict};
+use crate::core::packet::packet_meta::{Meta, Segment};
+use crate::core::recovery::miss::{MissAnswer, MissKind};
+use crate::core::recovery::waiting_room::WaitFor;
+use crate::core::{BatchContext, Core, Release};
+use crate::persistence::{Claim, Locked, Use};
+use crate::session::Slot;
+use crate::tables::{Affinity, Bound, ListenerEntry};
+
+impl Core {
+    /// Returns the method for choosing the session's backend, or the packet's verdict if the packet has to wait.
+    pub(super) fn place(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &Frame<'_>,
+        (key, meta, segment): (&FlowKey, &Meta, &Segment),
+        listener: &ListenerEntry,
+        replaces: Option<Slot>,
+    ) -> Result<Method, Verdict> {
+        if let Some(affinity) = listener.affinity {
+            return match self.place_persistent(ctx, frame, key, listener, affinity) {
+                Ok(method) => method.ok_or(Verdict::Parked),
+                Err(Locked) => {
+                    self.counters.add(Count::ContendedLookups, 1);
+                    Err(self.park(ctx, frame, key, meta, WaitFor::Lock))
+                }
+            };
+        }
+        let must_agree = key.protocol == Protocol::Tcp && listener.mode != ForwardingMode::FullNat;
+        if !(must_agree && listener.choice_varies) || self.was_placed {
+            return Ok(Method::of(ctx.tables, listener, key));
+        }
+        if !self.may_query(ctx, key)
+            || !self.wait_for_placement(ctx, frame, key, MissKind::Syn(segment.seq))
+        {
+            self.counters.add(Count::PlacedUnqueried, 1);
+            return Ok(Method::hashed(ctx.tables, listener, key));
+        }
+        if let Some(old) = replaces {
+            self.room.set_replaced(key, self.table.session(old).incarnation());
+        }
+        Err(Verdict::Parked)
+    }
+
+    /// Returns `None` if the packet waits for the answer to a claim.
+    fn place_persistent(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &Frame<'_>,
+        key: &FlowKey,
+        listener: &ListenerEntry,
+        affinity: Affinity,
+    ) -> Result<Option<Method>, Locked> {
+        let (tables, client, hash) =
+            (ctx.tables, affinity.key(&key.src), hash(ctx.tables, listener, key));
+        let Some(bindings) = tables.bindings() else { return Ok(Some(Method::Hash(hash))) };
+        let resolve = |backend| tables.resolve_binding(listener, backend);
+        match bindings.try_get(&client, ctx.now_ms)?.map(|binding| resolve(binding.backend)) {
+            Some(Bound::To(backend)) => {
+                self.counters.add(Count::PersistenceHits, u64::from(!self.was_placed));
+                return Ok(Some(Method::Bound(backend, hash)));
+            }
+            Some(Bound::Elsewhere) => return Ok(Some(Method::Hash(hash))),
+            Some(Bound::Released) | None => {}
+        }
+        let choose = |core: &Core, method| {
+            let chooser =
+                Chooser { tables, load: core.table.load(), listener, key, excluded: &|_| false };
+            chooser.choose(method).ok().map(|backend| backend.id)
+        };
+        if !self.was_placed
+            && self.may_query(ctx, key)
+            && let Some(proposal) = choose(self, Method::of(tables, listener, key))
+            && self.wait_for_placement(ctx, frame, key, MissKind::Claim(proposal))
+        {
+            return Ok(None);
+        }
+        let Some(backend) = choose(self, Method::Hash(hash)) else {
+            return Ok(Some(Method::Hash(hash)));
+        };
+        self.counters.add(Count::PlacedUnqueried, 1);
+        let claim = Claim {
+            key: client,
+            backend,
+            stamp: self.config.unix_ms_at_zero.wrapping_add(ctx.now_ms),
+        };
+        let granted =
+            bindings.try_claim(&claim, ctx.now_ms, |bound| resolve(bound) != Bound::Released)?;
+        Ok(Some(match granted.map(|binding| resolve(binding.backend)) {
+            Some(Bound::To(backend)) => Method::Bound(backend, hash),
+            _ => Method::Hash(hash),
+        }))
+    }
+
+    /// Whether a packet may wait for the choice of its backend. Half of the query budget is left to the packets of
+    /// existing sessions, so that a SYN flood does not delay takeovers.
+    fn may_query(&mut self, ctx: &BatchContext<'_>, key: &FlowKey) -> bool {
+        if self.waited_since_ns.is_some_and(|since_ns| self.has_timed_out(ctx.now_ns, since_ns)) {
+            return false;
+        }
+        match self.room.kind_of(key) {
+            Some(kind) => kind.is_placement(),
+            None => {
+                self.budget.is_half_full(ctx.now_ns)
+                    && self.budget.take(Some(&key.src), ctx.now_ns).is_ok()
+            }
+        }
+    }
+
+    /// Puts the packet into the waiting room. Returns false if there is no room.
+    fn wait_for_placement(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &Frame<'_>,
+        key: &FlowKey,
+        kind: MissKind,
+    ) -> bool {
+        let since_ns = self.waited_since_ns.unwrap_or(ctx.now_ns);
+        let parked = self.room.len()
+            < self.config.waiting_packets.min(self.config.waiting_flows) / 2
+            && self.room.park(key, kind, WaitFor::Answer, since_ns, frame.packet()).is_ok();
+        self.counters.add(Count::Parked, u64::from(parked));
+        parked
+    }
+
+    /// Releases the packets that waited for the choice of their backend. `answer` is `None` after a timeout.
+    pub(in crate::core) fn answer_placement(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        (key, kind): (&FlowKey, MissKind),
+        answer: Option<&MissAnswer>,
+        release: &mut Release<'_>,
+    ) {
+        match answer {
+            // A session with another initial sequence number belongs to an earlier connection from the same port.
+            Some(MissAnswer::Found { record, .. })
+                if kind == MissKind::Syn(record.incarnation.isn) =>
+            {
+                self.counters.add(Count::AnswersFound, 1);
+                self.table.learn(record, ctx.now_ms);
+            }
+            Some(MissAnswer::Found { .. } | MissAnswer::Denied { .. }) => {
+                self.counters.add(Count::AnswersDenied, 1)
+            }
+            Some(MissAnswer::Unknown { .. }) => self.counters.add(Count::AnswersUnknown, 1),
+            None => {}
+        }
+        self.was_placed = true;
+        // Any query for the session of a UDP flow came before the claim, and must not be repeated.
+        self.release(ctx, key, key.protocol == Protocol::Udp, release);
+        self.was_placed = false;
+    }
+
+    /// Reports that a session confirms its client's binding, if the listener has persistence.
+    #[cold]
+    pub(in crate::core) fn confirm_binding(&mut self, ctx: &BatchContext<'_>, slot: Slot) {
+        let session = self.table.session(slot);
+        let affinity =
+            ctx.tables.listener_by_id(session.listener()).and_then(|listener| listener.affinity);
+        let Some((affinity, bindings)) = affinity.zip(ctx.tables.bindings()) else { return };
+        let (key, stamp) = (session.key(), self.config.unix_ms_at_zero.wrapping_add(ctx.now_ms));
+        let saw_syn_ack = key.protocol == Protocol::Tcp && !session.mode().is_direct();
+        let evidence = if saw_syn_ack { Evidence::Verified } else { Evidence::Unverified };
+        let claim = Claim { key: affinity.key(&key.src), backend: session.backend(), stamp };
+        if !bindings.queue_use(Use { claim, evidence, timeout_ms: affinity.timeout_ms }) {
+            self.counters.add(Count::PersistenceUsesDropped, 1);
+        }
+    }
+}

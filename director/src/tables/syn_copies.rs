@@ -1,0 +1,74 @@
+//! Keeps copies of recent SYNs, so that a SYN can be sent to another backend if its first backend refuses it. The
+//! backend's reset does not contain the client's TCP options, so the SYN cannot be rebuilt from the reset.
+
+use holdfast_schema::cluster::BackendId;
+use holdfast_schema::config::limits;
+use parking_lot::Mutex;
+
+/// The number of copies. A copy is needed for one round trip to the backend, and is then overwritten.
+const COPIES: usize = 16_384;
+/// The size of the largest SYN that is copied: Ethernet, IPv6 and TCP headers with all options, but no data.
+const MAX_FRAME_BYTES: usize = 14 + 40 + 60;
+/// The maximum number of backends that can have refused a SYN which is still tried again.
+const MAX_REFUSALS: usize = *limits::RETRIES.end() as usize;
+
+/// The backends that have refused a SYN.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Refusals {
+    backends: [BackendId; MAX_REFUSALS],
+    count: usize,
+}
+
+impl Refusals {
+    /// Adds a backend. Returns `None` if the SYN has then been refused more than `retries` times.
+    pub fn with(mut self, backend: BackendId, retries: u8) -> Option<Refusals> {
+        *self.backends.get_mut(self.count).filter(|_| self.count < usize::from(retries))? = backend;
+        self.count += 1;
+        Some(self)
+    }
+
+    /// The backends.
+    pub fn backends(&self) -> &[BackendId] {
+        self.backends.get(..self.count).unwrap_or(&[])
+    }
+}
+
+/// The copy of a client's SYN.
+#[derive(Clone, Copy)]
+pub struct SynCopy {
+    /// Distinguishes the SYN's session from the other sessions that this director has created.
+    session: u64,
+    /// The backends that refused the SYN before the session's own backend was tried.
+    pub refusals: Refusals,
+    bytes: [u8; MAX_FRAME_BYTES],
+    len: usize,
+}
+
+impl SynCopy {
+    /// The frame as the client sent it.
+    pub fn frame(&self) -> &[u8] {
+        self.bytes.get(..self.len).unwrap_or(&[])
+    }
+}
+
+/// The copies, which all workers share because a backend's reset may reach another worker than the SYN did.
+pub struct SynCopies(Vec<Mutex<Option<SynCopy>>>);
+
+impl SynCopies {
+    pub(super) fn new() -> SynCopies {
+        SynCopies(std::iter::repeat_with(Mutex::default).take(COPIES).collect())
+    }
+
+    /// Keeps a SYN unless it is too long. `session` is the counter of the session's incarnation. Never waits.
+    pub fn keep(&self, session: u64, refusals: Refusals, frame: &[u8]) -> Option<()> {
+        let mut copy = SynCopy { session, refusals, bytes: [0; MAX_FRAME_BYTES], len: frame.len() };
+        copy.bytes.get_mut(..frame.len())?.copy_from_slice(frame);
+        *self.0.get(session as usize % COPIES)?.try_lock()? = Some(copy);
+        Some(())
+    }
+
+    /// The SYN of a session, unless it has been overwritten. Never waits.
+    pub fn get(&self, session: u64) -> Option<SynCopy> {
+        self.0.get(session as usize % COPIES)?.try_lock()?.filter(|copy| copy.session == session)
+    }
+}
