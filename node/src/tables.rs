@@ -139,8 +139,14 @@ async fn install(
             "tables installed"
         );
         node.counters.tables_installed.fetch_add(1, Ordering::Relaxed);
+        let revision = tables.revision;
         match forwarder.install(Arc::new(tables)) {
-            Ok(()) => true,
+            Ok(()) => {
+                if revision != previous.revision {
+                    tracing::info!(revision, "forwarding with a new configuration");
+                }
+                true
+            }
             Err(error) => {
                 tracing::error!(%error, "cannot install all addresses in the XDP program; retrying");
                 false

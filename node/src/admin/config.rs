@@ -153,6 +153,9 @@ fn breaks_sessions(old: &ListenerSpec, new: &ListenerSpec) -> Option<&'static st
         }
         // A configuration file can set a tunnel type only in the mode `dsr-tunnel`. Changing to another mode therefore
         // resets the tunnel type to the default.
+        ForwardingMode::Dnat if new.options.backend_port != old.options.backend_port => {
+            Some("directors would no longer translate replies from its previous `backend-port`")
+        }
         ForwardingMode::DsrTunnel
             if new.mode != old.mode && new.options.tunnel != old.options.tunnel =>
         {
@@ -321,6 +324,8 @@ mod tests {
         let modes = [FullNat, Dnat, DsrL2, DsrTunnel];
         for old in modes {
             assert_eq!(is_removal(old, &|l| l.group = "other".to_owned()), old == Dnat, "{old:?}");
+            let other_port = is_removal(old, &|l| l.options.backend_port = Some(8080));
+            assert_eq!(other_port, old == Dnat, "{old:?}");
             for new in modes {
                 let leaves = |mode| old == mode && new != mode;
                 assert_eq!(is_removal(old, &|l| l.mode = new), leaves(Dnat), "{old:?} to {new:?}");

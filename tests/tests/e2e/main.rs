@@ -17,6 +17,7 @@ mod idle_timeout;
 mod install;
 mod ipv6;
 mod jumbo;
+mod large_configuration;
 mod long_upload;
 mod matrix;
 mod narrow;
