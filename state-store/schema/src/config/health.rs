@@ -1,13 +1,15 @@
 //! Declares the keys of a health check.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
+use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
 use super::keys::{Kind, Only, Section};
 use super::settings::{nested_table, section, settings};
 use super::value::keywords;
-use super::{Fields, NumberSet, Settings, limits};
+use super::{Fields, ListenerSpec, NumberSet, Settings, limits};
+use crate::flow::Protocol;
 
 /// The keys of a group's `health` table.
 pub static HEALTH: Section = Section {
@@ -58,7 +60,7 @@ settings! {
         /// The port to check.
         #[serde(default)]
         "port" port: Option<u16> = None => Kind::Integer(limits::PORT), flag("health-port"),
-            absent("the backend's own port"),
+            absent("the backend's own port, or else the lowest port to which the group's listeners send"),
             only(&[Only::Is(
                 "type",
                 &["tcp", "http", "https", "udp", "grpc", "redis", "mysql", "postgresql", "smtp", "program"],
@@ -91,14 +93,14 @@ settings! {
         "expect-hex" expect_hex: Option<String> => Kind::Text, only(&[RAW]), absent("`expect` applies");
         /// The MD5 or SHA-256 digest of the response's body, as hexadecimal digits.
         "digest" digest: Option<String> => Kind::Text, only(&[HTTP]), absent("the digest is not compared");
-        /// Whether the check uses TLS.
+        /// Whether the connection begins with a TLS handshake. The backend's certificate is not verified.
         "tls" tls: bool => Kind::Bool, only(&[Only::Is("type", &["tcp", "grpc", "redis", "smtp"])]);
         /// The name of the gRPC service whose health is queried.
         "service" service: Option<String> => Kind::Text, only(&[Only::Is("type", &["grpc"])]),
             absent("the whole server");
-        /// The database user that the check names. No password is sent.
+        /// The database user that the check names. No password is sent. MySQL must accept the login.
         "user" user: Option<String> => Kind::Text, only(&[Only::Is("type", &["mysql", "postgresql"])]),
-            absent("MySQL: only the greeting is read; PostgreSQL: `\"holdfast\"`");
+            absent("`\"holdfast\"`; with MySQL, only the greeting then decides");
         /// The file name of the program, in the folder that the node file's `check-programs` names.
         "program" program: Option<String> => Kind::Name, only(&[Only::Is("type", &["program"])]),
             absent("an error");
@@ -132,6 +134,47 @@ impl HealthCheck {
     pub fn new(kind: CheckType) -> HealthCheck {
         HealthCheck { kind, ..Default::default() }
     }
+
+    /// The bytes of `send` or `send-hex`. They are empty if neither key is set.
+    pub fn bytes_to_send(&self) -> Vec<u8> {
+        bytes_of(&self.send, &self.send_hex).unwrap_or_default()
+    }
+
+    /// The bytes of `expect` or `expect-hex`.
+    pub fn expected_bytes(&self) -> Option<Vec<u8>> {
+        bytes_of(&self.expect, &self.expect_hex)
+    }
+
+    /// The bytes of `digest`.
+    pub fn digest_bytes(&self) -> Option<Vec<u8>> {
+        decode_hex(self.digest.as_deref()?)
+    }
+}
+
+fn bytes_of(text: &Option<String>, hex: &Option<String>) -> Option<Vec<u8>> {
+    text.clone().map(String::into_bytes).or_else(|| decode_hex(hex.as_deref()?))
+}
+
+/// Decodes pairs of hexadecimal digits. Spaces are ignored.
+pub(super) fn decode_hex(text: &str) -> Option<Vec<u8>> {
+    let digits = text.chars().filter(|c| *c != ' ').map(|c| c.to_digit(16));
+    let digits: Vec<u32> = digits.collect::<Option<_>>()?;
+    let bytes = digits.chunks(2).map(|pair| Some((pair[0] * 16 + pair.get(1)?) as u8));
+    bytes.collect()
+}
+
+/// Returns the lowest range of ports to which a group's listeners send if a backend has no port. Such a backend is
+/// checked at the first port of that range. Listeners of the check's `protocol` take precedence over the others.
+pub fn implied_check_port(
+    listeners: &[&ListenerSpec],
+    protocol: Protocol,
+) -> Option<RangeInclusive<u16>> {
+    let candidates = listeners.iter().filter_map(|listener| {
+        let ports = listener.backend_ports((Ipv4Addr::UNSPECIFIED, 0).into());
+        let lowest = ports.ranges().first()?;
+        Some((listener.protocol != protocol, *lowest.start(), *lowest.end()))
+    });
+    candidates.min().map(|(_, first, last)| first..=last)
 }
 
 /// The kinds of health check.
@@ -162,6 +205,24 @@ pub enum CheckType {
     Smtp,
     /// A program on the director.
     Program,
+}
+
+impl CheckType {
+    /// The transport protocol of the check, or `None` if the check needs no port.
+    pub fn protocol(self) -> Option<Protocol> {
+        match self {
+            CheckType::None | CheckType::Icmp | CheckType::Program => None,
+            CheckType::Udp => Some(Protocol::Udp),
+            CheckType::Tcp
+            | CheckType::Http
+            | CheckType::Https
+            | CheckType::Grpc
+            | CheckType::Redis
+            | CheckType::Mysql
+            | CheckType::Postgresql
+            | CheckType::Smtp => Some(Protocol::Tcp),
+        }
+    }
 }
 
 keywords!(CheckType {

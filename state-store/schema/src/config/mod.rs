@@ -16,6 +16,7 @@ mod flag;
 mod forwarding;
 mod group;
 mod health;
+mod health_rules;
 pub mod keys;
 pub mod limits;
 mod listener;
@@ -41,7 +42,7 @@ pub use duration::{DurationError, format_millis, parse_millis};
 pub use error::{ConfigError, ConfigErrors};
 pub use forwarding::{groups_of, is_unicast};
 pub use group::{GroupKind, GroupSpec};
-pub use health::{CheckProxyHeader, CheckType, HealthCheck, HealthSpec};
+pub use health::{CheckProxyHeader, CheckType, HealthCheck, HealthSpec, implied_check_port};
 pub use listener::{
     ClientAddress, DEFAULT_GROUP, ListenerOptions, ListenerSpec, NewUdp, NoBackend, ReplicateAfter,
     Scheduler, Tunnel, UnknownSession,

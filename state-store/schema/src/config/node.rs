@@ -49,6 +49,10 @@ pub struct NodeSpec {
     pub asks_per_second: u32,
     /// The maximum number of queries per second for unknown sessions whose clients are in the same /24 prefix.
     pub asks_per_second_and_prefix: u32,
+    /// The folder of the programs that health checks may run. With `None`, no program is run.
+    pub check_programs: Option<PathBuf>,
+    /// The user as which a daemon that runs as root starts those programs.
+    pub check_user: String,
     /// Route announcement settings. With `None` nothing is announced, which suits tests and trials.
     pub announce: Option<AnnounceSpec>,
     /// The guard, a separate process, withdraws the routes if the daemon sends no heartbeat for this many milliseconds.

@@ -42,6 +42,12 @@ fn node(top: &Table<'_, '_>) -> Option<NodeSpec> {
     let max_persistence_entries = top.integer("max-persistence-entries");
     let asks_per_second = top.integer("asks-per-second");
     let asks_per_second_and_prefix = top.integer("asks-per-second-and-prefix");
+    let check_programs = top.path("check-programs");
+    let check_user = top.name("check-user");
+    if check_user.as_deref() == Some("root") {
+        let hint = "check programs run unprivileged: name another user, or omit the key";
+        top.invalid("check-user", "cannot be \"root\"", hint);
+    }
     let guard_timeout_ms = top.millis("guard-timeout");
     let udp_ask_ms = top.millis("udp-ask");
     let interfaces = [interface.as_deref(), second_interface.as_deref()];
@@ -64,6 +70,8 @@ fn node(top: &Table<'_, '_>) -> Option<NodeSpec> {
         asks_per_second_and_prefix: asks_per_second_and_prefix?,
         max_young_sessions: max_young_sessions.or(max_sessions.map(|max| max / 4))?,
         max_persistence_entries: max_persistence_entries?,
+        check_programs,
+        check_user: check_user?,
         announce,
         guard_timeout_ms: guard_timeout_ms?,
         udp_ask_ms: udp_ask_ms?,

@@ -53,6 +53,7 @@ impl Validator<'_> {
                 || format!("the health check of group \"{name}\""),
                 location,
             );
+            self.check_health_values(&group.health.check, &format!("group \"{name}\""), location);
             self.check_tiers(index, group);
             for (position, backend) in group.backends.iter().enumerate() {
                 let location = |key| Location::Backend(index, position, key);
@@ -202,5 +203,9 @@ impl Validator<'_> {
             }
         }
         self.check_health(&health, &item, false, |_| location);
+        // An error in the group's own check is reported once, and not again for each backend.
+        if super::health_rules::is_valid(&group.health.check) {
+            self.check_health_values(&health.check, &item, |_| location);
+        }
     }
 }

@@ -152,6 +152,7 @@ pub fn warnings(spec: &ClusterSpec) -> Vec<SpecError> {
             validator.add(Location::Group(index, "health"), message, hint);
         }
     }
+    validator.warn_about_check_targets();
     validator.errors
 }
 

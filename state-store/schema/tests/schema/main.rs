@@ -5,4 +5,5 @@ mod compatibility;
 mod config_errors;
 mod config_round_trip;
 mod discovery;
+mod health_rules;
 mod reference;

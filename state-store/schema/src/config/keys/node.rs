@@ -116,6 +116,17 @@ Kind::Integer(limits::ASKS_PER_SECOND),
 "The maximum number of these queries per second for the clients in one /24.",
 ).default("5000"),
         Key::new(
+            "check-programs",
+            Kind::Path,
+            "The folder of the programs that health checks of type `program` may run. Whoever can change the cluster's \
+             configuration can run them with any arguments. See docs/check-programs.md.",
+        ).absent("no program is run"),
+        Key::new(
+            "check-user",
+            Kind::Name,
+            "The user as which check programs run if the daemon runs as root.",
+        ).default("\"nobody\""),
+        Key::new(
 "guard-timeout",
 Kind::Millis(limits::GUARD_TIMEOUT_MS),
 "How long the control loop or a worker may be unresponsive before the guard withdraws the routes.",

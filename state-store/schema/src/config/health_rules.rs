@@ -1,0 +1,163 @@
+//! Validates the values of a health check that have a syntax of their own, and warns about checks that are unlikely to
+//! reach their backend. `validate.rs` checks the keys of the first releases.
+
+use std::collections::{HashMap, HashSet};
+use std::net::IpAddr;
+
+use super::forwarding::is_unicast;
+use super::health::{decode_hex, implied_check_port};
+use super::validate::{Location, Validator};
+use super::values::{ValueError, problem};
+use super::{CheckType, HealthCheck, ListenerSpec};
+
+/// The length of an MD5 digest and of a SHA-256 digest, in bytes.
+const DIGEST_BYTES: [usize; 2] = [16, 32];
+
+impl Validator<'_> {
+    /// Checks the values of a health check. `item` describes the group or backend that has the check.
+    pub(super) fn check_health_values(
+        &mut self,
+        check: &HealthCheck,
+        item: &str,
+        location: impl Fn(&'static str) -> Location,
+    ) {
+        for (key, error) in errors(check) {
+            let message = format!("health `{key}` of {item} {}", error.message);
+            // The key `program` is reported if it is missing, so it has no line of its own.
+            let key = if key == "program" { "type" } else { key };
+            self.add(location(key), message, error.hint);
+        }
+    }
+
+    /// Warns about checks whose port or address is doubtful. Each group gets at most one warning.
+    pub(super) fn warn_about_check_targets(&mut self) {
+        let spec = self.spec;
+        let vips: HashSet<IpAddr> = spec.listeners.iter().map(|listener| listener.vip).collect();
+        let mut listeners: HashMap<&str, Vec<&ListenerSpec>> = HashMap::new();
+        for listener in &spec.listeners {
+            listeners.entry(&listener.group).or_default().push(listener);
+        }
+        for (index, group) in spec.groups.iter().enumerate() {
+            let listeners = listeners.get(group.name.as_str()).map_or(&[][..], Vec::as_slice);
+            let mut implied_ports = HashMap::new();
+            for (position, backend) in group.backends.iter().enumerate() {
+                let overridden = (!backend.health.is_empty()).then(|| group.health_of(backend));
+                let check = &overridden.as_ref().unwrap_or(&group.health).check;
+                let (cause, hint) = match (check.address, check.kind.protocol()) {
+                    (Some(vip), _) if vips.contains(&vip) && check.kind != CheckType::None => (
+                        format!("is checked at {vip}, which is a VIP"),
+                        "a director cannot connect to its own VIPs: omit health `address`",
+                    ),
+                    (_, Some(protocol)) if backend.address.port() == 0 && check.port.is_none() => {
+                        let implied = implied_ports
+                            .entry(protocol)
+                            .or_insert_with(|| implied_check_port(listeners, protocol));
+                        let cause = match implied {
+                            Some(ports) if ports.start() == ports.end() => continue,
+                            Some(ports) => format!(
+                                "has no port, so it is checked at port {}, the lowest of a range",
+                                ports.start()
+                            ),
+                            None => "has no port and no listener, so it cannot be checked".into(),
+                        };
+                        (cause, "set health `port` to a port on which the backend listens")
+                    }
+                    _ => continue,
+                };
+                let message = format!("backend \"{}/{}\" {cause}", group.name, backend.name);
+                self.add(Location::Backend(index, position, "address"), message, hint);
+                break;
+            }
+        }
+    }
+}
+
+/// Whether all values of a check are valid.
+pub(super) fn is_valid(check: &HealthCheck) -> bool {
+    errors(check).is_empty()
+}
+
+/// The keys of a check that have invalid values, each with its error.
+fn errors(check: &HealthCheck) -> Vec<(&'static str, ValueError)> {
+    let mut errors = Vec::new();
+    let mut text = |key, value: &Option<String>, rule: fn(&str) -> Option<ValueError>| {
+        errors.extend(value.as_deref().and_then(rule).map(|error| (key, error)));
+    };
+    text("method", &check.method, method);
+    text("send", &check.send, not_empty);
+    text("send-hex", &check.send_hex, hex);
+    text("expect", &check.expect, not_empty);
+    text("expect-hex", &check.expect_hex, hex);
+    text("digest", &check.digest, digest);
+    text("service", &check.service, single_line);
+    text("user", &check.user, |user| not_empty(user).or_else(|| single_line(user)));
+    if check.kind == CheckType::Grpc {
+        text("host", &check.host, host);
+    }
+    if check.method.as_deref() == Some("HEAD") && (check.expect.is_some() || check.digest.is_some())
+    {
+        let message = "is \"HEAD\", whose response has no body to compare";
+        errors.push(("method", problem(message, "use \"GET\", or omit `expect` and `digest`")));
+    }
+    if check.kind == CheckType::Program && check.program.is_none() {
+        let hint = "set `program` to a file name in the folder that the node file's `check-programs` names";
+        errors.push(("program", problem("is missing", hint)));
+    }
+    if check.arguments.iter().any(|argument| argument.contains('\0')) {
+        let hint = "remove it; a program cannot receive that character";
+        errors.push(("arguments", problem("contains a NUL character", hint)));
+    }
+    if let Some(address) = check.address.filter(|a| !is_unicast(*a) && !a.is_loopback()) {
+        let message = format!("is {address}, which is not a unicast address");
+        errors.push(("address", problem(message, "omit it to check the backend's own address")));
+    }
+    errors
+}
+
+fn quoted(text: &str, cause: &str, hint: &str) -> Option<ValueError> {
+    Some(problem(format!("is \"{}\", which {cause}", text.escape_debug()), hint))
+}
+
+fn not_empty(text: &str) -> Option<ValueError> {
+    text.is_empty().then(|| problem("is empty", "omit it"))
+}
+
+fn single_line(text: &str) -> Option<ValueError> {
+    text.contains(char::is_control).then_some(())?;
+    quoted(text, "contains a control character", "remove that character")
+}
+
+fn host(text: &str) -> Option<ValueError> {
+    let allowed = |c: char| c.is_ascii_alphanumeric() || "-._:[]".contains(c);
+    (text.is_empty() || !text.chars().all(allowed)).then_some(())?;
+    quoted(text, "is not a host name", "for example \"api.example.com\"")
+}
+
+/// A method is a token (RFC 9110, section 9.1). `CONNECT` takes no path.
+fn method(text: &str) -> Option<ValueError> {
+    let allowed = |c: char| c.is_ascii_alphanumeric() || "!#$%&'*+-.^_`|~".contains(c);
+    (text.is_empty() || text == "CONNECT" || !text.chars().all(allowed)).then_some(())?;
+    quoted(text, "is not an HTTP method for a path", "for example \"GET\", \"HEAD\" or \"OPTIONS\"")
+}
+
+fn hex(text: &str) -> Option<ValueError> {
+    let hint = "write two digits from 0-9 and a-f for each byte, for example \"0d0a\"";
+    match decode_hex(text) {
+        Some(bytes) => bytes.is_empty().then(|| problem("is empty", "omit it")),
+        None => Some(match text.chars().find(|c| !c.is_ascii_hexdigit() && *c != ' ') {
+            Some(c) => problem(format!("contains {c:?}, which is not a hexadecimal digit"), hint),
+            None => problem("has an odd number of digits", hint),
+        }),
+    }
+}
+
+fn digest(text: &str) -> Option<ValueError> {
+    let digits = text.chars().filter(|c| *c != ' ').count();
+    if DIGEST_BYTES.iter().any(|bytes| bytes * 2 == digits) {
+        return hex(text);
+    }
+    Some(problem(
+        format!("has {digits} digits; an MD5 digest has 32, and a SHA-256 digest has 64"),
+        "compute it with `curl -s URL | sha256sum`",
+    ))
+}

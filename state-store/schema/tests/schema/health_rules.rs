@@ -1,0 +1,100 @@
+//! Tests the errors and warnings about health checks.
+
+use holdfast_schema::config::{ConfigError, check_cluster, parse_node};
+
+/// A cluster file with the group's `health` on line 9, and the backend's `address` on line 12.
+fn file(ports: &str, health: &str, backend: &str) -> String {
+    format!(
+        "kind = \"cluster\"\nlip-pool = [\"198.51.100.0/28\"]\n\
+         [[listener]]\nname = \"web\"\nvip = \"203.0.113.10\"\n{ports}\n\
+         [[group]]\nname = \"default\"\nhealth = {{ {health} }}\n\
+         [[group.backend]]\nname = \"b1\"\naddress = \"10.0.0.1\"\n{backend}\n"
+    )
+}
+
+fn only_error(text: &str) -> ConfigError {
+    let mut errors = check_cluster(text, "c.toml").expect_err(text).0;
+    assert_eq!(errors.len(), 1, "{errors:?}");
+    errors.remove(0)
+}
+
+#[test]
+fn invalid_values_get_line_cause_and_remedy() {
+    for (health, cause) in [
+        (r#"type = "tcp", send-hex = "0g""#, "contains 'g', which is not a hexadecimal digit"),
+        (r#"type = "udp", expect-hex = "abc""#, "has an odd number of digits"),
+        (r#"type = "udp", send-hex = " ""#, "is empty"),
+        (r#"type = "tcp", expect = """#, "is empty"),
+        (r#"type = "http", digest = "abcd""#, "has 4 digits; an MD5 digest has 32"),
+        (r#"type = "http", digest = "z1234567890123456789012345678901""#, "contains 'z'"),
+        (r#"type = "http", method = "GET /\r\n""#, r#""GET /\r\n", which is not an HTTP method"#),
+        (r#"type = "http", method = "CONNECT""#, "is not an HTTP method for a path"),
+        (r#"type = "https", method = "HEAD", expect = "ok""#, "has no body"),
+        (r#"type = "https", host = "a\nb""#, "`host`"),
+        (r#"type = "grpc", host = "a/b""#, "is not a host name"),
+        (r#"type = "grpc", service = "a\u001b""#, "contains a control character"),
+        (r#"type = "mysql", user = "a\u0000b""#, "contains a control character"),
+        (r#"type = "program""#, "is missing"),
+        (r#"type = "program", program = "../sh""#, "a name has"),
+        (r#"type = "program", program = "a", arguments = ["\u0000"]"#, "contains a NUL"),
+        (r#"type = "icmp", address = "224.0.0.1""#, "is not a unicast address"),
+    ] {
+        let overrides = format!("health = {{ {health} }}");
+        for (text, line) in [
+            (file("port = 80", health, ""), 9),
+            (file("port = 80", "type = \"tcp\"", &overrides), 13),
+        ] {
+            let error = only_error(&text);
+            assert!(error.message.contains(cause), "{health}: {error}");
+            assert!(error.line == line && !error.hint.is_empty(), "{health}: {error}");
+        }
+    }
+}
+
+#[test]
+fn group_error_is_not_repeated_for_overrides() {
+    let text = file("port = 80", r#"type = "tcp", send-hex = "0""#, "health = { rise = 5 }");
+    assert_eq!(only_error(&text).line, 9);
+}
+
+#[test]
+fn hexadecimal_values_are_decoded() {
+    let text = file("port = 80", r#"type = "tcp", send-hex = "0D 0a ff", expect = "é""#, "");
+    let check = &check_cluster(&text, "c.toml").unwrap().spec.groups[0].health.check;
+    assert_eq!(check.bytes_to_send(), b"\r\n\xff");
+    assert_eq!(check.expected_bytes().unwrap(), "é".as_bytes());
+}
+
+#[test]
+fn doubtful_check_target_gets_warning() {
+    let tcp = "type = \"tcp\"";
+    let range = "ports = \"8000-8100\"";
+    for (ports, health, backend, expected) in [
+        ("port = 80", tcp, "", None),
+        ("ports = [80, 443]", tcp, "", None),
+        (range, tcp, "", Some("is checked at port 8000, the lowest of a range")),
+        (range, "type = \"tcp\", port = 8050", "", None),
+        (range, tcp, "health = { port = 8050 }", None),
+        (range, "type = \"icmp\"", "", None),
+        ("ports = \"all\"\nbackend-port = 80", tcp, "", None),
+        ("port = 80\ngroup = \"other\"", tcp, "[[group]]\nname = \"other\"", Some("no listener")),
+        ("port = 80", "type = \"tcp\", address = \"203.0.113.10\"", "", Some("which is a VIP")),
+    ] {
+        let warnings = check_cluster(&file(ports, health, backend), "c.toml").unwrap().warnings;
+        let found = warnings.iter().find(|warning| warning.message.contains("default/b1"));
+        assert_eq!(found.is_some(), expected.is_some(), "{ports}, {health}: {warnings:?}");
+        if let Some((found, expected)) = found.zip(expected) {
+            assert!(found.message.contains(expected) && found.source.contains("10.0.0.1"));
+        }
+    }
+}
+
+#[test]
+fn check_user_is_never_root() {
+    let node =
+        "kind = \"node\"\nid = \"d1\"\npeer-address = \"10.0.0.1:7000\"\ninterface = \"eth0\"\n";
+    let spec = parse_node(node, "n.toml").unwrap();
+    assert_eq!((spec.check_programs, spec.check_user.as_str()), (None, "nobody"));
+    let errors = parse_node(&format!("{node}check-user = \"root\"\n"), "n.toml").unwrap_err();
+    assert!(errors.to_string().starts_with("n.toml:5:14: `check-user`"), "{errors}");
+}
