@@ -125,6 +125,17 @@ tests:
           - labels: 'ALERTS{alertname="HoldfastBackendUnhealthy", alertstate="firing", severity="warning", cluster_id="a", group="web", backend="b1"}'
             value: 1
 
+  - name: HoldfastCheckCannotRun
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_uncheckable_backends{job="holdfast", instance="d1"}', values: '0x4 2x40' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 5m }
+      - expr: *firing
+        eval_time: 7m
+        exp_samples:
+          - { labels: '{alertname="HoldfastCheckCannotRun", severity="warning", instance="d1"}', value: 1 }
+
   - name: HoldfastBgpSessionDown
     interval: 15s
     input_series:

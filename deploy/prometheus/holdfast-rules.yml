@@ -72,6 +72,14 @@ groups:
         annotations:
           summary: "Backend {{ $labels.backend }} of group {{ $labels.group }} fails its health checks; `holdfast backend list {{ $labels.group }}` shows the reason."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastbackendunhealthy
+      - alert: HoldfastCheckCannotRun
+        expr: holdfast_uncheckable_backends > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} cannot run the health check of some backends; `holdfast backend list` on that director shows the cause."
+          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastcheckcannotrun
       - alert: HoldfastPeerUnreachable
         expr: holdfast_peer_up == 0 unless holdfast_peer_drained == 1
         for: 1m

@@ -17,6 +17,14 @@ pub fn pidfd_open(pid: u32) -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(fd as i32) })
 }
 
+/// Waits until a child process has exited, but does not reap it.
+pub async fn wait_for_exit(pid: u32) -> io::Result<()> {
+    let pidfd = pidfd_open(pid)?;
+    // SAFETY: an `OwnedFd` keeps its descriptor open and unchanged until it is dropped.
+    let pidfd = unsafe { tokio::io::unix::AsyncFd::register(pidfd) }?;
+    pidfd.readable().await.map(drop)
+}
+
 /// Takes ownership of a descriptor that was inherited from the parent process.
 ///
 /// Fails when the number is not an open descriptor.
@@ -107,6 +115,20 @@ pub fn raise_file_limit() -> io::Result<()> {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
+}
+
+/// Resets the settings that a check program must not inherit from the daemon: the priority, the protection from the OOM
+/// killer, the raised resource limits and the ignored SIGPIPE. A call fails only if the setting is already stricter.
+pub fn reset_inherited_settings() {
+    let _ = nice_thread(0);
+    let _ = std::fs::write("/proc/self/oom_score_adj", "0");
+    for (resource, value) in [(libc::RLIMIT_NOFILE, 1_024), (libc::RLIMIT_MEMLOCK, 8 << 20)] {
+        let limit = libc::rlimit { rlim_cur: value, rlim_max: value };
+        // SAFETY: `limit` is a valid rlimit that lives across the call.
+        unsafe { libc::setrlimit(resource, &limit) };
+    }
+    // SAFETY: the default action involves no code of ours.
+    unsafe { libc::signal(libc::SIGPIPE, libc::SIG_DFL) };
 }
 
 /// Returns the maximum number of files that this process may have open.

@@ -258,10 +258,7 @@ fn backends(node: &Node, cluster: &ClusterState, leaderless: bool) -> Vec<Backen
             let local = local.get(&backend.id);
             let fails_locally = leaderless && local.is_some_and(|l| l.healthy == Some(false));
             let healthy = cluster_health.get(&backend.id).map(|healthy| *healthy && !fails_locally);
-            let reason = match healthy {
-                Some(true) => local.and_then(|l| l.warning.clone()),
-                _ => local.and_then(|l| l.reason.clone()),
-            };
+            let reason = local.and_then(|local| local.explanation(healthy));
             rows.push(BackendStatus {
                 group: group.clone(),
                 name: name.clone(),

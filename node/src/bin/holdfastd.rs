@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::{Parser, ValueEnum};
 use holdfast_node::fd_store::FdStorage;
+use holdfast_node::health::program::launcher;
 use holdfast_node::{daemon, install, metrics, os, privileges};
 use holdfast_schema::config::{NodeSpec, TextError, decode, parse_node};
 use holdfast_state_store::StoreError;
@@ -114,6 +115,9 @@ fn run(args: Arguments) -> anyhow::Result<()> {
 }
 
 fn main() -> ExitCode {
+    if launcher::is_requested() {
+        return launcher::run();
+    }
     match run(Arguments::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

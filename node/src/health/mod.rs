@@ -2,20 +2,25 @@
 //! that stores membership and configuration) aggregates the results into a *health version*, a numbered record of which
 //! backends are healthy. All directors apply the same version.
 //!
-//! [`check`] runs one ordinary check, and [`reach`] runs a check along the path of the clients' packets. [`runner`]
-//! schedules the checks of all backends, and [`service`] exchanges reports and versions with the other directors.
+//! [`check`] runs one check over the network, [`program`] runs a check program, and [`reach`] runs a check along the
+//! path of the clients' packets. [`runner`] schedules the checks of all backends, and [`service`] exchanges reports and
+//! versions with the other directors.
 //!
-//! The other modules do no I/O. [`response`] parses HTTP responses, [`tracker`] counts one backend's successes and
-//! failures, [`pace`] limits the check rate, [`aggregate`] turns reports into versions, and [`proxy`] decides which
-//! checks send a PROXY header.
+//! The other modules do no I/O. [`target`] derives each backend's check from the configuration, [`response`] parses
+//! HTTP responses, [`failure`] describes failed checks, [`tracker`] counts one backend's successes and failures,
+//! [`pace`] limits the check rate, [`aggregate`] turns reports into versions, and [`proxy`] decides which checks send a
+//! PROXY header.
 
 pub mod aggregate;
 pub mod check;
+pub mod failure;
 pub mod pace;
+pub mod program;
 pub mod proxy;
 pub mod reach;
 pub mod response;
 pub mod runner;
 pub mod service;
+pub mod target;
 pub mod timers;
 pub mod tracker;

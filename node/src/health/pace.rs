@@ -11,6 +11,13 @@ pub const MAX_CHECKS_PER_SECOND: usize = limits::BACKENDS / 2;
 /// counts towards this limit until the check times out.
 pub const MAX_UNHEALTHY_CHECKS: usize = 512;
 
+/// The maximum number of check programs that run at the same time.
+pub const MAX_PROGRAMS: usize = 32;
+
+/// The maximum number of those programs that check unhealthy backends. Programs that hang therefore cannot occupy all
+/// slots.
+pub const MAX_UNHEALTHY_PROGRAMS: usize = MAX_PROGRAMS / 2;
+
 /// The per-group limit on checks per second that keeps the total within [`MAX_CHECKS_PER_SECOND`]. Groups that need
 /// less than the limit are not affected. `rates` holds each group's configured rate.
 pub fn group_rate_limit(mut rates: Vec<f64>) -> f64 {

@@ -1,31 +1,79 @@
 //! Decides whether a health check starts with a PROXY protocol header. This module does no I/O.
 
-use holdfast_schema::cluster::ClusterState;
-use holdfast_schema::config::{CheckType, ClientAddress, HealthCheck};
+use std::net::{Ipv4Addr, SocketAddr};
+
+use holdfast_schema::config::{ClientAddress, ListenerSpec};
 use holdfast_schema::flow::Protocol;
 
 /// A PROXY protocol version 2 header with the command LOCAL and no addresses. LOCAL means that the director opened the
 /// connection on its own behalf.
 pub const LOCAL_HEADER: &[u8; 16] = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
 
-/// Whether every TCP connection to the backends of a group starts with a PROXY header. If a listener without `proxy-v2`
-/// shares the group, the backends must accept connections without the header, so checks omit it.
-pub fn group_expects_header(cluster: &ClusterState, group: &str) -> bool {
-    let specs = cluster.listeners.values().map(|listener| &listener.spec);
-    let mut tcp = specs.filter(|s| s.group == group && s.protocol == Protocol::Tcp).peekable();
-    tcp.peek().is_some() && tcp.all(|s| s.options.client_address == ClientAddress::ProxyV2)
+/// A version of the PROXY protocol.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Version {
+    /// The header is a line of text.
+    V1,
+    /// The header is binary.
+    V2,
 }
 
-/// Whether a check connects to the port that receives clients' connections.
-pub fn checks_service_port(check: &HealthCheck, service_port: u16) -> bool {
-    check.kind != CheckType::None && check.port.is_none_or(|port| port == service_port)
+impl Version {
+    /// The header of a check's connection. Version 1 has no command LOCAL, and not every server accepts its protocol
+    /// `UNKNOWN`, so the header names the connection's real addresses.
+    pub fn header(self, from: SocketAddr, to: SocketAddr) -> Vec<u8> {
+        if self == Version::V2 {
+            return LOCAL_HEADER.to_vec();
+        }
+        let family = if to.is_ipv4() { "TCP4" } else { "TCP6" };
+        format!("PROXY {family} {} {} {} {}\r\n", from.ip(), to.ip(), from.port(), to.port()).into()
+    }
+}
+
+/// Whether the checks of a backend send a PROXY header.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum HeaderPolicy {
+    /// No check sends the header.
+    Never,
+    /// The listeners send the header to the checked port, so the backend probably expects it in checks too.
+    Expected(Version),
+    /// Every check sends the header.
+    Always(Version),
+}
+
+impl HeaderPolicy {
+    /// The version of the header, if it may be sent.
+    pub fn version(self) -> Option<Version> {
+        match self {
+            HeaderPolicy::Never => None,
+            HeaderPolicy::Expected(version) | HeaderPolicy::Always(version) => Some(version),
+        }
+    }
+}
+
+/// The version of the header with which all TCP connections from a group's listeners start. If one listener sends no
+/// header, the backends must accept connections without it, so the result is `None`.
+///
+/// For a backend without a port of its own, `port` selects the listeners that send to that port.
+pub fn version_at(listeners: &[&ListenerSpec], port: Option<u16>) -> Option<Version> {
+    let without_port = (Ipv4Addr::UNSPECIFIED, 0).into();
+    let senders = listeners.iter().filter(|listener| {
+        listener.protocol == Protocol::Tcp
+            && port.is_none_or(|port| listener.backend_ports(without_port).contains(port))
+    });
+    let versions = senders.map(|listener| match listener.options.client_address {
+        ClientAddress::ProxyV1 => Some(Version::V1),
+        ClientAddress::ProxyV2 => Some(Version::V2),
+        ClientAddress::None | ClientAddress::Toa => None,
+    });
+    versions.collect::<Option<Vec<_>>>()?.into_iter().max()
 }
 
 /// Tracks whether the health checks of one backend send the PROXY header.
 ///
 /// A server may expect the header only from the local IPs (LIPs), which are the source addresses of forwarded
 /// connections. Such a server may reject the header in a health check, which comes from the director's own address. A
-/// failed HTTP check is therefore repeated in the other *form*, that is, with the header added or removed. The form
+/// failed check is therefore repeated in the other *form*, that is, with the header added or removed. The form
 /// that succeeded is used first from then on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ProxyHeader {
@@ -35,9 +83,10 @@ pub struct ProxyHeader {
 }
 
 impl ProxyHeader {
-    /// The state before the first check. If the header is not `expected` at the checked port, it is never sent.
-    pub fn new(expected: bool) -> ProxyHeader {
-        ProxyHeader { expected, send: expected, confirmed: false }
+    /// The state before the first check.
+    pub fn new(policy: HeaderPolicy) -> ProxyHeader {
+        let expected = matches!(policy, HeaderPolicy::Expected(_));
+        ProxyHeader { expected, send: policy != HeaderPolicy::Never, confirmed: false }
     }
 
     /// Whether the first attempt of the next check sends the header.
@@ -59,40 +108,5 @@ impl ProxyHeader {
     /// Marks the current form as unconfirmed, because an unhealthy backend may come back with another configuration.
     pub fn unconfirm(&mut self) {
         self.confirmed = false;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::announce::desired::tests::cluster;
-
-    #[test]
-    fn header_is_expected_only_if_all_tcp_listeners_send_it() {
-        use ClientAddress::{None, ProxyV2, Toa};
-        use Protocol::{Tcp, Udp};
-        let expects_header = |listeners: &[(&str, Protocol, ClientAddress)]| {
-            let mut cluster = cluster();
-            let template = cluster.listeners.values().next().unwrap().clone();
-            cluster.listeners.clear();
-            for (number, (group, protocol, client_address)) in listeners.iter().enumerate() {
-                let mut listener = template.clone();
-                listener.spec.group = (*group).to_owned();
-                listener.spec.protocol = *protocol;
-                listener.spec.options.client_address = *client_address;
-                cluster.listeners.insert(number.to_string(), listener);
-            }
-            group_expects_header(&cluster, "web")
-        };
-        assert!(expects_header(&[("web", Tcp, ProxyV2), ("web", Udp, None), ("other", Tcp, None)]));
-        assert!(!expects_header(&[("web", Tcp, ProxyV2), ("web", Tcp, None)]));
-        assert!(!expects_header(&[("web", Tcp, Toa)]));
-        assert!(!expects_header(&[("web", Udp, None), ("other", Tcp, ProxyV2)]));
-    }
-
-    #[test]
-    fn check_on_other_port_does_not_count_as_service_port_check() {
-        let on = |port| checks_service_port(&HealthCheck { port, ..Default::default() }, 443);
-        assert_eq!([on(None), on(Some(443)), on(Some(8080))], [true, true, false]);
     }
 }

@@ -5,16 +5,18 @@
 //! announcements are changing, another director may receive the reply. A result therefore counts only if the
 //! announcements have been stable for a while.
 
+use std::collections::HashSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use holdfast_director::reach::{ReachCheck, ReachResult};
 use holdfast_director::session::SessionTable;
-use holdfast_schema::cluster::{BackendId, ClusterState};
+use holdfast_schema::cluster::BackendId;
+use holdfast_schema::config::ListenerSpec;
 use holdfast_schema::flow::Protocol;
 use tokio::time::Instant;
 
-use super::check::Failure;
+use super::failure::Failure;
 use crate::forward::Forwarder;
 use crate::node::Node;
 
@@ -22,21 +24,54 @@ use crate::node::Node;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The VIP and port of a listener whose packets reach the backend unmodified.
-pub type Service = (IpAddr, u16);
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Service {
+    /// The listener's VIP.
+    pub vip: IpAddr,
+    /// One of the listener's ports.
+    pub port: u16,
+    /// Whether the backend must accept connections at this port. A backend need not listen on every port of a range.
+    /// Its reset then suffices, because a reset also proves that the backend has the VIP.
+    pub must_accept: bool,
+}
+
+/// The VIPs and ports of the TCP listeners that have a single `port`. They take precedence over listeners with `ports`.
+pub type SinglePorts = HashSet<(IpAddr, u16)>;
+
+/// Collects the [`SinglePorts`] of a cluster's listeners.
+pub fn single_ports<'l>(listeners: impl Iterator<Item = &'l ListenerSpec>) -> SinglePorts {
+    let single = listeners.filter(|l| l.protocol == Protocol::Tcp && l.options.ports.is_none());
+    single.map(|listener| (listener.vip, listener.port)).collect()
+}
 
 /// Returns the VIP and port of each direct-server-return TCP listener of a group. UDP listeners are skipped, because
 /// there is no request that every UDP server answers.
 ///
 /// The result is empty if the group also has listeners in other modes. Health is tracked per backend and not per
 /// listener, so a failed check would also remove the backend from those listeners, although they can still use it.
-pub fn services(cluster: &ClusterState, group: &str) -> Vec<Service> {
-    let specs = cluster.listeners.values().map(|listener| &listener.spec);
-    let specs: Vec<_> = specs.filter(|spec| spec.group == group).collect();
-    if !specs.iter().all(|spec| spec.mode.is_direct()) {
+///
+/// A listener with several ports is checked at `open_port`, the port to which the ordinary check connects. If the
+/// listener does not serve that port, its lowest port is used.
+pub fn services(
+    listeners: &[&ListenerSpec],
+    single_ports: &SinglePorts,
+    open_port: Option<u16>,
+) -> Vec<Service> {
+    if !listeners.iter().all(|listener| listener.mode.is_direct()) {
         return Vec::new();
     }
-    let tcp = specs.into_iter().filter(|spec| spec.protocol == Protocol::Tcp);
-    tcp.map(|spec| (spec.vip, spec.port)).collect()
+    let service = |listener: &&ListenerSpec| {
+        let vip = listener.vip;
+        let Some(ports) = &listener.options.ports else {
+            return Some(Service { vip, port: listener.port, must_accept: true });
+        };
+        let preferred = open_port.filter(|port| ports.contains(*port));
+        let mut candidates = preferred.into_iter().chain(ports.ranges().iter().cloned().flatten());
+        let port = candidates.find(|port| !single_ports.contains(&(vip, *port)))?;
+        Some(Service { vip, port, must_accept: preferred.or(ports.only()) == Some(port) })
+    };
+    let tcp = listeners.iter().filter(|listener| listener.protocol == Protocol::Tcp);
+    tcp.filter_map(service).collect()
 }
 
 /// The conclusion from a backend's replies at its VIPs.
@@ -88,7 +123,7 @@ fn receiving_forwarder(node: &Node) -> Option<&Forwarder> {
 /// Checks a backend at a VIP. Returns `None` if the check cannot be sent or its reply might not reach this director.
 pub async fn check(
     node: &Node,
-    (vip, port): Service,
+    Service { vip, port, must_accept }: Service,
     backend: BackendId,
     timeout: Duration,
 ) -> Option<Result<(), Failure>> {
@@ -105,6 +140,7 @@ pub async fn check(
                 Some(ReachResult::Accepted) => return Some(Ok(())),
                 // The check could not be sent. That is a local problem and says nothing about the backend.
                 Some(ReachResult::Unsent) => return None,
+                Some(ReachResult::Refused) if !must_accept => return Some(Ok(())),
                 Some(ReachResult::Refused) => {
                     let reason = format!("the backend refuses connections to {vip} port {port}");
                     return Some(Err(Failure::Backend(reason)));
@@ -123,36 +159,7 @@ pub async fn check(
 
 #[cfg(test)]
 mod tests {
-    use holdfast_schema::session::ForwardingMode;
-
     use super::*;
-    use crate::announce::desired::tests::cluster;
-
-    #[test]
-    fn only_direct_return_tcp_listeners_are_checked() {
-        let mut cluster = cluster();
-        let group = cluster.listeners.values().next().unwrap().spec.group.clone();
-        assert_eq!(services(&cluster, &group), []);
-        let mut expected = Vec::new();
-        for listener in cluster.listeners.values_mut() {
-            listener.spec.mode = ForwardingMode::DsrTunnel;
-            if listener.spec.group == group && listener.spec.protocol == Protocol::Tcp {
-                expected.push((listener.spec.vip, listener.spec.port));
-            }
-        }
-        assert!(!expected.is_empty());
-        assert_eq!(services(&cluster, &group), expected);
-        assert_eq!(services(&cluster, "another"), []);
-        let first = cluster.listeners.values_mut().find(|listener| listener.spec.group == group);
-        let mut plain = first.unwrap().clone();
-        plain.spec.mode = ForwardingMode::FullNat;
-        cluster.listeners.insert("plain".to_owned(), plain);
-        assert_eq!(
-            services(&cluster, &group),
-            [],
-            "a group with a full-nat listener is not checked"
-        );
-    }
 
     #[test]
     fn backend_reachable_at_one_vip_is_healthy() {

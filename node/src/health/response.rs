@@ -1,5 +1,7 @@
 //! Parses the status of a possibly incomplete HTTP response. This module does no I/O.
 
+use holdfast_schema::config::NumberSet;
+
 /// The result of parsing the start of a response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Status {
@@ -11,9 +13,9 @@ pub enum Status {
     NotHttp,
 }
 
-/// Reads the status of a response. Interim responses (RFC 9110, section 15.2) are skipped, unless one has the
-/// `expected` status.
-pub fn status(bytes: &[u8], expected: Option<u16>) -> Status {
+/// Reads the status of a response. Interim responses (RFC 9110, section 15.2) are skipped, unless `expected`
+/// contains their status.
+pub fn status(bytes: &[u8], expected: Option<&NumberSet>) -> Status {
     let mut config = httparse::ParserConfig::default();
     config
         .allow_multiple_spaces_in_response_status_delimiters(true)
@@ -27,7 +29,7 @@ pub fn status(bytes: &[u8], expected: Option<u16>) -> Status {
         let parsed = config.parse_response(&mut response, rest);
         // The parser sets `reason` as soon as the status line is complete, even if the bytes after it are invalid.
         if let (Some(code), Some(_)) = (response.code, response.reason)
-            && (!is_interim(code) || Some(code) == expected)
+            && (!is_interim(code) || expected.is_some_and(|set| set.contains(code)))
         {
             return Status::Code(code);
         }
@@ -81,8 +83,14 @@ mod tests {
 
     #[test]
     fn expected_interim_status_is_accepted() {
-        assert_eq!(status(b"HTTP/1.1 103 Early Hints\r\n", Some(103)), Code(103));
-        assert_eq!(status(b"HTTP/1.1 103 Early Hints\r\n", Some(200)), Incomplete);
+        assert_eq!(
+            status(b"HTTP/1.1 103 Early Hints\r\n", Some(&NumberSet::single(103))),
+            Code(103)
+        );
+        assert_eq!(
+            status(b"HTTP/1.1 103 Early Hints\r\n", Some(&NumberSet::single(200))),
+            Incomplete
+        );
     }
 
     #[test]
@@ -108,6 +116,8 @@ mod tests {
             expected in proptest::option::of(100u16..600),
         ) {
             let bytes = [pieces.concat().as_bytes(), &noise].concat();
+            let expected = expected.map(NumberSet::single);
+            let expected = expected.as_ref();
             let last = status(&bytes, expected);
             for end in 0..bytes.len() {
                 let early = status(&bytes[..end], expected);

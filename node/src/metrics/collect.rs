@@ -307,6 +307,19 @@ fn cluster(node: &Node, out: &mut Scrape) {
         }
     }
     backends_of(&cluster, &node.health.current(), out);
+    health_checks(node, out);
+}
+
+fn health_checks(node: &Node, out: &mut Scrape) {
+    let runner = &node.health.runner;
+    for (result, counter) in [
+        ("passed", &runner.counters.passed),
+        ("failed", &runner.counters.failed),
+        ("prevented", &runner.counters.prevented),
+    ] {
+        out.count("holdfast_health_checks_total", &[result], counter.load(Ordering::Relaxed));
+    }
+    out.count("holdfast_uncheckable_backends", &[], runner.uncheckable() as u64);
 }
 
 fn backends_of(cluster: &ClusterState, health: &HealthVersion, out: &mut Scrape) {

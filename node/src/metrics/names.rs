@@ -333,6 +333,18 @@ const FIXED: &[(&str, Kind, &[&str], &str)] = &[
         "Whether the cluster considers the backend healthy.",
     ),
     (
+        "holdfast_health_checks_total",
+        Counter,
+        &["result"],
+        "Health checks by this director: `passed`, `failed`, or `prevented` by a local error.",
+    ),
+    (
+        "holdfast_uncheckable_backends",
+        Gauge,
+        &[],
+        "Backends that this director cannot check, for example because a check program is missing.",
+    ),
+    (
         "holdfast_listener_backends",
         Gauge,
         &["listener"],

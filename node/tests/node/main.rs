@@ -2,6 +2,7 @@
 //! metrics and limits.
 
 mod alerts;
+mod check_programs;
 mod daemon;
 mod dashboards;
 mod guard;
