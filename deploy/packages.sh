@@ -31,6 +31,10 @@ watch|prometheus|prometheus|shows a lab in dashboards
 test|bind9-dnsutils|dig|queries a name server behind the load balancer in the tests
 test|dnsmasq-base|dnsmasq|is the name server in the tests
 test|haproxy|haproxy|is a server that receives client addresses in the tests, and a baseline in the benchmarks
+test|redis-server|redis-server|is a backend in the tests of health checks
+test|postgresql|/usr/lib/postgresql/*/bin/postgres|is a backend in the tests of health checks
+test|mariadb-server|mariadbd|is a backend in the tests of health checks
+test|python3-aiosmtpd|/usr/lib/python3/dist-packages/aiosmtpd|is the mail server in the tests of health checks
 test|curl|curl|fetches through the load balancer in the tests
 test|git|git|checks out the first release for the upgrade tests
 test|iperf3|iperf3|streams through the load balancer in the tests

@@ -13,6 +13,7 @@ mod flood;
 mod forwarding;
 mod fragments;
 mod guard;
+mod health_checks;
 mod idle_timeout;
 mod install;
 mod ipv6;
