@@ -113,13 +113,14 @@ fn backend_totals_survive_listener_removal() {
 #[test]
 fn failure_labels_match_drop_labels() {
     for reason in DropReason::ALL {
-        assert!(
-            Failure::from_drop_reason(*reason)
-                .is_none_or(|failure| failure.label() == reason.label())
-        );
+        assert!(Failure::from_drop_reason(*reason).is_none_or(|failure| match failure {
+            Failure::Limit => reason.label().ends_with("_limit"),
+            _ => failure.label() == reason.label(),
+        }));
     }
-    let dropped =
-        DropReason::ALL.iter().filter(|reason| Failure::from_drop_reason(**reason).is_some());
+    let dropped = Failure::ALL.iter().filter(|failure| {
+        DropReason::ALL.iter().any(|reason| Failure::from_drop_reason(*reason) == Some(**failure))
+    });
     assert_eq!(
         dropped.count(),
         Failure::ALL.len() - 3,

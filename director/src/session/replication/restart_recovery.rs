@@ -198,7 +198,7 @@ mod tests {
         });
         assert_eq!(
             (LAYOUT & 0xffff, sum),
-            (3, 13_277_456_332_717_813_145),
+            (3, 5_446_271_521_351_394_456),
             "record the new checksum, and increment LAYOUT if the layout or meaning of a word changed"
         );
     }
