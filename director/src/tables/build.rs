@@ -187,9 +187,12 @@ fn dnat_sources(
 ) -> HashSet<(Addr, u16, Protocol), RandomState> {
     let listeners = listeners.iter().filter(|l| l.mode == ForwardingMode::Dnat);
     let sources_of = |listener: &ListenerEntry| {
-        let (group, protocol) = (listener.group, listener.protocol);
-        let backends = backends.values().filter(move |b| Some(b.group) == group);
-        backends.flat_map(move |b| [b.port, 0].map(|port| (b.addr, port, protocol)))
+        let mut sources = Vec::new();
+        for backend in backends.values().filter(|b| Some(b.group) == listener.group) {
+            let ports = listener.backend_ports(backend).chain([0]);
+            sources.extend(ports.map(|port| (backend.addr, port, listener.protocol)));
+        }
+        sources
     };
     listeners.flat_map(sources_of).collect()
 }

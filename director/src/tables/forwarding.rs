@@ -95,6 +95,13 @@ impl ListenerEntry {
     pub fn backend_port(&self, backend: &BackendEntry, port: u16) -> u16 {
         if backend.port == 0 { self.options.backend_port.unwrap_or(port) } else { backend.port }
     }
+
+    /// All ports of `backend` to which this listener sends packets.
+    pub(super) fn backend_ports(&self, backend: &BackendEntry) -> impl Iterator<Item = u16> {
+        let fixed = Some(backend.port).filter(|port| *port != 0).or(self.options.backend_port);
+        let of_clients = self.ports.ranges().iter().filter(move |_| fixed.is_none());
+        fixed.into_iter().chain(of_clients.cloned().flatten())
+    }
 }
 
 /// A backend.
