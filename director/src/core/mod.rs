@@ -53,6 +53,7 @@ pub use recovery::miss::{MissAnswer, MissKind, MissQuery};
 use crate::counter_slots::traffic::Traffic;
 use crate::session::{FlowCache, Lookup, SessionTable, Side, Slot, WorkerHandle};
 use crate::tables::ForwardingTables;
+use admission::placement::Placed;
 use hop_cache::HopCache;
 use packet::packet_meta::{Class, Meta};
 use rate_limit::{PrefixBudget, Rate, TokenBucket, UdpQueryBudget};
@@ -122,8 +123,8 @@ pub struct Core {
     waited_since_ns: Option<u64>,
     /// Whether a query was sent for the packets that are being released.
     was_queried: bool,
-    /// Whether the packets that are being released have waited for the choice of their backend.
-    was_placed: bool,
+    /// While packets that waited for the choice of their backend are being released, the result of that wait.
+    placed: Option<Placed>,
     /// Counts session replacements. A change invalidates the lookups already made for the current batch.
     replaced: u64,
     next_lip: usize,
@@ -182,7 +183,7 @@ impl Core {
             icmp_bucket: TokenBucket::default(),
             waited_since_ns: None,
             was_queried: false,
-            was_placed: false,
+            placed: None,
             replaced: 0,
             next_lip: 0,
             hops: HopCache::new(),

@@ -92,17 +92,28 @@ impl PrefixBudget {
         self.overall.full_at_ns.saturating_sub(now_ns) <= self.overall_rate.burst_ns / 2
     }
 
+    /// Whether at least half of the overall burst, and of the burst of the source's prefix, is still available.
+    pub fn is_half_full_for(&self, source: &Addr, now_ns: u64) -> bool {
+        let has_half = |bucket: &TokenBucket| {
+            bucket.full_at_ns.saturating_sub(now_ns) <= self.prefix_rate.burst_ns / 2
+        };
+        self.is_half_full(now_ns)
+            && self.prefixes.get(self.prefix_index(source)).is_some_and(has_half)
+    }
+
+    fn prefix_index(&self, addr: &Addr) -> usize {
+        let prefix = u128::from_be_bytes(addr.0) >> if addr.is_v4() { 8 } else { 72 };
+        self.hasher.hash_one(prefix) as usize % PREFIX_BUCKETS
+    }
+
     /// Takes a token from both the overall bucket and the bucket of the source's prefix, or from neither. If `source`
     /// is `None`, only the overall bucket applies. Callers pass `None` for packets from backends. Backends are few and
     /// trusted, and their replies cause a burst of queries when this director takes over another director's local
     /// address.
     pub fn take(&mut self, source: Option<&Addr>, now_ns: u64) -> Result<(), BudgetError> {
-        let prefix = source.and_then(|addr| {
-            let number = u128::from_be_bytes(addr.0);
-            let prefix = number >> if addr.is_v4() { 8 } else { 72 };
-            let index = self.hasher.hash_one(prefix) as usize % PREFIX_BUCKETS;
-            self.prefixes.get_mut(index)
-        });
+        let prefix = source
+            .map(|addr| self.prefix_index(addr))
+            .and_then(|index| self.prefixes.get_mut(index));
         if let Some(bucket) = &prefix
             && !bucket.has_token(&self.prefix_rate, now_ns)
         {

@@ -6,7 +6,7 @@
 //! endpoint reply. A duplicate is a second session for one connection, opened when a retransmitted SYN reaches another
 //! director.
 
-mod counting {
+pub(super) mod counting {
     #![allow(unsafe_code)] // a global allocator cannot be written without `unsafe`
 
     use std::alloc::{GlobalAlloc, Layout, System};

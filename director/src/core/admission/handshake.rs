@@ -50,9 +50,15 @@ impl Core {
             let retries = refuses_syn && self.next_attempt(ctx, &session, listener).is_some();
             return if retries { Err(Obstacle::Refused) } else { Ok(()) };
         }
-        // If the client acknowledges more than the SYN-ACK, another director has seen the handshake complete.
-        let completes =
-            || session.seq_numbers(Side::Backend).is_none_or(|(end, _)| end == segment.ack);
+        // If the client acknowledges more than the SYN-ACK, another director has seen the handshake complete. If the
+        // SYN-ACK passed through another director, the session stays half-open here after its ACK has been admitted.
+        let completes = || match session.seq_numbers(Side::Backend) {
+            Some((end, _)) => end == segment.ack,
+            None => {
+                session.mode().is_direct()
+                    || session.seq_numbers(Side::Client).is_none_or(|(_, ack)| ack == 0)
+            }
+        };
         if !(listener.has_limits || listener.limits_backends) || !completes() {
             return Ok(());
         }

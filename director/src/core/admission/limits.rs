@@ -6,20 +6,28 @@ use holdfast_schema::flow::Addr;
 use crate::core::{BatchContext, Core};
 use crate::drop_reason::DropReason;
 use crate::load::{Cell, Counted};
+use crate::session::Slot;
 use crate::tables::ListenerEntry;
 
 impl Core {
     /// The limit that refuses a new session of this client, if any. Limits per client are checked first, so that the
-    /// reason names the client that caused the load.
-    pub(super) fn limit_reached(
+    /// reason names the client that caused the load. `replaces` is the session that the new one would replace.
+    pub(in crate::core) fn limit_reached(
         &self,
         ctx: &BatchContext<'_>,
         listener: &ListenerEntry,
         client: &Addr,
+        replaces: Option<Slot>,
     ) -> Option<DropReason> {
+        // Replacing an open session leaves the number of sessions unchanged. It is a new connection unless the client
+        // merely moves away from a dead backend.
+        let open = replaces.map(|old| self.table.session(old)).filter(|old| !old.flags().closing());
+        if open.as_ref().is_some_and(|old| ctx.tables.is_dead(old.backend())) {
+            return None;
+        }
         let options = &listener.options;
         let is_spent = |cell: &Cell, per_second| !cell.has_budget(per_second, ctx.now_ns);
-        self.connection_limit_reached(listener, client).or_else(|| {
+        self.connection_limit_reached(listener, client).filter(|_| open.is_none()).or_else(|| {
             let rates = (options.max_new_connections_per_client, options.max_new_connections);
             self.reached(
                 listener,

@@ -5,4 +5,4 @@ pub(super) mod dead_backend;
 mod handshake;
 mod limits;
 pub(super) mod open_session;
-mod placement;
+pub(super) mod placement;

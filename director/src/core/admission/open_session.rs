@@ -160,15 +160,13 @@ impl Core {
         if meta.ttl <= 1 {
             return self.send_icmp_error(ctx, frame, key, IcmpError::TtlExceeded);
         }
-        // A session that replaces an open one, because its backend is dead, adds nothing to the counts.
-        let is_moved = replaces.is_some_and(|old| !self.table.session(old).flags().closing());
         if listener.has_limits
-            && !is_moved
-            && let Some(reason) = self.limit_reached(ctx, listener, &key.src)
+            && let Some(reason) = self.limit_reached(ctx, listener, &key.src, replaces)
         {
             return self.refuse(ctx, frame, key, listener, (reason, None));
         }
-        if !listener.has_backend() {
+        // A backend with weight 0 still serves the clients that are bound to it.
+        if !listener.has_backend() && listener.affinity.is_none() {
             return self.refuse(ctx, frame, key, listener, (DropReason::NoBackend, None));
         }
         match self.place(ctx, frame, (key, meta, segment), listener, replaces) {

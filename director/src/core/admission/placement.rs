@@ -8,8 +8,9 @@
 //! - **A client without a persistence binding.** Its simultaneous connections may reach several directors. Each sends a
 //!   *claim* to the one director that arbitrates for this client, and the first claim wins.
 //!
-//! If no query is possible, a hash decides, so that the directors still agree.
+//! If no query is possible or no answer arrives, a hash decides, so that directors in that state still agree.
 
+use holdfast_schema::cluster::BackendId;
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::persistence::Evidence;
 use holdfast_schema::session::ForwardingMode;
@@ -24,6 +25,17 @@ use crate::core::{BatchContext, Core, Release};
 use crate::persistence::{Claim, Locked, Use};
 use crate::session::Slot;
 use crate::tables::{Affinity, Bound, ListenerEntry};
+
+/// The result of waiting for the choice of a backend.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::core) enum Placed {
+    /// The other directors have answered, and any session or binding that they have is now known locally.
+    Answered,
+    /// Another director has sent the SYN to this backend, but its session could not be installed.
+    On(BackendId),
+    /// The query timed out or was inconclusive.
+    Unanswered,
+}
 
 impl Core {
     /// Returns the method for choosing the session's backend, or the packet's verdict if the packet has to wait.
@@ -45,10 +57,14 @@ impl Core {
             };
         }
         let must_agree = key.protocol == Protocol::Tcp && listener.mode != ForwardingMode::FullNat;
-        if !(must_agree && listener.choice_varies) || self.was_placed {
+        if let Some(Placed::On(backend)) = self.placed {
+            return Ok(Method::Bound(backend, hash(ctx.tables, listener, key)));
+        }
+        if !(must_agree && listener.choice_varies) || self.placed == Some(Placed::Answered) {
             return Ok(Method::of(ctx.tables, listener, key));
         }
-        if !self.may_query(ctx, key)
+        if self.placed.is_some()
+            || !self.may_query(ctx, key)
             || !self.wait_for_placement(ctx, frame, key, MissKind::Syn(segment.seq))
         {
             self.counters.add(Count::PlacedUnqueried, 1);
@@ -75,7 +91,7 @@ impl Core {
         let resolve = |backend| tables.resolve_binding(listener, backend);
         match bindings.try_get(&client, ctx.now_ms)?.map(|binding| resolve(binding.backend)) {
             Some(Bound::To(backend)) => {
-                self.counters.add(Count::PersistenceHits, u64::from(!self.was_placed));
+                self.counters.add(Count::PersistenceHits, u64::from(self.placed.is_none()));
                 return Ok(Some(Method::Bound(backend, hash)));
             }
             Some(Bound::Elsewhere) => return Ok(Some(Method::Hash(hash))),
@@ -86,7 +102,8 @@ impl Core {
                 Chooser { tables, load: core.table.load(), listener, key, excluded: &|_| false };
             chooser.choose(method).ok().map(|backend| backend.id)
         };
-        if !self.was_placed
+        if self.placed.is_none()
+            && listener.has_backend()
             && self.may_query(ctx, key)
             && let Some(proposal) = choose(self, Method::of(tables, listener, key))
             && self.wait_for_placement(ctx, frame, key, MissKind::Claim(proposal))
@@ -119,7 +136,7 @@ impl Core {
         match self.room.kind_of(key) {
             Some(kind) => kind.is_placement(),
             None => {
-                self.budget.is_half_full(ctx.now_ns)
+                self.budget.is_half_full_for(&key.src, ctx.now_ns)
                     && self.budget.take(Some(&key.src), ctx.now_ns).is_ok()
             }
         }
@@ -149,24 +166,32 @@ impl Core {
         answer: Option<&MissAnswer>,
         release: &mut Release<'_>,
     ) {
-        match answer {
+        self.placed = Some(match answer {
             // A session with another initial sequence number belongs to an earlier connection from the same port.
             Some(MissAnswer::Found { record, .. })
                 if kind == MissKind::Syn(record.incarnation.isn) =>
             {
                 self.counters.add(Count::AnswersFound, 1);
-                self.table.learn(record, ctx.now_ms);
+                let is_known = self.table.learn(record, ctx.now_ms);
+                if is_known || ctx.tables.is_dead(record.backend) {
+                    Placed::Answered
+                } else {
+                    Placed::On(record.backend)
+                }
             }
             Some(MissAnswer::Found { .. } | MissAnswer::Denied { .. }) => {
-                self.counters.add(Count::AnswersDenied, 1)
+                self.counters.add(Count::AnswersDenied, 1);
+                Placed::Answered
             }
-            Some(MissAnswer::Unknown { .. }) => self.counters.add(Count::AnswersUnknown, 1),
-            None => {}
-        }
-        self.was_placed = true;
+            Some(MissAnswer::Unknown { .. }) => {
+                self.counters.add(Count::AnswersUnknown, 1);
+                Placed::Unanswered
+            }
+            None => Placed::Unanswered,
+        });
         // Any query for the session of a UDP flow came before the claim, and must not be repeated.
         self.release(ctx, key, key.protocol == Protocol::Udp, release);
-        self.was_placed = false;
+        self.placed = None;
     }
 
     /// Reports that a session confirms its client's binding, if the listener has persistence.

@@ -75,8 +75,7 @@ impl Core {
                 (Content::Transport(_), Protocol::Udp) => {
                     // If the listener's sessions are never replicated, other directors never learn of them, so a query
                     // would be useless.
-                    let may_exist =
-                        self.query_udp || listener.choice_varies && listener.affinity.is_none();
+                    let may_exist = self.query_udp || self.needs_udp_session(ctx, key, listener);
                     let should_query = may_exist
                         && listener.replicate_after != ReplicateAfter::Never
                         || listener.new_udp == NewUdp::Ask;
@@ -104,6 +103,18 @@ impl Core {
         } else {
             self.drop(DropReason::NotOurs)
         }
+    }
+
+    /// Whether a UDP flow that has a session on another director would be harmed if it were treated as new: it could
+    /// get another backend, or be refused by a limit.
+    fn needs_udp_session(
+        &self,
+        ctx: &BatchContext<'_>,
+        key: &FlowKey,
+        listener: &ListenerEntry,
+    ) -> bool {
+        listener.choice_varies && listener.affinity.is_none()
+            || listener.has_limits && self.limit_reached(ctx, listener, &key.src, None).is_some()
     }
 
     #[allow(clippy::too_many_arguments)] // all arguments describe one packet
@@ -189,7 +200,8 @@ impl Core {
     ) -> Verdict {
         let query_allowed = listener.new_udp == NewUdp::Ask
             || self.room.contains(key)
-            || listener.choice_varies && self.budget.is_half_full(ctx.now_ns)
+            || self.needs_udp_session(ctx, key, listener)
+                && self.budget.is_half_full_for(&key.src, ctx.now_ns)
             || self.udp_budget.allows(listener.id, ctx.now_ns);
         if query_allowed && self.charge_query(ctx, key).is_ok() {
             match self.try_park(ctx, frame, key, meta, WaitFor::Answer) {

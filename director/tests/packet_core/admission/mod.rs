@@ -1,0 +1,10 @@
+//! Tests how the packet core admits a new session and chooses its backend.
+
+mod director;
+mod groups;
+mod limits;
+mod persistence;
+mod ports;
+mod retries;
+mod schedulers;
+mod split_syn;

@@ -1,0 +1,100 @@
+//! Tests that a SYN which a backend refuses is sent to another backend.
+
+use std::collections::BTreeSet;
+
+use super::director::*;
+use crate::dual_stack::read;
+
+fn retrying(backends: usize, retries: u8) -> Director {
+    Director::new((FullNat, Tcp), &vec![1; backends], |o| o.retries = retries)
+}
+
+/// Answers a forwarded SYN with a reset, as a closed port does.
+fn refuse(director: &mut Director, (_, syn): &Output) -> Output {
+    let syn = read(syn);
+    director.send(&Packet::tcp(v4(syn.dst), v4(syn.src), RST | ACK, 0, syn.tcp.1 + 1))
+}
+
+#[test]
+fn retried_syn_keeps_options_and_connects() {
+    let (mut director, from) = (retrying(2, 1), client(1, 2_000));
+    let options = vec![2, 4, 5, 180, 1, 3, 3, 7];
+    let syn =
+        Packet { l4: L4::Tcp { flags: SYN, seq: ISN, ack: 0, options }, ..director.syn(from) };
+    let first = director.send(&syn);
+    let second = refuse(&mut director, &first);
+    let backend = 3 - destination(&first).unwrap();
+    let (src, dst) = verified_endpoints(&second.1);
+    let expected = Packet { dst_mac: [2, 0, 0, 0, 1, backend], ..syn.forwarded(src, dst) };
+    assert_eq!(second.1, expected.bytes());
+    assert_eq!(refuse(&mut director, &first).0, Verdict::Drop(DropReason::ReplyDenied));
+    assert_eq!(director.complete(from), Ok(backend));
+    assert_eq!(director.count(Count::SynsRetried), 1);
+}
+
+#[test]
+fn client_is_reset_after_last_retry_or_backend() {
+    use Scheduler::*;
+    for (backends, retries, attempts) in [(5, 0, 1), (5, 1, 2), (5, 3, 4), (2, 3, 2), (1, 3, 1)] {
+        for scheduler in [Maglev, SourceHash, RoundRobin, LeastConnections] {
+            let (mut director, from) = (retrying(backends, retries), client(1, 2_000));
+            director.set_options(|o| o.scheduler = scheduler);
+            let (mut output, mut tried) = (director.send(&director.syn(from)), BTreeSet::new());
+            for _ in 0..attempts {
+                assert!(
+                    tried.insert(destination(&output).unwrap()),
+                    "{scheduler:?} repeats a backend"
+                );
+                output = refuse(&mut director, &output);
+            }
+            let reset = read(&output.1);
+            assert_eq!((reset.dst, reset.tcp), (from.into(), (RST | ACK, 0, ISN + 1)));
+        }
+    }
+}
+
+#[test]
+fn retry_passes_client_address_once() {
+    for method in [ClientAddress::Toa, ClientAddress::ProxyV2] {
+        let mut director = retrying(2, 1);
+        director.set_options(|o| o.client_address = method);
+        let first = director.send(&director.syn(client(1, 2_000)));
+        let second = refuse(&mut director, &first);
+        assert_eq!(destination(&second).unwrap(), 3 - destination(&first).unwrap());
+        assert_eq!((read(&second.1).tcp, &second.1[54..]), (read(&first.1).tcp, &first.1[54..]));
+    }
+}
+
+#[test]
+fn other_resets_cause_no_retry() {
+    let (mut director, from) = (retrying(2, 1), client(1, 2_000));
+    let backend = director.open(from);
+    let reply = director.reply(from, RST | ACK);
+    director.send(&Packet::tcp(reply.src, reply.dst, RST | ACK, 7, ISN + 5_000));
+    director.send(&director.reply(from, SYN | ACK));
+    director.send(&Packet::tcp(reply.src, reply.dst, RST | ACK, BACKEND_ISN + 1, ISN + 1));
+    assert_eq!(director.count(Count::SynsRetried), 0);
+    assert_eq!(Ok(director.session(from).backend.0 as u8), backend);
+}
+
+#[test]
+fn retry_is_not_charged_to_rate_limit() {
+    let mut director = retrying(2, 1);
+    director.set_options(|o| o.max_new_connections = Some(2));
+    for host in 0..2 {
+        let first = director.send(&director.syn(client(host, 2_000)));
+        destination(&refuse(&mut director, &first)).unwrap();
+    }
+    assert_eq!(director.count(Count::SynsRetried), 2);
+}
+
+#[test]
+fn new_client_is_bound_to_accepting_backend() {
+    let (mut director, from) = (retrying(3, 1), client(1, 2_000));
+    director.set_options(|o| o.persistence_ms = Some(60_000));
+    let first = director.send(&director.syn(from));
+    let backend = destination(&refuse(&mut director, &first));
+    assert_eq!(director.complete(from), backend);
+    director.lab.tables.confirm_bindings(director.now_ms(), 10, drop);
+    assert_eq!(director.open(client(1, 2_001)), backend);
+}
