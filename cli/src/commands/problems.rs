@@ -54,7 +54,7 @@ pub fn service_problems(cluster: &ClusterStatus) -> Option<Vec<String>> {
 }
 
 /// Lists warnings about two kinds of backend: unhealthy backends whose listeners can still use other backends, and
-/// healthy backends that report a problem.
+/// other backends that have a problem, such as a check that cannot run.
 pub fn backend_warnings(cluster: &ClusterStatus) -> Vec<String> {
     let listeners = cluster.listeners.as_deref().unwrap_or_default();
     let has_listener_problem =
@@ -72,10 +72,10 @@ pub fn backend_warnings(cluster: &ClusterStatus) -> Vec<String> {
         warnings.truncate(MAX_BACKEND_WARNINGS);
         warnings.push(format!("{more} more backends are unhealthy: `holdfast backend list`"));
     }
-    let healthy = cluster.backends.iter().filter(|b| b.healthy == Some(true) && !b.draining);
+    let others = cluster.backends.iter().filter(|b| b.healthy != Some(false) && !b.draining);
     let describe_problem =
         |b: &BackendStatus| Some(format!("backend {}/{}: {}", b.group, b.name, b.reason.as_ref()?));
-    warnings.extend(healthy.filter_map(describe_problem).take(MAX_BACKEND_WARNINGS));
+    warnings.extend(others.filter_map(describe_problem).take(MAX_BACKEND_WARNINGS));
     if cluster.leader.is_none() && !cluster.backends.is_empty() {
         warnings.push(STALE_HEALTH_MESSAGE.to_owned());
     }

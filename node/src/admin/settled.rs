@@ -28,7 +28,8 @@ pub fn unsettled_reasons(
     );
     reasons.extend(raft_problems(nodes, groups));
     reasons.extend(describe_planned_changes(nodes, planned));
-    match backends.iter().filter(|b| b.healthy.is_none()).count() {
+    // A backend of unknown health has a reason only if it cannot be checked. Waiting would not change that.
+    match backends.iter().filter(|b| b.healthy.is_none() && b.reason.is_none()).count() {
         0 => {}
         1 => reasons.push("1 backend has not been checked yet".to_owned()),
         n => reasons.push(format!("{n} backends have not been checked yet")),

@@ -26,6 +26,8 @@ impl LocalHealth {
         match (healthy, &self.reason) {
             (Some(true), Some(reason)) => Some(format!("the last check failed: {reason}")),
             (Some(true), None) => self.warning.clone(),
+            // The result exists, but the leader has not published it yet.
+            (None, _) if self.healthy.is_some() => None,
             (_, reason) => reason.clone(),
         }
     }

@@ -8,15 +8,18 @@ mod servers;
 use std::fs;
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use holdfast_tests::service::counter_value;
-use holdfast_tests::{Background, Director, Lab, binary, eventually, in_netns, script, temp_dir};
+use holdfast_tests::{
+    Background, Director, Lab, binary, eventually, in_netns, run, script, temp_dir,
+};
 
 use self::servers::{Machine, create_databases};
 
-const TIMEOUT: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The name, the backend's address and the check of each group. `ADDR` stands for the backend machine.
 const GROUPS: [(&str, &str, &str); 15] = [
@@ -149,14 +152,17 @@ fn real_servers_pass_and_fail_their_checks() -> Result<()> {
     // A missing program is shown, and does not keep the director from becoming ready.
     expect(None, &[("missing", "programs/later: No such file")])?;
     lab.wait_until_settled(&director, TIMEOUT)?;
+    let mut status = Command::new(binary("holdfast"));
+    let shown = run(status.args(["--socket", &director.admin_socket, "status"]), TIMEOUT)?;
+    ensure!((shown.stdout + &shown.stderr).contains("backend missing/b: cannot use"), "no warning");
     let metric = |name| counter_value(&lab, &director.netns, &director.metrics, name);
     assert_eq!((metric("holdfast_uncheckable_backends ")?, metric("holdfast_ready ")?), (1, 1));
     script(&programs.join("later"), "#!/bin/sh\n")?;
 
     // MariaDB must not block the director, although no login succeeds.
-    expect(Some(false), &[("mysql-login", "MySQL error 1045")])?;
+    expect(Some(false), &[("mysql-login", "Access denied for user 'probe'")])?;
     eventually("MariaDB refuses many logins", TIMEOUT, || {
-        let row = machine.sql("SHOW GLOBAL STATUS LIKE 'Access_denied_errors'")?;
+        let row = machine.sql("SHOW GLOBAL STATUS LIKE 'Aborted_connects'")?;
         ensure!(row.split_whitespace().last().unwrap_or_default().parse::<u32>()? > 6, "{row}");
         Ok(())
     })?;
