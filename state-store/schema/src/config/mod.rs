@@ -9,6 +9,7 @@ mod backend;
 mod cluster_file;
 mod discovery;
 mod discovery_rules;
+mod dnat_ports;
 mod duration;
 mod encoding;
 mod error;
