@@ -356,7 +356,7 @@ impl ForwardingTables {
         self.syn_copies.as_deref()
     }
 
-    /// Chooses the backend for a new session by the hash of its flow. Returns `None` if the group has no eligible backend.
+    /// Chooses the backend for a new session by the hash of its flow. Returns `None` if no backend is eligible.
     pub fn schedule(
         &self,
         listener: &ListenerEntry,
