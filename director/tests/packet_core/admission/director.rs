@@ -173,7 +173,7 @@ impl Director {
     pub fn add_backend(&mut self, weight: u16) {
         let number = self.cluster.next.backend as u8;
         self.cluster.next.backend += 1;
-        let spec = BackendSpec::new(&number.to_string(), at(backend_ip(number), WEB).into());
+        let spec = BackendSpec::new(number.to_string(), at(backend_ip(number), WEB).into());
         let backend = Backend { id: backend_id(number), spec: BackendSpec { weight, ..spec } };
         self.group().backends.insert(number.to_string(), backend);
         self.install();
