@@ -30,6 +30,8 @@ lab|nginx-light|nginx|serves the bulk downloads of the lab
 watch|prometheus|prometheus|shows a lab in dashboards
 test|bind9-dnsutils|dig|queries a name server behind the load balancer in the tests
 test|dnsmasq-base|dnsmasq|is the name server in the tests
+test|etcd-server|etcd|is a source of discovered backends in the tests
+test|etcd-client|etcdctl|writes to etcd in the tests
 test|haproxy|haproxy|is a server that receives client addresses in the tests, and a baseline in the benchmarks
 test|redis-server|redis-server|is a backend in the tests of health checks
 test|postgresql|/usr/lib/postgresql/*/bin/postgres|is a backend in the tests of health checks

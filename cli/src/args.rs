@@ -8,6 +8,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use holdfast_schema::admin::{Endpoint, SESSION_STATES};
 
+use crate::commands::discovery::DiscoveryCommand;
 use crate::flags::{self, Flags, Unset};
 use crate::values;
 
@@ -57,6 +58,9 @@ pub enum Command {
     /// Backends: list, add, set, drain, undrain, remove
     #[command(subcommand)]
     Backend(BackendCommand),
+    /// Sources of discovered backends (DNS, etcd, files): list, add, set, remove
+    #[command(subcommand)]
+    Discovery(DiscoveryCommand),
     /// Replace the cluster's configuration with a cluster file
     ///
     /// Shows the changes first, and asks for confirmation if run at a terminal. Anything that is not in the file is
@@ -343,7 +347,7 @@ pub struct BackendId {
     #[arg(value_parser = values::name)]
     pub group: String,
     /// The backend's name
-    #[arg(value_parser = values::name)]
+    #[arg(value_parser = values::declared_backend)]
     pub name: String,
 }
 
@@ -446,6 +450,6 @@ pub struct SessionFilter {
 fn backend_path(text: &str) -> Result<String, String> {
     let (group, name) = text.split_once('/').ok_or("write it as GROUP/NAME")?;
     values::name(group)?;
-    values::name(name)?;
+    values::name(holdfast_schema::cluster::source_of(name).unwrap_or(name))?;
     Ok(text.to_owned())
 }

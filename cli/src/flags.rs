@@ -9,8 +9,8 @@ use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use holdfast_schema::config::keys::{Key, Kind, Presence};
 use holdfast_schema::config::{
-    BackendSpec, Fields, GroupSpec, HealthSpec, ListenerSpec, Settings, Value, closest, decode,
-    limits,
+    BackendSpec, DiscoverySpec, Fields, GroupSpec, HealthSpec, ListenerSpec, Settings, Value,
+    closest, decode, limits,
 };
 
 use crate::failure::Failure;
@@ -51,6 +51,13 @@ flag_sets! {
     ChangedListener: ListenerSpec { const EXCLUDED: &[&str] = &["name", "protocol"]; }
     /// The flags for a group's own keys.
     Group: GroupSpec { const EXCLUDED: &[&str] = &["name"]; }
+    /// The flags of `discovery add`.
+    NewSource: DiscoverySpec {
+        const EXCLUDED: &[&str] = &["name"];
+        const CREATES: bool = true;
+    }
+    /// The flags of `discovery set`.
+    ChangedSource: DiscoverySpec { const EXCLUDED: &[&str] = &["name"]; }
     /// The flags for a health check, or for a backend's overrides of it.
     Health: HealthSpec { const EXCLUDED: &[&str] = &[]; }
     /// The flags for a backend's own keys.

@@ -2,11 +2,23 @@
 
 use std::net::SocketAddr;
 
+use holdfast_schema::cluster::source_of;
 use holdfast_schema::config::{DurationError, check_name, parse_endpoint, parse_millis};
 
 /// Parses a name. The same rules apply to all names in Holdfast.
 pub fn name(text: &str) -> Result<String, String> {
     check_name(text).map(|()| text.to_owned())
+}
+
+/// Parses the name of a backend that a command changes. A discovered backend can be changed only through its source.
+pub fn declared_backend(text: &str) -> Result<String, String> {
+    match source_of(text).filter(|source| check_name(source).is_ok()) {
+        Some(source) => Err(format!(
+            "this backend is discovered; to drain and remove it, delete its address from source \"{source}\", or \
+             change all the source's backends with `holdfast discovery set GROUP {source}`"
+        )),
+        None => name(text),
+    }
 }
 
 /// Parses an address with an optional port, with the same error hints as in configuration files.

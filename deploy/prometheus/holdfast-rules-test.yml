@@ -259,6 +259,19 @@ tests:
           - { labels: '{alertname="HoldfastSourceFilter", severity="warning", instance="d1"}', value: 1 }
       - { expr: *firing, eval_time: 4m }
 
+  - name: HoldfastDiscoveryFailing
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_cluster_info{job="holdfast", instance="d1", cluster_id="a"}', values: '1x30' }
+      # The first failure is too short for the alert.
+      - { series: 'holdfast_discovery_failing{job="holdfast", instance="d1", group="web", source="app"}', values: '0x5 1x2 0x3 1x20' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 2m }
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{alertname="HoldfastDiscoveryFailing", severity="warning", cluster_id="a"}', value: 1 }
+
   - name: HoldfastPeerUnreachable
     interval: 15s
     input_series:
@@ -357,6 +370,17 @@ tests:
       # At first the tables differ because the revisions differ.
       - { series: 'holdfast_config_revision{job="holdfast", instance="d2"}', values: '3x8 4x12 3x28' }
       - { series: 'holdfast_health_version{job="holdfast", instance="d2"}', values: '5x50' }
+      # The tables of a third cluster differ because one director has newer discovered backends.
+      - { series: 'holdfast_cluster_info{job="holdfast", instance="y1", cluster_id="c"}', values: '1x50' }
+      - { series: 'holdfast_table_hash{job="holdfast", instance="y1"}', values: '1x50' }
+      - { series: 'holdfast_config_revision{job="holdfast", instance="y1"}', values: '3x50' }
+      - { series: 'holdfast_health_version{job="holdfast", instance="y1"}', values: '5x50' }
+      - { series: 'holdfast_discovery_version{job="holdfast", instance="y1"}', values: '1+1x50' }
+      - { series: 'holdfast_cluster_info{job="holdfast", instance="y2", cluster_id="c"}', values: '1x50' }
+      - { series: 'holdfast_table_hash{job="holdfast", instance="y2"}', values: '2x50' }
+      - { series: 'holdfast_config_revision{job="holdfast", instance="y2"}', values: '3x50' }
+      - { series: 'holdfast_health_version{job="holdfast", instance="y2"}', values: '5x50' }
+      - { series: 'holdfast_discovery_version{job="holdfast", instance="y2"}', values: '2+1x50' }
       # Another cluster at the same revision has tables of its own.
       - { series: 'holdfast_cluster_info{job="holdfast", instance="x1", cluster_id="b"}', values: '1x50' }
       - { series: 'holdfast_table_hash{job="holdfast", instance="x1"}', values: '9x50' }

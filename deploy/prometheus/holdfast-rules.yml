@@ -80,6 +80,17 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot run the health check of some backends; `holdfast backend list` on that director shows the cause."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastcheckcannotrun
+      - alert: HoldfastDiscoveryFailing
+        expr: |
+          max by (cluster_id, group, source) (
+            holdfast_discovery_failing * on (job, instance) group_left (cluster_id) holdfast_cluster_info
+          ) == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Discovery source {{ $labels.source }} of group {{ $labels.group }} fails or lists no backends, so its backends may be out of date; `holdfast discovery list` shows the reason."
+          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastdiscoveryfailing
       - alert: HoldfastPeerUnreachable
         expr: holdfast_peer_up == 0 unless holdfast_peer_drained == 1
         for: 1m
@@ -142,6 +153,8 @@ groups:
             == min by (cluster_id) (holdfast_config_revision * on (job, instance) group_left (cluster_id) holdfast_cluster_info)
           and max by (cluster_id) (holdfast_health_version * on (job, instance) group_left (cluster_id) holdfast_cluster_info)
             == min by (cluster_id) (holdfast_health_version * on (job, instance) group_left (cluster_id) holdfast_cluster_info)
+          unless max by (cluster_id) (holdfast_discovery_version * on (job, instance) group_left (cluster_id) holdfast_cluster_info)
+            != min by (cluster_id) (holdfast_discovery_version * on (job, instance) group_left (cluster_id) holdfast_cluster_info)
         for: 30s
         labels:
           severity: warning

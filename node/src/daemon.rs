@@ -176,6 +176,7 @@ async fn prepare(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Arc<Node
         network,
         health: Health::new(),
         summaries: Summaries::default(),
+        discovery_version: AtomicU64::new(0),
         announced: Mutex::new(Arc::new(AnnouncerStatus {
             not_ready: vec!["just started".to_owned()],
             stage: "down".to_owned(),
@@ -235,6 +236,7 @@ async fn start_services(
     essential(node, "the summary broadcaster", fail).spawn(summary::run(node.clone()));
     essential(node, "the planned-change monitor", fail).spawn(planned::run(node.clone()));
     essential(node, "the LIP quarantine task", fail).spawn(quarantine::run(node.clone()));
+    essential(node, "the discovery task", fail).spawn(crate::discovery::run(node.clone()));
     essential(node, "the format monitor", fail).spawn(format::run(node.clone()));
     tokio::spawn(saved_cluster::run(node.clone()));
     tokio::spawn(readiness::watch_rules(node.clone()));

@@ -13,6 +13,7 @@ pub mod certificates;
 pub mod clock;
 pub mod control;
 pub mod daemon;
+pub mod discovery;
 pub mod essential;
 pub mod facts;
 pub mod fd_store;

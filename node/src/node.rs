@@ -101,6 +101,8 @@ pub struct Node {
     pub format_hold: FormatHold,
     /// The latest status messages from the other directors.
     pub summaries: Summaries,
+    /// The version of the discovered backends in the installed forwarding tables.
+    pub discovery_version: AtomicU64,
     /// The status that the announcer last published.
     pub announced: Mutex<Arc<AnnouncerStatus>>,
     /// The exchange of session counts with the other directors.

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use holdfast_schema::config::keys::KEY_LEVEL;
@@ -34,6 +35,7 @@ pub fn build(node: &Node) -> Summary {
             .map_or_else(BTreeSet::new, |c| (*node.health.healthy_vips(&c)).clone()),
         revision: tables.as_ref().map_or(0, |t| t.revision),
         health_version: tables.as_ref().map_or(0, |t| t.health_version),
+        discovery_version: node.discovery_version.load(Ordering::Acquire),
         table_hash: tables.as_ref().map_or(0, |t| t.hash),
         caught_up: node.store.caught_up().is_ok(),
         reads: Format::NEWEST,

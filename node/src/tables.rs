@@ -140,7 +140,9 @@ async fn install(
         );
         node.counters.tables_installed.fetch_add(1, Ordering::Relaxed);
         let revision = tables.revision;
-        match forwarder.install(Arc::new(tables)) {
+        let installed = forwarder.install(Arc::new(tables));
+        node.discovery_version.store(cluster.discovery.version, Ordering::Release);
+        match installed {
             Ok(()) => {
                 if revision != previous.revision {
                     tracing::info!(revision, "forwarding with a new configuration");

@@ -174,6 +174,7 @@ fn node_file(plan: &Plan, machine: Machine) -> String {
     }
     if plan.older_bin_dir.is_none() {
         newer_keys += &format!("backends-address = \"{addr}:{BACKENDS_PORT}\"\n");
+        newer_keys += &format!("discovery-dir = \"{}\"\n", path("discovery"));
     }
     format!(
         "kind = \"node\"\n\

@@ -95,7 +95,8 @@ async fn list(context: &Context) -> Result<(), Failure> {
             let users: Vec<&str> = users.map(|l| l.name.as_str()).collect();
             table.row([
                 group.name.clone(),
-                group.backends.len().to_string(),
+                group.backends.len().to_string()
+                    + if group.discovery.is_empty() { "" } else { " + discovered" },
                 health_text(&group.health),
                 users.join(" "),
             ]);

@@ -4,6 +4,7 @@ mod apply;
 mod backend;
 mod cluster;
 mod config;
+pub mod discovery;
 mod drain;
 mod group;
 mod listener;
@@ -49,6 +50,7 @@ pub async fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Listener(command) => listener::run(&context, command).await,
         Command::Group(command) => group::run(&context, command).await,
         Command::Backend(command) => backend::run(&context, command).await,
+        Command::Discovery(command) => discovery::run(&context, command).await,
         Command::Apply(args) => apply::run(&context, args).await,
         Command::Config(command) => config::run(&context, command).await,
         Command::Session(command) => session::run(&context, command).await,

@@ -9,6 +9,7 @@ use holdfast_schema::admin::{
     Outage, RaftGroupStatus, Status,
 };
 use holdfast_schema::cluster::MemberState;
+use holdfast_schema::cluster::source_of;
 
 use super::{Context, node, problems};
 use crate::args::StatusArgs;
@@ -242,11 +243,12 @@ pub fn backends<'b>(backends: impl Iterator<Item = &'b BackendStatus>) -> String
             None => "unknown",
         };
         let drains = if backend.draining { ", draining" } else { "" };
+        let origin = source_of(&backend.name).map_or("", |_| ", discovered");
         table.row([
             format!("{}/{}", backend.group, backend.name),
             backend.address.to_string(),
             backend.weight.to_string(),
-            format!("{health}{drains}"),
+            format!("{health}{drains}{origin}"),
             backend.reason.clone().unwrap_or_default(),
         ]);
     }

@@ -2,6 +2,7 @@
 //!
 //! Some options require a minimum format. The format is the version of the data that directors store and exchange.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use axum::Json;
@@ -11,7 +12,7 @@ use axum::extract::rejection::BytesRejection;
 use holdfast_schema::admin::{
     ChangeResponse, ConfigChange, ConfigDocument, ErrorCode, SessionCount,
 };
-use holdfast_schema::cluster::{ClusterState, ControlCommand, RequestId};
+use holdfast_schema::cluster::{ClusterState, ControlCommand, RequestId, source_of};
 use holdfast_schema::config::keys::KEY_LEVEL;
 use holdfast_schema::config::{ClusterSpec, ListenerSpec, validate};
 use holdfast_schema::format::Format;
@@ -27,6 +28,7 @@ use super::omitted_keys::SubmittedChange;
 use super::quorum;
 use super::server::Api;
 use super::tunnel_mtu;
+use crate::discovery::report::with_discovered;
 use crate::format;
 use crate::node::Node;
 use crate::peers::ResourceSet;
@@ -73,7 +75,9 @@ pub async fn check(
 pub fn tunnel_mtu_problems(node: &Node, spec: &ClusterSpec) -> Vec<String> {
     let Some(forwarder) = node.forwarder.get() else { return Vec::new() };
     let tables = forwarder.tables();
-    tunnel_mtu::problems(spec, |to| tables.next_hop(&to.into()).map(|hop| hop.mtu))
+    let spec =
+        node.cluster().map_or(Cow::Borrowed(spec), |cluster| with_discovered(&cluster, spec));
+    tunnel_mtu::problems(&spec, |to| tables.next_hop(&to.into()).map(|hop| hop.mtu))
 }
 
 fn command(change: ConfigChange) -> ControlCommand {
@@ -185,6 +189,12 @@ fn removed(cluster: &ClusterState, spec: &ClusterSpec) -> ResourceSet {
     for (name, group) in &cluster.groups {
         let new = spec.groups.iter().find(|s| s.name == *name);
         for (name, backend) in &group.backends {
+            if let Some(source) = source_of(name) {
+                if !new.is_some_and(|n| n.discovery.iter().any(|s| s.name == source)) {
+                    removed_items.backends.insert(backend.id);
+                }
+                continue;
+            }
             let kept = new.and_then(|n| n.backends.iter().find(|s| s.name == *name));
             // A backend whose address changes counts as a different backend, even if it keeps its name.
             if kept.is_none_or(|s| s.address != backend.spec.address) {
@@ -211,13 +221,22 @@ async fn ensure_removed_items_unused(
     })
 }
 
-/// Returns an explanation for each listener that counts as removed although it is still in the configuration.
+/// Returns an explanation for each listener that counts as removed although it is still in the configuration,
+/// and one for removed discovery sources.
 fn explanations(cluster: &ClusterState, spec: &ClusterSpec) -> Vec<String> {
     let explain = |new: &ListenerSpec| {
         let reason = breaks_sessions(&cluster.listeners.get(&new.name)?.spec, new)?;
         Some(format!(". Listener {} counts as removed: {reason}", new.name))
     };
-    spec.listeners.iter().filter_map(explain).collect()
+    let mut all: Vec<String> = spec.listeners.iter().filter_map(explain).collect();
+    let sources = |spec: &ClusterSpec| spec.groups.iter().map(|g| g.discovery.len()).sum::<usize>();
+    if sources(spec) < sources(&cluster.spec) {
+        all.push(
+            ". `holdfast discovery set GROUP NAME --drain` drains the backends of a source"
+                .to_owned(),
+        );
+    }
+    all
 }
 
 /// Succeeds only if every director reported zero sessions. A director that does not respond may have

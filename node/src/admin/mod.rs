@@ -4,6 +4,7 @@
 mod backup;
 mod cluster;
 mod config;
+mod discovery;
 pub mod error;
 pub mod key_support;
 mod omitted_keys;

@@ -57,6 +57,7 @@ pub fn router(node: Arc<Node>) -> Router {
         .route("/v1/nodes/{name}/drain", post(cluster::drain).get(cluster::drain_status))
         .route("/v1/nodes/{name}/undrain", post(cluster::undrain))
         .route("/v1/nodes/{name}", delete(cluster::remove))
+        .route("/v1/discovery", get(super::discovery::list))
         .route("/v1/config", get(config::read).put(config::change))
         .route("/v1/config/check", post(config::check))
         .route("/v1/sessions", get(sessions::list))

@@ -56,6 +56,7 @@ fn build_status(node: &Node) -> Status {
         table.and_then(|t| half_open_warning(t.half_open, t.max_half_open, t.half_open_evicted)),
     );
     warnings.extend(node.cluster().iter().flat_map(|c| config::tunnel_mtu_problems(node, &c.spec)));
+    warnings.extend(node.cluster().iter().flat_map(|c| crate::discovery::report::warnings(c)));
     let eviction_reason = node.store.eviction_reason();
     let not_ready = match node.store.phase() {
         Phase::Waiting => {
@@ -212,7 +213,8 @@ fn cluster_status(node: &Node, cluster: &ClusterState, outages: Vec<Outage>) -> 
 }
 
 /// Describes the directors whose forwarding tables differ from this director's tables, although both were built from
-/// the same configuration revision and health version. Such a difference indicates a bug or a memory error.
+/// the same configuration revision, health version and discovered backends. Such a difference indicates a bug or a
+/// memory error.
 fn differing_tables(
     node: &Node,
     nodes: &[NodeStatus],
@@ -222,6 +224,7 @@ fn differing_tables(
     let differs = |n: &&NodeStatus| {
         summaries.get(&DirectorId(n.id)).is_some_and(|s| {
             (s.revision, s.health_version) == (own_summary.revision, own_summary.health_version)
+                && s.discovery_version == own_summary.discovery_version
                 && s.table_hash != own_summary.table_hash
         })
     };

@@ -287,6 +287,9 @@ fn tables(forwarder: &Forwarder, out: &mut Scrape) {
 fn cluster(node: &Node, out: &mut Scrape) {
     let Some(cluster) = node.cluster() else { return };
     out.flag("holdfast_cluster_info", &[&cluster.cluster_id], true);
+    let discovery_version = node.discovery_version.load(std::sync::atomic::Ordering::Acquire);
+    out.count("holdfast_discovery_version", &[], discovery_version);
+    crate::discovery::report::collect(&cluster, out);
     out.count("holdfast_planned_changes", &[], cluster.planned.len() as u64);
     for member in cluster.members.values() {
         let drained = matches!(member.state, MemberState::Draining | MemberState::Drained);

@@ -321,11 +321,30 @@ const FIXED: &[(&str, Kind, &[&str], &str)] = &[
         "holdfast_table_hash",
         Gauge,
         &[],
-        "Hash of the forwarding tables (48 bits). It must be equal on directors with the same revision and health \
-         version.",
+        "Hash of the forwarding tables (48 bits). It must be equal on directors with the same revision, health \
+         version and discovery version.",
     ),
     ("holdfast_config_revision", Gauge, &[], "Configuration revision of the forwarding tables."),
     ("holdfast_health_version", Gauge, &[], "Health version of the forwarding tables."),
+    (
+        "holdfast_discovery_version",
+        Gauge,
+        &[],
+        "Version of the discovered backends in the forwarding tables.",
+    ),
+    (
+        "holdfast_discovery_failing",
+        Gauge,
+        &["group", "source"],
+        "Whether the last query of the discovery source failed or returned no usable address.",
+    ),
+    (
+        "holdfast_discovery_backends",
+        Gauge,
+        &["group", "source", "state"],
+        "Results of the discovery source: backends that are `listed`, backends that have `vanished` and are draining, \
+         and results that were `left_out`.",
+    ),
     (
         "holdfast_backend_healthy",
         Gauge,

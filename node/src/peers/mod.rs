@@ -75,6 +75,9 @@ pub struct Summary {
     pub revision: u64,
     /// The health version of the director's forwarding tables.
     pub health_version: u64,
+    /// The version of the discovered backends in the director's forwarding tables.
+    #[serde(default)]
+    pub discovery_version: u64,
     /// The hash of the director's forwarding tables.
     pub table_hash: u64,
     /// Whether the director's Raft replicas have caught up.
@@ -145,6 +148,13 @@ pub enum Request {
     Claim(ClaimRequest),
     /// Removes persistence entries from the director.
     ClearBindings(Selection),
+    /// Queries which of these backends have no open sessions. Only clusters with discovery sources use this request.
+    IdleBackends {
+        /// The discovery version in which the backends drain.
+        version: u64,
+        /// The backends.
+        backends: BTreeSet<BackendId>,
+    },
     /// Queries the progress of the director's drain.
     Drain,
     /// Queries the director's state in the control group, which may have lost its majority.
@@ -204,6 +214,8 @@ pub enum Response {
     Claim(Option<Binding>),
     /// The number of persistence entries that were removed.
     BindingsCleared(u64),
+    /// The backends that have no open sessions.
+    IdleBackends(BTreeSet<BackendId>),
     /// The progress of the drain.
     Drain(DrainStatus),
     /// The director's state in the control group.
@@ -322,6 +334,9 @@ async fn handle_request(node: Arc<Node>, request: Request) -> Response {
         Request::Claim(claim) => Response::Claim(persistence::grant(&node, &claim)),
         Request::ClearBindings(selection) => {
             Response::BindingsCleared(selection.clear_local(&node))
+        }
+        Request::IdleBackends { version, backends } => {
+            crate::discovery::sessions::respond(&node, version, backends)
         }
         Request::Drain => Response::Drain(node.drain_status()),
         Request::Standing { recovers } => {

@@ -50,6 +50,7 @@ fn messages() -> Vec<Message> {
         healthy_vips: ["203.0.113.10".parse().unwrap()].into(),
         revision: 3,
         health_version: 4,
+        discovery_version: 0,
         table_hash: 5,
         caught_up: true,
         reads: Format::FIRST,

@@ -9,6 +9,7 @@ mod backend_facts;
 mod bad_input;
 mod certificates;
 mod dashboards;
+mod discovery;
 mod flood;
 mod forwarding;
 mod fragments;

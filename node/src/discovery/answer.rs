@@ -1,0 +1,69 @@
+//! Defines the result of one query of a discovery source, in the same form for all types of source.
+
+use std::net::{IpAddr, SocketAddr};
+
+/// One address that a source lists.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Entry {
+    /// The address. Port 0 means that neither the source nor its settings give a port.
+    pub address: SocketAddr,
+    /// Whether the source lists the address as a backup.
+    pub backup: bool,
+    /// The weight, if the source gives one.
+    pub weight: Option<u16>,
+}
+
+impl Entry {
+    /// An entry for a primary backend. `default_port` applies if the address has no port.
+    pub fn new(address: SocketAddr, default_port: Option<u16>, weight: Option<u16>) -> Entry {
+        let port = Some(address.port()).filter(|port| *port != 0).or(default_port).unwrap_or(0);
+        // Rebuilding the address drops an IPv6 scope, which the cluster's state does not store.
+        Entry { address: SocketAddr::new(address.ip(), port), backup: false, weight }
+    }
+}
+
+/// An address family.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Family {
+    Ipv4,
+    Ipv6,
+}
+
+impl Family {
+    pub fn of(ip: IpAddr) -> Family {
+        if ip.is_ipv4() { Family::Ipv4 } else { Family::Ipv6 }
+    }
+}
+
+/// The result of one query. An answer without entries changes no backend.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Answer {
+    /// The addresses.
+    pub entries: Vec<Entry>,
+    /// A description of each item that is not an address.
+    pub invalid: Vec<String>,
+    /// The family and port of each DNS lookup that failed. The backends that such a lookup may have returned earlier
+    /// have not vanished.
+    pub failed_lookups: Vec<(Family, u16)>,
+    /// The reason why the query failed completely or in part.
+    pub error: Option<String>,
+}
+
+impl Answer {
+    /// The answer of a query that failed completely.
+    pub fn failed(error: String) -> Answer {
+        Answer { error: Some(error), ..Answer::default() }
+    }
+}
+
+/// Limits the length of a text that may come from a server, and escapes its control characters.
+pub fn printable(text: &str, max_chars: usize) -> String {
+    let mut shown = String::new();
+    for c in text.chars().take(max_chars) {
+        match c {
+            ' '..='~' => shown.push(c),
+            _ => shown.extend(c.escape_default()),
+        }
+    }
+    if text.chars().nth(max_chars).is_some() { shown + "..." } else { shown }
+}

@@ -1,0 +1,200 @@
+//! Computes how the answers of the discovery sources change the cluster's state. This core has no state of its own, so
+//! a new leader continues where the previous leader stopped.
+//!
+//! A backend is *listed* while its source returns it. Afterwards it has *vanished*, and drains.
+
+#[cfg(test)]
+pub(super) mod tests;
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use holdfast_schema::cluster::{
+    BackendId, ClusterState, DiscoveredBackend, Group, SourceState, SourceUpdate, discovered_name,
+};
+use holdfast_schema::config::{endpoint_text, limits};
+
+use super::answer::{Answer, Family, printable};
+use super::rules::GroupRules;
+
+/// The number of left-out results whose reasons are stored for each source.
+const MAX_REASONS: usize = 5;
+
+/// The maximum length of a stored error.
+const MAX_ERROR_CHARS: usize = 500;
+
+/// The latest answers, by group and source.
+pub type Answers = BTreeMap<(String, String), Arc<Answer>>;
+
+/// The inputs of a plan.
+pub struct Inputs<'i> {
+    pub cluster: &'i ClusterState,
+    pub answers: &'i Answers,
+    /// The backends whose health the cluster has determined.
+    pub health: &'i BTreeMap<BackendId, bool>,
+    /// The vanished backends that have no sessions.
+    pub idle: &'i BTreeSet<BackendId>,
+}
+
+/// Returns the sources whose state has to change.
+pub fn updates(inputs: &Inputs<'_>) -> Vec<SourceUpdate> {
+    let cluster = inputs.cluster;
+    let used: usize = cluster.groups.values().map(|group| group.backends.len()).sum();
+    let mut room = limits::BACKENDS.saturating_sub(used);
+    let mut updates = Vec::new();
+    for (name, group) in cluster.groups.iter().filter(|(_, group)| !group.spec.discovery.is_empty())
+    {
+        let listed = group
+            .spec
+            .discovery
+            .iter()
+            .filter_map(|source| cluster.discovery.source(name, &source.name));
+        let listed =
+            listed.flat_map(|state| &state.backends).filter(|(_, backend)| !backend.vanished);
+        let mut planner = GroupPlanner {
+            inputs,
+            group,
+            rules: GroupRules::new(cluster, &group.spec),
+            declared: group.spec.backends.iter().map(|backend| backend.address).collect(),
+            listed: listed.map(|(address, _)| *address).collect(),
+            room: &mut room,
+        };
+        for source in &group.spec.discovery {
+            let old = cluster.discovery.source(name, &source.name);
+            let answer = inputs.answers.get(&(name.clone(), source.name.clone()));
+            if old.is_none() && answer.is_none() {
+                continue;
+            }
+            let state = planner.next_state(
+                &source.name,
+                old.unwrap_or(&SourceState::default()),
+                answer.map(|a| &**a),
+            );
+            if old != Some(&state) {
+                updates.push(SourceUpdate {
+                    group: name.clone(),
+                    source: source.name.clone(),
+                    state,
+                });
+            }
+        }
+    }
+    updates
+}
+
+struct GroupPlanner<'p> {
+    inputs: &'p Inputs<'p>,
+    group: &'p Group,
+    rules: GroupRules<'p>,
+    declared: HashSet<SocketAddr>,
+    /// The addresses that the group's sources list. An address stays with the source that listed it first.
+    listed: HashSet<SocketAddr>,
+    /// The number of backends that the cluster can still take.
+    room: &'p mut usize,
+}
+
+impl GroupPlanner<'_> {
+    fn id(&self, source: &str, address: SocketAddr) -> Option<BackendId> {
+        self.group.backends.get(&discovered_name(source, address)).map(|backend| backend.id)
+    }
+
+    fn objection(&self, address: SocketAddr) -> Option<String> {
+        let declared =
+            || self.declared.contains(&address).then(|| "is a declared backend".to_owned());
+        self.rules.objection(address).or_else(declared)
+    }
+
+    /// Computes a source's next state. `answer` is `None` until this leader's first query has ended.
+    fn next_state(
+        &mut self,
+        source: &str,
+        old: &SourceState,
+        answer: Option<&Answer>,
+    ) -> SourceState {
+        self.listed
+            .retain(|address| old.backends.get(address).is_none_or(|backend| backend.vanished));
+        let (mut state, is_usable) = match answer {
+            Some(answer) => self.admit(old, answer),
+            None => (SourceState { backends: BTreeMap::new(), ..old.clone() }, false),
+        };
+        // A new backend gets no sessions until its first health check has ended. If all listed backends are that new,
+        // their predecessors serve a little longer, so that replacing every address causes no outage.
+        let is_checked = |address: &SocketAddr| {
+            self.id(source, *address).is_some_and(|id| self.inputs.health.contains_key(&id))
+        };
+        let awaits_checks = !state.backends.is_empty() && !state.backends.keys().any(is_checked);
+        let failed_lookups = answer.map_or(&[][..], |answer| &answer.failed_lookups);
+        for (address, backend) in &old.backends {
+            let is_idle =
+                || self.id(source, *address).is_some_and(|id| self.inputs.idle.contains(&id));
+            if state.backends.contains_key(address) || (backend.vanished && is_idle()) {
+                continue;
+            }
+            let is_unknown = failed_lookups.contains(&(Family::of(address.ip()), address.port()));
+            // A changed configuration can rule out a backend even while its source fails.
+            let stays =
+                (!is_usable || is_unknown || awaits_checks) && self.objection(*address).is_none();
+            state.backends.insert(
+                *address,
+                DiscoveredBackend { vanished: backend.vanished || !stays, ..*backend },
+            );
+        }
+        self.listed.extend(
+            state
+                .backends
+                .iter()
+                .filter(|(_, backend)| !backend.vanished)
+                .map(|(address, _)| *address),
+        );
+        state
+    }
+
+    /// Returns a state with the acceptable entries of an answer, and whether any entry passed the rules.
+    fn admit(&mut self, old: &SourceState, answer: &Answer) -> (SourceState, bool) {
+        let mut state = SourceState::default();
+        let mut left_out = answer.invalid.clone();
+        let mut is_usable = false;
+        for entry in &answer.entries {
+            let address = entry.address;
+            let mut objection = self.objection(address);
+            if objection.is_none() {
+                is_usable = true;
+                if state.backends.contains_key(&address) {
+                    objection = Some("is listed twice".to_owned());
+                } else if self.listed.contains(&address) {
+                    objection = Some("belongs to another source".to_owned());
+                } else if !old.backends.contains_key(&address) {
+                    match self.room.checked_sub(1) {
+                        Some(room) => *self.room = room,
+                        None => {
+                            objection =
+                                Some(format!("exceeds the limit of {} backends", limits::BACKENDS))
+                        }
+                    }
+                }
+            }
+            match objection {
+                Some(reason) => left_out.push(format!("{} {reason}", endpoint_text(address))),
+                None => {
+                    let backend = DiscoveredBackend {
+                        weight: entry.weight,
+                        backup: entry.backup,
+                        vanished: false,
+                    };
+                    state.backends.insert(address, backend);
+                }
+            }
+        }
+        state.error = match &answer.error {
+            Some(error) => Some(printable(error, MAX_ERROR_CHARS)),
+            None if is_usable => None,
+            None if left_out.is_empty() => Some("the source lists no backends".to_owned()),
+            None => Some("the source lists no usable address".to_owned()),
+        };
+        state.left_out = left_out.len() as u32;
+        left_out.truncate(MAX_REASONS);
+        state.left_out_reasons = left_out;
+        (state, is_usable)
+    }
+}
