@@ -66,6 +66,11 @@ pub enum Command {
     /// Shows the changes first, and asks for confirmation if run at a terminal. Anything that is not in the file is
     /// removed.
     Apply(ApplyArgs),
+    /// Translate a configuration of keepalived, IPVS, haproxy or nginx into a cluster file
+    ///
+    /// Prints the cluster file to standard output. Standard error lists, by line, every setting that was approximated
+    /// or left out. Exit code 0 means that the file is valid. Needs no director. See docs/import.md.
+    Import(crate::commands::import::ImportArgs),
     /// Check configuration files, and show or compare the cluster's configuration
     #[command(subcommand)]
     Config(ConfigCommand),

@@ -124,6 +124,11 @@ impl Failure {
         failure
     }
 
+    /// Another program's configuration cannot be imported. `notes` are the notes up to the error.
+    pub fn import(message: String, hint: &str, notes: Value) -> Failure {
+        Failure { details: ("notes", notes), ..Failure::new(1, "invalid", message, hint) }
+    }
+
     /// Several files are invalid or unreadable.
     pub fn files(unreadable: Vec<Failure>, errors: &ConfigErrors) -> Failure {
         let mut failure = Failure::config(errors);

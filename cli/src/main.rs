@@ -11,6 +11,7 @@ mod diff;
 mod edit;
 mod failure;
 mod flags;
+mod import;
 mod output;
 mod passphrase;
 mod private_file;

@@ -7,6 +7,7 @@ mod config;
 pub mod discovery;
 mod drain;
 mod group;
+pub mod import;
 mod listener;
 mod node;
 pub mod persistence;
@@ -52,6 +53,7 @@ pub async fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Backend(command) => backend::run(&context, command).await,
         Command::Discovery(command) => discovery::run(&context, command).await,
         Command::Apply(args) => apply::run(&context, args).await,
+        Command::Import(args) => import::run(&context, args),
         Command::Config(command) => config::run(&context, command).await,
         Command::Session(command) => session::run(&context, command).await,
         Command::Persistence(command) => persistence::run(&context, command).await,

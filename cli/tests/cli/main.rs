@@ -4,6 +4,7 @@ mod change;
 mod drain;
 mod failures;
 mod fake;
+mod import;
 mod recovery;
 mod show;
 mod terminal;

@@ -16,6 +16,7 @@ mod fragments;
 mod guard;
 mod health_checks;
 mod idle_timeout;
+mod import;
 mod install;
 mod ipv6;
 mod jumbo;

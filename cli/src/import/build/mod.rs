@@ -1,0 +1,207 @@
+//! Turns the readers' model into a valid cluster configuration, with a note for every adjustment.
+//!
+//! A local IP (LIP) is an address that directors use as the source of their packets to backends.
+
+mod access;
+mod addresses;
+mod groups;
+mod listeners;
+
+use std::collections::{HashMap, HashSet};
+use std::ops::RangeInclusive;
+
+use holdfast_schema::config::{
+    BackendSpec, ClusterSpec, HealthSpec, Location, format_millis, limits, validate,
+};
+
+use super::context::{Context, SPLIT_HINT};
+use super::model::Model;
+use super::statement::{Origin, Place};
+use super::{Class, Error};
+use addresses::Addresses;
+pub use addresses::Placeholders;
+
+/// The number of times that invalid items are removed. Removing an item can expose an error in another one.
+const REPAIR_ROUNDS: usize = 8;
+
+pub struct Built {
+    pub spec: ClusterSpec,
+    pub placeholders: Placeholders,
+}
+
+/// The origin of each item, by the item's name. Backends and discovery sources are named `GROUP/NAME`.
+#[derive(Default)]
+struct Origins {
+    listeners: HashMap<String, Origin>,
+    groups: HashMap<String, Origin>,
+}
+
+pub fn build(context: &mut Context<'_>, model: Model) -> Result<Built, Error> {
+    let servers = model.pools.iter().map(|pool| pool.servers.len()).sum();
+    check_count(context, "servers", servers, limits::BACKENDS)?;
+    check_count(context, "groups of servers", model.pools.len(), limits::GROUPS)?;
+    let mut addresses = Addresses::new(context.options, &model);
+    let (mut spec, mut origins) = (ClusterSpec::default(), Origins::default());
+    let mut users = vec![Vec::new(); model.pools.len()];
+    let mut names = Names::default();
+    for service in &model.services {
+        let pool = &model.pools[service.pool];
+        for (origin, listener) in
+            listeners::of_service(context, &mut addresses, &mut names, service, pool)?
+        {
+            users[service.pool].push(spec.listeners.len());
+            origins.listeners.insert(listener.name.clone(), origin);
+            spec.listeners.push(listener);
+        }
+        check_count(context, "listeners", spec.listeners.len(), limits::LISTENERS)?;
+    }
+    let mut names = Names::default();
+    for (pool, users) in model.pools.into_iter().zip(users) {
+        let name = match users.first() {
+            Some(first) if pool.name.is_empty() => names.unique(&spec.listeners[*first].name),
+            Some(_) => names.unique(&pool.name),
+            None if pool.name.is_empty() || pool.servers.is_empty() => {
+                context.note(&pool.origin, Class::LeftOut, "no listener uses it");
+                continue;
+            }
+            None => {
+                let reason =
+                    "no listener uses it, so only its servers and checks were kept, as a group";
+                context.note(&pool.origin, Class::LeftOut, reason);
+                names.unique(&pool.name)
+            }
+        };
+        users.iter().for_each(|index| spec.listeners[*index].group.clone_from(&name));
+        let listeners: Vec<_> = users.iter().map(|index| &spec.listeners[*index]).collect();
+        let group = groups::of_pool(context, &mut addresses, &mut origins, name, pool, &listeners)?;
+        spec.groups.push(group);
+    }
+    spec.lip_pool = addresses.lip_pool(context, &spec, &origins)?;
+    for _ in 0..REPAIR_ROUNDS {
+        if !remove_invalid(context, &mut spec, &origins)? {
+            break;
+        }
+    }
+    Ok(Built { spec, placeholders: addresses.placeholders })
+}
+
+fn check_count(context: &Context<'_>, items: &str, count: usize, max: usize) -> Result<(), Error> {
+    let message =
+        format!("the configuration has more than {max} {items}, which is the limit of a cluster");
+    if count > max { Err(context.error(Place::default(), &message, SPLIT_HINT)) } else { Ok(()) }
+}
+
+/// Removes the items that break a rule of the cluster file, such as the second of two listeners on one port. Returns
+/// whether there were any.
+fn remove_invalid(
+    context: &mut Context<'_>,
+    spec: &mut ClusterSpec,
+    origins: &Origins,
+) -> Result<bool, Error> {
+    let errors = validate(spec);
+    let (mut listeners, mut members) = (HashSet::new(), HashSet::new());
+    for error in &errors {
+        let mut member = |group: &str, name: &str| {
+            let full_name = format!("{group}/{name}");
+            members.insert(full_name.clone());
+            origins.groups.get(&full_name)
+        };
+        let (origin, result) = match error.location {
+            Location::Listener(index, _) => {
+                listeners.insert(spec.listeners[index].name.clone());
+                (origins.listeners.get(&spec.listeners[index].name), "the listener was removed")
+            }
+            Location::Group(index, _) => {
+                let group = &mut spec.groups[index];
+                group.health = HealthSpec::default();
+                group.backends.iter_mut().for_each(|backend| backend.health.clear());
+                (origins.groups.get(&group.name), "the group has the default TCP check instead")
+            }
+            Location::Backend(group, index, "health") => {
+                let group = &mut spec.groups[group];
+                let BackendSpec { name, health, .. } = &mut group.backends[index];
+                health.clear();
+                (
+                    origins.groups.get(&format!("{}/{name}", group.name)),
+                    "the group's check applies instead",
+                )
+            }
+            Location::Backend(group, index, _) => {
+                let group = &spec.groups[group];
+                (member(&group.name, &group.backends[index].name), "the backend was removed")
+            }
+            Location::Discovery(group, index, _) => {
+                let group = &spec.groups[group];
+                (member(&group.name, &group.discovery[index].name), "the source was removed")
+            }
+            Location::Cluster("listener" | "group") => {
+                return Err(context.error(Place::default(), &error.text(), SPLIT_HINT));
+            }
+            Location::Cluster(_) | Location::LipPool(_) => {
+                return Err(context.error(Place::default(), &error.text(), addresses::POOL_HINT));
+            }
+        };
+        let reason = format!("{}; {result}", error.text());
+        context.note(origin.unwrap_or(&Origin::default()), Class::LeftOut, reason);
+    }
+    spec.listeners.retain(|listener| !listeners.contains(&listener.name));
+    for group in &mut spec.groups {
+        let is_kept = |name: &str| !members.contains(&format!("{}/{name}", group.name));
+        group.backends.retain(|backend| is_kept(&backend.name));
+        group.discovery.retain(|source| is_kept(&source.name));
+    }
+    Ok(!errors.is_empty())
+}
+
+/// Limits a value to the range of its key, with a note if that changes the value.
+fn clamp(
+    context: &mut Context<'_>,
+    origin: &Origin,
+    key: &str,
+    value: u32,
+    range: &RangeInclusive<u32>,
+) -> u32 {
+    let limited = value.clamp(*range.start(), *range.end());
+    if limited != value {
+        let is_duration =
+            matches!(key, "idle-timeout" | "persistence" | "interval" | "timeout" | "slow-start");
+        let shown = if is_duration { format_millis(limited) } else { limited.to_string() };
+        context.note(
+            origin,
+            Class::Approximated,
+            format!("`{key}` is {shown}, the nearest allowed value"),
+        );
+    }
+    limited
+}
+
+/// Hands out valid names that differ from each other.
+#[derive(Default)]
+struct Names {
+    /// For each name in use, the last number that was appended to it.
+    used: HashMap<String, usize>,
+}
+
+impl Names {
+    fn unique(&mut self, wanted: &str) -> String {
+        let base = valid_name(wanted);
+        let mut name = base.clone();
+        while self.used.contains_key(&name) {
+            let number = self.used.entry(base.clone()).or_insert(1);
+            *number += 1;
+            name = format!("{base}-{number}");
+        }
+        self.used.insert(name.clone(), 1);
+        name
+    }
+}
+
+/// Replaces the characters that a name cannot have, and leaves room for a number.
+fn valid_name(wanted: &str) -> String {
+    let parts = wanted.split(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '.' | '_' | '-'));
+    let joined = parts.filter(|part| !part.is_empty()).collect::<Vec<_>>().join("-");
+    match joined.trim_start_matches(['.', '_', '-']) {
+        "" => "unnamed".to_owned(),
+        name => name.chars().take(limits::NAME_CHARS - 6).collect(),
+    }
+}

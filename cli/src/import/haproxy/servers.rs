@@ -1,0 +1,250 @@
+//! Reads the servers of a `backend` or `listen` section.
+
+use std::net::IpAddr;
+
+use holdfast_schema::config::{CheckProxyHeader, CheckType, ClientAddress, HealthSpec};
+
+use super::checks;
+use super::proxy::{Proxy, endpoint};
+use crate::import::context::Context;
+use crate::import::model::{HTTP_REASON, Pool, Server, TLS_REASON, check_count};
+use crate::import::statement::{Statement, is_one_of};
+use crate::import::values::{self, millis, number};
+use crate::import::{Class, Error};
+
+/// The options without a translation: their names, whether they have a value, their class and the reason.
+const OTHERS: &[(&str, bool, Class, &str)] = &[
+    ("cookie redir proto", true, Class::LeftOut, HTTP_REASON),
+    (
+        "verify verifyhost ca-file crt sni alpn ciphers* ssl-m* check-sni",
+        true,
+        Class::LeftOut,
+        TLS_REASON,
+    ),
+    ("fastinter downinter", true, Class::Approximated, "checks always run at the normal interval"),
+    ("maxqueue minconn", true, Class::Approximated, "directors do not queue connections"),
+    (
+        "resolvers resolve-* init-addr",
+        true,
+        Class::Network,
+        "directors resolve host names themselves",
+    ),
+    ("source", true, Class::Network, "connections to backends come from `lip-pool`"),
+    ("id pool-*", true, Class::NotNeeded, "concerns the process, not the service"),
+    ("track", true, Class::LeftOut, "a backend cannot share the check of another one"),
+    (
+        "observe on-error error-limit",
+        true,
+        Class::LeftOut,
+        "health comes from checks, not from clients' traffic",
+    ),
+    (
+        "agent-check",
+        false,
+        Class::LeftOut,
+        "agents are not queried; change weights with `holdfast backend set`",
+    ),
+    ("agent-* on-marked-up", true, Class::LeftOut, "has no equivalent"),
+];
+
+/// The options of `server` and `default-server`.
+#[derive(Clone, Copy, Default)]
+pub struct ServerOptions {
+    check: bool,
+    check_port: Option<u16>,
+    check_address: Option<IpAddr>,
+    check_tls: Option<bool>,
+    check_sends_proxy: bool,
+    interval: Option<u32>,
+    rise: Option<u32>,
+    fall: Option<u32>,
+    weight: Option<u32>,
+    max_connections: Option<u32>,
+    slow_start: Option<u32>,
+    backup: bool,
+    disabled: bool,
+    tls: bool,
+    proxy: Option<ClientAddress>,
+    resets_dead: bool,
+}
+
+impl ServerOptions {
+    /// Applies the options from word `first` on.
+    pub fn read(&mut self, context: &mut Context<'_>, statement: &Statement, first: usize) {
+        statement.take(0);
+        let mut index = first;
+        while index < statement.len() {
+            let name = statement.word(index);
+            let (flag, enabled) =
+                name.strip_prefix("no-").map_or((name, true), |flag| (flag, false));
+            if self.flag(flag, enabled) {
+                statement.take(index);
+                index += 1;
+                continue;
+            }
+            let count = || statement.option(index, number);
+            match name {
+                "port" => self.check_port = statement.option(index, |text| context.port(text)),
+                "addr" => self.check_address = statement.option(index, values::address),
+                "inter" => self.interval = statement.option(index, millis),
+                "slowstart" => self.slow_start = statement.option(index, millis),
+                "rise" => self.rise = count(),
+                "fall" => self.fall = count(),
+                "weight" => self.weight = count(),
+                "maxconn" => self.max_connections = count().filter(|limit| *limit > 0),
+                "on-marked-down" => {
+                    self.resets_dead = statement
+                        .option(index, |action| (action == "shutdown-sessions").then_some(()))
+                        .is_some();
+                }
+                _ => {
+                    if let Some((_, has_value, class, reason)) =
+                        OTHERS.iter().find(|other| is_one_of(name, other.0))
+                    {
+                        let last = index + usize::from(*has_value);
+                        context.explain_words(statement, index..=last, *class, reason);
+                        index = last;
+                    }
+                    index += 1;
+                    continue;
+                }
+            }
+            index += 2;
+        }
+    }
+
+    /// Applies an option without a value. Returns false if there is no such option.
+    fn flag(&mut self, name: &str, enabled: bool) -> bool {
+        match name {
+            "check" => self.check = enabled,
+            "backup" => self.backup = enabled,
+            "ssl" => self.tls = enabled,
+            "check-ssl" => self.check_tls = Some(enabled),
+            "check-send-proxy" => self.check_sends_proxy = enabled,
+            "disabled" | "enabled" => self.disabled = name == "disabled",
+            "send-proxy" => self.proxy = enabled.then_some(ClientAddress::ProxyV1),
+            "send-proxy-v2" => self.proxy = enabled.then_some(ClientAddress::ProxyV2),
+            _ => return false,
+        }
+        true
+    }
+
+    fn health(&self, proxy: &Proxy<'_>, template: &checks::Template) -> HealthSpec {
+        let mut check = template.check.clone();
+        check.port = check.port.or(self.check_port);
+        check.address = check.address.or(self.check_address);
+        // A check inherits TLS and the PROXY header from the traffic only if it goes to the same address and port.
+        let inherits = self.check_port.is_none() && self.check_address.is_none();
+        check.tls |= self.check_tls.unwrap_or(self.tls && inherits);
+        if check.tls && check.kind == CheckType::Http {
+            check.kind = CheckType::Https;
+        }
+        check.proxy_header = match (self.proxy, self.check_sends_proxy || template.sends_proxy) {
+            (Some(ClientAddress::ProxyV2), true) => CheckProxyHeader::V2,
+            (_, true) => CheckProxyHeader::V1,
+            (Some(_), false) if !inherits => CheckProxyHeader::None,
+            _ => CheckProxyHeader::Auto,
+        };
+        // `timeout check` limits the wait for a reply. Without it, a check may take a whole interval.
+        let interval_ms = self.interval.unwrap_or(2_000);
+        let only_connects =
+            check.kind == CheckType::Tcp && check.expect.is_none() && check.expect_hex.is_none();
+        let timeout_ms = match proxy.check_timeout {
+            Some(_) if only_connects => {
+                proxy.connect_timeout.unwrap_or(interval_ms).min(interval_ms)
+            }
+            Some(timeout) => timeout,
+            None => interval_ms,
+        };
+        let (rise, fall) =
+            (check_count(self.rise.unwrap_or(2)), check_count(self.fall.unwrap_or(3)));
+        HealthSpec { interval_ms, timeout_ms, rise, fall, check, ..Default::default() }
+    }
+}
+
+/// The settings of a backend that Holdfast keeps in the listener.
+pub struct Backend {
+    /// An index into the model's pools.
+    pub pool: usize,
+    pub has_servers: bool,
+    pub retries: u8,
+    pub client_address: ClientAddress,
+    pub resets_dead: bool,
+}
+
+/// Adds the pool of a section to `pools`.
+pub fn read(
+    context: &mut Context<'_>,
+    section: &Statement,
+    proxy: &Proxy<'_>,
+    pools: &mut Vec<Pool>,
+) -> Result<Backend, Error> {
+    let mut pool =
+        Pool { origin: section.origin(), name: section.word(1).to_owned(), ..Default::default() };
+    let (mut defaults, mut first, mut template) = (proxy.server_options, None, None);
+    for statement in section.all("default-server server server-template") {
+        let address_at = match statement.keyword() {
+            "default-server" => {
+                defaults.read(context, statement, 1);
+                continue;
+            }
+            "server" => 2,
+            _ => 3,
+        };
+        let Some((host, port)) = statement.value(address_at, |text| match endpoint(text) {
+            (host, "") => Some((host, 0)),
+            (_, offset) if offset.starts_with(['+', '-']) => None,
+            (host, port) => Some((host, context.port(port)?)),
+        }) else {
+            continue;
+        };
+        statement.take_first(address_at);
+        let mut options = defaults;
+        options.read(context, statement, address_at + 1);
+        let mut server = Server::new(statement.origin(), host, port);
+        server.name = statement.word(1).trim_end_matches(['-', '_']).to_owned();
+        server.weight = options.weight.unwrap_or(1);
+        server.backup = options.backup || proxy.fills_in_order && !pool.servers.is_empty();
+        (server.drain, server.max_connections) = (options.disabled, options.max_connections);
+        if server.max_connections.is_some() {
+            let reason = "at `max-connections`, further connections go to another backend or are refused, not queued";
+            context.note(&server.origin, Class::Approximated, reason);
+        }
+        if options.check {
+            context.spend(statement.place, proxy.inherited_words())?;
+            server.health =
+                options.health(proxy, template.get_or_insert_with(|| checks::read(context, proxy)));
+        }
+        let shared = |o: &ServerOptions| (o.proxy, o.tls, o.resets_dead, o.slow_start);
+        if shared(first.get_or_insert(options)) != shared(&options) {
+            let reason = "`send-proxy`, `ssl`, `on-marked-down` and `slowstart` of the first server apply to all";
+            context.note(&server.origin, Class::LeftOut, reason);
+        }
+        pool.servers.push(server);
+    }
+    let second_backup = pool.servers.iter().filter(|server| server.backup).nth(1);
+    if let Some(server) = second_backup.filter(|_| !proxy.all_backups && !proxy.fills_in_order) {
+        let reason = "all healthy backups share the load, as with `option allbackups`";
+        context.note(&server.origin, Class::Approximated, reason);
+    }
+    let others = pool.servers.len().saturating_sub(1).min(u8::MAX.into()) as u32;
+    if let Some((_, statement)) = proxy.retries.filter(|(count, _)| *count > 0 && !proxy.redispatch)
+    {
+        let reason =
+            "without `option redispatch` it retries the same server, which is left to the client";
+        context.explain(statement, Class::Approximated, reason);
+    }
+    let retries =
+        if proxy.redispatch { proxy.retries.map_or(3, |(count, _)| count).min(others) } else { 0 };
+    let first = first.unwrap_or(defaults);
+    (pool.tls, pool.slow_start_ms) = (first.tls, first.slow_start.unwrap_or(0));
+    let has_servers = !pool.servers.is_empty();
+    pools.push(pool);
+    Ok(Backend {
+        has_servers,
+        pool: pools.len() - 1,
+        retries: retries as u8,
+        client_address: first.proxy.unwrap_or(ClientAddress::None),
+        resets_dead: first.resets_dead,
+    })
+}

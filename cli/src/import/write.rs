@@ -1,0 +1,67 @@
+//! Formats the cluster file, without keys at their defaults and with a comment above each placeholder.
+//!
+//! Comments contain no text from the imported file.
+
+use std::net::IpAddr;
+
+use holdfast_schema::config::keys::Presence;
+use holdfast_schema::config::{ListenerSpec, Settings};
+
+use super::Program;
+use super::build::Built;
+
+/// The lines `KEY = VALUE` of the required keys, and of the keys that differ from `defaults`.
+fn assignments<T: Settings>(settings: &T, defaults: &T) -> Vec<(&'static str, String)> {
+    let keys =
+        T::section().keys().filter(|key| !key.is_nested() && settings.objection(key).is_none());
+    keys.filter(|key| {
+        matches!(key.presence, Presence::Required) || !settings.same(defaults, key.name)
+    })
+    .filter_map(|key| {
+        Some((key.name, format!("{} = {}", key.name, key.kind.toml(&settings.get(key.name)?))))
+    })
+    .collect()
+}
+
+/// Formats a table. `comment` precedes the key that holds the table's address.
+fn table<T: Settings>(settings: &T, defaults: &T, comment: &str) -> String {
+    let line = |(key, line): (&str, String)| match key {
+        "vip" | "address" => format!("{comment}{line}\n"),
+        _ => line + "\n",
+    };
+    let lines: String = assignments(settings, defaults).into_iter().map(line).collect();
+    format!("\n{}\n{lines}", T::section().title)
+}
+
+pub fn cluster_file(program: Program, built: &Built) -> String {
+    let Built { spec, placeholders } = built;
+    let comment = |address: IpAddr| {
+        placeholders
+            .get(&address)
+            .map(|text| format!("# PLACEHOLDER for {text}.\n"))
+            .unwrap_or_default()
+    };
+    let name = program.name();
+    let mut out =
+        format!("# Written by `holdfast import`. See docs/from-{name}.md.\nkind = \"cluster\"\n");
+    let pool: Vec<String> = spec.lip_pool.iter().map(|prefix| format!("\"{prefix}\"")).collect();
+    out.extend(spec.lip_pool.last().map(|prefix| comment(prefix.address())));
+    out += &format!("lip-pool = [{}]\n", pool.join(", "));
+    for listener in &spec.listeners {
+        // Some defaults depend on the protocol, but the protocol and the group must be written.
+        let mut defaults = ListenerSpec::new("", listener.vip, 0, listener.protocol, "");
+        defaults.protocol = ListenerSpec::default().protocol;
+        out += &table(listener, &defaults, &comment(listener.vip));
+    }
+    for group in &spec.groups {
+        out += &table(group, &Default::default(), "");
+        let health = assignments(&group.health, &Default::default());
+        let health: Vec<String> = health.into_iter().map(|(_, assignment)| assignment).collect();
+        out += &format!("health = {{ {} }}\n", health.join(", "));
+        out.extend(
+            group.backends.iter().map(|b| table(b, &Default::default(), &comment(b.address.ip()))),
+        );
+        out.extend(group.discovery.iter().map(|source| table(source, &Default::default(), "")));
+    }
+    out
+}

@@ -1,0 +1,113 @@
+//! Tests that files which `holdfast import` translates from keepalived, haproxy and nginx serve real traffic.
+//!
+//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::{IpAddr, UdpSocket};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use holdfast_tests::reply_routes::route_replies_via_directors;
+use holdfast_tests::{Lab, eventually, in_netns, run, web};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Imports a file, and replaces the configuration of the cluster with the result.
+fn import(lab: &Lab, program: &str, text: &str, vip: &str) -> Result<()> {
+    let director = &lab.directors()?[0];
+    let (source, result) = (lab.dir().join(program), lab.dir().join(format!("{program}.toml")));
+    fs::write(&source, text)?;
+    let config = lab.query(director, &["config", "show"])?;
+    let pool = config["spec"]["lip_pool"].as_array().context("the lab has no LIP pool")?;
+    let source = source.to_string_lossy();
+    let mut args = vec!["import", &source, "--vip", vip];
+    args.extend(
+        pool.iter().filter_map(|prefix| prefix.as_str()).flat_map(|prefix| ["--lip-pool", prefix]),
+    );
+    let imported = lab.query(director, &args)?;
+    let file = imported["file"].as_str().context("no file was printed")?;
+    ensure!(imported["from"] == program && !file.contains("PLACEHOLDER"), "{imported}");
+    fs::write(&result, file)?;
+    lab.holdfast(director, &["apply", "-f", &result.to_string_lossy(), "--force", "import test"])?
+        .ok()?;
+    Ok(())
+}
+
+/// Sends ten requests, each on its own connection, until the set of responses is `expected`.
+fn expect_responses(lab: &Lab, vip: &str, expected: &[String]) -> Result<()> {
+    let client = lab.text("/clients/0/netns")?;
+    eventually(&format!("{vip} responds with {expected:?}"), TIMEOUT, || {
+        let mut curl = lab.command_in(&client, "curl");
+        curl.args(["-sS", "--fail-early", "--max-time", "2", "-H", "Connection: close"]);
+        let text = run(curl.arg(format!("http://{vip}/?[1-10]")), TIMEOUT)?.ok()?;
+        let responses: BTreeSet<&str> = text.lines().collect();
+        ensure!(responses.iter().eq(expected), "the responses are {responses:?}");
+        Ok(())
+    })
+}
+
+/// The address from which the client reaches the VIPs.
+fn client_address(lab: &Lab) -> Result<IpAddr> {
+    let vip = lab.text("/spare_vips/0")?;
+    in_netns(&lab.text("/clients/0/netns")?, || {
+        let socket = UdpSocket::bind("0.0.0.0:0")?;
+        socket.connect((vip.as_str(), 80))?;
+        Ok(socket.local_addr()?.ip())
+    })
+}
+
+#[test]
+fn imported_files_serve_traffic() -> Result<()> {
+    let lab = Lab::up_with(1, 2, 1, &["--families", "both"])?;
+    let client = client_address(&lab)?;
+    let (one, two) = (lab.text("/backends/0/addr")?, lab.text("/backends/1/addr")?);
+    // Each server responds with its number and the client's address. Port 8082 expects a PROXY header.
+    // Port 8083 responds with the number alone.
+    let mut servers = Vec::new();
+    for (index, address) in [&one, &two].into_iter().enumerate() {
+        let netns = lab.text(&format!("/backends/{index}/netns"))?;
+        let directives = format!(
+            "listen {address}:8082 proxy_protocol; set_real_ip_from 0.0.0.0/0; real_ip_header proxy_protocol; \
+             listen {address}:8083; if ($server_port = 8083) {{ return 200 '{index}\\n'; }} \
+             location = /first-only {{ return {}; }} location / {{ return 200 '{index} $remote_addr\\n'; }}",
+            [200, 503][index]
+        );
+        servers.push(web::nginx(&lab, &netns, lab.dir(), &format!("{address}:8081"), &directives)?);
+    }
+    let both = [format!("0 {client}"), format!("1 {client}")];
+
+    // The second server fails the imported check, so only the first responds.
+    let vip = lab.text("/spare_vips/0")?;
+    let real_server = |address: &str| {
+        format!(
+            "real_server {address} 8081 {{\n HTTP_GET {{\n url {{\n path /first-only\n }}\n }}\n }}\n"
+        )
+    };
+    let keepalived = format!(
+        "virtual_server {vip} 80 {{\n delay_loop 2\n lb_algo rr\n lb_kind NAT\n {}{}}}\n",
+        real_server(&one),
+        real_server(&two)
+    );
+    route_replies_via_directors(&lab, &[&one, &two], 8081)?;
+    import(&lab, "keepalived", &keepalived, &vip)?;
+    expect_responses(&lab, &vip, &both[..1])?;
+
+    let vip = lab.text("/spare_vips/1")?;
+    let haproxy = format!(
+        "listen web\n bind *:80\n balance roundrobin\n option httpchk GET /\n default-server check send-proxy-v2\n \
+         server one {one}:8082\n server two {two}:8082\n"
+    );
+    import(&lab, "haproxy", &haproxy, &vip)?;
+    expect_responses(&lab, &vip, &both)?;
+
+    let vip = lab.text("/spare_vips/2")?;
+    let nginx = format!(
+        "stream {{\n upstream web {{ server {one}:8083 down; server {two}:8083; }}\n \
+         server {{ listen 80; proxy_pass web; }}\n}}\n"
+    );
+    import(&lab, "nginx", &nginx, &vip)?;
+    expect_responses(&lab, &vip, &["1".to_owned()])?;
+    drop(servers);
+    lab.down()
+}
