@@ -172,10 +172,8 @@ fn groups_and_backends_are_added_changed_and_removed() {
         )
     );
     fake.run(&["group", "set", "api", "--health", "none"]).ok();
-    assert_eq!(
-        last_put_body(&fake)["spec"]["groups"][1]["health"]["check"],
-        json!({ "type": "none" })
-    );
+    let check = last_put_body(&fake)["spec"]["groups"][1]["health"]["check"].clone();
+    assert_eq!((&check["type"], &check["port"]), (&json!("none"), &json!(null)));
     fake.run(&["group", "remove", "api"]).ok();
     assert_eq!(last_put_body(&fake)["spec"]["groups"].as_array().unwrap().len(), 1);
 }

@@ -117,6 +117,8 @@ mod tests {
         let text = scrape.text(Vec::new()).unwrap();
         let elsewhere = [
             "holdfast_backend_healthy",
+            "holdfast_backend_limit_used_ratio",
+            "holdfast_backend_slow_start_ratio",
             "holdfast_listener_backends",
             "holdfast_listener_info",
             "holdfast_listener_unanswered",

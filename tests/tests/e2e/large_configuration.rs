@@ -5,6 +5,7 @@
 
 use std::fmt::Write;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -65,7 +66,7 @@ fn timed_change(lab: &Lab, directors: &[Director], args: &[&str]) -> Result<f64>
     let revision = lab.query(&directors[0], args)?["revision"].clone();
     let line = format!("forwarding with a new configuration revision={revision}\n");
     for director in directors {
-        let log = lab.dir().join(&director.id).join("holdfastd.log");
+        let log = Path::new(&director.admin_socket).with_file_name("holdfastd.log");
         // `eventually` polls too slowly for this measurement.
         while !std::fs::read_to_string(&log)?.contains(&line) {
             ensure!(

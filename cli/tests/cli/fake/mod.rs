@@ -17,6 +17,7 @@ use holdfast_schema::admin::{
     PlannedStatus, RaftGroupStatus, SessionEntry, Status,
 };
 use holdfast_schema::cluster::{BackendId, DirectorId, ListenerId, MemberState, PlannedKind};
+use holdfast_schema::config::keys::KEY_LEVEL;
 use holdfast_schema::config::{ClusterSpec, parse_cluster, reference::EXAMPLE_CLUSTER};
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{
@@ -245,7 +246,9 @@ pub fn with_config(spec: ClusterSpec, conflicts: u32) -> FakeDirector {
     FakeDirector::start(move |request| {
         let (revision, spec, conflicts) = &mut *state.lock().unwrap();
         match request.line().as_str() {
-            "GET /v1/config" => ok(&json!({ "revision": *revision, "spec": *spec })),
+            "GET /v1/config" => {
+                ok(&json!({ "revision": *revision, "spec": *spec, "key_level": KEY_LEVEL }))
+            }
             "PUT /v1/config" => {
                 let expected = request.body["expected_revision"].as_u64();
                 if *conflicts > 0 {

@@ -87,6 +87,16 @@ impl NumberSet {
         self.0.iter().any(|range| range.contains(&number))
     }
 
+    /// Whether the set contains every number of `other`.
+    pub fn includes(&self, other: &NumberSet) -> bool {
+        let covers = |inner: &RangeInclusive<u16>| {
+            self.ranges()
+                .iter()
+                .any(|outer| outer.contains(inner.start()) && outer.contains(inner.end()))
+        };
+        other.ranges().iter().all(covers)
+    }
+
     /// The lowest number that both sets contain.
     pub fn first_common(&self, other: &NumberSet) -> Option<u16> {
         let in_other = self.0.iter().map(|range| *range.start()).find(|n| other.contains(*n));

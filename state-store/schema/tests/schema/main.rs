@@ -7,4 +7,5 @@ mod config_round_trip;
 mod discovery;
 mod dnat_ports;
 mod health_rules;
+mod newer_keys;
 mod reference;

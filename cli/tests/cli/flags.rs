@@ -1,0 +1,75 @@
+//! Tests the flags that are derived from the key table. The tests run the `holdfast` binary against a fake director,
+//! which stores the configuration that it receives.
+
+use holdfast_schema::config::keys::KEY_LEVEL;
+use serde_json::{Value, json};
+
+use crate::fake::{FakeDirector, example, ok, status, with_config};
+
+fn stored(fake: &FakeDirector, pointer: &str) -> Value {
+    fake.requests().last().unwrap().body["spec"].pointer(pointer).cloned().unwrap_or_default()
+}
+
+fn run(fake: &FakeDirector, line: &str) -> crate::fake::CommandOutput {
+    fake.run(&line.split(' ').collect::<Vec<_>>())
+}
+
+#[test]
+fn flags_set_keys_and_unset_resets_them() {
+    let fake = with_config(example(), 0);
+    run(&fake, "listener set web --scheduler least-connections --persistence 5m --retries 2").ok();
+    assert_eq!(fake.requests().last().unwrap().body["key_level"], KEY_LEVEL);
+    assert_eq!(stored(&fake, "/listeners/0/persistence_ms"), 300_000);
+    run(&fake, "listener set web --unset persistence --unset retries").ok();
+    assert_eq!(stored(&fake, "/listeners/0/scheduler"), "least-connections");
+    assert_eq!(stored(&fake, "/listeners/0/persistence_ms"), Value::Null);
+    assert_eq!(stored(&fake, "/listeners/0/retries"), Value::Null);
+
+    run(&fake, "group set web --slow-start 30s --min-healthy 2").ok();
+    assert_eq!(stored(&fake, "/groups/0/slow_start_ms"), 30_000);
+    run(&fake, "backend add web sorry 10.0.0.99 --backup --max-connections 10").ok();
+    assert_eq!(stored(&fake, "/groups/0/backends/2/backup"), true);
+}
+
+#[test]
+fn wrong_flags_are_explained_and_change_nothing() {
+    let fake = with_config(example(), 0);
+    for (line, cause) in [
+        ("listener set web --scheduler roundrobin", "round-robin"),
+        ("listener set web --persistence-prefix 24", "has no effect without `persistence`"),
+        ("listener set web --unset schedular", "did you mean `scheduler`?"),
+        ("listener set web --unset vip", "is not an optional setting"),
+        ("listener set web --ports 90-80", "90-80"),
+    ] {
+        let error = run(&fake, line).failed(2);
+        assert!(error.contains(cause), "{line}: {error}");
+    }
+    assert!(!fake.request_lines().contains(&"PUT /v1/config".to_owned()));
+}
+
+#[test]
+fn prefix_list_is_read_from_a_file() {
+    let fake = with_config(example(), 0);
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("list");
+    let set = |text: &str| {
+        std::fs::write(&file, text).unwrap();
+        fake.run(&["listener", "set", "web", "--deny", &format!("@{}", file.display())])
+    };
+    set("\u{feff}# abusers\r\n192.0.2.0/24 ; a comment\r\n\r\n198.18.0.7\r\n").ok();
+    assert_eq!(stored(&fake, "/listeners/0/deny"), json!(["192.0.2.0/24", "198.18.0.7/32"]));
+    assert!(set("192.0.2.0/24\nnowhere\n").failed(2).contains("line 2"));
+    assert!(set("# nothing\n").failed(2).contains("--unset deny"));
+}
+
+#[test]
+fn key_that_the_director_lacks_is_refused() {
+    let fake = FakeDirector::start(|request| match request.line().as_str() {
+        "GET /v1/config" => ok(&json!({ "revision": 7, "spec": example() })),
+        "GET /v1/status" => ok(&status()),
+        other => panic!("unexpected request {other}"),
+    });
+    let error = run(&fake, "listener set web --scheduler round-robin").failed(6);
+    let expected = format!("director {} does not support `scheduler`", status().director);
+    assert!(error.contains(&expected), "{error}");
+}
