@@ -1,6 +1,7 @@
 //! Changes the cluster's configuration by compare-and-set: reads the configuration, modifies it, and writes it back
 //! unless another client has changed it in the meantime.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use holdfast_schema::admin::{ChangeResponse, ConfigChange, ConfigDocument, Status};
@@ -89,11 +90,11 @@ pub async fn edit(
             let json = serde_json::to_value(&done).unwrap_or_default();
             return output.result(&json, || "nothing to change".to_owned());
         }
-        let errors = new_errors(&validate(&document.spec), validate(&spec));
+        let errors = new_errors(validate, &document.spec, &spec);
         if !errors.is_empty() {
             return Err(Failure::spec(&errors));
         }
-        let notes = new_errors(&warnings(&document.spec), warnings(&spec));
+        let notes = new_errors(warnings, &document.spec, &spec);
         match put(client, &document, spec, force.clone()).await {
             Ok(response) => {
                 for note in notes.iter().filter(|_| !output.is_json()) {
@@ -114,6 +115,15 @@ pub async fn edit(
 
 /// Returns the errors that a change introduced. Existing errors are ignored, so that a newer CLI can still repair a
 /// configuration that an older CLI accepted.
-fn new_errors(before: &[SpecError], after: Vec<SpecError>) -> Vec<SpecError> {
-    after.into_iter().filter(|e| !before.iter().any(|b| b.message == e.message)).collect()
+fn new_errors(
+    check: fn(&ClusterSpec) -> Vec<SpecError>,
+    old: &ClusterSpec,
+    new: &ClusterSpec,
+) -> Vec<SpecError> {
+    let mut errors = check(new);
+    if !errors.is_empty() {
+        let known: HashSet<String> = check(old).into_iter().map(|error| error.message).collect();
+        errors.retain(|error| !known.contains(&error.message));
+    }
+    errors
 }

@@ -210,7 +210,7 @@ fn read_list(key: &Key, file: &str) -> Result<Value, String> {
     }
     let text = decode(bytes).map_err(|error| error.in_file(file))?;
     let mut items = Vec::new();
-    for (number, line) in (1..).zip(text.lines()) {
+    for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
         let line = line.split(['#', ';']).next().unwrap_or_default();
         if let Value::List(found) =
             key.parse_flag(line).map_err(|cause| format!("line {number}: {cause}"))?

@@ -12,8 +12,9 @@ use holdfast_schema::cluster::ClusterState;
 
 use crate::node::Node;
 
-/// The minimum interval between writes of the file. Writes are limited because changes often come in quick succession.
-const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(500);
+/// The delay between a change and the write. One write then covers several changes in quick succession, and does not
+/// compete with building the forwarding tables.
+const WRITE_DELAY: Duration = Duration::from_millis(300);
 
 fn file(data_dir: &Path) -> PathBuf {
     data_dir.join("last-cluster.json")
@@ -55,10 +56,10 @@ pub async fn run(node: Arc<Node>) {
                 tracing::warn!(%error, "cannot save the cluster state in the data directory");
             }
         }
-        tokio::time::sleep(MIN_WRITE_INTERVAL).await;
         if changed.changed().await.is_err() {
             return;
         }
+        tokio::time::sleep(WRITE_DELAY).await;
     }
 }
 

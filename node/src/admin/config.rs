@@ -3,6 +3,7 @@
 //! Some options require a minimum format. The format is the version of the data that directors store and exchange.
 
 use std::borrow::Cow;
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use axum::Json;
@@ -179,28 +180,28 @@ fn breaks_sessions(old: &ListenerSpec, new: &ListenerSpec) -> Option<&'static st
 /// removed, because existing sessions refer to the old ID.
 fn removed(cluster: &ClusterState, spec: &ClusterSpec) -> ResourceSet {
     let mut removed_items = ResourceSet::default();
+    let listeners: HashMap<&str, _> = spec.listeners.iter().map(|l| (l.name.as_str(), l)).collect();
     for listener in cluster.listeners.values() {
         let old = &listener.spec;
-        let kept = spec
-            .listeners
-            .iter()
-            .any(|new| old.continues_as(new) && breaks_sessions(old, new).is_none());
+        let kept = listeners
+            .get(old.name.as_str())
+            .is_some_and(|new| old.continues_as(new) && breaks_sessions(old, new).is_none());
         if !kept {
             removed_items.listeners.insert(listener.id);
         }
     }
+    let groups: HashMap<&str, _> = spec.groups.iter().map(|g| (g.name.as_str(), g)).collect();
     for (name, group) in &cluster.groups {
-        let new = spec.groups.iter().find(|s| s.name == *name);
+        let new = groups.get(name.as_str());
+        let declared = new.iter().flat_map(|new| &new.backends);
+        let addresses: HashMap<&str, _> = declared.map(|b| (b.name.as_str(), b.address)).collect();
         for (name, backend) in &group.backends {
-            if let Some(source) = source_of(name) {
-                if !new.is_some_and(|n| n.discovery.iter().any(|s| s.name == source)) {
-                    removed_items.backends.insert(backend.id);
-                }
-                continue;
-            }
-            let kept = new.and_then(|n| n.backends.iter().find(|s| s.name == *name));
-            // A backend whose address changes counts as a different backend, even if it keeps its name.
-            if kept.is_none_or(|s| s.address != backend.spec.address) {
+            let kept = match source_of(name) {
+                Some(source) => new.is_some_and(|n| n.discovery.iter().any(|s| s.name == source)),
+                // A backend whose address changes counts as a different backend, even if it keeps its name.
+                None => addresses.get(name.as_str()) == Some(&backend.spec.address),
+            };
+            if !kept {
                 removed_items.backends.insert(backend.id);
             }
         }

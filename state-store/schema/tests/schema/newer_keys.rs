@@ -87,7 +87,7 @@ fn wrong_values_are_reported_with_line_cause_and_remedy() {
         ("\"least-connections\"", "\"leastconn\"", "scheduler", "leastconn", "least-connections"),
         ("\"8000-8099\"", "\"8099-8000\"", "ports", "8099-8000", "hint"),
         ("\"8000-8099\"", "70000", "ports", "70000", "65535"),
-        ("persistence = \"5m\"", "persistence = 300", "persistence =", "duration", "hint"),
+        ("persistence = \"5m\"", "persistence = 300", "persistence =", "without a unit", "hint"),
         ("persistence = \"5m\"\n", "", "persistence-prefix", "without `persistence`", "omit it"),
         ("prefix = 24", "prefix = 33", "persistence-prefix", "33", "32"),
         ("192.0.2.128/25", "192.0.2.0/24", "deny", "both `allow` and `deny`", "remove it"),
