@@ -6,7 +6,7 @@
 
 use holdfast_schema::cluster::{BackendId, ListenerId};
 use holdfast_schema::flow::Protocol;
-use holdfast_schema::session::SessionFlags;
+use holdfast_schema::session::{ForwardingMode, SessionFlags};
 
 use super::stats::count;
 use super::table::SessionTable;
@@ -23,6 +23,7 @@ struct Gauges {
     replicated: bool,
     unreplicated: bool,
     established: bool,
+    client_finished: bool,
 }
 
 impl Gauges {
@@ -32,10 +33,22 @@ impl Gauges {
         let owned = open && bits & state::OWNED != 0;
         let replicated = open && bits & state::ACKED != 0;
         let established = open && SessionFlags((bits & state::FLAGS) as u16).established();
-        Gauges { owned, replicated, unreplicated: owned && !replicated, established }
+        let client_finished =
+            open && SessionFlags((bits & state::FLAGS) as u16).has(SessionFlags::CLIENT_FIN);
+        Gauges {
+            owned,
+            replicated,
+            unreplicated: owned && !replicated,
+            established,
+            client_finished,
+        }
     }
 
-    fn standing(self, protocol: Protocol) -> Standing {
+    fn standing(self, protocol: Protocol, mode: ForwardingMode) -> Standing {
+        // With direct server return, no director sees the backend's FIN, so the client's FIN ends the count.
+        if self.client_finished && mode.is_direct() {
+            return Standing { replicated: false, young: false, connected: false };
+        }
         let connected = self.established || protocol == Protocol::Udp;
         Standing { replicated: self.replicated, young: self.unreplicated, connected }
     }
@@ -77,9 +90,10 @@ impl SessionTable {
             return;
         }
         let key = record.key(Side::Client).unpack();
-        if let Some(change) =
-            Change::between(old.standing(key.protocol), new.standing(key.protocol))
-        {
+        if let Some(change) = Change::between(
+            old.standing(key.protocol, record.mode()),
+            new.standing(key.protocol, record.mode()),
+        ) {
             let target = record.get(word::TARGET);
             let target = (ListenerId(high(target)), BackendId(low(target)));
             self.load.adjust(target, (&key.src, record.client_bits()), &change);

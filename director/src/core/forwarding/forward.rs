@@ -426,6 +426,12 @@ impl Core {
                     .counter_slots()
                     .count_failure(self.table.counter_slot(slot), Failure::Refused);
             }
+            let has_ended =
+                |flags: SessionFlags| if direct { flags.ending() } else { flags.closing() };
+            if flags.established() && has_ended(after) && !has_ended(flags) {
+                // If this director fails, the witnesses would otherwise replicate the session as an open one.
+                self.queue_registration(slot);
+            }
             if newly_set(SessionFlags::ESTABLISHED) {
                 // Update the witnesses, because a director that takes the session over will not see the handshake.
                 self.queue_registration(slot);

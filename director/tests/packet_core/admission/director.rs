@@ -358,6 +358,12 @@ impl Director {
         assert!(self.session(from).flags.closing());
     }
 
+    /// Sends the client's FIN.
+    pub fn finish(&mut self, from: SocketAddrV4) {
+        let ack = self.session(from).client.ack;
+        destination(&self.send(&self.packet(from, FIN | ACK, ISN + 1, ack))).unwrap();
+    }
+
     /// Connects new clients, and returns how many of them each backend received.
     pub fn shares(&mut self, clients: u32) -> Vec<u32> {
         let mut shares = vec![0; self.cluster.next.backend as usize - 1];

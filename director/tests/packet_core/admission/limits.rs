@@ -66,6 +66,36 @@ fn closed_connection_makes_room() {
 }
 
 #[test]
+fn client_fin_makes_room_only_with_direct_server_return() {
+    for (mode, limit) in MODES.into_iter().flat_map(|mode| OPEN_LIMITS.map(|limit| (mode, limit))) {
+        let mut director = limited((mode, Tcp), limit);
+        fill(&mut director);
+        director.finish(client(1, 2_000));
+        let expected = if mode.is_direct() { Ok(1) } else { Err(limit.1) };
+        assert_eq!(director.open(client(1, 2_002)), expected, "{mode:?}");
+    }
+}
+
+/// Otherwise the witnesses would replicate it as an open session if this director failed.
+#[test]
+fn closed_session_is_registered_again() {
+    for mode in MODES {
+        let mut director = Director::new((mode, Tcp), &[1], |_| {});
+        fill(&mut director);
+        director.lab.core.take_young(|_| true);
+        director.close(client(1, 2_000));
+        director.finish(client(1, 2_001));
+        let (table, now_ms, mut ended) =
+            (director.lab.table.clone(), director.now_ms(), Vec::new());
+        director.lab.core.take_young(|slot| {
+            ended.push(table.young_record(slot, now_ms).unwrap().flags.ending());
+            true
+        });
+        assert_eq!(ended, vec![true; if mode.is_direct() { 2 } else { 1 }], "{mode:?}");
+    }
+}
+
+#[test]
 fn rate_budget_refills_and_ignores_retransmissions() {
     for limit in RATE_LIMITS {
         let mut director = limited((FullNat, Tcp), limit);
