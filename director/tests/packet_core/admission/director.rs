@@ -71,6 +71,8 @@ pub fn destination((verdict, frame): &Output) -> Result<u8, DropReason> {
 }
 
 pub struct Director {
+    /// The number of registrations with witnesses that the core has queued.
+    pub registrations: usize,
     pub lab: Lab,
     pub cluster: ClusterState,
     pub unhealthy: BTreeSet<u8>,
@@ -126,6 +128,7 @@ impl Director {
             protocol,
             id,
             exchange: LoadExchange::default(),
+            registrations: 0,
             next_host: id.0 << 16,
         };
         director.install_over(false);
@@ -221,7 +224,10 @@ impl Director {
             ([Frame::new(&mut chunk, 100, bytes.len())], [Verdict::Parked]);
         let before = counting::count();
         self.lab.core.process(&self.lab.tables, self.lab.now_ns, &mut frames, &mut verdicts);
-        self.lab.core.take_young(|_| true);
+        self.lab.core.take_young(|_| {
+            self.registrations += 1;
+            true
+        });
         assert_eq!(counting::count(), before, "the packet core allocated memory");
         self.lab.check_counters();
         (verdicts[0], frames[0].packet().to_vec())

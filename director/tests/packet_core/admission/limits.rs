@@ -82,16 +82,11 @@ fn closed_session_is_registered_again() {
     for mode in MODES {
         let mut director = Director::new((mode, Tcp), &[1], |_| {});
         fill(&mut director);
-        director.lab.core.take_young(|_| true);
+        director.registrations = 0;
         director.close(client(1, 2_000));
+        assert_eq!(director.registrations, 1, "{mode:?}");
         director.finish(client(1, 2_001));
-        let (table, now_ms, mut ended) =
-            (director.lab.table.clone(), director.now_ms(), Vec::new());
-        director.lab.core.take_young(|slot| {
-            ended.push(table.young_record(slot, now_ms).unwrap().flags.ending());
-            true
-        });
-        assert_eq!(ended, vec![true; if mode.is_direct() { 2 } else { 1 }], "{mode:?}");
+        assert_eq!(director.registrations, 1 + usize::from(mode.is_direct()), "{mode:?}");
     }
 }
 
