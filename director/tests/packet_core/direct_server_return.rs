@@ -331,3 +331,16 @@ fn reach_check_uses_client_path_and_resets_its_connection() {
         assert_eq!(case.lab.table.reach().result(&check), Some(ReachResult::Unsent));
     }
 }
+
+#[test]
+fn session_continues_after_its_port_leaves_the_listener() {
+    for mode in [ForwardingMode::DsrL2, ForwardingMode::DsrTunnel] {
+        let mut case = Case::new(mode, (false, false), ListenerOptions::default());
+        case.lab.sent(&write(&case.to_vip(Protocol::Tcp, (SYN, 100, 0), b"")));
+        let data = write(&case.to_vip(Protocol::Tcp, (ACK, 101, 901), b"data"));
+        let before = case.lab.sent(&data);
+        case.cluster.listeners.get_mut("modes-tcp").unwrap().spec.port += 1;
+        case.lab.install(&case.cluster);
+        assert_eq!(case.lab.sent(&data), before, "{mode:?}");
+    }
+}

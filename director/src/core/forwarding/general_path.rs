@@ -19,7 +19,7 @@ use crate::core::packet::{fragment_translation, icmp_errors, nat_ipv6, tunnel};
 use crate::core::{BatchContext, Core};
 use crate::drop_reason::DropReason;
 use crate::session::{Lookup, Session, Side, Slot};
-use crate::tables::{ForwardingTables, NextHop};
+use crate::tables::{ForwardingTables, ListenerEntry, NextHop};
 use crate::wire::{Ip, ethernet, ipv4, ipv6};
 
 /// Handles a packet that exceeds the next hop's MTU: returns the fragment size, or the MTU to report to the sender.
@@ -78,7 +78,10 @@ impl Core {
             // Replies bypass the directors. A reply that arrives here anyway cannot be forwarded.
             return match side {
                 Side::Client => {
-                    self.send_direct(ctx, frame, key, meta, (session.mode(), session.backend()))
+                    // The session's port may have left its listener, or may now belong to another listener.
+                    let listener = ctx.tables.listener_by_id(session.listener());
+                    let to = (session.mode(), session.backend());
+                    Self::send_for_listener(ctx, frame, key, meta, listener, to)
                 }
                 Side::Backend => Err(Obstacle::Drop(DropReason::DirectReply)),
             };
@@ -116,13 +119,26 @@ impl Core {
         }
     }
 
-    /// Sends a packet to its backend without address translation (direct server return).
+    /// Sends a packet that has no session to a backend, without address translation (direct server return).
     pub(in crate::core) fn send_direct(
         &self,
         ctx: &BatchContext<'_>,
         frame: &mut Frame<'_>,
         key: &FlowKey,
         meta: &Meta,
+        to: (ForwardingMode, BackendId),
+    ) -> Result<(), Obstacle> {
+        let listener = ctx.tables.listener(&key.dst, key.dst_port, key.protocol);
+        Self::send_for_listener(ctx, frame, key, meta, listener, to)
+    }
+
+    /// Sends a packet to a backend without address translation. The listener determines the kind of tunnel.
+    fn send_for_listener(
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
+        key: &FlowKey,
+        meta: &Meta,
+        listener: Option<&ListenerEntry>,
         (mode, backend): (ForwardingMode, BackendId),
     ) -> Result<(), Obstacle> {
         let drop_for = |reason| Obstacle::Drop(reason);
@@ -134,7 +150,6 @@ impl Core {
             _ => ctx.tables.next_hop(&to),
         };
         let hop = hop.ok_or(drop_for(DropReason::NoRoute))?;
-        let listener = ctx.tables.listener(&key.dst, key.dst_port, key.protocol);
         let listener = listener.ok_or(drop_for(DropReason::NoListener))?;
         let in_len = usize::from(meta.total_len);
         let tunnel = (mode == ForwardingMode::DsrTunnel).then_some(listener.options.tunnel);
