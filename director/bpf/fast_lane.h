@@ -30,7 +30,7 @@
 enum entry_state { NEVER_USED, TOMBSTONE, WRITING, LIVE };
 
 struct flow_entry {
-	__u64 word;       /* state in the low byte, generation of the next hops in 32 bits, then a reuse counter */
+	__u64 word;       /* from the low end: state (8 bits), generation (32), PROXY header's length (8), reuse counter */
 	__u32 source, destination;
 	__u32 ports;      /* source, destination; addresses and ports are in the packet's byte order */
 	__u16 route;      /* index of the next hop, and the flags defined below */
@@ -48,7 +48,7 @@ struct flow_entry {
 #define IS_UDP (1u << 12)           /* clear for TCP */
 #define FROM_BACKEND (1u << 13)
 #define HAS_PROXY_HEADER (1u << 14) /* the backend has received a PROXY header before the client's data */
-#define PROXY_HEADER_LEN 28         /* for a client with an IPv4 address */
+#define PROXY_LEN_SHIFT 40          /* the position of that header's length in the entry's first word */
 
 #define MAX_IN_A_ROW 1024 /* after this many packets in a row went to the worker, the fast lane may overtake them */
 
@@ -434,7 +434,7 @@ static __always_inline int fast_lane(struct xdp_md *ctx, struct pass_info *pass)
 
 		if (route & HAS_PROXY_HEADER && side) {
 			/* Sessions record sequence numbers in the client's numbering. */
-			ack -= PROXY_HEADER_LEN;
+			ack -= (__u8)(word >> PROXY_LEN_SHIFT);
 			seq_ack = (__u64)ack << 32 | (__u32)seq_ack;
 			eligible &= has_only_timestamps(tcp, end);
 		}
@@ -491,7 +491,8 @@ static __always_inline int fast_lane(struct xdp_md *ctx, struct pass_info *pass)
 		__u64 sum = (__u64)(__u16)~tcp->checksum + l4_delta;
 
 		if (route & HAS_PROXY_HEADER)
-			sum += side ? write_number(tcp->ack, ack) : write_number(tcp->seq, seq + PROXY_HEADER_LEN);
+			sum += side ? write_number(tcp->ack, ack) :
+				      write_number(tcp->seq, seq + (__u8)(word >> PROXY_LEN_SHIFT));
 		tcp->checksum = ~fold_checksum(sum);
 		ONCE(entry->seq_ack) = seq_ack;
 	} else if (udp->checksum) {

@@ -48,10 +48,10 @@ reasons! {
     FragmentBudget "fragment_budget"
         "The packet's first fragment has not passed this director, and the query budget for fragments is used up.";
     FragmentGrows "fragment_grows"
-        "The fragment cannot be edited. Either it would have to carry the client's address (`toa`, `proxy-v2`), or it \
+        "The fragment cannot be edited. Either it would have to carry the client's address (`client-address`), or it \
          needs translation between IPv4 and IPv6 but has no UDP checksum or is a first fragment with options.";
     ProxyHeader "proxy_header"
-        "The segment of a `proxy-v2` connection could have let the client write the PROXY header: it repeats the \
+        "The segment of a PROXY protocol connection could have let the client write the header: it repeats the \
          handshake, carries data after the end of the connection, or cannot be replaced by a probe.";
     DirectReply "direct_reply" "A backend's reply reached a director, although the listener uses direct server return.";
     IpProtocol "ip_protocol" "The packet is neither TCP, UDP nor ICMP.";

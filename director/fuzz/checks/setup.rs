@@ -20,7 +20,7 @@ const OWN_LIP_V6: [u16; 8] = [0x2001, 0xdb8, 9, 0, 0, 0, 0, 1];
 pub const LISTENER: ListenerId = ListenerId(20);
 
 /// Every distinct combination of forwarding mode, method of passing on the client's address, and tunnel type.
-pub const VARIANTS: [(ForwardingMode, ClientAddress, Tunnel); 8] = [
+pub const VARIANTS: [(ForwardingMode, ClientAddress, Tunnel); 9] = [
     (ForwardingMode::FullNat, ClientAddress::None, Tunnel::Ipip),
     (ForwardingMode::FullNat, ClientAddress::Toa, Tunnel::Ipip),
     (ForwardingMode::FullNat, ClientAddress::ProxyV2, Tunnel::Ipip),
@@ -29,6 +29,7 @@ pub const VARIANTS: [(ForwardingMode, ClientAddress, Tunnel); 8] = [
     (ForwardingMode::DsrTunnel, ClientAddress::None, Tunnel::Ipip),
     (ForwardingMode::DsrTunnel, ClientAddress::None, Tunnel::Gre),
     (ForwardingMode::DsrTunnel, ClientAddress::None, Tunnel::Gue),
+    (ForwardingMode::FullNat, ClientAddress::ProxyV1, Tunnel::Ipip),
 ];
 
 #[derive(Clone, Debug)]

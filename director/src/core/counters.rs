@@ -52,7 +52,7 @@ counts! {
         "Packets that were eligible for the fast lane but were forwarded by a worker (also counted as forwarded).";
     AnsweredEcho "answered_echo" "Echo requests answered.";
     AnsweredReset "answered_reset"
-        "Packets answered with a TCP reset because their session was denied, or is a `proxy-v2` session that was \
+        "Packets answered with a TCP reset because their session was denied, or has a PROXY header and was \
          reset.";
     AnsweredDead "answered_dead"
         "Client packets answered with a TCP reset because their backend has been dead for the listener's \
@@ -64,7 +64,7 @@ counts! {
     AnsweredTtl "answered_ttl" "Packets answered with ICMP time exceeded.";
     AnsweredProbe "answered_probe"
         "Client segments replaced by a probe for the backend's sequence numbers, because they were far from the \
-         recorded numbers, might belong to another backend's connection, or were unsafe with `proxy-v2`.";
+         recorded numbers, might belong to another backend's connection, or were unsafe with a PROXY header.";
     ExpiredClientsReset "expired_clients_reset"
         "Resets sent to clients because the session expired and the backend did not answer a probe.";
     ExpiredBackendsReset "expired_backends_reset"

@@ -16,9 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering, fence};
 use super::FastLane;
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 
-use super::layout::{
-    ENTRY_WORDS, GENERATIONS, HOP_WORDS, HOPS, PROXY_HEADER_LEN, route, state, word,
-};
+use super::layout::{ENTRY_WORDS, GENERATIONS, HOP_WORDS, HOPS, route, state, word};
 use crate::counter_slots::CounterSlot;
 use crate::memory_hints::prefetch;
 use crate::wire::checksum::fold;
@@ -149,10 +147,14 @@ impl FlowEntry<'_> {
         self.route & route::HAS_PROXY_HEADER != 0
     }
 
+    fn proxy_header_len(&self) -> u32 {
+        u32::from((self.state >> state::PROXY_LEN_SHIFT) as u8)
+    }
+
     /// Returns a segment's acknowledgement number as the client sees it, without the shift for a PROXY header.
     fn acked(&self, headers: &ParsedHeaders) -> u32 {
         let by_backend = self.has_proxy_header() && self.route & route::FROM_BACKEND != 0;
-        headers.ack.wrapping_sub(if by_backend { PROXY_HEADER_LEN } else { 0 })
+        headers.ack.wrapping_sub(if by_backend { self.proxy_header_len() } else { 0 })
     }
 
     /// The generation (version) of the next-hop array to which this entry refers.
@@ -280,7 +282,7 @@ impl FastLane {
             if entry.has_proxy_header() {
                 let from_client = entry.route & route::FROM_BACKEND == 0;
                 let (offset, new) = match from_client {
-                    true => (38, headers.seq.wrapping_add(PROXY_HEADER_LEN)),
+                    true => (38, headers.seq.wrapping_add(entry.proxy_header_len())),
                     false => (42, acked),
                 };
                 if let Some(number) = tcp[offset..].first_chunk_mut::<4>() {

@@ -35,7 +35,8 @@ pub(super) const CONTROL_WORDS: usize = 8;
 
 /// Indexes of the words of a flow entry.
 pub(super) mod word {
-    /// Holds the entry's state (low byte), the generation of the next hops (32 bits) and a reuse counter.
+    /// Holds the entry's state (low byte), the generation of the next hops (32 bits), the PROXY header's length (one
+    /// byte) and a reuse counter.
     pub const STATE: usize = 0;
     /// Source and destination address.
     pub const ADDRESSES: usize = 1;
@@ -67,9 +68,6 @@ pub(super) mod route {
     pub const COUNTER_SLOT_SHIFT: u32 = 48;
 }
 
-/// The length of the PROXY header in bytes. It is constant, because the fast lane handles only IPv4 clients.
-pub(crate) const PROXY_HEADER_LEN: u32 = 28;
-
 /// Indexes of the words of the control block.
 pub(super) mod control {
     /// The first interface's MAC address.
@@ -96,8 +94,10 @@ pub(super) mod state {
     pub const MASK: u64 = 0xff;
     /// The bit offset of the generation.
     pub const GENERATION_SHIFT: u32 = 8;
+    /// The bit offset of the byte that holds the PROXY header's length.
+    pub const PROXY_LEN_SHIFT: u32 = 40;
     /// The increment of the reuse counter.
-    pub const REUSE_INCREMENT: u64 = 1 << 40;
+    pub const REUSE_INCREMENT: u64 = 1 << 48;
 }
 
 /// A state of [`word::ORDER`]: a packet of this direction was passed to the worker. The word's low half holds the
@@ -136,7 +136,7 @@ mod tests {
             ("GENERATIONS", GENERATIONS as u64),
             ("FAST_LANE_QUEUES", QUEUES as u64),
             ("TICKET", u64::from(TICKET)),
-            ("PROXY_HEADER_LEN", u64::from(PROXY_HEADER_LEN)),
+            ("PROXY_LEN_SHIFT", u64::from(state::PROXY_LEN_SHIFT)),
             ("COUNTER_SLOTS", crate::counter_slots::COUNTER_SLOTS as u64),
         ] {
             assert_eq!(defined(name), Some(value), "{name}");

@@ -35,7 +35,6 @@ use crate::tables::{ForwardingTables, NextHop};
 use crate::wire::checksum::fold;
 use crate::xdp::SharedWords;
 pub(crate) use forward::ParsedHeaders;
-pub(crate) use layout::PROXY_HEADER_LEN;
 use layout::{
     CONTROL_WORDS, CPU_STATS_WORDS, DONE, ENTRY_WORDS, GROUP, HOP_WORDS, HOPS, QUEUE_WORDS,
     TICKETED, control, route, state, word,
@@ -100,8 +99,8 @@ pub(crate) struct FlowEntrySpec {
     pub(crate) other: FlowKey,
     /// Whether this direction's packets come from the backend.
     pub(crate) from_backend: bool,
-    /// Whether the backend has received a PROXY header before the client's data.
-    pub(crate) has_proxy_header: bool,
+    /// The length of the PROXY header that the backend has received before the client's data, or 0 if there is none.
+    pub(crate) proxy_header_len: u8,
     /// The index and generation of this direction's next hop.
     pub(crate) hop: (u16, u32),
     /// The counter slot for this direction's packets.
@@ -242,7 +241,7 @@ impl FastLane {
         if spec.from_backend {
             route_bits |= route::FROM_BACKEND;
         }
-        if spec.has_proxy_header {
+        if spec.proxy_header_len != 0 {
             route_bits |= route::HAS_PROXY_HEADER;
         }
         put(word::ROUTE, native_word(old_ports) | route_bits);
@@ -257,7 +256,10 @@ impl FastLane {
         self.set_last_packet(index, &spec.last_packet);
         put(word::ORDER, if spec.none_in_flight { layout::CLEAR } else { 0 });
         let uses = taken & !(state::REUSE_INCREMENT - 1);
-        let live = uses | u64::from(generation) << state::GENERATION_SHIFT | state::LIVE;
+        let live = uses
+            | u64::from(spec.proxy_header_len) << state::PROXY_LEN_SHIFT
+            | u64::from(generation) << state::GENERATION_SHIFT
+            | state::LIVE;
         entry[word::STATE].store(live, Ordering::Release);
         Some(index)
     }

@@ -25,6 +25,7 @@ use crate::session::storage::record::{
 };
 use crate::session::storage::sync::{Ordering, fence};
 use crate::tables::ForwardingTables;
+use crate::wire::proxy;
 
 /// Both directions of a session, the client's first.
 const SIDES: [Side; 2] = [Side::Client, Side::Backend];
@@ -72,7 +73,11 @@ impl SessionTable {
             return;
         }
         let keys = SIDES.map(|side| record.key(side).unpack());
-        let proxy_header = self.session(slot).flags().has(SessionFlags::PROXY_HEADER);
+        let flags = record.flags();
+        let proxy_header_len = match flags.has(SessionFlags::PROXY_HEADER) {
+            true => proxy::header_len(&keys[0], flags),
+            false => 0,
+        };
         let enter = |at: usize| {
             let first = side_offset(SIDES[at]);
             // Use the time of the last packet that this director saw. Packets that other directors reported must not
@@ -87,7 +92,7 @@ impl SessionTable {
                 key: keys[at],
                 other: keys[1 - at],
                 from_backend: at == 1,
-                has_proxy_header: proxy_header,
+                proxy_header_len,
                 hop: hops[at],
                 counter_slot: record.counter_slot(),
                 last_packet: activity,

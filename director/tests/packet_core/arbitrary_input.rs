@@ -26,7 +26,12 @@ fn listeners() -> impl Strategy<Value = (ForwardingMode, (bool, bool), ListenerO
         ForwardingMode::DsrL2,
         ForwardingMode::DsrTunnel,
     ];
-    let addresses = vec![ClientAddress::None, ClientAddress::Toa, ClientAddress::ProxyV2];
+    let addresses = vec![
+        ClientAddress::None,
+        ClientAddress::Toa,
+        ClientAddress::ProxyV1,
+        ClientAddress::ProxyV2,
+    ];
     let options = (select(addresses), proptest::option::of(100u16..2_000));
     let tunnels = select(&[Tunnel::Ipip, Tunnel::Gre, Tunnel::Gue][..]);
     (select(modes), any::<(bool, bool)>(), options, tunnels).prop_map(

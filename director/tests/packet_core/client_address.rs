@@ -1,7 +1,7 @@
 //! Tests listener options that modify segments: the MSS limit, and passing the client's address to backends.
 //!
 //! There are two ways to pass the address. TOA is a TCP option (kind 254) that carries the address. A PROXY header
-//! (version 2) is inserted in front of the client's data, so the director has to shift the sequence numbers.
+//! (version 1 or 2) is inserted in front of the client's data, so the director has to shift the sequence numbers.
 //!
 //! A probe is an ACK with an old sequence number, which the director sends to make the backend reply.
 
@@ -10,11 +10,14 @@ use holdfast_schema::config::{ClientAddress, ListenerOptions};
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{ForwardingMode, SessionFlags, SessionSink};
 
-use super::dual_stack::{Case, PacketSpec, ParsedPacket, read, write, write_with};
+use super::dual_stack::{Case, PacketSpec, ParsedPacket, family_pairs, read, write, write_with};
 use super::support::packet::{ACK, FIN, RST, SYN};
 
 const TCP: Protocol = Protocol::Tcp;
 const MSS: [u8; 4] = [2, 4, 5, 180]; // 1460
+
+pub(super) const PROXY_VERSIONS: [ClientAddress; 2] =
+    [ClientAddress::ProxyV1, ClientAddress::ProxyV2];
 
 pub(super) fn case(client_address: ClientAddress, mss: Option<u16>, ipv6: (bool, bool)) -> Case {
     let options = ListenerOptions { client_address, mss, ..Default::default() };
@@ -148,8 +151,11 @@ fn segment_with_malformed_options_is_dropped() {
 #[test]
 fn syn_data_is_removed_and_toa_also_removes_multipath_option() {
     let multipath = [30, 4, 1, 1];
-    for (method, remaining) in [(ClientAddress::Toa, &[][..]), (ClientAddress::ProxyV2, &multipath)]
-    {
+    for (method, remaining) in [
+        (ClientAddress::Toa, &[][..]),
+        (ClientAddress::ProxyV1, &multipath),
+        (ClientAddress::ProxyV2, &multipath),
+    ] {
         let mut case = case(method, None, (false, false));
         let got =
             case.lab.sent(&write_with(&case.to_vip(TCP, (SYN, 100, 0), b"early"), &multipath));
@@ -161,7 +167,7 @@ fn syn_data_is_removed_and_toa_also_removes_multipath_option() {
 /// option that the client sent.
 #[test]
 fn fast_open_and_toa_are_removed_from_syn() {
-    for client_address in [ClientAddress::Toa, ClientAddress::ProxyV2] {
+    for client_address in [ClientAddress::Toa, ClientAddress::ProxyV1, ClientAddress::ProxyV2] {
         let mut case = case(client_address, None, (false, false));
         let sent_options = [&MSS[..], &[34, 2], &[254, 8, 0, 80, 1, 2, 3, 4], &[1, 1]].concat();
         let got = case.lab.sent(&write_with(&case.to_vip(TCP, (SYN, 100, 0), b""), &sent_options));
@@ -173,13 +179,15 @@ fn fast_open_and_toa_are_removed_from_syn() {
 /// A backend port in TIME_WAIT answers a SYN with an ACK that belongs to the previous connection.
 #[test]
 fn old_ack_does_not_acknowledge_the_proxy_header() {
-    let mut case = case(ClientAddress::ProxyV2, None, (false, false));
-    let header = proxy_header(&case);
-    case.client((SYN, 100_000, 0), b"");
-    case.backend((ACK, 5, 90_000), b"", &[]);
-    case.backend((SYN | ACK, 900, 100_001), b"", &[]);
-    let (seen, _) = case.client((ACK, 100_001, 901), b"");
-    assert_eq!((seen.tcp.1, seen.payload), (100_001, header));
+    for version in PROXY_VERSIONS {
+        let mut case = case(version, None, (false, false));
+        let header = proxy_header(&case);
+        case.client((SYN, 100_000, 0), b"");
+        case.backend((ACK, 5, 90_000), b"", &[]);
+        case.backend((SYN | ACK, 900, 100_001), b"", &[]);
+        let (seen, _) = case.client((ACK, 100_001, 901), b"");
+        assert_eq!((seen.tcp.1, seen.payload), (100_001, header));
+    }
 }
 
 /// The client's packets must leave room for the bytes that the director inserts.
@@ -209,7 +217,14 @@ fn mss_is_clamped_to_the_listener_limit() {
     assert_eq!(options(&answer), [2, 4, 2, 24], "a smaller MSS is unchanged");
 }
 
+/// The header that the case's listener is configured to send.
 pub(super) fn proxy_header(case: &Case) -> Vec<u8> {
+    if case.cluster.listeners["modes-tcp"].spec.options.client_address == ClientAddress::ProxyV1 {
+        let (from, to) = (case.client, case.vip);
+        let family = if from.is_ipv4() { "TCP4" } else { "TCP6" };
+        let addresses = format!("{} {} {} {}", from.ip(), to.ip(), from.port(), to.port());
+        return format!("PROXY {family} {addresses}\r\n").into_bytes();
+    }
     let (family, addresses) = match (case.client.ip(), case.vip.ip()) {
         (std::net::IpAddr::V4(a), std::net::IpAddr::V4(b)) => {
             (0x11, [a.octets(), b.octets()].concat())
@@ -226,8 +241,10 @@ pub(super) fn proxy_header(case: &Case) -> Vec<u8> {
 
 #[test]
 fn proxy_header_precedes_data_and_shifts_sequence_numbers() {
-    for ipv6 in [(false, false), (true, false), (true, true)] {
-        let mut case = case(ClientAddress::ProxyV2, None, ipv6);
+    for (version, ipv6) in
+        PROXY_VERSIONS.into_iter().flat_map(|v| family_pairs().map(move |ipv6| (v, ipv6)))
+    {
+        let mut case = case(version, None, ipv6);
         let header = proxy_header(&case);
         let len = header.len() as u32;
         case.client((SYN, 100, 0), b"");
@@ -251,7 +268,7 @@ fn proxy_header_precedes_data_and_shifts_sequence_numbers() {
         assert_eq!(seen.tcp, (ACK, 901, 109));
         assert_eq!(options(&frame)[2..], [120u32, 130].map(u32::to_be_bytes).concat());
 
-        // A director that takes over the session applies the same shift.
+        // A director that takes over the session applies the same shift, whichever version the listener now has.
         let record = case.session(TCP).unwrap();
         assert!(
             record.flags.has(SessionFlags::PROXY_HEADER.with(SessionFlags::PROXY_HEADER_ACKED))
@@ -272,102 +289,126 @@ fn proxy_header_precedes_data_and_shifts_sequence_numbers() {
 /// The director may have missed the end of the previous connection from the same client port.
 #[test]
 fn reused_port_gets_new_session_and_proxy_header() {
-    let mut case = case(ClientAddress::ProxyV2, None, (false, false));
-    let header = proxy_header(&case);
-    case.client((SYN, 100, 0), b"");
-    case.backend((SYN | ACK, 900, 101), b"", &[]);
-    case.client((ACK, 101, 901), b"question");
-    case.backend((ACK, 901, 137), b"answer", &[]);
-    let (probe, _) = case.client((SYN, 70_000, 0), b"");
-    assert_eq!(probe.tcp, (ACK, 136, 907));
-    case.backend((RST, 907, 0), b"", &[]);
-    let (syn, _) = case.client((SYN, 70_000, 0), b"");
-    assert_eq!(syn.tcp, (SYN, 70_000, 0));
-    assert_ne!(syn.src, probe.src);
-    case.backend((SYN | ACK, 5_000, 70_001), b"", &[]);
-    let (seen, _) = case.client((ACK, 70_001, 5_001), b"question");
-    assert_eq!((seen.tcp.1, seen.payload), (70_001, [&header[..], b"question"].concat()));
+    for version in PROXY_VERSIONS {
+        let mut case = case(version, None, (false, false));
+        let len = proxy_header(&case).len() as u32;
+        let header = proxy_header(&case);
+        case.client((SYN, 100, 0), b"");
+        case.backend((SYN | ACK, 900, 101), b"", &[]);
+        case.client((ACK, 101, 901), b"question");
+        case.backend((ACK, 901, 109 + len), b"answer", &[]);
+        let (probe, _) = case.client((SYN, 70_000, 0), b"");
+        assert_eq!(probe.tcp, (ACK, 108 + len, 907));
+        case.backend((RST, 907, 0), b"", &[]);
+        let (syn, _) = case.client((SYN, 70_000, 0), b"");
+        assert_eq!(syn.tcp, (SYN, 70_000, 0));
+        assert_ne!(syn.src, probe.src);
+        case.backend((SYN | ACK, 5_000, 70_001), b"", &[]);
+        let (seen, _) = case.client((ACK, 70_001, 5_001), b"question");
+        assert_eq!((seen.tcp.1, seen.payload), (70_001, [&header[..], b"question"].concat()));
+    }
 }
 
 /// A connection whose PROXY header was acknowledged, and whose client's next sequence number is 101.
-fn proxied() -> Case {
-    let mut case = case(ClientAddress::ProxyV2, None, (false, false));
+fn proxied(version: ClientAddress) -> Case {
+    let mut case = case(version, None, (false, false));
     case.client((SYN, 100, 0), b"");
     case.backend((SYN | ACK, 900, 101), b"", &[]);
     case.client((ACK, 101, 901), b"");
-    case.backend((ACK, 901, 129), b"", &[]);
+    case.backend((ACK, 901, 101 + proxy_header(&case).len() as u32), b"", &[]);
     case
 }
 
 #[test]
 fn client_challenge_ack_after_backend_reset_gets_matching_reset() {
-    let mut case = proxied();
-    case.backend((ACK, 901, 129), b"lost", &[]);
-    case.backend((RST | ACK, 905, 129), b"", &[]);
-    let (seen, _) = case.client((ACK, 101, 901), b"");
-    assert_eq!((seen.dst, seen.tcp.0 & RST, seen.tcp.1), (case.client, RST, 901));
+    for version in PROXY_VERSIONS {
+        let mut case = proxied(version);
+        let len = proxy_header(&case).len() as u32;
+        case.backend((ACK, 901, 101 + len), b"lost", &[]);
+        case.backend((RST | ACK, 905, 101 + len), b"", &[]);
+        let (seen, _) = case.client((ACK, 101, 901), b"");
+        assert_eq!((seen.dst, seen.tcp.0 & RST, seen.tcp.1), (case.client, RST, 901));
+    }
 }
 
 #[test]
 fn client_reset_reaches_backend_despite_lost_data() {
-    let mut case = proxied();
-    for seq in [101, 105, 101] {
-        case.client((ACK, seq, 901), b"lost");
+    for version in PROXY_VERSIONS {
+        let mut case = proxied(version);
+        let len = proxy_header(&case).len() as u32;
+        for seq in [101, 105, 101] {
+            case.client((ACK, seq, 901), b"lost");
+        }
+        let (probe, _) = case.client((RST, 109, 0), b"");
+        assert_eq!((probe.dst, probe.tcp), (case.server, (ACK, 100 + len, 901)));
+        let (answer, _) = case.backend((ACK, 901, 101 + len), b"", &[]);
+        let (reset, _) = case.client((RST, answer.tcp.2, 0), b"");
+        assert_eq!((reset.dst, reset.tcp.0, reset.tcp.1), (case.server, RST, 101 + len));
     }
-    let (probe, _) = case.client((RST, 109, 0), b"");
-    assert_eq!((probe.dst, probe.tcp), (case.server, (ACK, 128, 901)));
-    let (answer, _) = case.backend((ACK, 901, 129), b"", &[]);
-    let (reset, _) = case.client((RST, answer.tcp.2, 0), b"");
-    assert_eq!((reset.dst, reset.tcp.0, reset.tcp.1), (case.server, RST, 129));
 }
 
 #[test]
 fn keep_alive_is_answered_when_ack_of_proxy_header_was_lost() {
-    let mut case = case(ClientAddress::ProxyV2, None, (false, false));
-    case.client((SYN, 100, 0), b"");
-    case.backend((SYN | ACK, 900, 101), b"", &[]);
-    case.client((ACK, 101, 901), b"");
-    let (probe, _) = case.client((ACK, 100, 901), b"?");
-    assert_eq!((probe.dst, probe.tcp, probe.payload), (case.server, (ACK, 100, 901), Vec::new()));
-    assert_eq!(case.backend((ACK, 901, 129), b"", &[]).0.tcp, (ACK, 901, 101));
+    for version in PROXY_VERSIONS {
+        let mut case = case(version, None, (false, false));
+        let len = proxy_header(&case).len() as u32;
+        case.client((SYN, 100, 0), b"");
+        case.backend((SYN | ACK, 900, 101), b"", &[]);
+        case.client((ACK, 101, 901), b"");
+        let (probe, _) = case.client((ACK, 100, 901), b"?");
+        assert_eq!(
+            (probe.dst, probe.tcp, probe.payload),
+            (case.server, (ACK, 100, 901), Vec::new())
+        );
+        assert_eq!(case.backend((ACK, 901, 101 + len), b"", &[]).0.tcp, (ACK, 901, 101));
+    }
 }
 
 /// Both FINs have passed the director, but the backend still lacks data that precede the client's FIN.
 #[test]
 fn retransmitted_data_is_forwarded_after_both_fins() {
-    let mut case = case(ClientAddress::ProxyV2, None, (false, false));
-    case.client((SYN, 100, 0), b"");
-    case.backend((SYN | ACK, 900, 101), b"", &[]);
-    case.client((ACK, 101, 901), b"");
-    case.backend((ACK, 901, 129), b"", &[]);
-    case.client((FIN | ACK, 109, 901), b"");
-    case.backend((FIN | ACK, 901, 129), b"", &[]);
-    let (seen, _) = case.client((ACK, 101, 902), b"question");
-    assert_eq!((seen.tcp.1, &seen.payload[..]), (129, &b"question"[..]));
+    for version in PROXY_VERSIONS {
+        let mut case = case(version, None, (false, false));
+        let len = proxy_header(&case).len() as u32;
+        case.client((SYN, 100, 0), b"");
+        case.backend((SYN | ACK, 900, 101), b"", &[]);
+        case.client((ACK, 101, 901), b"");
+        case.backend((ACK, 901, 101 + len), b"", &[]);
+        case.client((FIN | ACK, 109, 901), b"");
+        case.backend((FIN | ACK, 901, 101 + len), b"", &[]);
+        let (seen, _) = case.client((ACK, 101, 902), b"question");
+        assert_eq!((seen.tcp.1, &seen.payload[..]), (101 + len, &b"question"[..]));
+    }
 }
 
 /// The fast lane (the XDP program's in-kernel forwarding) must shift sequence numbers exactly as a worker thread does.
 #[test]
 fn fast_lane_also_shifts_sequence_numbers() {
-    let mut case = case(ClientAddress::ProxyV2, None, (false, false));
-    case.client((SYN, 100, 0), b"");
-    case.backend((SYN | ACK, 900, 101), b"", &[]);
-    case.client((ACK, 101, 901), b"");
-    case.backend((ACK, 901, 129), b"", &[]);
-    let timestamps = [1, 1, 8, 10, 0, 0, 0, 1, 0, 0, 0, 2];
-    for n in 0..40 {
-        let (seen, _) = case.client((ACK, 101 + n, 901 + n), b"x");
-        assert_eq!(seen.tcp, (ACK, 129 + n, 901 + n));
-        let (seen, _) = case.backend((ACK, 901 + n, 130 + n), b"y", &timestamps);
-        assert_eq!(seen.tcp, (ACK, 901 + n, 102 + n));
-        let edges = [140 + n, 150 + n].map(u32::to_be_bytes).concat();
-        let (_, frame) =
-            case.backend((ACK, 902 + n, 130 + n), b"", &[&[1, 1, 5, 10], &edges[..]].concat());
-        assert_eq!(options(&frame)[2..], [112 + n, 122 + n].map(u32::to_be_bytes).concat());
+    for version in PROXY_VERSIONS {
+        let mut case = case(version, None, (false, false));
+        let len = proxy_header(&case).len() as u32;
+        case.client((SYN, 100, 0), b"");
+        case.backend((SYN | ACK, 900, 101), b"", &[]);
+        case.client((ACK, 101, 901), b"");
+        case.backend((ACK, 901, 101 + len), b"", &[]);
+        let timestamps = [1, 1, 8, 10, 0, 0, 0, 1, 0, 0, 0, 2];
+        for n in 0..40 {
+            let (seen, _) = case.client((ACK, 101 + n, 901 + n), b"x");
+            assert_eq!(seen.tcp, (ACK, 101 + len + n, 901 + n));
+            let (seen, _) = case.backend((ACK, 901 + n, 102 + len + n), b"y", &timestamps);
+            assert_eq!(seen.tcp, (ACK, 901 + n, 102 + n));
+            let edges = [112 + len + n, 122 + len + n].map(u32::to_be_bytes).concat();
+            let (_, frame) = case.backend(
+                (ACK, 902 + n, 102 + len + n),
+                b"",
+                &[&[1, 1, 5, 10], &edges[..]].concat(),
+            );
+            assert_eq!(options(&frame)[2..], [112 + n, 122 + n].map(u32::to_be_bytes).concat());
+        }
+        let key = FlowKey::new(TCP, case.client, case.vip);
+        assert!(case.lab.table.is_in_fast_lane(&key), "the session is in the fast lane");
+        // A SYN may be forged, so it does not remove the session from the fast lane.
+        case.client((SYN, 70_000, 0), b"");
+        assert!(case.lab.table.is_in_fast_lane(&key));
     }
-    let key = FlowKey::new(TCP, case.client, case.vip);
-    assert!(case.lab.table.is_in_fast_lane(&key), "the session is in the fast lane");
-    // A SYN may be forged, so it does not remove the session from the fast lane.
-    case.client((SYN, 70_000, 0), b"");
-    assert!(case.lab.table.is_in_fast_lane(&key));
 }

@@ -346,13 +346,13 @@ fn ipv4_without_df_is_fragmented_at_1280_for_ipv6() {
 /// would drop such a segment even though it fits the next hop's MTU.
 #[test]
 fn segment_with_inserted_client_address_uses_next_hop_mtu() {
-    for client_address in [ClientAddress::Toa, ClientAddress::ProxyV2] {
+    for client_address in [ClientAddress::Toa, ClientAddress::ProxyV1, ClientAddress::ProxyV2] {
         let options = ListenerOptions { client_address, ..ListenerOptions::default() };
         let mut case = Case::new(ForwardingMode::FullNat, (false, true), options);
         open_accepted(&mut case);
-        let data = write(&case.to_vip(Protocol::Tcp, (ACK, 101, 901), &[7; 1_400]));
+        let data = write(&case.to_vip(Protocol::Tcp, (ACK, 101, 901), &[7; 1_380]));
         let sent = case.lab.sent(&split(&data, 9, 1_480)[0]);
-        assert!(read(&sent).payload.ends_with(&[7; 1_400]), "{client_address:?}");
+        assert!(read(&sent).payload.ends_with(&[7; 1_380]), "{client_address:?}");
     }
 }
 

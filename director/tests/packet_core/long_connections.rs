@@ -5,7 +5,7 @@ use holdfast_schema::config::{ClientAddress, ListenerOptions};
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::{ForwardingMode, SessionSink};
 
-use super::client_address::{options, proxy_header};
+use super::client_address::{PROXY_VERSIONS, options, proxy_header};
 use super::dual_stack::{CLASS, Case, ParsedPacket, decapsulate, family_pairs, read, write};
 use super::support::packet::{ACK, FIN, SYN};
 
@@ -36,7 +36,7 @@ fn carry_past_the_wrap(mode: ForwardingMode, ipv6: (bool, bool), listener: Liste
         case
     };
     let mut case = director();
-    let proxied = listener.client_address == ClientAddress::ProxyV2;
+    let proxied = PROXY_VERSIONS.contains(&listener.client_address);
     let shift = if proxied { proxy_header(&case).len() as u32 } else { 0 };
     let (mut sent, mut received) = (u32::MAX - 3, u32::MAX - 1);
     upload(&mut case, mode, (SYN, sent - 1, 0));
@@ -80,7 +80,9 @@ fn carry_past_the_wrap(mode: ForwardingMode, ipv6: (bool, bool), listener: Liste
 
 #[test]
 fn full_nat_carries_connections_past_4_gib() {
-    for client_address in [ClientAddress::None, ClientAddress::Toa, ClientAddress::ProxyV2] {
+    for client_address in
+        [ClientAddress::None, ClientAddress::Toa].into_iter().chain(PROXY_VERSIONS)
+    {
         for ipv6 in family_pairs() {
             let options = ListenerOptions { client_address, ..Default::default() };
             carry_past_the_wrap(ForwardingMode::FullNat, ipv6, options);

@@ -15,7 +15,8 @@ use super::support::packet::{ACK, Packet, SYN};
 use super::support::*;
 
 const TCP: Protocol = Protocol::Tcp;
-const METHODS: [ClientAddress; 2] = [ClientAddress::Toa, ClientAddress::ProxyV2];
+const METHODS: [ClientAddress; 3] =
+    [ClientAddress::Toa, ClientAddress::ProxyV1, ClientAddress::ProxyV2];
 
 fn opened(method: ClientAddress, ipv6: (bool, bool)) -> Case {
     let mut case = case(method, None, ipv6);

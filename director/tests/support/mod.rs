@@ -241,7 +241,7 @@ impl Lab {
 
     /// Processes packets in one batch. Each packet is placed in a buffer with headroom and tailroom.
     pub fn batch(&mut self, packets: &[Vec<u8>]) -> Vec<(Verdict, Vec<u8>)> {
-        const HEADROOM: usize = 100;
+        use holdfast_director::core::HEADROOM;
         // A test may have replaced the tables.
         if let Some(fast_lane) = self.table.fast_lane() {
             fast_lane.prepare(&self.tables);

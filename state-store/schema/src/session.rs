@@ -84,6 +84,8 @@ impl SessionFlags {
     pub const PROXY_HEADER: SessionFlags = SessionFlags(1 << 8);
     /// The backend has acknowledged the PROXY header. (Since format 3.)
     pub const PROXY_HEADER_ACKED: SessionFlags = SessionFlags(1 << 9);
+    /// The PROXY header has version 1 instead of version 2. Set only together with `PROXY_HEADER`. (Since format 4.)
+    pub const PROXY_V1: SessionFlags = SessionFlags(1 << 10);
 
     /// Whether every flag of `other` is set.
     #[inline]

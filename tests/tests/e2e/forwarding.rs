@@ -100,7 +100,16 @@ fn check_client_addresses(lab: &Lab, port: u16, file: &Path, method: &str) -> Re
 }
 
 #[test]
+fn proxy_v1_passes_ipv4_and_ipv6_client_addresses() -> Result<()> {
+    check_proxy_protocol("proxy-v1")
+}
+
+#[test]
 fn proxy_v2_passes_ipv4_and_ipv6_client_addresses() -> Result<()> {
+    check_proxy_protocol("proxy-v2")
+}
+
+fn check_proxy_protocol(version: &str) -> Result<()> {
     let lab = Lab::up_with(3, 1, 1, &["--families", "both"])?;
     let backend = lab.text("/backends/0/netns")?;
     let (file, log) = (random_file(&lab)?, access_log(&lab));
@@ -109,7 +118,7 @@ fn proxy_v2_passes_ipv4_and_ipv6_client_addresses() -> Result<()> {
     let listen = "[::]:8081 ipv6only=off proxy_protocol";
     let _nginx = web::nginx(&lab, &backend, www, listen, &directives)?;
 
-    check_client_addresses(&lab, 8081, &file, "proxy-v2")?;
+    check_client_addresses(&lab, 8081, &file, version)?;
     lab.down()
 }
 

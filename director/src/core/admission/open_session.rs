@@ -41,6 +41,9 @@ fn checksum_ok(frame: &[u8]) -> bool {
 fn opening_flags(listener: &ListenerEntry) -> SessionFlags {
     let opened = SessionFlags::CLIENT_OPENED;
     match (listener.options.client_address, listener.protocol) {
+        (ClientAddress::ProxyV1, Protocol::Tcp) => {
+            opened.with(SessionFlags::PROXY_HEADER).with(SessionFlags::PROXY_V1)
+        }
         (ClientAddress::ProxyV2, Protocol::Tcp) => opened.with(SessionFlags::PROXY_HEADER),
         _ => opened,
     }

@@ -29,10 +29,12 @@ const FAST_OPEN: u8 = 34;
 /// The smallest MTU of IPv4 (RFC 791).
 const MIN_MTU_V4: u16 = 68;
 
-/// The method by which the client's address is passed to a session's backend. A session uses a PROXY header if its
-/// listener did when the session opened, even if the listener is reconfigured later.
+/// The method by which the client's address is passed to a session's backend. A session uses the PROXY header that its
+/// listener used when the session opened, even if the listener is reconfigured later.
 fn address_method(session: &Session<'_>, options: Option<&ListenerOptions>) -> ClientAddress {
-    match (session.flags().has(SessionFlags::PROXY_HEADER), options.map(|o| o.client_address)) {
+    let flags = session.flags();
+    match (flags.has(SessionFlags::PROXY_HEADER), options.map(|o| o.client_address)) {
+        (true, _) if flags.has(SessionFlags::PROXY_V1) => ClientAddress::ProxyV1,
         (true, _) => ClientAddress::ProxyV2,
         (false, Some(ClientAddress::Toa)) => ClientAddress::Toa,
         (false, _) => ClientAddress::None,
@@ -42,9 +44,7 @@ fn address_method(session: &Session<'_>, options: Option<&ListenerOptions>) -> C
 /// The maximum number of bytes that a director adds to one client segment.
 fn overhead(session: &Session<'_>, method: ClientAddress) -> u16 {
     match method {
-        ClientAddress::ProxyV1 | ClientAddress::ProxyV2 => {
-            proxy_header::header_len(&session.key()) as u16
-        }
+        ClientAddress::ProxyV1 | ClientAddress::ProxyV2 => proxy_header::header_len(session) as u16,
         ClientAddress::Toa => toa::option_len(&session.key()),
         ClientAddress::None => 0,
     }
@@ -124,10 +124,10 @@ impl Core {
             (Side::Backend, _) if syn => segment_of(frame, meta)
                 .and_then(|bytes| edit_syn(bytes, mss, overhead(&session, method), &[]))
                 .map(|()| *meta),
-            (Side::Client, ClientAddress::ProxyV2) => {
+            (Side::Client, ClientAddress::ProxyV1 | ClientAddress::ProxyV2) => {
                 proxy_header::edit_for_backend(frame, meta, segment, &session)
             }
-            (Side::Backend, ClientAddress::ProxyV2) => {
+            (Side::Backend, ClientAddress::ProxyV1 | ClientAddress::ProxyV2) => {
                 proxy_header::edit_for_client(frame, meta, &session)
             }
             (Side::Client, ClientAddress::Toa) if toa::is_needed(&session, segment) => {
@@ -222,7 +222,7 @@ impl Core {
             [header[6], header[7]] = new.to_be_bytes();
             change = change.word(mtu, new);
         }
-        if method == ClientAddress::ProxyV2 {
+        if session.flags().has(SessionFlags::PROXY_HEADER) {
             let offset = Ip::quoted(meta.is_v6, quote).ok()?.header_len() + tcp_edit::SEQUENCE;
             let field: &mut [u8; 4] = quote.get_mut(offset..)?.first_chunk_mut()?;
             let new =

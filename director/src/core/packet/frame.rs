@@ -77,9 +77,9 @@ impl Frame<'_> {
     }
 }
 
-/// The number of free bytes before a frame. This space is enough for the largest growth of the headers, which is added
-/// TCP options together with either a translation to IPv6 or a tunnel header.
-pub const HEADROOM: usize = 96;
+/// The number of free bytes before a frame. This space is enough for the largest growth of the headers, which is the
+/// longest PROXY header together with the headers of an ICMPv6 error that quotes the edited packet.
+pub const HEADROOM: usize = crate::wire::proxy::MAX_HEADER_LEN + 48;
 
 /// The outcome of processing a frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -1,15 +1,15 @@
-//! Inserts the PROXY protocol header (version 2) in front of a client's first byte, and shifts the sequence numbers by
-//! the header's length.
+//! Inserts the [PROXY protocol header](crate::wire::proxy) in front of a client's first byte, and shifts the sequence
+//! numbers by the header's length.
 //!
 //! The header is added to each segment that starts at the client's first byte, until the backend has acknowledged the
 //! header. In all other client segments, the director adds the header's length to the sequence number. It subtracts the
-//! same length from the backend's acknowledgements. A director needs only two flags of the session for this translation
-//! ([`SessionFlags::PROXY_HEADER`] and [`SessionFlags::PROXY_HEADER_ACKED`]), so any director can take over the
-//! session. Session records always hold sequence numbers as the client sees them.
+//! same length from the backend's acknowledgements. A director needs only the session's key and three of its flags for
+//! this translation ([`SessionFlags::PROXY_HEADER`], [`SessionFlags::PROXY_V1`] and
+//! [`SessionFlags::PROXY_HEADER_ACKED`]), so any director can take over the session. Session records always hold
+//! sequence numbers as the client sees them.
 //!
 //! [`proxy_guard`](crate::core::forwarding::proxy_guard) decides which segments may be forwarded at all.
 
-use holdfast_schema::flow::{Addr, FlowKey};
 use holdfast_schema::session::SessionFlags;
 
 use super::frame::Frame;
@@ -17,15 +17,8 @@ use super::packet_meta::{Content, Meta, Segment};
 use super::tcp_edit::{
     ACKNOWLEDGEMENT, SEQUENCE, edit_options, overwrite, prepend_payload, segment_of,
 };
-use crate::fast_lane::PROXY_HEADER_LEN;
 use crate::session::{Session, Side};
-use crate::wire::TcpFlags;
-
-/// The first bytes of every header.
-const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
-
-/// The length of the header for an IPv6 client.
-const MAX_HEADER_LEN: usize = 52;
+use crate::wire::{TcpFlags, proxy};
 
 /// The kind of the selective acknowledgement option (RFC 2018).
 const SACK: u8 = 5;
@@ -33,14 +26,10 @@ const SACK: u8 = 5;
 /// The largest distance between two sequence numbers that are in use at the same time.
 const MAX_SEQ_DISTANCE: u32 = 1 << 24;
 
-/// The length of the header for this client: signature, four fixed bytes, addresses and ports.
-pub(in crate::core) fn header_len(key: &FlowKey) -> u32 {
-    if key.src.is_v4() { PROXY_HEADER_LEN } else { MAX_HEADER_LEN as u32 }
-}
-
-/// The bytes of an address: 4 for IPv4, and 16 for IPv6.
-pub(in crate::core) fn address_bytes(addr: &Addr) -> &[u8] {
-    if addr.is_v4() { &addr.0[12..] } else { &addr.0 }
+/// The length of a session's header.
+#[inline]
+pub(in crate::core) fn header_len(session: &Session<'_>) -> u32 {
+    proxy::header_len(&session.key(), session.flags()).into()
 }
 
 /// Whether `number` is at most `MAX_SEQ_DISTANCE` before `other`. A number that is farther back counts as being after
@@ -66,7 +55,7 @@ impl Shift {
         let flags = session.flags();
         Shift {
             first: session.incarnation().isn.wrapping_add(1),
-            len: header_len(&session.key()),
+            len: header_len(session),
             established: flags.established(),
             acknowledged: flags.has(SessionFlags::PROXY_HEADER_ACKED),
         }
@@ -105,17 +94,6 @@ impl Shift {
     }
 }
 
-fn header(key: &FlowKey) -> [u8; MAX_HEADER_LEN] {
-    let mut header = [0; MAX_HEADER_LEN];
-    let family = if key.src.is_v4() { 0x11 } else { 0x21 };
-    let fixed = [0x21, family, 0, header_len(key) as u8 - 16];
-    let ([a, b], [c, d]) = (key.src_port.to_be_bytes(), key.dst_port.to_be_bytes());
-    let parts = [&SIGNATURE, &fixed[..], address_bytes(&key.src), address_bytes(&key.dst)];
-    let bytes = parts.into_iter().flatten().copied().chain([a, b, c, d]);
-    header.iter_mut().zip(bytes).for_each(|(to, from)| *to = from);
-    header
-}
-
 /// Adds the header to a client's segment, or shifts its sequence number. Must not be called for SYNs.
 pub(in crate::core) fn edit_for_backend(
     frame: &mut Frame<'_>,
@@ -131,7 +109,8 @@ pub(in crate::core) fn edit_for_backend(
         return Some(*meta);
     }
     if starts {
-        return prepend_payload(frame, meta, header(&session.key()).get(..shift.len as usize)?);
+        let header = proxy::header(&session.key(), session.flags());
+        return prepend_payload(frame, meta, header.get(..shift.len as usize)?);
     }
     let seq = segment.seq.wrapping_add(shift.len);
     overwrite(segment_of(frame, meta)?, SEQUENCE, &seq.to_be_bytes()).map(|()| *meta)
@@ -156,7 +135,7 @@ pub(in crate::core) fn revert(
     segment: &Segment,
     (session, side): (&Session<'_>, Side),
 ) -> Option<()> {
-    let (bytes, len) = (segment_of(frame, meta)?, header_len(&session.key()));
+    let (bytes, len) = (segment_of(frame, meta)?, header_len(session));
     match side {
         Side::Client => overwrite(bytes, SEQUENCE, &segment.seq.to_be_bytes()),
         Side::Backend => map_acknowledgements(bytes, |number| number.wrapping_add(len)),

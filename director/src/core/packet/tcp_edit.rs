@@ -173,7 +173,7 @@ pub(in crate::core) fn prepend_option(
     Some(meta)
 }
 
-/// Inserts `data` (of even length) in front of the payload.
+/// Inserts `data` in front of the payload.
 ///
 /// The urgent pointer is moved past the new data. Otherwise the receiver would treat one byte of the new data as urgent
 /// and remove it from the stream (RFC 6093 section 3.1).
@@ -185,6 +185,11 @@ pub(in crate::core) fn prepend_payload(
     let header = header_len(segment_of(frame, meta)?)?;
     let meta = splice(frame, meta, (header, 0), data)?;
     let segment = segment_of(frame, &meta)?;
+    if !data.len().is_multiple_of(2) {
+        // The old payload now starts at an odd offset, which swaps the bytes of its sum (RFC 1071 section 2).
+        let sum = checksum::fold(checksum::sum(segment.get(header + data.len()..)?));
+        update_checksum(segment, Delta::NONE.word(sum, sum.swap_bytes()))?;
+    }
     if segment.get(DATA_OFFSET + 1)? & URGENT != 0 {
         let pointer = u16::from_be_bytes(*segment.get(URGENT_POINTER..)?.first_chunk()?);
         let pointer = pointer.max(1).saturating_add(data.len() as u16);

@@ -117,10 +117,7 @@ fn build_probe(session: &Session<'_>, side: Side, ack: Option<u32>) -> Option<Ba
             // Prefer the number that the backend has acknowledged. If client data were lost, the client's last sequence
             // number lies inside the backend's window, so a probe with that number would get no reply.
             let [sent, acknowledged] = idle.expected;
-            acknowledged
-                .or(sent)?
-                .wrapping_add(proxy_header::header_len(&session.key()))
-                .wrapping_sub(1)
+            acknowledged.or(sent)?.wrapping_add(proxy_header::header_len(session)).wrapping_sub(1)
         }
         // Use the SYN's sequence number. If the backend uses SYN cookies, a probe with a later number could open a
         // connection whose stream starts after the PROXY header.

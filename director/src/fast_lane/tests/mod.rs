@@ -63,9 +63,10 @@ fn protocol_of(n: u32) -> Protocol {
     if n.is_multiple_of(3) { Protocol::Udp } else { Protocol::Tcp }
 }
 
-/// Whether a session's backend has received a PROXY header.
-fn has_proxy_header(n: u32) -> bool {
-    n % 4 == 1 && protocol_of(n) == Protocol::Tcp
+/// The length of a session's PROXY header, or 0. The lengths include those of both versions, and odd ones.
+fn proxy_header_len(n: u32) -> u8 {
+    let has_header = n % 4 == 1 && protocol_of(n) == Protocol::Tcp;
+    if has_header { [28, 33, 47, 56][n as usize / 4 % 4] } else { 0 }
 }
 
 /// Builds a valid frame for a flow. It uses `etherparse`, which is independent of the code under test.
@@ -141,7 +142,7 @@ fn removed_entries_leave_no_tombstones() {
                         key,
                         other,
                         from_backend: false,
-                        has_proxy_header: false,
+                        proxy_header_len: 0,
                         hop: (0, 1),
                         counter_slot: CounterSlot::OVERFLOW,
                         last_packet: LastPacket::default(),
@@ -211,7 +212,7 @@ fn xdp_program_matches_its_model() {
                             key: keys[side],
                             other: keys[1 - side],
                             from_backend: side == 1,
-                            has_proxy_header: has_proxy_header(n),
+                            proxy_header_len: proxy_header_len(n),
                             hop: (n as u16 % 4, if old { 6 } else { 7 }),
                             counter_slot: counter_slot_of(n),
                             last_packet: LastPacket {

@@ -66,7 +66,7 @@ fn ns_per_packet() {
                 let spec = FlowEntrySpec {
                     key: packet_key(n, side),
                     other: packet_key(n, 1 - side),
-                    has_proxy_header: false,
+                    proxy_header_len: 0,
                     from_backend: side == 1,
                     hop: (0, 1),
                     counter_slot: CounterSlot(1 + (n % 1_000) as u16),

@@ -86,6 +86,7 @@ impl SessionTable {
         let never = old.get(word::STATE) & state::NEVER_REPLICATE != 0;
         let replicate_after =
             if never { ReplicateAfter::Never } else { ReplicateAfter::Millis(low(times)) };
+        let header_flags = SessionFlags::PROXY_HEADER.with(SessionFlags::PROXY_V1);
         let next = NewSession {
             key: session.key(),
             reply: session.reply(),
@@ -97,7 +98,7 @@ impl SessionTable {
             replicate_after,
             stamp,
             isn,
-            flags: SessionFlags(session.flags().0 & SessionFlags::PROXY_HEADER.0)
+            flags: SessionFlags(session.flags().0 & header_flags.0)
                 .with(SessionFlags::CLIENT_OPENED),
             seq_end: isn.wrapping_add(1),
             ack: 0,

@@ -16,7 +16,7 @@ use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
 
-use super::client_address::proxy_header;
+use super::client_address::{PROXY_VERSIONS, proxy_header};
 use super::dual_stack::{Case, family_pairs, write_with};
 use super::fragments::split;
 use super::support::packet::{ACK, FIN, RST, SYN};
@@ -187,10 +187,10 @@ impl Attack {
     }
 }
 
-fn streams_start_with_the_header(cookies: bool) {
+fn streams_start_with_the_header(version: ClientAddress, cookies: bool) {
     let mut complete = 0;
     for (seed, ipv6) in (0..SEEDS).zip(family_pairs().collect::<Vec<_>>().into_iter().cycle()) {
-        Attack::new(seed, ipv6, ClientAddress::ProxyV2, cookies).run(|case, backend| {
+        Attack::new(seed, ipv6, version, cookies).run(|case, backend| {
             let header = proxy_header(case);
             for stream in backend.streams() {
                 let start = &stream[..stream.len().min(header.len())];
@@ -204,17 +204,22 @@ fn streams_start_with_the_header(cookies: bool) {
 
 #[test]
 fn backend_stream_always_starts_with_genuine_proxy_header() {
-    streams_start_with_the_header(false);
+    for version in PROXY_VERSIONS {
+        streams_start_with_the_header(version, false);
+    }
 }
 
 #[test]
 fn client_cannot_forge_proxy_header_with_syn_cookies() {
-    streams_start_with_the_header(true);
+    for version in PROXY_VERSIONS {
+        streams_start_with_the_header(version, true);
+    }
 }
 
 #[test]
 fn client_toa_option_never_reaches_a_backend() {
-    let methods = [ClientAddress::None, ClientAddress::Toa, ClientAddress::ProxyV2];
+    let methods =
+        [ClientAddress::None, ClientAddress::Toa, ClientAddress::ProxyV1, ClientAddress::ProxyV2];
     let mut genuine = 0;
     for (method, ipv6) in
         methods.into_iter().flat_map(|m| family_pairs().map(move |ipv6| (m, ipv6)))
