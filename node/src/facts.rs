@@ -14,7 +14,9 @@ use axum::http::StatusCode;
 use axum::routing::get;
 use axum::{Json, Router};
 use holdfast_schema::cluster::ClusterState;
-use holdfast_schema::facts::{BackendFacts, VipFacts};
+use holdfast_schema::facts::{BackendFacts, GUE_PORT, VipFacts};
+use holdfast_schema::flow::Protocol;
+use holdfast_schema::session::ForwardingMode;
 use holdfast_state_store::pki::backends;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
@@ -40,6 +42,8 @@ pub fn from_cluster(cluster: &ClusterState) -> BackendFacts {
         address: spec.vip,
         protocol: spec.protocol,
         port: spec.port,
+        ports: spec.options.ports.clone(),
+        backend_port: spec.options.backend_port,
         mode: spec.mode,
         group: Some(spec.group.clone()),
         mss: spec.options.mss,
@@ -52,12 +56,30 @@ pub fn from_cluster(cluster: &ClusterState) -> BackendFacts {
         (name.clone(), backends.map(|backend| backend.spec.address).collect())
     };
     let groups: BTreeSet<&String> = cluster.listeners.values().map(|l| &l.spec.group).collect();
-    BackendFacts {
+    let mut facts = BackendFacts {
         revision: cluster.revision,
         lips: cluster.spec.lip_pool.clone(),
         directors: cluster.members.values().map(|member| member.address.ip()).collect(),
         vips: cluster.listeners.values().map(|listener| vip(&listener.spec)).collect(),
         groups: groups.into_iter().map(backends).collect(),
+    };
+    list_gue_ports(&mut facts);
+    facts
+}
+
+/// Lists a backend that has no port a second time, with the GUE port, if a full-NAT listener forwards UDP to that port.
+/// Agents must stop accepting GUE packets in this case, and those of earlier releases look only at backends' ports.
+fn list_gue_ports(facts: &mut BackendFacts) {
+    let reaches_gue_port = |vip: &&VipFacts| {
+        (vip.mode, vip.protocol) == (ForwardingMode::FullNat, Protocol::Udp)
+            && vip.forwards_to_port(GUE_PORT)
+    };
+    let exposed: BTreeSet<&String> =
+        facts.vips.iter().filter(reaches_gue_port).filter_map(|vip| vip.group.as_ref()).collect();
+    for (_, backends) in facts.groups.iter_mut().filter(|(name, _)| exposed.contains(name)) {
+        let without_port = backends.iter().filter(|backend| backend.port() == 0);
+        let added: Vec<_> = without_port.map(|b| SocketAddr::new(b.ip(), GUE_PORT)).collect();
+        backends.extend(added);
     }
 }
 
@@ -157,8 +179,7 @@ impl axum::serve::Listener for Streams {
 #[cfg(test)]
 mod tests {
     use holdfast_schema::cluster::{Backend, BackendId, Group, GroupId};
-    use holdfast_schema::config::{BackendSpec, GroupSpec};
-    use holdfast_schema::session::ForwardingMode;
+    use holdfast_schema::config::{BackendSpec, GroupSpec, NumberSet};
 
     use super::*;
     use crate::announce::desired::tests::cluster;
@@ -175,6 +196,31 @@ mod tests {
         assert_eq!(facts.directors.len(), cluster.members.len());
         assert!(facts.vips.iter().all(|vip| vip.mode == ForwardingMode::DsrTunnel));
         assert_eq!(facts.vips.len(), cluster.listeners.len());
+    }
+
+    #[test]
+    fn range_with_gue_port_is_visible_to_older_agents() {
+        let facts = |ports, backend_port| {
+            let mut cluster = cluster();
+            let spec = BackendSpec::new("b1", "10.0.0.1:0".parse().unwrap());
+            let backends = [("b1".to_owned(), Backend { id: BackendId(7), spec })].into();
+            let group = Group { id: GroupId(1), spec: GroupSpec::new("web"), backends };
+            cluster.groups.insert("web".to_owned(), group);
+            let listener = &mut cluster.listeners.get_mut("web").unwrap().spec;
+            (listener.protocol, listener.port) = (Protocol::Udp, 6_000);
+            listener.options.ports = NumberSet::new([ports]);
+            listener.options.backend_port = backend_port;
+            serde_json::to_value(from_cluster(&cluster)).unwrap()
+        };
+        let exposed = serde_json::json!(["10.0.0.1:0", "10.0.0.1:6080"]);
+        let range = facts(6_000..=6_100, None);
+        assert_eq!(range["groups"]["web"], exposed);
+        assert_eq!(range["vips"][0]["port"], 6_000);
+        assert_eq!(range["vips"][0]["ports"], "6000-6100");
+        assert_eq!(facts(6_000..=6_001, Some(6_080))["groups"]["web"], exposed);
+        for harmless in [facts(6_000..=6_079, None), facts(6_000..=6_100, Some(53))] {
+            assert_eq!(harmless["groups"]["web"], serde_json::json!(["10.0.0.1:0"]));
+        }
     }
 
     #[test]

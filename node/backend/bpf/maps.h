@@ -144,7 +144,7 @@ struct listener {
 	__u32 port; /* host order */
 };
 
-/* The `mss` of TCP listeners with direct server return. */
+/* The `mss` of TCP listeners with direct server return and a single port. These take precedence over `mss_blocks`. */
 struct {
 	PINNED;
 	__uint(type, BPF_MAP_TYPE_HASH);
@@ -153,6 +153,24 @@ struct {
 	__type(key, struct listener);
 	__type(value, __u32);
 } mss_limits SEC(".maps");
+
+/* A VIP and a block of ports that share their leading bits. */
+struct port_block {
+	__u32 length; /* 128 for the VIP, plus the number of shared bits */
+	struct address vip;
+	__u16 port; /* network order */
+	__u16 unused;
+};
+
+/* The `mss` of TCP listeners with direct server return and `ports`. */
+struct {
+	PINNED;
+	__uint(type, BPF_MAP_TYPE_LPM_TRIE);
+	__uint(max_entries, 262144);
+	__uint(map_flags, BPF_F_NO_PREALLOC);
+	__type(key, struct port_block);
+	__type(value, __u32);
+} mss_blocks SEC(".maps");
 
 /* The cookie of the daemon's network namespace. 0 stands for the initial namespace. */
 struct {

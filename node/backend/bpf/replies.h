@@ -138,6 +138,11 @@ int clamp_mss(struct __sk_buff *skb)
 	listener.vip = ip.source;
 	listener.port = header[0] << 8 | header[1];
 	limit = bpf_map_lookup_elem(&mss_limits, &listener);
+	if (!limit) {
+		struct port_block block = { 128 + 16, ip.source, hf_htons(listener.port) };
+
+		limit = bpf_map_lookup_elem(&mss_blocks, &block);
+	}
 	if (limit && *limit < max_mss)
 		max_mss = *limit;
 	__builtin_memcpy(&announced, header + TCP_BYTES + 2, 2);

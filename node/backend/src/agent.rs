@@ -83,6 +83,7 @@ impl Agent {
             roles: maps.roles()?,
             lips: maps.lips()?,
             mss_limits: daemon_maps.mss_limits()?,
+            mss_blocks: daemon_maps.mss_blocks()?,
             kept_interfaces: maps.interfaces()?,
             ..DesiredState::default()
         };
@@ -137,6 +138,7 @@ impl Agent {
         }
         self.warn_about_order(&findings);
         self.daemon_maps.set_mss_limits(&desired.mss_limits)?;
+        self.daemon_maps.set_mss_blocks(&desired.mss_blocks)?;
         self.maps.set_settings(Settings {
             tunnels,
             mtu: tunnel_mtu(&self.config, desired, &survey_result),

@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use holdfast_schema::facts::BackendFacts;
+use holdfast_schema::facts::{BackendFacts, GUE_PORT, VipFacts};
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::prefix::Prefix;
 use holdfast_schema::session::ForwardingMode;
@@ -16,9 +16,7 @@ use holdfast_schema::session::ForwardingMode;
 use crate::config::Config;
 use crate::machine::Direction;
 use crate::maps::{IS_DIRECTOR, IS_RETIRING, IS_TUNNELLED, IS_VIP};
-
-/// The UDP port of GUE tunnels, as defined in `bpf/tunnels.h`.
-pub const GUE_PORT: u16 = 6080;
+use crate::port_blocks::{self, PortBlock};
 
 /// The smallest `mss` that a listener can have.
 const MIN_MSS: u16 = 536;
@@ -33,8 +31,10 @@ pub struct DesiredState {
     pub roles: BTreeMap<IpAddr, u32>,
     /// The prefixes of the local IPs (LIPs), which directors use as source addresses.
     pub lips: BTreeSet<Prefix>,
-    /// The MSS limit (`mss`) of each direct TCP listener that this machine serves.
+    /// The MSS limit (`mss`) of each direct TCP listener with a single port that this machine serves.
     pub mss_limits: BTreeMap<SocketAddr, u16>,
+    /// The MSS limits of the direct TCP listeners with `ports` that this machine serves. `mss_limits` takes precedence.
+    pub mss_blocks: BTreeMap<PortBlock, u16>,
     /// For each VIP of the cluster, the longest idle timeout of its listeners. VIPs that this machine does not serve
     /// are included.
     pub idle_timeouts: BTreeMap<IpAddr, Duration>,
@@ -60,6 +60,12 @@ impl DesiredState {
             unlisted: facts.vips.iter().any(|vip| vip.mode.is_direct()),
             ..DesiredState::default()
         };
+        let own_backends = |backends: &[SocketAddr]| -> Vec<SocketAddr> {
+            backends.iter().copied().filter(|backend| own.contains(&backend.ip())).collect()
+        };
+        let groups: BTreeMap<&String, _> =
+            facts.groups.iter().map(|(name, backends)| (name, own_backends(backends))).collect();
+        let mut without_mss = Vec::new();
         for vip in &facts.vips {
             let listener = SocketAddr::new(vip.address, vip.port);
             ensure!(
@@ -70,15 +76,13 @@ impl DesiredState {
                 let longest = desired.idle_timeouts.entry(vip.address).or_default();
                 *longest = Duration::from_millis(ms.into()).max(*longest);
             }
-            let mut local = Vec::new();
+            let mut local: &[SocketAddr] = &[];
             if let Some(group) = &vip.group {
-                let backends = facts.groups.get(group).with_context(|| {
+                local = groups.get(group).with_context(|| {
                     format!(
                         "the facts give {listener} the group {group:?}, which is not in `groups`"
                     )
                 })?;
-                local
-                    .extend(backends.iter().copied().filter(|backend| own.contains(&backend.ip())));
                 if local.is_empty() {
                     continue;
                 }
@@ -86,9 +90,7 @@ impl DesiredState {
             desired.unlisted = false;
             let role = match vip.mode {
                 ForwardingMode::FullNat if vip.protocol == Protocol::Udp => {
-                    if local.iter().any(|backend| backend.port() == GUE_PORT) {
-                        desired.gue_conflict = Some(listener);
-                    }
+                    desired.note_gue_conflict(vip, local);
                     continue;
                 }
                 // With full NAT, backends receive packets at their own address and reply through a director.
@@ -102,11 +104,35 @@ impl DesiredState {
             };
             *desired.roles.entry(vip.address).or_default() |= role;
             desired.direct_addresses.extend(local.iter().map(SocketAddr::ip));
-            if let (Protocol::Tcp, Some(mss)) = (vip.protocol, vip.mss) {
-                desired.mss_limits.insert(listener, mss);
+            match (vip.protocol, vip.mss, &vip.ports) {
+                (Protocol::Tcp, Some(mss), None) => _ = desired.mss_limits.insert(listener, mss),
+                (Protocol::Tcp, Some(mss), Some(ports)) => {
+                    let blocks =
+                        ports.ranges().iter().flat_map(|r| port_blocks::split(vip.address, r));
+                    desired.mss_blocks.extend(blocks.map(|block| (block, mss)));
+                }
+                (Protocol::Tcp, None, None) => without_mss.push(listener),
+                _ => {}
             }
         }
+        // A listener with a single port may lie within another listener's `ports`, whose limit must not apply to it.
+        let with_blocks: BTreeSet<IpAddr> = desired.mss_blocks.keys().map(|b| b.vip).collect();
+        without_mss.retain(|listener| with_blocks.contains(&listener.ip()));
+        desired.mss_limits.extend(without_mss.into_iter().map(|listener| (listener, u16::MAX)));
         Ok(desired)
+    }
+
+    /// Records a full-NAT UDP listener if it forwards to the GUE port of one of the backends in `local`.
+    fn note_gue_conflict(&mut self, vip: &VipFacts, local: &[SocketAddr]) {
+        let has_port = |port| local.iter().any(|backend| backend.port() == port);
+        // Directors also list such a backend with the GUE port, which makes the group's other listeners look like
+        // conflicts. This listener is the actual cause, so it replaces any that was recorded before.
+        if has_port(0) && vip.forwards_to_port(GUE_PORT) {
+            let port = if vip.backend_port.is_some() { vip.port } else { GUE_PORT };
+            self.gue_conflict = Some((vip.address, port).into());
+        } else if has_port(GUE_PORT) {
+            self.gue_conflict.get_or_insert((vip.address, vip.port).into());
+        }
     }
 
     /// Whether a BPF program has to be attached for packets of this direction.
@@ -119,7 +145,9 @@ impl DesiredState {
                     || self.has_role(IS_RETIRING)
             }
             Direction::Out => {
-                (config.clamp_mss && self.has_role(IS_TUNNELLED)) || !self.mss_limits.is_empty()
+                (config.clamp_mss && self.has_role(IS_TUNNELLED))
+                    || !self.mss_limits.is_empty()
+                    || !self.mss_blocks.is_empty()
             }
         }
     }
@@ -144,8 +172,6 @@ impl DesiredState {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_schema::facts::VipFacts;
-
     use super::*;
 
     fn vip(last: u8, mode: ForwardingMode) -> VipFacts {
@@ -154,6 +180,8 @@ mod tests {
             address,
             protocol: Protocol::Tcp,
             port: 80,
+            ports: None,
+            backend_port: None,
             mode,
             group: None,
             mss: None,

@@ -13,6 +13,7 @@ mod counters;
 mod desired;
 mod machine;
 mod maps;
+mod port_blocks;
 mod programs;
 mod retirement;
 mod run;

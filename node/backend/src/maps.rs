@@ -14,6 +14,7 @@ use holdfast_schema::flow::Addr;
 use holdfast_schema::prefix::Prefix;
 
 use crate::counters::Counter;
+use crate::port_blocks::PortBlock;
 
 /// The version of the maps' layout. The version is the name of the directory in which the maps are pinned, so a
 /// software release with another layout creates its own maps. If you increase this version, make the new release remove
@@ -33,9 +34,10 @@ pub const IS_RETIRING: u32 = 8;
 /// still applies.
 pub const NO_TUNNEL_CLAMP: u32 = 1 << 31;
 
-/// The capacities of `roles` and `lips`, as in `bpf/maps.h`.
+/// The capacities of `roles`, `lips` and `mss_blocks`, as in `bpf/maps.h`.
 const MAX_ROLES: usize = 16_384;
 const MAX_LIPS: usize = 4_096;
+const MAX_PORT_BLOCKS: usize = 262_144;
 
 /// The settings that the BPF programs read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -214,6 +216,7 @@ impl Maps {
 pub struct DaemonMaps {
     idle_roles: HashMap<MapData, [u8; 20], u32>,
     mss_limits: HashMap<MapData, [u8; 20], u32>,
+    mss_blocks: LpmTrie<MapData, [u8; 20], u32>,
     netns_cookie: Array<MapData, u64>,
 }
 
@@ -223,6 +226,7 @@ impl DaemonMaps {
         Ok(DaemonMaps {
             idle_roles: open(pins, "idle_roles")?,
             mss_limits: open(pins, "mss_limits")?,
+            mss_blocks: open(pins, "mss_blocks")?,
             netns_cookie: open(pins, "netns_cookie")?,
         })
     }
@@ -259,7 +263,7 @@ impl DaemonMaps {
         Ok(())
     }
 
-    /// The MSS limit of each listener that has one.
+    /// The MSS limit of each listener with a single port.
     pub fn mss_limits(&self) -> anyhow::Result<BTreeMap<SocketAddr, u16>> {
         let limit = |((vip, port), mss): ((IpAddr, u32), u32)| {
             (SocketAddr::new(vip, port as u16), mss as u16)
@@ -267,7 +271,7 @@ impl DaemonMaps {
         Ok(entries(&self.mss_limits)?.into_iter().map(limit).collect())
     }
 
-    /// Replaces the MSS limits.
+    /// Replaces the MSS limits of listeners with a single port.
     pub fn set_mss_limits(&mut self, desired: &BTreeMap<SocketAddr, u16>) -> anyhow::Result<()> {
         let current = self.mss_limits()?;
         check_capacity(desired.len(), MAX_ROLES, "listeners with `mss`")?;
@@ -282,6 +286,42 @@ impl DaemonMaps {
         }
         Ok(())
     }
+
+    /// The MSS limits of listeners with `ports`.
+    pub fn mss_blocks(&self) -> anyhow::Result<BTreeMap<PortBlock, u16>> {
+        let limit = |(key, mss): (Key<[u8; 20]>, u32)| {
+            let data = key.data();
+            let block = PortBlock {
+                vip: Addr(std::array::from_fn(|i| data[i])).to_ip(),
+                first: u16::from_be_bytes([data[16], data[17]]),
+                shared_bits: key.prefix_len().saturating_sub(128),
+            };
+            (block, mss as u16)
+        };
+        Ok(self.mss_blocks.iter().map(|pair| pair.map(limit)).collect::<Result<_, _>>()?)
+    }
+
+    /// Replaces the MSS limits of listeners with `ports`. New entries are added before old entries are removed, so that
+    /// a port that stays in a changed range always has a limit. Both sets must fit into the map together.
+    pub fn set_mss_blocks(&mut self, desired: &BTreeMap<PortBlock, u16>) -> anyhow::Result<()> {
+        let current = self.mss_blocks()?;
+        check_capacity(desired.len(), MAX_PORT_BLOCKS / 2, "blocks of ports with `mss`")?;
+        for (block, mss) in desired.iter().filter(|(block, mss)| current.get(block) != Some(mss)) {
+            self.mss_blocks.insert(&block_key(block), u32::from(*mss), 0)?;
+        }
+        for block in current.keys().filter(|block| !desired.contains_key(block)) {
+            self.mss_blocks.remove(&block_key(block))?;
+        }
+        Ok(())
+    }
+}
+
+/// Encodes a block as a `struct port_block`.
+fn block_key(block: &PortBlock) -> Key<[u8; 20]> {
+    let mut data = [0; 20];
+    data[..16].copy_from_slice(&Addr::from(block.vip).0);
+    data[16..18].copy_from_slice(&block.first.to_be_bytes());
+    Key::new(128 + block.shared_bits, data)
 }
 
 /// Encodes an address and a number as a `struct vip_role` or `struct listener`.

@@ -5,10 +5,11 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use holdfast_schema::facts::GUE_PORT;
 use serde::Serialize;
 
 use crate::config::{Config, Tunnel};
-use crate::desired::{DesiredState, GUE_PORT};
+use crate::desired::DesiredState;
 use crate::machine::{ARP_SETTINGS, Direction, Link};
 use crate::maps::{IS_TUNNELLED, IS_VIP};
 
@@ -276,7 +277,10 @@ fn check_gue_port(config: &Config, desired: &DesiredState) -> Vec<Finding> {
         "the full-nat listener {listener} forwards to UDP port {GUE_PORT} of this machine, so its clients could \
          forge GUE packets"
     );
-    let remedy = "move that backend to another port, or remove \"gue\" from `tunnels`".to_owned();
+    let remedy = format!(
+        "move that backend to another port, leave {GUE_PORT} out of the listener's `ports`, or remove \"gue\" from \
+         `tunnels`"
+    );
     vec![Finding::refusal("GUE port", problem, remedy)]
 }
 

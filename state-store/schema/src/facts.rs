@@ -8,9 +8,13 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
+use crate::config::NumberSet;
 use crate::flow::Protocol;
 use crate::prefix::Prefix;
 use crate::session::ForwardingMode;
+
+/// The UDP port at which backends receive GUE tunnel packets.
+pub const GUE_PORT: u16 = 6080;
 
 /// The source addresses that backends trust, and the VIPs that they serve.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -29,7 +33,8 @@ pub struct BackendFacts {
     /// The listeners that clients connect to.
     #[serde(default)]
     pub vips: Vec<VipFacts>,
-    /// The backend addresses of each group that a listener uses, by group name.
+    /// The backend addresses of each group that a listener uses, by group name. Port 0 means that a backend has no port
+    /// of its own.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub groups: BTreeMap<String, Vec<SocketAddr>>,
 }
@@ -42,8 +47,16 @@ pub struct VipFacts {
     pub address: IpAddr,
     /// TCP or UDP.
     pub protocol: Protocol,
-    /// The port.
+    /// The port, or the lowest of `ports`. Agents of earlier releases read only this field.
     pub port: u16,
+    /// All ports of a listener that is configured with `ports`. A listener without this field takes precedence at its
+    /// single port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ports: Option<NumberSet>,
+    /// The port of the backends that have no port of their own. If it is absent, they get the port that the client
+    /// used.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backend_port: Option<u16>,
     /// How the listener's packets reach the backends.
     pub mode: ForwardingMode,
     /// The key of the listener's group in [`BackendFacts::groups`]. If the key is absent, every backend serves the
@@ -59,6 +72,17 @@ pub struct VipFacts {
     /// session never changes its forwarding mode or its backend.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idle_timeout_ms: Option<u32>,
+}
+
+impl VipFacts {
+    /// Whether this listener sends packets to `port` of a backend that has no port of its own.
+    pub fn forwards_to_port(&self, port: u16) -> bool {
+        match (self.backend_port, &self.ports) {
+            (Some(fixed), _) => fixed == port,
+            (None, Some(ports)) => ports.contains(port),
+            (None, None) => self.port == port,
+        }
+    }
 }
 
 #[cfg(test)]

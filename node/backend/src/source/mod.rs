@@ -27,7 +27,7 @@ use tokio_rustls::TlsConnector;
 use crate::config::{Directors, Source};
 
 /// The maximum size of a response. The facts of the largest possible cluster are smaller.
-const MAX_RESPONSE_BYTES: usize = 4 << 20;
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
 /// A director that does not answer within this time is skipped.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);

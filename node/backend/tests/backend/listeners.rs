@@ -11,8 +11,8 @@ use crate::support::{at, ipip, plain};
 
 const OTHER_BACKEND: &str = "10.2.0.3";
 
-/// Builds the JSON description of a TCP listener. `group` is `here` (this backend), `elsewhere` (another backend) or
-/// `gue-port` (this backend's GUE port).
+/// Builds the JSON description of a TCP listener. `group` is `here` (this backend), `elsewhere` (another backend),
+/// `gue-port` (this backend's GUE port) or `no-port` (this backend without a port).
 fn listener(vip: &str, port: u16, mode: &str, group: &str) -> Value {
     json!({ "address": vip, "protocol": "tcp", "port": port, "mode": mode, "group": group })
 }
@@ -23,7 +23,12 @@ fn with_field(mut listener: Value, key: &str, value: impl Into<Value>) -> Value 
 }
 
 fn write_facts(world: &World, listeners: &[Value]) {
-    let groups = json!({ "here": [at(BACKEND4, 80)], "elsewhere": [at(OTHER_BACKEND, 80)], "gue-port": [at(BACKEND4, 6080)] });
+    let groups = json!({
+        "here": [at(BACKEND4, 80)],
+        "elsewhere": [at(OTHER_BACKEND, 80)],
+        "gue-port": [at(BACKEND4, 6080)],
+        "no-port": [at(BACKEND4, 0)],
+    });
     world.write_facts_json(
         &json!({ "directors": [DIRECTOR4], "vips": listeners, "groups": groups }),
     );
@@ -159,4 +164,47 @@ fn full_nat_listener_at_gue_port_turns_gue_off() {
     assert!(code == 1 && output.contains("forwards to UDP port 6080"), "{output}");
     let vip = at(VIP4, IPV4_PORT);
     assert_eq!(send_request(&mut world.port(), &ipip, at(CLIENT4, 5000), vip), vip);
+}
+
+#[test]
+fn syn_ack_obeys_mss_of_port_range() {
+    let mut world = World::new();
+    let (low, high) = (IPV4_PORT.min(DUAL_PORT), IPV4_PORT.max(DUAL_PORT));
+    let range = |vip, first: u16, last: u16| {
+        let listener = with_field(listener(vip, first, "dsr-l2", "no-port"), "mss", 1200);
+        with_field(listener, "ports", format!("{first}-{last}"))
+    };
+    write_facts(&world, &[range(VIP4, 1, high - 1), range(VIP6, 1, 65_535)]);
+    world.start();
+    world.serve();
+    let mut port = world.port();
+    let mut client_port = 2000;
+    let mut mss = |client, server| {
+        client_port += 1;
+        Connection::open(&mut port, &plain, at(client, client_port), server, &[]).mss
+    };
+    assert_eq!((mss(CLIENT4, at(VIP4, low)), mss(CLIENT4, at(VIP4, high))), (1200, 1460));
+    assert_eq!(mss(CLIENT6, at(VIP6, DUAL_PORT)), 1200);
+
+    // A listener with a single port takes precedence, although it has no limit.
+    write_facts(&world, &[range(VIP4, low, high), listener(VIP4, low, "dsr-l2", "here")]);
+    wait_for_status(&world, "held-vips", &json!([VIP4]));
+    assert_eq!((mss(CLIENT4, at(VIP4, low)), mss(CLIENT4, at(VIP4, high))), (1460, 1200));
+
+    write_facts(&world, &[range(VIP4, low, high - 1), range(VIP6, 1, 2)]);
+    wait_for_status(&world, "held-vips", &json!([VIP4, VIP6]));
+    assert_eq!((mss(CLIENT4, at(VIP4, low)), mss(CLIENT4, at(VIP4, high))), (1200, 1460));
+}
+
+#[test]
+fn full_nat_range_with_gue_port_is_refused() {
+    let world = World::new();
+    let refused = |ports: &str, backend_port: Option<u16>| {
+        let udp = with_field(listener(VIP6, 6000, "full-nat", "no-port"), "protocol", "udp");
+        let udp = with_field(with_field(udp, "ports", ports), "backend-port", backend_port);
+        write_facts(&world, &[listener(VIP4, 80, "dsr-tunnel", "here"), udp]);
+        world.run_command(&["check"]).1.contains("forwards to UDP port 6080")
+    };
+    assert!(refused("6000-6100", None) && refused("6000-6001", Some(6080)));
+    assert!(!refused("6000-6079", None) && !refused("6000-6100", Some(53)));
 }
