@@ -331,6 +331,12 @@ pub enum BackendCommand {
     Drain {
         #[command(flatten)]
         id: BackendId,
+        /// Show progress, and exit when the backend has no open session; interrupting does not stop the drain
+        #[arg(long)]
+        wait: bool,
+        /// How long to wait; the drain continues after a timeout
+        #[arg(long, default_value = "1h", value_name = "DURATION", value_parser = values::time, requires = "wait")]
+        timeout: u32,
     },
     /// Resume sending new sessions to a drained backend
     Undrain {

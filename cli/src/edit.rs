@@ -71,8 +71,25 @@ pub async fn validate_on_cluster(
     }
 }
 
-/// Applies `change` to the configuration and prints `message`. After a concurrent change by another client, `change` is
-/// applied again to the new configuration.
+/// The outcome of [`commit`].
+pub enum Committed {
+    /// The configuration at this revision already had the requested content.
+    Unchanged(u64),
+    /// The configuration was replaced.
+    Changed(Response<ChangeResponse>),
+}
+
+impl Committed {
+    /// A revision that has the requested content.
+    pub fn revision(&self) -> u64 {
+        match self {
+            Committed::Unchanged(revision) => *revision,
+            Committed::Changed(response) => response.value.revision,
+        }
+    }
+}
+
+/// Like [`commit`], but also prints `message` as the command's result.
 pub async fn edit(
     client: &Client,
     output: Output,
@@ -80,15 +97,31 @@ pub async fn edit(
     message: &str,
     change: impl Fn(&mut ClusterSpec) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
+    match commit(client, output, force, change).await? {
+        Committed::Unchanged(revision) => {
+            let done = ChangeResponse { revision, message: "nothing to change".into() };
+            output.result(&serde_json::to_value(&done).unwrap_or_default(), || done.message.clone())
+        }
+        Committed::Changed(Response { value, json, .. }) => {
+            output.result(&json, || format!("{message} (revision {})", value.revision))
+        }
+    }
+}
+
+/// Applies `change` to the configuration. After a concurrent change by another client, `change` is applied again to the
+/// new configuration.
+pub async fn commit(
+    client: &Client,
+    output: Output,
+    force: Option<String>,
+    change: impl Fn(&mut ClusterSpec) -> Result<(), Failure>,
+) -> Result<Committed, Failure> {
     for attempt in 1.. {
         let document = current(client).await?.value;
         let mut spec = document.spec.clone();
         change(&mut spec)?;
         if spec == document.spec {
-            let done =
-                ChangeResponse { revision: document.revision, message: "nothing to change".into() };
-            let json = serde_json::to_value(&done).unwrap_or_default();
-            return output.result(&json, || "nothing to change".to_owned());
+            return Ok(Committed::Unchanged(document.revision));
         }
         let errors = new_errors(validate, &document.spec, &spec);
         if !errors.is_empty() {
@@ -100,9 +133,7 @@ pub async fn edit(
                 for note in notes.iter().filter(|_| !output.is_json()) {
                     output.note(&format!("note: {} ({})", note.message, note.hint));
                 }
-                let revision = response.value.revision;
-                return output
-                    .result(&response.json, || format!("{message} (revision {revision})"));
+                return Ok(Committed::Changed(response));
             }
             Err(failure) if failure.code() == "revision-conflict" && attempt < MAX_ATTEMPTS => {
                 tokio::time::sleep(Duration::from_millis(20) * attempt).await;

@@ -5,7 +5,7 @@ use holdfast_schema::config::{BackendSpec, ClusterSpec, GroupSpec, Value as KeyV
 use serde_json::{Value, json};
 
 use super::listener::already_exists;
-use super::{Context, group, node, status, unknown_name};
+use super::{Context, backend_drain, group, node, status, unknown_name};
 use crate::args::{BackendCommand, BackendId};
 use crate::edit;
 use crate::failure::Failure;
@@ -58,7 +58,10 @@ pub async fn run(context: &Context, command: BackendCommand) -> Result<(), Failu
             })
             .await
         }
-        BackendCommand::Drain { id } => {
+        BackendCommand::Drain { id, wait: true, timeout } => {
+            backend_drain::run(context, &id, timeout).await
+        }
+        BackendCommand::Drain { id, .. } => {
             let message = format!(
                 "backend {id} gets no new sessions; `holdfast session count --backend {id}` counts those left"
             );
@@ -96,7 +99,10 @@ impl std::fmt::Display for BackendId {
     }
 }
 
-fn find<'s>(spec: &'s mut ClusterSpec, id: &BackendId) -> Result<&'s mut BackendSpec, Failure> {
+pub(super) fn find<'s>(
+    spec: &'s mut ClusterSpec,
+    id: &BackendId,
+) -> Result<&'s mut BackendSpec, Failure> {
     let group = group::find(spec, &id.group)?;
     match group.backends.iter().position(|b| b.name == id.name) {
         Some(index) => Ok(&mut group.backends[index]),

@@ -1,26 +1,20 @@
 //! Implements `holdfast node drain`, which starts a drain and shows its progress. A drain moves a director's traffic to
 //! the other directors without interrupting connections.
 
-use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
 use holdfast_schema::admin::{DrainStatus, ForceRequest, Status};
 use holdfast_schema::cluster::MemberState;
 use holdfast_schema::config::format_millis;
 use hyper::Method;
-use tokio::signal::unix::{SignalKind, signal};
 
+use super::progress::{Progress, get_with_retry, signals};
 use super::{Context, problems};
 use crate::client::Response;
 use crate::failure::Failure;
-use crate::output::Output;
 
 /// The interval at which the drain's progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-/// The maximum time for which failed polls are retried. The director may be unavailable briefly, for example during a
-/// leader election.
-const MAX_UNAVAILABLE: Duration = Duration::from_secs(10);
 
 /// The options that control how long the command waits for the drain to finish.
 #[derive(Clone, Copy, Debug)]
@@ -96,13 +90,6 @@ async fn switch_off_advice(context: &Context, name: &str) -> String {
     })
 }
 
-fn signals() -> Result<(tokio::signal::unix::Signal, tokio::signal::unix::Signal), Failure> {
-    let listen_for = |kind| {
-        signal(kind).map_err(|e| Failure::error(format!("cannot watch for signals: {e}"), ""))
-    };
-    Ok((listen_for(SignalKind::interrupt())?, listen_for(SignalKind::terminate())?))
-}
-
 fn interrupted(name: &str) -> Failure {
     Failure::interrupted(
         format!("interrupted: the drain of {name} continues"),
@@ -122,9 +109,13 @@ async fn watch(
     let mut progress = Progress::new(context.output);
     let mut response = first;
     loop {
-        progress.show(&response.value);
+        let status = &response.value;
+        progress.show(&line(status), format!("{}{}", status.step, status.notes.concat()));
         match response.value.state {
-            MemberState::Drained => return Ok(response),
+            MemberState::Drained => {
+                progress.keep_line();
+                return Ok(response);
+            }
             MemberState::Draining => {}
             MemberState::Active | MemberState::Joining => {
                 return Err(Failure::precondition(
@@ -133,72 +124,8 @@ async fn watch(
                 ));
             }
         }
-        response = poll_with_retry(context, path).await?;
-    }
-}
-
-/// Polls for the next status, retrying while the director is briefly unavailable.
-async fn poll_with_retry(context: &Context, path: &str) -> Result<Response<DrainStatus>, Failure> {
-    let since = Instant::now();
-    loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        match context.client.get(path).await {
-            Ok(response) => return Ok(response),
-            Err(failure)
-                if matches!(failure.code(), "unreachable" | "unavailable")
-                    && since.elapsed() < MAX_UNAVAILABLE => {}
-            Err(failure) => {
-                return Err(failure.with_context("the drain continues, but it cannot be watched"));
-            }
-        }
-    }
-}
-
-/// Shows the drain's progress. On a terminal, a single line is overwritten with each update. Otherwise, one line is
-/// printed for each step of the drain.
-struct Progress {
-    output: Output,
-    terminal: bool,
-    last: String,
-}
-
-impl Progress {
-    fn new(output: Output) -> Progress {
-        let terminal = std::io::stderr().is_terminal();
-        Progress { output, terminal, last: String::new() }
-    }
-
-    fn show(&mut self, status: &DrainStatus) {
-        if self.output.is_json() {
-            return;
-        }
-        let line = line(status);
-        // Without a terminal, print a new line only if the step or the notes change. A change of the counts is ignored.
-        let progress_key = if self.terminal {
-            line.clone()
-        } else {
-            format!("{}{}", status.step, status.notes.join(""))
-        };
-        if progress_key == self.last {
-            return;
-        }
-        if self.terminal {
-            let _ = write!(std::io::stderr().lock(), "\r\x1b[K{line}");
-            if status.state == MemberState::Drained {
-                self.output.note("");
-            }
-        } else {
-            self.output.note(&line);
-        }
-        self.last = progress_key;
-    }
-}
-
-impl Drop for Progress {
-    fn drop(&mut self) {
-        if self.terminal && !self.last.is_empty() {
-            let _ = write!(std::io::stderr().lock(), "\r\x1b[K");
-        }
+        response = get_with_retry(context, path).await?;
     }
 }
 

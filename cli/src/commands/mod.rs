@@ -2,6 +2,7 @@
 
 mod apply;
 mod backend;
+mod backend_drain;
 mod cluster;
 mod config;
 pub mod discovery;
@@ -12,6 +13,7 @@ mod listener;
 mod node;
 pub mod persistence;
 mod problems;
+mod progress;
 mod recovery;
 mod session;
 mod status;

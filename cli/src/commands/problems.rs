@@ -1,6 +1,8 @@
 //! Derives problems and warnings from a director's status, and decides whether a drained director may be switched off.
 //! A drained director is one whose traffic has been moved to the other directors. This module does no I/O.
 
+use std::collections::HashSet;
+
 use holdfast_schema::admin::{BackendStatus, ClusterStatus, ListenerStatus, NodeStatus, Status};
 use holdfast_schema::cluster::MemberState;
 
@@ -37,13 +39,23 @@ pub fn director_problems(status: &Status) -> Vec<String> {
     problems
 }
 
+fn listener_text(listener: &ListenerStatus) -> String {
+    format!("listener {} ({} {})", listener.name, listener.protocol, listener.front_text())
+}
+
+/// Lists the listeners whose new connections go to backup backends.
+pub fn backup_warnings(cluster: &ClusterStatus) -> impl Iterator<Item = String> {
+    cluster.listeners.iter().flatten().filter(|listener| listener.served_by_backups).map(|l| {
+        format!("{} is served by the backup backends of group {}", listener_text(l), l.group)
+    })
+}
+
 /// Lists the listeners that take no new connections. Returns `None` if the director's version of Holdfast does not
 /// report the state of listeners.
 pub fn service_problems(cluster: &ClusterStatus) -> Option<Vec<String>> {
     let describe = |listener: &ListenerStatus| {
-        let ListenerStatus { name, protocol, front, .. } = listener;
         let reason = listener.problem.as_ref()?;
-        Some(format!("listener {name} ({protocol} {front}) takes no new connections: {reason}"))
+        Some(format!("{} takes no new connections: {reason}", listener_text(listener)))
     };
     let listeners = cluster.listeners.as_ref()?;
     let mut live = cluster.nodes.iter().filter(|node| node.up);
@@ -57,11 +69,11 @@ pub fn service_problems(cluster: &ClusterStatus) -> Option<Vec<String>> {
 /// other backends that have a problem, such as a check that cannot run.
 pub fn backend_warnings(cluster: &ClusterStatus) -> Vec<String> {
     let listeners = cluster.listeners.as_deref().unwrap_or_default();
-    let has_listener_problem =
-        |group: &str| listeners.iter().any(|l| l.group == group && l.problem.is_some());
+    let failed_groups: HashSet<&String> =
+        listeners.iter().filter(|l| l.problem.is_some()).map(|l| &l.group).collect();
     let unhealthy = cluster.backends.iter().filter(|b| b.healthy == Some(false) && !b.draining);
     let mut warnings: Vec<String> = unhealthy
-        .filter(|b| !has_listener_problem(&b.group))
+        .filter(|b| !failed_groups.contains(&b.group))
         .map(|b| {
             let reason = b.reason.as_ref().map_or_else(String::new, |reason| format!(": {reason}"));
             format!("backend {}/{} is unhealthy{reason}", b.group, b.name)

@@ -10,6 +10,7 @@ use holdfast_schema::admin::{
 };
 use holdfast_schema::cluster::MemberState;
 use holdfast_schema::cluster::source_of;
+use holdfast_schema::config::endpoint_text;
 
 use super::{Context, node, problems};
 use crate::args::StatusArgs;
@@ -83,6 +84,7 @@ fn text(status: &Status, all_groups: bool) -> String {
         Some(cluster) => {
             cluster_text(&mut out, cluster, director, all_groups);
             problems.extend(problems::service_problems(cluster).unwrap_or_default());
+            warnings.extend(problems::backup_warnings(cluster));
             warnings.extend(problems::backend_warnings(cluster));
         }
     }
@@ -242,13 +244,14 @@ pub fn backends<'b>(backends: impl Iterator<Item = &'b BackendStatus>) -> String
             Some(false) => "UNHEALTHY",
             None => "unknown",
         };
+        let backup = if backend.backup { ", backup" } else { "" };
         let drains = if backend.draining { ", draining" } else { "" };
         let origin = source_of(&backend.name).map_or("", |_| ", discovered");
         table.row([
             format!("{}/{}", backend.group, backend.name),
-            backend.address.to_string(),
+            endpoint_text(backend.address),
             backend.weight.to_string(),
-            format!("{health}{drains}{origin}"),
+            format!("{health}{backup}{drains}{origin}"),
             backend.reason.clone().unwrap_or_default(),
         ]);
     }

@@ -1,5 +1,6 @@
 //! Tests of the `holdfast` command against a fake admin API.
 
+mod backend_drain;
 mod change;
 mod drain;
 mod failures;

@@ -85,11 +85,31 @@ fn serving(problem: Option<&str>) -> Status {
         front: "203.0.113.10:443".parse().unwrap(),
         protocol: Protocol::Tcp,
         group: "web".into(),
+        ports: None,
+        served_by_backups: false,
         backends: u32::from(problem.is_none()),
         problem: problem.map(str::to_owned),
     };
     status.cluster.as_mut().unwrap().listeners = Some(vec![listener]);
     status
+}
+
+#[test]
+fn status_shows_ports_backups_and_backends_without_port() {
+    let mut status = serving(None);
+    let cluster = status.cluster.as_mut().unwrap();
+    let listener = &mut cluster.listeners.as_mut().unwrap()[0];
+    listener.ports = holdfast_schema::config::NumberSet::new([443..=443, 8_000..=8_100]);
+    listener.served_by_backups = true;
+    cluster.backends[0].backup = true;
+    cluster.backends[0].address.set_port(0);
+    let fake = with_status(status);
+    let warning = "warning: listener web (tcp 203.0.113.10:443,8000-8100) is served by the backup backends of group web";
+    assert!(fake.run(&["status"]).ok().contains(warning));
+    fake.run(&["status", "--check-services"]).ok();
+    let list = fake.run(&["backend", "list"]).ok();
+    let row: Vec<&str> = list.lines().nth(1).unwrap().split_whitespace().take(5).collect();
+    assert_eq!(row, ["web/web-1", "10.0.0.11", "100", "healthy,", "backup"]);
 }
 
 #[test]

@@ -12,7 +12,12 @@ use crate::fake::{FakeDirector, example, ok, with_config};
 
 /// Runs a command on a terminal and types `answer` when `prompt` appears. Returns the exit code and all terminal
 /// output.
-fn run_in_terminal(fake: &FakeDirector, args: &str, prompt: &str, answer: &str) -> (i32, String) {
+pub fn run_in_terminal(
+    fake: &FakeDirector,
+    args: &str,
+    prompt: &str,
+    answer: &str,
+) -> (i32, String) {
     run_with_prompts(fake, args, &[(prompt, answer)])
 }
 

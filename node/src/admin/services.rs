@@ -1,43 +1,82 @@
 //! Determines whether listeners can accept new connections. This module performs no I/O.
 
+use std::collections::HashMap;
+
 use holdfast_schema::admin::{BackendStatus, ListenerStatus};
+use holdfast_schema::cluster::ClusterState;
 use holdfast_schema::config::ListenerSpec;
 
-/// Derives each listener's status from the backends of its group.
-pub fn listeners<'l>(
-    listeners: impl Iterator<Item = &'l ListenerSpec>,
-    backends: &[BackendStatus],
-) -> Vec<ListenerStatus> {
-    listeners.map(|listener| listener_status(listener, backends)).collect()
+/// The numbers of a group's backends in each condition.
+#[derive(Clone, Copy, Default)]
+struct Tally {
+    all: u32,
+    /// The backends that are not draining and have a weight above 0.
+    eligible: u32,
+    /// The eligible backends whose health is known.
+    checked: u32,
+    /// The eligible primary backends that are healthy.
+    primaries: u32,
+    /// The eligible backup backends that are healthy.
+    backups: u32,
 }
 
-fn listener_status(listener: &ListenerSpec, backends: &[BackendStatus]) -> ListenerStatus {
-    let group_backends: Vec<_> = backends.iter().filter(|b| b.group == listener.group).collect();
-    let eligible: Vec<_> = group_backends.iter().filter(|b| !b.draining && b.weight > 0).collect();
-    let healthy = eligible.iter().filter(|b| b.healthy == Some(true)).count();
-    let group = &listener.group;
-    let problem = match (healthy, eligible.is_empty()) {
-        (1.., _) => None,
-        (0, true) if group_backends.is_empty() => Some(format!("group {group} has no backends")),
-        (0, true) => Some(format!("every backend of group {group} is draining or has weight 0")),
-        (0, false) if eligible.iter().all(|b| b.healthy.is_none()) => {
-            Some(format!("no backend of group {group} has been checked yet"))
+impl Tally {
+    fn add(&mut self, backend: &BackendStatus) {
+        self.all += 1;
+        if backend.draining || backend.weight == 0 {
+            return;
         }
-        (0, false) => Some(format!("no backend of group {group} is healthy")),
-    };
-    ListenerStatus {
-        name: listener.name.clone(),
-        front: (listener.vip, listener.port).into(),
-        protocol: listener.protocol,
-        group: group.clone(),
-        backends: healthy as u32,
-        problem,
+        self.eligible += 1;
+        self.checked += u32::from(backend.healthy.is_some());
+        let tier = if backend.backup { &mut self.backups } else { &mut self.primaries };
+        *tier += u32::from(backend.healthy == Some(true));
     }
+
+    /// The reason why no backend of the group accepts new connections.
+    fn problem(&self, group: &str) -> Option<String> {
+        Some(match self {
+            Tally { primaries: 1.., .. } | Tally { backups: 1.., .. } => return None,
+            Tally { all: 0, .. } => format!("group {group} has no backends"),
+            Tally { eligible: 0, .. } => {
+                format!("every backend of group {group} is draining or has weight 0")
+            }
+            Tally { checked: 0, .. } => format!("no backend of group {group} has been checked yet"),
+            _ => format!("no backend of group {group} is healthy"),
+        })
+    }
+}
+
+/// Derives each listener's status from the backends of its group.
+pub fn listeners(cluster: &ClusterState, backends: &[BackendStatus]) -> Vec<ListenerStatus> {
+    let mut tallies: HashMap<&str, Tally> = HashMap::new();
+    for backend in backends {
+        tallies.entry(&backend.group).or_default().add(backend);
+    }
+    let status = |listener: &ListenerSpec| {
+        let tally = tallies.get(listener.group.as_str()).copied().unwrap_or_default();
+        let min_healthy = cluster.groups.get(&listener.group).and_then(|g| g.spec.min_healthy);
+        let served_by_backups =
+            tally.backups > 0 && tally.primaries < min_healthy.map_or(1, u32::from);
+        ListenerStatus {
+            name: listener.name.clone(),
+            front: (listener.vip, listener.port).into(),
+            ports: listener.options.ports.clone(),
+            protocol: listener.protocol,
+            group: listener.group.clone(),
+            backends: if served_by_backups { tally.backups } else { tally.primaries },
+            served_by_backups,
+            problem: tally.problem(&listener.group),
+        }
+    };
+    cluster.listeners.values().map(|listener| status(&listener.spec)).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::announce::desired::tests::cluster;
+    use holdfast_schema::cluster::{Group, GroupId};
+    use holdfast_schema::config::{GroupSpec, NumberSet};
     use holdfast_schema::flow::Protocol;
 
     fn backend(group: &str, healthy: Option<bool>) -> BackendStatus {
@@ -45,6 +84,7 @@ mod tests {
             group: group.to_owned(),
             name: "b".to_owned(),
             address: "10.0.0.1:80".parse().unwrap(),
+            backup: false,
             weight: 100,
             draining: false,
             healthy,
@@ -52,12 +92,38 @@ mod tests {
         }
     }
 
+    fn status(min_healthy: Option<u16>, backends: &[BackendStatus]) -> ListenerStatus {
+        let mut cluster = cluster();
+        let listener = &mut cluster.listeners.get_mut("web").unwrap().spec;
+        *listener = ListenerSpec::new("web", [203, 0, 113, 10].into(), 80, Protocol::Tcp, "web");
+        listener.options.ports = NumberSet::new([80..=80, 8_000..=8_100]);
+        let spec = GroupSpec { min_healthy, ..GroupSpec::new("web") };
+        cluster.groups.insert("web".into(), Group { id: GroupId(1), spec, backends: [].into() });
+        listeners(&cluster, backends).remove(0)
+    }
+
     fn problem(backends: &[BackendStatus]) -> (u32, Option<String>) {
-        let vip = "203.0.113.10".parse().unwrap();
-        let listener = ListenerSpec::new("web", vip, 80, Protocol::Tcp, "web");
-        let status = listeners([&listener].into_iter(), backends).remove(0);
+        let status = status(None, backends);
         assert_eq!(status.front.to_string(), "203.0.113.10:80");
+        assert_eq!(status.front_text(), "203.0.113.10:80,8000-8100");
         (status.backends, status.problem)
+    }
+
+    #[test]
+    fn backups_serve_below_minimum_of_healthy_primaries() {
+        let serving = |min_healthy, primaries: usize, backups: usize| {
+            let mut all = vec![backend("web", Some(true)); primaries + backups];
+            all.iter_mut().take(backups).for_each(|backend| backend.backup = true);
+            all.push(BackendStatus { backup: true, ..backend("web", Some(false)) });
+            let status = status(min_healthy, &all);
+            assert_eq!(status.problem, None);
+            (status.served_by_backups, status.backends)
+        };
+        assert_eq!(serving(None, 1, 3), (false, 1));
+        assert_eq!(serving(None, 0, 3), (true, 3));
+        assert_eq!(serving(Some(2), 2, 3), (false, 2));
+        assert_eq!(serving(Some(2), 1, 3), (true, 3));
+        assert_eq!(serving(Some(2), 1, 0), (false, 1), "no backup is available");
     }
 
     #[test]

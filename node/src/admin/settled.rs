@@ -145,6 +145,7 @@ mod tests {
 
     fn node(name: &str) -> NodeStatus {
         NodeStatus {
+            revision: None,
             id: 1,
             name: name.to_owned(),
             address: "192.0.2.1:1".parse().unwrap(),

@@ -166,6 +166,7 @@ fn cluster_status(node: &Node, cluster: &ClusterState, outages: Vec<Outage>) -> 
                 up,
                 ready: summary.map(|s| s.ready),
                 announcement: summary.and_then(|s| s.announcement.clone()),
+                revision: summary.map(|s| s.revision),
                 incarnation: member.incarnation,
                 lips: cluster.lips_of(member.id).map(|lip| lip.to_string()).collect(),
                 sessions: summary.map(|s| s.owned),
@@ -179,7 +180,7 @@ fn cluster_status(node: &Node, cluster: &ClusterState, outages: Vec<Outage>) -> 
         .map(|p| PlannedStatus { id: p.id, kind: p.kind, director: name(&p.director) })
         .collect();
     let backends = backends(node, cluster, leader.is_none());
-    let listeners = services::listeners(cluster.listeners.values().map(|l| &l.spec), &backends);
+    let listeners = services::listeners(cluster, &backends);
     let summary_of = |n: &NodeStatus| summaries.get(&DirectorId(n.id)).cloned();
     let mut reasons = unsettled_reasons(&nodes, summary_of, &groups, &planned, &backends);
     for n in &nodes {
@@ -266,6 +267,7 @@ fn backends(node: &Node, cluster: &ClusterState, leaderless: bool) -> Vec<Backen
                 group: group.clone(),
                 name: name.clone(),
                 address: backend.spec.address,
+                backup: backend.spec.backup,
                 weight: backend.spec.weight,
                 draining: backend.spec.draining,
                 healthy,

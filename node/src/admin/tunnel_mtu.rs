@@ -1,9 +1,10 @@
 //! Checks that the MTU of tunnels to backends is large enough for the clients' packets.
 
+use std::collections::HashMap;
 use std::net::IpAddr;
 
 use holdfast_director::core::tunnel_bytes;
-use holdfast_schema::config::ClusterSpec;
+use holdfast_schema::config::{BackendSpec, ClusterSpec};
 use holdfast_schema::session::ForwardingMode;
 
 /// The packet size that every host must accept (RFC 791, RFC 8200). Senders do not have to reduce their packets below
@@ -15,29 +16,37 @@ fn min_packet_size(vip: IpAddr) -> u32 {
 /// Describes the tunnels that are too small for their clients' packets. `mtu` returns the MTU of the route to an
 /// address.
 pub fn problems(spec: &ClusterSpec, mtu: impl Fn(IpAddr) -> Option<u16>) -> Vec<String> {
+    let groups: HashMap<&str, _> =
+        spec.groups.iter().map(|group| (group.name.as_str(), &group.backends)).collect();
+    // Listeners with the same group, tunnel and address family have the same problems, so these are searched only once.
+    let mut searched = HashMap::new();
     let mut found = Vec::new();
     for listener in spec.listeners.iter().filter(|l| l.mode == ForwardingMode::DsrTunnel) {
-        let group = spec.groups.iter().find(|group| group.name == listener.group);
-        for backend in group.iter().flat_map(|group| &group.backends) {
-            let to = backend.address.ip();
-            let Some(mtu) = mtu(to).map(u32::from) else { continue };
-            let payload = mtu.saturating_sub(tunnel_bytes(listener.options.tunnel, to) as u32);
-            let required = min_packet_size(listener.vip);
-            if payload < required {
-                found.push(format!(
-                    "listener {}: the route to backend {}/{} has MTU {mtu}, and the tunnel leaves {payload} bytes, \
-                     but clients may send packets of {required} bytes: raise the MTU on the route to {to}",
-                    listener.name, listener.group, backend.name
-                ));
-            }
-        }
+        let (group, tunnel) = (listener.group.as_str(), listener.options.tunnel);
+        let required = min_packet_size(listener.vip);
+        let describe = |backend: &BackendSpec| {
+            let (name, to) = (&backend.name, backend.address.ip());
+            let mtu = u32::from(mtu(to)?);
+            let payload = mtu.saturating_sub(tunnel_bytes(tunnel, to) as u32);
+            (payload < required).then(|| {
+                format!(
+                    "the route to backend {group}/{name} has MTU {mtu}, and the tunnel leaves {payload} bytes, but \
+                     clients may send packets of {required} bytes: raise the MTU on the route to {to}"
+                )
+            })
+        };
+        let problems: &Vec<String> =
+            searched.entry((group, tunnel, required)).or_insert_with(|| {
+                groups.get(group).into_iter().copied().flatten().filter_map(describe).collect()
+            });
+        found.extend(problems.iter().map(|text| format!("listener {}: {text}", listener.name)));
     }
     found
 }
 
 #[cfg(test)]
 mod tests {
-    use holdfast_schema::config::{BackendSpec, GroupSpec, ListenerOptions, Tunnel};
+    use holdfast_schema::config::{GroupSpec, ListenerOptions, Tunnel};
 
     use super::*;
     use crate::announce::desired::tests::cluster;

@@ -374,7 +374,8 @@ const FIXED: &[(&str, Kind, &[&str], &str)] = &[
         "holdfast_listener_info",
         Gauge,
         &["listener", "vip", "port", "protocol", "group"],
-        "Always 1; the labels give the listener's address and backend group.",
+        "Always 1; the labels give the listener's address and backend group. `port` lists all ports, as in \
+         `80,8000-8100`.",
     ),
     (
         "holdfast_listener_sessions",

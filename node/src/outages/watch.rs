@@ -3,7 +3,6 @@
 //! use for packets to backends. A probe is an ICMP message that tests whether the routers deliver packets.
 
 use std::collections::{BTreeMap, HashMap};
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -11,7 +10,7 @@ use std::time::{Duration, Instant};
 use holdfast_director::counter_slots::PairTotals;
 use holdfast_schema::admin::{LeadingDrop, Outage};
 use holdfast_schema::cluster::{BackendId, ClusterState, DirectorId, ListenerId, MemberState};
-use holdfast_schema::config::{HealthSpec, ListenerSpec};
+use holdfast_schema::config::{BackendSpec, GroupSpec, HealthSpec, ListenerSpec};
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::ForwardingMode;
 use parking_lot::Mutex;
@@ -181,17 +180,15 @@ impl Watch {
         let RoundContext { node, cluster, others, .. } = context;
         let listeners: HashMap<ListenerId, &ListenerSpec> =
             cluster.listeners.values().map(|listener| (listener.id, &listener.spec)).collect();
-        let backends: HashMap<BackendId, (IpAddr, &HealthSpec)> = (cluster.groups.values())
-            .flat_map(|g| {
-                g.backends.values().map(|b| (b.id, (b.spec.address.ip(), &g.spec.health)))
-            })
+        let backends: HashMap<BackendId, (&BackendSpec, &GroupSpec)> = (cluster.groups.values())
+            .flat_map(|g| g.backends.values().map(|b| (b.id, (&b.spec, &g.spec))))
             .collect();
         // A director that stopped reporting may have forwarded answers that no other director saw.
         let reporters: Vec<DirectorId> = others.keys().copied().collect();
         let stable = std::mem::replace(&mut self.reporters, reporters) == self.reporters;
         let (cluster_health, local_health) = (node.health.current(), node.health.runner.report());
         let rule = |(listener, backend): &Pair| {
-            let (listener, (_, health)) = (listeners.get(listener)?, backends.get(backend)?);
+            let (listener, (spec, group)) = (listeners.get(listener)?, backends.get(backend)?);
             let healthy = [&cluster_health.healthy, &local_health.healthy]
                 .map(|all| all.get(backend).copied());
             // Without BGP, the routers do not know which director owns a LIP. A backend's answer may then pass through
@@ -202,7 +199,7 @@ impl Watch {
                 && !listener.mode.is_direct()
                 && !healthy.contains(&Some(false))
                 && (!shared || stable && !context.mixed_releases);
-            applies.then(|| Rule { shared, grace_rounds: grace_rounds(health) })
+            applies.then(|| Rule { shared, grace_rounds: grace_rounds(&group.health_of(spec)) })
         };
         let mut remote_answer_ages: HashMap<Pair, u32> = HashMap::new();
         for (pair, age) in others.values().flat_map(|other| &other.answered) {
@@ -218,8 +215,8 @@ impl Watch {
             if new.requests > 0 {
                 report.receiving.insert(listener.vip);
             }
-            if let Some((address, _)) = backends.get(&backend) {
-                traffic.replies[family(*address)] |=
+            if let Some((spec, _)) = backends.get(&backend) {
+                traffic.replies[family(spec.address.ip())] |=
                     new.answers > 0 && listener.mode == ForwardingMode::FullNat;
             }
         }

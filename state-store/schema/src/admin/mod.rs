@@ -54,7 +54,7 @@ pub use recovery::{
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{MemberState, PlannedKind};
-use crate::config::ClusterSpec;
+use crate::config::{ClusterSpec, NumberSet};
 use crate::flow::Protocol;
 use crate::format::Format;
 use crate::session::SessionRecord;
@@ -363,6 +363,9 @@ pub struct NodeStatus {
     /// The state of the director's routes: `announced`, `worse` (announced with lowered preference) or `withdrawn`;
     /// `None` if unknown.
     pub announcement: Option<String>,
+    /// The configuration revision that the director forwards by; `None` if unknown. Earlier releases do not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
     /// The director's boot count.
     pub incarnation: u64,
     /// The director's LIPs.
@@ -412,8 +415,11 @@ pub struct BackendStatus {
     pub group: String,
     /// The backend's name.
     pub name: String,
-    /// The address and port on which the backend listens.
+    /// The address and port on which the backend listens. Port 0 means that the backend has no port of its own.
     pub address: SocketAddr,
+    /// Whether the backend is a backup backend.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub backup: bool,
     /// The backend's weight.
     pub weight: u16,
     /// Whether an operator has excluded the backend from new sessions.
@@ -429,17 +435,34 @@ pub struct BackendStatus {
 pub struct ListenerStatus {
     /// The listener's name.
     pub name: String,
-    /// VIP and port.
+    /// VIP and port. If the listener has `ports`, this is the lowest of them.
     pub front: SocketAddr,
+    /// All ports of a listener that is configured with `ports`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ports: Option<NumberSet>,
     /// TCP or UDP.
     pub protocol: Protocol,
     /// The listener's group.
     pub group: String,
     /// Number of backends that accept new connections.
     pub backends: u32,
+    /// Whether the group's backup backends get the new connections instead of its primary backends.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub served_by_backups: bool,
     /// The reason why no backend accepts new connections. `None` if at least one backend does.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
+}
+
+impl ListenerStatus {
+    /// The VIP and all ports as text, such as `203.0.113.10:80,443`.
+    pub fn front_text(&self) -> String {
+        match (&self.ports, self.front) {
+            (None, front) => front.to_string(),
+            (Some(ports), SocketAddr::V4(front)) => format!("{}:{ports}", front.ip()),
+            (Some(ports), SocketAddr::V6(front)) => format!("[{}]:{ports}", front.ip()),
+        }
+    }
 }
 
 /// Progress of a drain.

@@ -419,7 +419,7 @@ impl Validator<'_> {
                 if let Some(other) = addresses.insert(backend.address, &backend.name) {
                     let message = format!(
                         "backends \"{name}/{other}\" and \"{full_name}\" are both {}",
-                        backend.address
+                        super::endpoint_text(backend.address)
                     );
                     self.add(location("address"), message, "use one backend with a larger weight");
                 }
