@@ -48,7 +48,7 @@ reasons! {
     FragmentBudget "fragment_budget"
         "The packet's first fragment has not passed this director, and the query budget for fragments is used up.";
     FragmentGrows "fragment_grows"
-        "The fragment cannot be edited. Either it would have to carry the client's address (`client-address`), or it \
+        "The fragment cannot be edited. Either it would have to carry the client's address (TOA, PROXY header), or it \
          needs translation between IPv4 and IPv6 but has no UDP checksum or is a first fragment with options.";
     ProxyHeader "proxy_header"
         "The segment of a PROXY protocol connection could have let the client write the header: it repeats the \

@@ -104,7 +104,8 @@ fn status_shows_ports_backups_and_backends_without_port() {
     cluster.backends[0].backup = true;
     cluster.backends[0].address.set_port(0);
     let fake = with_status(status);
-    let warning = "warning: listener web (tcp 203.0.113.10:443,8000-8100) is served by the backup backends of group web";
+    let warning = "warning: listener web (tcp 203.0.113.10:443,8000-8100) is served by the backup \
+                   backends of group web";
     assert!(fake.run(&["status"]).ok().contains(warning));
     fake.run(&["status", "--check-services"]).ok();
     let list = fake.run(&["backend", "list"]).ok();

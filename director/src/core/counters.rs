@@ -52,7 +52,7 @@ counts! {
         "Packets that were eligible for the fast lane but were forwarded by a worker (also counted as forwarded).";
     AnsweredEcho "answered_echo" "Echo requests answered.";
     AnsweredReset "answered_reset"
-        "Packets answered with a TCP reset because their session was denied, or has a PROXY header and was \
+        "Packets answered with a TCP reset because their session was denied, or uses the PROXY protocol and was \
          reset.";
     AnsweredDead "answered_dead"
         "Client packets answered with a TCP reset because their backend has been dead for the listener's \
