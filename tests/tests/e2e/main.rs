@@ -4,6 +4,7 @@
 //! `tests/run.sh` runs several tests at once. The exception is the modules that the script lists as exclusive, whose
 //! tests run one at a time.
 
+mod agent_ranges;
 mod alone;
 mod backend_facts;
 mod bad_input;
