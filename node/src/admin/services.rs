@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use holdfast_schema::admin::{BackendStatus, ListenerStatus};
+use holdfast_schema::availability::Transitions;
 use holdfast_schema::cluster::ClusterState;
 use holdfast_schema::config::ListenerSpec;
 
@@ -46,17 +47,24 @@ impl Tally {
     }
 }
 
-/// Derives each listener's status from the backends of its group.
-pub fn listeners(cluster: &ClusterState, backends: &[BackendStatus]) -> Vec<ListenerStatus> {
+/// Derives each listener's status from the backends of its group. `transitions` names the groups that stay on their
+/// backup backends until their `failback-delay` has passed.
+pub fn listeners(
+    cluster: &ClusterState,
+    backends: &[BackendStatus],
+    transitions: &Transitions,
+) -> Vec<ListenerStatus> {
     let mut tallies: HashMap<&str, Tally> = HashMap::new();
     for backend in backends {
         tallies.entry(&backend.group).or_default().add(backend);
     }
     let status = |listener: &ListenerSpec| {
         let tally = tallies.get(listener.group.as_str()).copied().unwrap_or_default();
-        let min_healthy = cluster.groups.get(&listener.group).and_then(|g| g.spec.min_healthy);
-        let served_by_backups =
-            tally.backups > 0 && tally.primaries < min_healthy.map_or(1, u32::from);
+        let prefers_backups = cluster.groups.get(&listener.group).is_some_and(|group| {
+            tally.primaries < group.spec.min_healthy.map_or(1, u32::from)
+                || transitions.on_backup.contains(&group.id)
+        });
+        let served_by_backups = prefers_backups && tally.backups > 0;
         ListenerStatus {
             name: listener.name.clone(),
             front: (listener.vip, listener.port).into(),
@@ -93,13 +101,21 @@ mod tests {
     }
 
     fn status(min_healthy: Option<u16>, backends: &[BackendStatus]) -> ListenerStatus {
+        status_during(&Transitions::default(), min_healthy, backends)
+    }
+
+    fn status_during(
+        transitions: &Transitions,
+        min_healthy: Option<u16>,
+        backends: &[BackendStatus],
+    ) -> ListenerStatus {
         let mut cluster = cluster();
         let listener = &mut cluster.listeners.get_mut("web").unwrap().spec;
         *listener = ListenerSpec::new("web", [203, 0, 113, 10].into(), 80, Protocol::Tcp, "web");
         listener.options.ports = NumberSet::new([80..=80, 8_000..=8_100]);
         let spec = GroupSpec { min_healthy, ..GroupSpec::new("web") };
         cluster.groups.insert("web".into(), Group { id: GroupId(1), spec, backends: [].into() });
-        listeners(&cluster, backends).remove(0)
+        listeners(&cluster, backends, transitions).remove(0)
     }
 
     fn problem(backends: &[BackendStatus]) -> (u32, Option<String>) {
@@ -107,6 +123,14 @@ mod tests {
         assert_eq!(status.front.to_string(), "203.0.113.10:80");
         assert_eq!(status.front_text(), "203.0.113.10:80,8000-8100");
         (status.backends, status.problem)
+    }
+
+    #[test]
+    fn backups_serve_during_failback_delay() {
+        let primary = backend("web", Some(true));
+        let backends = [BackendStatus { backup: true, ..primary.clone() }, primary];
+        let waiting = Transitions { on_backup: [GroupId(1)].into(), ..Transitions::default() };
+        assert!(status_during(&waiting, None, &backends).served_by_backups);
     }
 
     #[test]

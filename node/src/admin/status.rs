@@ -180,7 +180,7 @@ fn cluster_status(node: &Node, cluster: &ClusterState, outages: Vec<Outage>) -> 
         .map(|p| PlannedStatus { id: p.id, kind: p.kind, director: name(&p.director) })
         .collect();
     let backends = backends(node, cluster, leader.is_none());
-    let listeners = services::listeners(cluster, &backends);
+    let listeners = services::listeners(cluster, &backends, &node.health.current().transitions);
     let summary_of = |n: &NodeStatus| summaries.get(&DirectorId(n.id)).cloned();
     let mut reasons = unsettled_reasons(&nodes, summary_of, &groups, &planned, &backends);
     for n in &nodes {
