@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 pub mod agent;
+pub mod cluster;
 pub mod download;
 pub mod exchange;
 pub mod lab;
@@ -13,6 +14,7 @@ pub mod load;
 pub mod manager;
 pub mod manual;
 pub mod netns;
+pub mod numbered;
 pub mod quic;
 pub mod reply_routes;
 pub mod run;

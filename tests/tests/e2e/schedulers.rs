@@ -1,0 +1,233 @@
+//! Tests the schedulers with three directors, in the forwarding modes and for TCP and UDP.
+//!
+//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use holdfast_tests::cluster::{Cluster, TIMEOUT};
+use holdfast_tests::numbered::{Clients, Held, Server, Target, paced, serve_udp, tally};
+use holdfast_tests::{Lab, run};
+
+/// The mode, VIP and port of the listeners. The lab's backends hold the VIP of `dsr-l2`.
+const MODES: [(&str, &str, u16); 3] = [
+    ("full-nat", "203.0.113.100", 9000),
+    ("dnat", "203.0.113.101", 9001),
+    ("dsr-l2", "203.0.113.13", 9002),
+];
+
+/// Each director rotates by itself, so each can be one connection away from a backend's exact share.
+const ROTATION_ERROR: usize = 3;
+
+/// A listener and its group, which has the same name.
+struct Service {
+    name: String,
+    target: Target,
+    /// The addresses of the backends `b1` to `b3`.
+    backends: Vec<SocketAddr>,
+}
+
+/// Starts the servers, and adds a listener for each mode and protocol. Its group has only the backend `b1`.
+fn add_services(lab: &Lab, cluster: &Cluster) -> Result<(Vec<Service>, Vec<Server>)> {
+    let (mut services, mut servers) = (Vec::new(), Vec::new());
+    for (mode, vip, port) in MODES {
+        let (front, mut backends) = (SocketAddr::new(vip.parse()?, port), Vec::new());
+        for number in 1..=3 {
+            let server = Server::start(lab, number, port)?;
+            if mode == "dsr-l2" {
+                serve_udp(lab, number, front)?;
+                backends.push(SocketAddr::new(
+                    lab.text(&format!("/backends/{}/lan/0", number - 1))?.parse()?,
+                    port,
+                ));
+            } else {
+                serve_udp(lab, number, server.address)?;
+                backends.push(server.address);
+            }
+            servers.push(server);
+        }
+        for (protocol, target) in [("tcp", Target::Tcp(front)), ("udp", Target::Udp(front))] {
+            if mode == "dnat" {
+                let router = lab.text("/routers/0/netns")?;
+                let rule = format!(
+                    "rule add priority 101 from 10.73.0.0/16 ipproto {protocol} sport {port} table 100"
+                );
+                run(Command::new("ip").args(["-n", &router]).args(rule.split(' ')), TIMEOUT)?
+                    .ok()?;
+            }
+            let name = format!("{protocol}-{mode}");
+            cluster.holdfast(&format!("group add {name}"))?;
+            cluster.holdfast(&format!("backend add {name} b1 {}", backends[0]))?;
+            cluster.holdfast(&format!(
+                "listener add {name} --vip {vip} --port {port} --protocol {protocol} --mode {mode} --group {name} \
+                 --scheduler least-connections"
+            ))?;
+            services.push(Service { name, target, backends: backends.clone() });
+        }
+    }
+    cluster.wait_until_applied(&[])?;
+    MODES.iter().try_for_each(|(_, vip, _)| cluster.wait_until_routed(vip))?;
+    Ok((services, servers))
+}
+
+/// Runs a command for each service, with the service's name in place of `NAME`.
+fn change_all(cluster: &Cluster, services: &[Service], command: &str) -> Result<()> {
+    for service in services {
+        cluster.holdfast(&command.replace("NAME", &service.name))?;
+    }
+    cluster.wait_until_applied(&[])
+}
+
+fn ensure_shares(
+    description: &str,
+    counts: &BTreeMap<u8, usize>,
+    shares: [usize; 3],
+) -> Result<()> {
+    println!("{description}: {counts:?}");
+    for (backend, share) in (1..).zip(shares) {
+        let count = counts.get(&backend).copied().unwrap_or(0);
+        ensure!(
+            count.abs_diff(share) <= ROTATION_ERROR,
+            "{description}: {counts:?}, expected {shares:?}"
+        );
+    }
+    Ok(())
+}
+
+/// Returns the connections that it has opened.
+fn check_new_backends_fill_up_first(
+    cluster: &Cluster,
+    clients: &Clients,
+    services: &[Service],
+) -> Result<Held> {
+    let mut held = Held::default();
+    for Service { name, target, backends } in services {
+        held.0.extend(clients.hold(*target, 30)?.0);
+        cluster.holdfast(&format!("backend add {name} b2 {}", backends[1]))?;
+        cluster.holdfast(&format!("backend add {name} b3 {}", backends[2]))?;
+    }
+    cluster.wait_until_applied(&[])?;
+    for Service { name, target, .. } in services {
+        let next = clients.hold(*target, 30)?;
+        println!("least connections, {name}, after 30 on b1: {:?}", next.counts());
+        ensure!(next.counts().keys().eq(&[2, 3]), "{name}: {:?}", next.counts());
+        held.0.extend(next.0);
+    }
+    Ok(held)
+}
+
+fn check_round_robin(cluster: &Cluster, clients: &Clients, services: &[Service]) -> Result<()> {
+    change_all(cluster, services, "listener set NAME --scheduler round-robin")?;
+    for Service { name, target, .. } in services {
+        let share = if matches!(target, Target::Tcp(_)) { 300 } else { 100 };
+        ensure_shares(
+            &format!("round robin, {name}"),
+            &clients.sample(*target, 3 * share)?,
+            [share; 3],
+        )?;
+    }
+    change_all(cluster, services, "backend set NAME b2 --weight 200")?;
+    for Service { name, target, .. } in services {
+        ensure_shares(
+            &format!("weights 1:2:1, {name}"),
+            &clients.sample(*target, 120)?,
+            [30, 60, 30],
+        )?;
+    }
+    Ok(())
+}
+
+fn check_source_hash(cluster: &Cluster, clients: &Clients, services: &[Service]) -> Result<()> {
+    change_all(cluster, services, "listener set NAME --scheduler source-hash")?;
+    for Service { name, target, .. } in services {
+        let mut chosen = Vec::new();
+        for _ in 0..30 {
+            let connections = clients.begin(&[clients.new_address(); 4], *target)?;
+            let backends =
+                tally(connections.iter().map(|c| c.backend()).collect::<Result<Vec<_>, _>>()?);
+            ensure!(backends.len() == 1, "{name}: one client reached {backends:?}");
+            chosen.extend(backends.into_keys());
+        }
+        let counts = tally(chosen);
+        println!("source hash, {name}, clients: {counts:?}");
+        ensure!(counts.len() > 1, "{name}: all clients reached one backend");
+    }
+    Ok(())
+}
+
+#[test]
+fn schedulers_distribute_in_every_mode_and_move_no_session() -> Result<()> {
+    let lab = Lab::up_with(3, 3, 1, &["--modes"])?;
+    let (cluster, clients) = (Cluster::of(&lab)?, Clients::new(&lab)?);
+    let (services, _servers) = add_services(&lab, &cluster)?;
+    let held = check_new_backends_fill_up_first(&cluster, &clients, &services)?;
+    check_round_robin(&cluster, &clients, &services)?;
+    held.ensure_unmoved()?;
+    check_source_hash(&cluster, &clients, &services)?;
+    change_all(&cluster, &services, "backend set NAME b1 --weight 0")?;
+    held.ensure_unmoved()?;
+    lab.down()
+}
+
+/// A `max-connections` that is never reached. With a limit, the metrics show the count that the scheduler uses.
+const LIMIT: u32 = 1_000;
+
+fn wait_until_counted(cluster: &Cluster, held: &Held) -> Result<()> {
+    (1..=4).try_for_each(|backend| {
+        let (label, ratio) =
+            (format!("backend=\"b{backend}\""), held.on(backend) as f64 / f64::from(LIMIT));
+        cluster.wait_for_value("holdfast_backend_limit_used_ratio", &[&label], ratio)
+    })
+}
+
+#[test]
+fn least_connections_counts_whole_cluster_across_director_crash() -> Result<()> {
+    let lab = Lab::up(3, 4, 1)?;
+    let (mut cluster, clients) = (Cluster::of(&lab)?, Clients::new(&lab)?);
+    let vip = lab.text("/spare_vips/0")?;
+    let target = Target::Tcp(SocketAddr::new(vip.parse()?, 80));
+    let servers =
+        (1..=4).map(|number| Server::start(&lab, number, 9000)).collect::<Result<Vec<_>>>()?;
+    let add = |n: usize| {
+        format!("backend add least b{n} {} --max-connections {LIMIT}", servers[n - 1].address)
+    };
+    let open_paced = |count| {
+        paced(count, 20)
+            .map(|_| clients.open(clients.new_address(), target))
+            .collect::<Result<_>>()
+            .map(Held)
+    };
+    cluster.holdfast("group add least")?;
+    (1..=3).try_for_each(|number| cluster.holdfast(&add(number)).map(drop))?;
+    cluster.holdfast(&format!(
+        "listener add least --vip {vip} --port 80 --group least --scheduler least-connections"
+    ))?;
+    cluster.wait_until_applied(&[])?;
+    cluster.wait_until_routed(&vip)?;
+
+    let mut held = clients.hold(target, 300)?;
+    cluster.holdfast(&add(4))?;
+    cluster.wait_until_applied(&[])?;
+    let next = open_paced(100)?;
+    println!(
+        "least connections: after {:?}, the empty backend got {} of 100",
+        held.counts(),
+        next.on(4)
+    );
+    ensure!(next.on(4) >= 90, "{:?}", next.counts());
+    held.0.extend(next.0);
+
+    cluster.wait_until_replicated("least")?;
+    wait_until_counted(&cluster, &held)?;
+    cluster.kill("d3")?;
+    wait_until_counted(&cluster, &held)?;
+    held.ensure_unmoved()?;
+    held.0.retain(|(_, backend)| *backend != 2);
+    wait_until_counted(&cluster, &held)?;
+    let next = open_paced(30)?;
+    println!("least connections: after a crash, the emptied backend got {} of 30", next.on(2));
+    ensure!(next.on(2) == 30, "{:?}", next.counts());
+    lab.down()
+}
