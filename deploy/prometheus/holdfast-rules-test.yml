@@ -406,6 +406,19 @@ tests:
         exp_samples:
           - { labels: '{alertname="HoldfastSessionsNearLimit", severity="critical", instance="d1"}', value: 1 }
 
+  - name: HoldfastPersistenceFull
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_persistence_events_total{job="holdfast", instance="d1", event="refused"}', values: '0x8 3x40' }
+      - { series: 'holdfast_persistence_events_total{job="holdfast", instance="d1", event="copies"}', values: '0+1x48' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 2m }
+      - expr: *firing
+        eval_time: 4m
+        exp_samples:
+          - { labels: '{alertname="HoldfastPersistenceFull", severity="warning", instance="d1"}', value: 1 }
+      - { expr: *firing, eval_time: 10m }
+
   - name: HoldfastHalfOpenSessions
     interval: 15s
     input_series:

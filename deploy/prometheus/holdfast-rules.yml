@@ -168,6 +168,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} uses more than 90% of its session capacity (`max-sessions`)."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastsessionsnearlimit
+      - alert: HoldfastPersistenceFull
+        expr: increase(holdfast_persistence_events_total{event="refused"}[5m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has no room for new persistence entries (`max-persistence-entries`), so some clients may change their backend."
+          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastpersistencefull
       - alert: HoldfastHalfOpenSessions
         expr: |
           holdfast_half_open_sessions > 0.5 * holdfast_half_open_capacity

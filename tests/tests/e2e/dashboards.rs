@@ -10,6 +10,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use holdfast_tests::cluster::Cluster;
 use holdfast_tests::{Director, Lab, eventually, in_netns, run, web};
 use serde_json::Value;
 
@@ -298,6 +299,37 @@ fn ensure_dead_director_is_shown(
     Ok(())
 }
 
+/// Adds a listener and a group that use the features whose metrics exist only while the feature is in use.
+fn use_optional_features(lab: &Lab, vip: &str, backend: &str) -> Result<()> {
+    Cluster::of(lab)?.extend_configuration(&format!(
+        r#"
+[[listener]]
+name = "optional"
+vip = "{vip}"
+port = 10
+group = "optional"
+persistence = "1m"
+deny = ["192.0.2.0/24"]
+
+[[group]]
+name = "optional"
+slow-start = "1s"
+health = {{ type = "none" }}
+
+[[group.backend]]
+name = "spare"
+address = "{backend}:10"
+backup = true
+max-connections = 10
+
+[[group.discovery]]
+name = "listed"
+type = "file"
+file = "backends.txt"
+"#
+    ))
+}
+
 #[test]
 fn dashboards_highlight_failed_listener_and_director() -> Result<()> {
     let mut empty = all_queries()?;
@@ -323,6 +355,7 @@ fn dashboards_highlight_failed_listener_and_director() -> Result<()> {
     eventually("everything is green", TIMEOUT, || ensure_healthy(&prometheus, [first, second]))?;
 
     let backend = lab.text("/backends/0/addr")?;
+    use_optional_features(&lab, vip, &backend)?;
     for command in [
         "group add dead".to_owned(),
         format!("backend add dead closed {backend}:9"),
