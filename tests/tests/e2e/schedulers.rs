@@ -2,7 +2,6 @@
 //!
 //! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::process::Command;
 
@@ -80,16 +79,34 @@ fn change_all(cluster: &Cluster, services: &[Service], command: &str) -> Result<
     cluster.wait_until_applied(&[])
 }
 
+/// Opens `count` connections with `open`. Also returns how many of them the directors placed by a hash, because a query
+/// was not answered in time. That happens on a busy machine, but must remain the exception.
+fn with_fallbacks<T>(
+    cluster: &Cluster,
+    count: usize,
+    open: impl FnOnce(usize) -> Result<T>,
+) -> Result<(T, usize)> {
+    let counted = || cluster.total("holdfast_core_events_total", &["event=\"placed_unqueried\""]);
+    let before = counted()?;
+    let opened = open(count)?;
+    let fallbacks = (counted()? - before) as usize;
+    ensure!(fallbacks <= count / 2, "{fallbacks} of {count} connections were placed by a hash");
+    Ok((opened, fallbacks))
+}
+
 fn ensure_shares(
+    (cluster, clients): (&Cluster, &Clients),
     description: &str,
-    counts: &BTreeMap<u8, usize>,
+    target: Target,
     shares: [usize; 3],
 ) -> Result<()> {
-    println!("{description}: {counts:?}");
+    let (counts, fallbacks) =
+        with_fallbacks(cluster, shares.iter().sum(), |count| clients.sample(target, count))?;
+    println!("{description}: {counts:?}, {fallbacks} placed by a hash");
     for (backend, share) in (1..).zip(shares) {
         let count = counts.get(&backend).copied().unwrap_or(0);
         ensure!(
-            count.abs_diff(share) <= ROTATION_ERROR,
+            count.abs_diff(share) <= ROTATION_ERROR + fallbacks,
             "{description}: {counts:?}, expected {shares:?}"
         );
     }
@@ -110,9 +127,13 @@ fn check_new_backends_fill_up_first(
     }
     cluster.wait_until_applied(&[])?;
     for Service { name, target, .. } in services {
-        let next = clients.hold(*target, 30)?;
+        let (next, fallbacks) = with_fallbacks(cluster, 30, |count| clients.hold(*target, count))?;
         println!("least connections, {name}, after 30 on b1: {:?}", next.counts());
-        ensure!(next.counts().keys().eq(&[2, 3]), "{name}: {:?}", next.counts());
+        ensure!(
+            next.on(1) <= fallbacks && next.on(2).min(next.on(3)) > 0,
+            "{name}: {:?}",
+            next.counts()
+        );
         held.0.extend(next.0);
     }
     Ok(held)
@@ -122,17 +143,14 @@ fn check_round_robin(cluster: &Cluster, clients: &Clients, services: &[Service])
     change_all(cluster, services, "listener set NAME --scheduler round-robin")?;
     for Service { name, target, .. } in services {
         let share = if matches!(target, Target::Tcp(_)) { 300 } else { 100 };
-        ensure_shares(
-            &format!("round robin, {name}"),
-            &clients.sample(*target, 3 * share)?,
-            [share; 3],
-        )?;
+        ensure_shares((cluster, clients), &format!("round robin, {name}"), *target, [share; 3])?;
     }
     change_all(cluster, services, "backend set NAME b2 --weight 200")?;
     for Service { name, target, .. } in services {
         ensure_shares(
+            (cluster, clients),
             &format!("weights 1:2:1, {name}"),
-            &clients.sample(*target, 120)?,
+            *target,
             [30, 60, 30],
         )?;
     }
