@@ -179,7 +179,7 @@ impl Plan {
     pub fn from_seed(seed: u64) -> Plan {
         let mut plan = Plan::without_attacks(seed);
         plan.faults.extend(attackers::draw(&plan));
-        // The previous release supports only full NAT over IPv4.
+        // Releases before format 3 support only full NAT over IPv4.
         let forwarding =
             if plan.format < Format::THIRD { plan.forwarding } else { forwarding::draw(&plan) };
         plan.with_forwarding(forwarding)

@@ -3,6 +3,7 @@
 //!
 //! A coverage point is a counter that shows that a run reached a rare code path.
 
+use holdfast_schema::format::Format;
 use holdfast_simulation::plan::{Fault, Plan, PlannedFault, Stream, Without};
 use holdfast_simulation::run;
 use holdfast_simulation::world::coverage::CoveragePoint;
@@ -30,8 +31,8 @@ fn run_without_faults_loses_nothing() {
 
 #[test]
 fn upgrade_loses_nothing_and_switches_to_newest_data_format() {
-    for seed in 1..=4 {
-        let outcome = run::plan(Plan::upgraded(seed));
+    for (seed, format) in (1..=6).zip([Format::FIRST, Format::FIRST, Format::THIRD].repeat(2)) {
+        let outcome = run::plan(Plan { format, ..Plan::upgraded(seed) });
         assert!(outcome.violation.is_none(), "{}", outcome.report());
         assert_eq!(outcome.coverage.count(CoveragePoint::NewFormat), 1);
     }

@@ -14,9 +14,9 @@ use crate::director::message::Message;
 use crate::plan::Without;
 
 impl Process {
-    /// Whether this process runs an older software release, which does not support [`AckTag`].
+    /// Whether this process runs a software release from before format 3, which does not support [`AckTag`].
     fn is_older_release(&self) -> bool {
-        self.max_format < Format::NEWEST
+        self.max_format < Format::THIRD
     }
 
     /// Returns a worker's query as this process sends it, which may be without the acknowledgement number.
