@@ -125,8 +125,9 @@ pub struct World {
     /// For each director, the time at which it began to wait for a flush, in microseconds. In a flush, all directors
     /// replicate their sessions before a planned change (a join, drain or undrain) moves traffic.
     flushing_us: BTreeMap<u32, u64>,
-    /// The hash of the forwarding tables for each pair of configuration revision and backend health version.
-    hashes: BTreeMap<(u64, u64), u64>,
+    /// The hash of the forwarding tables for each configuration revision and backend health version. The key also
+    /// includes whether the cluster has reached format 4, which hashes the same tables differently.
+    hashes: BTreeMap<(u64, u64, bool), u64>,
     /// Backends that are draining.
     draining: Vec<u32>,
     healed: bool,
@@ -493,7 +494,9 @@ impl World {
             self.check_readiness(id, stage);
         }
         if let Some((revision, health, hash)) = effects.tables {
-            let first = *self.hashes.entry((revision, health)).or_insert(hash);
+            let format = self.director(id).process.as_ref().map(|p| p.cluster().format);
+            let key = (revision, health, format >= Some(Format::FOURTH));
+            let first = *self.hashes.entry(key).or_insert(hash);
             if first != hash {
                 let description =
                     format!("director {id} has different tables for revision {revision}");
