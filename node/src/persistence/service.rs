@@ -22,7 +22,7 @@ use crate::peers::{Message, Request, Response};
 /// The interval at which the tables are examined while no listener has persistence.
 const IDLE_TICK: Duration = Duration::from_millis(100);
 /// The time limit for one page of another director's bindings.
-const PAGE_TIMEOUT: Duration = Duration::from_secs(2);
+pub const PAGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// This director's state of session persistence, apart from the bindings.
 #[derive(Default)]

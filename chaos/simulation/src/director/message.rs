@@ -16,6 +16,7 @@ use holdfast_state_store::peer::TrafficClass;
 use holdfast_state_store::simulation::{newest_in_image, newest_in_message};
 use holdfast_state_store::witness::{AckTag, Answer};
 
+use super::process::SchedulingMessage;
 use super::store::StoreMessage;
 use crate::plan::Stream;
 
@@ -65,6 +66,8 @@ pub enum Message {
     AppliedIndexes(Vec<u64>),
     /// The sender's status summary.
     Summary(Arc<Summary>),
+    /// A message about session counts or persistence entries.
+    Scheduling(SchedulingMessage),
 }
 
 impl Message {
@@ -91,6 +94,7 @@ impl Message {
             Message::Store(StoreMessage::Message(TrafficClass::Control, _))
             | Message::Register(_)
             | Message::Registration(_)
+            | Message::Scheduling(SchedulingMessage::Load(_) | SchedulingMessage::Update(_))
             | Message::Summary(_) => Some(Stream::Control),
             _ => None,
         }
@@ -108,6 +112,7 @@ impl Message {
             Message::Store(StoreMessage::Command(proposal)) => {
                 proposal.command.min_encoding_format()
             }
+            Message::Scheduling(_) => Format::FOURTH,
             // The other messages are JSON, or are requests and answers that have not changed since the first format.
             _ => Format::FIRST,
         }
@@ -123,6 +128,16 @@ impl Message {
             }
             Message::Register(batch) if batch.records.is_empty() => return None,
             Message::Register(_) => "register",
+            Message::Scheduling(message) => match message {
+                SchedulingMessage::Load(_) => return None,
+                SchedulingMessage::Update(update) if update.bindings.is_empty() => return None,
+                SchedulingMessage::Update(_) => "bindings",
+                SchedulingMessage::GetPage(..) => "page?",
+                SchedulingMessage::Page(..) => "page",
+                SchedulingMessage::Claim(..) => "claim",
+                SchedulingMessage::Granted(_, Some(_)) => "granted",
+                SchedulingMessage::Granted(_, None) => "not-granted",
+            },
             Message::Registration(_) => "registration",
             Message::Store(StoreMessage::Snapshot(..)) => "snapshot",
             Message::Store(StoreMessage::SnapshotAck(_)) => "snapshot-arrived",

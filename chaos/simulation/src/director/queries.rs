@@ -9,7 +9,7 @@ use holdfast_state_store::MissVerdict;
 use holdfast_state_store::witness::{Answer, Query, Recipients};
 
 /// The time limit for the other directors to answer a query, in microseconds.
-const DEADLINE_US: u64 = 18_000;
+pub const DEADLINE_US: u64 = 18_000;
 
 struct Pending {
     worker: usize,

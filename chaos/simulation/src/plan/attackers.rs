@@ -42,7 +42,11 @@ mod tests {
             let (plan, base) = (Plan::from_seed(seed), Plan::without_attacks(seed));
             let attackers = plan.faults[base.faults.len()..].to_vec();
             let faults = base.faults.clone();
-            assert_eq!(Plan { faults, ..plan }, base.clone().with_forwarding(plan.forwarding));
+            let scheduling = base.scheduling;
+            assert_eq!(
+                Plan { faults, scheduling, ..plan },
+                base.clone().with_forwarding(plan.forwarding)
+            );
             floods += attackers.iter().filter(|p| matches!(p.fault, Fault::Flood(_))).count();
             forgers += attackers.iter().filter(|p| matches!(p.fault, Fault::Forge(_))).count();
         }

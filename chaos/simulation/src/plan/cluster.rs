@@ -43,6 +43,10 @@ pub fn backend_at(addr: Ipv4Addr) -> Option<u32> {
 
 /// Builds the configuration. The backends in `draining` get no new sessions.
 pub fn spec(plan: &Plan, draining: &[u32]) -> ClusterSpec {
+    let persistence = plan.scheduling.persistence;
+    let prefix = |family, bits: u8| {
+        persistence.filter(|_| plan.forwarding.clients == family).map(|p| bits - p.host_bits)
+    };
     let listener = |name: &str, at: SocketAddr, protocol, idle_timeout_ms| ListenerSpec {
         name: name.to_owned(),
         vip: at.ip(),
@@ -63,6 +67,11 @@ pub fn spec(plan: &Plan, draining: &[u32]) -> ClusterSpec {
                 Protocol::Udp => ClientAddress::None,
             },
             tunnel: plan.forwarding.tunnel,
+            scheduler: plan.scheduling.scheduler(protocol),
+            persistence_ms: persistence.map(|p| p.timeout_ms),
+            persistence_prefix: prefix(Family::V4, 32),
+            persistence_prefix6: prefix(Family::V6, 128),
+            persistence_table: persistence.filter(|p| p.shared).map(|_| "both".to_owned()),
             ..Default::default()
         },
         ..Default::default()
@@ -70,7 +79,7 @@ pub fn spec(plan: &Plan, draining: &[u32]) -> ClusterSpec {
     let backends = (0..plan.backends).map(|n| BackendSpec {
         name: format!("b{n}"),
         address: plan.forwarding.backend(n),
-        weight: 1,
+        weight: plan.scheduling.weights.get(n as usize).copied().unwrap_or(1),
         draining: draining.contains(&n),
         ..Default::default()
     });

@@ -1,10 +1,12 @@
 //! Defines the faults that the simulation injects, and draws their start times and durations.
 
+use holdfast_schema::config::Scheduler;
+
 use super::Plan;
 use crate::rng::Rng;
 
 /// A fault to inject.
-#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Fault {
     /// The daemon dies and restarts when the fault ends. Its machine keeps running.
     Kill(u32),
@@ -31,6 +33,10 @@ pub enum Fault {
     WallClock(u32, i64),
     /// A backend gets no new sessions.
     DrainBackend(u32),
+    /// An operator sets the schedulers of the TCP and the UDP listener.
+    Reschedule(Scheduler, Scheduler),
+    /// An operator sets a backend's weight.
+    Reweight(u32, u16),
     /// Every job of a director's disk takes this many microseconds.
     SlowDisk(u32, u64),
     /// A director's disk is full and accepts no writes until the fault ends.
@@ -73,6 +79,13 @@ pub enum Stream {
     Control,
     /// Carries Raft log entries, and session changes that are forwarded to Raft leaders.
     Log,
+}
+
+impl std::hash::Hash for Fault {
+    /// Hashes the fault's text, because [`Scheduler`] does not implement `Hash`.
+    fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
+        self.to_string().hash(state);
+    }
 }
 
 impl std::fmt::Display for Fault {

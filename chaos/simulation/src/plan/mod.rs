@@ -9,6 +9,7 @@ pub mod faults;
 pub mod forwarding;
 mod harsh;
 mod schedule;
+pub mod scheduling;
 pub mod upgrade;
 
 use holdfast_schema::config::ClientAddress;
@@ -17,6 +18,7 @@ use holdfast_schema::format::Format;
 use crate::rng::Rng;
 pub use faults::{Fault, PlannedFault, Stream};
 pub use forwarding::Forwarding;
+pub use scheduling::{Persistence, Scheduling};
 
 const MS: u64 = 1_000;
 const S: u64 = 1_000_000;
@@ -52,11 +54,19 @@ pub enum Without {
     Eviction,
     /// A director's queries to other directors for an unknown session omit the client's acknowledgement number.
     AckInQuery,
+    /// A director chooses the backend for a SYN or a new UDP flow without querying the other directors for its session.
+    PlacementQuery,
+    /// Each director chooses the backend of a new client itself, instead of asking the one director that arbitrates.
+    Arbiter,
+    /// A director that has started does not receive the other directors' persistence entries.
+    BindingCopy,
+    /// An open connection does not prolong its client's persistence entry.
+    Prolonging,
 }
 
 impl Without {
     /// All mechanisms that can be disabled.
-    pub const ALL: [Without; 13] = [
+    pub const ALL: [Without; 17] = [
         Without::Replication,
         Without::Witnesses,
         Without::DuplicateDetection,
@@ -70,6 +80,10 @@ impl Without {
         Without::FastLaneRemoval,
         Without::Eviction,
         Without::AckInQuery,
+        Without::PlacementQuery,
+        Without::Arbiter,
+        Without::BindingCopy,
+        Without::Prolonging,
     ];
 
     /// The mechanism's name on the command line.
@@ -82,6 +96,10 @@ impl Without {
             Without::FastLaneRemoval => "leaving",
             Without::Eviction => "giving-way",
             Without::AckInQuery => "ack-in-query",
+            Without::PlacementQuery => "placement-query",
+            Without::Arbiter => "arbiter",
+            Without::BindingCopy => "binding-copy",
+            Without::Prolonging => "prolonging",
             Without::Authority => "authority",
             Without::ExpiryCancellation => "veto",
             Without::Incarnations => "incarnations",
@@ -150,6 +168,8 @@ pub struct Plan {
     pub client_address: ClientAddress,
     /// The listeners' forwarding mode and address families.
     pub forwarding: Forwarding,
+    /// The schedulers, weights and persistence.
+    pub scheduling: Scheduling,
     /// Whether the router uses resilient hashing, which moves only the flows that have to move.
     pub resilient: bool,
     /// Delay, loss and duplication of packets.
@@ -182,10 +202,10 @@ impl Plan {
         // Releases before format 3 support only full NAT over IPv4.
         let forwarding =
             if plan.format < Format::THIRD { plan.forwarding } else { forwarding::draw(&plan) };
-        plan.with_forwarding(forwarding)
+        plan.with_forwarding(forwarding).with_drawn_scheduling()
     }
 
-    /// Like `from_seed`, but with full NAT over IPv4, and without SYN floods or forged segments.
+    /// Like `from_seed`, but with full NAT over IPv4, the default scheduling, and no SYN floods or forged segments.
     pub fn without_attacks(seed: u64) -> Plan {
         let plan = Plan::harsh(seed);
         let upgrades = upgrade::draw(&plan);
@@ -265,6 +285,7 @@ impl Plan {
                 [C::None, C::None, C::Toa, C::ProxyV2][drawn]
             },
             forwarding: Forwarding::default(),
+            scheduling: Scheduling::default(),
             resilient: rng.chance(1, 2),
             conditions: PacketConditions {
                 min_us,

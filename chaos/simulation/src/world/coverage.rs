@@ -150,11 +150,25 @@ pub enum CoveragePoint {
     ReplyViaOtherDirector,
     /// One direction of a connection advanced past 4 GiB, and the connection closed cleanly.
     Past4Gib,
+    /// A retransmitted SYN reached another director, whose query found the session of the first SYN.
+    RetransmittedSynFound,
+    /// Another director chose the backend of a client that had no persistence entry.
+    ClaimGranted,
+    /// The director that arbitrates for a new client did not choose a backend in time.
+    ClaimFailed,
+    /// A director copied persistence entries, after its start or after a missed update.
+    BindingsCopied,
+    /// A new connection reached the backend that its client had to keep because of persistence.
+    BackendKept,
+    /// Like `BackendKept`, but the director had started after the client got its backend.
+    BackendKeptAfterStart,
+    /// A client with a live persistence entry got another backend, because its backend was drained.
+    ClientReleased,
 }
 
 impl CoveragePoint {
     /// All coverage points.
-    pub const ALL: [CoveragePoint; 63] = [
+    pub const ALL: [CoveragePoint; 70] = [
         CoveragePoint::MissFound,
         CoveragePoint::MissDenied,
         CoveragePoint::AuthorityWithheld,
@@ -218,6 +232,13 @@ impl CoveragePoint {
         CoveragePoint::DirectTakeover,
         CoveragePoint::ReplyViaOtherDirector,
         CoveragePoint::Past4Gib,
+        CoveragePoint::RetransmittedSynFound,
+        CoveragePoint::ClaimGranted,
+        CoveragePoint::ClaimFailed,
+        CoveragePoint::BindingsCopied,
+        CoveragePoint::BackendKept,
+        CoveragePoint::BackendKeptAfterStart,
+        CoveragePoint::ClientReleased,
     ];
 
     /// Coverage points that a few hundred seeds may miss. Regression tests reach them.
@@ -235,6 +256,7 @@ impl CoveragePoint {
         CoveragePoint::ExpiredDuplicate,
         CoveragePoint::OpenedBeforeStartRecorded,
         CoveragePoint::ResumedAfterIdleProbe,
+        CoveragePoint::RetransmittedSynFound,
     ];
 
     /// Coverage points that barely one seed in ten thousand reaches. Regression tests must reach them.
@@ -300,6 +322,9 @@ impl Coverage {
             load(&process.store_events.missing_live),
         );
         self.reach(CoveragePoint::Snapshot, load(&process.store_events.snapshots));
+        self.reach(CoveragePoint::ClaimGranted, process.exchanges.claims_granted);
+        self.reach(CoveragePoint::ClaimFailed, process.exchanges.claims_failed);
+        self.reach(CoveragePoint::BindingsCopied, process.exchanges.bindings_copied);
         self.reach(CoveragePoint::NewReplica, process.store.new_replica_ids);
         self.reach(CoveragePoint::ExpiredDuplicate, process.young.expired_duplicates);
         self.reach(CoveragePoint::LeadershipTransferred, process.store.leadership_transfers());

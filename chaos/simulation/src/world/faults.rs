@@ -15,7 +15,7 @@ use super::trace_event::TraceEvent;
 use super::witnesses;
 use super::{DISK_US, Event, World};
 use crate::director::process::Process;
-use crate::plan::{Fault, PlannedFault, Without, cluster, forwarding};
+use crate::plan::{Fault, PlannedFault, Scheduling, Without, cluster, forwarding};
 
 /// The maximum time, in microseconds, that the guard takes to withdraw the routes of a dead daemon.
 const GUARD_WITHDRAWAL_US: u64 = 20_000;
@@ -80,6 +80,14 @@ impl World {
                 }
             }
             Fault::DrainBackend(backend) => self.drain_backend(backend),
+            Fault::Reschedule(tcp, udp) => {
+                self.plan.scheduling = Scheduling { tcp, udp, ..self.plan.scheduling };
+                self.configure();
+            }
+            Fault::Reweight(backend, weight) => {
+                self.plan.scheduling.weights[backend as usize] = weight;
+                self.configure();
+            }
             Fault::SlowDisk(id, max_us) => self.director(id).disk_us = max_us,
             Fault::FullDisk(id) => self.fill_disk(id, true),
             Fault::FailedWrite(id) => self.fail_writes(id, true),
@@ -302,6 +310,11 @@ impl World {
             return;
         }
         self.draining.push(backend);
+        self.configure();
+    }
+
+    /// Submits the current configuration, as an operator would.
+    fn configure(&mut self) {
         let spec = Box::new(cluster::spec(&self.plan, &self.draining));
         self.submit_command(|expected| ControlCommand::Configure {
             expected,

@@ -22,9 +22,6 @@ use crate::endpoint::{
 use crate::plan::{Plan, cluster, forwarding};
 use crate::rng::Rng;
 
-/// Number of client hosts.
-const CLIENTS: u32 = 3;
-
 /// A client or a backend, and its next wake-up time.
 struct Host<H> {
     host: H,
@@ -63,8 +60,8 @@ impl Hosts {
         let udp_target = target(plan.forwarding.udp(), Transport::Udp, plan.udp_idle_timeout_ms);
         let targets = vec![tcp_target, tcp_target, tcp_target, tcp_target, udp_target];
         let mut rng = Rng::new(plan.seed, "hosts");
-        let clients = (0..CLIENTS).map(|n| {
-            let each = plan.connections / CLIENTS;
+        let clients = (0..plan.scheduling.clients).map(|n| {
+            let each = plan.connections / plan.scheduling.clients;
             let params = PlanParams {
                 address: plan.forwarding.client(n),
                 targets: targets.clone(),
@@ -77,7 +74,7 @@ impl Hosts {
             let mut drawn = ClientPlan::draw(&params, rng.draw());
             drawn.connections.retain(|connection| plan.reuses_ports || connection.after.is_none());
             if plan.huge_transfers {
-                let volume = [Volume::HugeUp, Volume::HugeDown, Volume::HugeBoth][n as usize];
+                let volume = [Volume::HugeUp, Volume::HugeDown, Volume::HugeBoth][n as usize % 3];
                 let id = ConnectionId(u64::from(1 + plan.connections + n));
                 let start_us = plan.clients_from_us + 1_000_000;
                 drawn.add_huge(id, volume, plan.forwarding.tcp(), start_us, &mut rng);

@@ -5,6 +5,7 @@
 //! director's routes when its daemon crashes or hangs. A turn is one run of a director's periodic work.
 
 mod attackers;
+mod calm;
 pub mod coverage;
 mod disk_faults;
 mod faults;
@@ -17,6 +18,7 @@ mod packets;
 mod parked;
 mod paths;
 mod peers;
+mod persistence;
 mod phases;
 mod queue;
 mod readiness;
@@ -46,6 +48,7 @@ use crate::director::store::{Disks, DriverKind};
 use crate::plan::{PacketConditions, Plan, cluster};
 use crate::rng::Rng;
 use attackers::Attackers;
+use calm::Calm;
 use coverage::{Coverage, CoveragePoint};
 use disk_faults::STORE_CHECK_US;
 use hosts::Hosts;
@@ -53,6 +56,7 @@ use losses::{LossCounts, LossTracker};
 use oracle::Oracle;
 use paths::Paths;
 use peers::Peers;
+use persistence::Promises;
 use queue::Queue;
 use router::Router;
 use rules::{Rule, Violation};
@@ -98,7 +102,7 @@ enum Event {
 
 /// The complete state of a simulation.
 pub struct World {
-    /// The plan of the run.
+    /// The plan of the run. Its scheduling follows the operator's changes.
     pub plan: Plan,
     queue: Queue<Event>,
     trace: Trace<TraceEvent>,
@@ -135,6 +139,10 @@ pub struct World {
     losses: LossTracker,
     /// Checks that packets go to the right backend.
     oracle: Oracle,
+    /// The periods in which the directors can agree on a backend.
+    calm: Calm,
+    /// The backends that clients must keep because of persistence.
+    promises: Promises,
     /// State for coverage points that span several events.
     paths: Paths,
     /// The simulated hosts that send SYN floods and forged segments.
@@ -209,6 +217,8 @@ impl World {
             healed: false,
             losses: LossTracker::default(),
             oracle: Oracle::new(&plan),
+            calm: Calm::new(&plan),
+            promises: Promises::default(),
             paths: Paths::default(),
             attackers: Attackers::new(seed),
             sockets_used: BTreeSet::new(),
@@ -506,6 +516,7 @@ impl World {
         for miss in effects.misses {
             let point = match miss {
                 Miss::Found => CoveragePoint::MissFound,
+                Miss::SynFound => CoveragePoint::RetransmittedSynFound,
                 Miss::Denied => CoveragePoint::MissDenied,
                 Miss::Unknown => CoveragePoint::AuthorityWithheld,
                 Miss::MemberDown => CoveragePoint::DownNotDenied,

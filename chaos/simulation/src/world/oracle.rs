@@ -16,6 +16,7 @@ use super::World;
 use super::coverage::CoveragePoint;
 use super::parked::ParkedPackets;
 use super::paths::RecordRelation;
+use super::persistence::Role;
 use super::rules::Rule;
 use super::trace::FlowId;
 use crate::director::frame;
@@ -173,6 +174,23 @@ impl Oracle {
         }
     }
 
+    /// Classifies a client's packet that is about to be recorded as forwarded to `backend`.
+    fn role(&self, flow: FlowId, backend: u32, packet: &[u8]) -> Role {
+        let openings = self.openings.get(&flow).map_or(&[][..], Vec::as_slice);
+        match fingerprint(packet) {
+            Fingerprint::Segment(seq, _, flags, _)
+                if Flags(flags).has(Flags::SYN) && openings.iter().all(|o| o.isn != seq) =>
+            {
+                match openings.iter().any(|earlier| earlier.tried.contains(&backend)) {
+                    true => Role::Reopens,
+                    false => Role::Opens,
+                }
+            }
+            Fingerprint::Datagram(_) if !self.flows.contains_key(&flow) => Role::Opens,
+            _ => Role::Continues,
+        }
+    }
+
     /// Records that a client's segment is forwarded to a backend. Returns an error description if the backend is wrong.
     fn segment(&mut self, flow: FlowId, backend: u32, seq: u32, flags: Flags) -> Option<String> {
         if flags.has(Flags::SYN) {
@@ -323,13 +341,18 @@ impl World {
         let (Some(backend), Some(flow)) = (sent.backend, self.flow_of(before)) else {
             return waited;
         };
+        self.check_persistence(id, before, backend, self.oracle.role(flow, backend, packet));
         let error = match fingerprint(packet) {
             Fingerprint::Segment(seq, _, flags, _) => {
                 self.oracle.segment(flow, backend, seq, Flags(flags))
             }
             Fingerprint::Datagram(_) => {
                 let draining = &self.draining;
-                let may_move = |a: u32, b: u32| draining.contains(&a) || draining.contains(&b);
+                let previous =
+                    self.oracle.flows.get(&flow).filter(|previous| **previous != backend);
+                let is_free = previous.is_some_and(|from| self.may_reschedule(flow, before, *from));
+                let may_move =
+                    |a: u32, b: u32| is_free || draining.contains(&a) || draining.contains(&b);
                 self.oracle.datagram(flow, backend, may_move)
             }
             Fingerprint::Other => None,

@@ -30,6 +30,8 @@ pub enum Rule {
     /// A young (not yet replicated) session is registered with its witnesses, the directors that keep a copy of it.
     /// This is the best-effort level of session protection (tier 1).
     YoungSessionSurvives,
+    /// A client with a live persistence entry keeps its backend, unless that backend has released its clients.
+    Persistence,
     /// After all clients have left, no session state remains.
     Conservation,
     /// When all faults have healed, every director returns to service and every connection ends.
@@ -69,6 +71,7 @@ impl fmt::Display for Rule {
             Rule::NoReset => "rule 11: a live connection is never reset",
             Rule::LongSessionSurvives => "tier 2: a long session survives its director",
             Rule::YoungSessionSurvives => "tier 1: a young session survives its director",
+            Rule::Persistence => "persistence: a client with a live entry keeps its backend",
             Rule::Conservation => "conservation: no state remains after all clients have left",
             Rule::Liveness => "liveness: when faults have healed, everything converges",
             Rule::Readable => {

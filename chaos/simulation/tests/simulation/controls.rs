@@ -13,7 +13,9 @@
 //! - The *fast lane* is the XDP program's forwarding of established sessions inside the kernel.
 //! - A *query* is a director's request to other directors for a session that it lacks.
 
-use holdfast_simulation::plan::{Fault, Plan, Without};
+use holdfast_schema::config::Scheduler;
+use holdfast_schema::session::ForwardingMode;
+use holdfast_simulation::plan::{Fault, Forwarding, Persistence, Plan, Scheduling, Without};
 use holdfast_simulation::run::{self, Outcome};
 use holdfast_simulation::world::rules::Rule;
 
@@ -155,5 +157,52 @@ fn without_authority_check_clients_of_partitioned_director_are_reset() {
             .during(4_000..11_000, Fault::Partition(vec![1]))
             .rehashing(6_000..8_000, 1_000);
         Plan { resets_unknown: true, ..plan }
+    });
+}
+
+/// Round robin for odd seeds, and least connections for even seeds. Both choose differently on each director.
+fn unhashed(seed: u64) -> Scheduling {
+    Scheduling::all([Scheduler::LeastConnections, Scheduler::RoundRobin][seed as usize % 2])
+}
+
+/// Adds persistence with this timeout to a plan.
+fn persistent(timeout_ms: u32, plan: Plan) -> Plan {
+    let persistence = Persistence { timeout_ms, host_bits: 0, shared: true };
+    Plan { scheduling: unhashed(plan.seed).with_persistence(persistence), ..plan }
+}
+
+/// Without full NAT, two backends that receive the same SYN both answer from the VIP. A UDP flow that moves to another
+/// director before its session is replicated depends on the same query.
+#[test]
+fn without_placement_query_a_split_syn_reaches_two_backends() {
+    control(Without::PlacementQuery, 75, &[Rule::OneBackend, Rule::NoReset], |seed| {
+        let modes = [ForwardingMode::Dnat, ForwardingMode::DsrL2, ForwardingMode::DsrTunnel];
+        let forwarding = Forwarding { mode: modes[seed as usize % 3], ..Forwarding::default() };
+        Plan { scheduling: unhashed(seed), ..Plan::split_syns(seed).with_forwarding(forwarding) }
+    });
+}
+
+/// Each client opens its first six connections within two milliseconds. There are only three clients, because a
+/// simulated worker has room for only 16 packets that wait for their backend, and chooses by hash beyond that.
+#[test]
+fn without_arbiter_simultaneous_first_connections_reach_different_backends() {
+    control(Without::Arbiter, 75, &[Rule::Persistence], |seed| {
+        let plan = persistent(5_000, Plan::scheduled(seed, 3, 18, 3_000..3_002));
+        Plan { scheduling: Scheduling { clients: 3, ..plan.scheduling }, ..plan }
+    });
+}
+
+#[test]
+fn without_binding_copy_a_restarted_director_moves_clients() {
+    control(Without::BindingCopy, 50, &[Rule::Persistence], |seed| {
+        let plan = Plan::scheduled(seed, 3, 60, 2_000..14_000).during(6_000..6_500, Fault::Kill(2));
+        persistent(600_000, plan.during(5_000..5_000, Fault::Reweight(0, 4)))
+    });
+}
+
+#[test]
+fn without_prolonging_a_client_with_a_long_connection_is_moved() {
+    control(Without::Prolonging, 50, &[Rule::Persistence], |seed| {
+        persistent(2_000, Plan::scheduled(seed, 2, 60, 2_000..14_000))
     });
 }

@@ -114,6 +114,9 @@ impl Process {
         }
         self.due.announce_us = now_us + ANNOUNCE_INTERVAL_US;
         let behind = self.tables.revision != self.cluster.revision;
+        let problems =
+            [behind.then_some("configuration"), self.is_copying().then_some("persistence")];
+        let local_reasons = problems.into_iter().flatten().map(str::to_owned).collect();
         let counters = self.packets.counters();
         let summaries = |id: DirectorId| {
             let (at_ms, summary) = self.summaries.get(&id)?;
@@ -126,7 +129,7 @@ impl Process {
             cluster: &self.cluster,
             quorum: self.store.has_quorum(),
             caught_up: self.store.caught_up(),
-            local_reasons: if behind { vec!["configuration".to_owned()] } else { Vec::new() },
+            local_reasons,
             flushed: self.flush.done(),
             votes: self.store.votes(),
             counters: &counters,
@@ -178,6 +181,6 @@ impl Process {
 }
 
 /// The other members that are not down.
-fn others(me: DirectorId, cluster: &ClusterState) -> Vec<DirectorId> {
+pub(super) fn others(me: DirectorId, cluster: &ClusterState) -> Vec<DirectorId> {
     cluster.members.values().filter(|m| !m.down && m.id != me).map(|m| m.id).collect()
 }

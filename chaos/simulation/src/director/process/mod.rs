@@ -9,12 +9,13 @@
 
 mod member;
 mod queries;
+mod scheduling;
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use holdfast_director::core::Counters;
+use holdfast_director::core::{Counters, MissKind};
 use holdfast_director::session::{PreviousSlab, SessionTable};
 use holdfast_director::tables::{ForwardingTables, NextHop, NextHops};
 use holdfast_node::announce::desired::DesiredLevels;
@@ -31,6 +32,8 @@ use holdfast_schema::session::{SessionChange, SessionSink};
 use holdfast_state_store::control::format::FormatSwitch;
 use holdfast_state_store::liveness::{Liveness, Timing};
 use parking_lot::Mutex;
+use scheduling::Exchanges;
+pub use scheduling::SchedulingMessage;
 
 use crate::director::announcer::Announcer;
 use crate::director::frame::{ROUTER_MAC, backend_mac, mac};
@@ -91,6 +94,8 @@ pub struct Effects {
 pub enum Miss {
     /// Another director returned the session.
     Found,
+    /// Another director returned the session that an earlier copy of a SYN had opened.
+    SynFound,
     /// The other directors answered authoritatively that the session does not exist.
     Denied,
     /// There was no authoritative answer.
@@ -156,6 +161,9 @@ pub struct Process {
     /// The local replicas of the store.
     pub store: SimStore,
     queries: PendingQueries,
+    /// The exchanges of session counts and persistence entries.
+    pub exchanges: Exchanges,
+    unix_ms_at_zero: u64,
     /// Registers this director's young sessions with witnesses, and stores young sessions as a witness.
     pub young: YoungSessions,
     /// Number of jobs in flight on each disk.
@@ -255,6 +263,8 @@ impl Process {
             packets,
             store,
             queries: PendingQueries::default(),
+            exchanges: Exchanges::new(incarnation),
+            unix_ms_at_zero: params.unix_ms_at_zero,
             young,
             jobs_in_flight: [0; 2],
             liveness: Liveness::new(me, Timing::default(), now_ms),
@@ -308,10 +318,15 @@ impl Process {
             |worker, query| due_queries.push((worker, query)),
         );
         for (worker, query) in due_queries {
+            if matches!(query.kind, MissKind::Claim(_)) {
+                self.claim(now_us, worker, query, out);
+                continue;
+            }
             let query = self.outgoing_query(query);
             let recipients = self.recipients(now_us / 1_000, &query);
             self.queries.start(now_us, self.me, worker, query, recipients);
         }
+        self.expire_requests(now_us, out);
         self.poll_queries(now_us, out);
     }
 
@@ -357,6 +372,7 @@ impl Process {
             }
             Message::AppliedIndexes(applied) => self.flush.applied(from, &applied),
             Message::Summary(summary) => drop(self.summaries.insert(from, (now_ms, summary))),
+            Message::Scheduling(message) => self.handle_scheduling(now_us, from, message, out),
         }
         self.collect_outputs(now_us, out);
     }
@@ -409,6 +425,7 @@ impl Process {
             self.apply_cluster_state(now_us, out);
             self.send_heartbeats(now_us, out);
             self.sweep(now_us, out);
+            self.exchange(now_us, out);
             self.run_leader_duties(now_us);
             self.announce(now_us, out);
         }
@@ -525,6 +542,7 @@ impl Process {
 
     /// Updates the wall clock.
     pub fn set_unix_ms_at_zero(&mut self, unix_ms: u64) {
+        self.unix_ms_at_zero = unix_ms;
         self.packets.set_unix_ms_at_zero(unix_ms);
     }
 

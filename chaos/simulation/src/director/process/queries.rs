@@ -1,12 +1,13 @@
 //! Asks other directors for sessions that this director does not know, and answers such queries from other directors.
 
-use holdfast_director::core::{MissAnswer, MissQuery};
+use holdfast_director::core::{MissAnswer, MissKind, MissQuery};
 use holdfast_node::node::NO_DENIAL_MS;
 use holdfast_node::sessions::misses;
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::format::Format;
 use holdfast_schema::session::SessionSink;
+use holdfast_state_store::MissVerdict;
 use holdfast_state_store::witness::{AckTag, Answer, Recipients, bucket_of};
 
 use super::{Effects, Miss, Process};
@@ -54,8 +55,12 @@ impl Process {
             self.without == Some(Without::Authority) || self.stable_for_ms(now_ms) >= NO_DENIAL_MS;
         let down = self.cluster.members.values().any(|m| m.down);
         for (worker, query, verdict) in self.queries.take_decided(now_us) {
+            let opens = matches!(query.kind, MissKind::Syn(_) | MissKind::Udp);
+            let is_ignored = opens && self.without == Some(Without::PlacementQuery);
+            let verdict = if is_ignored { MissVerdict::NotFound } else { verdict };
             let answer = misses::answer(&query, verdict, may_deny);
             out.misses.push(match answer {
+                MissAnswer::Found { .. } if query.kind.is_placement() => Miss::SynFound,
                 MissAnswer::Found { .. } => Miss::Found,
                 MissAnswer::Denied { .. } => Miss::Denied,
                 MissAnswer::Unknown { .. } if may_deny && down => Miss::MemberDown,
