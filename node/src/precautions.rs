@@ -1,7 +1,7 @@
 //! Turns two temporary precautions on and off.
 //!
-//! 1. For a while after a change in the cluster, this director queries the other directors about an unknown UDP flow
-//!    before it creates a session for the flow.
+//! 1. For a while after a change in the cluster or its configuration, this director queries the other directors about
+//!    an unknown UDP flow before it creates a session for the flow.
 //! 2. For a while after an unclean shutdown, new sessions are *confined* to one half of the local ports (the source
 //!    ports of full NAT), because sessions of the previous daemon process may still use the other half.
 //!
@@ -39,11 +39,29 @@ pub fn is_confined(cluster: &ClusterState, me: DirectorId, incarnation: u64, up_
     unclean && up_ms < confinement_ms(cluster)
 }
 
+/// Measures the time since the configuration last changed. After a change of a scheduler or a weight, a UDP flow that
+/// moves to another director would hash to another backend, so that director must query for the flow's session.
+#[derive(Default)]
+pub struct RevisionAge {
+    revision: u64,
+    since_ms: u64,
+}
+
+impl RevisionAge {
+    /// Returns the milliseconds since the cluster's current revision was first observed.
+    pub fn observe(&mut self, cluster: &ClusterState, now_ms: u64) -> u64 {
+        if self.revision != cluster.revision {
+            *self = RevisionAge { revision: cluster.revision, since_ms: now_ms };
+        }
+        now_ms.saturating_sub(self.since_ms)
+    }
+}
+
 /// Follows the cluster state and updates the forwarder's precautions. The forwarder must have started.
 pub async fn run(node: Arc<Node>) {
     let Some(forwarder) = node.forwarder.get() else { return };
     let started_ms = mono_ms();
-    let mut cluster_seen = None;
+    let (mut cluster_seen, mut revision) = (None, RevisionAge::default());
     let (mut querying_udp, mut confined) = (false, false);
     loop {
         if let Some(cluster) = node.cluster() {
@@ -52,7 +70,8 @@ pub async fn run(node: Arc<Node>) {
                 node.record_change();
                 cluster_seen = Some(seen);
             }
-            let query_udp = node.stable_for_ms() < u64::from(node.spec.udp_ask_ms);
+            let unchanged_ms = node.stable_for_ms().min(revision.observe(&cluster, mono_ms()));
+            let query_udp = unchanged_ms < u64::from(node.spec.udp_ask_ms);
             if query_udp != querying_udp {
                 forwarder.set_udp_ask(query_udp);
                 querying_udp = query_udp;

@@ -104,6 +104,10 @@ pub struct Core {
     cache: FlowCache,
     config: CoreConfig,
     query_udp: bool,
+    /// The configuration revision of the latest batch.
+    revision: Option<u64>,
+    /// Until this time, in milliseconds, a SYN may repeat one that was placed under an earlier configuration.
+    reconfigured_until_ms: u64,
     batch: Batch,
     room: WaitingRoom,
     waiting_keys: Vec<recovery::waiting_room::WaitingFlow>,
@@ -165,6 +169,8 @@ impl Core {
         Core {
             cache: FlowCache::new(config.flow_cache_sessions, seed),
             query_udp: false,
+            revision: None,
+            reconfigured_until_ms: 0,
             batch: Batch {
                 keys: Vec::with_capacity(BATCH),
                 metas: Vec::with_capacity(BATCH),
@@ -217,6 +223,10 @@ impl Core {
         self.hops.invalidate();
         let now_ms = now_ns / 1_000_000;
         self.table.tick(now_ms);
+        if self.revision.replace(tables.revision).is_some_and(|last| last != tables.revision) {
+            self.reconfigured_until_ms =
+                now_ms + u64::from(holdfast_schema::session::HALF_OPEN_LINGER_MS);
+        }
         BatchContext { tables, now_ns, now_ms }
     }
 

@@ -253,7 +253,9 @@ impl Bindings {
     ) -> Option<Binding> {
         let mut set = self.set(key).lock();
         let old = set.get(key, now_ms).filter(|old| old.evidence > Evidence::Tentative)?;
-        let is_due = old.ttl_ms < timeout_ms && same_server(old.backend);
+        // The session may end just before the next call, which comes a sixteenth of the timeout later.
+        let is_due =
+            old.ttl_ms < timeout_ms.saturating_add(timeout_ms / 16) && same_server(old.backend);
         is_due.then(|| {
             self.put(&mut set, Binding { ttl_ms: lifetime_ms(timeout_ms), ..old }, now_ms)
         })?

@@ -65,6 +65,18 @@ fn open_session_prolongs_but_does_not_create_binding() {
 }
 
 #[test]
+fn binding_outlasts_session_by_whole_timeout() {
+    let (table, key) = (bindings(256), claim(1, 1, 0).key);
+    connect(&table, claim(1, 1, 0), Evidence::Verified, 0);
+    let (timeout_ms, interval_ms) = (u64::from(TIMEOUT_MS), u64::from(TIMEOUT_MS / 16));
+    for now_ms in (1..40).map(|n| n * interval_ms) {
+        table.prolong(&key, TIMEOUT_MS, now_ms, |_| true);
+        let ended_ms = now_ms + interval_ms - 1;
+        assert_eq!(backend_of(&table, 1, ended_ms + timeout_ms), Some(1), "at {now_ms} ms");
+    }
+}
+
+#[test]
 fn flood_displaces_no_real_client() {
     let table = bindings(1_024);
     let evidence = |client: u32| {

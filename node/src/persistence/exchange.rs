@@ -183,7 +183,7 @@ impl Exchange {
 
 /// The interval at which [`prolong_open`] must run for a table with this timeout, in milliseconds.
 pub fn prolong_interval_ms(timeout_ms: u32) -> u64 {
-    u64::from(timeout_ms / 8).max(250)
+    u64::from(timeout_ms / 16).max(250)
 }
 
 /// Prolongs the bindings of the clients that have an open session. Returns the bindings to broadcast.

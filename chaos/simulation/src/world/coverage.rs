@@ -257,6 +257,7 @@ impl CoveragePoint {
         CoveragePoint::OpenedBeforeStartRecorded,
         CoveragePoint::ResumedAfterIdleProbe,
         CoveragePoint::RetransmittedSynFound,
+        CoveragePoint::ClientReleased,
     ];
 
     /// Coverage points that barely one seed in ten thousand reaches. Regression tests must reach them.

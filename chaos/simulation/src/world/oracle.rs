@@ -9,8 +9,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_director::core::DropReason;
-use holdfast_schema::flow::Protocol;
-use holdfast_schema::session::{ForwardingMode, SessionRecord};
+use holdfast_schema::flow::{FlowKey, Protocol};
+use holdfast_schema::session::{ForwardingMode, SessionRecord, SessionSink};
 
 use super::World;
 use super::coverage::CoveragePoint;
@@ -291,12 +291,30 @@ impl World {
         }
     }
 
+    /// The client of a SYN that director `id` has forwarded or dropped. `None` for any other packet.
+    fn client_of_syn(&self, id: u32, packet: &[u8]) -> Option<FlowId> {
+        let Fingerprint::Segment(_, _, flags, _) = fingerprint(packet) else { return None };
+        let (src, dst, _) = frame::sockets(packet)?;
+        if !Flags(flags).has(Flags::SYN) || Flags(flags).has(Flags::ACK) {
+            return None;
+        }
+        if !self.owners.contains_key(&forwarding::canonical_ip(src.ip())) {
+            return Some(forwarding::encode_socket(src));
+        }
+        // With full NAT, only the session links the local address to the client.
+        let table = &self.directors[id as usize - 1].process.as_ref()?.table;
+        let session = table.find(&FlowKey::new(Protocol::Tcp, dst, src)).session()?;
+        Some(super::losses::client(&session))
+    }
+
     /// Checks a director's handling of a packet. Returns the original packet if it had been parked.
     pub(super) fn check_outcome(&mut self, id: u32, sent: &PacketOutcome) -> Option<Vec<u8>> {
         let current_packet = sent.packet.as_deref().or(sent.original.as_deref());
         let waited = match sent.was_parked {
-            true => current_packet
-                .and_then(|current_packet| self.oracle.parked.release(id, current_packet)),
+            true => current_packet.and_then(|packet| match self.client_of_syn(id, packet) {
+                Some(client) => self.oracle.parked.release_syn(id, packet, client),
+                None => self.oracle.parked.release(id, packet),
+            }),
             false => None,
         };
         if let (true, None, Some(packet)) = (sent.was_parked, &waited, &sent.packet)

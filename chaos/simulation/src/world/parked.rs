@@ -91,6 +91,23 @@ impl ParkedPackets {
         waiting.remove(at).map(|(before, _)| before)
     }
 
+    /// Like `release`, but for the SYN of a known client. Different clients often choose the same initial sequence
+    /// number near 2^32, and their SYNs are then equal except for the addresses.
+    pub(super) fn release_syn(
+        &mut self,
+        id: u32,
+        rewritten: &[u8],
+        client: FlowId,
+    ) -> Option<Vec<u8>> {
+        let waiting = self.at.get_mut(&id)?;
+        let same = |(before, _): &(Vec<u8>, bool)| {
+            super::packets::source(before) == Some(client) && is_rewrite_of(before, rewritten, None)
+        };
+        let open = waiting.iter().position(|waits| !waits.1 && same(waits));
+        let at = open.or_else(|| waiting.iter().position(same))?;
+        waiting.remove(at).map(|(before, _)| before)
+    }
+
     /// Records that a director generated the packet `answer` on this client's connection. `answer` is either a reset or
     /// a probe, which asks the backend for its sequence number. The director may have sent `answer` instead of the
     /// oldest parked packet, so that parked packet is marked as answered. Returns whether `answer` is a reset in

@@ -4,4 +4,5 @@ mod basics;
 mod command;
 mod controls;
 mod regressions;
+mod scheduling;
 mod wraps;

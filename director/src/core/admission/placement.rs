@@ -60,7 +60,9 @@ impl Core {
         if let Some(Placed::On(backend)) = self.placed {
             return Ok(Method::Bound(backend, hash(ctx.tables, listener, key)));
         }
-        if !(must_agree && listener.choice_varies) || self.placed == Some(Placed::Answered) {
+        // A change of the scheduler or of a weight also changes the result of a hash.
+        let may_differ = listener.choice_varies || ctx.now_ms < self.reconfigured_until_ms;
+        if !(must_agree && may_differ) || self.placed == Some(Placed::Answered) {
             return Ok(Method::of(ctx.tables, listener, key));
         }
         if self.placed.is_some()

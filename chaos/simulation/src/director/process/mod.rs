@@ -22,7 +22,7 @@ use holdfast_node::announce::desired::DesiredLevels;
 use holdfast_node::announce::flush::Flush;
 use holdfast_node::peers::Summary;
 use holdfast_node::planned::Watch;
-use holdfast_node::precautions::is_confined;
+use holdfast_node::precautions::{RevisionAge, is_confined};
 use holdfast_node::sessions::flushes::Flushes;
 use holdfast_node::sessions::pass::{self, Pass};
 use holdfast_schema::cluster::{ClusterState, ControlCommand, DirectorId, PlannedChange};
@@ -56,7 +56,7 @@ pub const BUSY_TURN_US: u64 = 1_000;
 /// other directors have taken over its traffic.
 const STALL_US: u64 = 300_000;
 
-/// For this many milliseconds after a cluster change, every UDP miss causes a query.
+/// For this many milliseconds after a cluster or configuration change, every UDP miss causes a query.
 const UDP_QUERY_PERIOD_MS: u64 = 10_000;
 
 /// The format is raised after all members have been able to read the newer format for this many milliseconds. The delay
@@ -180,6 +180,7 @@ pub struct Process {
     cluster: Arc<ClusterState>,
     last_membership: Option<(u64, Vec<u64>)>,
     changed_ms: u64,
+    revision_age: RevisionAge,
     started_ms: u64,
     last_turn_us: u64,
     due: DueTimes,
@@ -277,6 +278,7 @@ impl Process {
             summaries: BTreeMap::new(),
             last_membership: None,
             changed_ms: now_ms,
+            revision_age: RevisionAge::default(),
             started_ms: now_ms,
             last_turn_us: now_us,
             due: DueTimes::default(),
@@ -441,7 +443,9 @@ impl Process {
             self.changed_ms = now_ms;
             self.last_membership = Some(membership);
         }
-        self.packets.set_udp_ask(self.stable_for_ms(now_ms) < UDP_QUERY_PERIOD_MS);
+        let unchanged_ms =
+            self.stable_for_ms(now_ms).min(self.revision_age.observe(&cluster, now_ms));
+        self.packets.set_udp_ask(unchanged_ms < UDP_QUERY_PERIOD_MS);
         let up_ms = now_ms - self.started_ms;
         let confined = is_confined(&cluster, self.me, self.incarnation, up_ms);
         self.tables.ports().set_confined(confined);
