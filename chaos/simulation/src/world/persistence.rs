@@ -119,9 +119,8 @@ impl World {
         let confirms = opened_us.filter(is_current).is_some_and(stays_calm);
         match &mut client.promise {
             Some(promise) if promise.backend == backend && now_us < promise.during_us.end => {
-                if stays_calm(now_us) {
-                    promise.during_us.end = promise.during_us.end.max(until_us);
-                }
+                let renewed_us = if stays_calm(now_us) { until_us } else { 0 };
+                promise.during_us.end = promise.during_us.end.max(renewed_us);
             }
             promise if confirms => {
                 *promise = Some(Promise { backend, during_us: now_us + SPREAD_US..until_us });

@@ -130,8 +130,11 @@ impl Process {
 
     /// Fails the requests whose deadline has passed.
     pub(super) fn expire_requests(&mut self, now_us: u64, out: &mut Effects) {
-        let overdue = self.exchanges.requests.extract_if(.., |_, (at_us, _)| *at_us <= now_us);
-        for (_, (_, purpose)) in overdue.collect::<Vec<_>>() {
+        let requests = &mut self.exchanges.requests;
+        let overdue: Vec<_> =
+            requests.values().filter(|(at_us, _)| *at_us <= now_us).copied().collect();
+        requests.retain(|_, (at_us, _)| *at_us > now_us);
+        for (_, purpose) in overdue {
             match purpose {
                 Purpose::Copy(from) => self.apply_page(now_us, from, None, out),
                 Purpose::Claim(worker, query) => self.end_claim(now_us, worker, &query, false, out),
