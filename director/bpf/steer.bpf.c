@@ -13,13 +13,16 @@
  *
  * Fragments are steered like whole packets. Only the first fragment has ports, so later fragments from a backend's
  * address are looked up with source port 0.
+ *
+ * TCP and UDP packets of clients that a listener's `allow` and `deny` lists deny are dropped. The workers repeat this
+ * check, so a packet that cannot be classified here is redirected like any other.
  */
 #include "helpers.h"
 #include "fast_lane.h"
 
 char license_text[] SEC("license") = "Dual BSD/GPL";
 
-/* These definitions are mirrored by director/src/steering/mod.rs. */
+/* These definitions are mirrored in director/src/steering. */
 #define MAX_ADDRESSES 16384
 #define MAX_QUEUES 256
 
@@ -29,6 +32,7 @@ enum counter {
 	DROPPED_NO_SOCKET, /* for a VIP or LIP, but no socket on this queue */
 	DROPPED_MALFORMED, /* too short for the header of its EtherType, or the wrong IP version */
 	DROPPED_VLAN,      /* for a VIP or LIP behind a VLAN tag */
+	DROPPED_DENIED,    /* from a client that the listener denies */
 	COUNTERS,
 };
 
@@ -37,10 +41,14 @@ struct address {
 	__u32 words[4];
 };
 
+/* The value of an address is its kind in the low bits, and above them the ID of a VIP's filter, or 0. */
 #define OWN 3 /* an address of this machine; 1 and 2 are VIPs and LIPs */
+#define KIND_BITS 2
 
+/* A preallocated map would reuse the memory of a replaced value while the program may still read it. */
 struct {
 	__uint(type, BPF_MAP_TYPE_HASH);
+	__uint(map_flags, BPF_F_NO_PREALLOC);
 	__uint(max_entries, MAX_ADDRESSES);
 	__type(key, struct address);
 	__type(value, __u32);
@@ -55,10 +63,63 @@ struct source {
 
 struct {
 	__uint(type, BPF_MAP_TYPE_HASH);
-	__uint(max_entries, 2 * MAX_ADDRESSES); /* each with port 0 as well, for fragments */
+	__uint(map_flags, BPF_F_NO_PREALLOC);
+	__uint(max_entries, 2 * 4 * MAX_ADDRESSES); /* old and new sources, each with port 0 as well */
 	__type(key, struct source);
-	__type(value, __u32);
+	__type(value, __u32); /* with port 0: the ID of the backend's table in `source_ports`, or 0 */
 } sources SEC(".maps");
+
+/* A trie holds many tables. Each key begins with a table's ID (director/src/steering/trie.rs). */
+struct port_key {
+	__u32 bits;
+	__u32 table;
+	__u16 protocol;
+	__u16 port; /* as in the packet */
+};
+
+struct client_key {
+	__u32 bits;
+	__u32 table;
+	struct address address;
+};
+
+struct port_value {
+	__u32 list; /* the ID of a table in `clients` */
+	__u32 listener;
+};
+
+struct client_value {
+	__u32 admitted;
+	__u32 unused;
+};
+
+#define TRIE(name, entries, key_type, value_type)         \
+	struct {                                          \
+		__uint(type, BPF_MAP_TYPE_LPM_TRIE);      \
+		__uint(map_flags, BPF_F_NO_PREALLOC);     \
+		__uint(max_entries, entries);             \
+		__type(key, key_type);                    \
+		__type(value, value_type);                \
+	} name SEC(".maps")
+
+/* During a change, a trie holds both the old and the new tables. */
+#define MAX_PORT_BLOCKS 1048576
+#define MAX_RULES 1048576
+
+/* The ports from which a dnat backend without a port replies. The protocol and the value are 0. */
+TRIE(source_ports, MAX_PORT_BLOCKS, struct port_key, struct port_value);
+/* A VIP's filter: the ports whose listener has a list. */
+TRIE(filtered_ports, MAX_PORT_BLOCKS, struct port_key, struct port_value);
+/* A listener's `allow` and `deny` prefixes. A client without a match is admitted. */
+TRIE(clients, MAX_RULES, struct client_key, struct client_value);
+
+struct {
+	__uint(type, BPF_MAP_TYPE_PERCPU_HASH);
+	__uint(map_flags, BPF_F_NO_PREALLOC);
+	__uint(max_entries, MAX_ADDRESSES);
+	__type(key, __u32); /* a listener's ID */
+	__type(value, __u64);
+} denied_packets SEC(".maps");
 
 struct {
 	__uint(type, BPF_MAP_TYPE_XSKMAP);
@@ -79,6 +140,8 @@ struct {
 #define ETHERTYPE_CTAG 0x8100 /* IEEE 802.1Q */
 #define ETHERTYPE_STAG 0x88a8 /* IEEE 802.1ad */
 #define ICMP 1
+#define TCP 6
+#define UDP 17
 #define ICMPV6 58
 
 /* Minimal header definitions with only the fields in use, so that linux/bpf.h is the only include needed. */
@@ -223,6 +286,52 @@ static __always_inline int read_quoted_source(struct xdp_md *ctx, struct source 
 	return 1;
 }
 
+/* Whether a dnat backend replies from this source. Clears the source's port. */
+static __always_inline int is_dnat_source(struct source *source)
+{
+	struct port_key key = { .bits = 64, .port = source->port };
+	__u32 *table;
+
+	if (bpf_map_lookup_elem(&sources, source))
+		return 1;
+	source->port = 0;
+	table = bpf_map_lookup_elem(&sources, source);
+	if (!table || !*table)
+		return 0;
+	key.table = *table;
+	if (!bpf_map_lookup_elem(&source_ports, &key))
+		return 0;
+	return 1;
+}
+
+/* Whether the listener denies a packet's sender. If so, counts the packet. `kind` is the VIP's value in `addresses`. */
+static __always_inline int is_denied(const struct address *vip, __u32 kind, const struct source *source, __u16 port)
+{
+	struct port_key port_key = { .bits = 64, .table = kind >> KIND_BITS, .protocol = source->protocol, .port = port };
+	struct client_key client_key = { .bits = 160, .address = source->address };
+	struct client_value *rule;
+	struct port_value *listener;
+	__u32 *current_kind, id;
+	__u64 *packets;
+
+	listener = bpf_map_lookup_elem(&filtered_ports, &port_key);
+	if (!listener)
+		return 0;
+	client_key.table = listener->list;
+	id = listener->listener;
+	rule = bpf_map_lookup_elem(&clients, &client_key);
+	if (!rule || rule->admitted)
+		return 0;
+	/* If the VIP has a new filter by now, the daemon may have removed the prefix that admits this client. */
+	current_kind = bpf_map_lookup_elem(&addresses, vip);
+	if (!current_kind || *current_kind != kind)
+		return 0;
+	packets = bpf_map_lookup_elem(&denied_packets, &id);
+	if (packets)
+		*packets += 1;
+	return 1;
+}
+
 SEC(XDP)
 int steer(struct xdp_md *ctx)
 {
@@ -232,7 +341,8 @@ int steer(struct xdp_md *ctx)
 	struct address address = {};
 	struct source source = {};
 	struct ethernet ethernet;
-	__u32 *kind;
+	__u32 *value, kind = 0;
+	__u16 ports[2];
 	__u16 type, vlans = 0;
 	__u16 offset = 0; /* fragment offset; 0 for a first fragment or a whole packet */
 	__u32 queue;
@@ -297,8 +407,10 @@ int steer(struct xdp_md *ctx)
 		return count(PASSED, XDP_PASS);
 	}
 
-	kind = bpf_map_lookup_elem(&addresses, &address);
-	if (kind && *kind == OWN)
+	value = bpf_map_lookup_elem(&addresses, &address);
+	if (value)
+		kind = *value;
+	if (kind == OWN)
 		return count(PASSED, XDP_PASS);
 	if (!kind) {
 		/* A later fragment keeps port 0. Its payload is not read, because it may be a single byte. */
@@ -309,11 +421,14 @@ int steer(struct xdp_md *ctx)
 				      !read_at(ctx, at, &source.port, sizeof(source.port)))
 				return count(PASSED, XDP_PASS);
 		}
-		if (!bpf_map_lookup_elem(&sources, &source))
+		if (!is_dnat_source(&source))
 			return count(PASSED, XDP_PASS);
 	}
 	if (is_for_other_mac(ctx, &ethernet))
 		return count(PASSED, XDP_PASS);
+	if (kind >> KIND_BITS && !offset && (source.protocol == TCP || source.protocol == UDP) &&
+	    read_at(ctx, at, ports, sizeof(ports)) && is_denied(&address, kind, &source, ports[1]))
+		return count(DROPPED_DENIED, XDP_DROP);
 	/* A tag with VLAN ID 0 only carries a priority, so the frame counts as untagged. */
 	if (tags > 1 || vlans || (tags && untag(ctx)))
 		return count(DROPPED_VLAN, XDP_DROP);

@@ -18,13 +18,14 @@
 //! - The *guard* is the process that withdraws a director's routes when the daemon crashes or hangs.
 //! - A *local IP* (LIP) is an address that directors use as the source of full-NAT and tunnel packets.
 
+use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use holdfast_schema::cluster::DirectorId;
+use holdfast_schema::cluster::{DirectorId, ListenerId};
 use holdfast_schema::config::XdpMode;
 use parking_lot::Mutex;
 
@@ -227,6 +228,10 @@ impl Director {
         if !config.fast_lane {
             fast_lane.close("it is disabled in the node file");
         }
+        // The workers enforce the lists from their first packet, so a long list need not delay their start.
+        if let Err(error) = pool.set_access(initial_tables.access()) {
+            tracing::warn!(%error, "cannot write all access lists to the XDP program");
+        }
         Ok(Director {
             fast_lane,
             pool,
@@ -244,7 +249,7 @@ impl Director {
     /// ends the sessions of removed listeners and backends. The XDP program is updated last, so that it never steers a
     /// packet to a worker whose tables lack the packet's address.
     ///
-    /// After an error the workers have the new tables, but the XDP program may lack new addresses.
+    /// After an error the workers have the new tables, but the XDP program may lack new addresses or access lists.
     pub fn install(&self, tables: Arc<ForwardingTables>) -> Result<(), DirectorError> {
         let (vips, lips) = (tables.vips(), tables.lips());
         self.fast_lane.prepare(&tables);
@@ -252,7 +257,8 @@ impl Director {
         self.fast_lane.activate(&tables);
         log_ended_sessions(self.sessions.configure(tables.configured()), tables.revision);
         self.pool.set_addresses(vips, lips)?;
-        self.pool.set_sources(tables.dnat_sources())
+        self.pool.set_sources(tables.dnat_sources())?;
+        self.pool.set_access(tables.access())
     }
 
     /// The current forwarding tables.
@@ -407,6 +413,16 @@ impl Director {
             answers_refused: self.answers_refused.load(Ordering::Relaxed),
             probes_refused: self.probes_refused.load(Ordering::Relaxed),
         })
+    }
+
+    /// Returns the number of packets that the XDP program and the workers have dropped, for each listener with an
+    /// `allow` or `deny` list.
+    pub fn denied_packets(&self) -> Result<BTreeMap<ListenerId, u64>, DirectorError> {
+        let mut denied = self.pool.denied_packets()?;
+        for (listener, packets) in self.tables().access().dropped_by_workers() {
+            *denied.entry(listener).or_default() += packets;
+        }
+        Ok(denied)
     }
 
     /// Duplicates the descriptor of the BPF link that keeps the XDP program attached. If another process holds the

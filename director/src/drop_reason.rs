@@ -73,6 +73,8 @@ reasons! {
         "The source of the packet quoted by an ICMP error differs from the error's destination.";
     NotOurs "not_ours" "The destination is neither a VIP nor a LIP.";
     BadSource "bad_source" "The source is not a valid client address: it is a VIP, a LIP, or not unicast.";
+    ClientDenied "client_denied"
+        "The listener's `allow` and `deny` lists deny the client, and the XDP program did not drop the packet.";
     NoListener "no_listener" "No listener has this VIP, port and protocol.";
     NoBackend "no_backend" "The listener has no backend that accepts new sessions.";
     BackendLimit "backend_limit" "Every backend that could take the new session has reached its `max-connections`.";

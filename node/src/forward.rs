@@ -5,6 +5,7 @@
 //! established sessions without a worker thread. A witness is another director that keeps a copy of a young (not yet
 //! replicated) session in memory.
 
+use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -20,6 +21,7 @@ use holdfast_director::steering::AttachedMode;
 use holdfast_director::tables::ForwardingTables;
 use holdfast_schema::admin::FastLaneStatus;
 use holdfast_schema::cluster::DirectorId;
+use holdfast_schema::cluster::ListenerId;
 use holdfast_schema::config::NodeSpec;
 
 use crate::announce::view::TrafficTotals;
@@ -86,6 +88,11 @@ impl Forwarder {
     /// The current forwarding tables.
     pub fn tables(&self) -> Arc<ForwardingTables> {
         self.director.tables()
+    }
+
+    /// The number of dropped packets for each listener with an `allow` or `deny` list.
+    pub fn denied_packets(&self) -> Result<BTreeMap<ListenerId, u64>, DirectorError> {
+        self.director.denied_packets()
     }
 
     /// The session table.

@@ -160,7 +160,7 @@ impl Drop for Exchange {
 }
 
 fn pattern(round_number: u64, len: usize) -> Vec<u8> {
-    (0..len as u64).map(|at| (at * 7 + round_number) as u8).collect()
+    (0..len as u64).map(|at| (at * 7).wrapping_add(round_number) as u8).collect()
 }
 
 fn echo_datagram(socket: &UdpSocket, round_number: u64, len: usize) -> std::io::Result<()> {

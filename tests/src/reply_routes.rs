@@ -4,6 +4,7 @@
 //! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine. A local IP
 //! (LIP) is an address that directors use as the source of their packets to backends.
 
+use std::fmt::Display;
 use std::fs;
 use std::net::IpAddr;
 use std::path::Path;
@@ -19,8 +20,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Adds a routing table to the lab's router. The table's routes lead to the directors. The router uses that table for
 /// the backend's replies, unless they are addressed to a director. `from` lists the backend's addresses, and `port` is
-/// the port of the service on the backend.
-pub fn route_replies_via_directors(lab: &Lab, from: &[&str], port: u16) -> Result<()> {
+/// the port of the service on the backend, or a range such as `9000-9100`.
+pub fn route_replies_via_directors(lab: &Lab, from: &[&str], port: impl Display) -> Result<()> {
     let router = lab.text("/routers/0/netns")?;
     add_tables(lab)?;
     for (family, blackhole) in [("-4", "0.0.0.0/0"), ("-6", "::/0")] {

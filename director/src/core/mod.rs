@@ -26,6 +26,7 @@
 //! witness is a director that keeps a copy of another director's session until the session is replicated.
 #![forbid(unsafe_code)]
 
+mod access;
 mod admission;
 mod config;
 pub mod counters;
@@ -268,6 +269,9 @@ impl Core {
         }
         self.counters.add(Count::ReceivedPackets, frames.len().min(verdicts.len()) as u64);
         self.counters.add(Count::ReceivedBytes, bytes);
+        if !ctx.tables.access().is_empty() {
+            self.filter_batch(ctx, &mut batch, verdicts);
+        }
         if let Some(found) = batch.found.get_mut(..batch.keys.len()) {
             self.cache.lookup_batch(&self.table, &batch.keys, found);
         }

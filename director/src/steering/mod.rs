@@ -5,8 +5,13 @@
 //! sessions inside the kernel, without a worker thread. The guard is the process that withdraws a director's routes
 //! when its daemon crashes or hangs.
 
+mod access;
+#[cfg(test)]
+mod access_tests;
+mod sources;
 #[cfg(test)]
 mod tests;
+mod trie;
 
 use std::collections::hash_map::RandomState;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,13 +25,16 @@ use aya::maps::{HashMap, Map, MapData, PerCpuArray, XskMap};
 use aya::programs::{ProgramError, Xdp};
 use aya::{Ebpf, EbpfLoader};
 use holdfast_schema::config::XdpMode;
-use holdfast_schema::flow::{Addr, Protocol};
+use holdfast_schema::flow::Addr;
 
 use crate::counter_slots::COUNTER_SLOTS;
 use crate::fast_lane::layout::Setup;
 use crate::fast_lane::{FastLane, Memory};
+use crate::tables::DnatSources;
 use crate::xdp::sys::{self, Mapping, XdpFlags};
 use crate::xdp::{DisabledFeatures, FrameLayout, Interface, SharedWords, Socket, XdpError};
+pub use access::AccessMaps;
+use sources::SourceMaps;
 
 /// The compiled `bpf/steer.bpf.c`.
 static PROGRAM: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/steer.bpf.o"));
@@ -46,6 +54,8 @@ const KIND_VIP: u32 = 1;
 const KIND_LIP: u32 = 2;
 /// Value of this machine's own addresses in the map of addresses. Packets to them are never replies to clients.
 const KIND_OWN: u32 = 3;
+/// The number of bits of these values. The higher bits hold the ID of a VIP's filter ([`AccessMaps`]).
+const KIND_BITS: u32 = 2;
 
 /// How the program is attached.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,6 +83,8 @@ pub struct SteerCounters {
     pub dropped_malformed: u64,
     /// Frames for a VIP or LIP that were dropped because they have a VLAN tag.
     pub dropped_vlan: u64,
+    /// Frames that were dropped because their listener denies the client.
+    pub dropped_denied: u64,
     /// Frames that the program forwarded but the driver did not send, if the driver counts them.
     pub unsent: u64,
 }
@@ -86,8 +98,8 @@ pub struct Steering {
     ebpf: Ebpf,
     addresses: HashMap<MapData, [u8; 16], u32>,
     installed: BTreeMap<Addr, u32>,
-    sources: HashMap<MapData, [u8; 20], u32>,
-    installed_sources: BTreeSet<[u8; 20]>,
+    sources: SourceMaps,
+    access: Arc<AccessMaps>,
     own: BTreeSet<Addr>,
     sockets: XskMap<MapData>,
     fast_lane: Arc<FastLane>,
@@ -171,10 +183,11 @@ impl Steering {
             .map_err(|e| failed(&e))?;
         let (addresses, sources, sockets, counters) = (
             take(&mut ebpf, "addresses")?,
-            take(&mut ebpf, "sources")?,
+            SourceMaps::take(&mut ebpf)?,
             take(&mut ebpf, "sockets")?,
             take(&mut ebpf, "counters")?,
         );
+        let access = Arc::new(AccessMaps::take(&mut ebpf, cpus as usize)?);
         let memory = Memory::allocate(&setup, cpus as usize, |name, words| {
             map_shared_array(&ebpf, name, words)
         })?;
@@ -186,7 +199,7 @@ impl Steering {
             addresses,
             installed: BTreeMap::new(),
             sources,
-            installed_sources: BTreeSet::new(),
+            access,
             own: BTreeSet::new(),
             sockets,
             fast_lane,
@@ -227,7 +240,9 @@ impl Steering {
         lips: impl IntoIterator<Item = Addr>,
     ) -> Result<(), XdpError> {
         let mut desired: BTreeMap<Addr, u32> = lips.into_iter().map(|a| (a, KIND_LIP)).collect();
-        desired.extend(vips.into_iter().map(|a| (a, KIND_VIP)));
+        // A VIP keeps its filter.
+        let filter = |vip| self.installed.get(&vip).map_or(0, |value| value >> KIND_BITS);
+        desired.extend(vips.into_iter().map(|vip| (vip, filter(vip) << KIND_BITS | KIND_VIP)));
         if desired.len() > MAX_ADDRESSES {
             return Err(XdpError::TooManyAddresses {
                 requested: desired.len(),
@@ -250,39 +265,34 @@ impl Steering {
         self.remove_obsolete(&desired)
     }
 
+    /// The maps of the listeners' `allow` and `deny` lists.
+    pub fn access(&self) -> &Arc<AccessMaps> {
+        &self.access
+    }
+
+    /// Switches each steered VIP to the filter with the given ID. VIPs that are not in `filters` get no filter.
+    pub fn set_filters(&mut self, filters: &BTreeMap<Addr, u32>) -> Result<(), XdpError> {
+        let failed =
+            |e: &dyn std::error::Error| XdpError::Map { map: "addresses", reason: error_chain(e) };
+        for (address, value) in &mut self.installed {
+            let kind = *value % (1 << KIND_BITS);
+            let desired = filters.get(address).map_or(kind, |id| id << KIND_BITS | kind);
+            if *value != desired {
+                self.addresses.insert(address.0, desired, 0).map_err(|e| failed(&e))?;
+                *value = desired;
+            }
+        }
+        Ok(())
+    }
+
     /// Replaces the set of sources whose packets are steered regardless of their destination. These sources are the
     /// backends that address their replies to clients.
-    pub fn set_sources(
-        &mut self,
-        sources: impl IntoIterator<Item = (Addr, u16, Protocol)>,
-    ) -> Result<(), XdpError> {
-        let key = |(addr, port, protocol): (Addr, u16, Protocol)| {
-            let mut key = [0; 20];
-            key[..16].copy_from_slice(&addr.0);
-            key[16..18].copy_from_slice(&port.to_be_bytes());
-            key[18..].copy_from_slice(&u16::from(protocol.number()).to_ne_bytes());
-            key
-        };
-        let desired: BTreeSet<[u8; 20]> = sources.into_iter().map(key).collect();
+    pub fn set_sources(&mut self, sources: &DnatSources) -> Result<(), XdpError> {
         // Replies to health checks come from the same sources, but go to this machine and must not be steered.
-        let own = if desired.is_empty() { Ok(Vec::new()) } else { sys::own_addresses() };
+        let own = if sources.exact.is_empty() { Ok(Vec::new()) } else { sys::own_addresses() };
         let own = own.map_err(|e| XdpError::Map { map: "addresses", reason: e.to_string() })?;
         self.set_own(own.into_iter().collect())?;
-        // Each source also has an entry with port 0, for fragments.
-        let max = 2 * MAX_ADDRESSES;
-        if desired.len() > max {
-            return Err(XdpError::TooManyAddresses { requested: desired.len(), max });
-        }
-        let failed =
-            |e: &dyn std::error::Error| XdpError::Map { map: "sources", reason: error_chain(e) };
-        for obsolete in self.installed_sources.difference(&desired) {
-            self.sources.remove(obsolete).map_err(|e| failed(&e))?;
-        }
-        for new in desired.difference(&self.installed_sources) {
-            self.sources.insert(new, 1, 0).map_err(|e| failed(&e))?;
-        }
-        self.installed_sources = desired;
-        Ok(())
+        self.sources.install(sources)
     }
 
     fn set_own(&mut self, own: BTreeSet<Addr>) -> Result<(), XdpError> {
@@ -449,6 +459,7 @@ impl Steering {
             dropped_no_socket: sum(2)?,
             dropped_malformed: sum(3)?,
             dropped_vlan: sum(4)?,
+            dropped_denied: sum(5)?,
             unsent: 0,
         })
     }

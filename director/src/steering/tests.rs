@@ -15,9 +15,9 @@ use holdfast_schema::flow::{Addr, Protocol};
 use super::{MAX_ADDRESSES, Steering};
 use crate::xdp::{FrameLayout, MAX_QUEUES};
 
-const XDP_DROP: u32 = 1;
-const XDP_PASS: u32 = 2;
-const XDP_REDIRECT: u32 = 4;
+pub(super) const XDP_DROP: u32 = 1;
+pub(super) const XDP_PASS: u32 = 2;
+pub(super) const XDP_REDIRECT: u32 = 4;
 
 const MAC: [u8; 6] = [2, 0, 0, 0, 0, 0xd0];
 const CLIENT: u8 = 1;
@@ -33,7 +33,7 @@ fn address(host: u8, is_v6: bool) -> IpAddr {
 }
 
 /// Runs a program over a frame whose first buffer has `linear` bytes.
-fn run(program: &OwnedFd, frame: &[u8], linear: usize) -> io::Result<u32> {
+pub(super) fn run(program: &OwnedFd, frame: &[u8], linear: usize) -> io::Result<u32> {
     /// The `test` member of `union bpf_attr`.
     #[repr(C)]
     #[derive(Default)]
@@ -138,7 +138,7 @@ fn cases(is_v6: bool) -> Vec<(&'static str, Vec<u8>, u32)> {
     ]
 }
 
-fn privileged() -> bool {
+pub(super) fn privileged() -> bool {
     // SAFETY: `geteuid` takes no arguments and cannot fail.
     let root = unsafe { libc::geteuid() } == 0;
     assert!(
@@ -159,8 +159,8 @@ fn for_each_case(frame_bytes: u32, check: impl Fn(&OwnedFd, &str, &[u8], u32)) {
     let _socket = steering.add_idle_socket();
     let both = |host| [false, true].map(|is_v6| Addr::from(address(host, is_v6)));
     steering.set_addresses(both(VIP), []).unwrap();
-    let sources = both(BACKEND).map(|addr| [53, 0].map(|port| (addr, port, Protocol::Udp)));
-    steering.set_sources(sources.into_iter().flatten()).unwrap();
+    let sources = both(BACKEND).map(|addr| (addr, 53, Protocol::Udp));
+    steering.set_sources(&sources.into_iter().collect()).unwrap();
     steering.fast_lane().set_mac_address(0, MAC);
     let program = steering.program_fd().unwrap();
     for (is_v6, family) in [(false, "IPv4"), (true, "IPv6")] {

@@ -12,11 +12,12 @@ use holdfast_schema::availability::{RAMP_STEPS, Transitions};
 use holdfast_schema::cluster::{BackendId, ClusterState, DirectorId, Group, GroupId, Listener};
 use holdfast_schema::config::keys::KEY_LEVEL;
 use holdfast_schema::config::{ClientAddress, Scheduler};
-use holdfast_schema::flow::{Addr, Protocol};
-use holdfast_schema::session::ForwardingMode;
+use holdfast_schema::flow::Addr;
 
+use super::access::AccessLists;
 use super::affinity::Affinity;
 use super::configured::ConfiguredIds;
+use super::dnat_sources::DnatSources;
 use super::forwarding::{BackendEntry, ForwardingTables, ListenerEntry};
 use super::hash::{content_hash, newer_keys_digest};
 use super::listener_index::ListenerIndex;
@@ -104,7 +105,12 @@ impl ForwardingTables {
         };
         let own =
             cluster.lips.iter().filter(|(_, lip)| lip.owner == Some(own_id) && !lip.quarantined);
-        let hop_ids = NextHopIds::new(&next_hops, previous.map(|p| (&*p.next_hops, &p.hop_ids)));
+        let access = AccessLists::new(cluster, previous.map(|p| &p.access));
+        // A new generation of next hops suspends all flow entries of the fast lane. The workers then add the sessions
+        // again, except those of denied clients.
+        let same_clients = previous.filter(|p| !access.may_deny_more_than(&p.access));
+        let hop_ids =
+            NextHopIds::new(&next_hops, same_clients.map(|p| (&*p.next_hops, &p.hop_ids)));
         let table_groups: HashSet<_, RandomState> =
             listeners.iter().filter_map(|l| Some((l.affinity?.table, l.group?))).collect();
         let shortest_persistence_ms =
@@ -134,7 +140,8 @@ impl ForwardingTables {
             edits_segments: listeners.iter().any(|l| {
                 l.options.mss.is_some() || l.options.client_address != ClientAddress::None
             }),
-            dnat: dnat_sources(&listeners, &backends),
+            dnat: DnatSources::new(cluster, backends.values().map(|b| (b.group, b.addr, b.port))),
+            access,
             counted_listeners: listeners.iter().filter(|l| l.has_limits).map(|l| l.id).collect(),
             counted_backends: counted_backends(&listeners, &backends),
             servers: servers(&backends, &table_groups.iter().map(|(_, group)| *group).collect()),
@@ -178,23 +185,6 @@ fn servers(
         backends.values().filter(|backend| groups.contains(&backend.group)).collect();
     members.sort_by_key(|backend| (backend.keeps_clients(), std::cmp::Reverse(backend.id)));
     members.into_iter().map(|backend| ((backend.group, backend.addr), backend.id)).collect()
-}
-
-/// The source addresses of replies from backends of `dnat` listeners. Port 0 matches fragments that carry no port.
-fn dnat_sources(
-    listeners: &[ListenerEntry],
-    backends: &HashMap<BackendId, BackendEntry, RandomState>,
-) -> HashSet<(Addr, u16, Protocol), RandomState> {
-    let listeners = listeners.iter().filter(|l| l.mode == ForwardingMode::Dnat);
-    let sources_of = |listener: &ListenerEntry| {
-        let mut sources = Vec::new();
-        for backend in backends.values().filter(|b| Some(b.group) == listener.group) {
-            let ports = listener.backend_ports(backend).chain([0]);
-            sources.extend(ports.map(|port| (backend.addr, port, listener.protocol)));
-        }
-        sources
-    };
-    listeners.flat_map(sources_of).collect()
 }
 
 /// Returns the unhealthy backends whose group has an eligible backend.

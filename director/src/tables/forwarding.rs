@@ -18,8 +18,10 @@ use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 use holdfast_schema::persistence::TableId;
 use holdfast_schema::session::ForwardingMode;
 
+use super::access::AccessLists;
 use super::affinity::Affinity;
 use super::configured::ConfiguredIds;
+use super::dnat_sources::DnatSources;
 use super::listener_index::ListenerIndex;
 use super::maglev::Maglev;
 use super::next_hop_ids::NextHopIds;
@@ -94,13 +96,6 @@ impl ListenerEntry {
     #[inline]
     pub fn backend_port(&self, backend: &BackendEntry, port: u16) -> u16 {
         if backend.port == 0 { self.options.backend_port.unwrap_or(port) } else { backend.port }
-    }
-
-    /// All ports of `backend` to which this listener sends packets.
-    pub(super) fn backend_ports(&self, backend: &BackendEntry) -> impl Iterator<Item = u16> {
-        let fixed = Some(backend.port).filter(|port| *port != 0).or(self.options.backend_port);
-        let of_clients = self.ports.ranges().iter().filter(move |_| fixed.is_none());
-        fixed.into_iter().chain(of_clients.cloned().flatten())
     }
 }
 
@@ -181,7 +176,8 @@ pub struct ForwardingTables {
     /// Whether any listener has an option that modifies TCP segments.
     pub(super) edits_segments: bool,
     /// The source addresses of `dnat` replies, which are addressed to clients.
-    pub(super) dnat: HashSet<(Addr, u16, Protocol), RandomState>,
+    pub(super) dnat: DnatSources,
+    pub(super) access: AccessLists,
     /// The time at which each dead backend became dead, in milliseconds of `CLOCK_MONOTONIC`.
     pub(super) dead_since: HashMap<BackendId, u64, RandomState>,
     pub(super) schedules: HashMap<GroupId, Arc<Schedule>, RandomState>,
@@ -274,14 +270,18 @@ impl ForwardingTables {
     /// Whether this address, port and protocol belong to a backend of a `dnat` listener.
     #[inline]
     pub fn is_dnat_source(&self, addr: &Addr, port: u16, protocol: Protocol) -> bool {
-        !self.dnat.is_empty() && self.dnat.contains(&(*addr, port, protocol))
+        self.dnat.contains(addr, port, protocol)
     }
 
-    /// The source addresses of replies from all backends of `dnat` listeners, sorted.
-    pub fn dnat_sources(&self) -> Vec<(Addr, u16, Protocol)> {
-        let mut all: Vec<_> = self.dnat.iter().copied().collect();
-        all.sort();
-        all
+    /// The sources of replies from all backends of `dnat` listeners.
+    pub fn dnat_sources(&self) -> &DnatSources {
+        &self.dnat
+    }
+
+    /// The listeners' `allow` and `deny` lists.
+    #[inline]
+    pub fn access(&self) -> &AccessLists {
+        &self.access
     }
 
     /// All VIPs, sorted.

@@ -2,9 +2,13 @@
 //! change builds a new [`ForwardingTables`], which workers pick up between two batches of packets.
 #![forbid(unsafe_code)]
 
+mod access;
+#[cfg(test)]
+pub(crate) mod access_tests;
 mod affinity;
 mod build;
 mod configured;
+mod dnat_sources;
 #[cfg(test)]
 pub(crate) mod fixture;
 mod forwarding;
@@ -20,9 +24,12 @@ mod syn_copies;
 #[cfg(test)]
 mod tests;
 
+pub use access::AccessLists;
+pub(crate) use access::{AccessList, Filter};
 pub use affinity::{Affinity, Bound};
 pub use build::TableInputs;
 pub use configured::ConfiguredIds;
+pub use dnat_sources::DnatSources;
 pub use forwarding::{BackendEntry, ForwardingTables, ListenerEntry, PortsFree};
 pub use maglev::Maglev;
 pub(crate) use next_hop_ids::MAX_NEXT_HOP_IDS;

@@ -2,7 +2,7 @@
 //!
 //! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread. A
 //! generation is one assignment of IDs. When an address's next hop changes, a new generation starts, and the IDs of the
-//! old generation become invalid.
+//! old generation become invalid. A change of a listener's `allow` or `deny` list also starts a new generation.
 
 use std::collections::HashMap;
 use std::sync::Arc;

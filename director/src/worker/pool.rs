@@ -5,13 +5,15 @@
 //! address that directors use as the source of full-NAT and tunnel packets. A worker's packet core decides what happens
 //! to each packet.
 
+use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::thread::JoinHandle;
 
+use holdfast_schema::cluster::ListenerId;
 use holdfast_schema::config::XdpMode;
-use holdfast_schema::flow::{Addr, Protocol};
+use holdfast_schema::flow::Addr;
 use parking_lot::Mutex;
 
 use super::counters::IoSnapshot;
@@ -22,6 +24,7 @@ use super::run::{Control, Port, Worker};
 use super::{Heartbeat, PacketCore};
 use crate::fast_lane::FastLane;
 use crate::steering::{AttachedMode, SteerCounters, Steering};
+use crate::tables::{AccessLists, DnatSources};
 use crate::xdp::{
     FrameLayout, Interface, KernelStatistics, MAX_QUEUES, Socket, SocketConfig, XdpError,
     lift_memlock_limit,
@@ -279,11 +282,21 @@ impl Pool {
     }
 
     /// Replaces the sources whose packets the XDP program passes to the workers regardless of their destination.
-    pub fn set_sources(
-        &self,
-        sources: impl IntoIterator<Item = (Addr, u16, Protocol)>,
-    ) -> Result<(), XdpError> {
+    pub fn set_sources(&self, sources: &DnatSources) -> Result<(), XdpError> {
         self.steering.lock().set_sources(sources)
+    }
+
+    /// Replaces the lists of clients whose packets the XDP program drops. Call this method after `set_addresses`.
+    pub fn set_access(&self, access: &AccessLists) -> Result<(), XdpError> {
+        // Writing a long list is slow, so it must not hold the lock that reading the counters needs.
+        let maps = self.steering.lock().access().clone();
+        maps.install(access, |filters| self.steering.lock().set_filters(&filters))
+    }
+
+    /// The number of packets that the XDP program has dropped, for each listener with an `allow` or `deny` list.
+    pub fn denied_packets(&self) -> Result<BTreeMap<ListenerId, u64>, XdpError> {
+        let maps = self.steering.lock().access().clone();
+        maps.dropped()
     }
 
     /// Discards the frames in the receive rings, for use after the process has stalled.

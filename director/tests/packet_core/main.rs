@@ -3,6 +3,7 @@
 //!
 //! The packet core is the part of a worker that decides what happens to each frame; it performs no I/O.
 
+mod access_lists;
 mod admission;
 mod arbitrary_input;
 mod backend_counters;

@@ -82,6 +82,18 @@ fn remote_sessions() -> Vec<SessionRecord> {
     all
 }
 
+#[test]
+fn access_lists_do_not_allocate() {
+    let (mut bench, mut cluster) = (Bench::new(), cluster());
+    let deny = vec!["198.51.100.8/29".parse().unwrap()].into();
+    cluster.listeners.get_mut("web").unwrap().spec.options.deny = deny;
+    bench.lab.install(&cluster);
+    let syn =
+        |host| Packet::tcp(at([198, 51, 100, host].into(), 999), at(VIP, WEB), SYN, 1, 0).bytes();
+    let sent = bench.process(&(1..=100).map(syn).collect::<Vec<_>>());
+    assert_eq!((sent.iter().flatten().count(), bench.allocated), (92, 0));
+}
+
 struct Bench {
     lab: Lab,
     chunks: Vec<Vec<u8>>,

@@ -185,7 +185,7 @@ fn dnat_replies_are_steered_by_their_source() {
     };
     let answer = |port, ipv6| to([198, 51, 100, 9], port, ipv6);
     let sources = [Addr::from_v4_octets([10, 1, 0, 7]), Addr([7; 16])];
-    let sources = sources.map(|addr| [53, 0].map(|port| (addr, port, Protocol::Udp)));
+    let sources = sources.map(|addr| (addr, 53, Protocol::Udp));
     // A fragment other than the first has payload bytes where the ports would be.
     let later_fragment = |ipv6: bool| {
         let mut frame = answer(54, ipv6);
@@ -197,7 +197,7 @@ fn dnat_replies_are_steered_by_their_source() {
         }
         frame
     };
-    link.director.run(|| pool.set_sources(sources.into_iter().flatten()).unwrap());
+    link.director.run(|| pool.set_sources(&sources.into_iter().collect()).unwrap());
     // The same backends also reply to the director's own requests, and those replies belong to the kernel.
     let passed = pool.counters().unwrap().steer.passed;
     raw.send(&to([192, 0, 2, 1], 53, false));
@@ -226,7 +226,7 @@ fn dnat_replies_are_steered_by_their_source() {
             }
         }
     }
-    pool.set_sources([]).unwrap();
+    pool.set_sources(&Default::default()).unwrap();
     let passed = pool.counters().unwrap().steer.passed;
     raw.send(&answer(53, false));
     wait_for("the kernel's packet", || pool.counters().unwrap().steer.passed > passed);

@@ -33,6 +33,7 @@ pub fn scrape(node: &Node) -> Scrape {
         packets(forwarder, &mut out);
         sessions(forwarder, &mut out);
         tables(forwarder, &mut out);
+        super::access_lists::collect(forwarder, &mut out);
     }
     cluster(node, &mut out);
     if let (Some(forwarder), Some(cluster)) = (node.forwarder.get(), node.cluster()) {
@@ -223,6 +224,7 @@ pub fn dropped_outside_the_core(counted: &CounterSnapshot) -> Vec<(&'static str,
         ("xdp_no_socket", steer.dropped_no_socket),
         ("xdp_malformed", steer.dropped_malformed),
         ("xdp_vlan", steer.dropped_vlan),
+        ("xdp_client_denied", steer.dropped_denied),
         ("xdp_unsent", steer.unsent),
         ("xsk_rx_ring_full", kernel().map(|kernel| kernel.rx_ring_full).sum()),
         ("xsk_fill_ring_empty", kernel().map(|kernel| kernel.fill_ring_empty).sum()),

@@ -3,6 +3,7 @@
 //! [`names`] defines every metric, [`collect`] reads the values from the daemon's components, [`scrape`] encodes them,
 //! and [`server`] serves them. [`mod@reference`] generates docs/metrics.md from the definitions.
 
+mod access_lists;
 pub mod collect;
 mod connections;
 pub mod names;

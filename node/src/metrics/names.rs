@@ -154,6 +154,13 @@ const FIXED: &[(&str, Kind, &[&str], &str)] = &[
         "Dropped packets, each counted under exactly one reason. The XDP program counts the reasons that begin with \
          xdp_, and the kernel those that begin with xsk_.",
     ),
+    (
+        "holdfast_listener_denied_packets_total",
+        Counter,
+        &["listener"],
+        "Packets that were dropped because of the listener's `allow` and `deny` lists. Only listeners with a list \
+         have this metric.",
+    ),
     ("holdfast_core_events_total", Counter, &["event"], "Infrequent events in the packet cores."),
     (
         "holdfast_parked_packets",

@@ -45,6 +45,7 @@ pub fn markdown() -> String {
         ),
         ("xdp_malformed", "A frame was too short for its own headers."),
         ("xdp_vlan", "A packet for a VIP or LIP had a VLAN tag."),
+        ("xdp_client_denied", "The listener's `allow` and `deny` lists deny the client."),
         ("xsk_rx_ring_full", "The receive ring was full: the worker is too slow."),
         ("xsk_fill_ring_empty", "No packet memory was free."),
         (

@@ -91,14 +91,20 @@ impl Sample {
         let core = &counted.packets;
         // These two reasons are not real drops: they count replies that the director requested and consumed.
         let consumed = [DropReason::ReachAnswer, DropReason::EndAtRest];
-        let reasons = DropReason::ALL.iter().filter(|reason| !consumed.contains(reason));
+        // The operator has asked for the drops of denied clients, so their packets are ignored altogether.
+        let ignored =
+            |reason: &DropReason| consumed.contains(reason) || *reason == DropReason::ClientDenied;
+        let reasons = DropReason::ALL.iter().filter(|reason| !ignored(reason));
         let mut dropped: BTreeMap<_, _> = reasons.map(|r| (r.label(), core.dropped(*r))).collect();
-        let mut packets = core.count(Count::ReceivedPackets);
+        let mut packets = core
+            .count(Count::ReceivedPackets)
+            .saturating_sub(core.dropped(DropReason::ClientDenied));
         for (reason, count) in crate::metrics::collect::dropped_outside_the_core(counted) {
             match reason {
                 // This reason counts failed attempts to get a receive buffer, not packets. The packets that are lost as
                 // a result are counted in `xsk_rx_dropped`.
                 "xsk_fill_ring_empty" => continue,
+                "xdp_client_denied" => continue,
                 // The XDP program has already counted these packets as received.
                 "xdp_unsent" => {}
                 _ => packets += count,
@@ -223,6 +229,18 @@ mod tests {
                 .finding()
                 .unwrap();
         assert!(finding.kind == "flood" && finding.remedy.contains("tcpdump"));
+    }
+
+    #[test]
+    fn flood_from_denied_clients_is_not_reported() {
+        let (mut drops, mut counted) = (Drops::default(), CounterSnapshot::default());
+        for _ in 0..WINDOW_ROUNDS {
+            counted.steer.dropped_denied += 100 * FLOOD_DROPS_PER_ROUND;
+            let sample = Sample::from_counters(&counted);
+            assert!(sample.packets == 0 && !sample.dropped.contains_key("client_denied"));
+            drops.record(sample);
+        }
+        assert!(drops.leading().is_none() && drops.finding().is_none());
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! `tests/run.sh` runs several tests at once. The exception is the modules that the script lists as exclusive, whose
 //! tests run one at a time.
 
+mod access_lists;
 mod agent_ranges;
 mod alone;
 mod backend_facts;
@@ -30,6 +31,7 @@ mod narrow;
 mod no_trace;
 mod outages;
 mod persistence;
+mod port_ranges;
 mod programs;
 mod prometheus;
 mod quickstart;

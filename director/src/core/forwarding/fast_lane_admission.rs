@@ -57,6 +57,10 @@ impl Core {
         if session.mode().is_direct() || !listener.is_none_or(allows) {
             return;
         }
+        // The fast lane would forward a denied client's packets, because it precedes the check of the access lists.
+        if ctx.tables.access().denying(&key).is_some() {
+            return;
+        }
         // If the backend is dead, a worker must see the next packet to reschedule or reset the flow.
         let backend = session.backend();
         if key.protocol == Protocol::Udp && ctx.tables.is_dead(backend)

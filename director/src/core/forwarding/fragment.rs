@@ -180,6 +180,9 @@ impl Core {
             Ok(flow) => flow,
             Err(reason) => return self.drop(reason),
         };
+        if let Some(verdict) = self.drop_if_denied(ctx, &key) {
+            return verdict;
+        }
         let forwarded = self.counters.forwarded_packets();
         let verdict = self.process_flow(ctx, frame, &key, &meta, None, history);
         // If the count of forwarded packets has not grown, the fragment is waiting, was dropped, or was replaced by a
@@ -206,6 +209,9 @@ impl Core {
         let Some(key) = self.table.flow_of_fragment(&parsed.key) else {
             return self.wait_for_first_fragment(ctx, frame, parsed);
         };
+        if let Some(verdict) = self.drop_if_denied(ctx, &key) {
+            return verdict;
+        }
         let (slot, side) = match self.table.lookup(&key) {
             Lookup::Found(slot, side) => (slot, side),
             Lookup::Absent => return self.drop(DropReason::FragmentAlone),
@@ -311,6 +317,10 @@ impl Core {
             && self.fragment_budget.take(to_vip.then_some(src), ctx.now_ns).is_err()
         {
             return self.drop(DropReason::FragmentBudget);
+        }
+        // This check visits every listener of the VIP, so the budget must limit it too.
+        if tables.access().denies_on_all_ports(&parsed.dst, src) {
+            return self.drop(DropReason::ClientDenied);
         }
         self.park_fragment(ctx, frame, parsed, WaitFor::Answer)
     }

@@ -20,6 +20,7 @@ mod health;
 mod health_rules;
 pub mod keys;
 pub mod limits;
+mod list_warnings;
 mod listener;
 mod node;
 mod node_file;

@@ -116,6 +116,7 @@ pub fn validate_for(spec: &ClusterSpec, format: Format) -> Vec<SpecError> {
 /// Returns warnings about settings that are valid but probably unintended.
 pub fn warnings(spec: &ClusterSpec) -> Vec<SpecError> {
     let mut validator = Validator { spec, format: Format::NEWEST, errors: Vec::new() };
+    validator.check_list_families();
     let only_udp = only_udp(spec);
     for (index, group) in spec.groups.iter().enumerate() {
         let name = &group.name;

@@ -64,7 +64,7 @@ async fn failed_requests_report_their_cause() {
     let error =
         network.request(id(9), TrafficClass::Control, "x".into(), deadline).await.unwrap_err();
     assert!(matches!(error, NetError::UnknownPeer(_)), "{error}");
-    let huge = Bytes::from(vec![0; (16 << 20) + 1]);
+    let huge = Bytes::from(vec![0; (32 << 20) + 1]);
     let error = network.request(id(2), TrafficClass::Log, huge.clone(), TIMEOUT).await.unwrap_err();
     assert!(matches!(error, NetError::TooLarge { .. }), "{error}");
     network.send(id(2), TrafficClass::Log, huge);

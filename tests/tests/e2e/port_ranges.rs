@@ -1,0 +1,93 @@
+//! Tests listeners with a list of ports, a range and all ports, whose backends have no port of their own.
+//!
+//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine. An exchange
+//! is a client that keeps sending data to an echo server and verifies the replies.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use holdfast_tests::exchange::{Echo, Exchange};
+use holdfast_tests::reply_routes::route_replies_via_directors;
+use holdfast_tests::takeover::Takeover;
+use holdfast_tests::{Lab, in_netns};
+
+/// The ports of the backend's echo servers.
+const SERVED: [u16; 4] = [9_000, 9_001, 9_100, 65_000];
+
+#[test]
+fn port_ranges_reach_portless_backends_and_survive_director_crash() -> Result<()> {
+    let lab = Lab::up_with(3, 1, 1, &["--families", "both"])?;
+    let (client, director) = (lab.text("/clients/0/netns")?, &lab.directors()?[0]);
+    let holdfast =
+        |line: String| lab.holdfast(director, &line.split(' ').collect::<Vec<_>>())?.ok();
+    let backends = [lab.text("/backends/0/addr")?, lab.text("/backends/0/addr6")?];
+    route_replies_via_directors(&lab, &[&backends[0], &backends[1]], "9000-65000")?;
+    let mut servers = BTreeMap::new();
+    for (group, address) in ["four", "six"].into_iter().zip(&backends) {
+        for port in SERVED {
+            let address = SocketAddr::new(address.parse()?, port);
+            servers.insert((group, port), Echo::start(&lab.text("/backends/0/netns")?, address)?);
+        }
+        holdfast(format!("group add {group} --health-port 9000"))?;
+        holdfast(format!("backend add {group} b1 {address}"))?;
+    }
+
+    // Each case has a VIP, a group, the listener's options, and pairs of a client's port and the backend's port.
+    let cases = [
+        ("/spare_vips/0", "four", "--ports 9000,9100", &[(9_000, 9_000), (9_100, 9_100)][..]),
+        ("/spare_vips/1", "four", "--ports all --protocol udp", &[(65_000, 65_000)]),
+        (
+            "/spare_vips/2",
+            "four",
+            "--ports 9001-9100 --mode dnat",
+            &[(9_001, 9_001), (9_100, 9_100)],
+        ),
+        ("/spare_vips/2", "four", "--port 9050 --backend-port 9000 --mode dnat", &[(9_050, 9_000)]),
+        (
+            "/spare_vips/3",
+            "four",
+            "--ports 1-99 --backend-port 9001 --protocol udp --mode dnat",
+            &[(7, 9_001)],
+        ),
+        ("/spare_vips6/0", "six", "--ports all --mode dnat", &[(65_000, 65_000)]),
+        ("/spare_vips6/1", "six", "--ports 8000-9001", &[(9_001, 9_001)]),
+    ];
+    let (mut takeover, mut exchanges) = (Takeover::new(&lab), Vec::new());
+    for (index, (vip, group, options, ports)) in cases.into_iter().enumerate() {
+        let vip: IpAddr = lab.text(vip)?.parse()?;
+        holdfast(format!(
+            "listener add l{index} --vip {vip} --group {group} --replicate-after 0 {options}"
+        ))?;
+        for (port, backend_port) in ports {
+            let (name, to) = (format!("port {port} of `{options}`"), SocketAddr::new(vip, *port));
+            let exchange = takeover.exchange(&name, || match options.contains("udp") {
+                true => Exchange::udp(&client, to),
+                false => Exchange::tcp(&client, to),
+            })?;
+            // With full NAT, the server sees one of the directors' local IPs instead of the client.
+            let server = &servers[&(group, *backend_port)];
+            let is_local_ip = |from: &SocketAddr| {
+                ["198.51.100.", "2001:db8:2:"]
+                    .iter()
+                    .any(|pool| from.ip().to_string().starts_with(pool))
+            };
+            let reached = match options.contains("dnat") {
+                true => server.has_seen(exchange.client),
+                false => server.clients().iter().any(is_local_ip),
+            };
+            ensure!(reached, "{name} did not reach port {backend_port}: {:?}", server.clients());
+            exchanges.push((name, exchange));
+        }
+    }
+    let outside = SocketAddr::new(lab.text("/spare_vips/0")?.parse()?, 9_001);
+    let connect = || Ok(TcpStream::connect_timeout(&outside, Duration::from_millis(500)).is_ok());
+    ensure!(!in_netns(&client, connect)?, "a port outside the list was forwarded");
+
+    let killed = takeover.kill()?;
+    for (name, exchange) in exchanges {
+        killed.finish(&name, exchange)?;
+    }
+    lab.down()
+}
