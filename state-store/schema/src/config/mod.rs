@@ -9,7 +9,6 @@ mod backend;
 mod cluster_file;
 mod discovery;
 mod discovery_rules;
-mod dnat_ports;
 mod duration;
 mod encoding;
 mod error;

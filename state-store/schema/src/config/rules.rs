@@ -43,7 +43,6 @@ impl Validator<'_> {
         }
         self.check_list_total();
         self.check_port_ranges();
-        self.check_dnat_ports();
         self.check_discovery();
         self.check_persistence_tables();
         for (index, group) in spec.groups.iter().enumerate() {

@@ -5,7 +5,6 @@ mod compatibility;
 mod config_errors;
 mod config_round_trip;
 mod discovery;
-mod dnat_ports;
 mod health_rules;
 mod newer_keys;
 mod reference;
