@@ -9,39 +9,38 @@ pub static CLUSTER: Section = Section {
     intro: "The cluster's services. `holdfast apply -f FILE` shows the changes and applies them to all directors.",
     parts: &[&[
         Key::new(
-"kind",
-Kind::OneOf(&["cluster"]),
-"The kind of file. Write this key first.",
-).required(),
+            "kind",
+            Kind::OneOf(&["cluster"]),
+            "The kind of file. Write this key first.",
+        ).required(),
         Key::new(
-"revision",
-Kind::Integer(limits::REVISION),
-"The configuration revision that the file was made from; `holdfast config show` writes it. \
-                      `holdfast apply` refuses the file when the configuration has changed since, unless `--overwrite` \
-                      is given.",
-).absent("the file applies to any revision"),
+            "revision",
+            Kind::Integer(limits::REVISION),
+            "The configuration revision that the file was made from; `holdfast config show` writes it. `holdfast \
+             apply` refuses the file when the configuration has changed since, unless `--overwrite` is given.",
+        ).absent("the file applies to any revision"),
         Key::new(
-"lip-pool",
-Kind::Prefixes,
-"The prefixes from which LIPs are allocated. Only Holdfast may announce routes for them, and they \
-                      must not lie in a subnet that a director is connected to. The pool has at most 65,536 addresses, \
-                      so an IPv6 prefix must be /112 or longer. Required if there is a listener.",
-).default("[]"),
+            "lip-pool",
+            Kind::Prefixes,
+            "The prefixes from which LIPs are allocated. Only Holdfast may announce routes for them, and they must \
+             not lie in a subnet that a director is connected to. The pool has at most 65,536 addresses, so an IPv6 \
+             prefix must be /112 or longer. Required if there is a listener.",
+        ).default("[]"),
         Key::new(
-"lips-per-director",
-Kind::Integer(limits::LIPS_PER_DIRECTOR),
-"The number of LIPs for each director. One LIP supports about 64,000 sessions to each backend.",
-).default("2"),
+            "lips-per-director",
+            Kind::Integer(limits::LIPS_PER_DIRECTOR),
+            "The number of LIPs for each director. One LIP supports about 64,000 sessions to each backend.",
+        ).default("2"),
         Key::new(
-"listener",
-Kind::Tables(&LISTENER),
-"The listeners.",
-).absent("no listeners"),
+            "listener",
+            Kind::Tables(&LISTENER),
+            "The listeners.",
+        ).absent("no listeners"),
         Key::new(
-"group",
-Kind::Tables(&GROUP),
-"The server groups.",
-).absent("no groups"),
+            "group",
+            Kind::Tables(&GROUP),
+            "The server groups.",
+        ).absent("no groups"),
     ]],
     unsupported: &[],
 };

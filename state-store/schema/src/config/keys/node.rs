@@ -9,73 +9,71 @@ pub static NODE: Section = Section {
     intro: "The settings of one machine. `holdfastd --config FILE` reads them at startup.",
     parts: &[&[
         Key::new(
-"kind",
-Kind::OneOf(&["node"]),
-"The kind of file. Write this key first.",
-).required(),
+            "kind",
+            Kind::OneOf(&["node"]),
+            "The kind of file. Write this key first.",
+        ).required(),
         Key::new(
-"id",
-Kind::Name,
-"The director's name, unique in the cluster: the NAME of `holdfast node add NAME`.",
-).required(),
+            "id",
+            Kind::Name,
+            "The director's name, unique in the cluster: the NAME of `holdfast node add NAME`.",
+        ).required(),
         Key::new(
-"peer-address",
-Kind::Socket,
-"The address on which this director listens for the other directors (QUIC over UDP).",
-).required(),
+            "peer-address",
+            Kind::Socket,
+            "The address on which this director listens for the other directors (QUIC over UDP).",
+        ).required(),
         Key::new(
-"interface",
-Kind::Interface,
-"The interface that carries VIP and LIP traffic. The XDP program is attached to it.",
-).required(),
+            "interface",
+            Kind::Interface,
+            "The interface that carries VIP and LIP traffic. The XDP program is attached to it.",
+        ).required(),
         Key::new(
-"second-interface",
-Kind::Interface,
-"A second interface that carries VIP and LIP traffic, for example towards the backends. Packets \
-                      leave through the interface of their route.",
-).absent("only `interface` is used"),
+            "second-interface",
+            Kind::Interface,
+            "A second interface that carries VIP and LIP traffic, for example towards the backends. Packets leave \
+             through the interface of their route.",
+        ).absent("only `interface` is used"),
         Key::new(
-"data-dir",
-Kind::Path,
-"The directory for the director's identity, Raft log and checkpoints. Never copy it to another \
-                      machine.",
-).default("\"/var/lib/holdfast\""),
+            "data-dir",
+            Kind::Path,
+            "The directory for the director's identity, Raft log and checkpoints. Never copy it to another machine.",
+        ).default("\"/var/lib/holdfast\""),
         Key::new(
-"workers",
-Kind::Integer(limits::WORKERS),
-"The number of receive queues of `interface` that have a worker, each with one thread and one \
-                      AF_XDP socket. The same number applies to `second-interface`.",
-).default("1"),
+            "workers",
+            Kind::Integer(limits::WORKERS),
+            "The number of receive queues of `interface` that have a worker, each with one thread and one AF_XDP \
+             socket. The same number applies to `second-interface`.",
+        ).default("1"),
         Key::new(
-"xdp-mode",
-Kind::OneOf(&["auto", "native", "skb"]),
-"How the XDP program is attached. `auto`: in native mode if the driver supports it, otherwise in \
-                      SKB mode. `native`: in native mode; the daemon does not start if that fails. `skb`: in SKB \
-                      mode.",
-).default("\"auto\""),
+            "xdp-mode",
+            Kind::OneOf(&["auto", "native", "skb"]),
+            "How the XDP program is attached. `auto`: in native mode if the driver supports it, otherwise in SKB \
+             mode. `native`: in native mode; the daemon does not start if that fails. `skb`: in SKB mode.",
+        ).default("\"auto\""),
         Key::new(
-"fast-lane",
-Kind::Bool,
-"Whether the XDP program forwards packets of established sessions by itself. With `false`, \
-                      workers forward every packet.",
-).default("true"),
+            "fast-lane",
+            Kind::Bool,
+            "Whether the XDP program forwards packets of established sessions by itself. With `false`, workers \
+             forward every packet.",
+        ).default("true"),
         Key::new(
-"admin-socket",
-Kind::Path,
-"The unix socket of the admin API, to which `holdfast` connects. Any user who can open it has \
-                      full control of the cluster.",
-).default("\"/run/holdfast/admin.sock\""),
+            "admin-socket",
+            Kind::Path,
+            "The unix socket of the admin API, to which `holdfast` connects. Any user who can open it has full \
+             control of the cluster.",
+        ).default("\"/run/holdfast/admin.sock\""),
         Key::new(
-"metrics-address",
-Kind::Socket,
-"The address on which Prometheus metrics are served over HTTP, at `/metrics`.",
-).absent("no metrics are served"),
+            "metrics-address",
+            Kind::Socket,
+            "The address on which Prometheus metrics are served over HTTP, at `/metrics`.",
+        ).absent("no metrics are served"),
         Key::new(
-"backends-address",
-Kind::Socket,
-"The address from which `holdfast-backend` fetches the cluster's addresses and listeners over \
-                      HTTPS. Clients need a certificate from `holdfast cluster backend-certificate`.",
-).absent("backends cannot fetch this information"),
+            "backends-address",
+            Kind::Socket,
+            "The address from which `holdfast-backend` fetches the cluster's addresses and listeners over HTTPS. \
+             Clients need a certificate from `holdfast cluster backend-certificate`.",
+        ).absent("backends cannot fetch this information"),
         Key::new(
             "discovery-dir",
             Kind::Path,
@@ -84,37 +82,36 @@ Kind::Socket,
         )
         .default("\"/etc/holdfast/discovery\""),
         Key::new(
-"max-sessions",
-Kind::Integer(limits::MAX_SESSIONS),
-"The maximum number of sessions on this director, including those replicated from other \
-                      directors. The session table and the fast lane are allocated for this number at startup, and \
-                      each replicated session uses additional memory; see [memory](performance.md#memory).",
-).default("1000000"),
+            "max-sessions",
+            Kind::Integer(limits::MAX_SESSIONS),
+            "The maximum number of sessions on this director, including those replicated from other directors. The \
+             session table and the fast lane are allocated for this number at startup, and each replicated session \
+             uses additional memory; see [memory](performance.md#memory).",
+        ).default("1000000"),
         Key::new(
-"max-young-sessions",
-Kind::Integer(limits::MAX_YOUNG_SESSIONS),
-"The maximum number of young (not yet replicated) sessions that this director holds as a witness \
-                      for other directors. Each uses about 500 bytes, allocated on demand. At the limit the director \
-                      rejects new sessions, and for a while its \"no such session\" answers are not authoritative.",
-).absent("a quarter of `max-sessions`"),
+            "max-young-sessions",
+            Kind::Integer(limits::MAX_YOUNG_SESSIONS),
+            "The maximum number of young (not yet replicated) sessions that this director holds as a witness for \
+             other directors. Each uses about 500 bytes, allocated on demand. At the limit the director rejects new \
+             sessions, and for a while its \"no such session\" answers are not authoritative.",
+        ).absent("a quarter of `max-sessions`"),
         Key::new(
-"max-persistence-entries",
-Kind::Integer(limits::MAX_PERSISTENCE_ENTRIES),
-"The number of clients whose backend this director can remember for listeners with `persistence`. Give all \
-             directors the same value. Each entry uses about 130 bytes, allocated when a listener first needs it.",
-).default("250000"),
-Key::new(
-"asks-per-second",
-Kind::Integer(limits::ASKS_PER_SECOND),
-"The maximum number of queries per second that this director sends for packets of unknown \
-                      sessions. Above the limit, such packets are dropped and counted. Known sessions are not \
-                      affected.",
-).default("20000"),
+            "max-persistence-entries",
+            Kind::Integer(limits::MAX_PERSISTENCE_ENTRIES),
+            "The number of clients whose backend this director can remember for listeners with `persistence`. Give \
+             all directors the same value. Each entry uses about 130 bytes, allocated when a listener first needs it.",
+        ).default("250000"),
         Key::new(
-"asks-per-second-and-prefix",
-Kind::Integer(limits::ASKS_PER_SECOND),
-"The maximum number of these queries per second for the clients in one /24.",
-).default("5000"),
+            "asks-per-second",
+            Kind::Integer(limits::ASKS_PER_SECOND),
+            "The maximum number of queries per second that this director sends for packets of unknown sessions. Above \
+             the limit, such packets are dropped and counted. Known sessions are not affected.",
+        ).default("20000"),
+        Key::new(
+            "asks-per-second-and-prefix",
+            Kind::Integer(limits::ASKS_PER_SECOND),
+            "The maximum number of these queries per second for the clients in one /24.",
+        ).default("5000"),
         Key::new(
             "check-programs",
             Kind::Path,
@@ -127,22 +124,22 @@ Kind::Integer(limits::ASKS_PER_SECOND),
             "The user as which check programs run if the daemon runs as root.",
         ).default("\"nobody\""),
         Key::new(
-"guard-timeout",
-Kind::Millis(limits::GUARD_TIMEOUT_MS),
-"How long the control loop or a worker may be unresponsive before the guard withdraws the routes.",
-).default("\"50ms\""),
+            "guard-timeout",
+            Kind::Millis(limits::GUARD_TIMEOUT_MS),
+            "How long the control loop or a worker may be unresponsive before the guard withdraws the routes.",
+        ).default("\"50ms\""),
         Key::new(
-"udp-ask",
-Kind::Millis(limits::UDP_ASK_MS),
-"For this long after a membership or announcement change, the director queries the other \
-                      directors before it selects a backend for an unknown UDP flow. It stops early for a listener \
-                      whose queries find no sessions.",
-).default("\"10s\""),
+            "udp-ask",
+            Kind::Millis(limits::UDP_ASK_MS),
+            "For this long after a change of membership, announcements or configuration, the director queries the \
+             other directors before it selects a backend for an unknown UDP flow. It stops early for a listener whose \
+             queries find no sessions.",
+        ).default("\"10s\""),
         Key::new(
-"announce",
-Kind::Table(&ANNOUNCE),
-"How routes are announced.",
-).absent("nothing is announced; the director attracts no traffic"),
+            "announce",
+            Kind::Table(&ANNOUNCE),
+            "How routes are announced.",
+        ).absent("nothing is announced; the director attracts no traffic"),
     ]],
     unsupported: &[],
 };
@@ -154,27 +151,27 @@ pub static ANNOUNCE: Section = Section {
             routing table, and BIRD announces that table.",
     parts: &[&[
         Key::new(
-"bird-socket",
-Kind::Path,
-"BIRD's control socket.",
-).default("\"/run/bird/bird.ctl\""),
+            "bird-socket",
+            Kind::Path,
+            "BIRD's control socket.",
+        ).default("\"/run/bird/bird.ctl\""),
         Key::new(
-"device",
-Kind::Interface,
-"The name of the TUN device. When the process that holds it dies, the kernel removes the device \
-                      and its routes.",
-).default("\"hf0\""),
+            "device",
+            Kind::Interface,
+            "The name of the TUN device. When the process that holds it dies, the kernel removes the device and its \
+             routes.",
+        ).default("\"hf0\""),
         Key::new(
-"table",
-Kind::Integer(limits::ROUTING_TABLE),
-"The routing table from which BIRD imports the routes.",
-).default("4242"),
+            "table",
+            Kind::Integer(limits::ROUTING_TABLE),
+            "The routing table from which BIRD imports the routes.",
+        ).default("4242"),
         Key::new(
-"blackhole-table",
-Kind::Integer(limits::ROUTING_TABLE),
-"The routing table for the blackhole routes that prevent the kernel from responding to packets \
-                      for VIPs and LIPs.",
-).default("4243"),
+            "blackhole-table",
+            Kind::Integer(limits::ROUTING_TABLE),
+            "The routing table for the blackhole routes that prevent the kernel from responding to packets for VIPs \
+             and LIPs.",
+        ).default("4243"),
     ]],
     unsupported: &[],
 };
