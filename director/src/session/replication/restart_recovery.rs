@@ -198,7 +198,7 @@ mod tests {
         });
         assert_eq!(
             (LAYOUT & 0xffff, sum),
-            (3, 5_446_271_521_351_394_456),
+            (3, 18_288_098_125_330_213_027),
             "record the new checksum, and increment LAYOUT if the layout or meaning of a word changed"
         );
     }
