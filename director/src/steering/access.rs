@@ -1,9 +1,9 @@
 //! Maintains the maps with which the XDP program drops the packets of denied clients.
 //!
-//! An *access list* holds the `allow` and `deny` prefixes of one listener. A *filter* maps the ports of one VIP to their
-//! access lists. A change writes new lists and filters beside the old ones, switches each VIP to its new filter with a
-//! single update, and then removes the old ones. The workers also check every packet that the program passes to them,
-//! so a VIP without a filter in the program is still protected.
+//! An *access list* holds the `allow` and `deny` prefixes of one listener. A *filter* maps the ports of one VIP to
+//! their access lists. A change writes new lists and filters beside the old ones, switches each VIP to its new filter
+//! with a single update, and then removes the old ones. The workers also check every packet that the program passes to
+//! them, so a VIP without a filter in the program is still protected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
