@@ -1,6 +1,7 @@
 //! Holds the state of one import: the files that were read, the notes, and the remaining budget of work.
 
 use std::collections::{BTreeSet, HashMap};
+use std::iter::successors;
 use std::ops::RangeInclusive;
 
 use holdfast_schema::config::{closest, limits};
@@ -49,6 +50,8 @@ pub struct Context<'a> {
     pub options: &'a Options,
     files: &'a dyn Files,
     names: Vec<String>,
+    /// For each included file, the file that includes it.
+    includers: HashMap<usize, usize>,
     ports: HashMap<&'a str, u16>,
     /// A set, because a shared setting, such as one in haproxy's `defaults`, is reported by each of its users.
     notes: BTreeSet<(Place, Class, String, String)>,
@@ -63,6 +66,7 @@ impl<'a> Context<'a> {
             options,
             files,
             names: Vec::new(),
+            includers: HashMap::new(),
             ports,
             notes: BTreeSet::new(),
             bytes: 0,
@@ -149,13 +153,14 @@ impl<'a> Context<'a> {
     }
 
     /// Reads the files that word `index` of a statement names, relative to the file `beside`. `depth` is the number of
-    /// enclosing includes. A file that cannot be read causes a note.
+    /// enclosing includes. A file that cannot be read causes a note, which ends with `consequence`.
     pub fn include(
         &mut self,
         statement: &Statement,
         index: usize,
         beside: usize,
         depth: usize,
+        consequence: &str,
     ) -> Result<Vec<Source>, Error> {
         if depth >= MAX_DEPTH {
             let message = format!("includes are nested more than {MAX_DEPTH} deep");
@@ -170,20 +175,41 @@ impl<'a> Context<'a> {
         let mut sources = Vec::new();
         let found = self.files.find(statement.take(index), &self.names[beside]);
         for name in found.unwrap_or_else(|reason| {
-            self.note(&statement.origin(), Class::LeftOut, format!("cannot be read: {reason}"));
+            self.note(
+                &statement.origin(),
+                Class::LeftOut,
+                format!("cannot be read: {reason}{consequence}"),
+            );
             Vec::new()
         }) {
             if self.names.len() >= MAX_FILES {
                 let message = format!("the configuration includes more than {MAX_FILES} files");
                 return Err(self.error(statement.place, &message, SPLIT_HINT));
             }
+            let includer = |file: &usize| self.includers.get(file).copied();
+            if successors(Some(statement.place.file), includer).any(|file| self.names[file] == name)
+            {
+                let message = format!(
+                    "the includes form a loop, because {} includes itself",
+                    printable(&name)
+                );
+                return Err(self.error(
+                    statement.place,
+                    &message,
+                    "remove this include, or narrow its pattern",
+                ));
+            }
             match self.files.read(&name) {
-                Ok(bytes) => sources.push(self.add_file(&name, &bytes)?),
+                Ok(bytes) => {
+                    let source = self.add_file(&name, &bytes)?;
+                    self.includers.insert(source.file, statement.place.file);
+                    sources.push(source);
+                }
                 Err(reason) => {
                     self.note(
                         &statement.origin(),
                         Class::LeftOut,
-                        format!("cannot read {name}: {reason}"),
+                        format!("cannot read {name}: {reason}{consequence}"),
                     );
                 }
             }

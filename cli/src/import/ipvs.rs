@@ -16,6 +16,8 @@ use super::{Class, Error};
 
 /// The kernel's idle timeout for UDP. Its timeout for TCP equals Holdfast's default.
 const UDP_TIMEOUT_MS: u32 = 300_000;
+/// The timeout of `-p` without a value. ipvsadm's manual gives 300 seconds, but the program uses 360.
+const PERSISTENCE_MS: u32 = 360_000;
 
 pub const ONE_PACKET_REASON: &str = "datagrams are scheduled by flow, not one by one";
 pub const LOWER_THRESHOLD_REASON: &str =
@@ -221,10 +223,21 @@ struct Entry {
 
 pub fn read(context: &mut Context<'_>, commands: &[Statement]) -> Result<Model, Error> {
     let (mut table, mut timeouts) = (Table::default(), [None; 2]);
-    for command in commands {
+    let last_addition =
+        commands.iter().rposition(|command| is_one_of(command.keyword(), "-A --add-service"));
+    for (position, command) in commands.iter().enumerate() {
         match command.keyword() {
+            "-C" | "--clear" if table.positions.is_empty() => _ = command.take(0),
+            "-C" | "--clear" if last_addition.is_some_and(|last| last < position) => {
+                let reason = "was skipped, because it would remove every service, as in the `stop` branch of a script";
+                context.explain(command, Class::NotNeeded, reason);
+            }
             "-C" | "--clear" => {
-                command.take(0);
+                context.explain(
+                    command,
+                    Class::LeftOut,
+                    "removes the services that the earlier commands added",
+                );
                 table = Table::default();
             }
             "--set" => {
@@ -344,7 +357,7 @@ fn virtual_service(
         .extend(protocols.iter().map(|p| Front::new(command.origin(), host.clone(), *port, *p)));
     if flag(command, "-p --persistent") {
         service.options.persistence_ms =
-            option(command, "-p --persistent", seconds).or(Some(300_000));
+            option(command, "-p --persistent", seconds).or(Some(PERSISTENCE_MS));
         service.persistence_prefix = option(command, "-M --netmask", prefix_length);
     }
     if let Host::Mark { mark, .. } = host {

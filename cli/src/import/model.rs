@@ -107,6 +107,8 @@ pub struct Service {
     pub rules: Vec<Rule>,
     /// Whether the program proxies HTTP requests instead of connections.
     pub http: bool,
+    /// Whether the program connects to the servers with TLS.
+    pub server_tls: bool,
 }
 
 impl Service {
@@ -124,6 +126,7 @@ impl Service {
             persistence_prefix: None,
             rules: Vec::new(),
             http: false,
+            server_tls: false,
         }
     }
 }
@@ -137,8 +140,6 @@ pub struct Pool {
     pub servers: Vec<Server>,
     pub min_healthy: Option<u32>,
     pub slow_start_ms: u32,
-    /// Whether the program connects to the servers with TLS.
-    pub tls: bool,
 }
 
 #[derive(Clone, Debug)]

@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use holdfast_schema::config::{ClusterSpec, NumberSet};
+use holdfast_schema::config::{CheckType, ClusterSpec, NumberSet};
+use holdfast_schema::flow::Protocol;
 use holdfast_schema::prefix::Prefix;
 use holdfast_schema::session::ForwardingMode;
 
@@ -211,6 +212,28 @@ impl Addresses {
             self.placeholders.insert(prefix.address(), instruction);
             pool.push(prefix);
         }
+        note_skipped_checks(context, spec, origins, &pool);
         Ok(pool)
+    }
+}
+
+/// Writes a note for each `dsr-l2` listener whose backends get no second health check, because that check needs a LIP.
+fn note_skipped_checks(
+    context: &mut Context<'_>,
+    spec: &ClusterSpec,
+    origins: &Origins,
+    pool: &[Prefix],
+) {
+    let checked = spec.groups.iter().filter(|group| group.health.check.kind != CheckType::None);
+    let checked: HashSet<_> = checked.map(|group| &group.name).collect();
+    for listener in &spec.listeners {
+        if (listener.mode, listener.protocol) == (ForwardingMode::DsrL2, Protocol::Tcp)
+            && checked.contains(&listener.group)
+            && !pool.iter().any(|prefix| prefix.address().is_ipv6() == listener.vip.is_ipv6())
+        {
+            let reason = "without a LIP of the VIP's address family, directors skip the second check, which tests that \
+                          a server accepts the VIP; set `--lip-pool` (docs/health-checks.md)";
+            context.note(&origins.listeners[&listener.name], Class::Network, reason);
+        }
     }
 }

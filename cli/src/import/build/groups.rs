@@ -77,11 +77,7 @@ pub(super) fn of_pool(
                 });
             }
             Host::Name(host) => {
-                if !health.is_empty() {
-                    let reason =
-                        "gets the group's health check, because a host name cannot have its own";
-                    context.note(origin, Class::Approximated, reason);
-                }
+                note_lost_check(context, &server, &group.health);
                 let is_srv = host.starts_with('_') && *port == 0;
                 group.discovery.push(DiscoverySpec {
                     name: name(host),
@@ -101,6 +97,30 @@ pub(super) fn of_pool(
     }
     origins.groups.insert(group.name.clone(), origin);
     Ok(group)
+}
+
+/// Writes a note if the group's check differs from that of a server with a host name, which cannot have overrides.
+fn note_lost_check(context: &mut Context<'_>, server: &Server, shared: &HealthSpec) {
+    let own = &server.health;
+    let differing =
+        HEALTH.keys().filter(|key| !own.same(shared, key.name) && own.objection(key).is_none());
+    let keys: Vec<_> = differing.map(|key| format!("`{}`", key.name)).collect();
+    let (class, result) = match (own.check.kind, shared.check.kind) {
+        (CheckType::None, CheckType::None) => return,
+        (CheckType::None, _) => {
+            (Class::Approximated, "gets the group's check although it had none".to_owned())
+        }
+        (_, CheckType::None) => {
+            (Class::LeftOut, "loses its whole check and is not checked".to_owned())
+        }
+        _ if keys.is_empty() => return,
+        _ => (
+            Class::LeftOut,
+            format!("gets the group's check and loses its own {}", keys.join(", ")),
+        ),
+    };
+    let reason = format!("{result}, because a host name cannot have a check of its own");
+    context.note(&server.origin, class, reason);
 }
 
 /// Adapts the ports of a server and of its check to the listeners.

@@ -10,18 +10,13 @@ use holdfast_schema::session::ForwardingMode;
 
 use super::{Addresses, Names, access, check_count, clamp, valid_name};
 use crate::import::context::Context;
-use crate::import::model::{Front, Pool, Service, TLS_REASON};
+use crate::import::model::{Front, Service, TLS_REASON};
 use crate::import::statement::Origin;
 use crate::import::{Class, Error};
 
 /// Decides how a front's HTTP and TLS are carried. Returns false if no listener can serve the front.
-fn carries_application(
-    context: &mut Context<'_>,
-    service: &Service,
-    front: &Front,
-    pool: &Pool,
-) -> bool {
-    if front.tls != pool.tls {
+fn carries_application(context: &mut Context<'_>, service: &Service, front: &Front) -> bool {
+    if front.tls != service.server_tls {
         let side = if front.tls { "clients" } else { "servers" };
         let reason = format!("has no listener, because only the {side} use TLS, and {TLS_REASON}");
         context.note(&front.origin, Class::LeftOut, reason);
@@ -45,12 +40,11 @@ pub(super) fn of_service(
     addresses: &mut Addresses,
     names: &mut Names,
     service: &Service,
-    pool: &Pool,
 ) -> Result<Vec<(Origin, ListenerSpec)>, Error> {
     let mut merged: Vec<(&Front, IpAddr, Vec<RangeInclusive<u16>>)> = Vec::new();
     let mut positions = HashMap::new();
     for front in &service.fronts {
-        if !carries_application(context, service, front, pool) {
+        if !carries_application(context, service, front) {
             continue;
         }
         for (vip, ports) in addresses.of_front(context, front)? {

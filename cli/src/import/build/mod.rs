@@ -45,9 +45,8 @@ pub fn build(context: &mut Context<'_>, model: Model) -> Result<Built, Error> {
     let mut users = vec![Vec::new(); model.pools.len()];
     let mut names = Names::default();
     for service in &model.services {
-        let pool = &model.pools[service.pool];
         for (origin, listener) in
-            listeners::of_service(context, &mut addresses, &mut names, service, pool)?
+            listeners::of_service(context, &mut addresses, &mut names, service)?
         {
             users[service.pool].push(spec.listeners.len());
             origins.listeners.insert(listener.name.clone(), origin);

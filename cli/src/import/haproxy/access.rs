@@ -9,6 +9,7 @@ use super::proxy::{stick_table, take_table};
 use crate::import::context::Context;
 use crate::import::model::{Rule, Service};
 use crate::import::statement::{Statement, is_one_of};
+use crate::import::text::{excerpt, printable};
 use crate::import::values::{self, millis, number};
 use crate::import::{Class, Error};
 
@@ -164,16 +165,25 @@ fn sources(context: &mut Context<'_>, tests: &[Test<'_>]) -> Result<Option<Rc<[P
                 prefixes.push(prefix);
                 continue;
             }
-            let files = context.include(statement, index, statement.place.file, 0)?;
+            let files = context.include(statement, index, statement.place.file, 0, "")?;
+            if files.is_empty() {
+                let name = excerpt([statement.word(index)]);
+                let message = format!(
+                    "an access rule needs the address list `{}`, which cannot be read",
+                    printable(&name)
+                );
+                let hint = "put the list at that path, or remove the rule if the listener may admit every client";
+                return Err(context.error(statement.place, &message, hint));
+            }
             let lines = files.iter().flat_map(|file| file.text.lines());
             let items = lines.filter_map(|line| line.split('#').next()?.split_whitespace().next());
             match items.map(values::prefix).collect::<Option<Vec<_>>>() {
-                Some(listed) if !files.is_empty() => prefixes.extend(listed),
-                _ => {
+                Some(listed) => prefixes.extend(listed),
+                None => {
                     context.explain(
                         statement,
                         Class::LeftOut,
-                        "its file is unreadable, or lists more than addresses",
+                        "its file lists more than addresses, so the access rules that use it do not apply",
                     );
                     return Ok(None);
                 }

@@ -139,7 +139,8 @@ fn http_steps<'s>(
     steps: impl Iterator<Item = &'s Statement>,
     template: &mut Template,
 ) {
-    for step in first_connection(context, steps) {
+    let steps = first_connection(context, steps);
+    for step in &steps {
         let check = &mut template.check;
         match (step.word(1), step.word(2)) {
             ("connect", _) => connect(context, step, template),
@@ -159,6 +160,15 @@ fn http_steps<'s>(
                 "an HTTP check compares only status codes and one text",
             );
         }
+    }
+    // An `expect` rule replaces haproxy's default test of the status code.
+    let check = &mut template.check;
+    let tests_status = |step: &&Statement| {
+        let at = 2 + usize::from(step.word(2) == "!");
+        matches!(step.word(at), "status" | "rstatus")
+    };
+    if check.expect.is_some() && check.status.is_none() && !steps.iter().any(tests_status) {
+        check.status = NumberSet::new([100..=599]);
     }
 }
 

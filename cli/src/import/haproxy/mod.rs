@@ -121,6 +121,7 @@ pub fn read(context: &mut Context<'_>, sections: &[Statement]) -> Result<Model, 
             .spend(front.section.place, back.section.children.iter().map(Statement::len).sum())?;
         let mut service = Service::new(front.section.origin(), front.section.word(1), backend.pool);
         service.fronts = fronts;
+        service.server_tls = backend.tls;
         service.http = front.proxy.http || back.proxy.http;
         service.tcp_idle_ms = proxy::idle_timeout(context, &front.proxy, &back.proxy);
         let options = &mut service.options;

@@ -170,6 +170,7 @@ pub struct Backend {
     pub retries: u8,
     pub client_address: ClientAddress,
     pub resets_dead: bool,
+    pub tls: bool,
 }
 
 /// Adds the pool of a section to `pools`.
@@ -191,9 +192,13 @@ pub fn read(
             "server" => 2,
             _ => 3,
         };
+        if endpoint(statement.word(address_at)).1.starts_with(['+', '-']) {
+            let reason = "port offsets are not supported; give the server a fixed port, or none to keep the client's";
+            context.explain(statement, Class::LeftOut, reason);
+            continue;
+        }
         let Some((host, port)) = statement.value(address_at, |text| match endpoint(text) {
             (host, "") => Some((host, 0)),
-            (_, offset) if offset.starts_with(['+', '-']) => None,
             (host, port) => Some((host, context.port(port)?)),
         }) else {
             continue;
@@ -237,7 +242,7 @@ pub fn read(
     let retries =
         if proxy.redispatch { proxy.retries.map_or(3, |(count, _)| count).min(others) } else { 0 };
     let first = first.unwrap_or(defaults);
-    (pool.tls, pool.slow_start_ms) = (first.tls, first.slow_start.unwrap_or(0));
+    pool.slow_start_ms = first.slow_start.unwrap_or(0);
     let has_servers = !pool.servers.is_empty();
     pools.push(pool);
     Ok(Backend {
@@ -246,5 +251,6 @@ pub fn read(
         retries: retries as u8,
         client_address: first.proxy.unwrap_or(ClientAddress::None),
         resets_dead: first.resets_dead,
+        tls: first.tls,
     })
 }

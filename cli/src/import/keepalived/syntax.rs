@@ -86,7 +86,7 @@ impl Parser {
         self.flush(context)?;
         let statement = context.statement(place, words)?;
         if is_one_of(statement.keyword(), "include includer includem includew includeb includea") {
-            for source in context.include(&statement, 1, place.file, depth)? {
+            for source in context.include(&statement, 1, place.file, depth, "")? {
                 self.file(context, &source, depth + 1)?;
             }
             self.tree.push(statement);

@@ -217,9 +217,9 @@ fn server(
         settings = settings.with(&location.children);
         context.explain_known(&location.children, OTHERS);
     }
-    let servers = &mut model.pools[pool];
-    servers.tls |= settings.tls == Some(true) || pass.word(1).starts_with("https://");
+    let servers = &model.pools[pool];
     let mut service = Service::new(pass.origin(), &servers.name, pool);
+    service.server_tls = settings.tls == Some(true) || pass.word(1).starts_with("https://");
     let timeout =
         settings.timeout.and_then(|statement| seconds(statement.word(1))).or(Some(600_000));
     if let Some(statement) =

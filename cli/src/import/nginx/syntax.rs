@@ -4,6 +4,10 @@ use crate::import::context::{Context, Source};
 use crate::import::statement::{Place, Statement, Tree};
 use crate::import::{Class, Error};
 
+/// The end of the note on an unreadable include in a block.
+const LOST_RULES: &str =
+    "; it may hold `allow` or `deny` rules, without which a listener admits every client";
+
 pub fn parse(context: &mut Context<'_>, source: &Source) -> Result<Vec<Statement>, Error> {
     let mut tree = Tree::default();
     file(context, &mut tree, source, 0)?;
@@ -49,7 +53,8 @@ fn file(
                     }
                     // nginx resolves every include relative to the main file.
                     if statement.keyword() == "include" {
-                        for included in context.include(&statement, 1, 0, depth)? {
+                        let consequence = if tree.depth() > 0 { LOST_RULES } else { "" };
+                        for included in context.include(&statement, 1, 0, depth, consequence)? {
                             file(context, tree, &included, depth + 1)?;
                         }
                     }

@@ -1,5 +1,6 @@
 //! Tests of the importer, with files in memory.
 
+mod differences;
 mod fuzz;
 mod programs;
 mod properties;

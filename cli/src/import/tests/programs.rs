@@ -79,7 +79,7 @@ fn ipvs_rules_keep_their_meaning() {
         .has(r#"address = "10.9.1.2:8443"; weight = 500"#)
         .has(r#"mode = "dsr-tunnel"; idle-timeout = "5m"; tunnel = "gre"; scheduler = "round-robin""#)
         .has(r#"address = "[fd00:1::2]:53"; weight = 0"#)
-        .has(r#"ports = "all"; scheduler = "least-connections"; persistence = "5m"; persistence-table = "fwmark-7""#)
+        .has(r#"ports = "all"; scheduler = "least-connections"; persistence = "6m"; persistence-table = "fwmark-7""#)
         .has(r#"health = { type = "none" }"#)
         .notes(7, Placeholder, "--fwmark");
     assert_eq!((result.spec.listeners.len(), result.spec.lip_pool.len()), (4, 2));

@@ -118,7 +118,7 @@ fn input_past_a_limit_is_refused() {
             "main:17: blocks are nested more than 16 deep",
         ),
         (format!("virtual_server {}", "{".repeat(100)), "nested more than 16 deep"),
-        ("include self".to_owned(), "self:1: includes are nested more than 16 deep"),
+        ("include self".to_owned(), "self:1: the includes form a loop"),
         (wide, "main:2: the configuration, with its includes and variables"),
         (services, "more than 1000"),
         (ranges, "expands to more than"),
