@@ -147,6 +147,8 @@ fn text<'s>(sources: impl Iterator<Item = &'s SourceStatus>) -> String {
         notes.extend(
             source.left_out_reasons.iter().map(|reason| format!("\n{name}: left out: {reason}")),
         );
+        let unexplained = (source.left_out as usize).saturating_sub(source.left_out_reasons.len());
+        notes.extend((unexplained > 0).then(|| format!("\n{name}: left out: {unexplained} more")));
         table.row([
             name,
             source.kind.word().to_owned(),
@@ -182,7 +184,8 @@ mod tests {
         };
         let expected = "SOURCE   TYPE  TARGET  STATE    BACKENDS  VANISHED  LEFT OUT\n\
                         web/app  etcd  /a\\n    failing         2         1         7\n\n\
-                        web/app: timeout\nweb/app: left out: 127.0.0.1 is not usable";
+                        web/app: timeout\nweb/app: left out: 127.0.0.1 is not usable\n\
+                        web/app: left out: 6 more";
         assert_eq!(text([&source].into_iter()), expected);
     }
 }

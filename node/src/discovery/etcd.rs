@@ -181,8 +181,11 @@ fn to_answer(range: &Range, port: Option<u16>) -> Result<Answer, String> {
 fn parse_value(text: &str, port: Option<u16>) -> Result<Entry, String> {
     let json: Value = serde_json::from_str(text).unwrap_or_default();
     let address = json["address"].as_str().or(json["Addr"].as_str()).unwrap_or(text);
-    let address =
-        parse_endpoint(address).map_err(|_| "has no IP address as its value".to_owned())?;
+    // Older versions of etcd's naming library mark a deleted endpoint in this way.
+    if json["Op"] == 1 {
+        return Err("is marked as deleted".to_owned());
+    }
+    let address = parse_endpoint(address).map_err(|_| "is not IP-ADDRESS[:PORT]".to_owned())?;
     let weight =
         [&json["weight"], &json["Metadata"]["weight"]].into_iter().find(|weight| !weight.is_null());
     let max = *limits::WEIGHT.end();
@@ -209,7 +212,14 @@ mod tests {
             let expected = Entry { address: address.parse().unwrap(), backup: false, weight };
             assert_eq!(parse_value(value, Some(80)), Ok(expected));
         }
-        for value in ["", "app:80", "[1]", "{", r#"{"address": "10.0.0.1", "weight": 1001}"#] {
+        for value in [
+            "",
+            "app:80",
+            "[1]",
+            "{",
+            r#"{"address": "10.0.0.1", "weight": 1001}"#,
+            r#"{"Op": 1, "Addr": "10.0.0.1:82"}"#,
+        ] {
             assert!(parse_value(value, None).is_err(), "{value}");
         }
     }
@@ -220,7 +230,7 @@ mod tests {
         let mut range =
             json!({ "header": {}, "kvs": [pair("/a\n\u{1b}", "x"), pair("/b", "10.0.0.1:80\n")] });
         let answer = to_answer(&Range::deserialize(&range).unwrap(), None).unwrap();
-        assert_eq!(answer.invalid, [r"key /a\n\u{1b} has no IP address as its value"]);
+        assert_eq!(answer.invalid, [r"key /a\n\u{1b} is not IP-ADDRESS[:PORT]"]);
         assert_eq!(answer.entries.len(), 1);
         range["more"] = true.into();
         assert!(

@@ -186,6 +186,10 @@ async fn unusable_program_is_a_local_failure() {
     };
     assert_refused(&folder, "probe", "Exec format error").await;
     assert_refused(&folder, "text", "Permission denied").await;
+    let crlf = folder.dir.path().join("crlf");
+    std::fs::write(&crlf, "#!/bin/sh\r\nexit 0\r\n").unwrap();
+    set_mode(&crlf, 0o755);
+    assert_refused(&folder, "crlf", "check the #! line").await;
     assert_refused(&folder, "absent", "absent: No such file").await;
     assert_refused(&folder, "out/../probe", "a name has").await;
     for (user, cause) in [("hf-no-such-user", "no such user"), ("root", "user ID 0")] {

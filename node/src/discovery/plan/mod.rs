@@ -118,12 +118,13 @@ impl GroupPlanner<'_> {
             Some(answer) => self.admit(old, answer),
             None => (SourceState { backends: BTreeMap::new(), ..old.clone() }, false),
         };
-        // A new backend gets no sessions until its first health check has ended. If all listed backends are that new,
-        // their predecessors serve a little longer, so that replacing every address causes no outage.
-        let is_checked = |address: &SocketAddr| {
-            self.id(source, *address).is_some_and(|id| self.inputs.health.contains_key(&id))
-        };
-        let awaits_checks = !state.backends.is_empty() && !state.backends.keys().any(is_checked);
+        // A new backend gets no sessions until it has passed a health check. While no listed backend is healthy and a
+        // first check is pending, their predecessors serve, so that replacing every address causes no outage.
+        let health =
+            |address: &SocketAddr| self.inputs.health.get(&self.id(source, *address)?).copied();
+        let results = || state.backends.keys().map(health);
+        let awaits_checks = results().any(|result| result.is_none())
+            && results().all(|result| result != Some(true));
         let failed_lookups = answer.map_or(&[][..], |answer| &answer.failed_lookups);
         for (address, backend) in &old.backends {
             let is_idle =

@@ -64,6 +64,8 @@ pub struct Leader {
     idle: BTreeSet<BackendId>,
     /// Whether health checks end at once.
     checks_end: bool,
+    /// The backends whose checks have failed.
+    unhealthy: BTreeSet<BackendId>,
 }
 
 /// An answer that lists `10.0.0.N:80` for each number.
@@ -80,6 +82,7 @@ impl Leader {
             answers: Answers::new(),
             idle: BTreeSet::new(),
             checks_end: true,
+            unhealthy: BTreeSet::new(),
         }
     }
 
@@ -92,6 +95,7 @@ impl Leader {
         let mut health = BTreeMap::new();
         for _ in 0..4 {
             health.extend(self.ids().into_iter().filter(|_| self.checks_end).map(|id| (id, true)));
+            health.extend(self.unhealthy.iter().map(|id| (*id, false)));
             let cluster = &self.record.cluster;
             let updates = updates(&Inputs {
                 cluster,
@@ -185,6 +189,20 @@ fn replaced_backends_serve_until_successors_are_checked() {
     leader.checks_end = true;
     leader.settle();
     assert_eq!(leader.backends("a"), [-2, 3]);
+}
+
+#[test]
+fn one_failed_successor_does_not_end_the_wait() {
+    let mut leader = Leader::new();
+    leader.receive("a", hosts(&[2]));
+    leader.checks_end = false;
+    leader.receive("a", hosts(&[3, 4]));
+    for (failed, expected) in [(3, [2, 3, 4]), (4, [-2, 3, 4])] {
+        let name = discovered_name("a", ([10, 0, 0, failed], 80).into());
+        leader.unhealthy.insert(leader.record.cluster.groups["web"].backends[&name].id);
+        leader.settle();
+        assert_eq!(leader.backends("a"), expected);
+    }
 }
 
 #[test]

@@ -69,7 +69,14 @@ fn launch() -> Result<Infallible> {
     prctl::set_pdeathsig(Signal::SIGKILL).context("prctl")?;
     ensure!(unistd::getppid() == daemon, "the daemon has exited");
     // Unlike execvp, execv does not pass a file of an unknown format to a shell.
-    unistd::execv(program, command).map_err(|errno| io::Error::from(errno).into())
+    let Err(errno) = unistd::execv(program, command);
+    let exists = unistd::access(program.as_c_str(), unistd::AccessFlags::F_OK).is_ok();
+    if errno == nix::errno::Errno::ENOENT && exists {
+        bail!(
+            "its interpreter does not exist; check the #! line, and that the file has no CRLF line ends"
+        );
+    }
+    Err(io::Error::from(errno).into())
 }
 
 fn become_user(name: &str) -> Result<()> {
