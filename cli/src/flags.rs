@@ -181,6 +181,10 @@ impl TypedValueParser for KeyParser {
         let text = value.to_string_lossy();
         let parsed = match (&self.0.kind, text.strip_prefix('@')) {
             (Kind::Prefixes, Some(file)) => read_list(self.0, file),
+            // An unset shell variable must not remove a list.
+            (Kind::Prefixes, None) if text.trim_matches([' ', '\t', '\n', ',']).is_empty() => {
+                Err(format!("the list is empty; to remove it, use `--unset {}`", self.0.flag))
+            }
             _ => self.0.parse_flag(&text),
         };
         parsed.map_err(|cause| {

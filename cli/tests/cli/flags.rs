@@ -39,6 +39,7 @@ fn wrong_flags_are_explained_and_change_nothing() {
         ("listener set web --persistence-prefix 24", "has no effect without `persistence`"),
         ("listener set web --unset schedular", "did you mean `scheduler`?"),
         ("listener set web --unset vip", "is not an optional setting"),
+        ("listener set web --allow=", "use `--unset allow`"),
         ("listener set web --ports 90-80", "90-80"),
     ] {
         let error = run(&fake, line).failed(2);

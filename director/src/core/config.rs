@@ -22,6 +22,9 @@ pub struct CoreConfig {
     pub waiting_bytes: u32,
     /// The maximum time that a packet may wait, in nanoseconds.
     pub wait_ns: u64,
+    /// The maximum time that a client's first packet may wait for its persistence claim, in nanoseconds. It is longer
+    /// than `wait_ns`, because a director that gives up may choose another backend than the other directors.
+    pub claim_wait_ns: u64,
     /// The interval at which an unanswered query is repeated, in nanoseconds.
     pub repeat_ns: u64,
     /// The time for which a denial is cached, in nanoseconds.
@@ -75,6 +78,7 @@ impl CoreConfig {
             waiting_packets_per_flow: 32,
             waiting_bytes: 2048,
             wait_ns: 20_000_000,
+            claim_wait_ns: 100_000_000,
             repeat_ns: 5_000_000,
             denial_ttl_ns: 100_000_000,
             confirm_denial_ns: 150_000_000,

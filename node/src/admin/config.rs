@@ -152,8 +152,8 @@ fn dry_run(cluster: &ClusterState, command: ControlCommand) -> Result<u64, ApiEr
 /// can therefore break a session only through the settings that directors read from the current listener.
 fn breaks_sessions(old: &ListenerSpec, new: &ListenerSpec) -> Option<&'static str> {
     match old.mode {
-        _ if old.options.ports.is_some() && !new.ports().includes(&old.ports()) => {
-            Some("it would lose ports that its sessions may use")
+        ForwardingMode::Dnat if !new.ports().includes(&old.ports()) && old.continues_as(new) => {
+            Some("directors would no longer translate the replies for the ports that it loses")
         }
         // Directors recognise a `dnat` reply by its source, which must be a backend of a current `dnat` listener.
         ForwardingMode::Dnat if new.mode != old.mode || new.group != old.group => {
@@ -360,10 +360,11 @@ mod tests {
     }
 
     #[test]
-    fn listener_that_loses_ports_counts_as_removed() {
+    fn dnat_listener_that_loses_ports_counts_as_removed() {
         let (mut cluster, mut spec) = configured();
         let ports = |last| holdfast_schema::config::NumberSet::new([80..=80, 100..=last]);
-        spec.listeners[0].options.ports = ports(200);
+        (spec.listeners[0].mode, spec.listeners[0].options.ports) =
+            (ForwardingMode::Dnat, ports(200));
         cluster.listeners.get_mut("web").unwrap().spec = spec.listeners[0].clone();
         for (last, is_removed) in [(199, true), (200, false), (201, false)] {
             spec.listeners[0].options.ports = ports(last);

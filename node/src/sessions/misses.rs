@@ -23,6 +23,9 @@ pub const MAX_CONCURRENT_QUERIES: usize = 1_024;
 /// answer is useless, so this deadline is slightly shorter than 20 ms.
 const DEADLINE: Duration = Duration::from_millis(18);
 
+/// The deadline for a persistence claim, for which a worker holds a packet for 100 ms.
+pub const CLAIM_DEADLINE: Duration = Duration::from_millis(98);
+
 /// Sends queries to the other directors and passes their answers to the workers.
 pub struct MissHandler {
     node: Arc<Node>,
@@ -69,7 +72,7 @@ impl MissHandler {
             let verdict = match query.ack {
                 // The worker finds the result of a claim among its persistence entries.
                 _ if matches!(query.kind, MissKind::Claim(_)) => {
-                    match crate::persistence::service::claim(&node, &query, DEADLINE).await {
+                    match crate::persistence::service::claim(&node, &query, CLAIM_DEADLINE).await {
                         true => MissVerdict::Denied,
                         false => MissVerdict::Unknown,
                     }

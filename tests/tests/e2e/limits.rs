@@ -114,6 +114,13 @@ fn check_retries(cluster: &Cluster, clients: &Clients) -> Result<()> {
     })
 }
 
+/// Waits until the listener `short` has no open session.
+fn wait_until_all_closed(cluster: &Cluster) -> Result<()> {
+    let names =
+        ["holdfast_listener_sessions_replicated", "holdfast_listener_sessions_unreplicated"];
+    names.iter().try_for_each(|name| cluster.wait_for_value(name, &["listener=\"short\""], 0.0))
+}
+
 #[test]
 fn limits_hold_across_directors_and_spare_takeovers() -> Result<()> {
     let lab = Lab::up(3, 2, 1)?;
@@ -139,6 +146,7 @@ fn limits_hold_across_directors_and_spare_takeovers() -> Result<()> {
         listener(format!(
             "client-rate --port 84 --max-new-connections-per-client {RATE} --client-prefix 24"
         )),
+        listener("short --port 86 --max-connections 1000".into()),
         listener("refusing --port 85 --group refusing".into()),
     ] {
         cluster.holdfast(&command)?;
@@ -173,6 +181,9 @@ fn limits_hold_across_directors_and_spare_takeovers() -> Result<()> {
     // A takeover must succeed even if the listener is far above its limits.
     cluster.holdfast("listener set total --max-connections 1 --max-new-connections 1")?;
     cluster.wait_until_applied(&[])?;
+    // Connections that have closed shortly before the crash must not return as open sessions.
+    clients.sample(tcp(86), 60)?;
+    wait_until_all_closed(&cluster)?;
     cluster.kill("d3")?;
     held.iter().try_for_each(Held::ensure_unmoved)?;
     cluster.holdfast(&format!(
@@ -186,5 +197,6 @@ fn limits_hold_across_directors_and_spare_takeovers() -> Result<()> {
             held.0.push(clients.open(host(number), tcp(limited.port))?);
         }
     }
+    wait_until_all_closed(&cluster)?;
     lab.down()
 }

@@ -12,7 +12,7 @@ use super::waiting_room::{Chain, WaitFor};
 use crate::core::counters::Count;
 use crate::core::packet::frame::{Frame, HEADROOM, Verdict};
 use crate::core::packet::packet_meta::{self, Class};
-use crate::core::{BatchContext, Core, PacketHistory, Release};
+use crate::core::{BatchContext, Core, MissKind, PacketHistory, Release};
 use crate::drop_reason::DropReason;
 use crate::session::Lookup;
 use crate::tables::ForwardingTables;
@@ -219,7 +219,9 @@ impl Core {
                 }
                 let timed_out = self.has_timed_out(now_ns, flow.since_ns);
                 if flow.kind.is_placement() {
-                    if timed_out {
+                    let is_claim = matches!(flow.kind, MissKind::Claim(_));
+                    let waited_ns = now_ns.saturating_sub(flow.since_ns);
+                    if timed_out && (!is_claim || waited_ns >= self.config.claim_wait_ns) {
                         self.answer_placement(&ctx, (&flow.key, flow.kind), None, release);
                     }
                     continue;

@@ -5,7 +5,7 @@
 //! All young sessions are registered again when a witness needs a full resync.
 #![forbid(unsafe_code)]
 
-use holdfast_schema::session::SessionRecord;
+use holdfast_schema::session::{SessionFlags, SessionRecord};
 
 use crate::session::Slot;
 use crate::session::storage::record::{TIME_BASE_MS, state, word};
@@ -17,11 +17,25 @@ impl SessionTable {
     /// handshake state. If the backend has rejected the connection with a reset, any director registers the session,
     /// because the owner may be gone or may never see the reset. If the slot has been reused for another session, the
     /// result describes that session.
+    ///
+    /// A session that has closed without being replicated is registered too, so that its witnesses learn of the close.
     pub fn young_record(&self, slot: Slot, now_ms: u64) -> Option<SessionRecord> {
+        self.record_to_register(slot, now_ms, true)
+    }
+
+    fn record_to_register(
+        &self,
+        slot: Slot,
+        now_ms: u64,
+        with_closed: bool,
+    ) -> Option<SessionRecord> {
         let record = self.record(slot);
         let version = record.live_version()?;
         let bits = record.get(word::STATE);
-        let unstored = bits & state::UNREPLICATED != 0 || record.handshake_unstored(bits);
+        let flags = SessionFlags((bits & state::FLAGS) as u16);
+        let exempt = state::NEVER_REPLICATE | state::ACKED | state::DETACHED | state::DEAD;
+        let closed = with_closed && bits & exempt == 0 && flags.established() && flags.closing();
+        let unstored = bits & state::UNREPLICATED != 0 || record.handshake_unstored(bits) || closed;
         if !(bits & state::OWNED != 0 && unstored || record.denial_unstored(bits)) {
             return None;
         }
@@ -57,7 +71,7 @@ impl YoungScan {
             if remaining == 0 {
                 return false;
             }
-            if let Some(record) = table.young_record(Slot(self.cursor), now_ms) {
+            if let Some(record) = table.record_to_register(Slot(self.cursor), now_ms, false) {
                 visit(record);
                 remaining -= 1;
             }

@@ -14,6 +14,7 @@ pub use holdfast_director::core::{
 use holdfast_director::load::LoadExchange;
 use holdfast_director::persistence::Claim;
 use holdfast_director::session::SessionTable;
+use holdfast_director::session::Slot;
 use holdfast_director::tables::{ForwardingTables, NextHop, NextHops, Route, TableInputs};
 use holdfast_schema::availability::Transitions;
 pub use holdfast_schema::cluster::*;
@@ -71,8 +72,8 @@ pub fn destination((verdict, frame): &Output) -> Result<u8, DropReason> {
 }
 
 pub struct Director {
-    /// The number of registrations with witnesses that the core has queued.
-    pub registrations: usize,
+    /// The session that the core has last queued for registration with its witnesses.
+    pub registered: Option<Slot>,
     pub lab: Lab,
     pub cluster: ClusterState,
     pub unhealthy: BTreeSet<u8>,
@@ -128,7 +129,7 @@ impl Director {
             protocol,
             id,
             exchange: LoadExchange::default(),
-            registrations: 0,
+            registered: None,
             next_host: id.0 << 16,
         };
         director.install_over(false);
@@ -224,8 +225,8 @@ impl Director {
             ([Frame::new(&mut chunk, 100, bytes.len())], [Verdict::Parked]);
         let before = counting::count();
         self.lab.core.process(&self.lab.tables, self.lab.now_ns, &mut frames, &mut verdicts);
-        self.lab.core.take_young(|_| {
-            self.registrations += 1;
+        self.lab.core.take_young(|slot| {
+            self.registered = Some(slot);
             true
         });
         assert_eq!(counting::count(), before, "the packet core allocated memory");

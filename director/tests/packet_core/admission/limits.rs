@@ -82,11 +82,16 @@ fn closed_session_is_registered_again() {
     for mode in MODES {
         let mut director = Director::new((mode, Tcp), &[1], |_| {});
         fill(&mut director);
-        director.registrations = 0;
+        let registers_end = |director: &mut Director| {
+            let slot = director.registered.take();
+            let record =
+                slot.and_then(|slot| director.lab.table.young_record(slot, director.now_ms()));
+            record.is_some_and(|record| record.flags.ending())
+        };
         director.close(client(1, 2_000));
-        assert_eq!(director.registrations, 1, "{mode:?}");
+        assert!(registers_end(&mut director), "{mode:?}");
         director.finish(client(1, 2_001));
-        assert_eq!(director.registrations, 1 + usize::from(mode.is_direct()), "{mode:?}");
+        assert_eq!(registers_end(&mut director), mode.is_direct(), "{mode:?}");
     }
 }
 

@@ -357,6 +357,11 @@ impl<'r, 'd> Table<'r, 'd> {
         for key in self.section.keys().filter(|key| !key.is_nested() && self.has(key.name)) {
             let value = match key.kind {
                 Kind::Prefixes => self.prefixes(key.name).map(|all| {
+                    let items = self.table.get(key.name).and_then(|value| value.get_ref().as_array());
+                    if key.name == "allow" && items.is_some_and(|items| items.is_empty()) {
+                        let hint = "to admit all clients, omit it; to admit none, deny \"0.0.0.0/0\" or \"::/0\"";
+                        self.invalid(key.name, "is empty", hint.to_owned());
+                    }
                     Value::List(all.into_iter().map(|(prefix, _)| Value::text(prefix)).collect())
                 }),
                 Kind::Overrides(_) => {

@@ -91,6 +91,7 @@ fn wrong_values_are_reported_with_line_cause_and_remedy() {
         ("persistence = \"5m\"\n", "", "persistence-prefix", "without `persistence`", "omit it"),
         ("prefix = 24", "prefix = 33", "persistence-prefix", "33", "32"),
         ("192.0.2.128/25", "192.0.2.0/24", "deny", "both `allow` and `deny`", "remove it"),
+        ("[\"192.0.2.0/24\"]", "[]", "allow", "is empty", "omit it"),
         ("max-connections = 1000", "max-connections = 0", "max-connections", "is 0", "from 1 to"),
         ("retries = 2", "retries = 2\nmode = \"dnat\"", "retries", "no effect", "full-nat"),
         ("\"reject\"", "\"refuse\"", "no-backend", "refuse", "reject"),

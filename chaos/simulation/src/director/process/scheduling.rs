@@ -22,7 +22,6 @@ use holdfast_state_store::MissVerdict;
 use super::member::others;
 use super::{Effects, Process};
 use crate::director::message::Message;
-use crate::director::queries::DEADLINE_US;
 use crate::plan::Without;
 
 /// A message about session counts or bindings. The number in a request and in its response identifies the request.
@@ -179,7 +178,10 @@ impl Process {
             Some((request, arbiter))
                 if arbiter != self.me && self.without != Some(Without::Arbiter) =>
             {
-                let id = self.exchanges.begin(now_us + DEADLINE_US, Purpose::Claim(worker, query));
+                let id = self.exchanges.begin(
+                    now_us + misses::CLAIM_DEADLINE.as_micros() as u64,
+                    Purpose::Claim(worker, query),
+                );
                 out.messages
                     .push((arbiter, Message::Scheduling(SchedulingMessage::Claim(id, request))));
             }
