@@ -124,3 +124,17 @@ fn forged_segments_do_not_end_connections() {
         }
     }
 }
+
+/// With a PROXY header, the client's data after a recorded FIN would not be forwarded.
+#[test]
+fn fin_far_behind_the_sent_data_is_not_recorded() {
+    let mut lab = Lab::new();
+    let connection = Connection::open(&mut lab, 0, &mut StdRng::seed_from_u64(7));
+    lab.advance_ms(1_000);
+    let (seq, ack) = connection.numbers;
+    let numbers = (seq.wrapping_sub(1 << 28), ack.wrapping_add(1 << 28));
+    process_without_answer(&mut lab, &connection.forged(true, FIN | ACK, numbers, b""));
+    let flags = lab.table.session_of(connection.client, at(VIP, WEB)).flags;
+    assert!(!flags.ending(), "{flags:?}");
+    connection.assert_alive(&mut lab);
+}

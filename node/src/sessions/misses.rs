@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use holdfast_director::core::{MissAnswer, MissKind, MissQuery};
 use holdfast_director::director::WorkerId;
+use holdfast_schema::cluster::{ClusterState, Member, MemberState};
 use holdfast_state_store::MissVerdict;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -83,12 +84,36 @@ impl MissHandler {
             if !matches!(verdict, MissVerdict::Found(_)) {
                 tracing::debug!(key = %query.key, kind = ?query.kind, ?verdict, "not found");
             }
+            let verdict = match node.cluster() {
+                Some(cluster) => verdict_for_syn(&query, verdict, &cluster),
+                None => verdict,
+            };
             let answer = answer(&query, verdict, node.denial_is_authoritative());
             in_progress.lock().remove(&query_id);
             reply(&node, worker, answer);
             node.counters.misses_pending.fetch_sub(1, Ordering::Relaxed);
             drop(permit);
         });
+    }
+}
+
+/// Withholds the denial of a SYN while a serving director is down, so that a hash chooses the backend. That director
+/// may only be cut off. If the SYN's retransmission reaches it, it cannot find the session, and uses the hash too.
+pub fn verdict_for_syn(
+    query: &MissQuery,
+    verdict: MissVerdict,
+    cluster: &ClusterState,
+) -> MissVerdict {
+    let is_missing = |member: &Member| {
+        member.down && matches!(member.state, MemberState::Active | MemberState::Draining)
+    };
+    match (query.kind, &verdict) {
+        (MissKind::Syn(_), MissVerdict::Denied | MissVerdict::NotFound)
+            if cluster.members.values().any(is_missing) =>
+        {
+            MissVerdict::Unknown
+        }
+        _ => verdict,
     }
 }
 
@@ -126,6 +151,31 @@ mod tests {
     use holdfast_schema::flow::{FlowKey, Protocol};
 
     use super::*;
+
+    #[test]
+    fn syn_is_not_denied_while_a_serving_director_is_down() {
+        let mut cluster = crate::announce::desired::tests::cluster();
+        let address = "192.0.2.1:7411".parse().unwrap();
+        let id = holdfast_schema::cluster::DirectorId(9);
+        let member = holdfast_state_store::control::founder(
+            id,
+            "d9".to_owned(),
+            address,
+            [0; 32],
+            Vec::new(),
+        );
+        let key = FlowKey::new(Protocol::Tcp, address, address);
+        for (kind, state, down, expected) in [
+            (MissKind::Syn(1), MemberState::Active, true, MissVerdict::Unknown),
+            (MissKind::Syn(1), MemberState::Active, false, MissVerdict::NotFound),
+            (MissKind::Syn(1), MemberState::Drained, true, MissVerdict::NotFound),
+            (MissKind::Udp, MemberState::Active, true, MissVerdict::NotFound),
+        ] {
+            cluster.members = [(id, Member { state, down, ..member.clone() })].into();
+            let query = MissQuery { id: 7, key, kind, known: None, ack: None };
+            assert_eq!(verdict_for_syn(&query, MissVerdict::NotFound, &cluster), expected);
+        }
+    }
 
     #[test]
     fn non_authoritative_denial_is_accepted_only_for_udp() {

@@ -29,7 +29,7 @@ fn numbers(cell: &str) -> Vec<u64> {
 fn documented_limits_match_the_code() {
     let node = parse_node(NODE, "node.toml").expect("the smallest node file is valid");
     let core = CoreConfig::for_workers(node.max_sessions, 1);
-    let rows: [(&str, Vec<u64>); 15] = [
+    let rows: [(&str, Vec<u64>); 19] = [
         (
             "sessions of a director",
             vec![node.max_sessions.into(), (*limits::MAX_SESSIONS.end()).into()],
@@ -38,8 +38,21 @@ fn documented_limits_match_the_code() {
         ("sessions of one LIP to one backend", vec![u64::from(CLASS_PORTS) * BUCKETS as u64]),
         ("directors", vec![MAX_MEMBERS as u64, MAX_VOTERS as u64]),
         ("listeners", vec![limits::LISTENERS as u64]),
+        (
+            "prefixes in [allow and deny lists](access-lists.md#limits)",
+            vec![limits::LIST_PREFIXES as u64, limits::ALL_LIST_PREFIXES as u64],
+        ),
         ("groups", vec![limits::GROUPS as u64]),
         ("backends", vec![limits::BACKENDS as u64]),
+        ("[discovery](discovery.md) sources", vec![limits::SOURCES as u64]),
+        ("ports of a listener", vec![(*limits::PORT.end()).into(), limits::RANGES as u64]),
+        (
+            "persistence entries",
+            vec![
+                node.max_persistence_entries.into(),
+                (*limits::MAX_PERSISTENCE_ENTRIES.end()).into(),
+            ],
+        ),
         ("VIPs and LIPs together", vec![MAX_ADDRESSES as u64]),
         ("LIP pool", vec![limits::POOL_ADDRESSES, limits::POOL_PREFIXES as u64]),
         (
@@ -48,6 +61,7 @@ fn documented_limits_match_the_code() {
                 core.waiting_packets.into(),
                 core.waiting_packets_per_flow.into(),
                 core.wait_ns / 1_000_000,
+                core.claim_wait_ns / 1_000_000,
             ],
         ),
         (

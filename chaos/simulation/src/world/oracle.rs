@@ -318,7 +318,7 @@ impl World {
             false => None,
         };
         if let (true, None, Some(packet)) = (sent.was_parked, &waited, &sent.packet)
-            && let Some(flow) = self.flow_of(packet)
+            && let Some(flow) = self.flow_by_addresses(packet)
         {
             let backend = self.oracle.parked.answered_in_place(id, flow, packet);
             self.coverage.reach(CoveragePoint::BackendResetInPlace, u64::from(backend));

@@ -26,10 +26,12 @@ pub(super) fn source(packet: &[u8]) -> Option<FlowId> {
 impl World {
     /// The client socket that a packet belongs to, as an integer. `None` for a forged packet.
     pub(super) fn flow_of(&self, packet: &[u8]) -> Option<u64> {
+        self.flow_by_addresses(packet).filter(|_| !self.attackers.is_forged(packet))
+    }
+
+    /// Like `flow_of`, but also for a packet that has the sequence numbers of a forged segment.
+    pub(super) fn flow_by_addresses(&self, packet: &[u8]) -> Option<u64> {
         let (src, dst, _) = frame::tuple(packet)?;
-        if self.attackers.is_forged(packet) {
-            return None;
-        }
         let client =
             |at: &SocketAddrV4| cluster::is_client(*at.ip()) || cluster::is_attacker(*at.ip());
         match (client(&src), client(&dst)) {

@@ -97,7 +97,7 @@ fn wrong_values_are_reported_with_line_cause_and_remedy() {
         ("\"reject\"", "\"refuse\"", "no-backend", "refuse", "reject"),
         ("backup = true\n", "", "kind = \"primary", "2 primary", "`backup = true`"),
         ("primary-backup", "virtual", "address = \"10.0.0.1", "has no port", "add the port"),
-        ("\"1m\"", "\"soon\"", "slow-start", "soon", "hint"),
+        ("\"1m\"", "\"soon\"", "slow-start", "soon", "such as `500ms`"),
         ("path = \"/other\"", "pth = \"/other\"", "health = { pth", "pth", "`path`"),
         ("name = \"default\"", "name = \"web\"", "", "default", "hint"),
     ] {

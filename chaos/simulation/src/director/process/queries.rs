@@ -58,6 +58,7 @@ impl Process {
             let opens = matches!(query.kind, MissKind::Syn(_) | MissKind::Udp);
             let is_ignored = opens && self.without == Some(Without::PlacementQuery);
             let verdict = if is_ignored { MissVerdict::NotFound } else { verdict };
+            let verdict = misses::verdict_for_syn(&query, verdict, &self.cluster);
             let answer = misses::answer(&query, verdict, may_deny);
             out.misses.push(match answer {
                 MissAnswer::Found { .. } if query.kind.is_placement() => Miss::SynFound,
