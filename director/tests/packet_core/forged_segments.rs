@@ -125,16 +125,19 @@ fn forged_segments_do_not_end_connections() {
     }
 }
 
-/// With a PROXY header, the client's data after a recorded FIN would not be forwarded.
+/// The client's next sequence number is 0, which a record also uses for an unknown number.
 #[test]
-fn fin_far_behind_the_sent_data_is_not_recorded() {
-    let mut lab = Lab::new();
-    let connection = Connection::open(&mut lab, 0, &mut StdRng::seed_from_u64(7));
+fn forged_fin_is_recognized_at_sequence_number_zero() {
+    let (mut lab, client, vip) = (Lab::new(), at(CLIENT, 20_000), at(VIP, WEB));
+    let syn = Packet::tcp(client, vip, SYN, u32::MAX, 0);
+    let (local, backend) = verified_endpoints(&lab.sent(&syn.bytes()));
+    lab.sent(&Packet::tcp(backend, local, SYN | ACK, 900, 0).bytes());
+    // The client's ACK has passed through another director.
+    lab.sent(&Packet::tcp(backend, local, ACK, 901, 0).bytes());
+    assert!(lab.table.session_of(client, vip).flags.established());
     lab.advance_ms(1_000);
-    let (seq, ack) = connection.numbers;
-    let numbers = (seq.wrapping_sub(1 << 28), ack.wrapping_add(1 << 28));
-    process_without_answer(&mut lab, &connection.forged(true, FIN | ACK, numbers, b""));
-    let flags = lab.table.session_of(connection.client, at(VIP, WEB)).flags;
+    let forged = Packet::tcp(client, vip, FIN | ACK, 3 << 30, 1 << 29);
+    process_without_answer(&mut lab, &forged);
+    let flags = lab.table.session_of(client, vip).flags;
     assert!(!flags.ending(), "{flags:?}");
-    connection.assert_alive(&mut lab);
 }

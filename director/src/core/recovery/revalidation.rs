@@ -71,8 +71,7 @@ fn is_beyond(distance: u32, number: u32, known: [Option<u32>; 2]) -> bool {
 
 /// Whether a segment most likely belongs to a different connection than the session does. This is the case if one of
 /// its sequence and acknowledgement numbers is beyond `MAX_SEQ_DISTANCE` and the other is beyond `REVERSE_TOLERANCE`.
-/// It is also the case if the sequence number is beyond `MAX_SEQ_DISTANCE` and the acknowledgement went backwards,
-/// or if a FIN lies far behind the data that its sender has already sent.
+/// It is also the case if the sequence number is beyond `MAX_SEQ_DISTANCE` and the acknowledgement went backwards.
 pub(in crate::core) fn contradicts_record(
     session: &Session<'_>,
     side: Side,
@@ -88,10 +87,9 @@ pub(in crate::core) fn contradicts_record(
     let ((far_seq, far_ack), (seq, ack)) = (apart(MAX_SEQ_DISTANCE), apart(REVERSE_TOLERANCE));
     let [_, acked] = known.expected;
     let ack_decreased = acked.is_some_and(|acked| segment.ack.wrapping_sub(acked) > 1 << 31);
-    let is_behind = |next: &u32| next.wrapping_sub(segment.seq) < 1 << 31;
-    let early_fin =
-        segment.flags.has(TcpFlags::FIN) && seq && known.next.iter().flatten().all(is_behind);
-    far_seq && (ack || ack_decreased) || far_ack && seq || early_fin
+    // A next sequence number of 0 looks like an unknown one. The acknowledgement alone then decides.
+    let seq = seq || known.next == [None, None];
+    far_seq && (ack || ack_decreased) || far_ack && seq
 }
 
 /// The maximum distance by which a client's acknowledgement may advance in one step when the backend's sequence numbers
