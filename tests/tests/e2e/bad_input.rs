@@ -168,7 +168,7 @@ fn invalid_configurations_are_refused() -> Result<()> {
     for (key, value, remedy) in [
         ("toa", "true", "client-address"),
         ("proxy-protocol", "\"v2\"", "client-address"),
-        ("scheduler", "\"round-robin\"", "maglev"),
+        ("scheduler", "\"fastest\"", "maglev"),
     ] {
         let text = extended_config(first, None, &listener(&vip, &format!("{key} = {value}")))?;
         expect_refusal(&lab, key, &[key, remedy], || apply(&lab, first, &text))?;
