@@ -51,7 +51,9 @@ async fn finish(
     mut effect: Effect,
 ) -> Result<Effect> {
     wait_for_router(run, targets, true, JOIN_TIMEOUT, &mut effect).await;
-    if configuration(run).await? != *before {
+    // The document also has the director's key level, which depends on its release.
+    let after = configuration(run).await?;
+    if (after.revision, &after.spec) != (before.revision, &before.spec) {
         effect.problems.push("the configuration has changed".to_owned());
     }
     Ok(effect)
