@@ -1,7 +1,7 @@
 //! Translates the configuration of keepalived, IPVS, haproxy or nginx into a cluster file.
 //!
 //! A reader parses its program's syntax into [`statement`]s and fills the shared [`model`]. [`build`] turns the model
-//! into a valid cluster configuration, and [`write`] formats it. Each word of the input records whether a reader has
+//! into a valid cluster configuration, and `write` formats it. Each word of the input records whether a reader has
 //! used it, and every unused word becomes one of the [`notes`], so no setting is dropped silently.
 //!
 //! This module does no I/O, and depends only on `holdfast_schema`, so that the fuzz target can include it.

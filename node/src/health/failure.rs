@@ -57,7 +57,7 @@ pub fn quote(reply: &[u8]) -> String {
     format!("\"{text}\"{}", if rest.is_empty() { "" } else { "..." })
 }
 
-/// Escapes all characters that are not printable, and shortens the text to [`MAX_REASON_CHARS`].
+/// Escapes all characters that are not printable, and shortens the text to `MAX_REASON_CHARS`.
 pub fn printable(text: &str) -> String {
     let mut escaped = text.chars().flat_map(|c| {
         let is_kept = matches!(c, '"' | '\'' | '\\');
