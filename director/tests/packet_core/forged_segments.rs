@@ -7,6 +7,7 @@ use std::net::SocketAddrV4;
 
 use holdfast_director::core::Verdict;
 use holdfast_director::session::{SweepPolicy, Sweeper};
+use holdfast_schema::session::{SessionFlags, SessionSink};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -133,7 +134,9 @@ fn forged_fin_is_recognized_at_sequence_number_zero() {
     let (local, backend) = verified_endpoints(&lab.sent(&syn.bytes()));
     lab.sent(&Packet::tcp(backend, local, SYN | ACK, 900, 0).bytes());
     // The client's ACK has passed through another director.
-    lab.sent(&Packet::tcp(backend, local, ACK, 901, 0).bytes());
+    let mut record = lab.table.session_of(client, vip);
+    record.flags = record.flags.with(SessionFlags::ESTABLISHED);
+    lab.table.created(&record);
     assert!(lab.table.session_of(client, vip).flags.established());
     lab.advance_ms(1_000);
     let forged = Packet::tcp(client, vip, FIN | ACK, 3 << 30, 1 << 29);
