@@ -7,6 +7,7 @@
 //! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread.
 //! With direct server return, the backend's packets go straight to the client and bypass the directors.
 
+use holdfast_schema::config::Scheduler;
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{ForwardingMode, SessionFlags};
 
@@ -428,7 +429,15 @@ impl Core {
             }
             let has_ended =
                 |flags: SessionFlags| if direct { flags.ending() } else { flags.closing() };
-            if flags.established() && has_ended(after) && !has_ended(flags) {
+            let is_counted = || {
+                let listener = ctx.tables.listener_by_id(self.table.session(slot).listener());
+                listener.is_some_and(|l| {
+                    l.has_limits
+                        || l.limits_backends
+                        || l.options.scheduler == Scheduler::LeastConnections
+                })
+            };
+            if flags.established() && has_ended(after) && !has_ended(flags) && is_counted() {
                 // If this director fails, the witnesses would otherwise replicate the session as an open one.
                 self.queue_registration(slot);
             }

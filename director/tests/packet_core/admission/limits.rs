@@ -80,7 +80,7 @@ fn client_fin_makes_room_only_with_direct_server_return() {
 #[test]
 fn closed_session_is_registered_again() {
     for mode in MODES {
-        let mut director = Director::new((mode, Tcp), &[1], |_| {});
+        let mut director = limited((mode, Tcp), OPEN_LIMITS[0]);
         fill(&mut director);
         let registers_end = |director: &mut Director| {
             let slot = director.registered.take();
