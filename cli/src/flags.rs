@@ -254,7 +254,7 @@ impl Unset {
     /// Resets the selected keys that belong to `S`.
     pub fn apply<S: FlagSet>(&self, settings: &mut S::Settings) {
         use holdfast_schema::config::Keys;
-        // Some defaults depend on other keys, which `complete` takes into account if it is told that they were given.
+        // Some defaults depend on other keys, which `complete` takes into account if they count as given.
         let selected: Vec<&str> = self.keys::<S>().map(|key| key.name).collect();
         for key in &selected {
             let mut defaults = settings.clone();

@@ -54,7 +54,7 @@ impl Step {
 pub async fn run(context: &Context, id: &BackendId, timeout_ms: u32) -> Result<(), Failure> {
     let started = Instant::now();
     // Install the signal handlers before changing the configuration. The drain continues even if this command is
-    // interrupted, and the user must be told so.
+    // interrupted, and the command must report that.
     let (mut interrupt, mut terminate) = signals()?;
     let (mut revision, mut step) = (None, None);
     let draining = async {

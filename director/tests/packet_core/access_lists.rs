@@ -84,7 +84,7 @@ fn newly_denied_session_leaves_the_fast_lane() {
         assert!(!lab.table.is_in_fast_lane(&key));
     }
     assert_eq!(lab.process_one(&request).0, DENIED);
-    // ICMP errors are not filtered, whoever sends them.
+    // ICMP errors are not filtered, regardless of their source.
     let too_big = DestUnreachableHeader::FragmentationNeeded { next_hop_mtu: 1_400 };
     let quote = Packet::tcp(vip, client, ACK, 501, 101).ip_bytes();
     lab.sent(&icmp(CLIENT, VIP, Icmpv4Type::DestinationUnreachable(too_big), &quote));

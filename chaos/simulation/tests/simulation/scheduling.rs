@@ -19,7 +19,7 @@ fn assert_passes(points: &[CoveragePoint], plan: impl Fn(u64) -> Plan) {
     points.iter().for_each(|point| assert!(coverage.count(*point) > 0, "no run reaches {point:?}"));
 }
 
-/// Plans split SYNs in one of the modes in which the client cannot tell two backends apart.
+/// Plans split SYNs in one of the modes in which the client cannot distinguish two backends.
 fn split_syns(seed: u64, scheduling: Scheduling) -> Plan {
     let modes = [ForwardingMode::Dnat, ForwardingMode::DsrL2, ForwardingMode::DsrTunnel];
     let forwarding = Forwarding { mode: modes[seed as usize % 3], ..Forwarding::default() };
