@@ -40,7 +40,7 @@ const CERTIFICATE_RENEWAL: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 pub fn from_cluster(cluster: &ClusterState) -> BackendFacts {
     let vip = |spec: &holdfast_schema::config::ListenerSpec| VipFacts {
         address: spec.vip,
-        protocol: spec.protocol,
+        protocol: spec.transport(),
         port: spec.port,
         ports: spec.options.ports.clone(),
         backend_port: spec.options.backend_port,
@@ -207,7 +207,7 @@ mod tests {
             let group = Group { id: GroupId(1), spec: GroupSpec::new("web"), backends };
             cluster.groups.insert("web".to_owned(), group);
             let listener = &mut cluster.listeners.get_mut("web").unwrap().spec;
-            (listener.protocol, listener.port) = (Protocol::Udp, 6_000);
+            (listener.protocol, listener.port) = (Protocol::Udp.into(), 6_000);
             listener.options.ports = NumberSet::new([ports]);
             listener.options.backend_port = backend_port;
             serde_json::to_value(from_cluster(&cluster)).unwrap()

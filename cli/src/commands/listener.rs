@@ -80,7 +80,7 @@ async fn list(context: &Context) -> Result<(), Failure> {
             "PERSISTENCE",
         ]);
         for l in &response.value.spec.listeners {
-            let unknown = match l.protocol {
+            let unknown = match l.transport() {
                 Protocol::Tcp => l.unknown_session.word().to_owned(),
                 Protocol::Udp => l.new_udp.word().to_owned(),
             };

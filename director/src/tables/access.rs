@@ -190,11 +190,11 @@ impl AccessLists {
     /// with several ports, even if it has no list itself.
     fn filtered_ports(&self, listeners: &[&Listener]) -> Vec<FilteredPorts> {
         let single = listeners.iter().map(|l| &l.spec).filter(|spec| spec.options.ports.is_none());
-        let single: BTreeSet<_> = single.map(|spec| (spec.protocol, spec.port)).collect();
+        let single: BTreeSet<_> = single.map(|spec| (spec.transport(), spec.port)).collect();
         let mut all = Vec::new();
         for Listener { id, spec } in listeners {
             let Some(Compiled { list, .. }) = self.lists.get(id) else { continue };
-            let protocol = spec.protocol;
+            let protocol = spec.transport();
             let mut add = |ports| all.push(FilteredPorts { protocol, ports, list: list.clone() });
             let Some(ports) = &spec.options.ports else {
                 add(spec.port..=spec.port);

@@ -104,7 +104,7 @@ pub(crate) fn random_reply(rng: &mut SmallRng) -> FlowKey {
 /// The listener that denies a packet, according to the model.
 pub(crate) fn denied_by(cluster: &ClusterState, key: &FlowKey) -> Option<ListenerId> {
     let receives = |Listener { spec, .. }: &&Listener| {
-        (spec.vip, spec.protocol) == (key.dst.to_ip(), key.protocol)
+        (spec.vip, spec.transport()) == (key.dst.to_ip(), key.protocol)
             && spec.ports().contains(key.dst_port)
     };
     let listener = cluster

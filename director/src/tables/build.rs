@@ -272,7 +272,7 @@ fn listener_entry(
         vip: spec.vip.into(),
         port: spec.port,
         ports: spec.ports(),
-        protocol: spec.protocol,
+        protocol: spec.transport(),
         mode: spec.mode,
         replicate_after: spec.replicate_after,
         idle_timeout_ms: spec.idle_timeout_ms,

@@ -37,7 +37,7 @@ impl DnatSources {
         for spec in listeners.filter(|spec| spec.mode == ForwardingMode::Dnat) {
             let Some(group) = cluster.groups.get(&spec.group) else { continue };
             let ports = spec.backend_ports(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)));
-            let all = group_ports.entry((group.id, spec.protocol)).or_default();
+            let all = group_ports.entry((group.id, spec.transport())).or_default();
             all.extend_from_slice(ports.ranges());
         }
         let mut sources = DnatSources::default();

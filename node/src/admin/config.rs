@@ -318,7 +318,7 @@ mod tests {
         let changes: [(&str, Change); 4] = [
             ("vip", |l| l.vip = "203.0.113.11".parse().unwrap()),
             ("port", |l| l.port = 81),
-            ("protocol", |l| l.protocol = Protocol::Udp),
+            ("protocol", |l| l.protocol = Protocol::Udp.into()),
             ("name", |l| l.name = "www".to_owned()),
         ];
         for (field, change) in changes {

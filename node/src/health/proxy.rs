@@ -58,7 +58,7 @@ impl HeaderPolicy {
 pub fn version_at(listeners: &[&ListenerSpec], port: Option<u16>) -> Option<Version> {
     let without_port = (Ipv4Addr::UNSPECIFIED, 0).into();
     let senders = listeners.iter().filter(|listener| {
-        listener.protocol == Protocol::Tcp
+        listener.transport() == Protocol::Tcp
             && port.is_none_or(|port| listener.backend_ports(without_port).contains(port))
     });
     let versions = senders.map(|listener| match listener.options.client_address {

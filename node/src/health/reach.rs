@@ -40,7 +40,7 @@ pub type SinglePorts = HashSet<(IpAddr, u16)>;
 
 /// Collects the [`SinglePorts`] of a cluster's listeners.
 pub fn single_ports<'l>(listeners: impl Iterator<Item = &'l ListenerSpec>) -> SinglePorts {
-    let single = listeners.filter(|l| l.protocol == Protocol::Tcp && l.options.ports.is_none());
+    let single = listeners.filter(|l| l.transport() == Protocol::Tcp && l.options.ports.is_none());
     single.map(|listener| (listener.vip, listener.port)).collect()
 }
 
@@ -70,7 +70,7 @@ pub fn services(
         let port = candidates.find(|port| !single_ports.contains(&(vip, *port)))?;
         Some(Service { vip, port, must_accept: preferred.or(ports.only()) == Some(port) })
     };
-    let tcp = listeners.iter().filter(|listener| listener.protocol == Protocol::Tcp);
+    let tcp = listeners.iter().filter(|listener| listener.transport() == Protocol::Tcp);
     tcp.filter_map(service).collect()
 }
 

@@ -16,5 +16,6 @@ pub mod format;
 mod layout;
 pub mod persistence;
 pub mod prefix;
+pub mod proxy;
 pub mod session;
 pub mod witness;

@@ -227,7 +227,7 @@ fn note_skipped_checks(
     let checked = spec.groups.iter().filter(|group| group.health.check.kind != CheckType::None);
     let checked: HashSet<_> = checked.map(|group| &group.name).collect();
     for listener in &spec.listeners {
-        if (listener.mode, listener.protocol) == (ForwardingMode::DsrL2, Protocol::Tcp)
+        if (listener.mode, listener.transport()) == (ForwardingMode::DsrL2, Protocol::Tcp)
             && checked.contains(&listener.group)
             && !pool.iter().any(|prefix| prefix.address().is_ipv6() == listener.vip.is_ipv6())
         {

@@ -152,7 +152,7 @@ fn fit_ports(context: &mut Context<'_>, server: &mut Server, listeners: &[&Liste
         }
     }
     // A cluster file must name the port at which a UDP service is checked by TCP.
-    let is_udp = listeners.iter().all(|listener| listener.protocol == Protocol::Udp);
+    let is_udp = listeners.iter().all(|listener| listener.transport() == Protocol::Udp);
     let is_explicit = is_udp && !matches!(check.kind, CheckType::Udp | CheckType::Program);
     check.port = checked_port.filter(|port| *port != server.port || is_explicit);
 }

@@ -92,7 +92,7 @@ fn apply_settings(
     listener: &mut ListenerSpec,
 ) -> Result<(), Error> {
     let origin = &service.origin;
-    let is_tcp = listener.protocol == Protocol::Tcp;
+    let is_tcp = listener.transport() == Protocol::Tcp;
     listener.mode = service.mode;
     if let Some(idle) = if is_tcp { service.tcp_idle_ms } else { service.udp_idle_ms } {
         listener.idle_timeout_ms =

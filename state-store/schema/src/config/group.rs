@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::keys::{BACKEND, DISCOVERY, HEALTH, Kind, Section};
 use super::settings::{section, settings};
 use super::value::keywords;
-use super::{BackendSpec, DiscoverySpec, Fields, HealthSpec, Settings, limits};
+use super::{BackendProtocol, BackendSpec, DiscoverySpec, Fields, HealthSpec, Settings, limits};
 
 /// The keys of a `[[group]]` in a cluster file.
 pub static GROUP: Section = Section {
@@ -38,6 +38,16 @@ settings! {
         "slow-start" slow_start_ms: u32 => Kind::Millis(limits::SLOW_START_MS);
         /// The sources from which further backends are discovered.
         "discovery" discovery: Vec<DiscoverySpec> => Kind::Tables(&DISCOVERY), absent("no discovery");
+    }
+    since 5 {
+        /// The protocol that proxies use with the backends. gRPC needs `http2`.
+        "backend-protocol" backend_protocol: BackendProtocol => Kind::OneOf(BackendProtocol::WORDS);
+        /// Whether proxies use TLS with the backends.
+        "backend-tls" backend_tls: bool => Kind::Bool;
+        /// The name of the stored CA that must have signed the backends' certificates.
+        "backend-ca" backend_ca: Option<String> => Kind::Name, absent("the certificates are not verified");
+        /// The server name that proxies send to the backends, and for which `backend-ca` must have signed.
+        "backend-server-name" backend_server_name: Option<String> => Kind::Text, absent("the backend's address");
     }
     other {
         /// See [`Settings::unknown`].

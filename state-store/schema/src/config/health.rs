@@ -172,7 +172,7 @@ pub fn implied_check_port(
     let candidates = listeners.iter().filter_map(|listener| {
         let ports = listener.backend_ports((Ipv4Addr::UNSPECIFIED, 0).into());
         let lowest = ports.ranges().first()?;
-        Some((listener.protocol != protocol, *lowest.start(), *lowest.end()))
+        Some((listener.transport() != protocol, *lowest.start(), *lowest.end()))
     });
     candidates.min().map(|(_, first, last)| first..=last)
 }

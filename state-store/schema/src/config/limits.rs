@@ -99,3 +99,9 @@ pub const MIN_HEALTHY: RangeInclusive<u32> = 1..=10_000;
 pub const FAILBACK_DELAY_MS: RangeInclusive<u32> = 0..=604_800_000;
 /// The range of `slow-start` (ms).
 pub const SLOW_START_MS: RangeInclusive<u32> = 0..=3_600_000;
+/// The range of `header-timeout`, `connect-timeout` and `response-timeout` (ms).
+pub const HTTP_TIMEOUT_MS: RangeInclusive<u32> = 100..=86_400_000;
+/// The range of the status of a fixed response.
+pub const RESPONSE_STATUS: RangeInclusive<u32> = 200..=599;
+/// The range of `access-log-days`.
+pub const LOG_DAYS: RangeInclusive<u32> = 1..=3_650;

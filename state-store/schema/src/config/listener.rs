@@ -10,7 +10,10 @@ use serde::{Deserialize, Serialize};
 use super::keys::{Kind, Only, Section, Unsupported};
 use super::settings::{section, settings};
 use super::value::keywords;
-use super::{Fields, NumberSet, Setting, Settings, Value, ValueError, limits};
+use super::{
+    Fields, HttpOptions, NumberSet, PROXIED_IDLE_TIMEOUT_MS, Setting, Settings, Value, ValueError,
+    limits,
+};
 use crate::flow::Protocol;
 use crate::prefix::PrefixList;
 use crate::session::{ForwardingMode, default_idle_timeout_ms};
@@ -26,7 +29,7 @@ const TCP: Only = Only::Is("protocol", &["tcp"]);
 pub static LISTENER: Section = Section {
     title: "[[listener]]",
     intro: "The VIP, ports and protocol that clients connect to, and how their traffic is handled.",
-    parts: &[ListenerSpec::KEYS, ListenerOptions::KEYS],
+    parts: &[ListenerSpec::KEYS, ListenerOptions::KEYS, HttpOptions::KEYS],
     unsupported: &[
         Unsupported { name: "toa", hint: CLIENT_ADDRESS_HINT },
         Unsupported { name: "uoa", hint: CLIENT_ADDRESS_HINT },
@@ -44,8 +47,9 @@ settings! {
         "vip" vip: IpAddr = Ipv4Addr::UNSPECIFIED.into() => Kind::Address, required();
         /// The port that clients connect to. For several ports, set `ports` instead.
         "port" port: u16 = 0 => Kind::Integer(limits::PORT), required(), only(&[Only::Without("ports")]);
-        /// The transport protocol.
-        "protocol" protocol: Protocol = Protocol::Tcp => Kind::OneOf(Protocol::WORDS);
+        /// The protocol. Directors forward `tcp` and `udp` to the backends, and the others to the proxies. With `https`
+        /// a proxy terminates TLS; with `tls` it only reads the server name. See docs/http.md.
+        "protocol" protocol: ListenerProtocol = ListenerProtocol::Tcp => Kind::OneOf(ListenerProtocol::WORDS);
         /// The server group whose backends receive the sessions.
         "group" group: String = DEFAULT_GROUP.to_owned() => Kind::Name;
         /// How packets reach the backends. `full-nat`: the source is rewritten to a LIP and the destination to the
@@ -163,6 +167,11 @@ settings! {
         /// out. `reject`: the client receives a TCP reset or an ICMP port unreachable error.
         "no-backend" no_backend: NoBackend => Kind::OneOf(NoBackend::WORDS);
     }
+    nested {
+        /// The keys that proxies apply.
+        #[serde(flatten)]
+        http: HttpOptions
+    }
 }
 
 impl Settings for ListenerSpec {
@@ -170,9 +179,10 @@ impl Settings for ListenerSpec {
 
     fn complete(&mut self, given: &dyn Fn(&str) -> bool) {
         if given("protocol") && !given("idle-timeout") {
-            self.idle_timeout_ms = default_idle_timeout_ms(self.protocol);
+            self.idle_timeout_ms = self.protocol.default_idle_timeout_ms();
         }
-        if given("protocol") && !given("unknown-session") && self.protocol == Protocol::Udp {
+        if given("protocol") && !given("unknown-session") && self.protocol == ListenerProtocol::Udp
+        {
             self.unknown_session = UnknownSession::Drop;
         }
         if given("port") && !given("ports") {
@@ -189,7 +199,7 @@ impl Settings for ListenerSpec {
         let (message, hint) = match key {
             "unknown-session"
                 if (self.protocol, self.unknown_session)
-                    == (Protocol::Udp, UnknownSession::Reset) =>
+                    == (ListenerProtocol::Udp, UnknownSession::Reset) =>
             {
                 ("cannot be \"reset\" with protocol = \"udp\"", "UDP has no resets; omit it")
             }
@@ -216,13 +226,21 @@ impl ListenerSpec {
         name: impl Into<String>,
         vip: IpAddr,
         port: u16,
-        protocol: Protocol,
+        protocol: impl Into<ListenerProtocol>,
         group: impl Into<String>,
     ) -> ListenerSpec {
-        let (name, group) = (name.into(), group.into());
+        let (name, protocol, group) = (name.into(), protocol.into(), group.into());
         let mut listener = ListenerSpec { name, vip, port, protocol, group, ..Default::default() };
         listener.complete(&|key| key == "protocol");
         listener
+    }
+
+    /// The transport protocol.
+    pub fn transport(&self) -> Protocol {
+        match self.protocol {
+            ListenerProtocol::Udp => Protocol::Udp,
+            _ => Protocol::Tcp,
+        }
     }
 
     /// The ports that clients connect to.
@@ -245,9 +263,9 @@ impl ListenerSpec {
     }
 
     /// Whether `new` is a changed version of this listener, which keeps its ID and its sessions. That requires the same
-    /// name, VIP and protocol, and at least one common port.
+    /// name, VIP and transport protocol, and at least one common port.
     pub fn continues_as(&self, new: &ListenerSpec) -> bool {
-        (&self.name, self.vip, self.protocol) == (&new.name, new.vip, new.protocol)
+        (&self.name, self.vip, self.transport()) == (&new.name, new.vip, new.transport())
             && (self.port == new.port || self.ports().first_common(&new.ports()).is_some())
     }
 
@@ -274,6 +292,62 @@ impl ListenerSpec {
     }
 }
 
+/// The protocols of a listener. The first two variants have the same encoding as those of [`Protocol`].
+#[derive(
+    Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Encode, Decode, Serialize, Deserialize,
+)]
+#[serde(rename_all = "kebab-case")]
+pub enum ListenerProtocol {
+    /// Directors forward TCP connections to the backends.
+    Tcp,
+    /// Directors forward UDP flows to the backends.
+    Udp,
+    /// Proxies forward HTTP requests.
+    Http,
+    /// Proxies terminate TLS and forward HTTP requests.
+    Https,
+    /// Proxies forward TLS connections by their server name, without decrypting them.
+    Tls,
+}
+
+impl ListenerProtocol {
+    /// Whether proxies serve the listener.
+    pub fn is_proxied(self) -> bool {
+        !matches!(self, ListenerProtocol::Tcp | ListenerProtocol::Udp)
+    }
+
+    /// The default of `idle-timeout`.
+    pub fn default_idle_timeout_ms(self) -> u32 {
+        match self {
+            ListenerProtocol::Tcp => default_idle_timeout_ms(Protocol::Tcp),
+            ListenerProtocol::Udp => default_idle_timeout_ms(Protocol::Udp),
+            _ => PROXIED_IDLE_TIMEOUT_MS,
+        }
+    }
+}
+
+impl From<Protocol> for ListenerProtocol {
+    fn from(protocol: Protocol) -> ListenerProtocol {
+        match protocol {
+            Protocol::Tcp => ListenerProtocol::Tcp,
+            Protocol::Udp => ListenerProtocol::Udp,
+        }
+    }
+}
+
+impl std::fmt::Display for ListenerProtocol {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.pad(self.word())
+    }
+}
+
+keywords!(ListenerProtocol {
+    Tcp = "tcp",
+    Udp = "udp",
+    Http = "http" since 5,
+    Https = "https" since 5,
+    Tls = "tls" since 5,
+});
 keywords!(Protocol { Tcp = "tcp", Udp = "udp", });
 keywords!(ForwardingMode { FullNat = "full-nat", Dnat = "dnat", DsrL2 = "dsr-l2", DsrTunnel = "dsr-tunnel", });
 

@@ -17,6 +17,7 @@ mod forwarding;
 mod group;
 mod health;
 mod health_rules;
+mod http;
 pub mod keys;
 pub mod limits;
 mod list_warnings;
@@ -44,9 +45,13 @@ pub use error::{ConfigError, ConfigErrors};
 pub use forwarding::{groups_of, is_unicast};
 pub use group::{GroupKind, GroupSpec};
 pub use health::{CheckProxyHeader, CheckType, HealthCheck, HealthSpec, implied_check_port};
+pub use http::{
+    AccessLog, BackendProtocol, CookieMode, HttpOptions, LogFormat, PROXIED_IDLE_TIMEOUT_MS,
+    RuleSpec, SplitSpec,
+};
 pub use listener::{
-    ClientAddress, DEFAULT_GROUP, ListenerOptions, ListenerSpec, NewUdp, NoBackend, ReplicateAfter,
-    Scheduler, Tunnel, UnknownSession,
+    ClientAddress, DEFAULT_GROUP, ListenerOptions, ListenerProtocol, ListenerSpec, NewUdp,
+    NoBackend, ReplicateAfter, Scheduler, Tunnel, UnknownSession,
 };
 pub use node::{AnnounceSpec, DEFAULT_ADMIN_SOCKET, NodeSpec, XdpMode};
 pub use node_file::parse_node;

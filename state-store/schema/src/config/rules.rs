@@ -118,7 +118,7 @@ impl Validator<'_> {
             }
             let all = ports.ranges().iter();
             ranges.extend(all.map(|range| {
-                (listener.vip, listener.protocol, *range.start(), *range.end(), index)
+                (listener.vip, listener.transport(), *range.start(), *range.end(), index)
             }));
         }
         ranges.sort_unstable();

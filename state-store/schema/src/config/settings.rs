@@ -177,7 +177,7 @@ macro_rules! settings {
         }
 
         impl $name {
-            const KEYS: &[$crate::config::keys::Key] = &[
+            pub(super) const KEYS: &[$crate::config::keys::Key] = &[
                 $($crate::config::keys::Key::new($key, $kind, concat!($($doc),+))
                     .field(stringify!($field))$(.$with($($arg)?))*,)*
                 $($($crate::config::keys::Key::new($new_key, $new_kind, concat!($($new_doc),+))

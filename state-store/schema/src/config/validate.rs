@@ -162,7 +162,7 @@ fn only_udp(spec: &ClusterSpec) -> HashMap<&str, bool> {
     let mut groups = HashMap::new();
     for listener in &spec.listeners {
         *groups.entry(listener.group.as_str()).or_insert(true) &=
-            listener.protocol == Protocol::Udp;
+            listener.transport() == Protocol::Udp;
     }
     groups
 }

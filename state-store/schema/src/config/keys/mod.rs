@@ -17,13 +17,14 @@ pub use super::backend::BACKEND;
 pub use super::discovery::DISCOVERY;
 pub use super::group::GROUP;
 pub use super::health::HEALTH;
+pub use super::http::{RULE, SPLIT};
 pub use super::listener::LISTENER;
 
 /// The *key level* of this release. Every key and keyword names the level that introduced it, and every director
 /// reports its level to the others. A release that adds a key raises this number.
 ///
 /// Levels 1 to 4 equal the formats that introduced their keys. Later levels need no new format.
-pub const KEY_LEVEL: u16 = 4;
+pub const KEY_LEVEL: u16 = 5;
 
 /// The key level of the releases that report no level.
 pub const UNREPORTED_KEY_LEVEL: u16 = 3;

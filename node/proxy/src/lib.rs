@@ -1,0 +1,1 @@
+//! The proxy that serves HTTP, HTTPS and TLS listeners behind the directors.
