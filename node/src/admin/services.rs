@@ -69,7 +69,7 @@ pub fn listeners(
             name: listener.name.clone(),
             front: (listener.vip, listener.port).into(),
             ports: listener.options.ports.clone(),
-            protocol: listener.protocol,
+            protocol: listener.transport(),
             group: listener.group.clone(),
             backends: if served_by_backups { tally.backups } else { tally.primaries },
             served_by_backups,

@@ -312,7 +312,7 @@ impl Validator<'_> {
             let subject = format!("the port of listener \"{name}\"");
             self.number(location("port"), subject, u32::from(*port), &limits::PORT);
             if listener.options.ports.is_none()
-                && let Some(other) = endpoints.insert((*vip, *port, *protocol), name)
+                && let Some(other) = endpoints.insert((*vip, *port, listener.transport()), name)
             {
                 let endpoint = SocketAddr::new(*vip, *port);
                 let message =
