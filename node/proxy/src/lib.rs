@@ -1,1 +1,7 @@
 //! The proxy that serves HTTP, HTTPS and TLS listeners behind the directors.
+//!
+//! A [`Server`] turns a listening socket and a [`holdfast_schema::proxy::ProxyConfig`] into served connections.
+
+mod server;
+
+pub use server::{Limits, Load, Options, Server};

@@ -1,0 +1,1 @@
+//! Tests the proxy with clients and backends on the loopback interface.
