@@ -127,7 +127,7 @@ pub(crate) fn denied_by(cluster: &ClusterState, key: &FlowKey) -> Option<Listene
 pub(crate) fn is_dnat_reply(cluster: &ClusterState, key: &FlowKey) -> bool {
     let listeners = cluster.listeners.values().map(|listener| &listener.spec);
     let mut listeners =
-        listeners.filter(|l| (l.mode, l.protocol) == (ForwardingMode::Dnat, key.protocol));
+        listeners.filter(|l| (l.mode, l.transport()) == (ForwardingMode::Dnat, key.protocol));
     listeners.any(|listener| {
         let mut backends =
             cluster.groups[&listener.group].backends.values().map(|b| b.spec.address);

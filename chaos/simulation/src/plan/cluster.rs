@@ -47,11 +47,11 @@ pub fn spec(plan: &Plan, draining: &[u32]) -> ClusterSpec {
     let prefix = |family, bits: u8| {
         persistence.filter(|_| plan.forwarding.clients == family).map(|p| bits - p.host_bits)
     };
-    let listener = |name: &str, at: SocketAddr, protocol, idle_timeout_ms| ListenerSpec {
+    let listener = |name: &str, at: SocketAddr, protocol: Protocol, idle_timeout_ms| ListenerSpec {
         name: name.to_owned(),
         vip: at.ip(),
         port: at.port(),
-        protocol,
+        protocol: protocol.into(),
         mode: plan.forwarding.mode,
         group: "backends".to_owned(),
         replicate_after: ReplicateAfter::Millis(plan.replicate_after_ms),

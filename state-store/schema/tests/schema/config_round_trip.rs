@@ -99,7 +99,7 @@ prop_compose! {
                 name: format!("l{l}.x_y-z"),
                 vip: IpAddr::V4(Ipv4Addr::new(203, 0, l as u8, host)),
                 port,
-                protocol: if udp { Protocol::Udp } else { Protocol::Tcp },
+                protocol: (if udp { Protocol::Udp } else { Protocol::Tcp }).into(),
                 mode: if host % 3 == 1 { ForwardingMode::Dnat } else { ForwardingMode::FullNat },
                 group: format!("g{}", group % groups.len()),
                 replicate_after: after.map_or(ReplicateAfter::Never, ReplicateAfter::Millis),

@@ -78,7 +78,7 @@ fn configuration(rng: &mut SplitMix64) -> ClusterSpec {
             9 => front.vip = rng.pick(&vips).parse().unwrap(),
             10 => front.vip = rng.pick(&odd_vips).parse().unwrap(),
             11 => front.port = rng.pick(&[0, 80, 81, 443]),
-            12 => front.protocol = rng.pick(&[Protocol::Tcp, Protocol::Udp]),
+            12 => front.protocol = rng.pick(&[Protocol::Tcp, Protocol::Udp]).into(),
             13 => front.mode = rng.pick(&MODES),
             14 => front.group = rng.pick(&names).into(),
             15 => front.replicate_after = ReplicateAfter::Millis(rng.pick(&millis)),

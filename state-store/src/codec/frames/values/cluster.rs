@@ -44,7 +44,7 @@ impl Samples {
             name: format!("l{n}"),
             vip: socket(n as u8).ip(),
             port: 80 + n as u16,
-            protocol: nth_wrapping(&protocols, n),
+            protocol: nth_wrapping(&protocols, n).into(),
             mode: nth_wrapping(&modes, n),
             group: format!("g{n}"),
             replicate_after: nth_wrapping(&replicate, n),
