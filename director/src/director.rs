@@ -274,10 +274,17 @@ impl Director {
     /// Waits until a worker queues a query, for at most `timeout`. Returns at once if a query was queued since the
     /// previous call. Must always be called from the same thread.
     ///
-    /// A young session does not wake the caller, so the caller must poll for young sessions often. If a worker's ring
-    /// of young sessions overflows, a counter records each session that did not fit.
+    /// A young session wakes the caller only if the caller is [dormant](Director::set_dormant), so the caller must
+    /// otherwise poll often. If a worker's ring of young sessions overflows, a counter records each session that did not
+    /// fit.
     pub fn wait_for_queries(&self, timeout: Duration) {
         self.consumer.wait(timeout);
+    }
+
+    /// Sets whether young sessions wake the caller of [`Director::wait_for_queries`]. After enabling this, poll once
+    /// more before a long wait, because a worker may just have queued a session.
+    pub fn set_dormant(&self, dormant: bool) {
+        self.consumer.set_dormant(dormant);
     }
 
     /// Takes up to `max` queries from the workers, and returns whether there may be more. If a query did not fit in a

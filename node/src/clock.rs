@@ -1,7 +1,7 @@
 //! Reads the system's clocks. Modules that do I/O call these functions and pass the time to the decision logic, which
 //! never reads a clock itself.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nix::time::{ClockId, clock_gettime};
 
@@ -24,4 +24,15 @@ pub fn mono_ms() -> u64 {
 /// and ports.
 pub fn unix_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64)
+}
+
+/// Sleeps until the monotonic clock reaches the next multiple of `period`. Tasks that poll in this way wake together,
+/// which matters because a wake-up costs more processor time than an idle poll.
+pub fn next_tick(period: Duration) -> tokio::time::Sleep {
+    tokio::time::sleep(until_next_tick(period))
+}
+
+/// The time until the monotonic clock reaches the next multiple of `period`.
+pub fn until_next_tick(period: Duration) -> Duration {
+    period - Duration::from_nanos(mono_ns() % period.as_nanos().max(1) as u64)
 }

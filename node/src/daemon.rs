@@ -213,7 +213,7 @@ async fn start_services(
     tokio::spawn(async move {
         loop {
             runtime_heartbeat.store(mono_ns(), Ordering::Relaxed);
-            tokio::time::sleep(Duration::from_millis(100)).await;
+            crate::clock::next_tick(Duration::from_millis(100)).await;
         }
     });
     let socket = &node.spec.admin_socket;

@@ -106,6 +106,11 @@ impl Forwarder {
         self.director.wait_for_queries(timeout);
     }
 
+    /// Sets whether a new session also ends [`Forwarder::wait_for_queries`].
+    pub fn set_dormant(&self, dormant: bool) {
+        self.director.set_dormant(dormant);
+    }
+
     /// Takes up to `limit` of the workers' queries. Returns whether more may be queued.
     pub fn take_queries(&self, limit: usize, take: impl FnMut(WorkerId, MissQuery)) -> bool {
         self.director.take_queries(limit, take)

@@ -19,7 +19,7 @@ pub const REPORT_INTERVAL: Duration = Duration::from_millis(50);
 pub async fn run(node: Arc<Node>) {
     let Some(forwarder) = node.forwarder.get() else { return };
     loop {
-        tokio::time::sleep(REPORT_INTERVAL).await;
+        crate::clock::next_tick(REPORT_INTERVAL).await;
         let report =
             node.load.lock().report(forwarder.sessions().load(), &forwarder.tables(), mono_ms());
         if let Some(report) = report {

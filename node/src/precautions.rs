@@ -89,7 +89,7 @@ pub async fn run(node: Arc<Node>) {
                 confined = confine;
             }
         }
-        tokio::time::sleep(TICK).await;
+        crate::clock::next_tick(TICK).await;
     }
 }
 

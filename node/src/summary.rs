@@ -50,7 +50,7 @@ pub async fn run(node: Arc<Node>) {
     let mut last = Summary::default();
     let mut ticks = 0u32;
     loop {
-        tokio::time::sleep(TICK).await;
+        crate::clock::next_tick(TICK).await;
         let current = build(&node);
         ticks += 1;
         if current != last || ticks * TICK >= REPEAT_INTERVAL {

@@ -51,19 +51,27 @@ pub(crate) struct Outgoing {
 
 /// The thread that consumes the workers' outgoing rings.
 #[derive(Debug, Default)]
-pub(crate) struct RingConsumer(OnceLock<Thread>);
+pub(crate) struct RingConsumer {
+    thread: OnceLock<Thread>,
+    /// Whether the thread polls so rarely that a young session must wake it.
+    dormant: AtomicBool,
+}
 
 impl RingConsumer {
     /// Waits until a query is queued, for at most `timeout`. Returns at once if a query was queued since the previous
     /// call. Only one thread may call this function. The first call registers that thread for wake-ups.
     pub(crate) fn wait(&self, timeout: Duration) {
-        self.0.get_or_init(std::thread::current);
+        self.thread.get_or_init(std::thread::current);
         std::thread::park_timeout(timeout);
+    }
+
+    pub(crate) fn set_dormant(&self, dormant: bool) {
+        self.dormant.store(dormant, Ordering::Relaxed);
     }
 
     /// Wakes the thread. This makes a system call only if the thread is waiting.
     fn wake(&self) {
-        if let Some(thread) = self.0.get() {
+        if let Some(thread) = self.thread.get() {
             thread.unpark();
         }
     }
@@ -225,7 +233,7 @@ impl PacketCore for Forwarder {
         });
         if self.core.parked() > 0 {
             self.core.take_queries(now_ns, &mut self.queries);
-            // Queries wake the consumer, because packets are waiting for the answers. Young sessions do not wake it.
+            // Queries always wake the consumer, because packets are waiting for the answers.
             if !self.queries.is_empty() {
                 for query in self.queries.drain(..) {
                     if self.outgoing.queries.push(query).is_err() {
@@ -235,8 +243,14 @@ impl PacketCore for Forwarder {
                 self.outgoing.consumer.wake();
             }
         }
-        let young = &mut self.outgoing.young;
-        self.core.take_young(|slot| young.push(slot).is_ok());
+        let (young, mut any_young) = (&mut self.outgoing.young, false);
+        self.core.take_young(|slot| {
+            any_young = true;
+            young.push(slot).is_ok()
+        });
+        if any_young && self.outgoing.consumer.dormant.load(Ordering::Relaxed) {
+            self.outgoing.consumer.wake();
+        }
         self.core.set_query_udp(self.shared.query_udp.load(Ordering::Relaxed));
         if now_ns.saturating_sub(self.clock_read_ns) >= CLOCK_INTERVAL_NS {
             self.clock_read_ns = now_ns;

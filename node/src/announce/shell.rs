@@ -121,7 +121,7 @@ impl Announcer {
     pub async fn run(mut self) {
         while !self.node.withdrawing.load(Ordering::Relaxed) {
             let busy = self.step().await;
-            tokio::time::sleep(if busy { BUSY_INTERVAL } else { IDLE_INTERVAL }).await;
+            crate::clock::next_tick(if busy { BUSY_INTERVAL } else { IDLE_INTERVAL }).await;
         }
         if !self.sole_director.routes_kept() {
             self.apply_routes(DesiredLevels::default(), &BTreeSet::new()).await;

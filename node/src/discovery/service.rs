@@ -40,7 +40,7 @@ struct Leader {
 pub async fn run(node: Arc<Node>) {
     let mut leader: Option<Leader> = None;
     loop {
-        tokio::time::sleep(TICK).await;
+        crate::clock::next_tick(TICK).await;
         let cluster = node
             .cluster()
             .filter(|cluster| cluster.spec.groups.iter().any(|g| !g.discovery.is_empty()));

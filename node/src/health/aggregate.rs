@@ -6,6 +6,7 @@
 //! unhealthy for a while, even if the reports say that it has recovered.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use holdfast_schema::availability::Transitions;
 use holdfast_schema::cluster::{BackendId, DirectorId};
@@ -47,7 +48,7 @@ pub struct HealthReport {
 }
 
 struct ReceivedReport {
-    report: HealthReport,
+    report: Arc<HealthReport>,
     at_ms: u64,
 }
 
@@ -69,15 +70,19 @@ pub struct Aggregator {
 
 impl Aggregator {
     /// Records a director's report.
-    pub fn report(&mut self, from: DirectorId, report: HealthReport, now_ms: u64) {
+    pub fn report(&mut self, from: DirectorId, report: Arc<HealthReport>, now_ms: u64) {
         self.due |= self.reports.get(&from).is_none_or(|r| r.report != report);
         self.reports.insert(from, ReceivedReport { report, at_ms: now_ms });
     }
 
-    /// Whether there are changes that [`Aggregator::next`] has not processed. The result ignores changes to the sets of
-    /// members and backends, and the expiry of reports, so the caller must also call `next` periodically.
-    pub fn due(&self) -> bool {
-        self.due
+    /// Records that the set of members or of backends may have changed.
+    pub fn invalidate(&mut self) {
+        self.due = true;
+    }
+
+    /// Whether there are changes that [`Aggregator::next`] has not processed.
+    pub fn due(&self, now_ms: u64) -> bool {
+        self.due || self.reports.values().any(|r| now_ms >= r.at_ms + REPORT_LIFETIME_MS)
     }
 
     /// Returns the next version, if anything has changed and the minimum interval has passed.
@@ -188,7 +193,7 @@ mod tests {
 
         fn report(&mut self, director: u32, healthy: bool) -> &mut Self {
             let report = HealthReport { healthy: [(B, healthy)].into() };
-            self.aggregator.report(DirectorId(director), report, self.now_ms);
+            self.aggregator.report(DirectorId(director), Arc::new(report), self.now_ms);
             self
         }
 
@@ -205,9 +210,25 @@ mod tests {
             changed
         }
 
+        fn due(&self) -> bool {
+            self.aggregator.due(self.now_ms)
+        }
+
         fn health(&self) -> Option<bool> {
             self.version.healthy.get(&B).copied()
         }
+    }
+
+    #[test]
+    fn expired_report_makes_aggregation_due() {
+        let mut cluster = Cluster::with_directors(2);
+        cluster.report(1, true).report(2, false).next(5);
+        cluster.now_ms += REPORT_LIFETIME_MS / 2;
+        assert!(!cluster.report(2, false).due());
+        cluster.now_ms += REPORT_LIFETIME_MS / 2;
+        assert!(cluster.due());
+        cluster.next(5);
+        assert_eq!((cluster.health(), cluster.due()), (Some(false), false));
     }
 
     #[test]
@@ -262,23 +283,20 @@ mod tests {
     #[test]
     fn aggregation_is_due_after_changed_report_and_during_hold_down() {
         let mut cluster = Cluster::with_directors(1);
-        assert!(!cluster.aggregator.due());
+        assert!(!cluster.due());
         cluster.report(1, true);
-        assert!(cluster.aggregator.due());
+        assert!(cluster.due());
         cluster.next(1);
-        assert!(
-            !cluster.report(1, true).aggregator.due(),
-            "an unchanged report needs no aggregation"
-        );
+        assert!(!cluster.report(1, true).due(), "an unchanged report needs no aggregation");
         for healthy in [false, true, false, true] {
             cluster.report(1, healthy).next(1);
         }
         assert_eq!(cluster.health(), Some(false), "the flapping backend is held unhealthy");
-        assert!(cluster.aggregator.due());
+        assert!(cluster.due());
         while cluster.health() == Some(false) {
-            assert!(cluster.aggregator.due(), "aggregation must stay due until the hold ends");
+            assert!(cluster.due(), "aggregation must stay due until the hold ends");
             cluster.next(1);
         }
-        assert!(!cluster.aggregator.due());
+        assert!(!cluster.due());
     }
 }

@@ -18,6 +18,7 @@ pub mod pace;
 pub mod program;
 pub mod proxy;
 pub mod reach;
+mod repeats;
 pub mod response;
 pub mod runner;
 pub mod service;

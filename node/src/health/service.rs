@@ -15,9 +15,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::aggregate::{Aggregator, HealthReport, HealthVersion};
+use super::repeats::{LastReceived, LastSent};
 use super::runner::Runner;
 use super::timers::Timers;
-use crate::clock::mono_ms;
+use crate::clock::{mono_ms, next_tick};
 use crate::node::Node;
 use crate::os;
 use crate::peers::Message;
@@ -41,6 +42,8 @@ pub struct Health {
     pub runner: Arc<Runner>,
     aggregator: Mutex<Aggregator>,
     version: watch::Sender<Arc<HealthVersion>>,
+    last_reports: Mutex<LastReceived<HealthReport>>,
+    last_versions: Mutex<LastReceived<HealthVersion>>,
     unserved: Mutex<BTreeMap<IpAddr, u64>>,
     served: Mutex<Option<ServedVips>>,
 }
@@ -61,22 +64,44 @@ impl Health {
             runner: Runner::new(os::file_limit() / 2),
             aggregator: Mutex::default(),
             version: watch::Sender::new(Arc::default()),
+            last_reports: Mutex::default(),
+            last_versions: Mutex::default(),
             unserved: Mutex::default(),
             served: Mutex::default(),
         }
     }
 
-    /// Records another director's report.
-    pub fn record_report(&self, from: DirectorId, report: HealthReport) {
+    /// Handles a director's message without parsing it, if it repeats that director's last report or version. Returns
+    /// whether it does.
+    pub fn receive_repeat(&self, from: DirectorId, message: &[u8]) -> bool {
+        let report = self.last_reports.lock().repeated(from, message);
+        // A repeated version has already been applied.
+        report.map(|report| self.record_report(from, report)).is_some()
+            || self.last_versions.lock().repeated(from, message).is_some()
+    }
+
+    /// Records another director's report, which was parsed from `message`.
+    pub fn receive_report(&self, from: DirectorId, message: Vec<u8>, report: HealthReport) {
+        let report = self.last_reports.lock().record(from, message, report);
+        self.record_report(from, report);
+    }
+
+    /// Applies the leader's version, which was parsed from `message`.
+    pub fn receive_version(&self, from: DirectorId, message: Vec<u8>, version: HealthVersion) {
+        let version = self.last_versions.lock().record(from, message, version);
+        self.apply(version);
+    }
+
+    fn record_report(&self, from: DirectorId, report: Arc<HealthReport>) {
         self.aggregator.lock().report(from, report, mono_ms());
     }
 
-    /// Applies a version from the leader if it is newer than the current version.
-    pub fn apply(&self, version: HealthVersion) {
+    /// Applies a version if it is newer than the current version.
+    fn apply(&self, version: Arc<HealthVersion>) {
         self.version.send_if_modified(|current| {
             let newer = version.version > current.version;
             if newer {
-                *current = Arc::new(version);
+                *current = version;
             }
             newer
         });
@@ -118,10 +143,12 @@ impl Health {
         {
             return known.vips.clone();
         }
-        let local = self.runner.report().healthy;
+        let local = self.runner.report();
         let up = |group: &str| {
             let group = cluster.groups.get(group);
-            group.is_some_and(|g| g.backends.values().any(|b| local.get(&b.id) == Some(&true)))
+            group.is_some_and(|g| {
+                g.backends.values().any(|b| local.healthy.get(&b.id) == Some(&true))
+            })
         };
         let listeners = cluster.listeners.values();
         let vips: BTreeSet<IpAddr> =
@@ -164,11 +191,16 @@ pub async fn run(node: Arc<Node>) {
     let mut next_repeat = Instant::now();
     let mut configured: Option<Arc<ClusterState>> = None;
     let mut timers = Timers::default();
+    let (mut sent_report, mut sent_version) = (LastSent::default(), LastSent::default());
+    let mut send_version = |version: &Arc<HealthVersion>| {
+        let message = |version: &HealthVersion| encode(&Message::HealthVersion(version.clone()));
+        node.store.broadcast(sent_version.encoded(version, message));
+    };
     loop {
         let changed = tokio::select! {
             () = health.runner.changed.notified() => true,
             _ = cluster.changed() => false,
-            () = tokio::time::sleep(TICK) => false,
+            () = next_tick(TICK) => false,
         };
         if changed {
             tokio::time::sleep(BATCH_DELAY).await;
@@ -177,6 +209,9 @@ pub async fn run(node: Arc<Node>) {
         let cluster_changed = configured.as_ref().is_none_or(|c| !Arc::ptr_eq(c, &state));
         if cluster_changed {
             health.runner.configure(&state);
+            health.aggregator.lock().invalidate();
+            health.last_reports.lock().retain(|id| state.members.contains_key(&id));
+            health.last_versions.lock().retain(|id| state.members.contains_key(&id));
             configured = Some(state.clone());
         }
         let Some(me) = node.me() else { continue };
@@ -187,7 +222,8 @@ pub async fn run(node: Arc<Node>) {
         if changed || repeat {
             let report = health.runner.report();
             health.record_report(me, report.clone());
-            broadcast(&node, &Message::HealthReport(report));
+            let message = |report: &HealthReport| encode(&Message::HealthReport(report.clone()));
+            node.store.broadcast(sent_report.encoded(&report, message));
         }
         if let Some(term) = node.control_term() {
             let current = health.current();
@@ -196,9 +232,11 @@ pub async fn run(node: Arc<Node>) {
                 timers = Timers::default();
             }
             // With thousands of backends, aggregation takes milliseconds, so skip it unless needed.
-            let aggregates =
-                cluster_changed || repeat || new_leader || health.aggregator.lock().due();
+            let aggregates = new_leader || health.aggregator.lock().due(mono_ms());
             if !aggregates && !timers.is_running() {
+                if repeat {
+                    send_version(&current);
+                }
                 continue;
             }
             let aggregate = || {
@@ -220,12 +258,12 @@ pub async fn run(node: Arc<Node>) {
                     ..(*current).clone()
                 });
             }
-            if let Some(next) = next.map(|next| HealthVersion { transitions, ..next }) {
+            if let Some(next) = next.map(|next| Arc::new(HealthVersion { transitions, ..next })) {
                 tracing::info!(version = next.version, "new health version");
                 health.apply(next.clone());
-                broadcast(&node, &Message::HealthVersion(next));
+                send_version(&next);
             } else if repeat {
-                broadcast(&node, &Message::HealthVersion((*current).clone()));
+                send_version(&current);
             }
         }
     }
@@ -233,8 +271,12 @@ pub async fn run(node: Arc<Node>) {
 
 /// Broadcasts a message to all live directors.
 pub fn broadcast(node: &Node, message: &Message) {
-    match serde_json::to_vec(message) {
-        Ok(bytes) => node.store.broadcast(bytes),
-        Err(error) => tracing::error!(%error, "cannot serialize a peer message"),
-    }
+    node.store.broadcast(encode(message));
+}
+
+/// Encodes a message. If that fails, the result is empty, and the receivers ignore it.
+fn encode(message: &Message) -> Vec<u8> {
+    serde_json::to_vec(message)
+        .inspect_err(|error| tracing::error!(%error, "cannot serialize a peer message"))
+        .unwrap_or_default()
 }

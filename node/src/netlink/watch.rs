@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::hops::{self, Hops, Link, NeighbourKey, RouteEntry, Routes};
 use super::resolver::{Action, Limits, Resolver};
 use super::{KernelRoute, Netlink, NetlinkError};
-use crate::clock::mono_ms;
+use crate::clock::{mono_ms, until_next_tick};
 
 /// The interval for polling the worker threads' requests to resolve neighbours. Polling is needed because workers make
 /// no system call to signal a request.
@@ -221,7 +221,8 @@ impl Watcher {
         sender: &watch::Sender<Arc<Network>>,
         changes: &mut (impl Stream<Item = Change> + Unpin),
     ) -> bool {
-        let (mut change, mut until) = (Change::Nothing, Instant::now() + POLL_INTERVAL);
+        let (mut change, mut until) =
+            (Change::Nothing, Instant::now() + until_next_tick(POLL_INTERVAL));
         while Instant::now() < until {
             match tokio::time::timeout_at(until, changes.next()).await {
                 Ok(Some(reported)) => change = change.max(reported),

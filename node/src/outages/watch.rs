@@ -2,6 +2,7 @@
 //! is one run of the outage checks, which happens once a second. A local IP (LIP) is a source address that directors
 //! use for packets to backends. A probe is an ICMP message that tests whether the routers deliver packets.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -178,11 +179,15 @@ impl Watch {
         report: &mut Report,
     ) -> Traffic {
         let RoundContext { node, cluster, others, .. } = context;
-        let listeners: HashMap<ListenerId, &ListenerSpec> =
-            cluster.listeners.values().map(|listener| (listener.id, &listener.spec)).collect();
-        let backends: HashMap<BackendId, (&BackendSpec, &GroupSpec)> = (cluster.groups.values())
-            .flat_map(|g| g.backends.values().map(|b| (b.id, (&b.spec, &g.spec))))
-            .collect();
+        // An idle director needs neither index.
+        let listeners = LazyCell::new(|| -> HashMap<ListenerId, &ListenerSpec> {
+            cluster.listeners.values().map(|listener| (listener.id, &listener.spec)).collect()
+        });
+        let backends = LazyCell::new(|| -> HashMap<BackendId, (&BackendSpec, &GroupSpec)> {
+            (cluster.groups.values())
+                .flat_map(|g| g.backends.values().map(|b| (b.id, (&b.spec, &g.spec))))
+                .collect()
+        });
         // A director that stopped reporting may have forwarded answers that no other director saw.
         let reporters: Vec<DirectorId> = others.keys().copied().collect();
         let stable = std::mem::replace(&mut self.reporters, reporters) == self.reporters;
@@ -195,7 +200,7 @@ impl Watch {
             // any director, as it does with `dnat`.
             let shared = listener.mode == ForwardingMode::Dnat || node.spec.announce.is_none();
             let applies = context.serving
-                && listener.protocol == Protocol::Tcp
+                && listener.transport() == Protocol::Tcp
                 && !listener.mode.is_direct()
                 && !healthy.contains(&Some(false))
                 && (!shared || stable && !context.mixed_releases);

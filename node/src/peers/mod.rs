@@ -303,9 +303,14 @@ impl PeerCalls for Inbox {
 
     fn message(&self, from: DirectorId, message: Vec<u8>) {
         let Some(node) = self.node.get() else { return };
+        if node.health.receive_repeat(from, &message) {
+            return;
+        }
         match serde_json::from_slice::<Message>(&message) {
-            Ok(Message::HealthReport(report)) => node.health.record_report(from, report),
-            Ok(Message::HealthVersion(version)) => node.health.apply(version),
+            Ok(Message::HealthReport(report)) => node.health.receive_report(from, message, report),
+            Ok(Message::HealthVersion(version)) => {
+                node.health.receive_version(from, message, version)
+            }
             Ok(Message::Summary(summary)) => node.summaries.put(from, *summary),
             Ok(Message::Outages(report)) => node.outages.put(from, *report),
             Ok(Message::Load(report)) => crate::load::receive(node, from, &report),

@@ -52,7 +52,7 @@ pub async fn run(node: Arc<Node>) {
     let table = loop {
         match bindings(&node) {
             Some(table) => break table,
-            None => tokio::time::sleep(IDLE_TICK).await,
+            None => crate::clock::next_tick(IDLE_TICK).await,
         }
     };
     let restoring = node.clone();
@@ -74,8 +74,12 @@ pub async fn run(node: Arc<Node>) {
             }
             let in_use = tables.shortest_persistence_ms().is_some();
             drop(tables);
-            tokio::time::sleep(if in_use { Duration::from_millis(TICK_MS) } else { IDLE_TICK })
-                .await;
+            crate::clock::next_tick(if in_use {
+                Duration::from_millis(TICK_MS)
+            } else {
+                IDLE_TICK
+            })
+            .await;
         }
     };
     tokio::join!(send, prolong(&node, exchange), saved::run(&node));
@@ -86,7 +90,7 @@ async fn prolong(node: &Arc<Node>, exchange: &Mutex<Exchange>) {
     let Some(forwarder) = node.forwarder.get() else { return };
     let mut last_ms = 0;
     loop {
-        tokio::time::sleep(IDLE_TICK).await;
+        crate::clock::next_tick(IDLE_TICK).await;
         let (sessions, tables) = (forwarder.sessions().clone(), forwarder.tables());
         if tables
             .shortest_persistence_ms()

@@ -1,6 +1,7 @@
 //! Runs the thread that empties the queues of the workers (the forwarding threads). This thread handles the workers'
 //! queries about unknown sessions, and registers new sessions with their witnesses. A query wakes the thread, because a
-//! packet is waiting for the answer. New sessions do not wake the thread; it finds them by polling.
+//! packet is waiting for the answer. The thread finds new sessions by polling. After some seconds without any, it
+//! becomes *dormant*: it polls rarely, and the next new session wakes it.
 //!
 //! A witness is another director that keeps a copy of a young (not yet replicated) session in memory. If a witness may
 //! have missed registrations, a *full resync* scans the session table and sends all young sessions again.
@@ -13,6 +14,7 @@ use holdfast_director::core::Count;
 use holdfast_director::session::{SessionTable, YoungScan};
 use holdfast_schema::session::SessionRecord;
 use holdfast_state_store::RegistrarHandle;
+use holdfast_state_store::witness::HEARTBEAT_MS;
 
 use super::misses::MissHandler;
 use crate::clock::mono_ms;
@@ -23,6 +25,13 @@ use crate::node::Node;
 /// `IDLE_INTERVAL`.
 const BUSY_INTERVAL: Duration = Duration::from_micros(500);
 const IDLE_INTERVAL: Duration = Duration::from_millis(2);
+
+/// The time without work after which the thread becomes dormant, in milliseconds. It outlasts the first retransmissions
+/// of a SYN, because a session that is registered again after a split SYN does not wake the thread.
+const DORMANT_AFTER_MS: u64 = 4_000;
+
+/// The polling interval of the dormant thread. Every second poll sends a heartbeat to the witnesses.
+const DORMANT_INTERVAL: Duration = Duration::from_millis(HEARTBEAT_MS / 2 + 1);
 
 /// The maximum numbers of queries and of new sessions that one poll takes from the queues. The limits prevent either
 /// kind of work from starving the other.
@@ -38,6 +47,7 @@ pub fn run(node: &Arc<Node>, misses: &MissHandler) {
     let table = forwarder.sessions().clone();
     let mut registration = Registration::default();
     let (mut more, mut pause) = (false, BUSY_INTERVAL);
+    let (mut dormant, mut worked_ms) = (false, mono_ms());
     while !node.stopping.load(Ordering::Relaxed) {
         if !more {
             forwarder.wait_for_queries(pause);
@@ -48,7 +58,21 @@ pub fn run(node: &Arc<Node>, misses: &MissHandler) {
             .store
             .registrar()
             .is_some_and(|registrar| registration.poll(forwarder, &table, &registrar));
-        pause = if did_work || more { BUSY_INTERVAL } else { IDLE_INTERVAL.min(pause * 2) };
+        let now_ms = mono_ms();
+        if more || registration.has_new_sessions {
+            worked_ms = now_ms;
+        }
+        let was_dormant = std::mem::replace(&mut dormant, now_ms >= worked_ms + DORMANT_AFTER_MS);
+        if dormant != was_dormant {
+            forwarder.set_dormant(dormant);
+        }
+        pause = if did_work || more {
+            BUSY_INTERVAL
+        } else if dormant && was_dormant && pause >= IDLE_INTERVAL {
+            DORMANT_INTERVAL
+        } else {
+            IDLE_INTERVAL.min(pause * 2)
+        };
     }
 }
 
@@ -58,6 +82,8 @@ struct Registration {
     walk: Option<YoungScan>,
     records: Vec<SessionRecord>,
     lost: u64,
+    /// Whether the last poll found sessions to register.
+    has_new_sessions: bool,
 }
 
 impl Registration {
@@ -81,6 +107,7 @@ impl Registration {
             self.records.extend(table.young_record(slot, now_ms));
         }
         let any = !self.records.is_empty();
+        self.has_new_sessions = any;
         if any {
             registrar.on_opened(&self.records);
         }

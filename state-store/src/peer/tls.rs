@@ -19,8 +19,9 @@ use super::verify::{AnyClientVerifier, ClusterVerifier, PinnedKeyVerifier};
 use super::wire::{ALPN_JOIN, ALPN_PEER, Purpose};
 use crate::pki::Identity;
 
-/// The keep-alive interval of an idle connection. Keep-alives detect dead connections, independently of heartbeats.
-const KEEP_ALIVE_CONTROL: Duration = Duration::from_millis(50);
+/// The keep-alive interval of an idle connection. Keep-alives detect dead connections, independently of heartbeats. The
+/// control connection needs none while it carries heartbeats.
+const KEEP_ALIVE_CONTROL: Duration = Duration::from_millis(150);
 const KEEP_ALIVE_OTHER: Duration = Duration::from_millis(250);
 /// A connection that receives nothing for this long is closed. This does not imply that the peer is down.
 const IDLE_CONTROL: Duration = Duration::from_millis(1_500);

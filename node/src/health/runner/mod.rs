@@ -75,6 +75,8 @@ pub struct Runner {
     programs: OnceLock<Programs>,
     /// The counter that [`Runner::generation`] returns.
     generation: AtomicU64,
+    /// A value of `generation`, and the report at that generation.
+    report: Mutex<(u64, Arc<HealthReport>)>,
     /// A value of `generation`, and the counts at that generation. They are cached because the readiness check reads
     /// them twenty times a second.
     counts: Mutex<(u64, Counts)>,
@@ -95,6 +97,7 @@ impl Runner {
             groups: Mutex::default(),
             permits: Semaphore::new(descriptors.clamp(1, Semaphore::MAX_PERMITS)),
             generation: AtomicU64::new(0),
+            report: Mutex::default(),
             program_permits: Semaphore::new(pace::MAX_PROGRAMS),
             unhealthy_program_permits: Semaphore::new(pace::MAX_UNHEALTHY_PROGRAMS),
             programs: OnceLock::new(),
@@ -318,10 +321,18 @@ impl Runner {
     }
 
     /// The health report for the other directors.
-    pub fn report(&self) -> HealthReport {
-        let backends = self.backends.lock();
-        let results = backends.iter().filter_map(|(id, c)| Some((*id, c.healthy()?)));
-        HealthReport { healthy: results.collect() }
+    pub fn report(&self) -> Arc<HealthReport> {
+        let generation = self.generation();
+        let mut cached = self.report.lock();
+        if cached.0 != generation {
+            let backends = self.backends.lock();
+            let results = backends.iter().filter_map(|(id, c)| Some((*id, c.healthy()?)));
+            let report = HealthReport { healthy: results.collect() };
+            // An unchanged report keeps its allocation, so that it is not encoded again.
+            let same = report == *cached.1;
+            *cached = (generation, if same { cached.1.clone() } else { Arc::new(report) });
+        }
+        cached.1.clone()
     }
 
     /// The number of backends that await their first check result.
