@@ -1,11 +1,20 @@
 //! Defines what directors send to proxies. A *proxy* is the program `holdfast-proxy`, which serves the `http`, `https`
 //! and `tls` listeners behind the directors. The messages are JSON, so either side can be the newer release.
 
+mod feed;
+mod token;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 
+pub use feed::{
+    DirectorContact, DirectorMessage, DrainOrder, Enrolment, HEARTBEAT_INTERVAL, Heartbeat,
+    MAX_DIRECTOR_MESSAGE_BYTES, MAX_PROXY_MESSAGE_BYTES, Position, ProxyMessage, ProxyReport,
+    ProxyState, REPORT_INTERVAL, SILENCE_LIMIT,
+};
 use serde::{Deserialize, Serialize};
+pub use token::{ProxyToken, ProxyTokenError};
 
 use crate::cluster::BackendId;
 use crate::config::{BackendProtocol, ListenerSpec};
