@@ -27,8 +27,10 @@ impl Format {
     /// Adds tagged keys to listeners, groups and backends, so that further keys need no new format. Also adds
     /// discovered backends.
     pub const FOURTH: Format = Format(4);
+    /// Adds proxies, the lowering of the listeners that they serve, and certificates.
+    pub const FIFTH: Format = Format(5);
     /// The newest format that this release reads and writes.
-    pub const NEWEST: Format = Format::FOURTH;
+    pub const NEWEST: Format = Format::FIFTH;
 }
 
 impl Default for Format {

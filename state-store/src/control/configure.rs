@@ -9,7 +9,7 @@ use holdfast_schema::cluster::{
 use holdfast_schema::config::{ClusterSpec, GroupSpec};
 use holdfast_schema::format::Format;
 
-use super::{CommandResult, discovery, lips, refuse, validate};
+use super::{CommandResult, discovery, lips, proxies, refuse, validate};
 
 /// Applies a new configuration if the current revision is still `expected`.
 pub(super) fn configure(
@@ -32,13 +32,14 @@ pub(super) fn configure(
         // configuration. With later versions, only the leader validates it.
         validate::check(cluster, spec)?;
     }
-    let groups =
+    let mut groups: BTreeMap<String, Group> =
         spec.groups.iter().map(|g| (g.name.clone(), assign_group_ids(cluster, g))).collect();
     let listeners = assign_listener_ids(cluster, spec);
+    cluster.spec = spec.clone();
+    groups.extend(proxies::group(cluster).map(|group| (group.spec.name.clone(), group)));
     cluster.groups = groups;
     discovery::discard_removed_sources(cluster);
     cluster.listeners = listeners;
-    cluster.spec = spec.clone();
     cluster.revision += 1;
     lips::assign(cluster);
     Ok(None)
@@ -57,7 +58,7 @@ fn assign_listener_ids(
             cluster.next.listener += 1;
             id
         });
-        listeners.insert(new.name.clone(), Listener { id, spec: new.clone() });
+        listeners.insert(new.name.clone(), Listener { id, spec: new.lowered() });
     }
     listeners
 }
@@ -65,7 +66,7 @@ fn assign_listener_ids(
 /// Assigns IDs to a backend group and its backends. A group keeps its ID as long as its name is unchanged. A backend
 /// keeps its ID as long as both its name and its address are unchanged. The group keeps the backends of its
 /// remaining discovery sources.
-fn assign_group_ids(cluster: &mut ClusterState, spec: &GroupSpec) -> Group {
+pub(super) fn assign_group_ids(cluster: &mut ClusterState, spec: &GroupSpec) -> Group {
     let old = cluster.groups.get(&spec.name);
     let discovered = discovery::backends(cluster, spec);
     let next = &mut cluster.next;

@@ -15,6 +15,7 @@ mod discovery;
 pub mod format;
 mod lips;
 mod members;
+pub mod proxies;
 pub mod recovery;
 pub mod removal;
 mod tokens;
@@ -187,6 +188,7 @@ fn command(record: &mut ControlRecord, proposal: &Proposal) -> CommandResult {
         ControlCommand::Discover { revision, version, updates } => {
             discovery::discover(cluster, (*revision, *version), updates)
         }
+        ControlCommand::Proxy(command) => proxies::apply(record, command),
         ControlCommand::IssueToken { name, slot, now_s } => {
             tokens::issue(cluster, name, slot, *now_s)
         }

@@ -279,6 +279,7 @@ pub fn remove_all_members(record: &mut ControlRecord) -> Vec<String> {
     cluster.lips.clear();
     cluster.planned.clear();
     cluster.tokens.clear();
+    cluster.proxies.tokens.clear();
     cluster.requests.clear();
     cluster.control.seats.clear();
     // Directors may have joined after the backup was made.

@@ -10,7 +10,7 @@ use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
 use holdfast_schema::session::ForwardingMode;
 
-use super::{discovery, lips};
+use super::{discovery, lips, proxies};
 
 /// Checks that a configuration is consistent and suits the cluster's members. All problems are reported at once.
 pub fn check(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), Refusal> {
@@ -67,8 +67,10 @@ pub fn objection(cluster: &ClusterState, command: &ControlCommand) -> Option<Ref
                 check_local_backends(spec, &member.name, &member.connected, &mut local);
             }
             let valid = to_result(local, Vec::new()).and_then(|()| check(cluster, spec));
+            let valid = valid.and_then(|()| proxies::check_addresses(cluster, spec));
             valid.and_then(|()| discovery::check_room(cluster, spec)).err()
         }
+        ControlCommand::Proxy(command) => proxies::objection(cluster, command),
         ControlCommand::Join { name, connected, .. } if cluster.member_named(name).is_none() => {
             let mut foreign = Vec::new();
             check_neighbours(&cluster.spec, name, connected, &mut foreign);

@@ -16,6 +16,9 @@ use crate::layout;
 impl ClusterState {
     /// The oldest format that can represent this state. Directors that support that format can read the state.
     pub fn layout(&self) -> Format {
+        if !self.proxies.is_empty() {
+            return Format::FIFTH;
+        }
         if self.discovery.version > 0 {
             return Format::FOURTH;
         }
@@ -51,6 +54,9 @@ impl Encode for ClusterState {
         if layout >= Format::FOURTH {
             self.discovery.encode(to)?;
         }
+        if layout >= Format::FIFTH {
+            self.proxies.encode(to)?;
+        }
         Ok(())
     }
 }
@@ -59,8 +65,7 @@ bincode::impl_borrow_decode!(ClusterState);
 
 impl<Context> Decode<Context> for ClusterState {
     fn decode<D: Decoder<Context = Context>>(from: &mut D) -> Result<Self, DecodeError> {
-        let (layout, cluster_id) =
-            layout::read_header(Format::FOURTH, "the cluster's state", from)?;
+        let (layout, cluster_id) = layout::read_header(Format::FIFTH, "the cluster's state", from)?;
         let mut cluster = ClusterState {
             cluster_id,
             bucket_key: Decode::decode(from)?,
@@ -82,6 +87,7 @@ impl<Context> Decode<Context> for ClusterState {
             format: Format::FIRST,
             control: Default::default(),
             discovery: Default::default(),
+            proxies: Default::default(),
         };
         if layout > Format::FIRST {
             cluster.format = Decode::decode(from)?;
@@ -89,6 +95,9 @@ impl<Context> Decode<Context> for ClusterState {
         }
         if layout >= Format::FOURTH {
             cluster.discovery = Decode::decode(from)?;
+        }
+        if layout >= Format::FIFTH {
+            cluster.proxies = Decode::decode(from)?;
         }
         Ok(cluster)
     }

@@ -7,6 +7,7 @@
 
 mod discovery;
 mod layout;
+mod proxies;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -15,6 +16,7 @@ use bincode::{Decode, Encode};
 pub use discovery::{
     DiscoveredBackend, Discovery, SourceState, SourceUpdate, discovered_name, source_of,
 };
+pub use proxies::{PROXY_GROUP, Proxies, Proxy, ProxyCommand, ProxyDrain};
 use serde::{Deserialize, Serialize};
 
 use crate::bucket::{BucketKey, ShardTable};
@@ -83,9 +85,9 @@ pub struct ClusterState {
     pub lips: BTreeMap<IpAddr, LipAssignment>,
     /// The configuration as operators wrote it.
     pub spec: ClusterSpec,
-    /// Listeners of `spec` with their IDs, by name.
+    /// Listeners of `spec` with their IDs, by name, as the packet path runs them ([`ListenerSpec::lowered`]).
     pub listeners: BTreeMap<String, Listener>,
-    /// Groups of `spec` with their IDs, by name.
+    /// Groups of `spec`, and [`PROXY_GROUP`], with their IDs, by name.
     pub groups: BTreeMap<String, Group>,
     /// The outstanding join tokens, by the name of the director that may join.
     pub tokens: BTreeMap<String, JoinSlot>,
@@ -110,6 +112,9 @@ pub struct ClusterState {
     /// The results of the discovery sources. The backends that follow from them are in `groups`, but not in `spec`.
     #[serde(default)]
     pub discovery: Discovery,
+    /// The proxies and their tokens.
+    #[serde(default)]
+    pub proxies: Proxies,
 }
 
 /// Records how the control group was last created, and which of its replicas have been replaced.
@@ -426,6 +431,8 @@ pub enum ControlCommand {
         /// The sources whose results have changed.
         updates: Vec<SourceUpdate>,
     },
+    /// Change the proxies. The configuration's revision does not change. This command was added in format 5.
+    Proxy(ProxyCommand),
 }
 
 impl ControlCommand {
@@ -437,6 +444,7 @@ impl ControlCommand {
             | ControlCommand::ReplaceAuthority { .. } => Format::SECOND,
             ControlCommand::Configure { spec, .. } => spec.layout(),
             ControlCommand::Discover { .. } => Format::FOURTH,
+            ControlCommand::Proxy(_) => Format::FIFTH,
             _ => Format::FIRST,
         }
     }
@@ -444,6 +452,11 @@ impl ControlCommand {
     /// The oldest format that the members must support in order to carry out this command.
     pub fn required_format(&self) -> Format {
         match self {
+            ControlCommand::Configure { spec, .. }
+                if spec.listeners.iter().any(|listener| listener.protocol.is_proxied()) =>
+            {
+                Format::FIFTH
+            }
             ControlCommand::Configure { spec, .. } => spec.required_format(),
             _ => self.min_encoding_format(),
         }
@@ -523,6 +536,7 @@ impl ClusterState {
             format: Format::default(),
             control: ControlFormation::default(),
             discovery: Discovery::default(),
+            proxies: Proxies::default(),
         }
     }
 

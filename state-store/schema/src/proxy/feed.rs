@@ -201,7 +201,9 @@ impl DrainOrder {
     /// all directors with a current state have ordered it, because its clients would otherwise reconnect to it.
     /// Without any heartbeat, the `previous` order remains in force.
     pub fn agreed(heartbeats: &[&Heartbeat], previous: Option<DrainOrder>) -> Option<DrainOrder> {
-        let Some(latest) = heartbeats.iter().max_by_key(|h| (h.position, h.drain.is_some())) else { return previous };
+        let Some(latest) = heartbeats.iter().max_by_key(|h| (h.position, h.drain.is_some())) else {
+            return previous;
+        };
         let all_agree = heartbeats.iter().all(|h| h.drain.is_some() || !h.has_leader);
         latest.drain.filter(|_| all_agree || previous.is_some())
     }

@@ -5,10 +5,11 @@
 use std::collections::BTreeSet;
 
 use holdfast_schema::cluster::{
-    ClusterState, DiscoveredBackend, PlannedKind, SourceState, SourceUpdate,
+    ClusterState, DiscoveredBackend, PlannedKind, ProxyCommand, ProxyDrain, SourceState,
+    SourceUpdate,
 };
 use holdfast_schema::config::HealthCheck;
-use holdfast_schema::config::{CheckType, NumberSet};
+use holdfast_schema::config::{CheckType, ListenerProtocol, NumberSet};
 use holdfast_schema::format::Format;
 
 use super::*;
@@ -143,6 +144,43 @@ fn with_sources(mut spec: ClusterSpec, rng: &mut SplitMix64, format: Format) -> 
     spec
 }
 
+/// Makes some listeners `https` listeners, if the format allows it.
+fn with_proxied_listeners(
+    mut spec: ClusterSpec,
+    rng: &mut SplitMix64,
+    format: Format,
+) -> ClusterSpec {
+    for listener in spec.listeners.iter_mut().filter(|_| format >= Format::FIFTH) {
+        if !rng.once_in(3) {
+            listener.protocol = ListenerProtocol::Https;
+            listener.options.http.gzip = true;
+            listener.options.backend_port = Some(8_080);
+        }
+    }
+    spec
+}
+
+fn proxy_command(rng: &mut SplitMix64) -> ProxyCommand {
+    let n = rng.below(3) as u8 + 1;
+    let name = format!("p{n}");
+    match rng.below(7) {
+        0 | 1 => {
+            let slot = JoinSlot { secret_hash: [n; 32], expires_at_s: 100 + rng.below(50) };
+            ProxyCommand::IssueToken { name, slot, now_s: rng.below(120) }
+        }
+        2 | 3 => {
+            let proxy = super::proxies::proxy(rng.pick(&[n, n, n, 1]));
+            ProxyCommand::Enrol { name, secret_hash: [rng.pick(&[n, n, n, 0]); 32], proxy }
+        }
+        4 | 5 => {
+            let drain = ProxyDrain { timeout_ms: 1_000, with_director: rng.once_in(2) };
+            let drain = rng.once_in(2).then_some(drain);
+            ProxyCommand::SetDrain { name, drain, force: reason(rng) }
+        }
+        _ => ProxyCommand::Remove { name, force: reason(rng) },
+    }
+}
+
 fn source_update(rng: &mut SplitMix64) -> SourceUpdate {
     let mut state = SourceState::default();
     for _ in 0..rng.below(5) {
@@ -163,7 +201,10 @@ fn draw(name: &str, rng: &mut SplitMix64, cluster: &ClusterState) -> ControlComm
     match name {
         "Configure" => ControlCommand::Configure {
             expected: cluster.revision - u64::from(rng.once_in(10)),
-            spec: Box::new(with_sources(configuration(rng), rng, cluster.format)),
+            spec: Box::new({
+                let spec = with_sources(configuration(rng), rng, cluster.format);
+                with_proxied_listeners(spec, rng, cluster.format)
+            }),
             force: reason(rng),
         },
         "Discover" => ControlCommand::Discover {
@@ -244,6 +285,7 @@ fn draw(name: &str, rng: &mut SplitMix64, cluster: &ClusterState) -> ControlComm
         "ReplaceAuthority" => {
             ControlCommand::ReplaceAuthority { certificate: format!("c{n}"), key: format!("k{n}") }
         }
+        "Proxy" => ControlCommand::Proxy(proxy_command(rng)),
         other => panic!("add a generator for {other}"),
     }
 }
@@ -288,6 +330,11 @@ fn commands_have_same_effect_in_every_release() {
             }
             let outcome = without_text(applied.outcome);
             sum.add(&codec::encode(&Response::Outcome(outcome)));
+            if format >= Format::FIFTH.0 && name == "Configure" {
+                // The final state alone might contain no lowered listener.
+                let derived = (&record.cluster.listeners, &record.cluster.groups);
+                sum.add(&bincode::encode_to_vec(derived, bincode::config::standard()).unwrap());
+            }
             sum.add(&[u8::from(applied.repeated), u8::from(applied.request.is_some())]);
         }
         assert_eq!(

@@ -6,6 +6,7 @@ mod discovery;
 mod format;
 mod history;
 mod members;
+mod proxies;
 mod recovery;
 mod requests;
 

@@ -247,7 +247,40 @@ impl Samples {
             format: Format(self.0),
             control: self.control(),
             discovery: self.discovery(),
+            proxies: self.proxies(),
         }
+    }
+
+    fn proxy(&self) -> Proxy {
+        let drain = Some(ProxyDrain { timeout_ms: 90, with_director: true });
+        Proxy { address: socket(9), status_port: 91, key_fingerprint: [92; 32], drain }
+    }
+
+    fn proxies(&self) -> Proxies {
+        if self.0 < 5 {
+            return Proxies::default();
+        }
+        Proxies {
+            enrolled: [("p1".into(), self.proxy())].into(),
+            tokens: [("p2".into(), self.slot())].into(),
+        }
+    }
+
+    /// Every change of the proxies.
+    pub(super) fn proxy_commands(&self) -> Vec<(&'static str, ProxyCommand)> {
+        let (name, force) = (|| "p1".to_owned(), || Some("why".to_owned()));
+        each!(self.0, ProxyCommand {
+            5 ProxyCommand::IssueToken { .. } => {
+                ProxyCommand::IssueToken { name: name(), slot: self.slot(), now_s: 93 }
+            },
+            5 ProxyCommand::Enrol { .. } => {
+                ProxyCommand::Enrol { name: name(), secret_hash: [94; 32], proxy: self.proxy() }
+            },
+            5 ProxyCommand::SetDrain { .. } => {
+                ProxyCommand::SetDrain { name: name(), drain: self.proxy().drain, force: force() }
+            },
+            5 ProxyCommand::Remove { .. } => ProxyCommand::Remove { name: name(), force: force() },
+        })
     }
 
     pub(super) fn source_state(&self) -> SourceState {

@@ -272,6 +272,11 @@ impl Samples {
             },
         });
         entries.retain(|(_, entry)| !matches!(entry, ControlEntry::Command(_)));
+        let names = ["IssueProxyToken", "EnrolProxy", "SetProxyDrain", "RemoveProxy"];
+        for (name, (_, command)) in names.into_iter().zip(self.proxy_commands()) {
+            let proposal = self.proposal(ControlCommand::Proxy(command));
+            entries.push((name, ControlEntry::Command(Box::new(proposal))));
+        }
         entries
     }
 
@@ -330,6 +335,9 @@ impl Samples {
                 revision: 19,
                 version: 20,
                 updates: vec![SourceUpdate { group: "g0".into(), source: "s".into(), state: self.source_state() }],
+            },
+            5 ControlCommand::Proxy(_) => {
+                ControlCommand::Proxy(ProxyCommand::Remove { name: "p9".into(), force: None })
             },
         })
     }
