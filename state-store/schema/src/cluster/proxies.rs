@@ -116,7 +116,7 @@ impl Proxies {
             ..BackendSpec::new(name, proxy.address)
         };
         let check =
-            HealthCheck { path: "/healthz".to_owned(), ..HealthCheck::new(CheckType::Http) };
+            HealthCheck { path: "/livez".to_owned(), ..HealthCheck::new(CheckType::Http) };
         let health = HealthSpec {
             check,
             interval_ms: 500,

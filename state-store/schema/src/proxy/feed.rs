@@ -80,7 +80,7 @@ pub struct Enrolment {
     pub secret: Secret,
     /// The address and port to which directors send the clients' connections.
     pub address: SocketAddr,
-    /// The port at the same address that answers `GET /healthz`.
+    /// The port at the same address that answers `GET /livez`.
     pub status_port: u16,
     /// The newest key level that the proxy supports.
     pub key_level: u16,
