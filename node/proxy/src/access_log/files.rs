@@ -1,0 +1,124 @@
+//! Appends lines to a file for each listener and hour, and deletes old files.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use nix::fcntl::{Flock, FlockArg};
+use time::OffsetDateTime;
+
+use super::writer::Sink;
+
+/// The file that holds a directory's retention in days, so that the files of a removed listener expire too.
+const DAYS_FILE: &str = ".days";
+
+pub(super) struct Files {
+    directory: PathBuf,
+    days: BTreeMap<String, u16>,
+}
+
+impl Files {
+    pub fn new(directory: PathBuf) -> Files {
+        Files { directory, days: BTreeMap::new() }
+    }
+
+    /// Files are opened for each write, so an operator can delete or move them at any time.
+    fn open(&self, listener: &str, path: &Path) -> io::Result<File> {
+        if listener.starts_with('.') || listener.contains('/') {
+            return Err(io::Error::other("the listener's name is not a valid file name"));
+        }
+        let open =
+            || OpenOptions::new().read(true).append(true).create(true).mode(0o640).open(path);
+        match open() {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                let directory = self.directory.join(listener);
+                DirBuilder::new().recursive(true).mode(0o750).create(directory)?;
+                self.store_days(listener);
+                open()
+            }
+            result => result,
+        }
+    }
+
+    /// A failure is ignored, because the file matters only after a restart and each expiry writes it again.
+    fn store_days(&self, listener: &str) {
+        if let Some(days) = self.days.get(listener) {
+            let _ = fs::write(self.directory.join(listener).join(DAYS_FILE), format!("{days}\n"));
+        }
+    }
+
+    fn expire_listener(&self, listener: &str, hour: u64) {
+        let directory = self.directory.join(listener);
+        let stored = || fs::read_to_string(directory.join(DAYS_FILE)).ok()?.trim().parse().ok();
+        let Some(days) = self.days.get(listener).copied().or_else(stored) else { return };
+        // File names sort by time.
+        let oldest = file_name(hour.saturating_sub(24 * u64::from(days)));
+        for entry in fs::read_dir(&directory).into_iter().flatten().flatten() {
+            if entry.file_name().to_str().is_some_and(|name| is_log(name) && name < oldest.as_str())
+                && let Err(error) = fs::remove_file(entry.path())
+                && error.kind() != ErrorKind::NotFound
+            {
+                tracing::warn!("cannot delete {}: {error}", entry.path().display());
+            }
+        }
+        self.store_days(listener);
+    }
+}
+
+impl Sink for Files {
+    fn append(&mut self, listener: &str, hour: u64, lines: &mut &[u8]) -> io::Result<()> {
+        let path = self.directory.join(listener).join(file_name(hour));
+        self.open(listener, &path)
+            .and_then(|file| append_lines(file, lines))
+            .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
+    }
+
+    fn set_retention(&mut self, listener: &str, days: u16, hour: u64) {
+        if self.days.insert(listener.to_owned(), days) != Some(days) {
+            self.expire_listener(listener, hour);
+        }
+    }
+
+    fn expire(&mut self, hour: u64) {
+        for entry in fs::read_dir(&self.directory).into_iter().flatten().flatten() {
+            if let Some(listener) = entry.file_name().to_str() {
+                self.expire_listener(listener, hour);
+            }
+        }
+    }
+}
+
+/// Appends lines, and leaves no partial line if the disk fills up. The lock excludes the other process of an upgrade.
+fn append_lines(file: File, lines: &mut &[u8]) -> io::Result<()> {
+    let mut file = Flock::lock(file, FlockArg::LockExclusive).map_err(|(_, errno)| errno)?;
+    let mut start = file.metadata()?.len();
+    // A power failure can leave a partial line.
+    let mut last = *b"\n";
+    if start > 0 && file.read_at(&mut last, start - 1)? == 1 && last != *b"\n" {
+        file.write_all(b"\n")?;
+        start += 1;
+    }
+    if let Err(error) = file.write_all(lines) {
+        let written = (file.metadata()?.len().saturating_sub(start) as usize).min(lines.len());
+        let whole = lines[..written].iter().rposition(|byte| *byte == b'\n').map_or(0, |i| i + 1);
+        *lines = &lines[whole..];
+        if whole < written {
+            file.set_len(start + whole as u64)?;
+        }
+        return Err(error);
+    }
+    *lines = &[];
+    Ok(())
+}
+
+/// Returns a name such as `2026-03-01T09.log`, in UTC.
+fn file_name(hour: u64) -> String {
+    let time = OffsetDateTime::UNIX_EPOCH + std::time::Duration::from_secs(hour * 3600);
+    format!("{}T{:02}.log", time.date(), time.hour())
+}
+
+fn is_log(name: &str) -> bool {
+    name.bytes().map(|b| if b.is_ascii_digit() { b'0' } else { b }).eq(*b"0000-00-00T00.log")
+}

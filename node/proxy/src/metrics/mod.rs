@@ -1,0 +1,203 @@
+//! Counts what the proxy does, and renders the counts for Prometheus.
+//!
+//! The request path holds a handle for each listener, rule and backend, so counting needs no lookup and no lock. A series
+//! exists while its handle does. Labels are names from the configuration or fixed words, never text from a client.
+
+mod counters;
+pub mod names;
+mod reasons;
+pub mod reference;
+mod render;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::time::Duration;
+
+use counters::{Counters, Histogram, Registry};
+pub use reasons::{BackendFailure, Handshake, LogDrop, Refusal};
+
+/// The media type of [`Metrics::render`].
+pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+/// The `rule` label of the requests that match no rule. No rule can have this name.
+pub const NO_RULE: &str = "-";
+
+/// The values of the `class` label, by the first digit of the status.
+const CLASSES: [&str; 6] = ["none", "1xx", "2xx", "3xx", "4xx", "5xx"];
+
+/// Clients treat a status above 599 as a server error (RFC 9110 section 15).
+fn class(status: u16) -> usize {
+    usize::from(status / 100).min(5)
+}
+
+/// All metrics of one proxy.
+#[derive(Default)]
+pub struct Metrics {
+    listeners: Registry<String, ListenerMetrics>,
+    backends: Registry<(String, String), BackendMetrics>,
+    refusals: Counters<{ Refusal::LABELS.len() }>,
+    revision: AtomicU64,
+    config_problems: AtomicU64,
+    feed_connected: AtomicBool,
+    draining: AtomicBool,
+}
+
+impl Metrics {
+    /// Creates the metrics of a proxy without listeners.
+    pub fn new() -> Arc<Metrics> {
+        Arc::default()
+    }
+
+    /// Returns a listener's counters. They keep their values while any handle to them exists.
+    pub fn listener(&self, name: &str) -> Arc<ListenerMetrics> {
+        self.listeners.handle(name.to_owned())
+    }
+
+    /// Returns a backend's counters. They keep their values while any handle to them exists.
+    pub fn backend(&self, group: &str, backend: &str) -> Arc<BackendMetrics> {
+        self.backends.handle((group.to_owned(), backend.to_owned()))
+    }
+
+    /// Counts a connection that was refused before its listener was known.
+    pub fn refused(&self, reason: Refusal) {
+        self.refusals.add(reason as usize, 1);
+    }
+
+    /// Records the revision of the configuration in force.
+    pub fn set_revision(&self, revision: u64) {
+        self.revision.store(revision, Relaxed);
+    }
+
+    /// Records how many items of the configuration could not be applied.
+    pub fn set_config_problems(&self, problems: usize) {
+        self.config_problems.store(problems as u64, Relaxed);
+    }
+
+    /// Records whether the proxy receives its configuration from a director.
+    pub fn set_feed_connected(&self, connected: bool) {
+        self.feed_connected.store(connected, Relaxed);
+    }
+
+    /// Records whether the proxy is draining.
+    pub fn set_draining(&self, draining: bool) {
+        self.draining.store(draining, Relaxed);
+    }
+
+    /// Returns all metrics, including those of the process, in Prometheus's text format.
+    pub fn render(&self) -> String {
+        render::text(self)
+    }
+}
+
+/// The counters of one listener.
+#[derive(Default)]
+pub struct ListenerMetrics {
+    rules: Registry<String, RuleMetrics>,
+    events: Counters<3>,
+    refusals: Counters<{ Refusal::LABELS.len() }>,
+    handshakes: Counters<{ Handshake::LABELS.len() }>,
+    log_drops: Counters<{ LogDrop::LABELS.len() }>,
+}
+
+impl ListenerMetrics {
+    const OPENED: usize = 0;
+    const CLOSED: usize = 1;
+    const RETRIES: usize = 2;
+
+    /// Returns the counters of a rule, or of [`NO_RULE`].
+    pub fn rule(&self, name: &str) -> Arc<RuleMetrics> {
+        self.rules.handle(name.to_owned())
+    }
+
+    /// Counts a client's connection, which is open until the result is dropped.
+    pub fn connection(self: &Arc<Self>) -> OpenConnection {
+        self.events.add(Self::OPENED, 1);
+        OpenConnection(self.clone())
+    }
+
+    /// Counts a refused connection or request.
+    pub fn refused(&self, reason: Refusal) {
+        self.refusals.add(reason as usize, 1);
+    }
+
+    /// Counts a further attempt to send a request.
+    pub fn retried(&self) {
+        self.events.add(Self::RETRIES, 1);
+    }
+
+    /// Counts a TLS handshake with a client.
+    pub fn handshake(&self, result: Handshake) {
+        self.handshakes.add(result as usize, 1);
+    }
+
+    /// Counts dropped lines of the access log.
+    pub fn dropped_lines(&self, reason: LogDrop, lines: u64) {
+        self.log_drops.add(reason as usize, lines);
+    }
+}
+
+/// Counts a connection as open while it exists.
+#[must_use]
+pub struct OpenConnection(Arc<ListenerMetrics>);
+
+impl Drop for OpenConnection {
+    fn drop(&mut self) {
+        self.0.events.add(ListenerMetrics::CLOSED, 1);
+    }
+}
+
+/// The counters of one rule.
+#[derive(Default)]
+pub struct RuleMetrics {
+    /// The requests of each class, followed by the bytes.
+    counts: Counters<{ CLASSES.len() + 2 }>,
+    time: Histogram,
+}
+
+impl RuleMetrics {
+    const RECEIVED: usize = CLASSES.len();
+    const SENT: usize = CLASSES.len() + 1;
+
+    /// Counts a finished request. Status 0 stands for a connection that a `tls` listener has relayed.
+    pub fn request(&self, status: u16, time: Duration, received_bytes: u64, sent_bytes: u64) {
+        self.counts.add(class(status), 1);
+        self.counts.add(Self::RECEIVED, received_bytes);
+        self.counts.add(Self::SENT, sent_bytes);
+        // The duration of a WebSocket or of a relayed connection is not a latency.
+        if status >= 200 {
+            self.time.observe(time);
+        }
+    }
+}
+
+/// The counters of one backend.
+#[derive(Default)]
+pub struct BackendMetrics {
+    /// The responses of each class, followed by the connections.
+    counts: Counters<{ CLASSES.len() + 1 }>,
+    failures: Counters<{ BackendFailure::LABELS.len() }>,
+    time: Histogram,
+}
+
+impl BackendMetrics {
+    const CONNECTIONS: usize = CLASSES.len();
+
+    /// Counts a response whose header arrived after `time`.
+    pub fn response(&self, status: u16, time: Duration) {
+        self.counts.add(class(status), 1);
+        self.time.observe(time);
+    }
+
+    /// Counts a new connection to the backend.
+    pub fn connected(&self) {
+        self.counts.add(Self::CONNECTIONS, 1);
+    }
+
+    /// Counts a failed exchange.
+    pub fn failed(&self, failure: BackendFailure) {
+        self.failures.add(failure as usize, 1);
+    }
+}

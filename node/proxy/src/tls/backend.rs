@@ -1,0 +1,149 @@
+//! Opens TLS connections to the backends of a group.
+
+use std::collections::{HashMap, HashSet};
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use holdfast_schema::config::BackendProtocol;
+use holdfast_schema::proxy::ProxyGroup;
+use parking_lot::Mutex;
+use rustls::client::Resumption;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+use super::PROVIDER;
+use super::certificates::Authority;
+
+/// The size of a backend's session cache. rustls divides it by 8 to get a number of servers, which must exceed 1.
+const SESSIONS: usize = 32;
+
+#[derive(PartialEq)]
+struct Settings {
+    protocol: BackendProtocol,
+    ca: Option<String>,
+    fingerprint: Option<[u8; 32]>,
+    server_name: Option<String>,
+}
+
+/// The TLS configuration for the backends of one group.
+pub struct BackendTls {
+    settings: Settings,
+    template: Result<(ClientConfig, Option<ServerName<'static>>), String>,
+    /// A configuration with its own session cache for each backend. rustls finds sessions by server name, which the
+    /// backends may share although they cannot read each other's tickets.
+    configs: Mutex<HashMap<IpAddr, Arc<ClientConfig>>>,
+}
+
+impl BackendTls {
+    /// Returns `previous` if it has the group's settings, and otherwise a new configuration.
+    pub(super) fn update(
+        previous: Option<&Arc<BackendTls>>,
+        group: &ProxyGroup,
+        authority: Option<Arc<Authority>>,
+    ) -> Arc<BackendTls> {
+        let settings = Settings {
+            protocol: group.protocol,
+            ca: group.ca.clone(),
+            fingerprint: authority.as_ref().map(|authority| authority.fingerprint),
+            server_name: group.server_name.clone(),
+        };
+        if let Some(previous) = previous.filter(|previous| previous.settings == settings) {
+            let current: HashSet<IpAddr> = group.backends.iter().map(|b| b.address.ip()).collect();
+            previous.configs.lock().retain(|address, _| current.contains(address));
+            return previous.clone();
+        }
+        let template = template(&settings, authority);
+        Arc::new(BackendTls { settings, template, configs: Mutex::default() })
+    }
+
+    /// The reason why every handshake fails, if the settings are unusable.
+    pub(super) fn problem(&self) -> Option<&String> {
+        self.template.as_ref().err()
+    }
+
+    /// Performs the handshake with the backend at `address`. The caller limits the time.
+    pub async fn connect<IO: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        address: IpAddr,
+        io: IO,
+    ) -> io::Result<TlsStream<IO>> {
+        let (template, name) = self.template.as_ref().map_err(|e| io::Error::other(e.clone()))?;
+        let with_own_cache = || {
+            let mut config = template.clone();
+            config.resumption = Resumption::in_memory_sessions(SESSIONS);
+            Arc::new(config)
+        };
+        let config = self.configs.lock().entry(address).or_insert_with(with_own_cache).clone();
+        let name = name.clone().unwrap_or_else(|| address.into());
+        TlsConnector::from(config).connect(name, io).await
+    }
+}
+
+fn template(
+    settings: &Settings,
+    authority: Option<Arc<Authority>>,
+) -> Result<(ClientConfig, Option<ServerName<'static>>), String> {
+    let name = settings.server_name.as_ref().map(|name| {
+        ServerName::try_from(name.clone())
+            .map_err(|_| format!("`backend-server-name` {name:?} is not a host name"))
+    });
+    let builder = ClientConfig::builder_with_provider(PROVIDER.clone())
+        .with_safe_default_protocol_versions()
+        .map_err(|error| error.to_string())?;
+    let builder = match (&settings.ca, authority) {
+        (_, Some(authority)) => builder.with_root_certificates(authority.roots.clone()),
+        (Some(ca), None) => return Err(format!("its CA {ca} is not available")),
+        (None, None) => builder.dangerous().with_custom_certificate_verifier(Arc::new(Unverified)),
+    };
+    let mut config = builder.with_no_client_auth();
+    config.alpn_protocols = vec![match settings.protocol {
+        BackendProtocol::Http1 => b"http/1.1".to_vec(),
+        BackendProtocol::Http2 => b"h2".to_vec(),
+    }];
+    Ok((config, name.transpose()?))
+}
+
+/// Accepts every backend, for groups without `backend-ca`. A signature by an unverified key proves nothing, and checking
+/// it would reject the X.509 version 1 certificates that many self-signed servers have.
+#[derive(Debug)]
+struct Unverified;
+
+impl ServerCertVerifier for Unverified {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        PROVIDER.signature_verification_algorithms.supported_schemes()
+    }
+}

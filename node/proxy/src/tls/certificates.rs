@@ -1,0 +1,139 @@
+//! Parses certificates and CAs, and keeps the last usable version of each.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use holdfast_schema::proxy::ProxyCertificate;
+use ring::digest;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
+use rustls::{RootCertStore, SignatureAlgorithm};
+use x509_parser::extensions::GeneralName;
+
+use super::PROVIDER;
+
+/// A certificate that the proxy can present.
+#[derive(Debug)]
+pub(super) struct Certificate {
+    pub key: Arc<CertifiedKey>,
+    /// The DNS names among the subject alternative names, in lower case and sorted.
+    pub names: Vec<String>,
+}
+
+impl Certificate {
+    pub fn parse(source: &ProxyCertificate) -> Result<Certificate, String> {
+        let chain = parse_pem(&source.chain)?;
+        let names = dns_names(&chain[0]).ok_or("it is not a valid X.509 certificate")?;
+        // The parser's error can quote the key, so it is not passed on.
+        let key = PrivateKeyDer::from_pem_slice(without_bom(&source.key.0))
+            .map_err(|_| "its key is not an unencrypted private key in PEM form")?;
+        let key = CertifiedKey::from_der(chain, key, &PROVIDER).map_err(|error| match error {
+            rustls::Error::InconsistentKeys(_) => "its key belongs to another certificate".into(),
+            error => error.to_string(),
+        })?;
+        Ok(Certificate { key: Arc::new(key), names })
+    }
+
+    pub fn is_rsa(&self) -> bool {
+        self.key.key.algorithm() == SignatureAlgorithm::RSA
+    }
+}
+
+fn dns_names(der: &[u8]) -> Option<Vec<String>> {
+    let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
+    let extension = certificate.subject_alternative_name().ok()?;
+    let mut names = Vec::new();
+    for name in extension.iter().flat_map(|extension| &extension.value.general_names) {
+        if let GeneralName::DNSName(name) = name {
+            names.push(name.to_ascii_lowercase());
+        }
+    }
+    names.sort();
+    names.dedup();
+    Some(names)
+}
+
+/// The CA certificates that are stored under one name.
+pub(super) struct Authority {
+    pub roots: Arc<RootCertStore>,
+    /// The SHA-256 hash of the certificates.
+    pub fingerprint: [u8; 32],
+}
+
+impl Authority {
+    pub fn parse(pem: &str) -> Result<Authority, String> {
+        let (mut roots, mut hash) = (RootCertStore::empty(), digest::Context::new(&digest::SHA256));
+        for certificate in parse_pem(pem)? {
+            hash.update(&certificate);
+            roots.add(certificate).map_err(|_| "it is not a valid X.509 certificate")?;
+        }
+        let mut fingerprint = [0; 32];
+        fingerprint.copy_from_slice(hash.finish().as_ref());
+        Ok(Authority { roots: Arc::new(roots), fingerprint })
+    }
+}
+
+/// Returns at least one certificate.
+fn parse_pem(pem: &str) -> Result<Vec<CertificateDer<'static>>, String> {
+    match CertificateDer::pem_slice_iter(without_bom(pem)).collect::<Result<Vec<_>, _>>() {
+        Ok(certificates) if !certificates.is_empty() => Ok(certificates),
+        _ => Err("it is not a certificate in PEM form".into()),
+    }
+}
+
+fn without_bom(text: &str) -> &[u8] {
+    text.trim_start_matches('\u{feff}').as_bytes()
+}
+
+/// The values parsed from named sources.
+pub(super) struct Cache<S, T>(BTreeMap<String, Parsed<S, T>>);
+
+struct Parsed<S, T> {
+    source: S,
+    /// The value of the last source that could be parsed.
+    value: Option<Arc<T>>,
+    error: Option<String>,
+}
+
+impl<S, T> Default for Cache<S, T> {
+    fn default() -> Self {
+        Cache(BTreeMap::new())
+    }
+}
+
+impl<S: Clone + PartialEq, T> Cache<S, T> {
+    /// Parses the sources that have changed, and forgets those that are absent.
+    pub fn update(
+        &mut self,
+        sources: &BTreeMap<String, S>,
+        parse: impl Fn(&S) -> Result<T, String>,
+    ) {
+        self.0.retain(|name, _| sources.contains_key(name));
+        for (name, source) in sources {
+            if self.0.get(name).is_some_and(|parsed| parsed.source == *source) {
+                continue;
+            }
+            let (value, error) = match parse(source) {
+                Ok(value) => (Some(Arc::new(value)), None),
+                Err(error) => (self.get(name), Some(error)),
+            };
+            self.0.insert(name.clone(), Parsed { source: source.clone(), value, error });
+        }
+    }
+
+    pub fn get(&self, name: &str) -> Option<Arc<T>> {
+        self.0.get(name)?.value.clone()
+    }
+
+    pub fn problems(&self, kind: &str) -> impl Iterator<Item = String> {
+        self.0.iter().filter_map(move |(name, parsed)| {
+            let error = parsed.error.as_ref()?;
+            let effect =
+                if parsed.value.is_some() { "; the previous version stays in force" } else { "" };
+            Some(format!(
+                "{kind} {name} is unusable: {error}{effect}; run `holdfast certificate replace {name}`"
+            ))
+        })
+    }
+}

@@ -1,0 +1,122 @@
+//! Terminates TLS for an `https` listener.
+
+use std::io;
+use std::sync::Arc;
+
+use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::{HandshakeKind, ServerConfig};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
+
+use super::PROVIDER;
+use super::certificates::{Authority, Certificate};
+use super::selection::Selection;
+use super::tickets::Tickets;
+use crate::metrics::{Handshake, ListenerMetrics};
+
+/// Identifies the CA against which a listener verifies its clients, if any.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ClientPolicy(Option<[u8; 32]>);
+
+/// The TLS configuration of one `https` listener.
+pub struct ListenerTls {
+    config: Arc<ServerConfig>,
+    selection: Arc<Selection>,
+    policy: ClientPolicy,
+    certificates: Vec<Arc<Certificate>>,
+    secret: String,
+}
+
+impl ListenerTls {
+    /// Returns `previous` if it has these settings, and otherwise a new configuration.
+    pub(super) fn update(
+        previous: Option<&Arc<ListenerTls>>,
+        name: &str,
+        certificates: Vec<Arc<Certificate>>,
+        authority: Option<Arc<Authority>>,
+        secret: &str,
+    ) -> Result<Arc<ListenerTls>, String> {
+        let policy = ClientPolicy(authority.as_ref().map(|authority| authority.fingerprint));
+        if let Some(previous) = previous
+            && previous.policy == policy
+            && previous.secret == secret
+            && previous
+                .certificates
+                .iter()
+                .map(Arc::as_ptr)
+                .eq(certificates.iter().map(Arc::as_ptr))
+        {
+            return Ok(previous.clone());
+        }
+        let verifier = match authority {
+            Some(ca) => {
+                WebPkiClientVerifier::builder_with_provider(ca.roots.clone(), PROVIDER.clone())
+                    .build()
+                    .map_err(|error| error.to_string())?
+            }
+            None => WebPkiClientVerifier::no_client_auth(),
+        };
+        let selection = Arc::new(Selection::new(&certificates));
+        let mut config = ServerConfig::builder_with_provider(PROVIDER.clone())
+            .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
+            .map_err(|error| error.to_string())?
+            .with_client_cert_verifier(verifier)
+            .with_cert_resolver(selection.clone());
+        config.alpn_protocols = ["h2", "http/1.1", "http/1.0"].map(Vec::from).into();
+        config.ignore_client_order = true;
+        // A client's next connection usually reaches another proxy, so a local session cache would rarely be hit.
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.ticketer = Arc::new(Tickets::new(secret, name, policy.0));
+        let (config, secret) = (Arc::new(config), secret.to_owned());
+        Ok(Arc::new(ListenerTls { config, selection, policy, certificates, secret }))
+    }
+
+    /// Performs the handshake with a client, and counts its result. The caller limits the time.
+    pub async fn accept<IO: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        io: IO,
+        metrics: &ListenerMetrics,
+    ) -> io::Result<TlsStream<IO>> {
+        let result = TlsAcceptor::from(self.config.clone()).accept(io).await;
+        metrics.handshake(
+            match result.as_ref().map(|stream| stream.get_ref().1.handshake_kind()) {
+                Ok(Some(HandshakeKind::Resumed)) => Handshake::Resumed,
+                Ok(_) => Handshake::Full,
+                Err(_) => Handshake::Failed,
+            },
+        );
+        result
+    }
+
+    /// The configuration that [`ListenerTls::accept`] uses.
+    pub fn server_config(&self) -> Arc<ServerConfig> {
+        self.config.clone()
+    }
+
+    /// The policy that the clients of this configuration have met.
+    pub fn client_policy(&self) -> ClientPolicy {
+        self.policy
+    }
+
+    /// Whether a request for `host` needs a new connection, and must therefore receive status 421. `policy` and
+    /// `server_name` are those of the connection's handshake.
+    ///
+    /// A new connection is needed if the listener now requires another CA, or if it would present a certificate for
+    /// `host` that this connection lacks. A client that sends no server name would gain nothing from reconnecting.
+    pub fn is_misdirected(
+        &self,
+        policy: ClientPolicy,
+        server_name: Option<&str>,
+        host: &str,
+    ) -> bool {
+        if self.policy.0.is_some() && policy != self.policy {
+            return true;
+        }
+        server_name.is_some_and(|name| {
+            !name.eq_ignore_ascii_case(host)
+                && self.certificates.len() > 1
+                && self.selection.needs_other_certificate(name, &host.to_ascii_lowercase())
+        })
+    }
+}

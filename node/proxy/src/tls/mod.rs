@@ -1,0 +1,112 @@
+//! Builds the TLS configurations of listeners and groups, and reads the server name for `tls` listeners.
+
+mod backend;
+mod certificates;
+mod hello;
+mod listener;
+mod selection;
+#[cfg(test)]
+mod tests;
+mod tickets;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock};
+
+use holdfast_schema::config::{ListenerProtocol, ListenerSpec};
+use holdfast_schema::proxy::{ProxyCertificate, ProxyConfig};
+use rustls::CipherSuite;
+use rustls::crypto::CryptoProvider;
+
+pub use backend::BackendTls;
+use certificates::{Authority, Cache, Certificate};
+pub use hello::{HelloError, MAX_HELLO_BYTES, read_server_name};
+pub use listener::{ClientPolicy, ListenerTls};
+
+/// The algorithms, in order of preference. AES-128 comes first because it costs the least CPU time.
+static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
+    let mut provider = rustls::crypto::ring::default_provider();
+    provider.cipher_suites.sort_by_key(|suite| {
+        !matches!(
+            suite.suite(),
+            CipherSuite::TLS13_AES_128_GCM_SHA256
+                | CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256
+                | CipherSuite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256
+        )
+    });
+    Arc::new(provider)
+});
+
+/// The TLS configurations in force. They are rebuilt only where an update changes them, because every change of a
+/// backend's health is an update.
+#[derive(Default)]
+pub struct TlsConfigs {
+    certificates: Cache<ProxyCertificate, Certificate>,
+    authorities: Cache<String, Authority>,
+    listeners: BTreeMap<String, Arc<ListenerTls>>,
+    backends: BTreeMap<String, Arc<BackendTls>>,
+}
+
+impl TlsConfigs {
+    /// Applies a configuration, and returns a message for each item that is unusable.
+    pub fn update(&mut self, config: &ProxyConfig) -> Vec<String> {
+        let mut problems = Vec::new();
+        self.certificates.update(&config.certificates, Certificate::parse);
+        self.authorities.update(&config.authorities, |pem| Authority::parse(pem));
+        problems.extend(self.certificates.problems("certificate"));
+        problems.extend(self.authorities.problems("CA"));
+
+        let mut listeners = BTreeMap::new();
+        for spec in config.listeners.iter().filter(|l| l.protocol == ListenerProtocol::Https) {
+            match self.build_listener(spec, &config.secret.0) {
+                Ok(tls) => drop(listeners.insert(spec.name.clone(), tls)),
+                Err(cause) => {
+                    problems.push(format!("listener {} refuses all clients: {cause}", spec.name));
+                }
+            }
+        }
+        self.listeners = listeners;
+
+        let mut backends = BTreeMap::new();
+        for (name, group) in config.groups.iter().filter(|(_, group)| group.tls) {
+            let authority = group.ca.as_deref().and_then(|ca| self.authorities.get(ca));
+            let tls = BackendTls::update(self.backends.get(name), group, authority);
+            if let Some(cause) = tls.problem() {
+                problems.push(format!("group {name} cannot connect to its backends: {cause}"));
+            }
+            backends.insert(name.clone(), tls);
+        }
+        self.backends = backends;
+        problems
+    }
+
+    fn build_listener(
+        &self,
+        spec: &ListenerSpec,
+        secret: &str,
+    ) -> Result<Arc<ListenerTls>, String> {
+        let options = &spec.options.http;
+        let certificates: Vec<_> =
+            options.certificates.iter().filter_map(|name| self.certificates.get(name)).collect();
+        if certificates.is_empty() {
+            return Err(
+                "none of its certificates is available; see `holdfast certificate list`".into()
+            );
+        }
+        let authority = options.client_ca.as_deref().map(|name| {
+            self.authorities.get(name).ok_or_else(|| format!("its CA {name} is not available"))
+        });
+        let previous = self.listeners.get(&spec.name);
+        ListenerTls::update(previous, &spec.name, certificates, authority.transpose()?, secret)
+    }
+
+    /// Returns the configuration of an `https` listener, unless it lacks a usable certificate or its CA.
+    pub fn listener(&self, name: &str) -> Option<Arc<ListenerTls>> {
+        self.listeners.get(name).cloned()
+    }
+
+    /// Returns the configuration of a group with `backend-tls`. It is the same object while the group's TLS settings
+    /// are unchanged.
+    pub fn backend(&self, group: &str) -> Option<Arc<BackendTls>> {
+        self.backends.get(group).cloned()
+    }
+}
