@@ -71,7 +71,7 @@ impl Sink for Files {
     fn append(&mut self, listener: &str, hour: u64, lines: &mut &[u8]) -> io::Result<()> {
         let path = self.directory.join(listener).join(file_name(hour));
         self.open(listener, &path)
-            .and_then(|file| append_lines(file, lines))
+            .and_then(|file| append_lines(file, lines, File::write_all))
             .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
     }
 
@@ -91,7 +91,11 @@ impl Sink for Files {
 }
 
 /// Appends lines, and leaves no partial line if the disk fills up. The lock excludes the other process of an upgrade.
-fn append_lines(file: File, lines: &mut &[u8]) -> io::Result<()> {
+fn append_lines(
+    file: File,
+    lines: &mut &[u8],
+    write: impl FnOnce(&mut File, &[u8]) -> io::Result<()>,
+) -> io::Result<()> {
     let mut file = Flock::lock(file, FlockArg::LockExclusive).map_err(|(_, errno)| errno)?;
     let mut start = file.metadata()?.len();
     // A power failure can leave a partial line.
@@ -100,7 +104,7 @@ fn append_lines(file: File, lines: &mut &[u8]) -> io::Result<()> {
         file.write_all(b"\n")?;
         start += 1;
     }
-    if let Err(error) = file.write_all(lines) {
+    if let Err(error) = write(&mut file, lines) {
         let written = (file.metadata()?.len().saturating_sub(start) as usize).min(lines.len());
         let whole = lines[..written].iter().rposition(|byte| *byte == b'\n').map_or(0, |i| i + 1);
         *lines = &lines[whole..];
@@ -121,4 +125,24 @@ fn file_name(hour: u64) -> String {
 
 fn is_log(name: &str) -> bool {
     name.bytes().map(|b| if b.is_ascii_digit() { b'0' } else { b }).eq(*b"0000-00-00T00.log")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn short_write_leaves_only_whole_lines() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&log, "torn").unwrap();
+        let file = OpenOptions::new().read(true).append(true).open(&log).unwrap();
+        let mut lines = &b"one\ntwo\nthree\n"[..];
+        let result = append_lines(file, &mut lines, |file, bytes| {
+            file.write_all(&bytes[..6])?;
+            Err(ErrorKind::StorageFull.into())
+        });
+        assert_eq!(result.unwrap_err().kind(), ErrorKind::StorageFull);
+        assert_eq!(fs::read_to_string(&log).unwrap(), "torn\none\n");
+        assert_eq!(lines, b"two\nthree\n");
+    }
 }
