@@ -454,3 +454,79 @@ tests:
         eval_time: 4m
         exp_samples:
           - { labels: '{alertname="HoldfastNoLocalPorts", severity="critical", instance="d1"}', value: 1 }
+
+  - name: HoldfastProxyDown
+    interval: 15s
+    input_series:
+      - { series: 'up{job="proxies-holdfast", instance="p1"}', values: '1x8 0x20' }
+      - { series: 'holdfast_proxy_draining{job="proxies-holdfast", instance="p1"}', values: '0x8 stale' }
+      - { series: 'up{job="proxies-holdfast", instance="p2"}', values: '1x8 0x20' }
+      - { series: 'holdfast_proxy_draining{job="proxies-holdfast", instance="p2"}', values: '1x8 stale' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 2m }
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - { labels: '{alertname="HoldfastProxyDown", severity="critical", instance="p1"}', value: 1 }
+
+  - name: HoldfastProxyDisconnected
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_proxy_feed_connected{job="proxies-holdfast", instance="p1"}', values: '1x8 0x20' }
+      - { series: 'holdfast_proxy_feed_connected{job="proxies-holdfast", instance="p2"}', values: '0x30' }
+      - { series: 'holdfast_proxy_draining{job="proxies-holdfast", instance="p2"}', values: '1x30' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 3m }
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{alertname="HoldfastProxyDisconnected", severity="warning", instance="p1"}', value: 1 }
+
+  - name: HoldfastProxyConfigProblem
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_proxy_config_problems{job="proxies-holdfast", instance="p1"}', values: '0x8 1x30' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 6m }
+      - expr: *firing
+        eval_time: 8m
+        exp_samples:
+          - { labels: '{alertname="HoldfastProxyConfigProblem", severity="warning", instance="p1"}', value: 1 }
+
+  - name: HoldfastHttpErrors
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_proxy_requests_total{job="proxies-holdfast", instance="p1", listener="web", class="2xx"}', values: '0+150x50' }
+      - { series: 'holdfast_proxy_requests_total{job="proxies-holdfast", instance="p1", listener="web", class="5xx"}', values: '0x20 30+30x30' }
+      - { series: 'holdfast_proxy_requests_total{job="proxies-holdfast", instance="p1", listener="busy", class="2xx"}', values: '0+1500x50' }
+      - { series: 'holdfast_proxy_requests_total{job="proxies-holdfast", instance="p1", listener="busy", class="5xx"}', values: '0+30x50' }
+      - { series: 'holdfast_proxy_requests_total{job="proxies-holdfast", instance="p1", listener="idle", class="5xx"}', values: '0+1x50' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 5m }
+      - expr: *firing
+        eval_time: 11m
+        exp_samples:
+          - { labels: '{alertname="HoldfastHttpErrors", severity="critical"}', value: 1 }
+
+  - name: HoldfastProxyConnectionLimit
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_proxy_refusals_total{job="proxies-holdfast", instance="p1", reason="connection_limit"}', values: '0x8 5+5x20' }
+      - { series: 'holdfast_proxy_refusals_total{job="proxies-holdfast", instance="p1", reason="bad_request"}', values: '0+5x30' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 2m }
+      - expr: *firing
+        eval_time: 4m
+        exp_samples:
+          - { labels: '{alertname="HoldfastProxyConnectionLimit", severity="critical", instance="p1"}', value: 1 }
+
+  - name: HoldfastAccessLogDrops
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_proxy_access_log_dropped_lines_total{job="proxies-holdfast", instance="p1", reason="write_failed"}', values: '3x8 5+5x20' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 2m }
+      - expr: *firing
+        eval_time: 4m
+        exp_samples:
+          - { labels: '{alertname="HoldfastAccessLogDrops", severity="warning", instance="p1"}', value: 1 }

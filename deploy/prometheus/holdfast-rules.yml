@@ -273,3 +273,55 @@ groups:
         annotations:
           summary: "The router of {{ $labels.instance }} drops packets from other directors' LIPs, so a takeover would break connections; turn off strict reverse-path filtering."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastsourcefilter
+  - name: holdfast-proxy
+    rules:
+      - alert: HoldfastProxyDown
+        expr: |
+          up{job=~"proxies-holdfast.*"} == 0
+          unless on (job, instance) last_over_time(holdfast_proxy_draining[1w]) == 1
+        for: 15s
+        labels:
+          severity: critical
+        annotations:
+          summary: "Proxy {{ $labels.instance }} does not respond, and it was not drained; `holdfast proxy list` shows whether the directors can reach it."
+          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastproxydown
+      - alert: HoldfastProxyDisconnected
+        expr: holdfast_proxy_feed_connected == 0 unless holdfast_proxy_draining == 1
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Proxy {{ $labels.instance }} reaches no director, so it misses changes of configuration and backend health; `journalctl -u holdfast-proxy` shows the reason."
+          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastproxydisconnected
+      - alert: HoldfastProxyConfigProblem
+        expr: holdfast_proxy_config_problems > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Proxy {{ $labels.instance }} cannot use a part of its configuration, such as a certificate; `journalctl -u holdfast-proxy` names it."
+          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastproxyconfigproblem
+      - alert: HoldfastHttpErrors
+        expr: |
+          sum by (job, listener) (rate(holdfast_proxy_requests_total{class="5xx"}[5m])) > 0.1
+          > 0.05 * sum by (job, listener) (rate(holdfast_proxy_requests_total[5m]))
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "More than 5 % of the requests to listener {{ $labels.listener }} end with a server error; check `holdfast backend list` and the access log."
+          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfasthttperrors
+      - alert: HoldfastProxyConnectionLimit
+        expr: sum by (job, instance) (increase(holdfast_proxy_refusals_total{reason="connection_limit"}[5m])) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "Proxy {{ $labels.instance }} refuses connections because it has reached its limit; add a proxy or raise the limit."
+          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastproxyconnectionlimit
+      - alert: HoldfastAccessLogDrops
+        expr: sum by (job, instance, reason) (increase(holdfast_proxy_access_log_dropped_lines_total[5m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Proxy {{ $labels.instance }} drops access log lines ({{ $labels.reason }}); check the space and the speed of its disk."
+          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastaccesslogdrops

@@ -14,3 +14,8 @@ scrape_configs:
           - 192.0.2.11:9600
           - 192.0.2.12:9600
           - 192.0.2.13:9600
+  # The status ports of the cluster's proxies, if it has HTTP listeners. The job's name is `proxies-` followed by the name
+  # of the directors' job.
+  - job_name: proxies-holdfast
+    static_configs:
+      - targets: []  # for example [192.0.2.11:7081, 192.0.2.12:7081]

@@ -33,9 +33,9 @@ fn promtool_accepts_config_and_rules() {
     promtool(&["test", "rules"], "deploy/prometheus/holdfast-rules-test.yml");
 }
 
-/// Returns the name of every time series that the daemon exports, each with the names of its labels.
+/// Returns the name of every time series that a daemon or a proxy exports, each with the names of its labels.
 fn exported() -> BTreeMap<String, BTreeSet<String>> {
-    let mut exported = BTreeMap::new();
+    let mut exported = crate::proxy_metrics::exported();
     for metric in names::all() {
         let labels: BTreeSet<String> = metric.labels.iter().map(|l| (*l).to_owned()).collect();
         if metric.kind == Kind::Histogram {
@@ -71,8 +71,8 @@ fn series(text: &str) -> Vec<(&str, &str)> {
 #[test]
 fn alerts_use_only_exported_metrics() {
     let exported = exported();
-    // docs/metrics.md lists the possible values of each label.
-    let reference = read_file("docs/metrics.md");
+    // The reference pages list the possible values of each label.
+    let reference = read_file("docs/metrics.md") + crate::proxy_metrics::REFERENCE;
     for path in ["holdfast-rules.yml", "holdfast-rules-test.yml"] {
         let text = read_file(&format!("deploy/prometheus/{path}"));
         let found = series(&text);

@@ -14,9 +14,10 @@ fn files(directory: &Path) -> Vec<std::path::PathBuf> {
 
 #[test]
 fn dashboards_use_only_defined_metrics() {
-    let defined = names::all();
+    let (defined, of_proxies) = (names::all(), crate::proxy_metrics::exported());
     let is_defined = |word: &str| {
         word.starts_with("holdfast_process_")
+            || of_proxies.contains_key(word)
             || defined.iter().any(|metric| match metric.kind {
                 Kind::Histogram => word
                     .strip_prefix(metric.name.as_str())

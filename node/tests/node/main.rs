@@ -10,3 +10,4 @@ mod limits;
 mod metrics_reference;
 mod netlink;
 mod privileges;
+mod proxy_metrics;
