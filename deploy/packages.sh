@@ -44,6 +44,7 @@ test|openssh-client|ssh|keeps an SSH session open across a crash in the tests
 test|openssh-server|/usr/sbin/sshd|is the SSH server in the tests
 test|prometheus|promtool|scrapes the directors and checks the alert rules in the tests
 test|valgrind|valgrind|counts instructions in the benchmarks
+test|openssl|openssl|generates RSA keys in the tests
 test|chromium|chromium|opens the HTML report in the tests
 bench|wrk|wrk|opens connections and sends requests in the benchmarks
 bench|libnginx-mod-stream|/usr/lib/nginx/modules/ngx_stream_module.so|is a baseline in the benchmarks
