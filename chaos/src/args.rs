@@ -78,6 +78,9 @@ pub enum Action {
         /// An address to listen on
         #[arg(long = "address", required = true)]
         addresses: Vec<IpAddr>,
+        /// Also serve HTTP, WebSocket and gRPC
+        #[arg(long)]
+        web: bool,
     },
     /// Relay traffic between directors with delay and loss; run this in the router's namespace
     #[command(hide = true)]
@@ -172,6 +175,10 @@ pub struct LabOptions {
     /// Add listeners and traffic for every forwarding mode; requires holdfast-backend next to the other binaries
     #[arg(long)]
     pub modes: bool,
+    /// Run holdfast-proxy on each director's machine and store a certificate; `demo` then adds HTTPS, gRPC and
+    /// WebSocket traffic
+    #[arg(long)]
+    pub proxies: bool,
     /// Put directors, clients and backends on one bridge and in one subnet, instead of separate links to the router
     #[arg(long)]
     pub bridge: bool,
@@ -190,7 +197,7 @@ pub struct LabUp {
     #[arg(long, default_value = "lab.json")]
     pub lab: PathBuf,
     /// Do not form a cluster; set up only the namespaces, links, BIRD and the backends' servers
-    #[arg(long)]
+    #[arg(long, conflicts_with = "proxies")]
     pub no_cluster: bool,
     /// Offset each daemon's wall clock by the seconds (an 8-byte integer) in the file `clock` next to its log
     #[arg(long)]
@@ -251,7 +258,7 @@ pub struct Demo {
     /// Positive control: run without injecting the faults; the verdict must be unknown
     #[arg(long)]
     pub no_inject: bool,
-    /// Positive control: set replicate-after = "never" on the listeners; connections must be lost
+    /// Positive control: disable a protection; the verdict must be fail
     #[arg(long, value_enum)]
     pub control: Option<Control>,
     /// The commit that was built, to be recorded in the report
@@ -318,6 +325,7 @@ impl Chaos {
             no_fast_lane: self.no_fast_lane,
             families: self.families,
             modes: true,
+            proxies: true,
             bridge: false,
             mtu: 1500,
         }
@@ -329,6 +337,8 @@ impl Chaos {
 pub enum Control {
     /// Never replicate sessions.
     Never,
+    /// Kill and restart the proxies in `upgrade-proxies`, instead of handing their sockets over.
+    KillProxies,
 }
 
 /// `workload`.

@@ -26,6 +26,7 @@ use clap::Parser;
 use interrupt::{Outcome, run_interruptible};
 use lab::{LabSpec, describe, down, leftovers};
 use tokio::task::LocalSet;
+use workload::web::server::WebServices;
 
 /// The exit code of a run that could not start. It differs from the codes for failed and inconclusive runs.
 pub const EXIT_SETUP_FAILED: u8 = 3;
@@ -79,11 +80,18 @@ async fn dispatch(action: Action) -> Result<ExitCode> {
         }
         Action::Workload(workload) => return scenario::workload_only(workload).await,
         Action::Client { base } => workload::client::main(base).await?,
-        Action::Backend { name, addresses } => {
-            use lab::backends::{DRIP_PORT, ECHO_PORT, PROXIED_PORT, UDP_PORT};
+        Action::Backend { name, addresses, web } => {
+            use lab::backends::{
+                DRIP_PORT, ECHO_PORT, GRPC_PORT, HTTP_PORT, PROXIED_PORT, UDP_PORT,
+            };
             let ports = [ECHO_PORT, DRIP_PORT, UDP_PORT, PROXIED_PORT];
             let mut serving = tokio::task::JoinSet::new();
             for address in addresses {
+                if web {
+                    let services = WebServices::bind(address, [HTTP_PORT, GRPC_PORT]).await?;
+                    let name = name.clone();
+                    serving.spawn_local(async move { services.serve(&name).await });
+                }
                 let services = workload::server::Services::bind(address, ports).await?;
                 let name = name.clone();
                 serving.spawn_local(async move { services.serve(&name).await });
@@ -151,6 +159,7 @@ fn lab_spec(options: &LabOptions, cluster: bool) -> Result<LabSpec> {
         no_fast_lane: options.no_fast_lane,
         families: options.families,
         modes: options.modes,
+        proxies: options.proxies,
         bridge: options.bridge,
         mtu: options.mtu,
         replicate_after: options.replicate_after.clone(),

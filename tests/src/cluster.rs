@@ -23,6 +23,17 @@ pub const FAST_CHECKS: &str = "--interval 300ms --timeout 250ms --fall 3 --rise 
 pub struct Metrics(BTreeMap<String, f64>);
 
 impl Metrics {
+    /// Fetches metrics from the lab's router.
+    pub fn fetch(lab: &Lab, url: &str) -> Result<Metrics> {
+        let text = web::get(lab.command_in(&lab.text("/routers/0/netns")?, "curl"), url, &[])?;
+        let samples = text.lines().filter(|line| !line.starts_with('#'));
+        let pairs = samples.filter_map(|line| line.rsplit_once(' '));
+        pairs
+            .map(|(series, value)| Ok((series.to_owned(), value.parse()?)))
+            .collect::<Result<_>>()
+            .map(Metrics)
+    }
+
     /// The sum of the series that have this name and all these labels, such as `group="web"`. Fails if there is none.
     pub fn sum(&self, name: &str, labels: &[&str]) -> Result<f64> {
         let matches = |series: &str| {
@@ -67,14 +78,7 @@ impl<'a> Cluster<'a> {
 
     /// Fetches a director's metrics.
     pub fn metrics(&self, director: &Director) -> Result<Metrics> {
-        let curl = self.lab.command_in(&self.lab.text("/routers/0/netns")?, "curl");
-        let text = web::get(curl, &director.metrics, &[])?;
-        let samples = text.lines().filter(|line| !line.starts_with('#'));
-        let pairs = samples.filter_map(|line| line.rsplit_once(' '));
-        pairs
-            .map(|(series, value)| Ok((series.to_owned(), value.parse()?)))
-            .collect::<Result<_>>()
-            .map(Metrics)
+        Metrics::fetch(self.lab, &director.metrics)
     }
 
     /// The value of [`Metrics::sum`] on each running director.

@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 pub mod agent;
+pub mod browser;
 pub mod cluster;
 pub mod download;
 pub mod exchange;
@@ -15,6 +16,7 @@ pub mod manager;
 pub mod manual;
 pub mod netns;
 pub mod numbered;
+pub mod proxies;
 pub mod quic;
 pub mod reply_routes;
 pub mod run;

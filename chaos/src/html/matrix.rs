@@ -9,7 +9,7 @@ use std::fmt::Write as _;
 
 use super::run::AGES_NOTE;
 use super::text::{date, duration, escape, number};
-use super::{Head, queries, run, section, tables, verdict_label};
+use super::{Head, queries, run, section, tables, verdict_label, web};
 use crate::scenario::loss_totals::LossTotals;
 use crate::scenario::report::{MatrixReport, Report, Verdict};
 
@@ -53,6 +53,7 @@ pub fn body(report: &MatrixReport) -> String {
         html += &section("By forwarding mode", note, &modes);
     }
     html += &queries::render(report.runs.iter().flat_map(|run| &run.steps));
+    html += &web::render(report.runs.iter().flat_map(|run| &run.steps));
     let hint = match report.runs.iter().any(|run| repro_command(run).is_some()) {
         true => " The command below each reason reruns only that lab.",
         false => "",

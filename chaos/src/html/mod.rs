@@ -16,6 +16,7 @@ mod svg;
 mod tables;
 mod text;
 mod timeline;
+mod web;
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};

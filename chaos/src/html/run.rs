@@ -7,7 +7,7 @@
 use std::fmt::Write as _;
 
 use super::text::{date, duration, escape, number};
-use super::{Head, lost, quantiles, queries, section, tables, timeline};
+use super::{Head, lost, quantiles, queries, section, tables, timeline, web};
 use crate::scenario::loss_totals::LossTotals;
 use crate::scenario::report::{Report, Verdict};
 use crate::scenario::reproduce::describe_checkout;
@@ -94,6 +94,7 @@ pub fn body(report: &Report) -> String {
         html += &section("Results by fault", AGES_NOTE, &tables::results_by_step(report));
     }
     html += &queries::render(&report.steps);
+    html += &web::render(&report.steps);
     html += &section(
         "Lost connections",
         "Lost connections, including those that could not be opened, are grouped by what the client observed and by \

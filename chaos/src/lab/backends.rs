@@ -31,6 +31,10 @@ pub const UDP_PORT: u16 = 7004;
 pub const BULK_PORT: u16 = 80;
 /// Port of nginx on the backends.
 const NGINX_PORT: u16 = 8080;
+/// The port of the HTTP and WebSocket service on the backends of a lab with proxies.
+pub const HTTP_PORT: u16 = 8081;
+/// The port of the gRPC service on the backends of a lab with proxies.
+pub const GRPC_PORT: u16 = 8082;
 /// The rate limit of a download, in bytes per second.
 pub const BULK_RATE: u64 = 64 << 10;
 /// The size of a download, in bytes. A download takes 44 seconds, which is longer than the test of one fault.
@@ -92,6 +96,7 @@ async fn start_lab_servers(plan: &Plan, machine: Machine) -> Result<()> {
     let addresses: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
     let log = plan.file(&name, "backend.log");
     let mut argv = vec![exe.as_str(), "backend", "--name", &name];
+    argv.extend(plan.proxies.then_some("--web"));
     argv.extend(addresses.iter().flat_map(|address| ["--address", address]));
     spawn(&netns, &argv, Priority::Normal, &log, &[]).await.map(|_| ())
 }
@@ -180,7 +185,8 @@ fn listener(plan: &Plan, name: &str, group: &str, at: SocketAddr, protocol: &str
     )
 }
 
-fn group(
+/// The TOML for a group of all backends.
+pub(super) fn group(
     plan: &Plan,
     name: &str,
     protocol: &str,

@@ -158,7 +158,8 @@ fn logs_hint(plan: &Plan) -> String {
     format!("logs are in {}/d*/holdfastd.log", plan.dir().display())
 }
 
-fn last_lines(log: &std::path::Path, count: usize) -> String {
+/// The last `count` lines of a log.
+pub fn last_lines(log: &std::path::Path, count: usize) -> String {
     let text = std::fs::read_to_string(log).unwrap_or_default();
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(count)..].join("\n")
@@ -213,6 +214,7 @@ mod tests {
             no_fast_lane: true,
             families: Default::default(),
             modes: false,
+            proxies: false,
             bridge: false,
             mtu: 1500,
             replicate_after: "3s".into(),
@@ -232,6 +234,12 @@ mod tests {
         let cluster = holdfast_schema::config::parse_cluster(&text, "cluster.toml").unwrap();
         assert_eq!(cluster.listeners.len(), 4);
         assert!(cluster.groups.iter().all(|g| g.backends.len() == 3));
+
+        for generation in [0, 1] {
+            let text = text.clone() + &crate::lab::site::configuration(&plan, generation);
+            let cluster = holdfast_schema::config::parse_cluster(&text, "site.toml").unwrap();
+            assert_eq!(cluster.listeners.len(), 5);
+        }
 
         let plan = Plan { modes: true, ..plan };
         let text = backends::cluster_file(&plan);

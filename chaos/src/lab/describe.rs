@@ -3,16 +3,17 @@
 //! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
 //! namespaces on one host.
 
-use std::net::IpAddr;
-use std::path::Path;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
+use super::certificate::Certificate;
 use super::families::SPARE_VIPS6;
 use super::plan::{METRICS_PORT, Machine, Plan, SPARE_VIPS};
 use super::spawn::processes;
-use super::{lan, prometheus};
+use super::{lan, prometheus, proxies};
 
 /// The description of a lab.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -37,6 +38,12 @@ pub struct Description {
     pub backends: Vec<BackendDescription>,
     /// The directors.
     pub directors: Vec<DirectorDescription>,
+    /// The proxies, if the lab has any.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub proxies: Vec<ProxyDescription>,
+    /// The certificate that the cluster has stored, if the lab has proxies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificate: Option<Certificate>,
     /// The URL of the Prometheus console pages, if the lab runs Prometheus.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consoles: Option<String>,
@@ -88,6 +95,23 @@ pub struct DirectorDescription {
     pub pids: Pids,
 }
 
+/// A proxy on a director's machine.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ProxyDescription {
+    /// The name of both the proxy and its machine.
+    pub name: String,
+    /// The machine's network namespace.
+    pub netns: String,
+    /// The address to which directors send connections.
+    pub address: SocketAddr,
+    /// The URL of the proxy's metrics.
+    pub metrics: String,
+    /// The proxy's state directory. Its file `pid` holds the PID of the current process.
+    pub state_dir: PathBuf,
+    /// The file that receives the proxy's output.
+    pub log: PathBuf,
+}
+
 /// The PIDs of a director's processes. The PID is `None` (null in JSON) if the process is not running.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Pids {
@@ -127,6 +151,14 @@ pub async fn describe(plan: &Plan) -> Result<Description> {
             pids: pids(plan, machine).await?,
         });
     }
+    let proxy = |machine: Machine| ProxyDescription {
+        name: machine.name(),
+        netns: plan.netns(machine),
+        address: proxies::address(machine),
+        metrics: format!("http://{}/metrics", proxies::status_address(machine)),
+        state_dir: proxies::state_dir(plan, machine),
+        log: proxies::log(plan, machine),
+    };
     Ok(Description {
         run: plan.run.clone(),
         vips: texts(&vips),
@@ -149,6 +181,8 @@ pub async fn describe(plan: &Plan) -> Result<Description> {
             })
             .collect(),
         directors,
+        proxies: plan.directors().filter(|_| plan.proxies).map(proxy).collect(),
+        certificate: plan.proxies.then(|| Certificate::of(plan)),
         consoles: prometheus::consoles(plan),
     })
 }

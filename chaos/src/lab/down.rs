@@ -159,6 +159,7 @@ mod tests {
             no_fast_lane: false,
             families: Default::default(),
             modes: false,
+            proxies: false,
             bridge: false,
             mtu: 1500,
             replicate_after: "3s".into(),

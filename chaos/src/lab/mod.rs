@@ -4,6 +4,7 @@
 pub mod backends;
 pub mod bird;
 pub mod bridge;
+pub mod certificate;
 pub mod clocks;
 pub mod cluster;
 pub mod describe;
@@ -18,8 +19,10 @@ pub mod links;
 pub mod modes;
 pub mod plan;
 pub mod prometheus;
+pub mod proxies;
 pub mod relay;
 pub mod shell;
+pub mod site;
 pub mod spawn;
 
 use std::path::PathBuf;
@@ -46,6 +49,8 @@ pub struct LabSpec {
     pub families: Families,
     /// Whether the lab has listeners for every forwarding mode.
     pub modes: bool,
+    /// Whether each director's machine also runs a proxy.
+    pub proxies: bool,
     /// Whether all machines share one bridge and subnet.
     pub bridge: bool,
     /// MTU of all links.
@@ -71,8 +76,14 @@ impl LabSpec {
             !self.modes || self.older_bin_dir.is_none(),
             "--modes and --older-bin-dir exclude each other: older releases support only full-nat"
         );
+        ensure!(
+            !self.proxies || self.older_bin_dir.is_none(),
+            "--proxies and --older-bin-dir exclude each other: older releases have no proxies"
+        );
         let cluster = ["holdfastd", "holdfast-guard", "holdfast"].iter().filter(|_| self.cluster);
-        for binary in cluster.chain([&modes::PROGRAM].into_iter().filter(|_| self.modes)) {
+        let agent = [&modes::PROGRAM].into_iter().filter(|_| self.modes);
+        let proxy = [&proxies::PROGRAM].into_iter().filter(|_| self.proxies);
+        for binary in cluster.chain(agent).chain(proxy) {
             if !self.bin_dir.join(binary).is_file() {
                 bail!(
                     "{binary} is not in {}: build it (`make build`) or specify its directory with --bin-dir",
@@ -103,6 +114,7 @@ impl LabSpec {
             no_fast_lane: self.no_fast_lane,
             families: self.families,
             modes: self.modes,
+            proxies: self.proxies,
             bridge: self.bridge,
             mtu: self.mtu,
             replicate_after: self.replicate_after,
@@ -162,7 +174,12 @@ pub async fn create_infrastructure(plan: &Plan, progress: &dyn Fn(&str)) -> Resu
 /// Sets up a complete lab, and waits until all directors are up and the cluster has no change in progress.
 pub async fn create(plan: &Plan, progress: &dyn Fn(&str)) -> Result<()> {
     create_infrastructure(plan, progress).await?;
-    cluster::form(plan, progress).await
+    cluster::form(plan, progress).await?;
+    if plan.proxies {
+        progress("proxies and their certificate");
+        proxies::create(plan).await?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -170,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modes_are_rejected_with_older_release() {
+    fn modes_and_proxies_are_rejected_with_older_release() {
         let spec = LabSpec {
             directors: 3,
             backends: 3,
@@ -179,6 +196,7 @@ mod tests {
             no_fast_lane: false,
             families: Families::Ipv4,
             modes: true,
+            proxies: false,
             bridge: false,
             mtu: 1500,
             replicate_after: "3s".into(),
@@ -190,6 +208,8 @@ mod tests {
         };
         let error = spec.clone().plan().unwrap_err().to_string();
         assert!(error.contains("--modes and --older-bin-dir exclude each other"), "{error}");
+        let error = LabSpec { modes: false, proxies: true, ..spec.clone() }.plan().unwrap_err();
+        assert!(error.to_string().contains("--proxies and --older-bin-dir"), "{error}");
         let error = LabSpec { older_bin_dir: None, ..spec }.plan().unwrap_err().to_string();
         assert!(error.contains("holdfast-backend is not in /"), "{error}");
     }

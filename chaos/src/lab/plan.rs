@@ -164,6 +164,9 @@ pub struct Plan {
     /// Whether the lab has listeners for every forwarding mode.
     #[serde(default)]
     pub modes: bool,
+    /// Whether each director's machine also runs a proxy.
+    #[serde(default)]
+    pub proxies: bool,
     /// Whether all machines share one bridge and subnet.
     #[serde(default)]
     pub bridge: bool,

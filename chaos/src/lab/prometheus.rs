@@ -13,6 +13,7 @@ use anyhow::{Context, Result, bail};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::plan::{METRICS_PORT, Plan};
+use super::proxies;
 use super::spawn::{LAUNCH_PREFIX, Priority, spawn};
 use crate::admin::fetch;
 use crate::command::{command, find};
@@ -40,32 +41,37 @@ const SHIPPED_FILES: [(&str, &str); 5] = shipped![
     "consoles/holdfast-listener.html"
 ];
 
-/// The file that lists the scrape targets. Prometheus watches it for changes.
-const TARGETS_FILE: &str = "directors.json";
+/// The files that list the scrape targets of the directors and of the proxies. Prometheus watches them for changes.
+const TARGETS_FILES: [&str; 2] = ["directors.json", "proxies.json"];
 
-/// Returns the configuration from deploy/prometheus with the lab's directors as scrape targets. The scrape interval is
-/// shortened to one second, because a lab runs for only a few minutes.
+/// Returns the configuration from deploy/prometheus with the lab's directors and proxies as scrape targets. The scrape
+/// interval is shortened to one second, because a lab runs for only a few minutes.
 fn configuration() -> Result<String> {
     let shipped = include_str!("../../../deploy/prometheus/prometheus.yml");
     let (head, _) = shipped
         .split_once("static_configs:\n")
         .context("prometheus.yml has no static_configs section")?;
     let head = head.replace("scrape_interval: 5s", "scrape_interval: 1s");
-    Ok(format!("{head}file_sd_configs:\n      - files: [{TARGETS_FILE}]\n"))
+    let [directors, proxies] =
+        TARGETS_FILES.map(|file| format!("file_sd_configs:\n      - files: [{file}]\n"));
+    Ok(format!("{head}{directors}  - job_name: proxies-holdfast\n    {proxies}"))
 }
 
-/// Updates the scrape targets to the current directors. Does nothing if the lab does not run Prometheus.
+/// Updates the scrape targets to the current directors and proxies. Does nothing if the lab does not run Prometheus.
 pub fn update_targets(plan: &Plan) -> Result<()> {
-    let file = plan.file(SUBDIRECTORY, TARGETS_FILE);
-    if !file.parent().is_some_and(|directory| directory.exists()) {
+    if !plan.dir().join(SUBDIRECTORY).exists() {
         return Ok(());
     }
-    let targets: Vec<String> =
-        plan.directors().map(|machine| format!("{}:{METRICS_PORT}", machine.addr())).collect();
-    // Rename into place, so that Prometheus never reads a partial file.
-    let new = plan.file(SUBDIRECTORY, "directors.new");
-    std::fs::write(&new, serde_json::json!([{ "targets": targets }]).to_string())?;
-    Ok(std::fs::rename(new, file)?)
+    let directors = plan.directors().map(|machine| (machine.addr(), METRICS_PORT).into());
+    let proxies = plan.directors().filter(|_| plan.proxies).map(proxies::status_address);
+    let targets: [Vec<SocketAddr>; 2] = [directors.collect(), proxies.collect()];
+    for (file, targets) in TARGETS_FILES.into_iter().zip(targets) {
+        // Rename into place, so that Prometheus never reads a partial file.
+        let new = plan.file(SUBDIRECTORY, "targets.new");
+        std::fs::write(&new, serde_json::json!([{ "targets": targets }]).to_string())?;
+        std::fs::rename(new, plan.file(SUBDIRECTORY, file))?;
+    }
+    Ok(())
 }
 
 /// Starts Prometheus and waits until it responds. Returns the address of its consoles.
@@ -154,10 +160,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lab_directors_become_scrape_targets() {
+    fn directors_and_proxies_become_scrape_targets() {
         let text = configuration().unwrap();
         assert!(
-            text.ends_with("    file_sd_configs:\n      - files: [directors.json]\n"),
+            text.contains("    file_sd_configs:\n      - files: [directors.json]\n")
+                && text.ends_with(
+                    "proxies-holdfast\n    file_sd_configs:\n      - files: [proxies.json]\n"
+                ),
             "{text}"
         );
         assert!(text.contains("scrape_interval: 1s") && text.contains("holdfast-rules.yml"));

@@ -12,6 +12,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
 
+use super::certificate::Certificate;
 use super::plan::{MachineKind, Plan, director};
 use crate::command::search_path;
 
@@ -60,6 +61,7 @@ pub fn exec(plan: &Plan, machine: &str, command: &[OsString]) -> Result<Infallib
         .args(if command.is_empty() { &shell } else { command })
         .env("PATH", format!("{}:{}", plan.bin_dir.display(), search_path()))
         .env(SOCKET_VARIABLE, socket)
+        .envs(plan.proxies.then(|| ("CURL_CA_BUNDLE", Certificate::of(plan).ca)))
         .exec();
     Err(error).context("cannot start `ip netns exec`")
 }

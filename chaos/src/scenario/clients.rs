@@ -23,6 +23,7 @@ use crate::router::trace::FlowsByInterface;
 use crate::workload::messages::{Command, ConnectionCounts, Flow, Reply, Request, Response};
 use crate::workload::queries::QueryLog;
 use crate::workload::record::{Cohort, Record, Transport};
+use crate::workload::web::log::{ClientState, WebLog};
 
 /// The size of each client's range of connection record IDs.
 const RECORD_IDS_PER_CLIENT: u64 = 10_000_000;
@@ -207,6 +208,33 @@ impl Clients {
             }
         }
         Ok(all)
+    }
+
+    /// Starts the traffic through proxies. It runs on the first client only.
+    pub async fn start_web(&mut self, targets: &[SocketAddr], ca: &Path) -> Result<()> {
+        let command = Command::Web { targets: targets.to_vec(), ca: ca.to_owned() };
+        self.all[0].request(command).await.map(drop)
+    }
+
+    /// Sets the time after which an exchange through a proxy fails.
+    pub async fn set_web_timeout(&mut self, ms: u64) -> Result<()> {
+        self.all[0].request(Command::WebTimeout { ms }).await.map(drop)
+    }
+
+    /// Returns the state of each web client.
+    pub async fn web_states(&mut self) -> Result<Vec<ClientState>> {
+        match self.all[0].request(Command::WebStates).await? {
+            Reply::WebStates { states } => Ok(states),
+            other => bail!("unexpected reply: {other:?}"),
+        }
+    }
+
+    /// Returns the log of the web clients.
+    pub async fn web_log(&mut self) -> Result<WebLog> {
+        match self.all[0].request(Command::WebLog).await? {
+            Reply::WebLog(log) => Ok(log),
+            other => bail!("unexpected reply: {other:?}"),
+        }
     }
 
     /// Binds sockets for a burst, and asks the router which director each socket's connection would be sent to.

@@ -56,6 +56,8 @@ pub struct StepFacts {
     pub guard_releases: u64,
     /// The number of guard releases that the fault caused.
     pub guard_releases_injected: u64,
+    /// The number of web clients that did not resume their exchanges in time.
+    pub stuck_web_clients: u64,
 }
 
 #[cfg(test)]
@@ -82,6 +84,7 @@ impl StepFacts {
             silence_limit_ms: 10_000,
             guard_releases: 0,
             guard_releases_injected: 0,
+            stuck_web_clients: 0,
         }
     }
 }

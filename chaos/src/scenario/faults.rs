@@ -119,6 +119,11 @@ pub fn description(step: StepName) -> &'static str {
         StepName::DamageLog => {
             "kill -9 of a director's daemon, and a byte of its control log is changed before it is started again"
         }
+        StepName::Reconfigure => {
+            "the certificate is replaced, and four changes of the HTTPS listeners' rules and groups are applied"
+        }
+        StepName::UpgradeProxies => "every proxy hands its sockets to a new process, and drains",
+        StepName::RestartProxy => "SIGTERM of a proxy that has not been drained",
     }
 }
 

@@ -51,6 +51,9 @@ const TESTBEDS: [Testbed; 4] = [
         own_disk_director: None,
         bridge: false,
         faults: &[
+            StepName::Reconfigure,
+            StepName::UpgradeProxies,
+            StepName::RestartProxy,
             StepName::KillDaemon,
             StepName::HangDaemon,
             StepName::LoseMachine,
@@ -221,6 +224,7 @@ async fn run_job(
     let settings = Settings {
         seed: job.seed,
         inject: true,
+        kill_proxies: false,
         prometheus: chaos.prometheus,
         replicate_after_ms: replicate_after_ms(&options.replicate_after)?,
         young: YoungLoad::for_matrix(chaos.young),
@@ -334,8 +338,9 @@ fn combine(command: &str, runs: &[Report], took_ms: u64) -> MatrixReport {
         let mut totals = LossTotals::default();
         faults.iter().for_each(|f| totals.add(f.name, &f.ages));
         format!(
-            "{happened} faults, and no connection that had to survive was lost{}",
-            totals.reason_suffix()
+            "{happened} faults, and no connection that had to survive was lost{}{}",
+            totals.reason_suffix(),
+            super::web::summary(runs.iter().flat_map(|run| &run.steps))
         )
     } else {
         reasons.join("; ")
@@ -355,6 +360,7 @@ fn render(report: &MatrixReport) -> String {
     text += &aligned(&rows);
     text += &by_mode(report.faults.iter().map(|f| (f.name.name(), f.modes.as_slice())));
     text += &super::table::queries(report.runs.iter().flat_map(|run| &run.steps));
+    text += &super::table::web(report.runs.iter().flat_map(|run| &run.steps));
     let permitted = report.faults.iter().flat_map(|fault| {
         let is_unavoidable =
             |a: &&AgeReport| matches!(rule(fault.name, a.age), LossRule::Unavoidable(_));

@@ -27,6 +27,7 @@ pub mod summary;
 pub mod table;
 pub mod verdict;
 pub mod wait;
+pub mod web;
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -66,6 +67,7 @@ pub async fn demo(demo: Demo) -> Result<ExitCode> {
     let settings = Settings {
         seed: demo.seed,
         inject: !demo.no_inject,
+        kill_proxies: demo.control == Some(Control::KillProxies),
         prometheus: demo.prometheus,
         replicate_after_ms: replicate_after_ms(&options.replicate_after)?,
         young: YoungLoad::for_demo(demo.young),
@@ -83,6 +85,12 @@ pub async fn demo(demo: Demo) -> Result<ExitCode> {
             "--steps: {} needs the binaries of an older release: use --older-bin-dir DIR",
             step.name()
         );
+    }
+    if let Some(step) = steps.iter().find(|s| s.needs_proxies() && !plan.proxies) {
+        bail!("--steps: {} needs a lab with proxies: use --proxies", step.name());
+    }
+    if settings.kill_proxies && !steps.contains(&StepName::UpgradeProxies) {
+        bail!("--control kill-proxies affects only one step: use --steps upgrade-proxies");
     }
     steps::check("--steps", &steps, plan.directors.len())?;
     let planned = plan.clone();
@@ -175,6 +183,9 @@ async fn run_scenario(
     if run.plan.modes && run.plan.older_bin_dir.is_none() {
         run.begin_queries().await?;
     }
+    if run.plan.proxies {
+        run.begin_web().await?;
+    }
     let mut failure = run.run_baseline().await.err();
     for step in steps {
         if failure.is_none()
@@ -199,13 +210,16 @@ async fn run_scenario(
 }
 
 fn build_report(ended: RunResults) -> Report {
-    let RunResults { records, queries, facts, params, baseline, histories, busy } = ended;
+    let RunResults { records, queries, web, facts, params, baseline, histories, busy } = ended;
     let series = series::timeline(&records, &facts, &params, &baseline);
     let timeline = Timeline { directors: histories, busy, ..series };
     let stalls = series::stalls(&records, &facts, &params, &baseline);
     let mut report = Report { timeline, stalls, ..verdict::evaluate(&records, &facts, &params) };
     if let Some(log) = queries {
         queries::evaluate(&mut report, &log, &facts);
+    }
+    if let Some(traffic) = web {
+        traffic.evaluate(&mut report, &facts);
     }
     report
 }
@@ -220,6 +234,7 @@ pub async fn workload_only(workload: Workload) -> Result<ExitCode> {
         let settings = Settings {
             seed: 0,
             inject: false,
+            kill_proxies: false,
             prometheus: false,
             replicate_after_ms: replicate_after_ms(&plan.replicate_after)?,
             young: YoungLoad::for_demo(0),

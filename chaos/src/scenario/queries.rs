@@ -79,7 +79,7 @@ pub fn evaluate(report: &mut Report, log: &QueryLog, facts: &[StepFacts]) {
 
 /// Changes the report's verdict to `verdict`, unless `reasons` is empty or the current verdict is worse. The report's
 /// `reason` text keeps only the causes of the resulting verdict.
-fn worsen(report: &mut Report, verdict: Verdict, reasons: &[String]) {
+pub fn worsen(report: &mut Report, verdict: Verdict, reasons: &[String]) {
     if reasons.is_empty() || report.verdict.worse(verdict) != verdict {
         return;
     }

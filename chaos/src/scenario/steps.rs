@@ -60,6 +60,12 @@ pub enum StepName {
     DiskFull,
     /// `kill -9` of a daemon whose control log is then corrupted before it restarts.
     DamageLog,
+    /// The rules, groups and certificate of the HTTPS listeners change.
+    Reconfigure,
+    /// Every proxy hands its sockets to a new process.
+    UpgradeProxies,
+    /// SIGTERM of a proxy that has not been drained.
+    RestartProxy,
 }
 
 /// Checks that the steps can run in this order with this many directors. `option` is the flag to name in errors.
@@ -143,6 +149,9 @@ impl StepName {
             StepName::DiskStall => "disk-stall",
             StepName::DiskFull => "disk-full",
             StepName::DamageLog => "damage-log",
+            StepName::Reconfigure => "reconfigure",
+            StepName::UpgradeProxies => "upgrade-proxies",
+            StepName::RestartProxy => "restart-proxy",
         }
     }
 
@@ -159,6 +168,24 @@ impl StepName {
                 | StepName::Upgrade
                 | StepName::Downgrade
                 | StepName::EndDaemon
+        ) || self.needs_proxies()
+    }
+
+    /// Whether the step concerns only proxies.
+    pub fn needs_proxies(self) -> bool {
+        matches!(self, StepName::Reconfigure | StepName::UpgradeProxies | StepName::RestartProxy)
+    }
+
+    /// Whether the step drains the proxies on its targets, so that their streams end at the drain deadline.
+    pub fn drains_proxies(self) -> bool {
+        matches!(
+            self,
+            StepName::DrainNode
+                | StepName::DrainTwo
+                | StepName::RollingRestart
+                | StepName::ClockJump
+                | StepName::UpgradeProxies
+                | StepName::RestartProxy
         )
     }
 
@@ -238,7 +265,7 @@ impl StepName {
             | StepName::Upgrade
             | StepName::Downgrade
             | StepName::EndDaemon => 2,
-            StepName::FreezeFollower => 2,
+            StepName::FreezeFollower | StepName::RestartProxy => 2,
             _ => 1,
         }
     }

@@ -12,7 +12,7 @@ use anyhow::{Context, Result};
 
 use super::report::{Report, StepReport, Verdict};
 use super::steps::StepName;
-use super::table::{aligned, queries, verdict_label};
+use super::table::{aligned, queries, verdict_label, web};
 
 /// Reads the report files and returns their summary as text.
 pub fn summarize_files(files: &[PathBuf]) -> Result<String> {
@@ -40,6 +40,7 @@ pub fn render(reports: &[Report]) -> String {
     );
     text += &aligned(&rows);
     text += &queries(reports.iter().flat_map(|r| &r.steps));
+    text += &web(reports.iter().flat_map(|r| &r.steps));
     text += "\n";
     for report in reports {
         let word = verdict_label(report.verdict);

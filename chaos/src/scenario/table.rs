@@ -6,7 +6,7 @@
 use std::fmt::Write as _;
 
 use super::queries::by_fault;
-use super::report::{AgeReport, Environment, ModeReport, Report, StepReport, Verdict};
+use super::report::{AgeReport, Environment, ModeReport, Report, StepReport, Verdict, WebReport};
 use super::reproduce::describe_checkout;
 
 /// Renders the whole report as text.
@@ -55,6 +55,7 @@ pub fn render(report: &Report) -> String {
     text += &aligned(&rows);
     text += &by_mode(report.steps.iter().map(|s| (s.name.name(), s.modes.as_slice())));
     text += &queries(&report.steps);
+    text += &web(&report.steps);
     for step in &report.steps {
         if let Some(line) = unconnected(&step.ages) {
             writeln!(text, "{}: {line}", step.name.name()).ok();
@@ -205,6 +206,28 @@ pub fn queries<'a>(steps: impl IntoIterator<Item = &'a StepReport>) -> String {
     }
     let intro = "\nDNS-like queries: each is a new UDP flow, sent once. In outage: sent while the router still used a\n\
                  failed director. The limit applies to the other unanswered queries of each run.\n\n";
+    format!("{intro}{}", aligned(&rows))
+}
+
+/// Renders a table of the traffic through proxies during `steps`, summed by kind of fault. Returns an empty string if
+/// there was no such traffic.
+pub fn web<'a>(steps: impl IntoIterator<Item = &'a StepReport>) -> String {
+    let sums = super::web::by_fault(steps);
+    if sums.is_empty() {
+        return String::new();
+    }
+    let head = ["step", "traffic"].into_iter().chain(WebReport::HEADINGS);
+    let mut rows: Vec<Vec<String>> = vec![head.map(str::to_owned).collect()];
+    for of_fault in sums.chunk_by(|a, b| a.0 == b.0) {
+        for (index, (fault, kind, counts)) in of_fault.iter().enumerate() {
+            let names = [if index == 0 { fault.name() } else { "" }, kind.name()];
+            let cells = names.map(str::to_owned).into_iter().chain(counts.map(|n| n.to_string()));
+            rows.push(cells.collect());
+        }
+    }
+    let intro = "\nRequests and stream messages through proxies. GOAWAY: not processed, and sent on a new connection.\n\
+                 At deadline: streams that a draining proxy closed. Permitted: connections that were lost with their\n\
+                 proxy's machine, or before they were replicated.\n\n";
     format!("{intro}{}", aligned(&rows))
 }
 

@@ -18,6 +18,7 @@ use super::messages::{Command, Reply, Request, Response};
 use super::queries::{self, QueryLog};
 use super::record::Cohort;
 use super::recorder::Recorder;
+use super::web::WebClients;
 use super::{bulk, drip, echo, udp};
 use crate::clock::now_ms;
 
@@ -27,6 +28,7 @@ pub struct Client {
     young: Option<JoinHandle<()>>,
     queries: Option<JoinHandle<()>>,
     query_log: Rc<RefCell<QueryLog>>,
+    web: Rc<WebClients>,
     reserved: Reserved,
     /// The expected content of downloads. It is read from disk on first use.
     file: RefCell<Option<Rc<Vec<u8>>>>,
@@ -40,6 +42,7 @@ impl Client {
             young: None,
             queries: None,
             query_log: Rc::default(),
+            web: Rc::default(),
             reserved: Reserved::default(),
             file: RefCell::new(None),
         }
@@ -54,6 +57,10 @@ impl Client {
             Command::Young { per_second, targets } => self.young(per_second, targets),
             Command::Queries { per_second, targets } => self.queries(per_second, targets),
             Command::QueryLog => return Ok(Reply::QueryLog(self.query_log.borrow().clone())),
+            Command::Web { targets, ca } => self.web.start(&targets, &ca)?,
+            Command::WebTimeout { ms } => self.web.set_timeout(ms),
+            Command::WebStates => return Ok(Reply::WebStates { states: self.web.states() }),
+            Command::WebLog => return Ok(Reply::WebLog(self.web.log())),
             Command::WakeIdle { since_ms, spread_ms } => {
                 for wake in self.recorder.idle_since(since_ms) {
                     spawn_local(async move {

@@ -5,11 +5,13 @@
 //! connections with the same traffic pattern. An exchange is one request and its reply.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
 use super::queries::QueryLog;
 use super::record::{Cohort, Record, Transport};
+use super::web::log::{ClientState, WebLog};
 
 /// A command to a client, with a sequence number that the response repeats.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -55,6 +57,22 @@ pub enum Command {
     },
     /// Return the log of DNS-like queries.
     QueryLog,
+    /// Start the clients that send traffic through proxies.
+    Web {
+        /// The addresses of HTTPS listeners, used round-robin.
+        targets: Vec<SocketAddr>,
+        /// The PEM file of the CA to trust.
+        ca: PathBuf,
+    },
+    /// Set the time after which an exchange of a web client fails.
+    WebTimeout {
+        /// The time in milliseconds.
+        ms: u64,
+    },
+    /// Return the state of each web client.
+    WebStates,
+    /// Return the log of the web clients.
+    WebLog,
     /// Bind sockets for a later `Burst` command and return their addresses. Sockets of an earlier reservation are
     /// closed.
     Reserve {
@@ -123,6 +141,13 @@ pub enum Reply {
     Counts(ConnectionCounts),
     /// The log of DNS-like queries.
     QueryLog(QueryLog),
+    /// The states of the web clients.
+    WebStates {
+        /// One state for each client.
+        states: Vec<ClientState>,
+    },
+    /// The log of the web clients.
+    WebLog(WebLog),
     /// The sockets that were bound.
     Reserved {
         /// The local address and destination of each socket.

@@ -12,6 +12,7 @@ pub mod record;
 pub mod recorder;
 pub mod server;
 pub mod udp;
+pub mod web;
 pub mod wire;
 
 #[cfg(test)]

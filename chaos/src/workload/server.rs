@@ -64,7 +64,8 @@ impl Services {
     }
 }
 
-async fn accept<F: Future<Output = std::io::Result<()>> + 'static>(
+/// Runs `serve` for each connection, in a task of its own.
+pub async fn accept<F: Future + 'static>(
     listener: TcpListener,
     serve: impl Fn(TcpStream) -> F,
 ) -> Result<()> {

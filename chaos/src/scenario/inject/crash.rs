@@ -13,7 +13,7 @@ use super::{EFFECT_TIMEOUT, Effect, OngoingFault, Recovery, cluster_status};
 use crate::admin;
 use crate::clock::{now_ms, unix_ms, unix_to_monotonic};
 use crate::lab::plan::Machine;
-use crate::lab::{bird, cluster, disks, fd_store, links, spawn};
+use crate::lab::{bird, cluster, disks, fd_store, links, proxies, spawn};
 use crate::router::bfd;
 use crate::scenario::run::Run;
 use crate::scenario::steps::StepName;
@@ -150,5 +150,8 @@ pub async fn replace_machine(run: &mut Run, target: Machine) -> Result<()> {
     links::restore(&run.plan, target).await?;
     bird::start_director(&run.plan, target).await?;
     cluster::start(&run.plan, target, None).await?;
+    if run.plan.proxies {
+        proxies::start(&run.plan, target).await?;
+    }
     Ok(())
 }

@@ -9,6 +9,7 @@ pub mod follower;
 mod machine;
 mod network;
 mod planned;
+mod proxies;
 mod release;
 
 use std::collections::BTreeSet;
@@ -24,7 +25,7 @@ use crate::admin;
 use crate::clock::now_ms;
 use crate::lab::cluster::{self, SETTLE_TIMEOUT};
 use crate::lab::plan::{Machine, director};
-use crate::lab::{Plan, disks, links, spawn};
+use crate::lab::{self, Plan, disks, links, spawn};
 use crate::router::monitor::History;
 
 /// How long a step may take to have its effect.
@@ -112,7 +113,11 @@ pub async fn choose(run: &Run, step: StepName) -> Result<Vec<Machine>> {
         StepName::RollingRestart | StepName::Upgrade | StepName::Downgrade | StepName::KillAll => {
             return Ok(serving);
         }
-        StepName::Reshuffle | StepName::BadLinks | StepName::BlockedLinks => 0,
+        StepName::UpgradeProxies => return Ok(serving),
+        StepName::Reshuffle
+        | StepName::BadLinks
+        | StepName::BlockedLinks
+        | StepName::Reconfigure => 0,
         StepName::DrainTwo | StepName::OneWay | StepName::ClockJump => 2,
         StepName::DiskFull | StepName::DiskStall => return machine::with_own_disk(run),
         StepName::KillWithLeader => return crash::choose_with_leader(run, &serving).await,
@@ -151,6 +156,9 @@ pub async fn inject(run: &mut Run, step: StepName, targets: &[Machine]) -> Resul
         StepName::DiskFull => machine::disk_full(run, first(targets)?).await,
         StepName::DiskStall => machine::disk_stall(run, first(targets)?).await,
         StepName::ClockJump => machine::clock_jump(run, targets).await,
+        StepName::Reconfigure => proxies::reconfigure(run).await,
+        StepName::UpgradeProxies => proxies::upgrade(run, targets).await,
+        StepName::RestartProxy => proxies::stop(run, first(targets)?).await,
     }
 }
 
@@ -210,6 +218,7 @@ pub async fn repair(
             start_all(&run.plan, targets).await?;
         }
         StepName::LoseMachine => crash::replace_machine(run, first(targets)?).await?,
+        StepName::RestartProxy => lab::proxies::start(&run.plan, first(targets)?).await?,
         StepName::DrainTwo => planned::undrain(run, targets).await.map(|_| ())?,
         StepName::Reshuffle => backend::remove(run, effect).await?,
         StepName::BadLinks | StepName::DiskStall => {
@@ -220,6 +229,9 @@ pub async fn repair(
         _ => {}
     }
     cluster::wait_until_settled(&run.plan, SETTLE_TIMEOUT).await?;
+    if run.plan.proxies {
+        lab::proxies::wait_until_serving(&run.plan, other_director(run, &[])).await?;
+    }
     if step == StepName::DamageLog {
         crash::verify_log_recovery(run, first(targets)?, effect).await?;
     }

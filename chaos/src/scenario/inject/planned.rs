@@ -10,7 +10,7 @@ use super::{Effect, other_director, wait_for_router};
 use crate::clock::now_ms;
 use crate::lab::cluster;
 use crate::lab::plan::{Machine, Plan};
-use crate::lab::{bird, lan, links, spawn};
+use crate::lab::{bird, lan, links, proxies, spawn};
 use crate::scenario::run::Run;
 use crate::scenario::wait::until;
 
@@ -48,6 +48,9 @@ pub async fn add(run: &mut Run, new_directors: &[Machine]) -> Result<Effect> {
     }
     let within = JOIN_TIMEOUT * new_directors.len() as u32;
     wait_for_router(run, new_directors, true, within, &mut effect).await;
+    for machine in new_directors.iter().filter(|_| run.plan.proxies) {
+        proxies::add(&run.plan, at, *machine).await?;
+    }
     Ok(effect)
 }
 
@@ -57,12 +60,10 @@ pub async fn drain(run: &mut Run, targets: &[Machine]) -> Result<Effect> {
     let at = other_director(run, targets);
     let mut draining = tokio::task::JoinSet::new();
     for machine in targets {
-        let (plan, name) = (run.plan.clone(), machine.name());
+        let (plan, machine) = (run.plan.clone(), *machine);
         let within = DRAIN_TIMEOUT * targets.len() as u32;
-        draining.spawn_local(async move {
-            cluster::holdfast_within(&plan, at, &["node", "drain", &name], within).await
-        });
-        run.drained.insert(*machine);
+        draining.spawn_local(async move { drain_command(&plan, at, machine, within).await });
+        run.drained.insert(machine);
     }
     while let Some(result) = draining.join_next().await {
         if let Err(error) = result.context("draining")? {
@@ -71,6 +72,16 @@ pub async fn drain(run: &mut Run, targets: &[Machine]) -> Result<Effect> {
     }
     wait_for_router(run, targets, false, DRAIN_TIMEOUT, &mut effect).await;
     Ok(effect)
+}
+
+/// Runs `holdfast node drain` on the director `at`.
+async fn drain_command(plan: &Plan, at: Machine, target: Machine, within: Duration) -> Result<()> {
+    let (name, deadline) = (target.name(), format!("{}ms", proxies::DRAIN_TIMEOUT_MS));
+    let mut args = vec!["node", "drain", name.as_str()];
+    if plan.proxies {
+        args.extend(["--proxy-deadline", &deadline]);
+    }
+    cluster::holdfast_within(plan, at, &args, within).await.map(drop)
 }
 
 /// Undrains the targets.
@@ -152,13 +163,10 @@ pub async fn terminate(run: &mut Run, target: Machine) -> Result<Effect> {
 
 /// Retries the drain until it is accepted. Returns the number of refusals.
 async fn drain_with_retries(run: &Run, machine: Machine) -> Result<u32> {
-    let (at, name) = (other_director(run, &[machine]), machine.name());
+    let at = other_director(run, &[machine]);
     let mut refused = 0;
     until("the drain is accepted", DRAIN_TIMEOUT, async || {
-        let drain = ["node", "drain", name.as_str()];
-        cluster::holdfast_within(&run.plan, at, &drain, DRAIN_TIMEOUT)
-            .await
-            .inspect_err(|_| refused += 1)
+        drain_command(&run.plan, at, machine, DRAIN_TIMEOUT).await.inspect_err(|_| refused += 1)
     })
     .await?;
     Ok(refused)

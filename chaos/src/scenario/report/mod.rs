@@ -14,6 +14,7 @@ mod modes;
 mod queries;
 mod stalls;
 mod timeline;
+mod web;
 
 pub use environment::Environment;
 pub use lost::{LossCause, LostConnection};
@@ -25,6 +26,7 @@ pub use timeline::{
     AliveSeries, CpuUsage, DirectorHistory, DirectorStatus, Fault, StallSeries, StatusChange,
     Timeline,
 };
+pub use web::WebReport;
 
 use super::steps::StepName;
 
@@ -183,6 +185,9 @@ pub struct StepReport {
     /// The counts of DNS-like UDP queries. `None` if the run sent no queries, as in the demo and in older versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queries: Option<QueryReport>,
+    /// The counts of the traffic through proxies, by kind. Empty if the lab had no proxies.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub web: Vec<WebReport>,
     /// The stalls of all eligible connections together.
     pub stall_ms: Stalls,
     /// The longest time that a successful connect took during the step, in milliseconds.
@@ -219,6 +224,7 @@ impl StepReport {
             cohorts: Vec::new(),
             modes: Vec::new(),
             queries: None,
+            web: Vec::new(),
             stall_ms: Stalls::default(),
             slowest_opening_ms: None,
             losses: Vec::new(),

@@ -9,6 +9,7 @@
 mod guards;
 mod lead_up;
 mod queries;
+mod web;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,6 +31,7 @@ use super::sampler::Sampler;
 use super::series::Baseline;
 use super::steps::StepName;
 use super::verdict::{MARGIN_MS, RunParams, evaluate_step, silence_limits};
+use super::web::WebTraffic;
 use crate::clock::now_ms;
 use crate::lab::plan::{Machine, Plan};
 use crate::lab::{backends, describe, prometheus};
@@ -65,6 +67,8 @@ pub struct Settings {
     pub seed: u64,
     /// Whether faults and changes are injected.
     pub inject: bool,
+    /// Whether `upgrade-proxies` kills the proxies, as a positive control.
+    pub kill_proxies: bool,
     /// Whether to start Prometheus.
     pub prometheus: bool,
     /// The age from which a connection must survive a crash, in milliseconds.
@@ -105,6 +109,8 @@ pub struct Run {
     sampler: Sampler,
     baseline: Baseline,
     sends_queries: bool,
+    /// The time at which the traffic through proxies was established, if the run has any.
+    web_since_ms: Option<u64>,
 }
 
 /// The data collected by a finished run.
@@ -113,6 +119,8 @@ pub struct RunResults {
     pub records: Vec<Record>,
     /// The DNS-like queries, if the run sent any.
     pub queries: Option<QueryLog>,
+    /// The traffic through proxies, if the run had any.
+    pub web: Option<WebTraffic>,
     /// The measurements of each step.
     pub facts: Vec<StepFacts>,
     /// The parameters of the run.
@@ -157,6 +165,7 @@ impl Run {
             sampler,
             baseline: Baseline::default(),
             sends_queries: false,
+            web_since_ms: None,
         };
         // Guard releases during lab setup do not count for the run.
         let reading = run.read_releases("begin").await;
@@ -240,7 +249,11 @@ impl Run {
     pub async fn step(&mut self, step: StepName) -> Result<()> {
         let targets = inject::choose(self, step).await?;
         let name = step.name();
-        let target_names = if targets.is_empty() { "the router".into() } else { names(&targets) };
+        let target_names = match step {
+            StepName::Reconfigure => "the cluster".into(),
+            _ if targets.is_empty() => "the router".into(),
+            _ => names(&targets),
+        };
         self.progress.println(&format!("{name} on {target_names}: {}", description(step)));
         if step.is_crash() && step.restarts() {
             let directors: Vec<String> = targets.iter().map(|target| target.name()).collect();
@@ -260,6 +273,7 @@ impl Run {
         self.begin_downloads().await?;
         self.count_unexpected_releases(&format!("{name}-before")).await;
         self.silence_limit_ms = silence_limit_ms(step);
+        self.clients.set_web_timeout(self.silence_limit_ms).await?;
 
         let young = self.settings.young;
         let size = if step.is_crash() { young.burst } else { young.planned };
@@ -312,6 +326,7 @@ impl Run {
             silence_limit_ms: self.silence_limit_ms,
             guard_releases: 0,
             guard_releases_injected: 0,
+            stuck_web_clients: 0,
         };
         let moved =
             effect.routes_moved_ms.map_or("did not move".into(), |ms| format!("moved in {ms} ms"));
@@ -323,6 +338,10 @@ impl Run {
         let open_at_ms = facts.begin_ms.saturating_sub(eligible_age_ms);
         if !no_survivor {
             self.wait_for_exchanges(open_at_ms, facts.done_ms, true).await?;
+            // Only a lost machine makes clients reconnect. Waiting for them would prolong the other faults.
+            if step == StepName::LoseMachine {
+                facts.stuck_web_clients = self.wait_for_web(facts.done_ms).await?;
+            }
         }
         self.trace_new_flows(&mut trace).await?;
         inject::end_ongoing_fault(self).await?;
@@ -336,6 +355,8 @@ impl Run {
         // Unless all directors failed, do not wake idle connections here. They exchange data in the next step or at
         // the end of the run.
         self.wait_for_exchanges(open_at_ms, facts.repaired_ms, no_survivor).await?;
+        facts.stuck_web_clients =
+            facts.stuck_web_clients.max(self.wait_for_web(facts.repaired_ms).await?);
         (facts.guard_releases, facts.guard_releases_injected) =
             self.releases_in_step(step, &targets, &mut effect).await;
         facts.evaluated_ms = now_ms();
@@ -447,10 +468,20 @@ impl Run {
     pub async fn end(mut self) -> Result<RunResults> {
         let (taken_ms, records) = self.clients.records().await?;
         let queries = if self.sends_queries { Some(self.clients.query_log().await?) } else { None };
+        let web = self.web_traffic().await?;
         self.progress.end();
         let (params, baseline) = (self.params(taken_ms), self.baseline);
         let (histories, busy) = self.sampler.samples();
-        Ok(RunResults { records, queries, facts: self.facts, params, baseline, histories, busy })
+        Ok(RunResults {
+            records,
+            queries,
+            web,
+            facts: self.facts,
+            params,
+            baseline,
+            histories,
+            busy,
+        })
     }
 
     fn params(&self, taken_ms: u64) -> RunParams {

@@ -9,6 +9,7 @@ use super::Run;
 use crate::admin;
 use crate::lab::backends::GROUPS;
 use crate::lab::cluster::{self, SETTLE_TIMEOUT};
+use crate::lab::plan::Machine;
 use crate::scenario::queries::PER_SECOND;
 use crate::scenario::wait::until;
 
@@ -33,9 +34,18 @@ impl Run {
             let args: Vec<&str> = command.split(' ').collect();
             cluster::holdfast(&self.plan, director, &args).await?;
         }
+        self.wait_for_tables(director).await?;
+        let targets: Vec<SocketAddr> = vips.iter().map(|vip| SocketAddr::new(*vip, PORT)).collect();
+        self.clients.set_query_rate(PER_SECOND, &targets).await?;
+        self.sends_queries = true;
+        Ok(())
+    }
+
+    /// Waits until every director forwards by the configuration that `director` has.
+    pub(super) async fn wait_for_tables(&self, director: Machine) -> Result<()> {
         let status = admin::status(&self.plan.admin_socket(director)).await?;
         let revision = status.cluster.context("the director is not in a cluster")?.revision;
-        until("every director has the DNS listeners", SETTLE_TIMEOUT, async || {
+        until("every director has the new listeners", SETTLE_TIMEOUT, async || {
             for machine in self.plan.directors() {
                 let tables = admin::status(&self.plan.admin_socket(machine)).await?.tables;
                 let current = tables.is_some_and(|tables| tables.revision >= revision);
@@ -43,10 +53,6 @@ impl Run {
             }
             Ok(())
         })
-        .await?;
-        let targets: Vec<SocketAddr> = vips.iter().map(|vip| SocketAddr::new(*vip, PORT)).collect();
-        self.clients.set_query_rate(PER_SECOND, &targets).await?;
-        self.sends_queries = true;
-        Ok(())
+        .await
     }
 }

@@ -274,6 +274,7 @@ pub fn evaluate_step(
             .collect(),
         modes: modes.into_reports(),
         queries: None,
+        web: Vec::new(),
         stall_ms: Stalls::from_values(all),
         slowest_opening_ms,
         losses,
