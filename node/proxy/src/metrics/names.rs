@@ -45,8 +45,8 @@ definitions! {
     LOG_DROPS = counter "holdfast_proxy_access_log_dropped_lines_total" [listener, reason]
         "Lines that are missing from the access log.";
     REQUESTS = counter "holdfast_proxy_requests_total" [listener, rule, class]
-        "Finished requests, by status class from `1xx` to `5xx`. The rule is `-` if no rule matched. The connections \
-         that a `tls` listener has relayed have the class `none`.";
+        "Finished requests, by status class: `1xx`, `2xx`, `3xx`, `4xx` or `5xx`. The rule is `-` if no rule matched. \
+         The connections that a `tls` listener has relayed have the class `none`.";
     REQUEST_TIME = histogram "holdfast_proxy_request_seconds" [listener, rule]
         "Time from a request's header to the end of its response. Upgraded and relayed connections are not included.";
     RECEIVED = counter "holdfast_proxy_received_bytes_total" [listener, rule]
