@@ -61,6 +61,9 @@ pub enum Command {
     /// Sources of discovered backends (DNS, etcd, files): list, add, set, remove
     #[command(subcommand)]
     Discovery(DiscoveryCommand),
+    /// Certificates of `https` listeners, and trusted CAs: list, add, replace, remove
+    #[command(subcommand)]
+    Certificate(crate::commands::certificate::CertificateCommand),
     /// Replace the cluster's configuration with a cluster file
     ///
     /// Shows the changes first, and asks for confirmation if run at a terminal. Anything that is not in the file is

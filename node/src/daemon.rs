@@ -238,6 +238,10 @@ async fn start_services(
     essential(node, "the LIP quarantine task", fail).spawn(quarantine::run(node.clone()));
     essential(node, "the discovery task", fail).spawn(crate::discovery::run(node.clone()));
     essential(node, "the format monitor", fail).spawn(format::run(node.clone()));
+    essential(node, "the exchange of storage keys", fail)
+        .spawn(crate::site_certificates::keys::run(node.clone()));
+    essential(node, "the ACME client", fail)
+        .spawn(crate::site_certificates::acme::run(node.clone()));
     tokio::spawn(saved_cluster::run(node.clone()));
     tokio::spawn(readiness::watch_rules(node.clone()));
     let watched = node.clone();

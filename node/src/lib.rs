@@ -39,5 +39,6 @@ pub mod recovery;
 pub mod saved_cluster;
 pub mod sessions;
 pub mod shm;
+pub mod site_certificates;
 pub mod summary;
 pub mod tables;

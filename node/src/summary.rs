@@ -42,6 +42,7 @@ pub fn build(node: &Node) -> Summary {
         key_level: Some(KEY_LEVEL),
         holds_format: node.format_hold.is_held(),
         certificate_ends_s: node.store.certificate_expiry_s(),
+        lacks_storage_key: !crate::site_certificates::keys::missing(node).is_empty(),
     }
 }
 

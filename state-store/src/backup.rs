@@ -9,8 +9,11 @@
 //! | 16 | salt |
 //! | 12 | nonce |
 //! | 8 | length of the next field |
-//! | n | an encoded [`ControlRecord`], encrypted with ChaCha20-Poly1305, which also authenticates the fields above |
+//! | n | the content, encrypted with ChaCha20-Poly1305, which also authenticates the fields above |
 //! | 32 | SHA-256 of all fields above, to distinguish a damaged file from a wrong passphrase |
+//!
+//! In version 1, the content is an encoded [`ControlRecord`]. In version 2, the number of storage keys (4 bytes) and
+//! these keys precede the record. A backup without storage keys is written in version 1.
 
 use std::num::NonZeroU32;
 
@@ -19,10 +22,11 @@ use ring::pbkdf2;
 
 use crate::codec;
 use crate::codec::disk::ControlRecord;
+use crate::keyring::{KEY_LEN, StorageKey};
 use crate::pki::sha256;
 
 const MAGIC: &[u8; 16] = b"holdfast-backup\n";
-const VERSION: u16 = 1;
+const VERSION: u16 = 2;
 /// The number of PBKDF2 iterations. Each guess at the passphrase then takes about a quarter of a second.
 const ITERATIONS: u32 = 600_000;
 /// The maximum iteration count that a file may specify. The limit prevents a damaged file from keeping a director busy.
@@ -33,6 +37,45 @@ const CHECKSUM_LEN: usize = 32;
 
 /// The minimum length of the passphrase for a new backup, in bytes.
 pub const MIN_PASSPHRASE_LEN: usize = 8;
+
+/// The content of a backup file.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Backup {
+    /// The control group's state.
+    pub record: ControlRecord,
+    /// The keys that the secrets in the record are sealed with.
+    pub storage_keys: Vec<StorageKey>,
+}
+
+impl Backup {
+    /// Returns the oldest version that can represent this backup, and the content in that version.
+    fn encode(&self) -> (u16, Vec<u8>) {
+        let record = codec::encode(&self.record);
+        if self.storage_keys.is_empty() {
+            return (1, record);
+        }
+        let mut content = (self.storage_keys.len() as u32).to_le_bytes().to_vec();
+        content.extend(self.storage_keys.iter().flat_map(|key| key.0));
+        content.extend(record);
+        (2, content)
+    }
+
+    fn decode(version: u16, mut content: &[u8]) -> Result<Backup, BackupError> {
+        let cut = || BackupError::Content("its storage keys are incomplete".to_owned());
+        let mut storage_keys = Vec::new();
+        if version >= 2 {
+            let (count, rest) = content.split_first_chunk().ok_or_else(cut)?;
+            content = rest;
+            for _ in 0..u32::from_le_bytes(*count) {
+                let (key, rest) = content.split_first_chunk::<KEY_LEN>().ok_or_else(cut)?;
+                storage_keys.push(StorageKey(*key));
+                content = rest;
+            }
+        }
+        let record = codec::decode(content).map_err(|e| BackupError::Content(e.to_string()))?;
+        Ok(Backup { record, storage_keys })
+    }
+}
 
 /// The reason why a backup cannot be written or read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -77,24 +120,20 @@ fn key(passphrase: &str, salt: &[u8], iterations: u32) -> Result<LessSafeKey, Ba
     Ok(LessSafeKey::new(key))
 }
 
-/// Encrypts a cluster's record into a backup file. Deriving the key takes noticeable CPU time.
-pub fn seal(record: &ControlRecord, passphrase: &str) -> Result<Vec<u8>, BackupError> {
+/// Encrypts a backup into a file. Deriving the key takes noticeable CPU time.
+pub fn seal(backup: &Backup, passphrase: &str) -> Result<Vec<u8>, BackupError> {
     if passphrase.len() < MIN_PASSPHRASE_LEN {
         return Err(BackupError::PassphraseTooShort);
     }
-    seal_with(record, passphrase, ITERATIONS)
+    seal_with(backup, passphrase, ITERATIONS)
 }
 
-fn seal_with(
-    record: &ControlRecord,
-    passphrase: &str,
-    iterations: u32,
-) -> Result<Vec<u8>, BackupError> {
+fn seal_with(backup: &Backup, passphrase: &str, iterations: u32) -> Result<Vec<u8>, BackupError> {
     let (salt, nonce): ([u8; SALT_LEN], [u8; NONCE_LEN]) = (rand::random(), rand::random());
-    let mut sealed = codec::encode(record);
+    let (version, mut sealed) = backup.encode();
     let length = (sealed.len() + CHACHA20_POLY1305.tag_len()) as u64;
     let mut file = MAGIC.to_vec();
-    file.extend(VERSION.to_le_bytes());
+    file.extend(version.to_le_bytes());
     file.extend(iterations.to_le_bytes());
     file.extend(salt);
     file.extend(nonce);
@@ -111,8 +150,8 @@ fn seal_with(
     Ok(file)
 }
 
-/// Decrypts a backup file and returns the cluster's record.
-pub fn open(file: &[u8], passphrase: &str) -> Result<ControlRecord, BackupError> {
+/// Decrypts a backup file.
+pub fn open(file: &[u8], passphrase: &str) -> Result<Backup, BackupError> {
     let prefix_len = file.len().min(MAGIC.len());
     if file[..prefix_len] != MAGIC[..prefix_len] || prefix_len == 0 {
         return Err(BackupError::NotABackup);
@@ -139,7 +178,7 @@ pub fn open(file: &[u8], passphrase: &str) -> Result<ControlRecord, BackupError>
     let plain = key(passphrase, &salt, iterations)?
         .open_in_place(Nonce::assume_unique_for_key(nonce), Aad::from(header), &mut sealed)
         .map_err(|_| BackupError::Passphrase)?;
-    codec::decode(plain).map_err(|e| BackupError::Content(e.to_string()))
+    Backup::decode(version, plain)
 }
 
 /// Removes and returns the next `N` bytes of a header. The caller has already checked the header's length.
@@ -156,26 +195,39 @@ mod tests {
 
     const SECRET: &str = "correct horse";
 
-    fn sealed() -> (ControlRecord, Vec<u8>) {
-        let record = Cluster::of(3).record;
-        let file = seal_with(&record, SECRET, 10).unwrap();
-        (record, file)
+    fn sealed() -> (Backup, Vec<u8>) {
+        let backup = Backup { record: Cluster::of(3).record, storage_keys: Vec::new() };
+        let file = seal_with(&backup, SECRET, 10).unwrap();
+        (backup, file)
+    }
+
+    #[test]
+    fn only_backup_with_storage_keys_has_version_two() {
+        let (mut backup, file) = sealed();
+        assert_eq!(file[MAGIC.len()], 1);
+        assert_eq!(backup.encode().1, codec::encode(&backup.record));
+        backup.storage_keys = vec![StorageKey::generate(), StorageKey::generate()];
+        let file = seal_with(&backup, SECRET, 10).unwrap();
+        assert_eq!(file[MAGIC.len()], 2);
+        assert!(!file.windows(KEY_LEN).any(|w| w == backup.storage_keys[0].0));
+        assert_eq!(open(&file, SECRET).unwrap(), backup);
+        assert!(Backup::decode(2, &backup.encode().1[..40]).is_err());
     }
 
     #[test]
     fn backup_round_trips_and_contains_no_plaintext() {
-        let (record, file) = sealed();
-        assert_eq!(open(&file, SECRET).unwrap(), record);
+        let (backup, file) = sealed();
+        assert_eq!(open(&file, SECRET).unwrap(), backup);
         let shows = |text: &[u8]| file.windows(text.len()).any(|w| w == text);
         // Search only for long strings, because short ones can occur in random bytes.
-        assert!(!shows(b"certificate") && !shows(record.cluster.cluster_id.as_bytes()));
+        assert!(!shows(b"certificate") && !shows(backup.record.cluster.cluster_id.as_bytes()));
         assert_ne!(
             file,
-            seal_with(&record, SECRET, 10).unwrap(),
+            seal_with(&backup, SECRET, 10).unwrap(),
             "each backup gets a new salt and nonce"
         );
-        assert_eq!(seal(&record, "short").unwrap_err(), BackupError::PassphraseTooShort);
-        assert_eq!(open(&seal(&record, SECRET).unwrap(), SECRET).unwrap(), record);
+        assert_eq!(seal(&backup, "short").unwrap_err(), BackupError::PassphraseTooShort);
+        assert_eq!(open(&seal(&backup, SECRET).unwrap(), SECRET).unwrap(), backup);
     }
 
     #[test]

@@ -12,6 +12,7 @@
 //! | [`codec`] | the byte format of everything on the wire and on disk |
 //! | [`control`], [`shard`] | the deterministic state machines of the control group and of the shards |
 //! | [`backup`] | the encrypted backup file of a cluster |
+//! | [`keyring`] | the keys that encrypt the certificates' private keys in the replicated state |
 //! | [`membership`] | the choice of voters: a pure function |
 //! | [`witness`] | the logic that registers, stores and queries young sessions, without I/O |
 //! | [`liveness`] | the logic of failure detection, without I/O |
@@ -25,6 +26,7 @@
 pub mod backup;
 pub mod codec;
 pub mod control;
+pub mod keyring;
 pub mod liveness;
 pub mod membership;
 pub mod memory;

@@ -3,6 +3,7 @@
 mod apply;
 mod backend;
 mod backend_drain;
+pub mod certificate;
 mod cluster;
 mod config;
 pub mod discovery;
@@ -54,6 +55,7 @@ pub async fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Group(command) => group::run(&context, command).await,
         Command::Backend(command) => backend::run(&context, command).await,
         Command::Discovery(command) => discovery::run(&context, command).await,
+        Command::Certificate(command) => certificate::run(&context, command).await,
         Command::Apply(args) => apply::run(&context, args).await,
         Command::Import(args) => import::run(&context, args),
         Command::Config(command) => config::run(&context, command).await,

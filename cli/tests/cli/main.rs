@@ -1,6 +1,7 @@
 //! Tests of the `holdfast` command against a fake admin API.
 
 mod backend_drain;
+mod certificate;
 mod change;
 mod drain;
 mod failures;

@@ -33,11 +33,11 @@ pub async fn back_up(
     request: Result<Json<BackupRequest>, JsonRejection>,
 ) -> Result<Json<BackupResponse>, ApiError> {
     let passphrase = body(request)?.passphrase.0;
-    let record = api.node.store.backup_record()?;
-    let cluster = &record.cluster;
+    let content = api.node.store.backup()?;
+    let cluster = &content.record.cluster;
     let (cluster_id, revision) = (cluster.cluster_id.clone(), cluster.revision);
     let directors = cluster.members.values().map(|m| m.name.clone()).collect();
-    let file = compute(move || backup::seal(&record, &passphrase)).await?;
+    let file = compute(move || backup::seal(&content, &passphrase)).await?;
     Ok(Json(BackupResponse { cluster_id, revision, directors, file: Blob(file) }))
 }
 
@@ -47,8 +47,9 @@ pub async fn restore(
     request: Result<Json<RestoreRequest>, JsonRejection>,
 ) -> Result<Json<RestoreResponse>, ApiError> {
     let RestoreRequest { file, passphrase } = body(request)?;
-    let record = compute(move || backup::open(&file.0, &passphrase.0)).await?;
-    let (cluster_id, revision) = (record.cluster.cluster_id.clone(), record.cluster.revision);
-    let removed = api.node.store.restore_cluster(record).await?;
+    let content = compute(move || backup::open(&file.0, &passphrase.0)).await?;
+    let cluster = &content.record.cluster;
+    let (cluster_id, revision) = (cluster.cluster_id.clone(), cluster.revision);
+    let removed = api.node.store.restore_cluster(content).await?;
     Ok(Json(RestoreResponse { cluster_id, revision, director: api.node.spec.id.clone(), removed }))
 }

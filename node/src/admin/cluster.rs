@@ -100,7 +100,15 @@ pub async fn rotate_ca(State(api): State<Api>) -> Result<Json<ChangeResponse>, A
     quorum::require(&api.node).await?;
     let invalidated = api.node.store.replace_authority(COMMAND_TIMEOUT).await?;
     let revision = api.node.cluster().map_or(0, |cluster| cluster.revision);
-    Ok(Json(ChangeResponse { revision, message: ca_rotated_message(&invalidated) }))
+    let mut message = ca_rotated_message(&invalidated);
+    // A stolen disk exposes this secret together with the CA's key.
+    if let Some(key) =
+        api.node.cluster().and_then(|c| Some(c.certificates.proxy_secret.as_ref()?.key))
+    {
+        crate::site_certificates::keys::set_secret(&api.node, Some(key)).await?;
+        message += "; the proxies have a new secret, so earlier cookies and TLS tickets are void";
+    }
+    Ok(Json(ChangeResponse { revision, message }))
 }
 
 /// `POST /v1/cluster/backend-certificates`
@@ -321,6 +329,9 @@ pub async fn remove(
     let force = body(request)?.force;
     let member = member(&api, &name)?;
     quorum::require(&api.node).await?;
+    if force.is_none() {
+        crate::site_certificates::keys::check_removal(&api.node, member.id).await?;
+    }
     let revision = into_revision(api.node.store.remove(member.id, force, COMMAND_TIMEOUT).await?)?;
     Ok(Json(ChangeResponse { revision, message: format!("director {name} is no longer a member") }))
 }

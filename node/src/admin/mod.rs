@@ -2,6 +2,7 @@
 //! administrative access.
 
 mod backup;
+mod certificates;
 mod cluster;
 mod config;
 mod discovery;

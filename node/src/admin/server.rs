@@ -17,7 +17,7 @@ use tokio::net::UnixListener;
 use tokio::sync::Semaphore;
 
 use super::error::ApiError;
-use super::{backup, cluster, config, recovery, sessions, status};
+use super::{backup, certificates, cluster, config, recovery, sessions, status};
 use crate::node::Node;
 use crate::persistence::operator;
 
@@ -58,6 +58,8 @@ pub fn router(node: Arc<Node>) -> Router {
         .route("/v1/nodes/{name}/undrain", post(cluster::undrain))
         .route("/v1/nodes/{name}", delete(cluster::remove))
         .route("/v1/discovery", get(super::discovery::list))
+        .route("/v1/certificates", get(certificates::list).post(certificates::add))
+        .route("/v1/certificates/{name}", put(certificates::replace).delete(certificates::remove))
         .route("/v1/config", get(config::read).put(config::change))
         .route("/v1/config/check", post(config::check))
         .route("/v1/sessions", get(sessions::list))

@@ -57,6 +57,7 @@ fn build_status(node: &Node) -> Status {
     );
     warnings.extend(node.cluster().iter().flat_map(|c| config::tunnel_mtu_problems(node, &c.spec)));
     warnings.extend(node.cluster().iter().flat_map(|c| crate::discovery::report::warnings(c)));
+    warnings.extend(crate::site_certificates::report::warnings(node));
     let eviction_reason = node.store.eviction_reason();
     let not_ready = match node.store.phase() {
         Phase::Waiting => {

@@ -40,6 +40,7 @@ pub fn scrape(node: &Node) -> Scrape {
         per_service::collect(&cluster, &forwarder.sessions().counter_values(), &mut out);
     }
     super::scheduling::collect(node, &mut out);
+    super::site_certificates::collect(node, &mut out);
     store(node, &mut out);
     out
 }

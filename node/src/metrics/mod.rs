@@ -12,3 +12,4 @@ pub mod reference;
 mod scheduling;
 pub mod scrape;
 pub mod server;
+mod site_certificates;

@@ -547,6 +547,30 @@ const FIXED: &[(&str, Kind, &[&str], &str)] = &[
         "Time until a certificate expires, by this director's clock: its own certificate (of=\"director\") and that \
          of the cluster's CA (of=\"authority\"). Negative if the certificate has expired.",
     ),
+    (
+        "holdfast_site_certificate_expires_seconds",
+        Gauge,
+        &["certificate"],
+        "Time until a stored certificate or CA expires, by this director's clock. Negative if it has expired.",
+    ),
+    (
+        "holdfast_site_certificate_lifetime_seconds",
+        Gauge,
+        &["certificate"],
+        "Length of the validity period of a stored certificate or CA.",
+    ),
+    (
+        "holdfast_site_certificate_renewal_failures",
+        Gauge,
+        &["certificate"],
+        "Attempts to obtain a certificate with ACME that have failed since the last success.",
+    ),
+    (
+        "holdfast_storage_keys_missing",
+        Gauge,
+        &[],
+        "Keys that this director lacks in order to decrypt the stored private keys.",
+    ),
     ("holdfast_peer_up", Gauge, &["peer"], "Whether this director receives the peer's heartbeats."),
     ("holdfast_peer_drained", Gauge, &["peer"], "Whether the peer is drained or draining."),
     ("holdfast_peer_rtt_seconds", Gauge, &["peer"], "Round trip time to a peer."),

@@ -11,12 +11,13 @@ use std::sync::{Arc, OnceLock};
 use futures_util::future::BoxFuture;
 use holdfast_director::load::LoadReport;
 use holdfast_schema::admin::{DrainStatus, SessionQuery};
-use holdfast_schema::cluster::{BackendId, DirectorId, ListenerId};
+use holdfast_schema::cluster::{BackendId, DirectorId, ListenerId, StorageKeyId};
 use holdfast_schema::format::Format;
 use holdfast_schema::persistence::Binding;
 use holdfast_schema::session::SessionRecord;
 use holdfast_state_store::PeerCalls;
 use holdfast_state_store::control::recovery::RecoveryReport;
+use holdfast_state_store::keyring::StorageKey;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -29,6 +30,7 @@ use crate::persistence::exchange::{Page, Update};
 use crate::persistence::operator::Selection;
 use crate::persistence::service as persistence;
 use crate::recovery;
+use crate::site_certificates::keys;
 
 /// A director's `Summary` is ignored once it is older than this many milliseconds.
 pub const SUMMARY_LIFETIME_MS: u64 = 3_000;
@@ -95,6 +97,9 @@ pub struct Summary {
     /// The expiry time of the director's certificate, in seconds since the Unix epoch.
     #[serde(default)]
     pub certificate_ends_s: Option<i64>,
+    /// Whether the director lacks a key that encrypts secrets in the replicated state.
+    #[serde(default)]
+    pub lacks_storage_key: bool,
 }
 
 impl Summary {
@@ -155,6 +160,10 @@ pub enum Request {
         /// The backends.
         backends: BTreeSet<BackendId>,
     },
+    /// Requests these storage keys. Only clusters with certificates or proxies use this request and the next one.
+    StorageKeys(Vec<StorageKeyId>),
+    /// Makes the director write a storage key to its disk.
+    StoreStorageKey(StorageKey),
     /// Queries the progress of the director's drain.
     Drain,
     /// Queries the director's state in the control group, which may have lost its majority.
@@ -216,6 +225,10 @@ pub enum Response {
     BindingsCleared(u64),
     /// The backends that have no open sessions.
     IdleBackends(BTreeSet<BackendId>),
+    /// Those of the requested storage keys that the director has.
+    StorageKeys(Vec<StorageKey>),
+    /// The storage key is on the director's disk.
+    StorageKeyStored,
     /// The progress of the drain.
     Drain(DrainStatus),
     /// The director's state in the control group.
@@ -343,6 +356,8 @@ async fn handle_request(node: Arc<Node>, request: Request) -> Response {
         Request::IdleBackends { version, backends } => {
             crate::discovery::sessions::respond(&node, version, backends)
         }
+        Request::StorageKeys(ids) => keys::supply(&node, &ids),
+        Request::StoreStorageKey(key) => keys::accept(&node, &key),
         Request::Drain => Response::Drain(node.drain_status()),
         Request::Standing { recovers } => {
             tokio::runtime::Handle::current().block_on(recovery::answer(&node, recovers))

@@ -57,6 +57,7 @@ fn messages() -> Vec<Message> {
         key_level: None,
         holds_format: false,
         certificate_ends_s: None,
+        lacks_storage_key: false,
     };
     vec![
         Message::HealthReport(HealthReport { healthy: healthy.clone() }),

@@ -158,6 +158,13 @@ pub fn encode<T: Framed>(value: &T) -> Vec<u8> {
     out
 }
 
+/// The number of bytes that a value occupies within a frame.
+pub fn encoded_len<T: bincode::Encode>(value: &T) -> usize {
+    let mut counter = bincode::enc::write::SizeWriter::default();
+    bincode::encode_into_writer(value, &mut counter, CONFIG).expect("counting cannot fail");
+    counter.bytes_written
+}
+
 /// Decodes a frame.
 pub fn decode<T: Framed>(bytes: &[u8]) -> Result<T, CodecError> {
     let (kind, layout, body) = split(bytes)?;

@@ -10,6 +10,7 @@
 //! version of the stored data), and `tests/history.rs` checks that it stays the same within each format. Rules that may
 //! differ between releases, such as which configurations are valid, are checked by the leader ([`objection`]).
 
+mod certificates;
 mod configure;
 mod discovery;
 pub mod format;
@@ -35,6 +36,7 @@ use holdfast_schema::prefix::Prefix;
 use crate::codec::disk::{ControlRecord, ForcedOperation, ShardGeneration};
 use crate::codec::wire::{ControlEntry, Proposal};
 
+pub use certificates::{MAX_CERTIFICATE_BYTES, MAX_CERTIFICATES};
 pub use members::MAX_MEMBERS;
 pub use tokens::{Admission, MAX_SLOTS, admit};
 pub use validate::{check as check_spec, objection};
@@ -189,6 +191,9 @@ fn command(record: &mut ControlRecord, proposal: &Proposal) -> CommandResult {
             discovery::discover(cluster, (*revision, *version), updates)
         }
         ControlCommand::Proxy(command) => proxies::apply(record, command),
+        ControlCommand::Certificates(change) => {
+            certificates::change(&mut cluster.certificates, change)
+        }
         ControlCommand::IssueToken { name, slot, now_s } => {
             tokens::issue(cluster, name, slot, *now_s)
         }

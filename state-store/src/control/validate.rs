@@ -10,7 +10,7 @@ use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
 use holdfast_schema::session::ForwardingMode;
 
-use super::{discovery, lips, proxies};
+use super::{certificates, discovery, lips, proxies};
 
 /// Checks that a configuration is consistent and suits the cluster's members. All problems are reported at once.
 pub fn check(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), Refusal> {
@@ -25,6 +25,7 @@ pub fn check(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), Refusal> 
     // Skip the remaining checks if the configuration is already invalid, because its LIP pool and its lists may then be
     // arbitrarily large.
     if invalid.is_empty() {
+        invalid.extend(certificates::problems(&cluster.certificates, spec));
         invalid.extend(lips::shortage(cluster.format, spec, &cluster.lips, cluster.members.len()));
         for member in cluster.members.values() {
             check_connected(spec, &member.name, &member.connected, &mut invalid);
@@ -71,6 +72,7 @@ pub fn objection(cluster: &ClusterState, command: &ControlCommand) -> Option<Ref
             valid.and_then(|()| discovery::check_room(cluster, spec)).err()
         }
         ControlCommand::Proxy(command) => proxies::objection(cluster, command),
+        ControlCommand::Certificates(change) => certificates::objection(cluster, change),
         ControlCommand::Join { name, connected, .. } if cluster.member_named(name).is_none() => {
             let mut foreign = Vec::new();
             check_neighbours(&cluster.spec, name, connected, &mut foreign);

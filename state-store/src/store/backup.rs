@@ -7,7 +7,7 @@ use holdfast_schema::cluster::{Refusal, RefusalCode};
 
 use super::Store;
 use super::error::StoreError;
-use crate::backup::BackupError;
+use crate::backup::{Backup, BackupError};
 use crate::codec::disk::ControlRecord;
 use crate::control::{self, recovery};
 use crate::peer::PeerInfo;
@@ -15,7 +15,7 @@ use crate::pki::{Authority, DirectorKey, PkiError};
 
 impl Store {
     /// Returns this director's copy of all the state that a new director needs in order to restore this cluster.
-    pub fn backup_record(&self) -> Result<ControlRecord, StoreError> {
+    pub fn backup(&self) -> Result<Backup, StoreError> {
         self.member()?;
         let view = self.shared.published.view().ok_or(StoreError::NotMember)?;
         if view.ca_key.is_empty() {
@@ -29,14 +29,26 @@ impl Store {
         }
         let mut cluster = view.cluster.as_ref().clone();
         cluster.ca_key.clone_from(&view.ca_key);
-        Ok(ControlRecord { cluster, shards: view.shards.clone(), forced: Vec::new() })
+        let key = |id| {
+            self.keyring().get(id).ok_or_else(|| {
+                StoreError::Refused(Refusal {
+                    code: RefusalCode::Precondition,
+                    message: format!(
+                        "this director lacks the storage key {id} of the certificates"
+                    ),
+                    hint: "use another director, or see `holdfast status`".to_owned(),
+                })
+            })
+        };
+        let storage_keys: Result<_, _> =
+            cluster.certificates.storage_keys().into_iter().map(key).collect();
+        let record = ControlRecord { cluster, shards: view.shards.clone(), forced: Vec::new() };
+        Ok(Backup { record, storage_keys: storage_keys? })
     }
 
     /// Restores a cluster from a backup with this director as its only member. Returns the former members' names.
-    pub async fn restore_cluster(
-        &self,
-        mut record: ControlRecord,
-    ) -> Result<Vec<String>, StoreError> {
+    pub async fn restore_cluster(&self, backup: Backup) -> Result<Vec<String>, StoreError> {
+        let Backup { mut record, storage_keys } = backup;
         let _guard = self.shared.init_lock.lock().await;
         self.ensure_not_member()?;
         let config = &self.shared.config;
@@ -60,6 +72,10 @@ impl Store {
         let founder = control::founder(me, name, config.listen, issued.key_fingerprint, connected);
         recovery::restore_with_founder(&mut record, founder);
         control::check_spec(&record.cluster, &record.cluster.spec).map_err(StoreError::Refused)?;
+        let in_use = record.cluster.certificates.storage_keys();
+        for storage_key in &storage_keys {
+            self.keyring().insert(storage_key, &in_use)?;
+        }
         let identity = self.write_initial_state(&record, me, &key, issued.chain_pem)?;
         let member = self.start_member(identity).await?;
         member.set_announced();

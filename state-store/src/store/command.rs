@@ -149,6 +149,7 @@ impl Store {
         let guard = match &proposal.command {
             ControlCommand::Remove { .. }
             | ControlCommand::Configure { .. }
+            | ControlCommand::Certificates(_)
             | ControlCommand::Join { .. }
             | ControlCommand::ReplaceAuthority { .. }
             | ControlCommand::RaiseFormat { .. } => Some(self.shared.validation_lock.lock().await),

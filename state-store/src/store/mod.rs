@@ -42,6 +42,7 @@ use parking_lot::RwLock;
 use crate::codec;
 use crate::codec::wire::{NodeMessage, Request, Response};
 use crate::control::recovery::RecoveryLease;
+use crate::keyring::Keyring;
 use crate::metrics::{Metrics, count};
 use crate::peer::{NetMetrics, TrafficClass};
 use crate::raft::Input;
@@ -68,6 +69,7 @@ struct Shared {
     sink: SinkSlot,
     metrics: Arc<Metrics>,
     control_db: Database,
+    keyring: Keyring,
     member: RwLock<Option<Arc<Member>>>,
     /// Held while this director becomes a member.
     init_lock: tokio::sync::Mutex<()>,
@@ -194,6 +196,11 @@ impl Store {
         for peer in self.live_peers(&member) {
             member.transport.send(peer, TrafficClass::Control, message.clone());
         }
+    }
+
+    /// The storage keys on this director's disk.
+    pub fn keyring(&self) -> &Keyring {
+        &self.shared.keyring
     }
 
     /// Counters.

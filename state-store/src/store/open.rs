@@ -17,6 +17,7 @@ use super::quic::Quic;
 use super::types::StoreConfig;
 use super::{Shared, Store, renewal, watch};
 use crate::codec::disk::Identity;
+use crate::keyring::Keyring;
 use crate::metrics::Metrics;
 use crate::storage::identity::{self, LastShutdown};
 use crate::storage::{self, Database};
@@ -50,6 +51,7 @@ impl Store {
         let OpenedDatabase { db: control_db, identity, lost } =
             damage::open(&config.data_dir, &config.name)?;
         let shared = Arc::new(Shared {
+            keyring: Keyring::open(&config.data_dir),
             config,
             connector,
             published: Arc::new(Published::default()),

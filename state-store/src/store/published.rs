@@ -106,6 +106,8 @@ impl Published {
                 || cluster.revision < current_cluster.revision
                 || (cluster.membership_epoch == current_cluster.membership_epoch
                     && cluster.discovery.version < current_cluster.discovery.version)
+                || (cluster.membership_epoch == current_cluster.membership_epoch
+                    && cluster.certificates.version < current_cluster.certificates.version)
         };
         if current.as_ref().is_some_and(older) {
             return;

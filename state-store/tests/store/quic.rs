@@ -184,7 +184,7 @@ async fn restore_is_refused_while_cluster_is_running() {
     let first = open("a").await;
     first.store.init_cluster(4).await.unwrap();
     let second = open("b").await;
-    let record = first.store.backup_record().unwrap();
+    let record = first.store.backup().unwrap();
     let refused = second.store.restore_cluster(record.clone()).await.unwrap_err().to_string();
     assert!(refused.contains("this cluster is still running: a ("), "{refused}");
     // A new director listens at the old director's address. It has a different key, so it does not block the restore.

@@ -131,7 +131,7 @@ async fn survivor_offline_during_recovery_joins_the_recovered_group() {
 async fn lost_cluster_is_restored_from_backup() {
     let mut lab = Lab::new(3).await;
     let before = lab.nodes[0].store.cluster().borrow().clone().unwrap();
-    let file = backup::seal(&lab.nodes[1].store.backup_record().unwrap(), "correct horse").unwrap();
+    let file = backup::seal(&lab.nodes[1].store.backup().unwrap(), "correct horse").unwrap();
     let record = backup::open(&file, "correct horse").unwrap();
     let again = lab.nodes[0].store.restore_cluster(record.clone()).await;
     assert!(matches!(again, Err(StoreError::AlreadyMember { .. })), "{again:?}");

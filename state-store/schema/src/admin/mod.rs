@@ -17,6 +17,10 @@
 //! | `POST /v1/nodes/NAME/undrain` | | [`ChangeResponse`] |
 //! | `DELETE /v1/nodes/NAME` | [`ForceRequest`] | [`ChangeResponse`] |
 //! | `GET /v1/discovery` | | [`SourceList`] |
+//! | `GET /v1/certificates` | | [`CertificateList`] |
+//! | `POST /v1/certificates` | [`CertificateAddRequest`] | [`CertificateChanged`] |
+//! | `PUT /v1/certificates/NAME` | [`CertificateSource`] | [`CertificateChanged`] |
+//! | `DELETE /v1/certificates/NAME` | | [`CertificateChanged`] |
 //! | `GET /v1/config` | | [`ConfigDocument`] |
 //! | `PUT /v1/config` | [`ConfigChange`] | [`ChangeResponse`] |
 //! | `POST /v1/config/check` | [`ConfigChange`] | [`ChangeResponse`], or the error that `PUT` would return; changes nothing |
@@ -35,6 +39,7 @@
 //! *shards* are the Raft groups that store sessions. A local IP (LIP) is an address that directors use as the source of
 //! their packets to backends. A format is a version of the data that directors store and exchange.
 
+mod certificates;
 mod discovery;
 mod outage;
 pub(crate) mod query;
@@ -42,6 +47,10 @@ mod recovery;
 
 use std::net::SocketAddr;
 
+pub use certificates::{
+    AcmeStatus, CertificateAddRequest, CertificateChanged, CertificateList, CertificateSource,
+    MAX_CERTIFICATE_FILE_BYTES, StoredCertificate,
+};
 pub use discovery::{SourceList, SourceStatus};
 pub use outage::{LeadingDrop, Outage, OutageKind};
 pub use query::{

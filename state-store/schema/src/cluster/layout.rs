@@ -16,7 +16,7 @@ use crate::layout;
 impl ClusterState {
     /// The oldest format that can represent this state. Directors that support that format can read the state.
     pub fn layout(&self) -> Format {
-        if !self.proxies.is_empty() {
+        if !self.proxies.is_empty() || self.certificates.version > 0 {
             return Format::FIFTH;
         }
         if self.discovery.version > 0 {
@@ -56,6 +56,7 @@ impl Encode for ClusterState {
         }
         if layout >= Format::FIFTH {
             self.proxies.encode(to)?;
+            self.certificates.encode(to)?;
         }
         Ok(())
     }
@@ -88,6 +89,7 @@ impl<Context> Decode<Context> for ClusterState {
             control: Default::default(),
             discovery: Default::default(),
             proxies: Default::default(),
+            certificates: Default::default(),
         };
         if layout > Format::FIRST {
             cluster.format = Decode::decode(from)?;
@@ -98,6 +100,7 @@ impl<Context> Decode<Context> for ClusterState {
         }
         if layout >= Format::FIFTH {
             cluster.proxies = Decode::decode(from)?;
+            cluster.certificates = Decode::decode(from)?;
         }
         Ok(cluster)
     }

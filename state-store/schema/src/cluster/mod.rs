@@ -5,6 +5,7 @@
 //! every replica applies the commands deterministically. Sessions are stored in separate Raft groups, the *session
 //! groups* or *shards*. A format is a version of the data that directors store and exchange.
 
+mod certificates;
 mod discovery;
 mod layout;
 mod proxies;
@@ -13,6 +14,11 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use bincode::{Decode, Encode};
+pub use certificates::{
+    AcmeCertificate, AcmeOrder, AcmeSettings, AcmeStep, Certificate, CertificateChange,
+    CertificateContent, CertificateUse, Certificates, Chain, KeyedChain, Sealed, StorageKeyId,
+    certificate_uses,
+};
 pub use discovery::{
     DiscoveredBackend, Discovery, SourceState, SourceUpdate, discovered_name, source_of,
 };
@@ -115,6 +121,9 @@ pub struct ClusterState {
     /// The proxies and their tokens.
     #[serde(default)]
     pub proxies: Proxies,
+    /// The certificates of listeners, and the CAs that listeners and groups trust. They are never written as JSON.
+    #[serde(skip)]
+    pub certificates: Certificates,
 }
 
 /// Records how the control group was last created, and which of its replicas have been replaced.
@@ -433,6 +442,8 @@ pub enum ControlCommand {
     },
     /// Change the proxies. The configuration's revision does not change. This command was added in format 5.
     Proxy(ProxyCommand),
+    /// Change the certificates. The configuration's revision does not change. This command was added in format 5.
+    Certificates(Box<CertificateChange>),
 }
 
 impl ControlCommand {
@@ -444,7 +455,7 @@ impl ControlCommand {
             | ControlCommand::ReplaceAuthority { .. } => Format::SECOND,
             ControlCommand::Configure { spec, .. } => spec.layout(),
             ControlCommand::Discover { .. } => Format::FOURTH,
-            ControlCommand::Proxy(_) => Format::FIFTH,
+            ControlCommand::Proxy(_) | ControlCommand::Certificates(_) => Format::FIFTH,
             _ => Format::FIRST,
         }
     }
@@ -537,6 +548,7 @@ impl ClusterState {
             control: ControlFormation::default(),
             discovery: Discovery::default(),
             proxies: Proxies::default(),
+            certificates: Certificates::default(),
         }
     }
 

@@ -115,8 +115,7 @@ impl Proxies {
             health: [("port".to_owned(), Value::Number(proxy.status_port.into()))].into(),
             ..BackendSpec::new(name, proxy.address)
         };
-        let check =
-            HealthCheck { path: "/livez".to_owned(), ..HealthCheck::new(CheckType::Http) };
+        let check = HealthCheck { path: "/livez".to_owned(), ..HealthCheck::new(CheckType::Http) };
         let health = HealthSpec {
             check,
             interval_ms: 500,
@@ -182,7 +181,10 @@ impl ClusterState {
 
     /// The position of this state, as proxies compare it.
     pub fn position(&self) -> Position {
-        let changes = self.revision + self.membership_epoch + self.discovery.version;
+        let changes = self.revision
+            + self.membership_epoch
+            + self.discovery.version
+            + self.certificates.version;
         Position { generation: self.control.generation, changes }
     }
 

@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 
 use holdfast_schema::cluster::{
-    ClusterState, DiscoveredBackend, PlannedKind, ProxyCommand, ProxyDrain, SourceState,
-    SourceUpdate,
+    CertificateChange, ClusterState, DiscoveredBackend, PlannedKind, ProxyCommand, ProxyDrain,
+    SourceState, SourceUpdate,
 };
 use holdfast_schema::config::HealthCheck;
 use holdfast_schema::config::{CheckType, ListenerProtocol, NumberSet};
@@ -286,6 +286,15 @@ fn draw(name: &str, rng: &mut SplitMix64, cluster: &ClusterState) -> ControlComm
             ControlCommand::ReplaceAuthority { certificate: format!("c{n}"), key: format!("k{n}") }
         }
         "Proxy" => ControlCommand::Proxy(proxy_command(rng)),
+        "Certificates" => {
+            let mut changes = Samples(cluster.format.0).certificate_changes();
+            let (_, mut change) = changes.swap_remove(rng.below(changes.len() as u64) as usize);
+            if let CertificateChange::Progress { name, expected, .. } = &mut change {
+                let changed = cluster.certificates.items.get(name).map_or(0, |item| item.changed);
+                *expected = changed + u64::from(rng.once_in(10));
+            }
+            ControlCommand::Certificates(Box::new(change))
+        }
         other => panic!("add a generator for {other}"),
     }
 }
@@ -334,6 +343,10 @@ fn commands_have_same_effect_in_every_release() {
                 // The final state alone might contain no lowered listener.
                 let derived = (&record.cluster.listeners, &record.cluster.groups);
                 sum.add(&bincode::encode_to_vec(derived, bincode::config::standard()).unwrap());
+            }
+            if name == "Certificates" {
+                let stored = &record.cluster.certificates;
+                sum.add(&bincode::encode_to_vec(stored, bincode::config::standard()).unwrap());
             }
             sum.add(&[u8::from(applied.repeated), u8::from(applied.request.is_some())]);
         }

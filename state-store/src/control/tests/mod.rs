@@ -1,6 +1,7 @@
 //! Provides a small cluster state to which tests apply the control group's commands. The control group is the Raft
 //! group that stores the cluster's membership and configuration.
 
+mod certificates;
 mod config;
 mod discovery;
 mod format;

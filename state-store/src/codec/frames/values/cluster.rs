@@ -248,6 +248,7 @@ impl Samples {
             control: self.control(),
             discovery: self.discovery(),
             proxies: self.proxies(),
+            certificates: self.certificates(),
         }
     }
 

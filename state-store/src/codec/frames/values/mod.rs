@@ -58,6 +58,7 @@ fn socket(n: u8) -> SocketAddr {
     }
 }
 
+pub(crate) mod certificates;
 mod cluster;
 
 /// Generates sample values. The field is a format number, and the samples use only what exists in that format.
@@ -277,6 +278,10 @@ impl Samples {
             let proposal = self.proposal(ControlCommand::Proxy(command));
             entries.push((name, ControlEntry::Command(Box::new(proposal))));
         }
+        for (name, change) in self.certificate_changes() {
+            let proposal = self.proposal(ControlCommand::Certificates(Box::new(change)));
+            entries.push((name, ControlEntry::Command(Box::new(proposal))));
+        }
         entries
     }
 
@@ -335,6 +340,9 @@ impl Samples {
                 revision: 19,
                 version: 20,
                 updates: vec![SourceUpdate { group: "g0".into(), source: "s".into(), state: self.source_state() }],
+            },
+            5 ControlCommand::Certificates(_) => {
+                ControlCommand::Certificates(Box::new(CertificateChange::Remove { name: "c9".into() }))
             },
             5 ControlCommand::Proxy(_) => {
                 ControlCommand::Proxy(ProxyCommand::Remove { name: "p9".into(), force: None })

@@ -1,0 +1,157 @@
+//! Implements `holdfast certificate`, which lists, adds, replaces and removes certificates and CAs. The director
+//! validates the files.
+
+use std::fs::File;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use clap::{ArgGroup, Args, Subcommand};
+use holdfast_schema::admin::{
+    Blob, CertificateAddRequest, CertificateChanged, CertificateList, CertificateSource,
+    MAX_CERTIFICATE_FILE_BYTES, StoredCertificate,
+};
+use hyper::Method;
+
+use super::Context;
+use crate::failure::Failure;
+use crate::table::Table;
+use crate::values;
+
+/// The directory of Let's Encrypt.
+const DEFAULT_DIRECTORY: &str = "https://acme-v02.api.letsencrypt.org/directory";
+
+/// The number of names that the table shows for one certificate.
+const SHOWN_NAMES: usize = 3;
+
+/// Commands for certificates.
+#[derive(Subcommand, Debug)]
+pub enum CertificateCommand {
+    /// List the certificates and CAs, with their expiry and their problems; private keys are never shown
+    List,
+    /// Store a certificate and its key, store a CA, or obtain a certificate with ACME
+    Add(CertificateArgs),
+    /// Replace a certificate; the old one stays in force if the new one is refused or not issued yet
+    Replace(CertificateArgs),
+    /// Remove a certificate that the configuration does not use
+    Remove {
+        /// The certificate
+        #[arg(value_parser = values::name)]
+        name: String,
+    },
+}
+
+#[derive(Args, Debug)]
+#[command(group(ArgGroup::new("source").required(true).args(["chain", "ca", "acme"])))]
+pub struct CertificateArgs {
+    /// The name by which the configuration refers to the certificate
+    #[arg(value_parser = values::name)]
+    name: String,
+    /// A PEM file with the server's certificate, followed by its intermediate certificates
+    #[arg(long, value_name = "FILE")]
+    chain: Option<PathBuf>,
+    /// A PEM file with the private key, without a passphrase; not needed if the key is in the chain's file
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["ca", "acme"])]
+    key: Option<PathBuf>,
+    /// A PEM file with CA certificates, for `client-ca` or `backend-ca`
+    #[arg(long, value_name = "FILE")]
+    ca: Option<PathBuf>,
+    /// Obtain and renew a certificate for these host names, separated by commas; needs an `http` listener on port 80
+    #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
+    acme: Vec<String>,
+    /// Agree to the terms of service of the ACME CA
+    #[arg(long, conflicts_with_all = ["chain", "ca"])]
+    agree_terms: bool,
+    /// The email address at which the ACME CA can reach you
+    #[arg(long, value_name = "ADDRESS", conflicts_with_all = ["chain", "ca"])]
+    contact: Option<String>,
+    /// The directory of the ACME CA
+    #[arg(long, value_name = "URL", default_value = DEFAULT_DIRECTORY, conflicts_with_all = ["chain", "ca"])]
+    directory: String,
+    /// A PEM file with the CA that has signed the directory's own certificate, if the directors' systems do not trust it
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["chain", "ca"])]
+    directory_ca: Option<PathBuf>,
+}
+
+pub async fn run(context: &Context, command: CertificateCommand) -> Result<(), Failure> {
+    let client = &context.client;
+    let response = match command {
+        CertificateCommand::List => {
+            let response = client.get::<CertificateList>("/v1/certificates").await?;
+            return context.output.result(&response.json, || table(&response.value.certificates));
+        }
+        CertificateCommand::Add(args) => {
+            let request = CertificateAddRequest { name: args.name.clone(), source: source(args)? };
+            client.send::<CertificateChanged>(Method::POST, "/v1/certificates", &request).await?
+        }
+        CertificateCommand::Replace(args) => {
+            let path = format!("/v1/certificates/{}", args.name);
+            client.send(Method::PUT, &path, &source(args)?).await?
+        }
+        CertificateCommand::Remove { name } => {
+            client.send(Method::DELETE, &format!("/v1/certificates/{name}"), &()).await?
+        }
+    };
+    context.output.result(&response.json, || response.value.message)
+}
+
+fn source(args: CertificateArgs) -> Result<CertificateSource, Failure> {
+    let optional = |path: Option<PathBuf>| path.as_deref().map(read).transpose();
+    Ok(match (args.chain, args.ca) {
+        (Some(chain), _) => {
+            // A pipe can be read only once.
+            let key = args.key.filter(|key| *key != chain);
+            CertificateSource::Uploaded { chain: read(&chain)?, key: optional(key)? }
+        }
+        (None, Some(ca)) => CertificateSource::Ca { certificates: read(&ca)? },
+        (None, None) => CertificateSource::Acme {
+            hosts: args.acme,
+            agree_terms: args.agree_terms,
+            directory: args.directory,
+            directory_ca: optional(args.directory_ca)?,
+            contact: args.contact,
+        },
+    })
+}
+
+fn read(path: &Path) -> Result<Blob, Failure> {
+    let mut bytes = Vec::new();
+    let limit = MAX_CERTIFICATE_FILE_BYTES as u64 + 1;
+    File::open(path).and_then(|file| file.take(limit).read_to_end(&mut bytes)).map_err(
+        |error| {
+            Failure::error(
+                format!("cannot read {}: {error}", path.display()),
+                "check the path and its permissions",
+            )
+        },
+    )?;
+    if bytes.len() > MAX_CERTIFICATE_FILE_BYTES {
+        let message =
+            format!("{} is larger than {} KiB", path.display(), MAX_CERTIFICATE_FILE_BYTES >> 10);
+        return Err(Failure::error(message, "check that it is the right file"));
+    }
+    Ok(Blob(bytes))
+}
+
+fn table(certificates: &[StoredCertificate]) -> String {
+    if certificates.is_empty() {
+        return "there are no certificates; `holdfast certificate add` stores one".to_owned();
+    }
+    let mut table = Table::new(&["NAME", "TYPE", "STATE", "EXPIRES", "KEY", "NAMES", "USED BY"]);
+    for certificate in certificates {
+        let mut names: Vec<String> = certificate.names.iter().take(SHOWN_NAMES).cloned().collect();
+        if certificate.names.len() > SHOWN_NAMES {
+            names.push(format!("{} more", certificate.names.len() - SHOWN_NAMES));
+        }
+        table.row([
+            certificate.name.clone(),
+            certificate.kind.clone(),
+            certificate.state.clone(),
+            certificate.expires.clone().unwrap_or_default(),
+            certificate.key_type.clone().unwrap_or_default(),
+            names.join(", "),
+            certificate.used_by.join(", "),
+        ]);
+    }
+    let problems = certificates.iter().flat_map(|certificate| &certificate.problems);
+    table.print() + &problems.map(|problem| format!("\nwarning: {problem}")).collect::<String>()
+}

@@ -1,0 +1,40 @@
+//! Decrypts the certificates and the secret that proxies need.
+
+use holdfast_schema::cluster::{CertificateContent, Certificates, ClusterState, certificate_uses};
+use holdfast_schema::config::ClusterSpec;
+use holdfast_schema::proxy::{ProxyCertificate, ProxyConfig, Secret};
+use holdfast_state_store::keyring::Keyring;
+
+use super::{PRIVATE_KEY, PROXY_SECRET};
+use crate::node::Node;
+
+/// Adds the certificates, CAs, challenges and secret to the proxies' configuration. After an error, the configuration
+/// is incomplete and must not be sent. The result changes with the cluster state and with the keyring.
+pub fn fill(node: &Node, cluster: &ClusterState, config: &mut ProxyConfig) -> Result<(), String> {
+    decrypt(node.store.keyring(), &cluster.spec, &cluster.certificates, config)
+}
+
+pub(super) fn decrypt(
+    keyring: &Keyring,
+    spec: &ClusterSpec,
+    stored: &Certificates,
+    config: &mut ProxyConfig,
+) -> Result<(), String> {
+    let secret = stored.proxy_secret.as_ref().ok_or("the proxies' secret does not exist yet")?;
+    let secret = keyring.unseal(PROXY_SECRET, secret);
+    config.secret = Secret(secret.map_err(|e| format!("cannot read the proxies' secret: {e}"))?);
+    for name in certificate_uses(spec).into_iter().map(|place| place.certificate) {
+        let Some(item) = stored.items.get(name) else { continue };
+        if let CertificateContent::Authority(chain) = &item.content {
+            config.authorities.insert(name.to_owned(), chain.pem.clone());
+        } else if let Some(keyed) = item.content.keyed_chain() {
+            let key = keyring.unseal(PRIVATE_KEY, &keyed.key);
+            let key = Secret(key.map_err(|e| format!("cannot read certificate {name}: {e}"))?);
+            let chain = keyed.chain.pem.clone();
+            config.certificates.insert(name.to_owned(), ProxyCertificate { chain, key });
+        }
+    }
+    let orders = stored.items.values().filter_map(|item| item.content.acme()?.order.as_ref());
+    config.challenges = orders.flat_map(|order| order.challenges.clone()).collect();
+    Ok(())
+}
