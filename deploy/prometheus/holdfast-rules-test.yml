@@ -358,6 +358,58 @@ tests:
         exp_samples:
           - { labels: '{alertname="HoldfastCertificateEnds", severity="warning", instance="d1"}', value: 1 }
 
+  # A certificate that is valid for six days does not fire while half of its lifetime remains.
+  - name: HoldfastSiteCertificateExpires
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_cluster_info{job="holdfast", instance="d1", cluster_id="a"}', values: '1x60' }
+      - { series: 'holdfast_site_certificate_expires_seconds{job="holdfast", instance="d1", certificate="site"}', values: '1814520-15x60' }
+      - { series: 'holdfast_site_certificate_lifetime_seconds{job="holdfast", instance="d1", certificate="site"}', values: '31536000x60' }
+      - { series: 'holdfast_site_certificate_expires_seconds{job="holdfast", instance="d1", certificate="short"}', values: '259200-15x60' }
+      - { series: 'holdfast_site_certificate_lifetime_seconds{job="holdfast", instance="d1", certificate="short"}', values: '518400x60' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 6m }
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="HoldfastSiteCertificateExpires", severity="warning", cluster_id="a"}', value: 1 }
+
+  - name: HoldfastSiteCertificateExpired
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_cluster_info{job="holdfast", instance="d1", cluster_id="a"}', values: '1x60' }
+      - { series: 'holdfast_site_certificate_expires_seconds{job="holdfast", instance="d1", certificate="site"}', values: '120-15x60' }
+      - { series: 'holdfast_site_certificate_lifetime_seconds{job="holdfast", instance="d1", certificate="site"}', values: '31536000x60' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 2m }
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="HoldfastSiteCertificateExpired", severity="critical", cluster_id="a"}', value: 1 }
+
+  - name: HoldfastCertificateRenewalFails
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_cluster_info{job="holdfast", instance="d1", cluster_id="a"}', values: '1x60' }
+      - { series: 'holdfast_site_certificate_renewal_failures{job="holdfast", instance="d1", certificate="site"}', values: '2x28 3x32' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 7m }
+      - expr: *firing
+        eval_time: 14m
+        exp_samples:
+          - { labels: '{alertname="HoldfastCertificateRenewalFails", severity="warning", cluster_id="a"}', value: 1 }
+
+  - name: HoldfastStorageKeyMissing
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_storage_keys_missing{job="holdfast", instance="d1"}', values: '1x2 0x10 1x30' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 3m }
+      - expr: *firing
+        eval_time: 7m
+        exp_samples:
+          - { labels: '{alertname="HoldfastStorageKeyMissing", severity="warning", instance="d1"}', value: 1 }
+
   - name: HoldfastTablesDiffer
     interval: 15s
     input_series:

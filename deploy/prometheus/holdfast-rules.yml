@@ -145,6 +145,41 @@ groups:
         annotations:
           summary: "The certificate of the {{ $labels.of }} expires in {{ $value | humanizeDuration }} on {{ $labels.instance }}; `holdfast status` on that director shows the remedy."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastcertificateends
+      - alert: HoldfastSiteCertificateExpires
+        expr: |
+          min by (cluster_id, certificate) (
+            (holdfast_site_certificate_expires_seconds > 0 < 21 * 86400 < holdfast_site_certificate_lifetime_seconds / 4)
+              * on (job, instance) group_left (cluster_id) holdfast_cluster_info)
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Certificate {{ $labels.certificate }} expires in {{ $value | humanizeDuration }}; `holdfast certificate list` shows the remedy."
+          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastsitecertificateexpires
+      - alert: HoldfastSiteCertificateExpired
+        expr: min by (cluster_id, certificate) (holdfast_site_certificate_expires_seconds * on (job, instance) group_left (cluster_id) holdfast_cluster_info) <= 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Certificate {{ $labels.certificate }} has expired; `holdfast certificate list` shows the remedy."
+          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastsitecertificateexpired
+      - alert: HoldfastCertificateRenewalFails
+        expr: max by (cluster_id, certificate) (holdfast_site_certificate_renewal_failures * on (job, instance) group_left (cluster_id) holdfast_cluster_info) >= 3
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} attempts to obtain certificate {{ $labels.certificate }} have failed; `holdfast certificate list` shows the reason."
+          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastcertificaterenewalfails
+      - alert: HoldfastStorageKeyMissing
+        expr: holdfast_storage_keys_missing > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} cannot decrypt the private keys of the certificates."
+          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfaststoragekeymissing
       - alert: HoldfastTablesDiffer
         expr: |
           max by (cluster_id) (holdfast_table_hash * on (job, instance) group_left (cluster_id) holdfast_cluster_info)
