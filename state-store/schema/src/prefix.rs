@@ -66,6 +66,17 @@ impl Prefix {
         Prefix { address, length: IpNet::from(address).prefix_len() }
     }
 
+    /// Converts a prefix of IPv4-mapped addresses, such as `::ffff:192.0.2.0/120`, to the IPv4 prefix that it stands
+    /// for. Other prefixes are returned unchanged.
+    pub fn unmapped(self) -> Prefix {
+        match self.address.to_canonical() {
+            IpAddr::V4(address) if self.address.is_ipv6() && self.length >= 96 => {
+                Prefix { address: address.into(), length: self.length - 96 }
+            }
+            _ => self,
+        }
+    }
+
     /// The first address.
     pub fn address(&self) -> IpAddr {
         self.address

@@ -106,7 +106,7 @@ fn remove_invalid(
             origins.groups.get(&full_name)
         };
         let (origin, result) = match error.location {
-            Location::Listener(index, _) => {
+            Location::Listener(index, _) | Location::Rule(index, ..) => {
                 listeners.insert(spec.listeners[index].name.clone());
                 (origins.listeners.get(&spec.listeners[index].name), "the listener was removed")
             }

@@ -1,12 +1,12 @@
 //! Parses a cluster file, the TOML file that configures a cluster's listeners, groups and backends.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 
 use super::error::{ConfigError, ConfigErrors};
-use super::read::{FileKind, Table, read_file};
+use super::read::{FileKind, Table, read_file, read_inline};
 use super::validate::{Location, SpecError, validate, warnings};
-use super::{ClusterSpec, GroupSpec, Settings};
+use super::{ClusterSpec, GroupSpec, ListenerSpec, RuleSpec, Settings, keys};
 
 /// A cluster file without errors.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -43,6 +43,11 @@ pub fn check_cluster(text: &str, file: &str) -> Result<CheckedCluster, ConfigErr
     })
 }
 
+/// Reads one rule from an inline TOML table, whose braces are optional. The error gives the cause and the remedy.
+pub fn parse_rule(text: &str) -> Result<RuleSpec, String> {
+    read_inline(text, &keys::RULE, read_rule)
+}
+
 /// Collects the parts of a file that have been parsed so far. It keeps each valid listener and backend, and each group
 /// that has at least a name. With these parts, the validation rules can run even when the file has other errors.
 #[derive(Default)]
@@ -52,6 +57,9 @@ struct Reader {
     revision: Option<u64>,
     has_unnamed_group: bool,
     pool_has_errors: bool,
+    /// The rules that have errors, by the indexes of listener and rule. They are kept, so that the positions of the
+    /// other rules are correct in messages.
+    invalid_rules: HashSet<(usize, usize)>,
 }
 
 impl Reader {
@@ -91,7 +99,12 @@ impl Reader {
     /// Whether a rule is violated only because of a parse error that has already been reported.
     fn is_follow_up_error(&self, error: &SpecError) -> bool {
         match error.location {
-            Location::Listener(_, "group") => self.has_unnamed_group,
+            Location::Rule(listener, rule, _) if self.invalid_rules.contains(&(listener, rule)) => {
+                true
+            }
+            Location::Listener(_, "group") | Location::Rule(_, _, "group" | "split") => {
+                self.has_unnamed_group
+            }
             Location::Cluster("lip-pool") => self.pool_has_errors,
             _ => false,
         }
@@ -114,10 +127,32 @@ impl Reader {
         for key in ["listener", "group"] {
             self.spans.insert(Location::Cluster(key), top.span_of(key));
         }
-        self.spec.listeners = self.items(top, "listener", |index| Location::Listener(index, ""));
+        for table in top.tables("listener") {
+            self.listener(&table);
+        }
         for table in top.tables("group") {
             self.group(&table);
         }
+    }
+
+    fn listener(&mut self, table: &Table<'_, '_>) {
+        let (index, listener) = (self.spec.listeners.len(), read_complete::<ListenerSpec>(table));
+        let mut rules = Vec::new();
+        for (position, table) in table.tables("rule").iter().enumerate() {
+            let before = table.report.count();
+            rules.push(read_rule(table));
+            if listener.is_some() {
+                self.note_spans(table, Location::Rule(index, position, ""));
+                if table.report.count() > before || table.has_unknown_key() {
+                    self.invalid_rules.insert((index, position));
+                }
+            }
+        }
+        let Some(mut listener) = listener else { return };
+        listener.options.http.rules = rules;
+        listener.complete(&|key| table.has(key));
+        self.note_spans(table, Location::Listener(index, ""));
+        self.spec.listeners.push(listener);
     }
 
     fn group(&mut self, table: &Table<'_, '_>) {
@@ -142,6 +177,15 @@ impl Reader {
             self.items(table, "discovery", |position| Location::Discovery(index, position, ""));
         self.spec.groups.push(group);
     }
+}
+
+fn read_rule(table: &Table<'_, '_>) -> RuleSpec {
+    let before = table.report.count();
+    let split: Vec<_> = table.tables("split").iter().map(Table::settings).collect();
+    if table.has("split") && split.is_empty() && table.report.count() == before {
+        table.invalid("split", "is empty", "list the groups, or omit it");
+    }
+    table.settings_over(RuleSpec { split, ..Default::default() })
 }
 
 /// Reads a table. Returns `None` if that reported an error.

@@ -2,10 +2,10 @@
 
 use toml::de::DeValue;
 
-use super::keys::{Key, Kind};
+use super::keys::{Key, Kind, RULE};
 use super::numbers::joined;
 use super::values::{ValueError, check_name, parse_address, parse_endpoint, parse_socket};
-use super::{NumberSet, Setting, Value, format_millis};
+use super::{NumberSet, Setting, Settings, Value, format_millis, parse_rule};
 use crate::prefix::Prefix;
 
 /// A list with more items than this is displayed as a count.
@@ -43,9 +43,16 @@ impl Key {
                 parse_endpoint(text).map_err(hint)?.to_value().ok_or("it is empty")?
             }
             Kind::Prefixes => {
-                let prefix =
-                    |item: &str| item.parse::<Prefix>().map(Value::text).map_err(|e| e.to_string());
+                let prefix = |item: &str| {
+                    item.parse::<Prefix>()
+                        .map(|p| Value::text(p.unmapped()))
+                        .map_err(|e| e.to_string())
+                };
                 Value::List(items().map(prefix).collect::<Result<_, _>>()?)
+            }
+            // The flag of a rule is repeated, so its argument is one item of the key's value.
+            Kind::Tables(section) if std::ptr::eq(*section, &RULE) => {
+                return Ok(Value::Table(parse_rule(text)?.to_fields("")));
             }
             Kind::Table(_) | Kind::Tables(_) | Kind::Overrides(_) => {
                 return Err("it is a table".to_owned());
@@ -60,6 +67,7 @@ impl Key {
         match (value, &self.kind) {
             (None, Kind::MillisOrNever(_)) => "never".to_owned(),
             (None, _) => "unset".to_owned(),
+            (Some(Value::Text(name)), Kind::Name) if name.is_empty() => "unset".to_owned(),
             (Some(Value::Number(millis)), Kind::Millis(_) | Kind::MillisOrNever(_)) => {
                 format_millis(*millis)
             }

@@ -5,7 +5,10 @@ use serde::{Deserialize, Serialize};
 use super::keys::{BACKEND, DISCOVERY, HEALTH, Kind, Section};
 use super::settings::{section, settings};
 use super::value::keywords;
-use super::{BackendProtocol, BackendSpec, DiscoverySpec, Fields, HealthSpec, Settings, limits};
+use super::values::{ValueError, problem};
+use super::{
+    BackendProtocol, BackendSpec, DiscoverySpec, Fields, HealthSpec, Settings, http_syntax, limits,
+};
 
 /// The keys of a `[[group]]` in a cluster file.
 pub static GROUP: Section = Section {
@@ -44,9 +47,10 @@ settings! {
         "backend-protocol" backend_protocol: BackendProtocol => Kind::OneOf(BackendProtocol::WORDS);
         /// Whether proxies use TLS with the backends.
         "backend-tls" backend_tls: bool => Kind::Bool;
-        /// The name of the stored CA that must have signed the backends' certificates.
+        /// The name of the stored CA that must have signed the backends' certificates. Only with `backend-tls`.
         "backend-ca" backend_ca: Option<String> => Kind::Name, absent("the certificates are not verified");
-        /// The server name that proxies send to the backends, and for which `backend-ca` must have signed.
+        /// The server name that proxies send to the backends, and for which `backend-ca` must have signed. Only with
+        /// `backend-tls`.
         "backend-server-name" backend_server_name: Option<String> => Kind::Text, absent("the backend's address");
     }
     other {
@@ -58,6 +62,14 @@ settings! {
 
 impl Settings for GroupSpec {
     section!(GROUP);
+
+    fn conflict(&self, key: &str) -> Option<ValueError> {
+        if matches!(key, "backend-ca" | "backend-server-name") && !self.backend_tls {
+            let hint = "omit it, or set backend-tls = true";
+            return Some(problem("has no effect without `backend-tls`", hint));
+        }
+        http_syntax::check(self, key)
+    }
 }
 
 impl GroupSpec {

@@ -35,7 +35,9 @@ impl Validator<'_> {
         let vips: HashSet<IpAddr> = spec.listeners.iter().map(|listener| listener.vip).collect();
         let mut listeners: HashMap<&str, Vec<&ListenerSpec>> = HashMap::new();
         for listener in &spec.listeners {
-            listeners.entry(&listener.group).or_default().push(listener);
+            for group in listener.groups() {
+                listeners.entry(group).or_default().push(listener);
+            }
         }
         for (index, group) in spec.groups.iter().enumerate() {
             let listeners = listeners.get(group.name.as_str()).map_or(&[][..], Vec::as_slice);

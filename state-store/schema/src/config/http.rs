@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::keys::{Kind, Only, Section};
 use super::settings::{nested_table, section, settings};
 use super::value::keywords;
-use super::{Fields, Settings, limits};
+use super::{Fields, Settings, ValueError, http_rules, limits};
 
 /// The default of `idle-timeout` for the listeners that proxies serve, in milliseconds.
 pub const PROXIED_IDLE_TIMEOUT_MS: u32 = 300_000;
@@ -13,6 +13,7 @@ pub const PROXIED_IDLE_TIMEOUT_MS: u32 = 300_000;
 const HTTP: Only = Only::Is("protocol", &["http", "https"]);
 const HTTPS: Only = Only::Is("protocol", &["https"]);
 const PROXIED: Only = Only::Is("protocol", &["http", "https", "tls"]);
+const FORWARDS: &[Only] = &[Only::Without("redirect"), Only::Without("status")];
 
 /// The keys of a `[[listener.rule]]` in a cluster file.
 pub static RULE: Section = Section {
@@ -25,8 +26,9 @@ pub static RULE: Section = Section {
 
 /// The keys of an item of a rule's `split`.
 pub static SPLIT: Section = Section {
-    title: "split = [{ ... }]",
-    intro: "A group that receives a share of a rule's requests.",
+    title: "[[listener.rule.split]]",
+    intro: "A group that receives a share of a rule's requests. The short form is \
+            `split = [{ group = \"old\", weight = 90 }, { group = \"new\", weight = 10 }]`.",
     parts: &[SplitSpec::KEYS],
     unsupported: &[],
 };
@@ -38,7 +40,7 @@ settings! {
     since 5 {
         /// The names of the certificates to present. The client's server name selects one; the first is the default.
         /// `holdfast certificate add` stores a certificate.
-        "certificates" certificates: Vec<String> => Kind::Texts, only(&[HTTPS]), absent("an error");
+        "certificates" certificates: Vec<String> => Kind::Texts, or_single(), only(&[HTTPS]), absent("an error");
         /// The name of the stored CA that must have signed each client's certificate.
         "client-ca" client_ca: Option<String> => Kind::Name, only(&[HTTPS]), absent("clients need no certificate");
         /// The target of a redirect for the requests that match no rule. It has the same form as in a rule.
@@ -81,7 +83,8 @@ settings! {
         /// The number of days after which a file of the access log is deleted.
         "access-log-days" access_log_days: Option<u16> => Kind::Integer(limits::LOG_DAYS),
             only(&[Only::Is("access-log", &["files"])]), absent("7");
-        /// The rules, in the order in which they are tried. Requests that match no rule go to `group`.
+        /// The rules, in the order in which they are tried. Requests that match no rule go to `redirect` or
+        /// `group`. A listener without either answers them with 404, or closes a `tls` connection.
         "rule" rules: Vec<RuleSpec> => Kind::Tables(&RULE), only(&[PROXIED]), absent("no rules");
     }
 }
@@ -116,7 +119,7 @@ settings! {
         "name" name: Option<String> => Kind::Name, absent("the rule's position, beginning with 1");
         /// The host names that the rule matches. `*.example.com` matches every name that ends in `.example.com`. A
         /// `tls` listener compares the server name in the client's handshake.
-        "host" hosts: Vec<String> => Kind::Texts, absent("every host");
+        "host" hosts: Vec<String> => Kind::Texts, or_single(), absent("every host");
         /// The only path that the rule matches.
         "path" path: Option<String> => Kind::Text, only(&[Only::Without("path-prefix")]), absent("every path");
         /// The leading segments of the paths that the rule matches. `/api` matches `/api` and `/api/v1`, but not
@@ -142,9 +145,9 @@ settings! {
         "content-type" content_type: Option<String> => Kind::Text, only(&[Only::With("body")]),
             absent("`\"text/plain; charset=utf-8\"`");
         /// The headers to set in requests, after those of the listener.
-        "set-request-headers" set_request_headers: Vec<String> => Kind::Texts, absent("none");
+        "set-request-headers" set_request_headers: Vec<String> => Kind::Texts, only(FORWARDS), absent("none");
         /// The names of the headers to remove from requests.
-        "remove-request-headers" remove_request_headers: Vec<String> => Kind::Texts, absent("none");
+        "remove-request-headers" remove_request_headers: Vec<String> => Kind::Texts, only(FORWARDS), absent("none");
         /// The headers to set in responses, after those of the listener.
         "set-response-headers" set_response_headers: Vec<String> => Kind::Texts, absent("none");
         /// The names of the headers to remove from responses.
@@ -159,12 +162,38 @@ settings! {
 
 impl Settings for RuleSpec {
     section!(RULE);
+
+    fn complete(&mut self, _given: &dyn Fn(&str) -> bool) {
+        self.hosts.iter_mut().for_each(|host| host.make_ascii_lowercase());
+    }
+
+    fn conflict(&self, key: &str) -> Option<ValueError> {
+        http_rules::rule_conflict(self, key)
+    }
+}
+
+impl RuleSpec {
+    /// The rule's name in metrics and logs. `index` is its index in the listener's rules.
+    pub fn label(&self, index: usize) -> String {
+        self.name.clone().unwrap_or_else(|| (index + 1).to_string())
+    }
+
+    /// The groups that the rule names.
+    pub fn groups(&self) -> impl Iterator<Item = &str> {
+        self.group.iter().chain(self.split.iter().map(|share| &share.group)).map(String::as_str)
+    }
+
+    /// Whether the rule has an action. Otherwise its requests go to the listener's group.
+    pub fn has_action(&self) -> bool {
+        self.groups().next().is_some() || self.redirect.is_some() || self.status.is_some()
+    }
 }
 
 nested_table!(RuleSpec);
 
 settings! {
     /// A group and its share of a rule's requests.
+    #[serde(default)]
     pub struct SplitSpec {
         /// The group's name.
         "group" group: String = String::new() => Kind::Name, required();

@@ -105,3 +105,9 @@ pub const HTTP_TIMEOUT_MS: RangeInclusive<u32> = 100..=86_400_000;
 pub const RESPONSE_STATUS: RangeInclusive<u32> = 200..=599;
 /// The range of `access-log-days`.
 pub const LOG_DAYS: RangeInclusive<u32> = 1..=3_650;
+/// Maximum number of rules of one listener.
+pub const RULES: usize = 1_000;
+/// Maximum number of rules of all listeners together.
+pub const ALL_RULES: usize = 10_000;
+/// Maximum number of groups in a rule's `split`.
+pub const SPLIT_GROUPS: usize = 16;

@@ -2,6 +2,7 @@
 //!
 //! A local IP (LIP) is an address that directors use as the source of their packets to backends.
 
+use std::collections::HashSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use bincode::{Decode, Encode};
@@ -12,7 +13,7 @@ use super::settings::{section, settings};
 use super::value::keywords;
 use super::{
     Fields, HttpOptions, NumberSet, PROXIED_IDLE_TIMEOUT_MS, Setting, Settings, Value, ValueError,
-    limits,
+    http_rules, limits,
 };
 use crate::flow::Protocol;
 use crate::prefix::PrefixList;
@@ -24,6 +25,7 @@ pub const DEFAULT_GROUP: &str = "default";
 pub(super) const CLIENT_ADDRESS_HINT: &str = "set `client-address` on the listener";
 
 const TCP: Only = Only::Is("protocol", &["tcp"]);
+const OVER_TCP: Only = Only::Is("protocol", &["tcp", "http", "https", "tls"]);
 
 /// The keys of a `[[listener]]` in a cluster file.
 pub static LISTENER: Section = Section {
@@ -34,6 +36,10 @@ pub static LISTENER: Section = Section {
         Unsupported { name: "toa", hint: CLIENT_ADDRESS_HINT },
         Unsupported { name: "uoa", hint: CLIENT_ADDRESS_HINT },
         Unsupported { name: "proxy-protocol", hint: CLIENT_ADDRESS_HINT },
+        Unsupported {
+            name: "persistence-timeout",
+            hint: "set `persistence` to the duration, such as \"5m\"",
+        },
     ],
 };
 
@@ -50,7 +56,8 @@ settings! {
         /// The protocol. Directors forward `tcp` and `udp` to the backends, and the others to the proxies. With `https`
         /// a proxy terminates TLS; with `tls` it only reads the server name. See docs/http.md.
         "protocol" protocol: ListenerProtocol = ListenerProtocol::Tcp => Kind::OneOf(ListenerProtocol::WORDS);
-        /// The server group whose backends receive the sessions.
+        /// The server group whose backends receive the sessions. A listener that has `redirect` or rules has no group
+        /// unless it names one.
         "group" group: String = DEFAULT_GROUP.to_owned() => Kind::Name;
         /// How packets reach the backends. `full-nat`: the source is rewritten to a LIP and the destination to the
         /// backend. `dnat`: only the destination is rewritten, and replies must return through a director. `dsr-l2`:
@@ -65,9 +72,11 @@ settings! {
         /// How long an established session may be idle. After this time a UDP flow expires, and both ends of a TCP
         /// connection are probed. If both respond, the session is kept; if one is gone, the other receives a reset.
         /// This can be delayed by up to a quarter of the timeout plus eight seconds. The timeout restarts if the
-        /// session's director stops, and no session expires while there is no quorum.
+        /// session's director stops, and no session expires while there is no quorum. With `http`, `https` and `tls`, the
+        /// proxy closes a connection that is idle for this time.
         "idle-timeout" idle_timeout_ms: u32 = default_idle_timeout_ms(Protocol::Tcp)
-            => Kind::Millis(limits::IDLE_TIMEOUT_MS), absent("`\"15m\"` for TCP, `\"2m\"` for UDP");
+            => Kind::Millis(limits::IDLE_TIMEOUT_MS),
+            absent("`\"15m\"` for TCP, `\"2m\"` for UDP, `\"5m\"` for the others");
         /// The action for a TCP packet whose session exists on no director: send a RST, or drop the packet silently.
         /// The RST is sent only after all directors have denied the session twice, at least 150 ms apart, because the
         /// record of a new session may still be in transit.
@@ -102,16 +111,16 @@ settings! {
         /// which `holdfast-backend` reads. `proxy-v1` and `proxy-v2`: in a PROXY protocol header before the client's
         /// data; the server must expect this header.
         "client-address" client_address: ClientAddress = ClientAddress::None
-            => Kind::OneOf(ClientAddress::WORDS), since(3), only(&[TCP]);
+            => Kind::OneOf(ClientAddress::WORDS), since(3), only(&[Only::Is("protocol", &["tcp", "tls"])]);
         /// The largest TCP segment that client and backend may announce to each other, in bytes. With `dsr-l2` and
         /// `dsr-tunnel`, `holdfast-backend` applies it to the backend's SYN-ACK, which directors do not see.
         "mss" mss: Option<u16> = None
-            => Kind::Integer(limits::MSS), since(3), only(&[TCP]), absent("the announced values are not changed");
+            => Kind::Integer(limits::MSS), since(3), only(&[OVER_TCP]), absent("the announced values are not changed");
         /// The delay before clients of established TCP connections are reset, so that they reconnect, after health
         /// checks have marked their backend unhealthy. With `"never"` they are not reset, because a server that fails
         /// its check may still serve existing connections.
         "reset-dead-after" reset_dead_after_ms: Option<u32> = None
-            => Kind::MillisOrNever(limits::RESET_DEAD_MS), since(3), only(&[TCP]), absent("`\"never\"`");
+            => Kind::MillisOrNever(limits::RESET_DEAD_MS), since(3), only(&[OVER_TCP]), absent("`\"never\"`");
         /// Whether the XDP program may forward packets of established sessions by itself.
         "fast-lane" fast_lane: bool = true => Kind::Bool, since(3);
     }
@@ -129,7 +138,7 @@ settings! {
         "scheduler" scheduler: Scheduler => Kind::OneOf(Scheduler::WORDS);
         /// How long a client keeps its backend after its last connection. See docs/persistence.md.
         "persistence" persistence_ms: Option<u32> => Kind::Millis(limits::PERSISTENCE_MS),
-            absent("each connection is scheduled separately");
+            only(&[Only::Is("protocol", &["tcp", "udp"])]), absent("each connection is scheduled separately");
         /// The length of the prefix whose IPv4 clients share a backend.
         "persistence-prefix" persistence_prefix: Option<u8> => Kind::Integer(limits::PREFIX_LENGTH),
             only(&[Only::With("persistence")]), absent("32");
@@ -185,6 +194,9 @@ impl Settings for ListenerSpec {
         {
             self.unknown_session = UnknownSession::Drop;
         }
+        if given("protocol") && !given("group") && self.can_omit_group() {
+            self.group.clear();
+        }
         if given("port") && !given("ports") {
             self.options.ports = None;
         }
@@ -214,6 +226,7 @@ impl Settings for ListenerSpec {
                     "omit it, or set `max-connections-per-client` or `max-new-connections-per-client`",
                 )
             }
+            _ if self.protocol.is_proxied() => return http_rules::listener_conflict(self, key),
             _ => return None,
         };
         Some(ValueError { message: message.to_owned(), hint: hint.to_owned() })
@@ -241,6 +254,24 @@ impl ListenerSpec {
             ListenerProtocol::Udp => Protocol::Udp,
             _ => Protocol::Tcp,
         }
+    }
+
+    /// Whether the listener is complete without a group of its own.
+    fn can_omit_group(&self) -> bool {
+        let http = &self.options.http;
+        self.protocol.is_proxied() && (http.redirect.is_some() || !http.rules.is_empty())
+    }
+
+    /// The listener's own group. A listener with `redirect` or rules may have none; its field `group` is then empty.
+    pub fn default_group(&self) -> Option<&str> {
+        (!self.group.is_empty() || !self.can_omit_group()).then_some(&self.group)
+    }
+
+    /// The names of all groups that the listener and its rules use, each once.
+    pub fn groups(&self) -> Vec<&str> {
+        let of_rules = self.options.http.rules.iter().flat_map(|rule| rule.groups());
+        let mut seen = HashSet::new();
+        self.default_group().into_iter().chain(of_rules).filter(|name| seen.insert(*name)).collect()
     }
 
     /// The ports that clients connect to.

@@ -18,6 +18,9 @@ mod group;
 mod health;
 mod health_rules;
 mod http;
+mod http_rules;
+mod http_syntax;
+mod http_warnings;
 pub mod keys;
 pub mod limits;
 mod list_warnings;
@@ -38,7 +41,7 @@ mod values;
 mod write;
 
 pub use backend::{BackendSpec, endpoint_text};
-pub use cluster_file::{CheckedCluster, check_cluster, parse_cluster};
+pub use cluster_file::{CheckedCluster, check_cluster, parse_cluster, parse_rule};
 pub use discovery::{AddressFamily, DiscoverySpec, DiscoveryType, EtcdEndpoint};
 pub use duration::{DurationError, format_millis, parse_millis};
 pub use error::{ConfigError, ConfigErrors};
@@ -49,6 +52,8 @@ pub use http::{
     AccessLog, BackendProtocol, CookieMode, HttpOptions, LogFormat, PROXIED_IDLE_TIMEOUT_MS,
     RuleSpec, SplitSpec,
 };
+pub use http_syntax::split_header;
+pub use http_warnings::shadowed_rules;
 pub use listener::{
     ClientAddress, DEFAULT_GROUP, ListenerOptions, ListenerProtocol, ListenerSpec, NewUdp,
     NoBackend, ReplicateAfter, Scheduler, Tunnel, UnknownSession,

@@ -13,10 +13,13 @@ use toml::de::{DeTable, DeValue};
 
 use super::error::{ConfigError, ConfigErrors, Source};
 use super::keys::{self, Key, Kind, Presence};
-use super::text::{Lookalike, lookalike};
+use super::text::{Lookalike, lookalike, unquoted_range};
 use super::values::{ValueError, list, problem, string, type_name};
 use super::{Fields, Setting, Settings, Value, closest, limits};
 use crate::prefix::Prefix;
+
+const LIST_FILE_HINT: &str = "a cluster file cannot include another file: list the prefixes here, or use \
+                              `holdfast listener set NAME` with `--allow @FILE` or `--deny @FILE`";
 
 /// The kinds of configuration file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -114,6 +117,26 @@ pub(super) fn read_file<T>(
     }
 }
 
+/// Parses one inline table of a section, whose braces are optional. The error is the first error's cause and remedy.
+pub(super) fn read_inline<T>(
+    text: &str,
+    section: &'static keys::Section,
+    body: impl FnOnce(&Table<'_, '_>) -> T,
+) -> Result<T, String> {
+    let text = text.trim();
+    let text = if text.starts_with('{') { text.to_owned() } else { format!("{{ {text} }}") };
+    let value =
+        DeValue::parse(&text).map_err(|error| format!("TOML: {}", error.message().trim()))?;
+    let table = value.get_ref().as_table().ok_or("it is not a table")?;
+    let report = Report { source: Source::new("", &text), errors: RefCell::default() };
+    let read = body(&Table::new(&report, table, 0..0, section, String::new()));
+    match report.finish().0.first() {
+        None => Ok(read),
+        Some(error) if error.hint.is_empty() => Err(error.message.clone()),
+        Some(error) => Err(format!("{} ({})", error.message, error.hint)),
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Class {
     /// The text is not valid TOML.
@@ -145,7 +168,17 @@ impl Report<'_> {
             self.add(&span, Class::Syntax, message, hint);
             true
         });
-        if !*explained {
+        if *explained {
+            return;
+        }
+        if let Some(range) = unquoted_range(line, span.start - start) {
+            let span = start + range.start..start + range.end;
+            let text = &line[range];
+            if !self.errors.borrow().last().is_some_and(|(at, _, _)| *at == span.start) {
+                let message = format!("TOML: the range {text} has no quotes");
+                self.add(&span, Class::Syntax, message, format!("write \"{text}\""));
+            }
+        } else {
             self.add(span, Class::Syntax, format!("TOML: {}", message.trim()), "");
         }
     }
@@ -234,7 +267,9 @@ impl<'r, 'd> Table<'r, 'd> {
                 continue;
             }
             let context = &self.context;
-            if let Some(refused) = self.section.unsupported.iter().find(|r| r.name == name) {
+            if let Some(refused) =
+                self.section.unsupported.iter().find(|r| r.name == name.replace('_', "-"))
+            {
                 let message = format!("`{name}`{context} is not a key");
                 self.report.invalid(&key.span(), message, refused.hint);
                 continue;
@@ -247,6 +282,11 @@ impl<'r, 'd> Table<'r, 'd> {
             let message = format!("unknown key `{}`{context}", name.escape_debug());
             self.report.invalid(&key.span(), message, hint);
         }
+    }
+
+    /// Whether the table has a key that its section lacks.
+    pub(super) fn has_unknown_key(&self) -> bool {
+        self.table.keys().any(|key| self.section.key(key.get_ref().as_ref()).is_none())
     }
 
     /// Asserts that every key of the section was read, because an unread key would be ignored silently.
@@ -362,13 +402,17 @@ impl<'r, 'd> Table<'r, 'd> {
                         let hint = "to admit all clients, omit it; to admit none, deny \"0.0.0.0/0\" or \"::/0\"";
                         self.invalid(key.name, "is empty", hint.to_owned());
                     }
-                    Value::List(all.into_iter().map(|(prefix, _)| Value::text(prefix)).collect())
+                    let texts = all.into_iter().map(|(prefix, _)| Value::text(prefix.unmapped()));
+                    Value::List(texts.collect())
                 }),
                 Kind::Overrides(_) => {
                     self.table(key.name).map(|table| Value::Table(table.fields()))
                 }
                 _ => self.value(key.name, |value, key| key.read(value)),
             };
+            if key.name == "host" && value == Some(Value::List(Vec::new())) {
+                self.invalid(key.name, "is empty", "to match every host, omit it");
+            }
             fields.extend(value.map(|value| (key.name.to_owned(), value)));
         }
         fields
@@ -376,16 +420,24 @@ impl<'r, 'd> Table<'r, 'd> {
 
     /// Reads all keys of the table, except nested tables. After an error, the affected key has its default value.
     pub(super) fn settings<T: Settings>(&self) -> T {
+        self.settings_over(T::default())
+    }
+
+    /// Like [`Table::settings`], but starts from `settings`, in which the caller has set the nested tables.
+    pub(super) fn settings_over<T: Settings>(&self, mut settings: T) -> T {
         let fields = self.fields();
-        let mut settings = T::default();
         settings.update(&fields);
-        let is_invalid = |name: &str| self.has(name) && !fields.contains_key(name);
+        let is_invalid = |name: &str| {
+            let is_nested = self.section.key(name).is_some_and(Key::is_nested);
+            self.has(name) && !fields.contains_key(name) && !is_nested
+        };
         for key in self.section.keys() {
             // The conditions of a key cannot be evaluated if they depend on an invalid value.
             if key.only.iter().any(|only| is_invalid(only.key())) {
                 continue;
             }
-            if fields.contains_key(key.name) {
+            if fields.contains_key(key.name) || key.is_nested() && settings.get(key.name).is_some()
+            {
                 if let Some(error) = settings.objection(key) {
                     self.invalid(key.name, &error.message, error.hint);
                 }
@@ -443,6 +495,7 @@ impl<'r, 'd> Table<'r, 'd> {
         let Some(value) = self.table.get(name) else { return Some(Vec::new()) };
         let Some(items) = value.get_ref().as_array() else {
             let hint = match value.get_ref().as_str() {
+                Some(text) if text.starts_with('@') => LIST_FILE_HINT.to_owned(),
                 Some(text) => format!("in brackets: {name} = [\"{}\"]", text.escape_debug()),
                 None => format!("for example {name} = [\"198.51.100.0/28\"]"),
             };
@@ -454,10 +507,9 @@ impl<'r, 'd> Table<'r, 'd> {
         for item in items.iter() {
             let read = string(item.get_ref()).and_then(|text| {
                 text.parse::<Prefix>().map_err(|e| {
-                    problem(
-                        format!("contains an invalid prefix: {e}"),
-                        "for example \"198.51.100.0/28\"",
-                    )
+                    let example = "for example \"198.51.100.0/28\"";
+                    let hint = if text.starts_with('@') { LIST_FILE_HINT } else { example };
+                    problem(format!("contains an invalid prefix: {e}"), hint)
                 })
             });
             match read {

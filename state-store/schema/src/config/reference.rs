@@ -5,7 +5,8 @@ use std::fmt::Write;
 
 use super::keys::{ANNOUNCE, CLUSTER, Key, Kind, NODE, Only, Presence, Section};
 use super::{
-    BackendSpec, DiscoverySpec, GroupSpec, HealthSpec, ListenerSpec, Settings, Value, format_millis,
+    BackendSpec, DiscoverySpec, GroupSpec, HealthSpec, ListenerSpec, RuleSpec, Settings, SplitSpec,
+    Value, format_millis,
 };
 
 const PAGE_HEADER: &str = "\
@@ -37,6 +38,8 @@ pub fn markdown() -> String {
     out.push_str("```\n");
     print(&mut out, &CLUSTER, &|_| None);
     print_settings::<ListenerSpec>(&mut out);
+    print_settings::<RuleSpec>(&mut out);
+    print_settings::<SplitSpec>(&mut out);
     print_settings::<GroupSpec>(&mut out);
     print_settings::<HealthSpec>(&mut out);
     print_settings::<BackendSpec>(&mut out);
@@ -91,10 +94,11 @@ fn print(out: &mut String, section: &Section, default: &dyn Fn(&str) -> Option<V
     let _ = write!(out, "\n### {title}\n\n{}\n\n", section.intro);
     out.push_str("| key | value | when absent | meaning |\n|---|---|---|---|\n");
     for key in section.keys() {
+        let single = if key.accepts_single { "string or " } else { "" };
         let (kind, absent) = (kind(&key.kind), absent(key, default(key.name)));
         let _ = writeln!(
             out,
-            "| `{}` | {kind} | {absent} | {}{} |",
+            "| `{}` | {single}{kind} | {absent} | {}{} |",
             key.name,
             key.description,
             conditions(key)

@@ -41,6 +41,7 @@ impl Validator<'_> {
             self.check_keys(listener, item, |key| Location::Listener(index, key));
             self.check_lists(index, listener);
         }
+        self.check_proxied_listeners();
         self.check_list_total();
         self.check_port_ranges();
         self.check_discovery();

@@ -67,7 +67,7 @@ pub trait Settings: Keys {
             };
             Some(ValueError { message, hint })
         };
-        key.only.iter().find_map(unmet).or_else(|| self.conflict(key.name))
+        self.conflict(key.name).or_else(|| key.only.iter().find_map(unmet))
     }
 
     /// Sets the given keys, and derives the values that depend on them. Keys that an earlier value of another key made

@@ -62,6 +62,11 @@ impl ClusterSpec {
         used
     }
 
+    /// Whether the configuration has an `http`, `https` or `tls` listener.
+    pub fn has_proxied_listeners(&self) -> bool {
+        self.listeners.iter().any(|listener| listener.protocol.is_proxied())
+    }
+
     /// The oldest format whose members support every feature that this configuration uses.
     pub fn required_format(&self) -> Format {
         let is_ipv6 = |ip: &IpAddr| ip.is_ipv6();

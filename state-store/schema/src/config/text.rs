@@ -74,6 +74,20 @@ pub(super) fn lookalike(line: &str) -> Option<Lookalike> {
     None
 }
 
+/// Finds a range of numbers such as `8000-8099` at a byte offset of a line. TOML parsers mistake it for a date.
+pub(super) fn unquoted_range(line: &str, at: usize) -> Option<std::ops::Range<usize>> {
+    // The bound keeps the cost of many errors in one long line linear.
+    let length = |bytes: &mut dyn Iterator<Item = &u8>| {
+        bytes.take(12).take_while(|b| b.is_ascii_digit() || **b == b'-').count()
+    };
+    let (before, after) = line.as_bytes().split_at_checked(at)?;
+    let range = at - length(&mut before.iter().rev())..at + length(&mut after.iter());
+    let (first, last) = line.get(range.clone())?.split_once('-')?;
+    let is_value = line[..range.start].trim_end().ends_with(['=', '[', ','])
+        || range.start < 12 && line[..range.start].trim().is_empty();
+    (is_value && first.parse::<u16>().is_ok() && last.parse::<u16>().is_ok()).then_some(range)
+}
+
 fn explain(found: char) -> Option<(&'static str, &'static str)> {
     Some(match found {
         '\u{a0}' | '\u{2007}' | '\u{202f}' => ("a no-break space", "type an ordinary space"),

@@ -73,6 +73,8 @@ pub enum Location {
     LipPool(usize),
     /// A listener's key.
     Listener(usize, &'static str),
+    /// A rule's key. The indexes are those of the listener and of the rule within the listener.
+    Rule(usize, usize, &'static str),
     /// A key of a group or of its health check.
     Group(usize, &'static str),
     /// A backend's key. The indexes are those of the group and of the backend within the group.
@@ -87,6 +89,7 @@ impl Location {
         match self {
             Location::Cluster(_) | Location::LipPool(_) => self,
             Location::Listener(index, _) => Location::Listener(index, key),
+            Location::Rule(listener, index, _) => Location::Rule(listener, index, key),
             Location::Group(index, _) => Location::Group(index, key),
             Location::Backend(group, index, _) => Location::Backend(group, index, key),
             Location::Discovery(group, index, _) => Location::Discovery(group, index, key),
@@ -154,6 +157,7 @@ pub fn warnings(spec: &ClusterSpec) -> Vec<SpecError> {
         }
     }
     validator.warn_about_check_targets();
+    validator.warn_about_proxied_listeners();
     validator.errors
 }
 
@@ -161,8 +165,9 @@ pub fn warnings(spec: &ClusterSpec) -> Vec<SpecError> {
 fn only_udp(spec: &ClusterSpec) -> HashMap<&str, bool> {
     let mut groups = HashMap::new();
     for listener in &spec.listeners {
-        *groups.entry(listener.group.as_str()).or_insert(true) &=
-            listener.transport() == Protocol::Udp;
+        for group in listener.groups() {
+            *groups.entry(group).or_insert(true) &= listener.transport() == Protocol::Udp;
+        }
     }
     groups
 }
@@ -273,7 +278,11 @@ impl Validator<'_> {
             let message = format!("`lip-pool` has {size} addresses; {max} at the most are of use");
             self.add(location, message, "use longer prefixes");
         } else if size == 0 && self.listeners_needing_lips().next().is_some() {
-            let message = "`lip-pool` is empty, but full-nat listeners need LIPs".to_owned();
+            let message = match self.listeners_needing_lips().all(|l| l.protocol.is_proxied()) {
+                true => "`lip-pool` is empty, but directors need LIPs to reach the proxies",
+                false => "`lip-pool` is empty, but full-nat listeners need LIPs",
+            };
+            let message = message.to_owned();
             self.add(location, message, "for example lip-pool = [\"198.51.100.0/28\"]");
         } else if size > 0 && size < u64::from(lips) {
             let message =
@@ -323,7 +332,12 @@ impl Validator<'_> {
                     "give one of them another VIP, port or protocol",
                 );
             }
-            if !groups.contains(group.as_str()) {
+            if group.is_empty() && protocol.is_proxied() {
+                if listener.default_group().is_some() {
+                    let message = format!("listener \"{name}\" has no `group`, `redirect` or rule");
+                    self.add(location("group"), message, "set one of them");
+                }
+            } else if !groups.contains(group.as_str()) {
                 let message =
                     format!("listener \"{name}\" sends to group \"{group}\", which does not exist");
                 let candidates = spec.groups.iter().take(limits::GROUPS).map(|g| g.name.as_str());
@@ -336,7 +350,8 @@ impl Validator<'_> {
                 };
                 self.add(location("group"), message, hint);
             }
-            if !self.is_before_format_3() {
+            // Proxies connect to backends from their own addresses, so the rules of the modes do not apply.
+            if !self.is_before_format_3() && !protocol.is_proxied() {
                 self.check_forwarding(index, listener);
                 if within_limits && self.errors.len() < ERROR_CUTOFF {
                     self.check_backends(listener);

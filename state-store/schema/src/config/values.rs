@@ -202,6 +202,9 @@ impl Key {
             Kind::Name | Kind::Text | Kind::Path | Kind::Interface | Kind::OneOf(_) => {
                 Value::text(string(value)?)
             }
+            Kind::Texts if self.accepts_single && value.is_str() => {
+                Value::List(vec![Value::text(string(value)?)])
+            }
             Kind::Texts => {
                 let message = || format!("must be a list of strings, not {}", type_name(value));
                 let items =
@@ -220,6 +223,9 @@ impl Key {
                 )
             })?),
             Kind::Integer(range) => Value::Number(integer(value, range)?),
+            Kind::Numbers(_) if value.as_array().is_some_and(|items| items.is_empty()) => {
+                return Err(problem("is empty", NUMBERS_HINT));
+            }
             Kind::Numbers(range) => NumberSet::parse(&numbers_text(value), range)
                 .map_err(|e| problem(e, NUMBERS_HINT))?
                 .into(),

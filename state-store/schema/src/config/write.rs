@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use super::keys::{Key, Kind, Presence, Section};
-use super::{ClusterSpec, Fields, Settings, Value, format_millis};
+use super::{ClusterSpec, Fields, RuleSpec, Settings, Value, format_millis};
 
 /// A list with more items than this is written with one item on each line.
 const INLINE_ITEMS: usize = 6;
@@ -63,7 +63,7 @@ fn inline_table(entries: Vec<(&Key, Value)>) -> String {
     format!("{{ {} }}", pairs.collect::<Vec<_>>().join(", "))
 }
 
-/// The keys to write, without nested tables. Keys that were added after the first release are omitted at their
+/// The keys to write, without the nested tables that get a header. Keys that were added after the first release are omitted at their
 /// defaults, so that older releases can read the file too.
 fn entries<T: Settings>(settings: &T) -> Vec<(&'static Key, Value)> {
     let defaults = T::default();
@@ -72,12 +72,15 @@ fn entries<T: Settings>(settings: &T) -> Vec<(&'static Key, Value)> {
         let wanted = always
             || matches!(key.presence, Presence::Required)
             || !settings.same(&defaults, key.name);
-        wanted && !key.is_nested() && settings.objection(key).is_none()
+        let is_inline = !key.is_nested() || key.name == "split";
+        wanted && is_inline && settings.objection(key).is_none()
     };
     T::section()
         .keys()
         .filter(is_written)
         .filter_map(|key| Some((key, settings.get(key.name)?)))
+        // A listener without a group has an empty name in that key.
+        .filter(|(key, value)| key.name != "group" || value.as_text() != Some(""))
         .collect()
 }
 
@@ -89,6 +92,13 @@ pub fn table_text<T: Settings>(settings: &T) -> String {
         let _ = writeln!(out, "{} = {}", key.name, key.kind.toml(&value));
     }
     out
+}
+
+impl RuleSpec {
+    /// Formats the rule as an inline TOML table, which [`parse_rule`](super::parse_rule) reads.
+    pub fn to_inline(&self) -> String {
+        inline_table(entries(self))
+    }
 }
 
 impl ClusterSpec {
@@ -105,7 +115,10 @@ impl ClusterSpec {
         let mut out = String::from("kind = \"cluster\"\n");
         let _ = writeln!(out, "lip-pool = [{}]", pool.join(", "));
         let _ = writeln!(out, "lips-per-director = {}", self.lips_per_director);
-        out.extend(self.listeners.iter().map(table_text));
+        for listener in &self.listeners {
+            out += &table_text(listener);
+            out.extend(listener.options.http.rules.iter().map(table_text));
+        }
         for group in &self.groups {
             out += &table_text(group);
             let _ = writeln!(out, "health = {}", inline_table(entries(&group.health)));

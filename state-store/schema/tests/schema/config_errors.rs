@@ -28,6 +28,30 @@ fn listener_with(line: &str) -> String {
 }
 
 #[test]
+fn common_mistakes_get_specific_hints() {
+    let ports = |value: &str| listener_with("").replace("port = 80", &format!("ports = {value}"));
+    for (text, expected) in [
+        (listener_with("deny = \"@blocked.txt\""), "cannot include another file"),
+        (listener_with("deny = [\"@blocked.txt\"]"), "cannot include another file"),
+        (listener_with("persistence_timeout = 300"), "hint: set `persistence` to the duration"),
+        (ports("[8000-8099]"), "hint: write \"8000-8099\""),
+        (ports("[80, 443-445]"), "hint: write \"443-445\""),
+        (ports("10000-20000"), "hint: write \"10000-20000\""),
+        (ports("[]"), "\"web\" is empty"),
+    ] {
+        let errors = cluster_errors(&text);
+        assert!(errors.contains(expected) && errors.matches("c.toml:").count() == 1, "{errors}");
+    }
+}
+
+#[test]
+fn mapped_prefixes_become_ipv4() {
+    let text = listener_with("deny = [\"::ffff:192.0.2.7\", \"::ffff:10.0.0.0/104\", \"::/0\"]");
+    let deny = &parse_cluster(&text, "c.toml").unwrap().listeners[0].options.deny;
+    assert_eq!(format!("{:?}", &deny[..]), "[192.0.2.7/32, 10.0.0.0/8, ::/0]");
+}
+
+#[test]
 fn all_errors_are_reported_with_line_and_hint() {
     let text = r#"kind = "cluster"
 lip-pool = ["198.51.100.1/28", "198.51.100.0/30"]

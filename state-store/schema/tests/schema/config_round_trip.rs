@@ -120,6 +120,8 @@ fn toml_tokens() -> Vec<&'static str> {
         &keys::ANNOUNCE,
         &keys::CLUSTER,
         &keys::LISTENER,
+        &keys::RULE,
+        &keys::SPLIT,
         &keys::GROUP,
         &keys::HEALTH,
         &keys::BACKEND,
@@ -128,6 +130,7 @@ fn toml_tokens() -> Vec<&'static str> {
         sections.iter().flat_map(|s| s.keys().map(|k| k.name)).collect();
     toml_tokens.extend([
         "[[listener]]",
+        "[[listener.rule]]",
         "[[group]]",
         "[[group.backend]]",
         "[announce]",

@@ -6,5 +6,6 @@ mod config_errors;
 mod config_round_trip;
 mod discovery;
 mod health_rules;
+mod http;
 mod newer_keys;
 mod reference;

@@ -71,6 +71,8 @@ pub struct Key {
     pub only: &'static [Only],
     /// The [key level](KEY_LEVEL) that introduced the key.
     pub since: u16,
+    /// Whether a single string stands for a list with one item.
+    pub accepts_single: bool,
     /// The key's description in the reference. Its first sentence is also the flag's help text.
     pub description: &'static str,
 }
@@ -85,6 +87,7 @@ impl Key {
             presence: Presence::Optional,
             only: &[],
             since: 1,
+            accepts_single: false,
             description: description.trim_ascii_start(),
         }
     }
@@ -115,6 +118,10 @@ impl Key {
 
     pub(super) const fn since(self, since: u16) -> Key {
         Key { since, ..self }
+    }
+
+    pub(super) const fn or_single(self) -> Key {
+        Key { accepts_single: true, ..self }
     }
 
     /// The first sentence of the description.

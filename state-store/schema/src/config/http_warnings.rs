@@ -1,0 +1,117 @@
+//! Warns about rules that never match, and about HTTP settings that are valid but probably unintended.
+
+use std::collections::{HashMap, HashSet};
+
+use super::http_rules::rule_text;
+use super::validate::{Location, Validator};
+use super::{Keys, ListenerProtocol, ListenerSpec, RuleSpec, limits};
+
+/// The paths that a rule matches.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Paths<'r> {
+    Exact(&'r str),
+    /// A prefix without its final `/`. The empty prefix matches every path.
+    Below(&'r str),
+}
+
+impl<'r> Paths<'r> {
+    fn of(rule: &'r RuleSpec) -> Paths<'r> {
+        match (&rule.path, &rule.path_prefix) {
+            (Some(path), _) => Paths::Exact(path),
+            (None, prefix) => Paths::Below(prefix.as_deref().unwrap_or("").trim_end_matches('/')),
+        }
+    }
+
+    /// The conditions that match at least these paths.
+    fn supersets(self) -> impl Iterator<Item = Paths<'r>> {
+        let (Paths::Exact(path) | Paths::Below(path)) = self;
+        let parents = path.match_indices('/').map(move |(at, _)| Paths::Below(&path[..at]));
+        parents.chain([Paths::Below(path), self])
+    }
+}
+
+/// Finds the rules that never match, because earlier rules match all their requests. Returns the position of each such
+/// rule, and the position of one of those earlier rules.
+pub fn shadowed_rules(rules: &[RuleSpec]) -> Vec<(usize, usize)> {
+    // A wildcard is stored without its `*`, and the empty text stands for every host.
+    let mut earlier: HashMap<&str, HashMap<Paths<'_>, usize>> = HashMap::new();
+    let mut shadowed = Vec::new();
+    for (position, rule) in rules.iter().enumerate() {
+        let paths = Paths::of(rule);
+        let mut hosts: Vec<&str> = rule.hosts.iter().map(|h| h.trim_start_matches('*')).collect();
+        if hosts.is_empty() {
+            hosts.push("");
+        }
+        let first_match = |host: &&str| {
+            let patterns = host.match_indices('.').map(|(at, _)| &host[at..]).chain([*host, ""]);
+            let tables = patterns.filter_map(|pattern| earlier.get(pattern));
+            tables.filter_map(|t| paths.supersets().filter_map(|p| t.get(&p).copied()).min()).min()
+        };
+        if let Some(matches) = hosts.iter().map(first_match).collect::<Option<Vec<usize>>>() {
+            shadowed.push((position, matches[0]));
+        }
+        for host in hosts {
+            earlier.entry(host).or_default().entry(paths).or_insert(position);
+        }
+    }
+    shadowed
+}
+
+impl Validator<'_> {
+    pub(super) fn warn_about_proxied_listeners(&mut self) {
+        let spec = self.spec;
+        let mut http_groups = HashSet::new();
+        // The groups that receive plain HTTP at a port that the listener chooses.
+        let portless = spec.groups.iter().filter(|group| {
+            !group.backend_tls && group.backends.iter().any(|backend| backend.address.port() == 0)
+        });
+        let portless: HashSet<&str> = portless.map(|group| group.name.as_str()).collect();
+        for (index, listener) in spec.listeners.iter().enumerate() {
+            if listener.protocol.is_proxied() {
+                self.warn_about_shadowed_rules(index, listener);
+            }
+            if matches!(listener.protocol, ListenerProtocol::Http | ListenerProtocol::Https) {
+                http_groups.extend(listener.groups());
+            }
+            if listener.protocol == ListenerProtocol::Https
+                && listener.options.backend_port.is_none()
+                && listener.ports().contains(443)
+                && let Some(group) = listener.groups().into_iter().find(|g| portless.contains(g))
+            {
+                let message = format!(
+                    "listener \"{}\" sends plain HTTP to port 443 of the backends in group \"{group}\" that have no port",
+                    listener.name
+                );
+                let hint = "set the listener's `backend-port`, or the group's `backend-tls`";
+                self.add(Location::Listener(index, "protocol"), message, hint);
+            }
+        }
+        let defaults = super::GroupSpec::default();
+        for (index, group) in spec.groups.iter().enumerate() {
+            let mut keys = ["backend-tls", "backend-protocol"].into_iter();
+            if !http_groups.contains(group.name.as_str())
+                && let Some(key) = keys.find(|key| !group.same(&defaults, key))
+            {
+                let message = format!(
+                    "`{key}` of group \"{}\" has no effect, because no `http` or `https` listener uses the group",
+                    group.name
+                );
+                let hint = "other listeners pass the client's bytes on unchanged";
+                self.add(Location::Group(index, key), message, hint);
+            }
+        }
+    }
+
+    fn warn_about_shadowed_rules(&mut self, index: usize, listener: &ListenerSpec) {
+        let rules = &listener.options.http.rules;
+        for (position, earlier) in shadowed_rules(&rules[..rules.len().min(limits::RULES)]) {
+            let message = format!(
+                "{} never matches, because rule {} matches its requests first",
+                rule_text(listener, position),
+                rules[earlier].label(earlier).escape_debug()
+            );
+            let hint = "the first matching rule decides: put the more specific rule first";
+            self.add(Location::Rule(index, position, ""), message, hint);
+        }
+    }
+}
