@@ -49,6 +49,9 @@ pub enum Command {
     /// Directors: list, add, drain, undrain, remove
     #[command(subcommand)]
     Node(NodeCommand),
+    /// Proxies, which serve http, https and tls listeners: list, add, drain, undrain, remove
+    #[command(subcommand)]
+    Proxy(crate::commands::proxy::ProxyCommand),
     /// Listeners: list, add, set, remove
     #[command(subcommand)]
     Listener(ListenerCommand),
@@ -189,7 +192,8 @@ pub enum NodeCommand {
     },
     /// Move a director's traffic to the other directors; takes seconds and does not interrupt connections
     ///
-    /// Shows progress and exits when the director is drained. Interrupting the command does not stop the drain.
+    /// Also drains the proxies on the director's machine. Shows progress and exits when all of them are drained.
+    /// Interrupting the command does not stop the drain.
     Drain {
         /// The director
         #[arg(value_parser = values::name)]
@@ -197,13 +201,16 @@ pub enum NodeCommand {
         /// How long to wait; the drain continues after a timeout
         #[arg(long, default_value = "2m", value_name = "DURATION", value_parser = values::time)]
         timeout: u32,
+        /// When a proxy on the machine closes the connections that remain, such as WebSockets [default: 1m]
+        #[arg(long, value_name = "DURATION", value_parser = values::time)]
+        proxy_deadline: Option<u32>,
         /// Start the drain and exit without waiting
         #[arg(long)]
         no_wait: bool,
         #[command(flatten)]
         force: Force,
     },
-    /// Return a drained director to service
+    /// Return a drained director to service, with the proxies that were drained with it
     Undrain {
         /// The director
         #[arg(value_parser = values::name)]

@@ -187,6 +187,7 @@ async fn prepare(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Arc<Node
         flushes: Mutex::default(),
         rule_problems: Mutex::new(vec!["the kernel's rules have not been read yet".to_owned()]),
         outages: Default::default(),
+        proxies: Default::default(),
         counters: NodeCounters::default(),
         changed_ms: AtomicU64::new(mono_ms()),
         stalled: false.into(),
@@ -237,6 +238,7 @@ async fn start_services(
     essential(node, "the planned-change monitor", fail).spawn(planned::run(node.clone()));
     essential(node, "the LIP quarantine task", fail).spawn(quarantine::run(node.clone()));
     essential(node, "the discovery task", fail).spawn(crate::discovery::run(node.clone()));
+    essential(node, "the endpoint for proxies", fail).spawn(crate::proxies::run(node.clone()));
     essential(node, "the format monitor", fail).spawn(format::run(node.clone()));
     essential(node, "the exchange of storage keys", fail)
         .spawn(crate::site_certificates::keys::run(node.clone()));

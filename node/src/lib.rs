@@ -33,6 +33,7 @@ pub mod persistence;
 pub mod planned;
 pub mod precautions;
 pub mod privileges;
+pub mod proxies;
 pub mod quarantine;
 pub mod readiness;
 pub mod recovery;

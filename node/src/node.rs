@@ -115,6 +115,8 @@ pub struct Node {
     pub rule_problems: Mutex<Vec<String>>,
     /// The outage reports of all directors.
     pub outages: Reports,
+    /// The reports of the proxies.
+    pub proxies: crate::proxies::Registry,
     /// The daemon's own counters.
     pub counters: NodeCounters,
     /// The monotonic time, in milliseconds, of the last change to the membership, the planned changes or this

@@ -1,12 +1,13 @@
 //! Rebuilds the forwarding tables whenever the configuration, the backends' health or the next hops change. A health
 //! version is a numbered, cluster-wide record of which backends are healthy.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use holdfast_director::tables::{ForwardingTables, NeighbourRequests, NextHops, TableInputs};
-use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_schema::cluster::{ClusterState, DirectorId, PROXY_GROUP};
 use holdfast_schema::config::NodeSpec;
 
 use crate::clock::mono_ms;
@@ -74,9 +75,25 @@ fn build_with(
         next_hops: Arc::new(hops),
         max_bindings: spec.max_persistence_entries,
     };
-    ForwardingTables::build_from(cluster, inputs, previous)
+    ForwardingTables::build_from(&without_stopping_proxies(cluster, health), inputs, previous)
         .with_health_version(health.version)
         .with_dead_since(mono_ms(), |id| health.healthy.contains_key(&id), previous)
+}
+
+/// Marks the proxies that are stopping as draining, so that they receive no new sessions.
+fn without_stopping_proxies<'c>(
+    cluster: &'c ClusterState,
+    health: &HealthVersion,
+) -> Cow<'c, ClusterState> {
+    let (mut cluster, stopping) = (Cow::Borrowed(cluster), &health.transitions.stopping);
+    if !stopping.is_empty()
+        && let Some(proxies) = cluster.to_mut().groups.get_mut(PROXY_GROUP)
+    {
+        for proxy in proxies.backends.values_mut() {
+            proxy.spec.draining |= stopping.contains(&proxy.id);
+        }
+    }
+    cluster
 }
 
 /// Rebuilds the tables whenever something they depend on changes. The forwarder must have started.
@@ -156,4 +173,20 @@ async fn install(
         }
     });
     work.await.unwrap_or(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proxies::fixture::{all_healthy, cluster, id};
+
+    #[test]
+    fn stopping_proxy_is_treated_as_draining() {
+        let cluster = cluster();
+        let mut health = all_healthy(&cluster);
+        health.transitions.stopping.insert(id(&cluster, PROXY_GROUP, "p2"));
+        let changed = without_stopping_proxies(&cluster, &health);
+        let draining = changed.groups[PROXY_GROUP].backends.values().map(|b| b.spec.draining);
+        assert_eq!(draining.collect::<Vec<_>>(), [false, true]);
+    }
 }

@@ -1,11 +1,14 @@
-//! Implements `holdfast backend drain --wait`, which drains a backend and waits until it has no open session.
+//! Implements `holdfast backend drain --wait`, which drains a backend and waits until it has no open session, and no
+//! request in flight at a proxy.
 //!
 //! A count of zero is final only if no director can open another session. The command therefore counts sessions only
-//! after every live director has applied the drain.
+//! after every live director and proxy has applied the drain.
 
 use std::time::{Duration, Instant};
 
-use holdfast_schema::admin::{ClusterStatus, NodeStatus, SessionCount, SessionQuery, Status};
+use holdfast_schema::admin::{
+    ClusterStatus, NodeStatus, ProxyCondition, ProxyStatus, SessionCount, SessionQuery, Status,
+};
 use holdfast_schema::config::format_millis;
 use serde_json::json;
 
@@ -25,7 +28,7 @@ const ENDED_STATES: [&str; 2] = ["closed", "reset"];
 enum Step {
     /// The responding director has no leader, so its view of the other directors may be out of date.
     NoLeader,
-    /// These directors may still send new sessions to the backend.
+    /// These directors and proxies may still send new sessions to the backend.
     Applying(Vec<String>),
     /// Sessions are open, or the directors in `missing` did not report their sessions.
     Sessions { open: u64, missing: Vec<String> },
@@ -125,7 +128,9 @@ async fn watch(
         let names = |select: &dyn Fn(&NodeStatus) -> bool| -> Vec<String> {
             cluster.nodes.iter().filter(|n| select(n)).map(|n| n.name.clone()).collect()
         };
-        let behind = names(&|node| node.up && !has_applied(&cluster, node, revision));
+        let mut behind = names(&|node| node.up && !has_applied(&cluster, node, revision));
+        let proxies = cluster.proxies.iter().filter(|proxy| may_use_backend(proxy, revision));
+        behind.extend(proxies.map(|proxy| format!("proxy {}", proxy.name)));
         let step = if cluster.leader.is_none() {
             Step::NoLeader
         } else if !behind.is_empty() {
@@ -133,7 +138,9 @@ async fn watch(
         } else {
             let count = get_with_retry::<SessionCount>(context, &count_path).await?.value;
             let open = count.by_state.iter().filter(|(state, _)| !ENDED_STATES.contains(&&**state));
-            let open = open.map(|(_, sessions)| sessions).sum();
+            let requests =
+                cluster.proxies.iter().filter_map(|proxy| proxy.requests.get(&id.to_string()));
+            let open = open.map(|(_, sessions)| sessions).chain(requests).sum();
             if open == 0 && count.missing.is_empty() {
                 return Ok(names(&|node| !node.up));
             }
@@ -143,6 +150,13 @@ async fn watch(
         *last = Some(step);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Whether a proxy may still send new requests to a backend that was drained in `revision`.
+fn may_use_backend(proxy: &ProxyStatus, revision: u64) -> bool {
+    use ProxyCondition::{Drained, Enrolling, Starting, Unhealthy};
+    let is_idle = matches!(proxy.state, Enrolling | Starting | Drained | Unhealthy);
+    proxy.revision < Some(revision) && (!is_idle || proxy.connections > Some(0))
 }
 
 /// Whether a director's forwarding tables were built from `revision` or a later revision.

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use holdfast_schema::admin::{DrainStatus, ForceRequest, Status};
+use holdfast_schema::admin::{DrainRequest, DrainStatus, Status};
 use holdfast_schema::cluster::MemberState;
 use holdfast_schema::config::format_millis;
 use hyper::Method;
@@ -29,14 +29,13 @@ pub async fn run(
     context: &Context,
     name: &str,
     wait: Wait,
-    force: Option<String>,
+    request: DrainRequest,
 ) -> Result<(), Failure> {
     let started = Instant::now();
     let path = format!("/v1/nodes/{name}/drain");
     // Install the signal handlers before sending the request. The drain continues even if this command is interrupted,
     // and the user must be told so.
     let (mut interrupt, mut terminate) = signals()?;
-    let request = ForceRequest { force };
     let watching = async {
         let response = context.client.send(Method::POST, &path, &request).await?;
         if wait.no_wait {
@@ -110,7 +109,9 @@ async fn watch(
     let mut response = first;
     loop {
         let status = &response.value;
-        progress.show(&line(status), format!("{}{}", status.step, status.notes.concat()));
+        // The notes about proxies contain counts, which would print a line at each poll.
+        let notes = if status.step == "proxy" { String::new() } else { status.notes.concat() };
+        progress.show(&line(status), format!("{}{notes}", status.step));
         match response.value.state {
             MemberState::Drained => {
                 progress.keep_line();
@@ -145,6 +146,7 @@ fn line(status: &DrainStatus) -> String {
         // Omit the counts for a drained director. Its remaining sessions are idle and known to all directors. Its
         // remaining Raft votes are covered by the final line, which states whether it may be switched off.
         MemberState::Drained => return format!("{name}: drained"),
+        _ if status.step == "proxy" => format!("{name}: waiting for the proxy on its machine"),
         _ => format!(
             "{name}: {activity} ({unreplicated} unreplicated sessions, {owned} owned, {votes} votes)"
         ),

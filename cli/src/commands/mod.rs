@@ -15,6 +15,7 @@ mod node;
 pub mod persistence;
 mod problems;
 mod progress;
+pub mod proxy;
 mod recovery;
 mod session;
 mod status;
@@ -51,6 +52,7 @@ pub async fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Cluster(command) => cluster::run(&context, command).await,
         Command::Status(args) => status::run(&context, &args).await,
         Command::Node(command) => node::run(&context, command).await,
+        Command::Proxy(command) => proxy::run(&context, command).await,
         Command::Listener(command) => listener::run(&context, command).await,
         Command::Group(command) => group::run(&context, command).await,
         Command::Backend(command) => backend::run(&context, command).await,

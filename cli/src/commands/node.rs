@@ -1,7 +1,7 @@
 //! Implements `holdfast node`, which lists, adds, drains, undrains and removes directors.
 
 use holdfast_schema::admin::{
-    ChangeResponse, ForceRequest, NodeAddRequest, NodeAdded, NodeStatus, Status,
+    ChangeResponse, DrainRequest, ForceRequest, NodeAddRequest, NodeAdded, NodeStatus, Status,
 };
 use holdfast_schema::config::format_millis;
 use hyper::Method;
@@ -17,9 +17,10 @@ pub async fn run(context: &Context, command: NodeCommand) -> Result<(), Failure>
     match command {
         NodeCommand::List => list(context).await,
         NodeCommand::Add { name, expires } => add(context, name, expires).await,
-        NodeCommand::Drain { name, timeout, no_wait, force } => {
+        NodeCommand::Drain { name, timeout, proxy_deadline, no_wait, force } => {
             let wait = drain::Wait { timeout_ms: timeout, no_wait };
-            drain::run(context, &name, wait, force.force).await
+            let request = DrainRequest { force: force.force, deadline_ms: proxy_deadline };
+            drain::run(context, &name, wait, request).await
         }
         NodeCommand::Undrain { name } => {
             let path = format!("/v1/nodes/{name}/undrain");
@@ -33,7 +34,7 @@ pub async fn run(context: &Context, command: NodeCommand) -> Result<(), Failure>
     }
 }
 
-async fn send_and_print(
+pub async fn send_and_print(
     context: &Context,
     method: Method,
     path: &str,

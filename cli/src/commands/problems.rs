@@ -3,7 +3,9 @@
 
 use std::collections::HashSet;
 
-use holdfast_schema::admin::{BackendStatus, ClusterStatus, ListenerStatus, NodeStatus, Status};
+use holdfast_schema::admin::{
+    BackendStatus, ClusterStatus, ListenerStatus, NodeStatus, ProxyCondition, Status,
+};
 use holdfast_schema::cluster::MemberState;
 
 /// Maximum number of backend warnings to list. Further warnings are only counted.
@@ -40,7 +42,8 @@ pub fn director_problems(status: &Status) -> Vec<String> {
 }
 
 fn listener_text(listener: &ListenerStatus) -> String {
-    format!("listener {} ({} {})", listener.name, listener.protocol, listener.front_text())
+    let protocol = listener.proxied.unwrap_or(listener.protocol.into());
+    format!("listener {} ({protocol} {})", listener.name, listener.front_text())
 }
 
 /// Lists the listeners whose new connections go to backup backends.
@@ -55,7 +58,11 @@ pub fn backup_warnings(cluster: &ClusterStatus) -> impl Iterator<Item = String> 
 pub fn service_problems(cluster: &ClusterStatus) -> Option<Vec<String>> {
     let describe = |listener: &ListenerStatus| {
         let reason = listener.problem.as_ref()?;
-        Some(format!("{} takes no new connections: {reason}", listener_text(listener)))
+        let effect = match listener.proxied {
+            Some(_) => "cannot serve its clients",
+            None => "takes no new connections",
+        };
+        Some(format!("{} {effect}: {reason}", listener_text(listener)))
     };
     let listeners = cluster.listeners.as_ref()?;
     let mut live = cluster.nodes.iter().filter(|node| node.up);
@@ -69,8 +76,11 @@ pub fn service_problems(cluster: &ClusterStatus) -> Option<Vec<String>> {
 /// other backends that have a problem, such as a check that cannot run.
 pub fn backend_warnings(cluster: &ClusterStatus) -> Vec<String> {
     let listeners = cluster.listeners.as_deref().unwrap_or_default();
-    let failed_groups: HashSet<&String> =
-        listeners.iter().filter(|l| l.problem.is_some()).map(|l| &l.group).collect();
+    let failed_groups: HashSet<&String> = listeners
+        .iter()
+        .filter(|l| l.problem.is_some() && l.proxied.is_none())
+        .map(|l| &l.group)
+        .collect();
     let unhealthy = cluster.backends.iter().filter(|b| b.healthy == Some(false) && !b.draining);
     let mut warnings: Vec<String> = unhealthy
         .filter(|b| !failed_groups.contains(&b.group))
@@ -105,6 +115,13 @@ pub fn switch_off_advice(cluster: &ClusterStatus, name: &str) -> String {
         .any(|n| n.state == MemberState::Active && n.ready == Some(true))
     {
         return format!("{name} must not be switched off: no other director is serving");
+    }
+    let mut local = cluster.proxies.iter().filter(|proxy| proxy.director.as_deref() == Some(name));
+    if let Some(proxy) = local.find(|proxy| proxy.state != ProxyCondition::Drained) {
+        return format!(
+            "{name} must not be switched off: proxy {} on its machine is {}",
+            proxy.name, proxy.state
+        );
     }
     // For each Raft group, count how many more voters it could lose once this director is off. The advice is based on
     // the group with the smallest count.

@@ -12,7 +12,7 @@ use holdfast_schema::cluster::MemberState;
 use holdfast_schema::cluster::source_of;
 use holdfast_schema::config::endpoint_text;
 
-use super::{Context, node, problems};
+use super::{Context, node, problems, proxy};
 use crate::args::StatusArgs;
 use crate::diff::variant_name;
 use crate::failure::Failure;
@@ -84,6 +84,7 @@ fn text(status: &Status, all_groups: bool) -> String {
         Some(cluster) => {
             cluster_text(&mut out, cluster, director, all_groups);
             problems.extend(problems::service_problems(cluster).unwrap_or_default());
+            warnings.extend(proxy::warnings(&cluster.proxies));
             warnings.extend(problems::backup_warnings(cluster));
             warnings.extend(problems::backend_warnings(cluster));
         }
@@ -139,6 +140,9 @@ fn cluster_text(out: &mut String, cluster: &ClusterStatus, director: &str, all_g
     }
     let _ = writeln!(out, "groups    {}", groups_summary(&cluster.groups));
     let _ = write!(out, "\n{}", node::table(&cluster.nodes, director));
+    if !cluster.proxies.is_empty() {
+        let _ = write!(out, "\n{}", proxy::table(&cluster.proxies));
+    }
     if all_groups {
         let _ = write!(out, "\n{}", groups(&cluster.groups));
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Mutex;
 
-use holdfast_schema::admin::{ClusterStatus, SessionCount};
+use holdfast_schema::admin::{ClusterStatus, ProxyCondition, ProxyStatus, SessionCount};
 use serde_json::json;
 
 use crate::fake::{FakeDirector, command_output, done, example, healthy, ok};
@@ -79,6 +79,30 @@ web/web-1: waiting for the cluster to have a leader
     );
     assert_eq!(fake.requests()[1].body["spec"]["groups"][0]["backends"][0]["draining"], true);
     assert_eq!(fake.request_lines().iter().filter(|line| *line == COUNT).count(), 4);
+}
+
+#[test]
+fn wait_includes_the_requests_at_proxies() {
+    fn proxy(state: ProxyCondition, revision: Option<u64>, requests: u64) -> Vec<ProxyStatus> {
+        let requests = [("web/web-1".into(), requests), ("web/web-2".into(), 9)].into();
+        vec![ProxyStatus { name: "p1".into(), state, revision, requests, ..Default::default() }]
+    }
+    let fake = director(&[
+        |cluster, _| cluster.proxies = proxy(ProxyCondition::Disconnected, None, 0),
+        |cluster, _| cluster.proxies = proxy(ProxyCondition::Serving, Some(REVISION), 2),
+        |cluster, _| cluster.proxies = proxy(ProxyCondition::Serving, Some(REVISION - 1), 0),
+        |cluster, _| cluster.proxies = proxy(ProxyCondition::Unhealthy, None, 0),
+    ]);
+    let result = fake.run(&DRAIN);
+    assert_eq!(result.code, 0, "{result:?}");
+    assert_eq!(
+        result.err,
+        "\
+web/web-1: waiting for proxy p1 to apply the drain
+web/web-1: waiting for sessions to end (2 open)
+web/web-1: waiting for proxy p1 to apply the drain
+"
+    );
 }
 
 #[test]

@@ -9,6 +9,7 @@ mod fake;
 mod flags;
 mod import;
 mod persistence;
+mod proxy;
 mod recovery;
 mod show;
 mod terminal;

@@ -81,6 +81,7 @@ fn status_check_fails_unless_cluster_is_settled_and_director_is_ready() {
 fn serving(problem: Option<&str>) -> Status {
     let mut status = healthy();
     let listener = ListenerStatus {
+        proxied: None,
         name: "web".into(),
         front: "203.0.113.10:443".parse().unwrap(),
         protocol: Protocol::Tcp,

@@ -10,8 +10,8 @@ use axum::extract::rejection::JsonRejection;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use holdfast_schema::admin::{
-    BackendCertificate, CertificateRequest, ChangeResponse, DrainStatus, ErrorCode, ForceRequest,
-    HoldRequest, InitRequest, NodeAddRequest, NodeAdded,
+    BackendCertificate, CertificateRequest, ChangeResponse, DrainRequest, DrainStatus, ErrorCode,
+    ForceRequest, HoldRequest, InitRequest, NodeAddRequest, NodeAdded,
 };
 use holdfast_schema::cluster::{ControlCommand, Member, MemberState};
 use holdfast_schema::config::list_existing;
@@ -19,8 +19,8 @@ use holdfast_schema::format::Format;
 use holdfast_state_store::pki::backends::{self, Credentials};
 
 use super::error::{ApiError, into_revision};
-use super::quorum;
 use super::server::Api;
+use super::{proxies, quorum};
 use crate::announce::others;
 use crate::format::holders;
 use crate::peers::{Request, Response};
@@ -226,14 +226,18 @@ fn require_serving_director(name: &str, served: Result<(), String>) -> Result<()
 pub async fn drain(
     State(api): State<Api>,
     Path(name): Path<String>,
-    request: Result<Json<ForceRequest>, JsonRejection>,
+    request: Result<Json<DrainRequest>, JsonRejection>,
 ) -> Result<(StatusCode, Json<DrainStatus>), ApiError> {
-    let force = body(request)?.force;
-    let member = member(&api, &name)?;
+    let request = body(request)?;
+    let (member, force) = (member(&api, &name)?, request.force.clone());
+    if force.is_none() {
+        proxies::require_others_than(&api.node, &member)?;
+    }
     if !matches!(member.state, MemberState::Draining | MemberState::Drained) {
         ensure_others_serve(&api, &member, force.as_deref())?;
         set_state(&api, &member, MemberState::Draining, force).await?;
     }
+    proxies::drain_with(&api.node, &member, &request).await?;
     Ok((StatusCode::ACCEPTED, Json(progress(&api, &name).await?)))
 }
 
@@ -256,6 +260,12 @@ fn most_advanced_state(local: MemberState, remote: MemberState) -> MemberState {
 }
 
 async fn progress(api: &Api, name: &str) -> Result<DrainStatus, ApiError> {
+    let director = director_progress(api, name).await?;
+    let all = api.node.cluster().map(|cluster| crate::proxies::status::all(&api.node, &cluster));
+    Ok(proxies::include(director, &all.unwrap_or_default()))
+}
+
+async fn director_progress(api: &Api, name: &str) -> Result<DrainStatus, ApiError> {
     let member = member(api, name)?;
     if api.node.me() == Some(member.id) {
         return Ok(api.node.drain_status());
@@ -297,7 +307,11 @@ pub async fn undrain(
         MemberState::Active | MemberState::Joining => api.node.cluster().map_or(0, |c| c.revision),
         _ => set_state(&api, &member, MemberState::Active, None).await?,
     };
-    Ok(Json(ChangeResponse { revision, message: undrain_message(&name, member.state) }))
+    let mut message = undrain_message(&name, member.state);
+    for proxy in proxies::undrain_with(&api.node, &member).await? {
+        message += &format!("; proxy {proxy} will serve again");
+    }
+    Ok(Json(ChangeResponse { revision, message }))
 }
 
 /// Builds the message that describes the effect of `undrain` on a director whose state was `state`.

@@ -13,7 +13,7 @@ use axum::extract::rejection::BytesRejection;
 use holdfast_schema::admin::{
     ChangeResponse, ConfigChange, ConfigDocument, ErrorCode, SessionCount,
 };
-use holdfast_schema::cluster::{ClusterState, ControlCommand, RequestId, source_of};
+use holdfast_schema::cluster::{ClusterState, ControlCommand, PROXY_GROUP, RequestId, source_of};
 use holdfast_schema::config::keys::KEY_LEVEL;
 use holdfast_schema::config::{ClusterSpec, ListenerSpec, validate};
 use holdfast_schema::format::Format;
@@ -108,6 +108,7 @@ async fn validate_change(
         return Err(ApiError::new(ErrorCode::Invalid, message, "nothing was changed"));
     }
     key_support::require(&api.node, &cluster, &change.spec)?;
+    key_support::require_of_proxies(&api.node, &cluster, &change.spec)?;
     let required = change.spec.required_format();
     if required > cluster.format {
         let waits_for = format::status(&api.node, &cluster).waits_for;
@@ -191,7 +192,7 @@ fn removed(cluster: &ClusterState, spec: &ClusterSpec) -> ResourceSet {
         }
     }
     let groups: HashMap<&str, _> = spec.groups.iter().map(|g| (g.name.as_str(), g)).collect();
-    for (name, group) in &cluster.groups {
+    for (name, group) in cluster.groups.iter().filter(|(name, _)| *name != PROXY_GROUP) {
         let new = groups.get(name.as_str());
         let declared = new.iter().flat_map(|new| &new.backends);
         let addresses: HashMap<&str, _> = declared.map(|b| (b.name.as_str(), b.address)).collect();
@@ -308,6 +309,12 @@ mod tests {
             [("web".to_owned(), Group { id: GroupId(1), spec: group, backends })].into();
         let spec = cluster.spec.clone();
         (cluster, spec)
+    }
+
+    #[test]
+    fn unchanged_configuration_removes_no_proxy() {
+        let cluster = crate::proxies::fixture::cluster();
+        assert!(removed(&cluster, &cluster.spec).is_empty());
     }
 
     #[test]

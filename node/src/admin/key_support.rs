@@ -1,4 +1,4 @@
-//! Refuses a configuration that uses a key which one of the directors does not support. A key level is a version of the
+//! Refuses a configuration that uses a key which a director or a proxy does not support. A key level is a version of the
 //! set of configuration keys; every director reports its level to the others.
 
 use holdfast_schema::admin::ErrorCode;
@@ -35,6 +35,28 @@ pub(super) fn require(
     }
 }
 
+/// Fails if a proxy that has reported its key level does not support a key of `spec`.
+pub(super) fn require_of_proxies(
+    node: &Node,
+    cluster: &ClusterState,
+    spec: &ClusterSpec,
+) -> Result<(), ApiError> {
+    let level = |name: &String| Some((name.clone(), node.proxies.get(name).latest()?.key_level));
+    let levels: Vec<(String, u16)> = cluster.proxies.enrolled.keys().filter_map(level).collect();
+    let Some(message) = unsupported_by_proxies(spec, &levels) else { return Ok(()) };
+    let hint = "upgrade or remove the proxies that are named; nothing was changed";
+    Err(ApiError::new(ErrorCode::Precondition, message, hint))
+}
+
+/// Describes a key that some proxies do not support. `levels` holds each proxy's name and key level.
+fn unsupported_by_proxies(spec: &ClusterSpec, levels: &[(String, u16)]) -> Option<String> {
+    let lowest = levels.iter().map(|(_, level)| *level).min().filter(|level| *level < KEY_LEVEL)?;
+    let key = crate::proxies::unsupported_key(spec, lowest)?;
+    let older = levels.iter().filter(|(_, level)| *level < key.since);
+    let names: Vec<&str> = older.map(|(name, _)| name.as_str()).collect();
+    Some(format!("{key} is not supported by proxy {}", names.join(", ")))
+}
+
 /// Describes the first key of the configuration that this release does not support, if there is one.
 pub fn own_problem(spec: &ClusterSpec) -> Option<String> {
     let key = spec.keys_above(KEY_LEVEL).into_iter().next()?;
@@ -55,6 +77,18 @@ mod tests {
     use holdfast_schema::config::{Scheduler, Value, parse_cluster, reference::EXAMPLE_CLUSTER};
 
     use super::*;
+
+    #[test]
+    fn refusal_names_older_proxy() {
+        let spec = crate::proxies::fixture::cluster().spec;
+        let levels = [("p1".to_owned(), KEY_LEVEL), ("p2".to_owned(), 4)];
+        let message = unsupported_by_proxies(&spec, &levels).unwrap();
+        assert!(
+            message.ends_with("of listener \"site\" is not supported by proxy p2"),
+            "{message}"
+        );
+        assert_eq!(unsupported_by_proxies(&spec, &levels[..1]), None);
+    }
 
     #[test]
     fn refusal_names_key_and_older_members() {

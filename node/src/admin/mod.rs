@@ -9,6 +9,7 @@ mod discovery;
 pub mod error;
 pub mod key_support;
 mod omitted_keys;
+mod proxies;
 mod quorum;
 mod recovery;
 pub mod server;

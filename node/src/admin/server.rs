@@ -17,7 +17,7 @@ use tokio::net::UnixListener;
 use tokio::sync::Semaphore;
 
 use super::error::ApiError;
-use super::{backup, certificates, cluster, config, recovery, sessions, status};
+use super::{backup, certificates, cluster, config, proxies, recovery, sessions, status};
 use crate::node::Node;
 use crate::persistence::operator;
 
@@ -57,6 +57,10 @@ pub fn router(node: Arc<Node>) -> Router {
         .route("/v1/nodes/{name}/drain", post(cluster::drain).get(cluster::drain_status))
         .route("/v1/nodes/{name}/undrain", post(cluster::undrain))
         .route("/v1/nodes/{name}", delete(cluster::remove))
+        .route("/v1/proxies", get(proxies::list).post(proxies::add))
+        .route("/v1/proxies/{name}", get(proxies::show).delete(proxies::remove))
+        .route("/v1/proxies/{name}/drain", post(proxies::drain))
+        .route("/v1/proxies/{name}/undrain", post(proxies::undrain))
         .route("/v1/discovery", get(super::discovery::list))
         .route("/v1/certificates", get(certificates::list).post(certificates::add))
         .route("/v1/certificates/{name}", put(certificates::replace).delete(certificates::remove))

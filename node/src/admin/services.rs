@@ -4,8 +4,10 @@ use std::collections::HashMap;
 
 use holdfast_schema::admin::{BackendStatus, ListenerStatus};
 use holdfast_schema::availability::Transitions;
-use holdfast_schema::cluster::ClusterState;
+use holdfast_schema::cluster::{ClusterState, PROXY_GROUP};
 use holdfast_schema::config::ListenerSpec;
+
+use crate::proxies::used_groups;
 
 /// The numbers of a group's backends in each condition.
 #[derive(Clone, Copy, Default)]
@@ -45,6 +47,21 @@ impl Tally {
             _ => format!("no backend of group {group} is healthy"),
         })
     }
+
+    /// The reason why no proxy accepts new connections, with the remedy. The tally is that of the group of proxies.
+    fn proxy_problem(&self) -> Option<String> {
+        let problem = match self {
+            Tally { primaries: 1.., .. } => return None,
+            Tally { all: 0, .. } => {
+                "the cluster has no proxy; add one with `holdfast proxy add NAME`"
+            }
+            Tally { eligible: 0, .. } => {
+                "every proxy is drained; run `holdfast proxy undrain NAME`"
+            }
+            _ => "no proxy is healthy; `holdfast proxy list` shows the reasons",
+        };
+        Some(problem.to_owned())
+    }
 }
 
 /// Derives each listener's status from the backends of its group. `transitions` names the groups that stay on their
@@ -58,25 +75,36 @@ pub fn listeners(
     for backend in backends {
         tallies.entry(&backend.group).or_default().add(backend);
     }
-    let status = |listener: &ListenerSpec| {
-        let tally = tallies.get(listener.group.as_str()).copied().unwrap_or_default();
-        let prefers_backups = cluster.groups.get(&listener.group).is_some_and(|group| {
+    let tally = |group: &str| tallies.get(group).copied().unwrap_or_default();
+    let on_backups = |name: &str| {
+        let tally = tally(name);
+        let prefers_backups = cluster.groups.get(name).is_some_and(|group| {
             tally.primaries < group.spec.min_healthy.map_or(1, u32::from)
                 || transitions.on_backup.contains(&group.id)
         });
-        let served_by_backups = prefers_backups && tally.backups > 0;
+        prefers_backups && tally.backups > 0
+    };
+    let serving =
+        |group: &str| if on_backups(group) { tally(group).backups } else { tally(group).primaries };
+    let status = |listener: &ListenerSpec| {
+        let proxied = Some(listener.protocol).filter(|protocol| protocol.is_proxied());
+        let groups = used_groups(listener);
+        let no_proxy = proxied.and_then(|_| tally(PROXY_GROUP).proxy_problem());
+        let fewest = groups.iter().map(|group| serving(group)).min().filter(|_| no_proxy.is_none());
         ListenerStatus {
             name: listener.name.clone(),
             front: (listener.vip, listener.port).into(),
             ports: listener.options.ports.clone(),
             protocol: listener.transport(),
+            proxied,
             group: listener.group.clone(),
-            backends: if served_by_backups { tally.backups } else { tally.primaries },
-            served_by_backups,
-            problem: tally.problem(&listener.group),
+            backends: fewest.unwrap_or_else(|| serving(PROXY_GROUP)),
+            served_by_backups: on_backups(&listener.group),
+            problem: no_proxy
+                .or_else(|| groups.iter().find_map(|group| tally(group).problem(group))),
         }
     };
-    cluster.listeners.values().map(|listener| status(&listener.spec)).collect()
+    cluster.listeners.values().map(|listener| status(cluster.as_written(listener))).collect()
 }
 
 #[cfg(test)]
@@ -123,6 +151,22 @@ mod tests {
         assert_eq!(status.front.to_string(), "203.0.113.10:80");
         assert_eq!(status.front_text(), "203.0.113.10:80,8000-8100");
         (status.backends, status.problem)
+    }
+
+    #[test]
+    fn http_listener_needs_a_proxy_and_each_of_its_groups() {
+        let cluster = crate::proxies::fixture::cluster();
+        let site = |groups: &[&str]| {
+            let backends: Vec<_> = groups.iter().map(|group| backend(group, Some(true))).collect();
+            listeners(&cluster, &backends, &Transitions::default()).remove(0)
+        };
+        let served = site(&[PROXY_GROUP, "web", "web", "api"]);
+        assert_eq!((served.group.as_str(), served.backends, served.problem), ("web", 1, None));
+        assert_eq!(served.proxied.unwrap().to_string(), "http");
+        assert_eq!(site(&[PROXY_GROUP, "web"]).problem.unwrap(), "group api has no backends");
+        let without_proxy = site(&["web", "api"]);
+        assert_eq!(without_proxy.backends, 0);
+        assert!(without_proxy.problem.unwrap().contains("`holdfast proxy add NAME`"));
     }
 
     #[test]

@@ -12,7 +12,7 @@ use holdfast_schema::admin::{
     BackendStatus, ClusterStatus, NodeStatus, Outage, PlannedStatus, RaftGroupStatus, Status,
     TablesStatus,
 };
-use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_schema::cluster::{ClusterState, DirectorId, PROXY_GROUP};
 use holdfast_state_store::Phase;
 
 use super::config;
@@ -58,6 +58,7 @@ fn build_status(node: &Node) -> Status {
     warnings.extend(node.cluster().iter().flat_map(|c| config::tunnel_mtu_problems(node, &c.spec)));
     warnings.extend(node.cluster().iter().flat_map(|c| crate::discovery::report::warnings(c)));
     warnings.extend(crate::site_certificates::report::warnings(node));
+    warnings.extend(node.proxies.problems());
     let eviction_reason = node.store.eviction_reason();
     let not_ready = match node.store.phase() {
         Phase::Waiting => {
@@ -180,8 +181,10 @@ fn cluster_status(node: &Node, cluster: &ClusterState, outages: Vec<Outage>) -> 
         .iter()
         .map(|p| PlannedStatus { id: p.id, kind: p.kind, director: name(&p.director) })
         .collect();
-    let backends = backends(node, cluster, leader.is_none());
+    let mut backends = backends(node, cluster, leader.is_none());
     let listeners = services::listeners(cluster, &backends, &node.health.current().transitions);
+    backends.retain(|backend| backend.group != PROXY_GROUP);
+    let proxies = crate::proxies::status::all(node, cluster);
     let summary_of = |n: &NodeStatus| summaries.get(&DirectorId(n.id)).cloned();
     let mut reasons = unsettled_reasons(&nodes, summary_of, &groups, &planned, &backends);
     for n in &nodes {
@@ -192,6 +195,7 @@ fn cluster_status(node: &Node, cluster: &ClusterState, outages: Vec<Outage>) -> 
             ));
         }
     }
+    reasons.extend(crate::proxies::status::unsettled(&proxies, cluster.revision));
     reasons.extend(differing_tables(node, &nodes, &summaries));
     if raft.iter().any(|g| g.joint) {
         reasons.push("a change of voters is in progress".to_owned());
@@ -207,6 +211,7 @@ fn cluster_status(node: &Node, cluster: &ClusterState, outages: Vec<Outage>) -> 
         groups,
         planned,
         backends,
+        proxies,
         listeners: Some(listeners),
         outages: Some(outages),
         settled: reasons.is_empty(),

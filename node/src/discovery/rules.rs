@@ -28,7 +28,9 @@ pub struct GroupRules<'c> {
 impl<'c> GroupRules<'c> {
     pub fn new(cluster: &'c ClusterState, group: &GroupSpec) -> GroupRules<'c> {
         let spec = &cluster.spec;
-        let listeners = spec.listeners.iter().filter(|listener| listener.group == group.name);
+        // Proxies connect to backends from their own addresses, so their listeners add no rules.
+        let listeners = spec.listeners.iter();
+        let listeners = listeners.filter(|l| l.group == group.name && !l.protocol.is_proxied());
         let problem = |family: Family| {
             let has_lips =
                 spec.lip_pool.iter().any(|prefix| Family::of(prefix.address()) == family);

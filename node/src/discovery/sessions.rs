@@ -41,13 +41,15 @@ fn needs_backend(mode: ForwardingMode, flags: SessionFlags) -> bool {
     !flags.closing() || (mode.is_direct() && !flags.has(SessionFlags::RESET))
 }
 
-/// Responds with those of `backends` that have no open session on this director. Tables that are older than the
-/// discovery version `version` may still schedule sessions to these backends, so no backend is idle then.
+/// Responds with those of `backends` that have no open session on this director and no request at a proxy. Tables that
+/// are older than the discovery version `version` may still schedule sessions to these backends, so no backend is idle
+/// then.
 pub fn respond(node: &Node, version: u64, mut backends: BTreeSet<BackendId>) -> Response {
     let Some(forwarder) = node.forwarder.get() else { return Response::IdleBackends(backends) };
     if node.discovery_version.load(Ordering::Acquire) < version {
         return Response::IdleBackends(BTreeSet::new());
     }
+    backends = &backends - &node.proxies.busy_backends();
     forwarder.sessions().for_each(mono_ms(), |record, _| {
         if backends.contains(&record.backend) && needs_backend(record.mode, record.flags) {
             backends.remove(&record.backend);

@@ -233,7 +233,8 @@ pub async fn run(node: Arc<Node>) {
             }
             // With thousands of backends, aggregation takes milliseconds, so skip it unless needed.
             let aggregates = new_leader || health.aggregator.lock().due(mono_ms());
-            if !aggregates && !timers.is_running() {
+            let stopping = node.proxies.stopping(&state, mono_ms());
+            if !aggregates && !timers.is_running() && stopping == current.transitions.stopping {
                 if repeat {
                     send_version(&current);
                 }
@@ -246,12 +247,13 @@ pub async fn run(node: Arc<Node>) {
                 health.aggregator.lock().next(term, &current, &backends, &live, mono_ms())
             };
             let mut next = aggregates.then(aggregate).flatten();
-            let transitions = timers.advance(
+            let mut transitions = timers.advance(
                 &state,
                 &current,
                 &next.as_ref().unwrap_or(&current).healthy,
                 mono_ms(),
             );
+            transitions.stopping = stopping;
             if transitions != current.transitions && !new_leader {
                 next.get_or_insert_with(|| HealthVersion {
                     version: current.version + 1,

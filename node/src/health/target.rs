@@ -75,6 +75,11 @@ impl<'c> Listeners<'c> {
         for spec in specs() {
             by_group.entry(&spec.group).or_default().push(spec);
         }
+        for spec in cluster.proxied_listeners() {
+            for group in spec.groups() {
+                by_group.entry(group).or_default().push(spec);
+            }
+        }
         Listeners { by_group, single_ports: reach::single_ports(specs()) }
     }
 
@@ -191,6 +196,19 @@ mod tests {
 
     const WITH_PORT: &str = "address = '10.0.0.1:8080'";
     const WITHOUT_PORT: &str = "address = '10.0.0.1'";
+
+    #[test]
+    fn proxies_and_groups_of_rules_are_checked_without_header() {
+        let cluster = crate::proxies::fixture::cluster();
+        let listeners = Listeners::of(&cluster);
+        let check = |name: &str| {
+            let group = &cluster.groups[name];
+            let target = listeners.group(name, group).target(&group.spec.backends[0]).unwrap();
+            (target.address.port(), target.header)
+        };
+        assert_eq!([check("web"), check("api")], [(80, Never); 2]);
+        assert_eq!(check(holdfast_schema::cluster::PROXY_GROUP), (7_081, Never));
+    }
 
     #[test]
     fn backend_without_port_is_checked_at_lowest_listener_port() {

@@ -41,6 +41,7 @@ pub fn scrape(node: &Node) -> Scrape {
     }
     super::scheduling::collect(node, &mut out);
     super::site_certificates::collect(node, &mut out);
+    super::proxies::collect(node, &mut out);
     store(node, &mut out);
     out
 }
@@ -337,10 +338,16 @@ fn backends_of(cluster: &ClusterState, health: &HealthVersion, out: &mut Scrape)
             out.flag("holdfast_backend_healthy", &[group, name], healthy);
             eligible += u64::from(healthy && backend.spec.weight > 0 && !backend.spec.draining);
         }
-        available.insert(group, eligible);
+        available.insert(group.as_str(), eligible);
     }
     for (name, listener) in &cluster.listeners {
-        let backends = available.get(&listener.spec.group).copied().unwrap_or(0);
+        let count = |group: &str| available.get(group).copied().unwrap_or(0);
+        // A listener that proxies serve needs a proxy, and a backend in each of its groups.
+        let groups = crate::proxies::used_groups(cluster.as_written(listener));
+        let backends = match count(&listener.spec.group) {
+            0 => 0,
+            next_hops => groups.into_iter().map(count).min().unwrap_or(next_hops),
+        };
         out.count("holdfast_listener_backends", &[name], backends);
     }
 }

@@ -8,6 +8,7 @@ pub mod collect;
 mod connections;
 pub mod names;
 mod per_service;
+mod proxies;
 pub mod reference;
 mod scheduling;
 pub mod scrape;

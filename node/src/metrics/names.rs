@@ -337,7 +337,33 @@ const FIXED: &[(&str, Kind, &[&str], &str)] = &[
         "holdfast_discovery_version",
         Gauge,
         &[],
-        "Version of the discovered backends in the forwarding tables.",
+        "Version of the discovered backends and the proxies in the forwarding tables.",
+    ),
+    (
+        "holdfast_proxies",
+        Gauge,
+        &["state"],
+        "Proxies in each state that `holdfast proxy list` shows.",
+    ),
+    ("holdfast_feed_connected", Gauge, &["proxy"], "1 if the proxy reports to this director."),
+    (
+        "holdfast_feed_behind",
+        Gauge,
+        &["proxy"],
+        "1 if the proxy receives connections, but has not reported that it uses the current configuration.",
+    ),
+    (
+        "holdfast_feed_problems",
+        Gauge,
+        &["proxy"],
+        "Problems that `holdfast proxy list` shows for the proxy.",
+    ),
+    (
+        "holdfast_feed_events_total",
+        Counter,
+        &["event"],
+        "Events at the endpoint for proxies: `enrolled`, `refused` (an enrolment), `unknown_key`, `failed` (a \
+         connection) and `config_sent`.",
     ),
     (
         "holdfast_discovery_failing",

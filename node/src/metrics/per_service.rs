@@ -54,7 +54,7 @@ pub fn collect(
 ) {
     let listeners = sums(counted, |counted| counted.listener);
     for (name, listener) in &cluster.listeners {
-        let spec = &listener.spec;
+        let spec = cluster.as_written(listener);
         let (vip, port) = (spec.vip.to_string(), spec.ports().to_string());
         let protocol = spec.protocol.to_string();
         let labels = [name, vip.as_str(), &port, &protocol, &spec.group];

@@ -21,6 +21,10 @@ pub struct Transitions {
     pub on_backup: BTreeSet<GroupId>,
     /// The step of each backend whose slow start is not complete, from 1 to below [`RAMP_STEPS`].
     pub ramp: BTreeMap<BackendId, u8>,
+    /// The proxies that are stopping. They receive no new sessions, but they are not unhealthy, because the clients of an
+    /// unhealthy proxy are reset.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub stopping: BTreeSet<BackendId>,
 }
 
 impl Backend {

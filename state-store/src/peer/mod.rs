@@ -61,8 +61,8 @@ mod registry;
 mod request;
 mod snapshot;
 mod successor;
-mod tls;
-mod verify;
+pub(crate) mod tls;
+pub(crate) mod verify;
 pub mod wire;
 
 #[cfg(test)]

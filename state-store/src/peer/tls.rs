@@ -30,7 +30,7 @@ const IDLE_OTHER: Duration = Duration::from_millis(3_000);
 /// of 333 ms, one lost packet would delay a connection by a second.
 const INITIAL_RTT: Duration = Duration::from_millis(30);
 
-pub(super) fn provider() -> Arc<CryptoProvider> {
+pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 

@@ -86,7 +86,7 @@ impl ServerCertVerifier for PinnedKeyVerifier {
 /// Accepts every client, with or without a certificate. The client's key is compared with the member list only after
 /// the handshake, because the reason for a refusal can then be sent to the client.
 #[derive(Debug)]
-pub(super) struct AnyClientVerifier;
+pub(crate) struct AnyClientVerifier;
 
 impl ClientCertVerifier for AnyClientVerifier {
     fn client_auth_mandatory(&self) -> bool {

@@ -284,6 +284,11 @@ impl Member {
         self.start_sessions()
     }
 
+    /// This director's key and certificate.
+    pub fn tls_identity(&self) -> Result<crate::pki::Identity, PkiError> {
+        super::quic::tls_identity(&self.identity.lock())
+    }
+
     /// Installs the certificate that `renew_chain` returns, if any. The certificate is first written to disk and then
     /// used for all new connections.
     pub fn renew(

@@ -14,6 +14,7 @@ mod join;
 pub(crate) mod machines;
 pub(crate) mod member;
 mod open;
+mod proxy_endpoint;
 pub(crate) mod published;
 mod query;
 mod quic;

@@ -62,7 +62,7 @@ impl Connector for Quic {
     }
 }
 
-fn tls_identity(identity: &Identity) -> Result<pki::Identity, PkiError> {
+pub(super) fn tls_identity(identity: &Identity) -> Result<pki::Identity, PkiError> {
     pki::Identity::new(&DirectorKey::from_pem(&identity.key_pem)?, &identity.chain_pem)
 }
 

@@ -34,6 +34,7 @@ mod persistence;
 mod port_ranges;
 mod programs;
 mod prometheus;
+mod proxy_management;
 mod quickstart;
 mod real_clients;
 mod recovery;

@@ -12,10 +12,16 @@
 //! | `POST /v1/cluster/restore` | [`RestoreRequest`] | [`RestoreResponse`] |
 //! | `POST /v1/cluster/backend-certificates` | [`CertificateRequest`] | [`BackendCertificate`] |
 //! | `POST /v1/nodes` | [`NodeAddRequest`] | [`NodeAdded`] |
-//! | `POST /v1/nodes/NAME/drain` | [`ForceRequest`] | [`DrainStatus`] (202: the drain continues in the background) |
+//! | `POST /v1/nodes/NAME/drain` | [`DrainRequest`] | [`DrainStatus`] (202: the drain continues in the background) |
 //! | `GET /v1/nodes/NAME/drain` | | [`DrainStatus`] |
 //! | `POST /v1/nodes/NAME/undrain` | | [`ChangeResponse`] |
 //! | `DELETE /v1/nodes/NAME` | [`ForceRequest`] | [`ChangeResponse`] |
+//! | `GET /v1/proxies` | | [`ProxyList`] |
+//! | `POST /v1/proxies` | [`NodeAddRequest`] | [`NodeAdded`] |
+//! | `GET /v1/proxies/NAME` | | [`ProxyStatus`] |
+//! | `POST /v1/proxies/NAME/drain` | [`DrainRequest`] | [`ProxyStatus`] (202: the drain continues in the background) |
+//! | `POST /v1/proxies/NAME/undrain` | | [`ChangeResponse`] |
+//! | `DELETE /v1/proxies/NAME` | [`ForceRequest`] | [`ChangeResponse`] |
 //! | `GET /v1/discovery` | | [`SourceList`] |
 //! | `GET /v1/certificates` | | [`CertificateList`] |
 //! | `POST /v1/certificates` | [`CertificateAddRequest`] | [`CertificateChanged`] |
@@ -42,6 +48,7 @@
 mod certificates;
 mod discovery;
 mod outage;
+mod proxies;
 pub(crate) mod query;
 mod recovery;
 
@@ -53,6 +60,9 @@ pub use certificates::{
 };
 pub use discovery::{SourceList, SourceStatus};
 pub use outage::{LeadingDrop, Outage, OutageKind};
+pub use proxies::{
+    DEFAULT_DRAIN_DEADLINE_MS, DrainRequest, ProxyCondition, ProxyList, ProxyStatus,
+};
 pub use query::{
     DEFAULT_SESSION_LIMIT, Endpoint, EndpointError, MAX_SESSION_LIMIT, SESSION_STATES, SessionQuery,
 };
@@ -63,7 +73,7 @@ pub use recovery::{
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{MemberState, PlannedKind};
-use crate::config::{ClusterSpec, NumberSet};
+use crate::config::{ClusterSpec, ListenerProtocol, NumberSet};
 use crate::flow::Protocol;
 use crate::format::Format;
 use crate::session::SessionRecord;
@@ -176,19 +186,19 @@ pub struct BackendCertificate {
     pub ca: String,
 }
 
-/// Request to issue a token with which a new director can join.
+/// Request to issue a token with which a new director can join, or a proxy can enrol.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NodeAddRequest {
-    /// The director's name, which must match the key `id` in the director's node file.
+    /// The name of the proxy or director. A director's name must match the key `id` in its node file.
     pub name: String,
     /// The lifetime of the token, in seconds.
     pub expires_in_s: u64,
 }
 
-/// Response that contains the join token for a new director.
+/// Response that contains the token for a new director or proxy.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NodeAdded {
-    /// Name of the new director.
+    /// Name of the new director or proxy.
     pub name: String,
     /// The one-time token.
     pub token: String,
@@ -319,6 +329,9 @@ pub struct ClusterStatus {
     pub planned: Vec<PlannedStatus>,
     /// Backends and their cluster-wide health state.
     pub backends: Vec<BackendStatus>,
+    /// The proxies.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub proxies: Vec<ProxyStatus>,
     /// The listeners, and whether each accepts new connections. Earlier releases do not report this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listeners: Option<Vec<ListenerStatus>>,
@@ -451,9 +464,13 @@ pub struct ListenerStatus {
     pub ports: Option<NumberSet>,
     /// TCP or UDP.
     pub protocol: Protocol,
-    /// The listener's group.
+    /// The listener's `protocol`, if proxies serve the listener.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proxied: Option<ListenerProtocol>,
+    /// The listener's group. It is empty if rules or a redirect handle all requests.
     pub group: String,
-    /// Number of backends that accept new connections.
+    /// Number of backends that accept new connections. If proxies serve the listener, this is the smallest such number
+    /// among its groups, or the number of proxies if it has no group, and 0 if no proxy accepts connections.
     pub backends: u32,
     /// Whether the group's backup backends get the new connections instead of its primary backends.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -481,7 +498,8 @@ pub struct DrainStatus {
     pub name: String,
     /// The director's state.
     pub state: MemberState,
-    /// The current step: `waiting`, `flushing`, `moving-votes`, `vips-worse`, `lips-worse`, `quiet`, `drained`.
+    /// The current step: `waiting`, `flushing`, `moving-votes`, `vips-worse`, `lips-worse`, `quiet`, `proxy`,
+    /// `drained`.
     pub step: String,
     /// The number of sessions that exist only on this director.
     pub unreplicated: u64,

@@ -463,11 +463,6 @@ impl ControlCommand {
     /// The oldest format that the members must support in order to carry out this command.
     pub fn required_format(&self) -> Format {
         match self {
-            ControlCommand::Configure { spec, .. }
-                if spec.listeners.iter().any(|listener| listener.protocol.is_proxied()) =>
-            {
-                Format::FIFTH
-            }
             ControlCommand::Configure { spec, .. } => spec.required_format(),
             _ => self.min_encoding_format(),
         }

@@ -24,7 +24,7 @@ pub const PROXY_GROUP: &str = "@proxies";
 
 /// The time by which a session's idle timeout exceeds the proxy's, so that the proxy closes idle connections.
 const IDLE_MARGIN_MS: u32 = 60_000;
-/// The time for which a proxy may be unhealthy before its clients are reset.
+/// The default of the time for which a proxy may be unhealthy before its clients are reset.
 const RESET_DEAD_AFTER_MS: u32 = 5_000;
 
 /// The proxies of a cluster.
@@ -147,7 +147,7 @@ impl ListenerSpec {
             client_address: ClientAddress::ProxyV2,
             // A proxy that is stopping refuses new connections before its health check fails.
             retries: 3,
-            reset_dead_after_ms: Some(RESET_DEAD_AFTER_MS),
+            reset_dead_after_ms: self.options.reset_dead_after_ms.or(Some(RESET_DEAD_AFTER_MS)),
             backend_port: None,
             scheduler: Default::default(),
             http: Default::default(),

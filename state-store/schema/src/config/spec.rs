@@ -69,6 +69,9 @@ impl ClusterSpec {
 
     /// The oldest format whose members support every feature that this configuration uses.
     pub fn required_format(&self) -> Format {
+        if self.has_proxied_listeners() {
+            return Format::FIFTH;
+        }
         let is_ipv6 = |ip: &IpAddr| ip.is_ipv6();
         let backends = self.groups.iter().flat_map(|g| &g.backends);
         let needs_format_3 = self.lip_pool.iter().any(|prefix| is_ipv6(&prefix.address()))

@@ -63,6 +63,10 @@ fn http_listener_is_lowered_to_the_proxies() {
     let options = &lowered.options;
     assert_eq!(options.client_address, ClientAddress::ProxyV2);
     assert_eq!((options.scheduler, options.mss), (Scheduler::Maglev, Some(1_300)));
+    assert_eq!(options.reset_dead_after_ms, Some(5_000));
+    let mut patient = spec.listeners[0].clone();
+    patient.options.reset_dead_after_ms = Some(60_000);
+    assert_eq!(patient.lowered().options.reset_dead_after_ms, Some(60_000));
     assert!(lowered.idle_timeout_ms > spec.listeners[0].idle_timeout_ms);
     assert_eq!(state.as_written(&state.listeners["web"]), &spec.listeners[0]);
     assert_eq!(state.groups[PROXY_GROUP], before, "a new configuration keeps the proxies' IDs");

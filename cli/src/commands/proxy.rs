@@ -1,0 +1,229 @@
+//! Implements `holdfast proxy`, which lists, adds, drains, undrains and removes proxies.
+
+use std::time::{Duration, Instant};
+
+use clap::Subcommand;
+use holdfast_schema::admin::{
+    DrainRequest, ForceRequest, NodeAddRequest, NodeAdded, ProxyCondition, ProxyList, ProxyStatus,
+};
+use holdfast_schema::config::format_millis;
+use hyper::Method;
+
+use super::Context;
+use super::node::send_and_print;
+use super::progress::{Progress, get_with_retry, signals};
+use crate::args::Force;
+use crate::client::Response;
+use crate::failure::Failure;
+use crate::table::Table;
+use crate::values;
+
+/// The interval at which a drain's progress is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The time by which a command's default timeout exceeds the deadline of the drain.
+const WAIT_MARGIN_MS: u32 = 60_000;
+
+/// Proxies.
+#[derive(Subcommand, Debug)]
+pub enum ProxyCommand {
+    /// List the proxies
+    List,
+    /// Prepare for a proxy to enrol; prints a one-time token and the command to run on the proxy's machine
+    ///
+    /// If a proxy of this name exists, it keeps serving until the token is used. The enrolment then replaces its key
+    /// and address.
+    Add {
+        /// The proxy's name
+        #[arg(value_parser = values::name)]
+        name: String,
+        /// How long the token is valid
+        #[arg(long, default_value = "1h", value_name = "DURATION", value_parser = values::expiry)]
+        expires: u64,
+    },
+    /// Send a proxy no new connections, and let it end its open connections gracefully
+    ///
+    /// Shows progress and exits when the proxy has no connections. Interrupting the command does not stop the drain.
+    Drain {
+        /// The proxy
+        #[arg(value_parser = values::name)]
+        name: String,
+        /// When the proxy closes the connections that remain, such as WebSockets [default: 1m]
+        #[arg(long, value_name = "DURATION", value_parser = values::time)]
+        deadline: Option<u32>,
+        /// How long to wait; the drain continues after a timeout [default: a minute longer than the deadline]
+        #[arg(long, value_name = "DURATION", value_parser = values::time)]
+        timeout: Option<u32>,
+        /// Start the drain and exit without waiting
+        #[arg(long)]
+        no_wait: bool,
+        #[command(flatten)]
+        force: Force,
+    },
+    /// Return a drained proxy to service
+    Undrain {
+        /// The proxy
+        #[arg(value_parser = values::name)]
+        name: String,
+    },
+    /// Remove a proxy and revoke its key, or withdraw its unused token
+    Remove {
+        /// The proxy
+        #[arg(value_parser = values::name)]
+        name: String,
+        #[command(flatten)]
+        force: Force,
+    },
+}
+
+pub async fn run(context: &Context, command: ProxyCommand) -> Result<(), Failure> {
+    match command {
+        ProxyCommand::List => {
+            let response = context.client.get::<ProxyList>("/v1/proxies").await?;
+            context.output.result(&response.json, || list_text(&response.value.proxies))
+        }
+        ProxyCommand::Add { name, expires } => add(context, name, expires).await,
+        ProxyCommand::Drain { name, deadline, timeout, no_wait, force } => {
+            let default = deadline.unwrap_or(holdfast_schema::admin::DEFAULT_DRAIN_DEADLINE_MS);
+            let timeout_ms = timeout.unwrap_or(default.saturating_add(WAIT_MARGIN_MS));
+            let request = DrainRequest { force: force.force, deadline_ms: deadline };
+            drain(context, &name, &request, (timeout_ms, no_wait)).await
+        }
+        ProxyCommand::Undrain { name } => {
+            let path = format!("/v1/proxies/{name}/undrain");
+            send_and_print(context, Method::POST, &path, &ForceRequest::default()).await
+        }
+        ProxyCommand::Remove { name, force } => {
+            let (path, request) =
+                (format!("/v1/proxies/{name}"), ForceRequest { force: force.force });
+            send_and_print(context, Method::DELETE, &path, &request).await
+        }
+    }
+}
+
+fn list_text(proxies: &[ProxyStatus]) -> String {
+    if proxies.is_empty() {
+        return "the cluster has no proxies; `holdfast proxy add NAME` adds one".to_owned();
+    }
+    let warnings = warnings(proxies).map(|warning| format!("warning: {warning}\n"));
+    table(proxies) + &warnings.collect::<String>()
+}
+
+/// Formats the proxies as a table.
+pub fn table(proxies: &[ProxyStatus]) -> String {
+    let mut table = Table::new(&[
+        "PROXY",
+        "ADDRESS",
+        "STATE",
+        ">CONNECTIONS",
+        ">REVISION",
+        "VERSION",
+        "DIRECTOR",
+    ]);
+    let number = |value: Option<u64>| value.map(|n| n.to_string()).unwrap_or_default();
+    for proxy in proxies {
+        table.row([
+            proxy.name.clone(),
+            proxy.address.map(|address| address.to_string()).unwrap_or_default(),
+            proxy.state.to_string(),
+            number(proxy.connections),
+            number(proxy.revision),
+            proxy.version.clone().unwrap_or_default(),
+            proxy.director.clone().unwrap_or_default(),
+        ]);
+    }
+    table.print()
+}
+
+/// Lists the proxies' problems.
+pub fn warnings(proxies: &[ProxyStatus]) -> impl Iterator<Item = String> {
+    proxies.iter().flat_map(|proxy| {
+        proxy.problems.iter().map(move |problem| format!("proxy {}: {problem}", proxy.name))
+    })
+}
+
+async fn add(context: &Context, name: String, expires_in_s: u64) -> Result<(), Failure> {
+    let request = NodeAddRequest { name, expires_in_s };
+    let response = context.client.send::<NodeAdded>(Method::POST, "/v1/proxies", &request).await?;
+    context.output.result(&response.json, || {
+        let NodeAdded { name, command, expires_in_s, .. } = response.value;
+        let millis = u32::try_from(expires_in_s.saturating_mul(1_000)).unwrap_or(u32::MAX);
+        format!(
+            "Proxy {name} can now enrol. On its machine, with an ADDRESS of that machine that the routers can reach, \
+             run:\n\n  {command}\n\nThen start holdfast-proxy. The token can be used once, within {}. Any machine \
+             with it can obtain the certificates' private keys, so treat it like a password.",
+            format_millis(millis)
+        )
+    })
+}
+
+async fn drain(
+    context: &Context,
+    name: &str,
+    request: &DrainRequest,
+    (timeout_ms, no_wait): (u32, bool),
+) -> Result<(), Failure> {
+    let started = Instant::now();
+    // Install the signal handlers first. The drain continues if this command is interrupted, which it must report.
+    let (mut interrupt, mut terminate) = signals()?;
+    let watching = async {
+        let path = format!("/v1/proxies/{name}/drain");
+        let response = context.client.send(Method::POST, &path, request).await?;
+        if no_wait { Ok(response) } else { watch(context, name, response).await }
+    };
+    let outcome = tokio::select! {
+        outcome = tokio::time::timeout(Duration::from_millis(timeout_ms.into()), watching) => Some(outcome),
+        _ = interrupt.recv() => None,
+        _ = terminate.recv() => None,
+    };
+    let hint = format!(
+        "`holdfast proxy drain {name}` watches it again, `holdfast proxy undrain {name}` ends it"
+    );
+    let response: Response<ProxyStatus> = match outcome {
+        Some(Ok(watched)) => watched?,
+        Some(Err(_)) => {
+            let after = format_millis(timeout_ms);
+            let message = format!("proxy {name} is not drained after {after}; the drain continues");
+            return Err(Failure::deadline(message, hint));
+        }
+        None => {
+            let message = format!("interrupted: the drain of proxy {name} continues");
+            return Err(Failure::interrupted(message, hint));
+        }
+    };
+    context.output.result(&response.json, || match response.value.state {
+        ProxyCondition::Drained => format!(
+            "proxy {name} is drained ({:.1} s) and may be stopped",
+            started.elapsed().as_secs_f64()
+        ),
+        _ => format!("proxy {name} is draining; `holdfast proxy drain {name}` watches it"),
+    })
+}
+
+/// Polls until the proxy is drained, and shows the progress.
+async fn watch(
+    context: &Context,
+    name: &str,
+    mut response: Response<ProxyStatus>,
+) -> Result<Response<ProxyStatus>, Failure> {
+    let mut progress = Progress::new(context.output);
+    loop {
+        let (step, count) = match (response.value.state, response.value.connections) {
+            (ProxyCondition::Drained, _) => return Ok(response),
+            (ProxyCondition::Draining, Some(open)) => {
+                ("waiting for connections to end", format!(" ({open} open)"))
+            }
+            (ProxyCondition::Draining, None) => ("waiting for the proxy to report", String::new()),
+            _ => {
+                return Err(Failure::precondition(
+                    format!(
+                        "proxy {name} is no longer being drained: another request undrained it"
+                    ),
+                    "find out why it was undrained, or drain it again",
+                ));
+            }
+        };
+        progress.show(&format!("{name}: {step}{count}"), step.to_owned());
+        tokio::time::sleep(POLL_INTERVAL).await;
+        response = get_with_retry(context, &format!("/v1/proxies/{name}")).await?;
+    }
+}

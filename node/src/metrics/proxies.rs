@@ -1,0 +1,28 @@
+//! Collects the metrics that a director has about proxies.
+
+use holdfast_schema::admin::ProxyCondition;
+
+use super::scrape::Scrape;
+use crate::node::Node;
+use crate::proxies::{Event, status};
+
+/// Adds the metrics, if the cluster has a proxy or a proxy token.
+pub(super) fn collect(node: &Node, out: &mut Scrape) {
+    let Some(cluster) = node.cluster().filter(|cluster| !cluster.proxies.is_empty()) else {
+        return;
+    };
+    let (all, behind) = (status::all(node, &cluster), status::behind(node, &cluster));
+    for state in ProxyCondition::ALL {
+        let count = all.iter().filter(|proxy| proxy.state == state).count();
+        out.count("holdfast_proxies", &[&state.to_string()], count as u64);
+    }
+    for proxy in all.iter().filter(|proxy| proxy.address.is_some()) {
+        let name = [proxy.name.as_str()];
+        out.flag("holdfast_feed_connected", &name, proxy.connections.is_some());
+        out.flag("holdfast_feed_behind", &name, behind.contains(&proxy.name));
+        out.count("holdfast_feed_problems", &name, proxy.problems.len() as u64);
+    }
+    for (event, label) in Event::ALL {
+        out.count("holdfast_feed_events_total", &[label], node.proxies.counted(event));
+    }
+}

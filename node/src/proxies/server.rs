@@ -1,0 +1,84 @@
+//! Listens for proxies at this director's `peer-address`, as long as the cluster has a proxy or a proxy token.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use tokio::net::TcpListener;
+use tokio::sync::{Semaphore, watch};
+use tokio_rustls::TlsAcceptor;
+
+use super::connection;
+use super::snapshot::{self, Snapshot};
+use crate::node::Node;
+
+/// The maximum number of connections whose client is not yet known to be a proxy. Further connections wait.
+const MAX_UNIDENTIFIED: usize = 64;
+/// The delay before a failed attempt to listen or to accept is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The latest snapshot.
+pub type Snapshots = watch::Receiver<Option<Arc<Snapshot>>>;
+
+/// Serves the proxies indefinitely.
+pub async fn run(node: Arc<Node>) {
+    let (publisher, snapshots) = watch::channel(None);
+    tokio::select! {
+        () = snapshot::publish(&node, &publisher) => {}
+        () = listen_while_needed(&node, snapshots) => {}
+    }
+}
+
+async fn listen_while_needed(node: &Arc<Node>, mut snapshots: Snapshots) {
+    let is_needed = |snapshot: &Option<Arc<Snapshot>>| {
+        snapshot.as_ref().is_some_and(|snapshot| !snapshot.cluster.proxies.is_empty())
+    };
+    let mut connections = 0;
+    while snapshots.wait_for(is_needed).await.is_ok() {
+        let for_connections = snapshots.clone();
+        let no_longer_needed = async { drop(snapshots.wait_for(|s| !is_needed(s)).await) };
+        tokio::select! {
+            () = listen(node, for_connections, &mut connections) => {}
+            () = no_longer_needed => {}
+        }
+        *node.proxies.listen_problem.lock() = None;
+    }
+}
+
+async fn open(node: &Node) -> anyhow::Result<(TcpListener, TlsAcceptor)> {
+    let address = node.spec.peer_address;
+    let acceptor = TlsAcceptor::from(node.store.proxy_endpoint_tls()?);
+    let listener = TcpListener::bind(address).await;
+    Ok((listener.with_context(|| format!("TCP at its `peer-address` {address}"))?, acceptor))
+}
+
+/// Accepts connections, and numbers them by counting in `connections`.
+async fn listen(node: &Arc<Node>, snapshots: Snapshots, connections: &mut u64) {
+    let (listener, acceptor) = loop {
+        let opened = open(node).await;
+        let problem = (opened.as_ref().err())
+            .map(|error| format!("this director cannot listen for proxies: {error:#}"));
+        let before = std::mem::replace(&mut *node.proxies.listen_problem.lock(), problem.clone());
+        match opened {
+            Ok(opened) => break opened,
+            Err(_) if before == problem => {}
+            Err(error) => tracing::warn!("cannot listen for proxies: {error:#}"),
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    };
+    let permits = Arc::new(Semaphore::new(MAX_UNIDENTIFIED));
+    while let Ok(permit) = permits.clone().acquire_owned().await {
+        match listener.accept().await {
+            Ok((stream, _)) => {
+                *connections += 1;
+                let (node, snapshots, id) = (node.clone(), snapshots.clone(), *connections);
+                let handshake = acceptor.accept(stream);
+                tokio::spawn(connection::serve(node, snapshots, id, handshake, permit));
+            }
+            Err(error) => {
+                tracing::warn!(%error, "cannot accept a proxy's connection");
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+}
