@@ -7,6 +7,7 @@ use holdfast_node::admin::MAX_TOKEN_LIFETIME_S;
 use holdfast_node::admin::server::{DEADLINE, MAX_CONCURRENT_REQUESTS};
 use holdfast_schema::bucket::BUCKETS;
 use holdfast_schema::config::{limits, parse_node};
+use holdfast_state_store::control::proxies::MAX_PROXIES;
 use holdfast_state_store::control::{MAX_MEMBERS, MAX_SLOTS, MAX_VOTERS};
 use holdfast_state_store::{Limits, shard};
 
@@ -74,6 +75,7 @@ fn documented_limits_match_the_code() {
             vec![Limits::default().registrations_per_witness as u64],
         ),
         ("requests to the admin API", vec![MAX_CONCURRENT_REQUESTS as u64, DEADLINE.as_secs()]),
+        ("proxies", vec![MAX_PROXIES as u64; 2]),
         ("join tokens", vec![MAX_SLOTS as u64, MAX_TOKEN_LIFETIME_S / 86_400]),
     ];
 
