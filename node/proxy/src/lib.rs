@@ -1,10 +1,19 @@
 //! The proxy that serves HTTP, HTTPS and TLS listeners behind the directors.
 //!
-//! A [`Server`] turns a listening socket and a [`holdfast_schema::proxy::ProxyConfig`] into served connections.
+//! A [`Server`] turns a listening socket and a [`holdfast_schema::proxy::ProxyConfig`] into served connections. Each of
+//! its threads has its own runtime and its own `pool` of backend connections. `connection` serves clients, `request`
+//! handles one request, and `routing` makes the decisions.
 
 pub mod access_log;
+mod connection;
+mod limits;
 pub mod metrics;
+mod pool;
+mod request;
+mod routing;
 mod server;
+mod timer;
 pub mod tls;
 
-pub use server::{Limits, Load, Options, Server};
+pub use limits::Limits;
+pub use server::{Load, Options, Server};

@@ -31,6 +31,8 @@ labels! {
         BackendsBusy = "backends_busy", "Every usable backend had reached its `max-connections`.";
         NoCertificate = "no_certificate", "The listener had no usable certificate, or no usable `client-ca`.";
         ClientHello = "client_hello", "The client of a `tls` listener did not begin with a valid ClientHello.";
+        RequestLimit = "request_limit", "The proxy had reached its limit of requests in flight.";
+        Stalled = "stalled", "A request or a response made no progress for `idle-timeout`.";
     }
 }
 

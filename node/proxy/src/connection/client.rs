@@ -1,0 +1,158 @@
+//! Holds what a connection shares with its requests.
+
+use std::cell::{Cell, RefCell};
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::Duration;
+
+use holdfast_schema::config::ListenerProtocol;
+use http::HeaderValue;
+use tokio::time::Instant;
+
+use super::scan::Scanner;
+use crate::limits::{RESET_BURST, RESETS_PER_SECOND};
+use crate::metrics::{OpenConnection, Refusal};
+use crate::routing::{Listener, Report, Timeouts};
+use crate::server::Worker;
+use crate::tls::ClientPolicy;
+
+pub(crate) struct Client {
+    pub worker: Rc<Worker>,
+    pub address: SocketAddr,
+    /// The VIP and the port that the client has connected to.
+    pub front: SocketAddr,
+    pub forwarded_for: HeaderValue,
+    pub tls: Option<TlsSession>,
+    /// Whether the connection is beyond the limit of connections.
+    pub excess: bool,
+    /// The listener's timeouts at the last request.
+    pub timeouts: Cell<Timeouts>,
+    /// Counts what happens outside a rule.
+    pub report: Arc<Report>,
+    protocol: ListenerProtocol,
+    waker: Waker,
+    _open: OpenConnection,
+
+    pub(super) requests: Cell<u32>,
+    pub(super) has_sent_request: Cell<bool>,
+    /// The end of the last request, or else the start of the connection.
+    pub(super) idle_since: Cell<Instant>,
+    /// Whether the connection must not be used for further requests.
+    pub(super) retired: Cell<bool>,
+    /// The time at which the client has earned back all the requests that it cancelled.
+    resets_repaid: Cell<Instant>,
+    pub(super) exceeded_reset_rate: Cell<bool>,
+    pub(super) scanner: RefCell<Scanner>,
+    /// Whether bytes were sent or received since the flag was last cleared.
+    pub(super) moved: Cell<bool>,
+    /// Whether output is waiting for room in the socket.
+    pub(super) unflushed: Cell<bool>,
+}
+
+/// The outcome of a client's TLS handshake.
+pub(crate) struct TlsSession {
+    pub policy: ClientPolicy,
+    pub server_name: Option<Box<str>>,
+}
+
+impl Client {
+    pub(super) fn new(
+        worker: Rc<Worker>,
+        listener: &Listener,
+        address: SocketAddr,
+        front: SocketAddr,
+        excess: bool,
+        waker: Waker,
+    ) -> Client {
+        let report = listener.default.report.clone();
+        let now = Instant::now();
+        let forwarded_for = HeaderValue::try_from(address.ip().to_string());
+        Client {
+            worker,
+            address,
+            front,
+            forwarded_for: forwarded_for.expect("an IP address consists of visible characters"),
+            tls: None,
+            excess,
+            timeouts: Cell::new(listener.timeouts),
+            _open: report.listener.connection(),
+            report,
+            protocol: listener.protocol,
+            waker,
+            requests: Cell::new(0),
+            has_sent_request: Cell::new(false),
+            idle_since: Cell::new(now),
+            retired: Cell::new(false),
+            resets_repaid: Cell::new(now),
+            exceeded_reset_rate: Cell::new(false),
+            scanner: RefCell::new(Scanner::Off),
+            moved: Cell::new(false),
+            unflushed: Cell::new(false),
+        }
+    }
+
+    /// The current version of the connection's listener. Returns `None` if it was removed or has another protocol.
+    pub fn listener(&self) -> Option<Arc<Listener>> {
+        let listener = self.worker.shared.routing.load().listener(self.front);
+        let listener = listener.filter(|listener| listener.protocol == self.protocol)?;
+        self.timeouts.set(listener.timeouts);
+        Some(listener)
+    }
+
+    pub fn refused(&self, refusal: Refusal) {
+        self.report.listener.refused(refusal);
+    }
+
+    pub fn begin_request(&self) {
+        self.requests.set(self.requests.get() + 1);
+        self.has_sent_request.set(true);
+    }
+
+    pub fn end_request(&self, now: Instant, answered: bool) {
+        self.requests.set(self.requests.get() - 1);
+        let mut scanner = self.scanner.borrow_mut();
+        if scanner.is_http2() && !answered {
+            self.count_reset(now);
+        }
+        if self.requests.get() == 0 {
+            self.idle_since.set(now);
+            scanner.expect_request();
+            // HTTP/2 requests end in tasks of their own.
+            if scanner.is_http2() {
+                self.waker.wake_by_ref();
+            }
+        }
+    }
+
+    fn count_reset(&self, now: Instant) {
+        let cost = Duration::from_secs(1) / RESETS_PER_SECOND;
+        let repaid = self.resets_repaid.get().max(now) + cost;
+        self.resets_repaid.set(repaid);
+        if repaid > now + cost * RESET_BURST && !self.exceeded_reset_rate.replace(true) {
+            self.refused(Refusal::ResetRate);
+            self.retire();
+        }
+    }
+
+    pub fn has_exceeded_reset_rate(&self) -> bool {
+        self.exceeded_reset_rate.get()
+    }
+
+    /// Closes the connection after the requests in flight.
+    pub fn retire(&self) {
+        self.retired.set(true);
+        self.waker.wake_by_ref();
+    }
+
+    pub(super) fn should_close(&self) -> bool {
+        self.retired.get() || self.worker.shared.drain().is_some()
+    }
+
+    /// The time at which a drain closes the connection if it stays idle.
+    pub(super) fn end_of_grace(&self) -> Option<Instant> {
+        let shared = &self.worker.shared;
+        Some(shared.drain()?.since.max(self.idle_since.get()) + shared.limits.drain_grace)
+    }
+}

@@ -1,0 +1,180 @@
+//! Serves HTTP/1.0 and HTTP/1.1 to a client.
+//!
+//! hyper keeps its buffers for as long as it has a connection. An idle connection is therefore taken back from hyper,
+//! and is handed to it again when the next request begins.
+
+use std::cell::Cell;
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::Poll;
+use std::time::Duration;
+
+use bytes::{Buf, Bytes};
+use http::header::CONNECTION;
+use http::{HeaderValue, StatusCode};
+use hyper::server::conn::http1::Builder;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use tokio::time::{Instant, timeout_at};
+
+use super::scan::Scanner;
+use super::socket::Socket;
+use super::{Client, relay, until_grace_ends};
+use crate::limits::{CLIENT_BUFFER, HEADER_BYTES};
+use crate::metrics::Refusal;
+use crate::request::{self, Exchange, Failure};
+use crate::timer::Timer;
+
+/// The idle time after which hyper's buffers are released.
+const RELEASE_AFTER: Duration = Duration::from_millis(200);
+
+const REQUEST_TIMEOUT: &[u8] =
+    b"HTTP/1.1 408 Request Timeout\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
+
+/// The reasons why hyper gives up a connection.
+enum End {
+    Idle,
+    Closed,
+    /// The client or the backend has failed or stalled in the middle of a message.
+    Aborted,
+    HeaderTimeout,
+    Upgraded(Rc<Exchange>),
+}
+
+/// What the service reports to the connection's task.
+#[derive(Default)]
+struct Progress {
+    /// Whether the current request has its response header. Until then, the request applies its own timeouts.
+    responding: Cell<bool>,
+    upgraded: Cell<Option<Rc<Exchange>>>,
+}
+
+pub(super) async fn serve(mut socket: Socket) {
+    while await_request(&mut socket).await {
+        match Box::pin(serve_requests(&mut socket)).await {
+            End::Idle => {}
+            End::Closed => return Box::pin(socket.close(b"")).await,
+            End::Aborted => return,
+            End::HeaderTimeout => return Box::pin(time_out(socket)).await,
+            End::Upgraded(exchange) => {
+                if let Some(backend) = exchange.take_tunnel() {
+                    Box::pin(relay::run(socket.stream, TokioIo::new(backend), &exchange)).await;
+                }
+                return;
+            }
+        }
+    }
+    Box::pin(socket.close_idle()).await;
+}
+
+/// Closes a connection whose header has not arrived in time. A client that has sent nothing receives no response,
+/// because it could mistake status 408 for the answer to a request that it is just sending.
+pub(super) async fn time_out(socket: Socket) {
+    if socket.stream.unread.is_empty() {
+        return socket.close_idle().await;
+    }
+    Exchange::record_unparsed(&socket.client, Failure::HeaderTimeout);
+    socket.close(REQUEST_TIMEOUT).await;
+}
+
+/// Waits for the first byte of a request. Returns false if the connection is to be closed instead.
+async fn await_request(socket: &mut Socket) -> bool {
+    let (client, stream) = (&socket.client, &mut socket.stream);
+    let timeouts = client.timeouts.get();
+    let patience = if client.has_sent_request.get() { timeouts.idle } else { timeouts.header };
+    let first_byte = async {
+        loop {
+            let line_ends = stream.unread.iter().take_while(|byte| b"\r\n".contains(byte)).count();
+            stream.unread.advance(line_ends);
+            if !stream.unread.is_empty() {
+                return true;
+            }
+            stream.unread = Bytes::new();
+            if !matches!(stream.fill().await, Ok(1..)) {
+                return false;
+            }
+        }
+    };
+    let deadline = client.idle_since.get() + patience;
+    timeout_at(deadline, until_grace_ends(client, first_byte)).await == Ok(Some(true))
+}
+
+async fn serve_requests(socket: &mut Socket) -> End {
+    let client = socket.client.clone();
+    client.scanner.replace(Scanner::http1());
+    let progress = Rc::new(Progress::default());
+    let service = service_fn(|request| {
+        let head = client.scanner.borrow_mut().take_head();
+        progress.responding.set(false);
+        let (exchange, response) = request::handle(&client, request, head);
+        let progress = progress.clone();
+        async move {
+            let mut response = response.await;
+            progress.responding.set(true);
+            exchange.client.moved.set(true);
+            if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+                progress.upgraded.set(Some(exchange));
+            } else if exchange.client.should_close() || !exchange.has_whole_request() {
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
+            Ok::<_, Infallible>(response)
+        }
+    });
+    let mut connection = Builder::new()
+        .header_read_timeout(None)
+        .max_header_size(HEADER_BYTES)
+        .max_buf_size(CLIENT_BUFFER)
+        .serve_connection(TokioIo::new(&mut *socket), service);
+
+    let mut timer = Timer::default();
+    let mut last_moved = Instant::now();
+    let end = poll_fn(|cx| {
+        if let Poll::Ready(result) = Pin::new(&mut connection).poll(cx) {
+            return Poll::Ready(match result {
+                Ok(()) => progress.upgraded.take().map_or(End::Closed, End::Upgraded),
+                Err(error) => after_error(&client, &error),
+            });
+        }
+        let in_flight = client.requests.get() > 0;
+        if in_flight && !progress.responding.get() {
+            return Poll::Pending;
+        }
+        if client.moved.take() {
+            last_moved = Instant::now();
+        }
+        let timeouts = client.timeouts.get();
+        let (deadline, end) = if in_flight || client.unflushed.get() {
+            (last_moved + timeouts.idle, End::Aborted)
+        } else if let Some(since) = client.scanner.borrow().incomplete_since() {
+            (since + timeouts.header, End::HeaderTimeout)
+        } else {
+            (last_moved.max(client.idle_since.get()) + RELEASE_AFTER, End::Idle)
+        };
+        timer.poll_until(cx, deadline).map(|()| {
+            if let End::Aborted = end {
+                client.refused(Refusal::Stalled);
+            }
+            end
+        })
+    })
+    .await;
+
+    let unparsed = connection.into_parts().read_buf;
+    socket.stream.unread = [&unparsed[..], &socket.stream.unread[..]].concat().into();
+    if client.has_sent_request.get() {
+        client.idle_since.set(last_moved.max(client.idle_since.get()));
+    }
+    end
+}
+
+fn after_error(client: &Rc<Client>, error: &hyper::Error) -> End {
+    if !error.is_parse() {
+        return End::Aborted;
+    }
+    // hyper has sent the response.
+    let failure = if error.is_parse_too_large() { Failure::HeaderTooLarge } else { Failure::Unparsable };
+    Exchange::record_unparsed(client, failure);
+    End::Closed
+}

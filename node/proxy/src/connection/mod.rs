@@ -1,0 +1,125 @@
+//! Serves a connection from a director: the PROXY header, the TLS handshake, and then the listener's protocol.
+
+mod client;
+mod http1;
+mod http2;
+mod passthrough;
+mod proxy_header;
+mod relay;
+mod scan;
+mod socket;
+
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::task::Poll;
+
+use holdfast_schema::config::ListenerProtocol;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout, timeout_at};
+
+pub(crate) use self::client::Client;
+use self::client::TlsSession;
+pub(crate) use self::scan::Head;
+use self::socket::{Rewind, Socket, Transport};
+use crate::limits::PROXY_HEADER_TIME;
+use crate::metrics::Refusal;
+use crate::server::{Slot, Worker};
+use crate::timer::Timer;
+
+/// The first bytes of every HTTP/2 connection (RFC 9113 section 3.4).
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+/// Serves a connection in a task of its own, until it ends or a drain reaches its deadline.
+pub(crate) fn spawn(worker: &Rc<Worker>, stream: TcpStream, slot: Slot) {
+    let worker = worker.clone();
+    tokio::task::spawn_local(async move {
+        let slot = slot;
+        let accepted = Instant::now();
+        let _subscription = worker.subscribe(poll_fn(|cx| Poll::Ready(cx.waker().clone())).await);
+        let mut serving = pin!(async {
+            // Each stage is boxed, so that an idle connection holds only the memory of its own stage.
+            if let Some(serving) = Box::pin(open(&worker, stream, slot.excess)).await {
+                serving.await;
+            }
+        });
+        let mut timer = Timer::default();
+        poll_fn(|cx| match (serving.as_mut().poll(cx), worker.shared.drain()) {
+            (Poll::Pending, Some(drain)) => timer.poll_until(cx, drain.deadline_for(accepted)),
+            (progress, _) => progress,
+        })
+        .await;
+    });
+}
+
+/// Finds the listener and the protocol of a connection, and returns the future that serves it.
+async fn open(worker: &Rc<Worker>, stream: TcpStream, excess: bool) -> Option<Pin<Box<dyn Future<Output = ()>>>> {
+    let metrics = &worker.shared.metrics;
+    stream.set_nodelay(true).ok()?;
+    let mut stream = Rewind::new(stream);
+    let (address, front) = match timeout(PROXY_HEADER_TIME, proxy_header::read(&mut stream)).await {
+        Ok(Ok(addresses)) => addresses?,
+        Ok(Err(proxy_header::Invalid)) | Err(_) => {
+            metrics.refused(Refusal::ProxyHeader);
+            return None;
+        }
+    };
+    let Some(listener) = worker.shared.routing.load().listener(front) else {
+        metrics.refused(Refusal::UnknownListener);
+        return None;
+    };
+    let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
+    let mut client = Client::new(worker.clone(), &listener, address, front, excess, waker);
+    let deadline = Instant::now() + listener.timeouts.header;
+
+    let (stream, is_http2) = match listener.protocol {
+        ListenerProtocol::Tls => {
+            return Some(Box::pin(passthrough::serve(stream, Rc::new(client), deadline)));
+        }
+        ListenerProtocol::Https => {
+            let Some(tls) = &listener.tls else {
+                client.refused(Refusal::NoCertificate);
+                return None;
+            };
+            let handshake = Box::pin(tls.accept(stream, &listener.default.report.listener));
+            let Ok(stream) = timeout_at(deadline, handshake).await else {
+                client.refused(Refusal::HeaderTimeout);
+                return None;
+            };
+            let stream = Box::new(stream.ok()?);
+            let (_, session) = stream.get_ref();
+            let is_http2 = session.alpn_protocol() == Some(b"h2");
+            let server_name = session.server_name().map(Box::from);
+            client.tls = Some(TlsSession { policy: tls.client_policy(), server_name });
+            (Rewind::new(Transport::Tls(stream)), is_http2)
+        }
+        _ => {
+            let sniff = async {
+                while stream.unread.len() < PREFACE.len() && PREFACE.starts_with(&stream.unread) {
+                    stream.fill().await.ok().filter(|count| *count > 0)?;
+                }
+                Some(stream.unread.starts_with(PREFACE))
+            };
+            match timeout_at(deadline, until_grace_ends(&client, sniff)).await {
+                Ok(is_http2) => (stream.map(Transport::Plain), is_http2??),
+                Err(_) => {
+                    let socket = Socket::new(stream.map(Transport::Plain), Rc::new(client));
+                    return Some(Box::pin(http1::time_out(socket)));
+                }
+            }
+        }
+    };
+    let socket = Socket::new(stream, Rc::new(client));
+    Some(if is_http2 { Box::pin(http2::serve(socket)) } else { Box::pin(http1::serve(socket)) })
+}
+
+/// Waits for `future` on an idle connection. Returns `None` if the grace period of a drain ends first.
+async fn until_grace_ends<T>(client: &Client, future: impl Future<Output = T>) -> Option<T> {
+    let mut future = pin!(future);
+    let mut timer = Timer::default();
+    poll_fn(|cx| match (future.as_mut().poll(cx), client.end_of_grace()) {
+        (Poll::Pending, Some(end)) => timer.poll_until(cx, end).map(|()| None),
+        (progress, _) => progress.map(Some),
+    })
+    .await
+}

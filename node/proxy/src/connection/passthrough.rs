@@ -1,0 +1,81 @@
+//! Serves a `tls` listener, which routes by the server name and relays the connection without decrypting it.
+
+use std::rc::Rc;
+
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout_at};
+
+use super::socket::Rewind;
+use super::{Client, proxy_header, relay};
+use crate::metrics::Refusal;
+use crate::request::{Exchange, Failure, Summary};
+use crate::routing::{Action, Listener, Presented, Rule};
+use crate::{pool, tls};
+
+/// The status under which a relayed connection is counted and logged.
+const RELAYED: u16 = 0;
+
+pub(super) async fn serve(mut stream: Rewind<TcpStream>, client: Rc<Client>, deadline: Instant) {
+    if let Some((backend, exchange)) = Box::pin(open(&mut stream, &client, deadline)).await {
+        relay::run(stream, backend, &exchange).await;
+    }
+}
+
+/// Connects to the backend, and puts the client's handshake back into `stream`.
+async fn open(stream: &mut Rewind<TcpStream>, client: &Rc<Client>, deadline: Instant) -> Option<(TcpStream, Rc<Exchange>)> {
+    if client.excess {
+        client.refused(Refusal::ConnectionLimit);
+        return None;
+    }
+    let mut hello = std::mem::take(&mut stream.unread).to_vec();
+    let name = match timeout_at(deadline, tls::read_server_name(stream, &mut hello)).await {
+        Ok(Ok(name)) => name.unwrap_or_default(),
+        failed => {
+            client.refused(if failed.is_ok() { Refusal::ClientHello } else { Refusal::HeaderTimeout });
+            return None;
+        }
+    };
+    stream.unread = hello.into();
+    let Some(listener) = client.listener() else {
+        client.refused(Refusal::UnknownListener);
+        return None;
+    };
+    let rule = listener.rule(listener.find_rule(name.trim_end_matches('.'), "/")?);
+    let summary = rule.report.log.as_ref().map(|_| Summary::of_relay(&name));
+    let exchange = Exchange::begin(client, &rule.report, summary, 0);
+    match connect(&listener, rule, &exchange).await {
+        Ok(backend) => {
+            exchange.answer(RELAYED);
+            Some((backend, exchange))
+        }
+        Err(failure) => {
+            exchange.fail(failure);
+            None
+        }
+    }
+}
+
+async fn connect(listener: &Listener, rule: &Rule, exchange: &Exchange) -> Result<TcpStream, Failure> {
+    let client = &exchange.client;
+    exchange.check_limit()?;
+    let Action::Forward(target) = &rule.action else { return Err(Failure::NotFound) };
+    let selection = target.select(listener, client.address, &Presented::default());
+    let mut selection = selection.ok_or(Failure::NoBackend)?;
+    let header = proxy_header::build(listener.client_address, client.address, client.front);
+    let header = header.map_err(|_| Failure::BackendUnreachable)?;
+    let mut lease = selection.lease()?;
+    loop {
+        let address = listener.address_of(&lease, client.front);
+        exchange.begin_attempt(address);
+        if let Ok(mut backend) = pool::connect_tcp(&lease, address, listener.timeouts.connect).await
+            && backend.write_all(&header).await.is_ok()
+        {
+            exchange.hold(lease);
+            return Ok(backend);
+        }
+        selection.exclude(&lease);
+        lease = selection.lease().map_err(|_| Failure::BackendUnreachable)?;
+        rule.report.listener.retried();
+    }
+}

@@ -1,0 +1,94 @@
+//! Copies bytes in both directions, for WebSockets and for `tls` listeners. An idle relay holds no buffer.
+
+use std::future::poll_fn;
+use std::io::{self, ErrorKind};
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, Bytes};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::request::Exchange;
+use crate::timer::Timer;
+
+const BUFFER: usize = 64 << 10;
+
+/// Relays until both sides have closed, one has failed, or no byte has moved for `idle-timeout`.
+pub(super) async fn run(
+    mut client: impl AsyncRead + AsyncWrite + Unpin,
+    mut backend: impl AsyncRead + AsyncWrite + Unpin,
+    exchange: &Exchange,
+) {
+    let (mut up, mut down) = (Direction::default(), Direction::default());
+    let mut timer = Timer::default();
+    poll_fn(|cx| {
+        let up = up.poll(cx, &mut client, &mut backend, |count| exchange.count_received(count));
+        let down = down.poll(cx, &mut backend, &mut client, |count| exchange.count_sent(count));
+        match (up, down) {
+            (Poll::Ready(Err(_)), _) | (_, Poll::Ready(Err(_))) | (Poll::Ready(_), Poll::Ready(_)) => Poll::Ready(()),
+            _ => timer.poll_until(cx, exchange.idle_deadline()),
+        }
+    })
+    .await;
+}
+
+#[derive(Default)]
+struct Direction {
+    /// The bytes that the receiver has not taken yet.
+    backlog: Bytes,
+    source_ended: bool,
+    done: bool,
+}
+
+impl Direction {
+    fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: &mut (impl AsyncRead + Unpin),
+        to: &mut (impl AsyncWrite + Unpin),
+        count: impl Fn(usize),
+    ) -> Poll<io::Result<()>> {
+        let mut to = Pin::new(to);
+        let mut space = [MaybeUninit::uninit(); BUFFER];
+        while !self.done {
+            if !self.backlog.is_empty() {
+                let written = ready!(to.as_mut().poll_write(cx, &self.backlog))?;
+                if written == 0 {
+                    return Poll::Ready(Err(ErrorKind::WriteZero.into()));
+                }
+                count(written);
+                self.backlog.advance(written);
+                continue;
+            }
+            self.backlog = Bytes::new();
+            if self.source_ended {
+                ready!(to.as_mut().poll_shutdown(cx))?;
+                self.done = true;
+                break;
+            }
+            let mut buffer = ReadBuf::uninit(&mut space);
+            match Pin::new(&mut *from).poll_read(cx, &mut buffer) {
+                Poll::Pending => {
+                    ready!(to.poll_flush(cx))?;
+                    return Poll::Pending;
+                }
+                // Many TLS peers close without a `close_notify` alert.
+                Poll::Ready(Err(error)) if error.kind() == ErrorKind::UnexpectedEof => {}
+                Poll::Ready(result) => result?,
+            }
+            let data = buffer.filled();
+            if data.is_empty() {
+                self.source_ended = true;
+                continue;
+            }
+            let written = match to.as_mut().poll_write(cx, data)? {
+                Poll::Ready(written) => written,
+                Poll::Pending => 0,
+            };
+            count(written);
+            self.backlog = Bytes::copy_from_slice(&data[written..]);
+        }
+        Poll::Ready(Ok(()))
+    }
+}

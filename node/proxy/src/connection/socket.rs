@@ -1,0 +1,204 @@
+//! Wraps a client's stream, so that bytes can be put back and the connection's task can observe the traffic.
+
+use std::future::poll_fn;
+use std::io::{self, IoSlice};
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::{Buf, Bytes};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::net::TcpStream;
+use tokio_rustls::server::TlsStream;
+
+use super::Client;
+
+/// How long a closing connection waits for the client to close its side.
+const LINGER: Duration = Duration::from_secs(5);
+
+/// Implements `AsyncWrite` by delegating to the stream that `$inner` selects.
+macro_rules! delegate_writes {
+    (|$this:ident| $inner:expr) => {
+        fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+            let $this = self.get_mut();
+            Pin::new($inner).poll_write(cx, data)
+        }
+
+        fn poll_write_vectored(
+            self: Pin<&mut Self>,
+            cx: &mut Context<'_>,
+            data: &[IoSlice<'_>],
+        ) -> Poll<io::Result<usize>> {
+            let $this = self.get_mut();
+            Pin::new($inner).poll_write_vectored(cx, data)
+        }
+
+        fn is_write_vectored(&self) -> bool {
+            true
+        }
+
+        fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+            let $this = self.get_mut();
+            Pin::new($inner).poll_flush(cx)
+        }
+
+        fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+            let $this = self.get_mut();
+            Pin::new($inner).poll_shutdown(cx)
+        }
+    };
+}
+
+/// A stream with bytes that were read ahead.
+pub(super) struct Rewind<S> {
+    pub unread: Bytes,
+    inner: S,
+}
+
+impl<S: AsyncRead + Unpin> Rewind<S> {
+    pub fn new(inner: S) -> Rewind<S> {
+        Rewind { unread: Bytes::new(), inner }
+    }
+
+    pub fn map<T>(self, wrap: impl FnOnce(S) -> T) -> Rewind<T> {
+        Rewind { unread: self.unread, inner: wrap(self.inner) }
+    }
+
+    /// Reads ahead, and returns the number of new bytes. No buffer is held while the stream is idle.
+    pub async fn fill(&mut self) -> io::Result<usize> {
+        poll_fn(|cx| {
+            let mut space = [MaybeUninit::uninit(); 8192];
+            let mut buffer = ReadBuf::uninit(&mut space);
+            ready!(Pin::new(&mut self.inner).poll_read(cx, &mut buffer))?;
+            self.unread = [&self.unread[..], buffer.filled()].concat().into();
+            Poll::Ready(Ok(buffer.filled().len()))
+        })
+        .await
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Rewind<S> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if self.unread.is_empty() {
+            return Pin::new(&mut self.inner).poll_read(cx, buffer);
+        }
+        let count = self.unread.len().min(buffer.remaining());
+        buffer.put_slice(&self.unread[..count]);
+        self.unread.advance(count);
+        if self.unread.is_empty() {
+            self.unread = Bytes::new();
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Rewind<S> {
+    delegate_writes!(|this| &mut this.inner);
+}
+
+pub(super) enum Transport {
+    Plain(TcpStream),
+    Tls(Box<TlsStream<Rewind<TcpStream>>>),
+}
+
+impl Transport {
+    fn writer(&mut self) -> &mut (dyn AsyncWrite + Unpin) {
+        match self {
+            Transport::Plain(stream) => stream,
+            Transport::Tls(stream) => &mut **stream,
+        }
+    }
+}
+
+impl AsyncRead for Transport {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Transport::Plain(stream) => Pin::new(stream).poll_read(cx, buffer),
+            Transport::Tls(stream) => Pin::new(stream).poll_read(cx, buffer),
+        }
+    }
+}
+
+impl AsyncWrite for Transport {
+    delegate_writes!(|this| this.writer());
+}
+
+/// The stream that hyper uses. It records its traffic in the [`Client`].
+pub(super) struct Socket {
+    pub stream: Rewind<Transport>,
+    pub client: Rc<Client>,
+}
+
+impl Socket {
+    pub fn new(stream: Rewind<Transport>, client: Rc<Client>) -> Socket {
+        Socket { stream, client }
+    }
+
+    /// Sends `last` and closes the connection.
+    ///
+    /// Input is discarded until the client closes too. Otherwise the kernel would answer it with a reset, which destroys
+    /// the part of the response that the client has not read yet (RFC 9112 section 9.6).
+    pub async fn close(mut self, last: &[u8]) {
+        let linger = async {
+            self.stream.write_all(last).await?;
+            self.stream.shutdown().await?;
+            while self.stream.fill().await? > 0 {
+                self.stream.unread = Bytes::new();
+            }
+            io::Result::Ok(())
+        };
+        let _ = tokio::time::timeout(LINGER, linger).await;
+    }
+
+    /// Closes a connection that has no response in transit.
+    pub async fn close_idle(mut self) {
+        let _ = tokio::time::timeout(LINGER, self.stream.shutdown()).await;
+    }
+
+    fn record_write(&self, result: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        self.client.unflushed.set(true);
+        if result.is_ready() {
+            self.client.moved.set(true);
+        }
+        result
+    }
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let start = buffer.filled().len();
+        ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
+        self.client.moved.set(true);
+        self.client.scanner.borrow_mut().feed(&buffer.filled()[start..]);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        let result = Pin::new(&mut self.stream).poll_write(cx, data);
+        self.record_write(result)
+    }
+
+    fn poll_write_vectored(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+        let result = Pin::new(&mut self.stream).poll_write_vectored(cx, data);
+        self.record_write(result)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let result = Pin::new(&mut self.stream).poll_flush(cx);
+        self.client.unflushed.set(result.is_pending());
+        result
+    }
+
+    /// Only flushes, because [`Socket::close`] ends the stream after hyper has finished.
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll_flush(cx)
+    }
+}

@@ -1,0 +1,53 @@
+//! Defines the bounds on what clients and backends can make a proxy hold. docs/http.md lists them for operators.
+
+use std::time::Duration;
+
+/// The bounds that depend on the machine.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// The number of client connections that are served. Further connections receive status 503.
+    pub max_connections: usize,
+    /// The number of requests in flight, including WebSockets and relayed connections.
+    pub max_requests: usize,
+    /// How long an idle connection stays open during a drain, so that its client can learn of the drain from a response.
+    pub drain_grace: Duration,
+}
+
+impl Default for Limits {
+    fn default() -> Limits {
+        Limits { max_connections: 50_000, max_requests: 50_000, drain_grace: Duration::from_secs(5) }
+    }
+}
+
+/// The number of connections beyond [`Limits::max_connections`] that are kept open in order to receive status 503.
+pub(crate) const EXCESS_CONNECTIONS: usize = 256;
+/// The time in which a director must send the PROXY header.
+pub(crate) const PROXY_HEADER_TIME: Duration = Duration::from_secs(10);
+/// The size of the header of a request or a response.
+pub(crate) const HEADER_BYTES: usize = 64 << 10;
+/// The number of fields in an HTTP/1 response. Requests have hyper's limit of 100.
+pub(crate) const RESPONSE_FIELDS: usize = 256;
+/// The number of concurrent streams on an HTTP/2 connection, from a client or to a backend.
+pub(crate) const STREAMS: u32 = 128;
+/// The number of unanswered requests that a client may cancel in a burst on one HTTP/2 connection.
+pub(crate) const RESET_BURST: u32 = 500;
+/// The number of unanswered requests that a client may cancel in each second after the burst.
+pub(crate) const RESETS_PER_SECOND: u32 = 100;
+/// The size of the buffers for one client's connection or stream, in each direction.
+pub(crate) const CLIENT_BUFFER: usize = 128 << 10;
+/// The size of the buffers for one backend's connection or stream, in each direction.
+pub(crate) const BACKEND_BUFFER: usize = 256 << 10;
+/// The request bodies that a client may send ahead on all streams of an HTTP/2 connection.
+pub(crate) const CONNECTION_WINDOW: u32 = 2 << 20;
+/// The request body that a client may send ahead on one HTTP/2 stream.
+pub(crate) const STREAM_WINDOW: u32 = 512 << 10;
+/// The size of a request body that is kept for a retry.
+pub(crate) const REPLAY_BYTES: usize = 64 << 10;
+/// The number of backends that one request tries.
+pub(crate) const BACKENDS_TRIED: usize = 3;
+/// The number of idle HTTP/1 connections that a thread keeps to one backend.
+pub(crate) const IDLE_PER_BACKEND: usize = 256;
+/// How long an unused connection to a backend is kept.
+pub(crate) const POOL_TIME: Duration = Duration::from_secs(30);
+/// The number of responses that a thread compresses at the same time. Each needs about 400 KiB.
+pub(crate) const COMPRESSORS: usize = 128;

@@ -1,0 +1,123 @@
+//! Streams a response body to the client, and returns the backend's connection to the pool at its end.
+
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+
+use super::Exchange;
+use super::gzip::Compressor;
+use crate::metrics::BackendFailure;
+use crate::pool::Link;
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+pub(super) type Item = Option<Result<Frame<Bytes>, BoxError>>;
+
+pub(crate) struct Download {
+    content: Content,
+    compressor: Option<Box<Compressor>>,
+    /// The backend's connection, and whether it may be reused after a complete exchange.
+    link: Option<(Link, bool)>,
+    exchange: Rc<Exchange>,
+}
+
+enum Content {
+    Ended,
+    Fixed(Bytes),
+    Backend { body: Incoming, is_http2: bool },
+}
+
+impl Download {
+    pub(super) fn fixed(body: Bytes, exchange: Rc<Exchange>) -> Download {
+        let content = if body.is_empty() { Content::Ended } else { Content::Fixed(body) };
+        Download { content, compressor: None, link: None, exchange }
+    }
+
+    pub(super) fn from_backend(
+        body: Incoming,
+        link: Link,
+        reusable: bool,
+        compressor: Option<Box<Compressor>>,
+        exchange: Rc<Exchange>,
+    ) -> Download {
+        let content = Content::Backend { body, is_http2: link.is_http2() };
+        Download { content, compressor, link: Some((link, reusable)), exchange }
+    }
+}
+
+impl Content {
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Item> {
+        let (item, ended) = match self {
+            Content::Ended => (None, true),
+            Content::Fixed(body) => (Some(Ok(Frame::data(std::mem::take(body)))), true),
+            Content::Backend { body, is_http2 } => {
+                let item = match ready!(Pin::new(&mut *body).poll_frame(cx)) {
+                    // hyper also reports an end if the backend resets the stream with NO_ERROR.
+                    None if *is_http2 && !body.is_end_stream() => Some(Err("the body is incomplete".into())),
+                    item => item.map(|frame| frame.map_err(BoxError::from)),
+                };
+                let ended = item.as_ref().is_none_or(|frame| frame.as_ref().is_ok_and(Frame::is_trailers));
+                (item, ended)
+            }
+        };
+        if ended {
+            *self = Content::Ended;
+        }
+        Poll::Ready(item)
+    }
+
+    fn has_ended(&self) -> bool {
+        match self {
+            Content::Ended => true,
+            Content::Fixed(_) => false,
+            Content::Backend { body, .. } => body.is_end_stream(),
+        }
+    }
+}
+
+impl Body for Download {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Item> {
+        let Download { content, compressor, exchange, .. } = self.get_mut();
+        let item = ready!(match compressor {
+            Some(compressor) => compressor.poll(cx, |cx| content.poll(cx)),
+            None => content.poll(cx),
+        });
+        match (&item, exchange.backend()) {
+            (Some(Ok(frame)), _) => exchange.count_sent(frame.data_ref().map_or(0, Bytes::len)),
+            (Some(Err(_)), Some(backend)) if !exchange.source.borrow().has_failed => {
+                backend.metrics.failed(BackendFailure::Response);
+            }
+            _ => {}
+        }
+        Poll::Ready(item)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.compressor.as_ref().map_or_else(|| self.content.has_ended(), |compressor| compressor.has_ended())
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match &self.content {
+            _ if self.compressor.is_some() => SizeHint::default(),
+            Content::Ended => SizeHint::with_exact(0),
+            Content::Fixed(body) => SizeHint::with_exact(body.len() as u64),
+            Content::Backend { body, .. } => body.size_hint(),
+        }
+    }
+}
+
+impl Drop for Download {
+    fn drop(&mut self) {
+        if let Some((link, true)) = self.link.take()
+            && self.content.has_ended()
+            && self.exchange.has_whole_request()
+        {
+            self.exchange.client.worker.pool.release(link, self.exchange.last_progress());
+        }
+    }
+}

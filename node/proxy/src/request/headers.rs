@@ -1,0 +1,117 @@
+//! Removes the fields that concern only one connection, and sets those that describe the client.
+
+use http::header::{CONNECTION, COOKIE, EXPECT, HOST, TE, UPGRADE};
+use http::{HeaderMap, HeaderName, HeaderValue};
+
+use super::validate::Valid;
+use crate::connection::Client;
+
+const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
+
+/// The items of a field whose value is a comma-separated list.
+pub(super) fn items<'a>(headers: &'a HeaderMap, name: &HeaderName) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+    let fields = headers.get_all(name).into_iter();
+    fields.flat_map(|field| field.as_bytes().split(|byte| *byte == b',')).map(<[u8]>::trim_ascii)
+}
+
+pub(super) fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
+    items(headers, name).any(|item| item.eq_ignore_ascii_case(token.as_bytes()))
+}
+
+/// Turns a client's fields into those for a backend.
+pub(super) fn prepare_request(headers: &mut HeaderMap, valid: &Valid, client: &Client) {
+    let accepts_trailers = has_token(headers, &TE, "trailers");
+    remove_connection_options(headers);
+    remove_where(headers, |name| is_hop_by_hop(name) || is_claim_about_client(name) || *name == EXPECT);
+    join_cookies(headers);
+    if accepts_trailers {
+        headers.insert(TE, HeaderValue::from_static("trailers"));
+    }
+    let scheme = match client.tls {
+        Some(_) => const { HeaderValue::from_static("https") },
+        None => const { HeaderValue::from_static("http") },
+    };
+    headers.insert(HOST, valid.host.clone());
+    headers.insert(FORWARDED_FOR, client.forwarded_for.clone());
+    headers.insert(FORWARDED_PROTO, scheme);
+    headers.insert(FORWARDED_HOST, valid.host.clone());
+}
+
+/// Removes the fields that a client must not add after the body, because some servers merge them into the header.
+pub(super) fn prepare_request_trailers(trailers: &mut HeaderMap) {
+    remove_where(trailers, |name| is_hop_by_hop(name) || is_claim_about_client(name) || *name == HOST);
+}
+
+pub(super) fn prepare_response(headers: &mut HeaderMap) {
+    remove_connection_options(headers);
+    remove_where(headers, is_hop_by_hop);
+}
+
+pub(super) fn mark_websocket(headers: &mut HeaderMap) {
+    headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
+    headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
+}
+
+/// Removes `Connection` and the fields that it names.
+fn remove_connection_options(headers: &mut HeaderMap) {
+    let named = items(headers, &CONNECTION).filter(|item| {
+        ![&b"keep-alive"[..], b"close", b"content-length"].iter().any(|kept| item.eq_ignore_ascii_case(kept))
+    });
+    let named: Vec<HeaderName> = named.filter_map(|item| HeaderName::from_bytes(item).ok()).collect();
+    for name in named.iter().chain([&CONNECTION]) {
+        headers.remove(name);
+    }
+}
+
+fn remove_where(headers: &mut HeaderMap, unwanted: impl Fn(&HeaderName) -> bool) {
+    let names: Vec<HeaderName> = headers.keys().filter(|name| unwanted(name)).cloned().collect();
+    for name in names {
+        headers.remove(name);
+    }
+}
+
+fn is_hop_by_hop(name: &HeaderName) -> bool {
+    matches!(
+        name.as_str(),
+        "connection" | "keep-alive" | "proxy-connection" | "te" | "transfer-encoding" | "upgrade" | "http2-settings"
+    )
+}
+
+/// Whether servers commonly trust a field to come from their proxy.
+fn is_claim_about_client(name: &HeaderName) -> bool {
+    let listed = |name: &str| {
+        name.starts_with("x-forwarded")
+            || matches!(
+                name,
+                "forwarded"
+                    | "forwarded-for"
+                    | "x-original-forwarded-for"
+                    | "x-real-ip"
+                    | "client-ip"
+                    | "x-client-ip"
+                    | "x-cluster-client-ip"
+                    | "true-client-ip"
+                    | "x-scheme"
+                    | "x-url-scheme"
+                    | "front-end-https"
+                    // CGI turns this field into the variable HTTP_PROXY, which redirects the server's own requests.
+                    | "proxy"
+            )
+    };
+    // CGI and its descendants give `X_Forwarded_For` the same variable as `X-Forwarded-For`.
+    let name = name.as_str();
+    listed(name) || name.bytes().any(|byte| matches!(byte, b'_' | b'.')) && listed(&name.replace(['_', '.'], "-"))
+}
+
+/// Joins the cookies that HTTP/2 clients send in separate fields (RFC 9113 section 8.2.3).
+fn join_cookies(headers: &mut HeaderMap) {
+    let fields = headers.get_all(COOKIE);
+    if fields.iter().nth(1).is_some() {
+        let joined = fields.iter().map(HeaderValue::as_bytes).collect::<Vec<_>>().join(&b"; "[..]);
+        if let Ok(joined) = HeaderValue::from_bytes(&joined) {
+            headers.insert(COOKIE, joined);
+        }
+    }
+}

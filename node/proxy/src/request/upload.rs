@@ -1,0 +1,190 @@
+//! Streams a request body to a backend, and keeps a short body so that the request can be retried.
+
+use std::error::Error;
+use std::pin::Pin;
+use std::rc::{Rc, Weak};
+use std::task::{Context, Poll, Waker, ready};
+
+use bytes::Bytes;
+use http::Version;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+
+use super::{Exchange, headers};
+use crate::limits::REPLAY_BYTES;
+
+/// The number of fragments that are kept for a retry. Even a small fragment keeps a whole read buffer alive.
+const REPLAY_FRAGMENTS: usize = 32;
+
+/// The client's body, which the attempts of one request share.
+#[derive(Default)]
+pub(super) struct Source {
+    /// The part that is still to be read.
+    body: Option<Incoming>,
+    length: Option<u64>,
+    is_http2: bool,
+    /// Everything that was read so far, as long as `is_replayable` holds.
+    replay: Vec<Bytes>,
+    replay_room: usize,
+    is_replayable: bool,
+    /// The number of the attempt that may read.
+    attempt: u32,
+    /// The task of an attempt that waits for the client.
+    waiting: Option<Waker>,
+    pub has_failed: bool,
+}
+
+impl Source {
+    pub fn attach(&mut self, body: Incoming, version: Version) {
+        self.is_replayable = true;
+        self.is_http2 = version == Version::HTTP_2;
+        self.length = if body.is_end_stream() { Some(0) } else { body.size_hint().exact() };
+        self.body = Some(body).filter(|body| !body.is_end_stream());
+    }
+
+    /// Keeps the beginning of the body for a retry.
+    pub fn enable_replay(&mut self) {
+        self.replay_room = REPLAY_BYTES;
+    }
+
+    /// Whether another attempt can send the whole body.
+    pub fn is_replayable(&self) -> bool {
+        self.is_replayable && !self.has_failed
+    }
+
+    pub fn is_complete(&self) -> bool {
+        self.body.is_none() && !self.has_failed
+    }
+
+    pub fn waits_for_client(&self) -> bool {
+        self.waiting.is_some()
+    }
+
+    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ()>>> {
+        let Some(body) = &mut self.body else { return Poll::Ready(self.has_failed.then_some(Err(()))) };
+        let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(cx) else {
+            self.waiting = Some(cx.waker().clone());
+            return Poll::Pending;
+        };
+        self.waiting = None;
+        let mut frame = match frame {
+            Some(Ok(frame)) => frame,
+            // hyper also reports an end if an HTTP/2 client resets the stream with NO_ERROR.
+            None if !self.is_http2 || body.is_end_stream() => {
+                self.body = None;
+                return Poll::Ready(None);
+            }
+            None | Some(Err(_)) => {
+                (self.body, self.has_failed) = (None, true);
+                return Poll::Ready(Some(Err(())));
+            }
+        };
+        if frame.is_trailers() || body.is_end_stream() {
+            self.body = None;
+        }
+        match frame.data_ref() {
+            Some(data) if self.is_replayable && data.len() <= self.replay_room && self.replay.len() < REPLAY_FRAGMENTS => {
+                self.replay_room -= data.len();
+                self.replay.push(data.clone());
+            }
+            _ => (self.replay, self.is_replayable) = (Vec::new(), false),
+        }
+        if let Some(trailers) = frame.trailers_mut() {
+            headers::prepare_request_trailers(trailers);
+        }
+        Poll::Ready(Some(Ok(frame)))
+    }
+
+    fn wake_attempt(&mut self) {
+        if let Some(waker) = self.waiting.take() {
+            waker.wake();
+        }
+    }
+}
+
+impl Drop for Source {
+    fn drop(&mut self) {
+        self.wake_attempt();
+    }
+}
+
+/// The body of one attempt. It fails when the exchange ends or the next attempt begins.
+pub(crate) struct Upload {
+    exchange: Weak<Exchange>,
+    attempt: u32,
+    /// The number of fragments that were sent.
+    position: usize,
+    remaining: Option<u64>,
+    done: bool,
+    /// Holds the body back until the backend has agreed to receive it.
+    gate: Option<Pin<Box<dyn Future<Output = ()>>>>,
+}
+
+impl Upload {
+    pub(super) fn new(exchange: &Rc<Exchange>) -> Upload {
+        let mut source = exchange.source.borrow_mut();
+        source.attempt += 1;
+        source.wake_attempt();
+        Upload {
+            exchange: Rc::downgrade(exchange),
+            attempt: source.attempt,
+            position: 0,
+            remaining: source.length,
+            done: source.is_complete() && source.replay.is_empty(),
+            gate: None,
+        }
+    }
+
+    pub(super) fn hold_until(&mut self, gate: impl Future<Output = ()> + 'static) {
+        self.gate = Some(Box::pin(gate));
+    }
+}
+
+impl Body for Upload {
+    type Data = Bytes;
+    type Error = Box<dyn Error + Send + Sync>;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        // An HTTP/2 backend receives this reason in RST_STREAM.
+        let cancelled = || Poll::Ready(Some(Err(h2::Error::from(h2::Reason::CANCEL).into())));
+        if self.done {
+            return Poll::Ready(None);
+        }
+        if let Some(gate) = &mut self.gate {
+            ready!(gate.as_mut().poll(cx));
+            self.gate = None;
+        }
+        let Some(exchange) = self.exchange.upgrade() else { return cancelled() };
+        let mut source = exchange.source.borrow_mut();
+        if source.attempt != self.attempt {
+            return cancelled();
+        }
+        let frame = match source.replay.get(self.position) {
+            Some(data) => Frame::data(data.clone()),
+            None => match ready!(source.poll_frame(cx)) {
+                Some(Ok(frame)) => {
+                    exchange.count_received(frame.data_ref().map_or(0, Bytes::len));
+                    frame
+                }
+                Some(Err(())) => return cancelled(),
+                None => {
+                    exchange.touch();
+                    self.done = true;
+                    return Poll::Ready(None);
+                }
+            },
+        };
+        let length = frame.data_ref().map_or(0, Bytes::len) as u64;
+        self.remaining = self.remaining.map(|remaining| remaining.saturating_sub(length));
+        self.position += 1;
+        self.done = source.is_complete() && self.position >= source.replay.len();
+        Poll::Ready(Some(Ok(frame)))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.done
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.remaining.map_or_else(SizeHint::default, SizeHint::with_exact)
+    }
+}

@@ -1,0 +1,235 @@
+//! Turns a [`ProxyConfig`] into a [`Routing`], and carries state from one configuration to the next.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use bytes::Bytes;
+use holdfast_schema::cluster::BackendId;
+use holdfast_schema::config::{ListenerProtocol, ListenerSpec, RuleSpec};
+use holdfast_schema::proxy::{ProxyConfig, ProxyGroup};
+use http::{HeaderValue, StatusCode};
+use ring::hmac;
+
+use super::cookie::Cookie;
+use super::edits::Edits;
+use super::group::{Backend, BackendState, Group};
+use super::path::PathCondition;
+use super::redirect::Redirect;
+use super::{Action, Listener, Report, Routing, Rule, Target, Timeouts, derive, leading};
+use crate::access_log::AccessLogs;
+use crate::metrics::{Metrics, NO_RULE};
+use crate::tls::TlsConfigs;
+
+pub(crate) struct Compiler {
+    metrics: Arc<Metrics>,
+    logs: AccessLogs,
+    tls: TlsConfigs,
+    /// The last usable version of each listener.
+    specs: BTreeMap<String, ListenerSpec>,
+    groups: BTreeMap<String, Arc<Group>>,
+    /// Has the entry of a removed backend until its last request has ended.
+    backends: BTreeMap<BackendId, Weak<BackendState>>,
+    last_pool: u64,
+    logged_problems: Vec<String>,
+}
+
+/// What the listeners of one configuration have in common.
+struct Common<'a> {
+    config: &'a ProxyConfig,
+    secret: hmac::Key,
+    challenges: Arc<BTreeMap<String, String>>,
+}
+
+impl Compiler {
+    pub fn new(metrics: Arc<Metrics>, logs: AccessLogs) -> Compiler {
+        Compiler {
+            metrics,
+            logs,
+            tls: TlsConfigs::default(),
+            specs: BTreeMap::new(),
+            groups: BTreeMap::new(),
+            backends: BTreeMap::new(),
+            last_pool: 0,
+            logged_problems: Vec::new(),
+        }
+    }
+
+    /// Returns the routing and the problems of the parts that are unusable.
+    pub fn compile(&mut self, config: &ProxyConfig) -> (Routing, Vec<String>) {
+        let mut problems = self.tls.update(config);
+        let common = Common {
+            config,
+            secret: hmac::Key::new(hmac::HMAC_SHA256, config.secret.0.as_bytes()),
+            challenges: Arc::new(config.challenges.clone()),
+        };
+        self.backends.retain(|_, state| state.strong_count() > 0);
+        let groups = config.groups.iter();
+        let groups = groups.map(|(name, group)| (name.clone(), self.group(name, group, &common)));
+        let groups = groups.collect();
+        let old_groups = std::mem::replace(&mut self.groups, groups);
+        let old_specs = std::mem::take(&mut self.specs);
+
+        let mut routing = Routing { lips: config.lips.clone(), fronts: BTreeMap::new() };
+        for spec in config.listeners.iter().filter(|spec| spec.protocol.is_proxied()) {
+            let (spec, listener) = match self.listener(spec, &common) {
+                Ok(listener) => (spec, listener),
+                Err(error) => {
+                    problems.push(format!("listener `{}` was not applied: {error:#}", spec.name));
+                    let Some(old) = old_specs.get(&spec.name) else { continue };
+                    for (name, group) in old.groups().iter().filter_map(|name| old_groups.get_key_value(*name)) {
+                        self.groups.entry(name.clone()).or_insert_with(|| group.clone());
+                    }
+                    let Ok(listener) = self.listener(old, &common) else { continue };
+                    (old, listener)
+                }
+            };
+            self.specs.insert(spec.name.clone(), spec.clone());
+            let fronts = routing.fronts.entry(spec.vip).or_default();
+            let position = if spec.options.ports.is_none() { 0 } else { fronts.len() };
+            fronts.insert(position, (spec.ports(), Arc::new(listener)));
+        }
+
+        for problem in problems.iter().filter(|problem| !self.logged_problems.contains(problem)) {
+            tracing::warn!("{problem}");
+        }
+        self.logged_problems.clone_from(&problems);
+        (routing, problems)
+    }
+
+    pub fn requests_by_backend(&self) -> BTreeMap<BackendId, u32> {
+        let counts = self.backends.iter().filter_map(|(id, state)| {
+            Some((*id, state.upgrade()?.requests.load(Relaxed)))
+        });
+        counts.filter(|(_, count)| *count > 0).collect()
+    }
+
+    fn group(&mut self, name: &str, spec: &ProxyGroup, common: &Common) -> Arc<Group> {
+        let tls = self.tls.backend(name);
+        let unchanged = self.groups.get(name).filter(|old| {
+            old.protocol == spec.protocol
+                && old.tls.as_ref().map(Arc::as_ptr) == tls.as_ref().map(Arc::as_ptr)
+        });
+        let pool = unchanged.map(|old| old.pool).unwrap_or_else(|| {
+            self.last_pool += 1;
+            self.last_pool
+        });
+        let backends = spec.backends.iter().map(|backend| {
+            let known = self.backends.entry(backend.id).or_default();
+            let state = known.upgrade().unwrap_or_default();
+            *known = Arc::downgrade(&state);
+            let subject = [name.as_bytes(), &backend.id.0.to_be_bytes()];
+            Arc::new(Backend {
+                spec: backend.clone(),
+                tag: leading(&derive(&common.secret, "backend tag", &subject)),
+                state,
+                metrics: self.metrics.backend(name, &backend.name),
+            })
+        });
+        Arc::new(Group {
+            tag: leading(&derive(&common.secret, "group tag", &[name.as_bytes()])),
+            protocol: spec.protocol,
+            tls,
+            pool,
+            backends: backends.collect(),
+            turn: Default::default(),
+        })
+    }
+
+    fn listener(&self, spec: &ListenerSpec, common: &Common) -> anyhow::Result<Listener> {
+        let http = &spec.options.http;
+        let metrics = self.metrics.listener(&spec.name);
+        let log = self.logs.listener(spec, &metrics);
+        let rule = |rule: &RuleSpec, label: String| -> anyhow::Result<Rule> {
+            let request = Edits::default()
+                .then(&http.remove_request_headers, &http.set_request_headers)?
+                .then(&rule.remove_request_headers, &rule.set_request_headers)?;
+            let response = Edits::default()
+                .then(&http.remove_response_headers, &http.set_response_headers)?
+                .then(&rule.remove_response_headers, &rule.set_response_headers)?;
+            Ok(Rule {
+                hosts: rule.hosts.clone(),
+                path: PathCondition::new(rule.path.as_deref(), rule.path_prefix.as_deref()),
+                action: self.action(spec, rule, common)?,
+                request_edits: request,
+                response_edits: response,
+                report: Arc::new(Report {
+                    listener: metrics.clone(),
+                    metrics: metrics.rule(&label),
+                    rule: label,
+                    log: log.clone(),
+                }),
+            })
+        };
+        let default = RuleSpec { redirect: http.redirect.clone(), ..RuleSpec::default() };
+        let default = rule(&default, NO_RULE.to_owned())?;
+        let rules = http.rules.iter().enumerate().map(|(index, spec)| {
+            rule(spec, spec.label(index)).with_context(|| format!("rule {}", spec.label(index)))
+        });
+        let millis = |millis: u32| Duration::from_millis(millis.into());
+        Ok(Listener {
+            protocol: spec.protocol,
+            rules: rules.collect::<anyhow::Result<_>>()?,
+            default,
+            scheduler: spec.options.scheduler,
+            hash_key: leading(&derive(&common.secret, "scheduler", &[])),
+            backend_port: spec.options.backend_port,
+            client_address: spec.options.client_address,
+            timeouts: Timeouts {
+                header: millis(http.header_timeout_ms()),
+                connect: millis(http.connect_timeout_ms()),
+                response: millis(http.response_timeout_ms.unwrap_or(spec.idle_timeout_ms)),
+                idle: millis(spec.idle_timeout_ms),
+            },
+            cookie: http.cookie.map(|mode| Cookie::new(mode, spec, &common.secret)).transpose()?,
+            gzip: http.gzip,
+            tls: self.tls.listener(&spec.name),
+            challenges: common.challenges.clone(),
+        })
+    }
+
+    fn action(&self, listener: &ListenerSpec, rule: &RuleSpec, common: &Common) -> anyhow::Result<Action> {
+        let status = rule.status.map(final_status).transpose()?;
+        if let Some(target) = &rule.redirect {
+            let port = https_port(common.config, listener);
+            return Ok(Action::Redirect(Redirect::new(target, status, port)?));
+        }
+        if let Some(status) = status {
+            let content_type = rule.content_type.as_deref().unwrap_or("text/plain; charset=utf-8");
+            return Ok(Action::Respond {
+                status,
+                content_type: HeaderValue::from_str(content_type).context("`content-type`")?,
+                body: Bytes::from(rule.body.clone().unwrap_or_default()),
+            });
+        }
+        let share = |name: &str, weight: u16| Some((self.groups.get(name)?.clone(), weight));
+        let shares: Vec<_> = match &rule.group {
+            Some(group) => share(group, 1).into_iter().collect(),
+            None if !rule.split.is_empty() => {
+                rule.split.iter().filter_map(|item| share(&item.group, item.weight)).collect()
+            }
+            None => match share(&listener.group, 1) {
+                Some(share) => vec![share],
+                None => return Ok(Action::NotFound),
+            },
+        };
+        Ok(Action::Forward(Target::new(shares)))
+    }
+}
+
+fn final_status(number: u16) -> anyhow::Result<StatusCode> {
+    let status = StatusCode::from_u16(number).ok().filter(|status| !status.is_informational());
+    status.with_context(|| format!("{number} is not the status of a final response"))
+}
+
+/// The port on which the listener's VIP serves HTTPS. It is 443 unless only other ports serve it.
+fn https_port(config: &ProxyConfig, from: &ListenerSpec) -> u16 {
+    let port_of = |protocol| {
+        let secure = config.listeners.iter().filter(|to| to.vip == from.vip && to.protocol == protocol);
+        let ports = secure.map(|to| if to.ports().contains(443) { 443 } else { to.ports().first() });
+        ports.min_by_key(|port| (*port != 443, *port))
+    };
+    port_of(ListenerProtocol::Https).or_else(|| port_of(ListenerProtocol::Tls)).unwrap_or(443)
+}

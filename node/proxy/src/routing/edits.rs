@@ -1,0 +1,48 @@
+//! Sets and removes the headers that a listener or a rule names.
+
+use anyhow::Context as _;
+use holdfast_schema::config::split_header;
+use http::{HeaderMap, HeaderName, HeaderValue};
+
+#[derive(Default)]
+pub(crate) struct Edits(Vec<Edit>);
+
+enum Edit {
+    Remove(HeaderName),
+    Set(HeaderName, HeaderValue),
+    Append(HeaderName, HeaderValue),
+}
+
+impl Edits {
+    /// Adds removals and then settings. A name that is set several times gets all the values.
+    pub(super) fn then(mut self, remove: &[String], set: &[String]) -> anyhow::Result<Edits> {
+        for name in remove {
+            let parsed = name.parse().with_context(|| format!("{name:?} is not a header name"))?;
+            self.0.push(Edit::Remove(parsed));
+        }
+        let mut names = Vec::new();
+        for line in set {
+            let parsed = split_header(line).and_then(|(name, value)| {
+                Some((name.parse::<HeaderName>().ok()?, HeaderValue::from_str(value).ok()?))
+            });
+            let (name, value) = parsed.with_context(|| format!("{line:?} is not a header"))?;
+            if names.contains(&name) {
+                self.0.push(Edit::Append(name, value));
+            } else {
+                names.push(name.clone());
+                self.0.push(Edit::Set(name, value));
+            }
+        }
+        Ok(self)
+    }
+
+    pub fn apply(&self, headers: &mut HeaderMap) {
+        for edit in &self.0 {
+            match edit {
+                Edit::Remove(name) => drop(headers.remove(name)),
+                Edit::Set(name, value) => drop(headers.insert(name, value.clone())),
+                Edit::Append(name, value) => drop(headers.append(name, value.clone())),
+            }
+        }
+    }
+}

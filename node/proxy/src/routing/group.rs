@@ -1,0 +1,162 @@
+//! Schedules requests to the backends of a group, and counts the requests in flight.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicI64, AtomicU32};
+
+use holdfast_schema::cluster::BackendId;
+use holdfast_schema::config::{BackendProtocol, Scheduler};
+use holdfast_schema::proxy::ProxyBackend;
+use parking_lot::Mutex;
+
+use crate::metrics::BackendMetrics;
+use crate::tls::BackendTls;
+
+pub(crate) struct Group {
+    /// Identifies the group in cookies.
+    pub(super) tag: [u8; 6],
+    pub protocol: BackendProtocol,
+    pub tls: Option<Arc<BackendTls>>,
+    /// Identifies the group's pooled connections. It changes with the protocol and the TLS settings.
+    pub pool: u64,
+    pub(super) backends: Vec<Arc<Backend>>,
+    /// Serializes the changes of the backends' credits.
+    pub(super) turn: Mutex<()>,
+}
+
+pub(crate) struct Backend {
+    pub spec: ProxyBackend,
+    /// Identifies the backend in cookies and in hashes. It is pseudorandom and the same on every proxy.
+    pub(super) tag: [u8; 8],
+    pub(super) state: Arc<BackendState>,
+    pub metrics: Arc<BackendMetrics>,
+}
+
+/// The state of a backend that outlasts a configuration.
+#[derive(Default)]
+pub(super) struct BackendState {
+    pub requests: AtomicU32,
+    /// How far the backend is behind its share in the round robin.
+    credit: AtomicI64,
+}
+
+/// Counts a request as in flight at a backend.
+pub(crate) struct Lease(Arc<Backend>);
+
+/// The reasons why no backend can take a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Unavailable {
+    NoBackend,
+    /// All backends have reached their limit of requests.
+    Busy,
+}
+
+impl Lease {
+    /// Returns `None` if the backend has reached its limit.
+    pub(super) fn acquire(backend: &Arc<Backend>) -> Option<Lease> {
+        let limit = backend.spec.max_requests.unwrap_or(u32::MAX);
+        let add = |count| (count < limit).then(|| count + 1);
+        backend.state.requests.fetch_update(Relaxed, Relaxed, add).ok()?;
+        Some(Lease(backend.clone()))
+    }
+}
+
+impl std::ops::Deref for Lease {
+    type Target = Backend;
+
+    fn deref(&self) -> &Backend {
+        &self.0
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        self.0.state.requests.fetch_sub(1, Relaxed);
+    }
+}
+
+impl Backend {
+    fn requests(&self) -> u32 {
+        self.state.requests.load(Relaxed)
+    }
+
+    fn has_room(&self) -> bool {
+        self.spec.max_requests.is_none_or(|limit| self.requests() < limit)
+    }
+}
+
+impl Group {
+    /// Whether a request without a cookie could be scheduled, apart from the limits of requests.
+    pub(super) fn is_available(&self) -> bool {
+        self.backends.iter().any(|backend| backend.spec.weight > 0)
+    }
+
+    /// Selects a backend that is not in `tried`. The hashing schedulers use `hash`.
+    pub(super) fn schedule(&self, scheduler: Scheduler, hash: u64, tried: &[BackendId]) -> Result<Lease, Unavailable> {
+        let mut usable = (self.backends.iter())
+            .filter(|backend| backend.spec.weight > 0 && !tried.contains(&backend.spec.id));
+        // The loop repeats only if another thread has taken a backend's last place.
+        loop {
+            let candidates = usable.clone().filter(|backend| backend.has_room());
+            let chosen = match scheduler {
+                Scheduler::Maglev | Scheduler::SourceHash => by_hash(candidates, hash),
+                Scheduler::RoundRobin => self.in_turn(candidates),
+                Scheduler::LeastConnections => self.least_loaded(candidates),
+            };
+            let Some(backend) = chosen else {
+                return Err(usable.next().map_or(Unavailable::NoBackend, |_| Unavailable::Busy));
+            };
+            if let Some(lease) = Lease::acquire(backend) {
+                return Ok(lease);
+            }
+        }
+    }
+
+    /// Smooth weighted round robin, which interleaves the turns of heavy and light backends.
+    fn in_turn<'a>(&self, candidates: impl Iterator<Item = &'a Arc<Backend>>) -> Option<&'a Arc<Backend>> {
+        let _turn = self.turn.lock();
+        let mut total = 0;
+        let credited = candidates.map(|backend| {
+            let weight = i64::from(backend.spec.weight);
+            total += weight;
+            (backend.state.credit.fetch_add(weight, Relaxed) + weight, backend)
+        });
+        let (_, chosen) = credited.max_by_key(|(credit, _)| *credit)?;
+        chosen.state.credit.fetch_sub(total, Relaxed);
+        Some(chosen)
+    }
+
+    /// The backends with the fewest requests for their weight take turns.
+    fn least_loaded<'a>(&self, candidates: impl Iterator<Item = &'a Arc<Backend>> + Clone) -> Option<&'a Arc<Backend>> {
+        let load = |backend: &Backend| (u64::from(backend.requests()) << 32) / u64::from(backend.spec.weight);
+        let loads = candidates.map(|backend| (load(backend), backend));
+        let (least, first) = loads.clone().min_by_key(|(load, _)| *load)?;
+        let tied = loads.filter(|(load, _)| *load <= least).map(|(_, backend)| backend);
+        self.in_turn(tied).or(Some(first))
+    }
+}
+
+/// Weighted rendezvous hashing. A change of one backend moves only the clients that it gains or loses, and there is no
+/// table to rebuild at each step of a slow start.
+fn by_hash<'a>(candidates: impl Iterator<Item = &'a Arc<Backend>>, hash: u64) -> Option<&'a Arc<Backend>> {
+    let (mut best, mut best_score) = (None, f64::INFINITY);
+    for backend in candidates {
+        let draw = ((mix(hash ^ u64::from_be_bytes(backend.tag)) >> 11) + 1) as f64 / (1u64 << 53) as f64;
+        let weight = f64::from(backend.spec.weight);
+        // `1 - draw` is a lower bound of `-ln(draw)`, and saves the logarithm for most backends.
+        if 1.0 - draw < best_score * weight {
+            let score = -draw.ln() / weight;
+            if score < best_score {
+                (best, best_score) = (Some(backend), score);
+            }
+        }
+    }
+    best
+}
+
+/// The finalizer of SplitMix64.
+fn mix(mut value: u64) -> u64 {
+    value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    value ^ (value >> 31)
+}

@@ -1,0 +1,126 @@
+//! Holds a listener's settings and finds the rule for a request.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use holdfast_schema::config::{ClientAddress, ListenerProtocol, Scheduler};
+use http::{HeaderValue, StatusCode};
+
+use super::cookie::Cookie;
+use super::edits::Edits;
+use super::path::{self, PathCondition};
+use super::redirect::Redirect;
+use super::{Backend, Target};
+use crate::access_log::ListenerLog;
+use crate::metrics::{ListenerMetrics, RuleMetrics};
+use crate::tls::ListenerTls;
+
+pub(crate) struct Listener {
+    pub protocol: ListenerProtocol,
+    pub(super) rules: Vec<Rule>,
+    /// Applies to the requests that match no rule.
+    pub default: Rule,
+    pub scheduler: Scheduler,
+    pub(super) hash_key: [u8; 16],
+    pub(super) backend_port: Option<u16>,
+    pub client_address: ClientAddress,
+    pub timeouts: Timeouts,
+    pub cookie: Option<Cookie>,
+    pub gzip: bool,
+    pub tls: Option<Arc<ListenerTls>>,
+    pub(super) challenges: Arc<BTreeMap<String, String>>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Timeouts {
+    pub header: Duration,
+    pub connect: Duration,
+    pub response: Duration,
+    pub idle: Duration,
+}
+
+pub(crate) struct Rule {
+    pub(super) hosts: Vec<String>,
+    pub(super) path: PathCondition,
+    pub action: Action,
+    pub request_edits: Edits,
+    pub response_edits: Edits,
+    pub report: Arc<Report>,
+}
+
+pub(crate) enum Action {
+    Forward(Target),
+    Redirect(Redirect),
+    Respond { status: StatusCode, content_type: HeaderValue, body: Bytes },
+    NotFound,
+}
+
+/// Where the requests of a rule are counted and logged. A long request holds this instead of its whole configuration.
+pub(crate) struct Report {
+    pub rule: String,
+    pub listener: Arc<ListenerMetrics>,
+    pub metrics: Arc<RuleMetrics>,
+    pub log: Option<Arc<ListenerLog>>,
+}
+
+/// Identifies a rule of a listener, or its default.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct RuleIndex(Option<usize>);
+
+impl RuleIndex {
+    pub const DEFAULT: RuleIndex = RuleIndex(None);
+}
+
+impl Listener {
+    pub fn rule(&self, index: RuleIndex) -> &Rule {
+        index.0.map_or(&self.default, |index| &self.rules[index])
+    }
+
+    /// Finds the rule for a host name without a port, and a path as the client sent it.
+    ///
+    /// Returns `None` if the rule depends on how a server reads the path, because the request could then evade a rule.
+    pub fn find_rule(&self, host: &str, path: &str) -> Option<RuleIndex> {
+        if self.rules.is_empty() {
+            return Some(RuleIndex::DEFAULT);
+        }
+        path::agreed(path.as_bytes(), |path| {
+            let matches = |rule: &Rule| rule.path.matches(path) && rule.matches_host(host);
+            RuleIndex(self.rules.iter().position(matches))
+        })
+    }
+
+    /// The answer to an HTTP-01 challenge, if `path` names a pending one.
+    pub fn challenge(&self, path: &str) -> Option<&str> {
+        let token = path.strip_prefix("/.well-known/acme-challenge/")?;
+        let answer = self.challenges.get(token).filter(|_| self.protocol == ListenerProtocol::Http);
+        answer.map(String::as_str)
+    }
+
+    /// The address of a backend for a client that has connected to `front`.
+    pub fn address_of(&self, backend: &Backend, front: SocketAddr) -> SocketAddr {
+        let mut address = backend.spec.address;
+        if address.port() == 0 {
+            address.set_port(self.backend_port.unwrap_or(front.port()));
+        }
+        address
+    }
+}
+
+impl Rule {
+    fn matches_host(&self, host: &str) -> bool {
+        self.hosts.is_empty() || self.hosts.iter().any(|pattern| host_matches(pattern, host))
+    }
+}
+
+fn host_matches(pattern: &str, host: &str) -> bool {
+    let host = host.as_bytes();
+    match pattern.strip_prefix('*').map(str::as_bytes) {
+        Some(suffix) => {
+            host.len() > suffix.len() && host[host.len() - suffix.len()..].eq_ignore_ascii_case(suffix)
+        }
+        None => host.eq_ignore_ascii_case(pattern.as_bytes()),
+    }
+}

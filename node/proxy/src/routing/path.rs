@@ -1,0 +1,140 @@
+//! Matches paths against rules.
+//!
+//! A path is forwarded as the client sent it, and servers differ in how they read `..`, `//`, `%2F`, `\` and `;`. A path
+//! with any of these is therefore matched in every reading, and is accepted only if all readings lead to the same rule.
+
+use std::borrow::Cow;
+
+use percent_encoding::percent_decode;
+
+pub(super) enum PathCondition {
+    Any,
+    Exact(Vec<u8>),
+    /// The leading segments, without a final slash.
+    Prefix(Vec<u8>),
+}
+
+impl PathCondition {
+    pub fn new(exact: Option<&str>, prefix: Option<&str>) -> PathCondition {
+        match (exact, prefix.map(|prefix| prefix.trim_end_matches('/'))) {
+            (Some(path), _) => PathCondition::Exact(read(path.as_bytes(), 0)),
+            (None, None | Some("")) => PathCondition::Any,
+            (None, Some(prefix)) => PathCondition::Prefix(read(prefix.as_bytes(), 0)),
+        }
+    }
+
+    pub fn matches(&self, path: &[u8]) -> bool {
+        match self {
+            PathCondition::Any => true,
+            PathCondition::Exact(exact) => path == exact,
+            PathCondition::Prefix(prefix) => {
+                matches!(path.strip_prefix(prefix.as_slice()), Some([] | [b'/', ..]))
+            }
+        }
+    }
+}
+
+// A reading is a combination of these bits. Every reading decodes percent signs, except in `%2F`.
+const ENCODED_SLASH_SEPARATES: u8 = 1;
+const BACKSLASH_SEPARATES: u8 = 2;
+const PARAMETERS_ARE_IGNORED: u8 = 4;
+const SLASHES_ARE_MERGED: u8 = 8;
+const DOTS_ARE_RESOLVED: u8 = 16;
+const ENCODED_DOTS_ARE_RESOLVED: u8 = 32;
+
+/// Returns the result of `decide` if it is the same for every reading of `path`.
+pub(super) fn agreed<T: PartialEq>(path: &[u8], decide: impl Fn(&[u8]) -> T) -> Option<T> {
+    let unusual = |pair: &[u8]| matches!(pair, [_, b'%' | b'\\' | b';'] | [b'/', b'/' | b'.']);
+    if !path.windows(2).any(unusual) {
+        return Some(decide(path));
+    }
+    let relevant = relevant_bits(path);
+    let first = decide(&read(path, 0));
+    let mut readings = (1..=relevant).filter(|reading| reading & !relevant == 0);
+    readings.all(|reading| decide(&read(path, reading)) == first).then_some(first)
+}
+
+/// The bits that can change the reading of a path.
+fn relevant_bits(path: &[u8]) -> u8 {
+    let has = |text: &[u8]| path.windows(text.len()).any(|part| part.eq_ignore_ascii_case(text));
+    let bit = |bit: u8, condition: bool| if condition { bit } else { 0 };
+    let separators = bit(ENCODED_SLASH_SEPARATES, has(b"%2f"))
+        | bit(BACKSLASH_SEPARATES, has(b"\\") || has(b"%5c"))
+        | bit(PARAMETERS_ARE_IGNORED, has(b";"));
+    separators
+        | bit(SLASHES_ARE_MERGED, separators != 0 || has(b"//"))
+        | bit(DOTS_ARE_RESOLVED, has(b"."))
+        | bit(ENCODED_DOTS_ARE_RESOLVED, has(b"%2e"))
+}
+
+fn read(path: &[u8], reading: u8) -> Vec<u8> {
+    let on = |bit: u8| reading & bit != 0;
+    let mut result = Vec::with_capacity(path.len());
+    let mut rest = Some(path.strip_prefix(b"/").unwrap_or(path));
+    while let Some(text) = rest {
+        let mut segment;
+        (segment, rest) = split_segment(text, reading);
+        if on(PARAMETERS_ARE_IGNORED) {
+            segment = segment.split(|byte| *byte == b';').next().unwrap_or_default();
+        }
+        let decoded: Cow<[u8]> = percent_decode(segment).into();
+        let resolved = on(if *decoded == *segment { DOTS_ARE_RESOLVED } else { ENCODED_DOTS_ARE_RESOLVED });
+        match &*decoded {
+            b".." if resolved => {
+                result.truncate(result.iter().rposition(|byte| *byte == b'/').unwrap_or(0));
+            }
+            b"." if resolved => {}
+            b"" if on(SLASHES_ARE_MERGED) => {}
+            name => {
+                result.push(b'/');
+                for byte in name {
+                    match byte {
+                        b'/' => result.extend_from_slice(b"%2F"),
+                        byte => result.push(*byte),
+                    }
+                }
+                continue;
+            }
+        }
+        if rest.is_none() {
+            result.push(b'/');
+        }
+    }
+    result
+}
+
+/// Returns the first segment, and the text after its separator if there is one.
+fn split_segment(text: &[u8], reading: u8) -> (&[u8], Option<&[u8]>) {
+    for index in 0..text.len() {
+        let length = match text[index..] {
+            [b'/', ..] => 1,
+            [b'\\', ..] if reading & BACKSLASH_SEPARATES != 0 => 1,
+            [b'%', b'5', b'c' | b'C', ..] if reading & BACKSLASH_SEPARATES != 0 => 3,
+            [b'%', b'2', b'f' | b'F', ..] if reading & ENCODED_SLASH_SEPARATES != 0 => 3,
+            _ => continue,
+        };
+        return (&text[..index], Some(&text[index + length..]));
+    }
+    (text, None)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn shortcuts_agree_with_trying_every_reading(
+            path in r"/(/|/|a|admin|\.|\.\.|%2e|%2F|%5c|%61|\\|;){0,8}",
+        ) {
+            for condition in [PathCondition::new(None, Some("/admin")), PathCondition::new(Some("/a/"), None)] {
+                let results: Vec<bool> =
+                    (0..64).map(|reading| condition.matches(&read(path.as_bytes(), reading))).collect();
+                let expected = results.iter().all(|result| *result == results[0]).then_some(results[0]);
+                prop_assert_eq!(agreed(path.as_bytes(), |path| condition.matches(path)), expected);
+            }
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Selects the group and the backend for a request, from a rule's groups, the client's cookie and the scheduler.
+
+use std::hash::Hasher;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
+use holdfast_schema::cluster::BackendId;
+use holdfast_schema::config::Scheduler;
+use siphasher::sip::SipHasher13;
+
+use super::{Backend, Group, Lease, Listener, Presented, Unavailable};
+use crate::limits::BACKENDS_TRIED;
+
+/// 2^64 divided by the golden ratio. Its multiples are spread evenly over all 64-bit numbers, even a few of them.
+const GOLDEN_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
+
+/// The groups that share a rule's requests, with their weights.
+pub(crate) struct Target {
+    shares: Vec<(Arc<Group>, u16)>,
+    position: AtomicU64,
+}
+
+/// The choice of backends for one request.
+pub(crate) struct Selection<'a> {
+    pub group: &'a Group,
+    /// The backend that the client's cookie names.
+    named: Option<&'a Arc<Backend>>,
+    scheduler: Scheduler,
+    hash: u64,
+    tried: Vec<BackendId>,
+}
+
+impl Target {
+    pub(super) fn new(shares: Vec<(Arc<Group>, u16)>) -> Target {
+        Target { shares, position: AtomicU64::new(rand::random()) }
+    }
+
+    /// Selects the group. Returns `None` if no group has a backend for the request.
+    pub fn select(&self, listener: &Listener, client: SocketAddr, cookie: &Presented) -> Option<Selection<'_>> {
+        let mut hasher = SipHasher13::new_with_key(&listener.hash_key);
+        let mut scheduler = listener.scheduler;
+        if let Some(session) = cookie.session() {
+            // If the cookie names no usable backend, the hash keeps the session on one substitute.
+            scheduler = Scheduler::SourceHash;
+            hasher.write(session);
+        } else {
+            match client.ip() {
+                IpAddr::V4(address) => hasher.write(&address.octets()),
+                IpAddr::V6(address) => hasher.write(&address.octets()),
+            }
+            if scheduler == Scheduler::Maglev {
+                hasher.write(&client.port().to_be_bytes());
+            }
+        }
+        let hash = hasher.finish();
+        let (group, named) = self.named_by(cookie).or_else(|| {
+            Some((self.by_weight((scheduler == Scheduler::SourceHash).then_some(hash))?, None))
+        })?;
+        Some(Selection { group, named, scheduler, hash, tried: Vec::new() })
+    }
+
+    /// The group that the cookie names, and the backend if it still takes its clients.
+    fn named_by(&self, cookie: &Presented) -> Option<(&Group, Option<&Arc<Backend>>)> {
+        cookie.entries().iter().find_map(|entry| {
+            let (group, _) = self.shares.iter().find(|(group, _)| group.tag == entry.group())?;
+            let named = (group.backends.iter())
+                .find(|backend| backend.tag == entry.backend() && backend.spec.keeps_clients);
+            (named.is_some() || group.is_available()).then_some((&**group, named))
+        })
+    }
+
+    fn by_weight(&self, hash: Option<u64>) -> Option<&Group> {
+        if let [(group, _)] = self.shares.as_slice() {
+            return Some(group);
+        }
+        let mut available = self.shares.iter().filter(|(group, _)| group.is_available());
+        let total: u128 = available.clone().map(|(_, weight)| u128::from(*weight)).sum();
+        let position = hash.unwrap_or_else(|| self.position.fetch_add(GOLDEN_STEP, Relaxed));
+        let point = (u128::from(position) * total) >> 64;
+        let mut end = 0;
+        available.find_map(|(group, weight)| {
+            end += u128::from(*weight);
+            (point < end).then_some(&**group)
+        })
+    }
+}
+
+impl Selection<'_> {
+    /// Takes a place at the backend to try next.
+    pub fn lease(&self) -> Result<Lease, Unavailable> {
+        if self.tried.len() >= BACKENDS_TRIED {
+            return Err(Unavailable::NoBackend);
+        }
+        match self.named.and_then(Lease::acquire) {
+            Some(lease) => Ok(lease),
+            None => self.group.schedule(self.scheduler, self.hash, &self.tried),
+        }
+    }
+
+    /// Excludes a backend that has failed.
+    pub fn exclude(&mut self, backend: &Backend) {
+        self.named.take_if(|named| named.spec.id == backend.spec.id);
+        self.tried.push(backend.spec.id);
+    }
+
+    /// The backend that the client's cookie should name after `served` has answered. A client whose backend was only
+    /// busy keeps that backend.
+    pub fn backend_to_keep<'a>(&'a self, served: &'a Backend) -> &'a Backend {
+        self.named.map_or(served, |named| named)
+    }
+}

@@ -1,0 +1,108 @@
+//! Holds the state that all worker threads use.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::limits::{EXCESS_CONNECTIONS, Limits};
+use crate::metrics::Metrics;
+use crate::routing::Routing;
+
+/// A deadline that is further away is shortened to this time, so that it cannot overflow.
+const LONGEST_DRAIN: Duration = Duration::from_secs(365 * 24 * 3600);
+
+pub(crate) struct Shared {
+    pub routing: ArcSwap<Routing>,
+    pub limits: Limits,
+    pub metrics: Arc<Metrics>,
+    pub accepted: AtomicU64,
+    pub requests: AtomicUsize,
+    /// The number of open connections of each worker.
+    connections: Vec<AtomicUsize>,
+    /// Whether `drain` has a value. It saves requests from taking the lock.
+    draining: AtomicBool,
+    drain: Mutex<Option<Drain>>,
+}
+
+/// A drain in progress.
+#[derive(Clone, Copy)]
+pub(crate) struct Drain {
+    pub since: Instant,
+    deadline: Instant,
+}
+
+impl Drain {
+    /// The time at which a connection is closed. A connection that arrives after the deadline gets the drain's length.
+    pub fn deadline_for(&self, accepted: Instant) -> Instant {
+        if accepted < self.deadline { self.deadline } else { accepted + (self.deadline - self.since) }
+    }
+}
+
+impl Shared {
+    pub fn new(workers: usize, limits: Limits, metrics: Arc<Metrics>) -> Shared {
+        Shared {
+            routing: ArcSwap::default(),
+            limits,
+            metrics,
+            accepted: AtomicU64::new(0),
+            requests: AtomicUsize::new(0),
+            connections: (0..workers).map(|_| AtomicUsize::new(0)).collect(),
+            draining: AtomicBool::new(false),
+            drain: Mutex::new(None),
+        }
+    }
+
+    pub fn connections(&self) -> usize {
+        self.connections.iter().map(|count| count.load(Relaxed)).sum()
+    }
+
+    /// Assigns a new connection to the worker with the fewest. Returns `None` if there is no room even to refuse it.
+    pub fn admit(self: &Arc<Shared>) -> Option<Slot> {
+        let open = self.connections();
+        if open >= self.limits.max_connections.saturating_add(EXCESS_CONNECTIONS) {
+            return None;
+        }
+        let (worker, count) =
+            self.connections.iter().enumerate().min_by_key(|(_, count)| count.load(Relaxed))?;
+        count.fetch_add(1, Relaxed);
+        Some(Slot { shared: self.clone(), worker, excess: open >= self.limits.max_connections })
+    }
+
+    pub fn drain(&self) -> Option<Drain> {
+        if self.draining.load(Acquire) { *self.drain.lock() } else { None }
+    }
+
+    pub fn begin_drain(&self, time: Duration) {
+        let now = Instant::now();
+        let deadline = now + time.min(LONGEST_DRAIN);
+        let mut drain = self.drain.lock();
+        let drain = drain.get_or_insert(Drain { since: now, deadline });
+        drain.deadline = drain.deadline.min(deadline);
+        self.draining.store(true, Release);
+    }
+
+    pub fn cancel_drain(&self) {
+        let mut drain = self.drain.lock();
+        *drain = None;
+        self.draining.store(false, Release);
+    }
+}
+
+/// Counts a connection as open.
+pub(crate) struct Slot {
+    shared: Arc<Shared>,
+    pub worker: usize,
+    /// Whether the connection is beyond the limit.
+    pub excess: bool,
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.shared.connections[self.worker].fetch_sub(1, Relaxed);
+    }
+}
