@@ -1,0 +1,157 @@
+//! Tests HTTP/2 towards clients and backends, and gRPC.
+
+use bytes::Bytes;
+use h2::server::SendResponse;
+use h2::{Reason, RecvStream};
+use holdfast_schema::config::BackendProtocol;
+use http::{HeaderMap, Request, Response};
+use tokio::sync::mpsc;
+
+use crate::support::*;
+
+type Call = (Request<RecvStream>, SendResponse<Bytes>);
+
+/// Starts a proxy with an HTTP/2 backend, and returns the requests that the backend receives.
+async fn with_http2_backend(max_streams: u32) -> (Proxy, mpsc::UnboundedReceiver<Call>) {
+    let backend = Scripted::start().await;
+    let mut config = config([backend.spec()]);
+    config.app().protocol = BackendProtocol::Http2;
+    let (sender, calls) = mpsc::unbounded_channel();
+    tokio::spawn(async move {
+        loop {
+            let (stream, sender) = (backend.accept_stream().await, sender.clone());
+            let handshake = h2::server::Builder::new().max_concurrent_streams(max_streams).handshake(stream);
+            tokio::spawn(async move {
+                let mut connection = handshake.await.unwrap();
+                while let Some(Ok(call)) = connection.accept().await {
+                    let _ = sender.send(call);
+                }
+            });
+        }
+    });
+    (Proxy::start(config), calls)
+}
+
+#[tokio::test]
+async fn grpc_streams_both_ways_and_ends_with_trailers() {
+    let (mut proxy, mut calls) = with_http2_backend(100).await;
+    proxy.change(|config| config.http().gzip = true);
+    let client = proxy.http2().await;
+    let fields = [("content-type", "application/grpc+json"), ("te", "trailers"), ("accept-encoding", "gzip")];
+    let (response, mut up) = client.open("POST", "http://a/chat.Chat/Talk", &fields, false).await;
+    let (mut request, mut respond) = soon(calls.recv()).await.unwrap();
+    assert_eq!(request.uri(), "http://a/chat.Chat/Talk");
+    assert_eq!((request.headers()["te"].as_bytes(), request.headers().get("host")), (&b"trailers"[..], None));
+    let head = Response::builder().header("content-type", "application/grpc+json").body(()).unwrap();
+    let mut down = respond.send_response(head, false).unwrap();
+    let mut response = soon(response).await.unwrap().into_body();
+    for message in ["\0\0\0\0\x01a", "\0\0\0\0\x01b"] {
+        up.send_data(message.into(), false).unwrap();
+        down.send_data(soon(request.body_mut().data()).await.unwrap().unwrap(), false).unwrap();
+        assert_eq!(soon(response.data()).await.unwrap().unwrap(), message);
+    }
+    up.send_data(Bytes::new(), true).unwrap();
+    assert_eq!(read_body(request.body_mut()).await.unwrap(), b"");
+    let trailers = HeaderMap::from_iter([("grpc-status".parse().unwrap(), 5.into())]);
+    down.send_trailers(trailers.clone()).unwrap();
+    assert_eq!(read_body(&mut response).await.unwrap(), b"");
+    assert_eq!(soon(response.trailers()).await.unwrap(), Some(trailers));
+}
+
+#[tokio::test]
+async fn trailers_only_response_stays_one_frame() {
+    let (proxy, mut calls) = with_http2_backend(100).await;
+    let client = proxy.http2().await;
+    let (response, _up) = client.open("POST", "http://a/", &[], false).await;
+    let (_request, mut respond) = soon(calls.recv()).await.unwrap();
+    respond.send_response(Response::builder().header("grpc-status", 12).body(()).unwrap(), true).unwrap();
+    let response = soon(response).await.unwrap();
+    assert!(response.headers()["grpc-status"] == "12" && response.body().is_end_stream());
+}
+
+#[tokio::test]
+async fn cancellation_reaches_the_backend() {
+    let (proxy, mut calls) = with_http2_backend(100).await;
+    let client = proxy.http2().await;
+    for end in [false, true] {
+        let (response, mut up) = client.open("POST", "http://a/", &[], end).await;
+        let (_request, mut respond) = soon(calls.recv()).await.unwrap();
+        let mut down = respond.send_response(Response::new(()), false).unwrap();
+        let _response = soon(response).await.unwrap();
+        up.send_reset(Reason::CANCEL);
+        assert_eq!(soon(std::future::poll_fn(|cx| down.poll_reset(cx))).await.unwrap(), Reason::CANCEL);
+    }
+    eventually(|| proxy.server.load().requests == 0).await;
+}
+
+#[tokio::test]
+async fn reset_without_error_does_not_complete_a_request() {
+    let backend = Scripted::start().await;
+    let proxy = Proxy::start(config([backend.spec()]));
+    let client = proxy.http2().await;
+    let (_response, mut up) = client.open("POST", "http://a/", &[], false).await;
+    up.send_data("half".into(), false).unwrap();
+    let mut server = backend.accept().await;
+    server.head().await;
+    assert_eq!(server.chunk().await, b"half");
+    up.send_reset(Reason::NO_ERROR);
+    assert_eq!(server.rest().await, "");
+}
+
+#[tokio::test]
+async fn reset_without_error_does_not_complete_a_response() {
+    let (proxy, mut calls) = with_http2_backend(100).await;
+    let mut client = proxy.connect().await;
+    client.send_get("/", &[]).await;
+    let (_request, mut respond) = soon(calls.recv()).await.unwrap();
+    let mut down = respond.send_response(Response::new(()), false).unwrap();
+    client.head().await;
+    down.send_reset(Reason::NO_ERROR);
+    assert_eq!(client.rest().await, "");
+}
+
+#[tokio::test]
+async fn full_backend_connection_is_joined_by_another() {
+    let (proxy, mut calls) = with_http2_backend(2).await;
+    let client = proxy.http2().await;
+    let mut open = Vec::new();
+    for _ in 0..7 {
+        let (response, _) = client.open("GET", "http://a/", &[], true).await;
+        let (_, mut respond) = soon(calls.recv()).await.unwrap();
+        open.push((respond.send_response(Response::new(()), false).unwrap(), soon(response).await.unwrap()));
+    }
+    assert_eq!(proxy.metric("backend_connections_total", "app"), 4);
+}
+
+#[tokio::test]
+async fn concurrent_requests_share_one_backend_connection() {
+    let echo = Echo::start_with("a", true, None).await;
+    let mut config = config([echo.spec()]);
+    config.app().protocol = BackendProtocol::Http2;
+    let proxy = Proxy::start(config);
+    let client = proxy.http2().await;
+    for response in futures_util::future::join_all((0..50).map(|_| client.get("http://a/x?y", &[]))).await {
+        assert_eq!(response.echoed().line, "GET http://a/x?y HTTP/2.0");
+    }
+    assert_eq!(echo.connections(), 1);
+    assert_eq!(proxy.get("/", &["Connection: upgrade", "Upgrade: websocket"]).await.status(), 501);
+}
+
+#[tokio::test]
+async fn host_that_differs_from_the_authority_gets_400() {
+    let proxy = Proxy::start(config([Echo::start("a").await.spec()]));
+    let client = proxy.http2().await;
+    assert_eq!(client.get("http://a/", &[("host", "a")]).await.echoed().field("host"), Some("a"));
+    assert_eq!(client.get("http://a/", &[("host", "b")]).await.status(), 400);
+}
+
+#[tokio::test]
+async fn body_longer_than_its_length_smuggles_nothing() {
+    let echo = Echo::start("a").await;
+    let proxy = Proxy::start(config([echo.spec()]));
+    let client = proxy.http2().await;
+    let (response, mut up) = client.open("POST", "http://a/", &[("content-length", "1")], false).await;
+    up.send_data("xGET /smuggled HTTP/1.1\r\nHost: a\r\n\r\n".into(), true).unwrap();
+    assert_eq!(soon(response).await.unwrap_err().reason(), Some(Reason::PROTOCOL_ERROR));
+    assert_eq!(client.get("http://a/next", &[]).await.echoed().line, "GET /next HTTP/1.1");
+}

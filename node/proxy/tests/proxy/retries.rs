@@ -1,0 +1,172 @@
+//! Tests the pool of backend connections, retries, and the timeouts towards backends.
+
+use bytes::Bytes;
+use holdfast_schema::config::{BackendProtocol, Scheduler};
+
+use crate::support::*;
+
+const POST: &str = "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\nbody";
+
+/// Completes a request, which leaves its backend connection in the pool.
+async fn pooled(client: &mut Wire, backend: &Scripted) -> Wire {
+    client.send_get("/", &[]).await;
+    let mut server = backend.accept().await;
+    server.head().await;
+    server.respond(&[], "first").await;
+    assert_eq!(client.message().await.text(), "first");
+    server
+}
+
+#[tokio::test]
+async fn clients_share_a_connection_across_changes() {
+    let echo = Echo::start("a").await;
+    let mut proxy = Proxy::start(config([echo.spec()]));
+    for _ in 0..5 {
+        assert_eq!(proxy.ask(POST).await.echoed().text(), "body");
+        assert_eq!(proxy.get("/", &["Connection: close"]).await.status(), 200);
+        proxy.change(|config| config.app().backends[0].weight += 1);
+    }
+    assert_eq!(echo.connections(), 1);
+}
+
+#[tokio::test]
+async fn idempotent_request_survives_a_dying_pooled_connection() {
+    for request in ["GET / HTTP/1.1\r\nHost: a\r\n\r\n", &POST.replace("POST", "PUT")] {
+        let backend = Scripted::start().await;
+        let proxy = Proxy::start(config([backend.spec()]));
+        let mut client = proxy.connect().await;
+        let mut server = pooled(&mut client, &backend).await;
+        client.send(request).await;
+        let first = server.message().await;
+        drop(server);
+        let mut server = backend.accept().await;
+        let second = server.message().await;
+        assert_eq!((first.line, first.fields, first.body), (second.line, second.fields, second.body));
+        server.respond(&[], "again").await;
+        assert_eq!(client.message().await.text(), "again");
+        assert_eq!(proxy.metric("retries_total", "web"), 1);
+    }
+}
+
+#[tokio::test]
+async fn sent_post_or_large_put_is_never_repeated() {
+    let large = format!("PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 70000\r\n\r\n{}", "x".repeat(70_000));
+    for request in [POST, "POST / HTTP/1.1\r\nHost: a\r\n\r\n", &large] {
+        let backend = Scripted::start().await;
+        let proxy = Proxy::start(config([backend.spec()]));
+        let mut client = proxy.connect().await;
+        let mut server = pooled(&mut client, &backend).await;
+        tokio::join!(client.send(request), server.message());
+        drop(server);
+        assert_eq!(client.message().await.status(), 502);
+        assert_eq!(proxy.metric("retries_total", "web"), 0);
+    }
+}
+
+#[tokio::test]
+async fn post_avoids_a_connection_that_the_backend_closed() {
+    let backend = Scripted::start().await;
+    let proxy = Proxy::start(config([backend.spec()]));
+    let mut client = proxy.connect().await;
+    let mut server = pooled(&mut client, &backend).await;
+    tokio::io::AsyncWriteExt::shutdown(&mut server.0).await.unwrap();
+    assert_eq!(server.rest().await, "");
+    client.send(POST).await;
+    assert_eq!(backend.accept().await.message().await.text(), "body");
+}
+
+#[tokio::test]
+async fn refused_connection_leads_to_another_backend() {
+    let unreachable = Unreachable::reserve();
+    let mut config = config([Echo::start("a").await.spec(), unreachable.spec()]);
+    config.web().options.scheduler = Scheduler::RoundRobin;
+    let mut proxy = Proxy::start(config);
+    for _ in 0..4 {
+        assert_eq!(proxy.ask(POST).await.echoed().text(), "body");
+    }
+    assert_eq!(proxy.metric("backend_failures_total", "connect"), 2);
+    proxy.change(|config| drop(config.app().backends.remove(0)));
+    assert_eq!(proxy.ask(POST).await.status(), 502);
+}
+
+#[tokio::test]
+async fn request_that_crashes_backends_reaches_only_two() {
+    let backend = Scripted::start().await;
+    let aliases = (0..3).map(|number| {
+        let mut alias = backend.spec();
+        alias.id.0 = 1_000_000 + number;
+        alias
+    });
+    let proxy = Proxy::start(config(aliases));
+    let mut client = proxy.connect().await;
+    client.send_get("/", &[]).await;
+    for _ in 0..2 {
+        backend.accept().await.head().await;
+    }
+    assert_eq!(client.message().await.status(), 502);
+}
+
+#[tokio::test]
+async fn silent_handshake_ends_at_the_connect_timeout() {
+    let backend = Scripted::start().await;
+    let mut config = config([backend.spec()]);
+    (config.app().tls, config.http().connect_timeout_ms) = (true, Some(100));
+    let proxy = Proxy::start(config);
+    assert_eq!(proxy.get("/", &[]).await.status(), 502);
+    assert_eq!(proxy.metric("backend_failures_total", "connect"), 1);
+}
+
+#[tokio::test]
+async fn response_timeout_begins_after_the_request_body() {
+    let backend = Scripted::start().await;
+    let mut config = config([backend.spec()]);
+    config.http().response_timeout_ms = Some(100);
+    let proxy = Proxy::start(config);
+    let mut uploader = proxy.connect().await;
+    uploader.send(POST.strip_suffix('y').unwrap()).await;
+    let mut server = backend.accept().await;
+    assert_eq!(proxy.get("/", &[]).await.status(), 504);
+    assert_eq!(proxy.metric("backend_failures_total", "timeout"), 1);
+    assert_eq!(uploader.ask("y").await.status(), 504);
+    assert!(server.rest().await.ends_with("body"));
+    assert_eq!(proxy.metric("retries_total", "web"), 0);
+}
+
+#[tokio::test]
+async fn departed_client_closes_the_backend_connection() {
+    let backend = Scripted::start().await;
+    let proxy = Proxy::start(config([backend.spec()]));
+    let mut client = proxy.connect().await;
+    client.send_get("/", &[]).await;
+    let mut server = backend.accept().await;
+    server.head().await;
+    drop(client);
+    assert_eq!(server.rest().await, "");
+    eventually(|| proxy.server.load().requests == 0 && proxy.metric("requests_total", "4xx") == 1).await;
+}
+
+#[tokio::test]
+async fn post_is_repeated_only_if_its_stream_was_refused() {
+    for (reason, repeated) in [(h2::Reason::REFUSED_STREAM, true), (h2::Reason::INTERNAL_ERROR, false)] {
+        let backend = Scripted::start().await;
+        let mut config = config([backend.spec()]);
+        config.app().protocol = BackendProtocol::Http2;
+        let proxy = Proxy::start(config);
+        tokio::spawn(async move {
+            for refusal in [Some(reason), None] {
+                let mut connection = h2::server::handshake(backend.accept_stream().await).await.unwrap();
+                let (request, mut respond) = connection.accept().await.unwrap().unwrap();
+                tokio::spawn(async move { while connection.accept().await.is_some() {} });
+                let body = read_body(&mut request.into_body()).await.unwrap();
+                if let Some(reason) = refusal {
+                    respond.send_reset(reason);
+                } else {
+                    let mut stream = respond.send_response(http::Response::new(()), false).unwrap();
+                    stream.send_data(Bytes::from(body), true).unwrap();
+                }
+            }
+        });
+        let response = proxy.ask(POST).await;
+        assert_eq!((response.status(), response.text() == "body"), (if repeated { 200 } else { 502 }, repeated));
+    }
+}

@@ -1,0 +1,173 @@
+//! Runs a proxy in the test's process, with mock backends and clients on the loopback interface.
+
+mod backend;
+mod certificates;
+mod http2;
+mod wire;
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::time::Duration;
+
+use holdfast_proxy::{Limits, Options, Server};
+use holdfast_schema::config::{HttpOptions, ListenerProtocol, ListenerSpec, RuleSpec};
+use holdfast_schema::proxy::{ProxyBackend, ProxyConfig, ProxyGroup, Secret};
+use ppp::v2::{Builder, Command, Protocol, Version};
+use tempfile::TempDir;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+
+pub use self::backend::{Echo, Scripted, Unreachable};
+pub use self::certificates::Ca;
+pub use self::http2::{Http2, read_body};
+pub use self::wire::{Message, Wire};
+
+pub const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 10));
+pub const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 51, 100, 7));
+
+/// Fails the test if `future` takes so long that it must be stuck.
+pub async fn soon<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(Duration::from_secs(30), future).await.expect("timed out")
+}
+
+pub async fn eventually(mut condition: impl FnMut() -> bool) {
+    soon(async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    })
+    .await;
+}
+
+pub fn group(backends: impl IntoIterator<Item = ProxyBackend>) -> ProxyGroup {
+    ProxyGroup { backends: backends.into_iter().collect(), ..ProxyGroup::default() }
+}
+
+/// A configuration with the `http` listener `web` on port 80, whose group `app` has these backends.
+pub fn config(backends: impl IntoIterator<Item = ProxyBackend>) -> ProxyConfig {
+    ProxyConfig {
+        lips: vec!["127.0.0.1/32".parse().unwrap()],
+        listeners: vec![ListenerSpec::new("web", VIP, 80, ListenerProtocol::Http, "app")],
+        groups: [("app".to_owned(), group(backends))].into(),
+        secret: Secret("the cluster's secret".into()),
+        ..ProxyConfig::default()
+    }
+}
+
+/// Shortcuts to the parts of [`config`].
+pub trait Parts {
+    fn web(&mut self) -> &mut ListenerSpec;
+    fn app(&mut self) -> &mut ProxyGroup;
+
+    fn http(&mut self) -> &mut HttpOptions {
+        &mut self.web().options.http
+    }
+
+    /// Appends a rule to the listener.
+    fn rule(&mut self, edit: impl FnOnce(&mut RuleSpec)) {
+        let mut rule = RuleSpec::default();
+        edit(&mut rule);
+        self.http().rules.push(rule);
+    }
+}
+
+impl Parts for ProxyConfig {
+    fn web(&mut self) -> &mut ListenerSpec {
+        &mut self.listeners[0]
+    }
+
+    fn app(&mut self) -> &mut ProxyGroup {
+        self.groups.get_mut("app").unwrap()
+    }
+}
+
+pub fn proxy_header(client: SocketAddr, front: SocketAddr) -> Vec<u8> {
+    Builder::with_addresses(Version::Two | Command::Proxy, Protocol::Stream, (client, front)).build().unwrap()
+}
+
+pub struct Proxy {
+    pub server: Server,
+    pub address: SocketAddr,
+    pub config: ProxyConfig,
+    pub logs: TempDir,
+    next_port: AtomicU16,
+}
+
+impl Proxy {
+    /// Starts a proxy with one thread, so that all connections share one pool.
+    pub fn start(config: ProxyConfig) -> Proxy {
+        Proxy::start_with(config, 1, Limits::default())
+    }
+
+    pub fn start_with(config: ProxyConfig, threads: usize, limits: Limits) -> Proxy {
+        let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = socket.local_addr().unwrap();
+        let logs = TempDir::new().unwrap();
+        let server = Server::start(socket, Options { threads, limits, log_dir: logs.path().into() }).unwrap();
+        assert_eq!(server.apply(config.clone()), [""; 0]);
+        Proxy { server, address, config, logs, next_port: AtomicU16::new(40_000) }
+    }
+
+    /// Applies a changed configuration, which must have no problems.
+    pub fn change(&mut self, edit: impl FnOnce(&mut ProxyConfig)) {
+        edit(&mut self.config);
+        assert_eq!(self.server.apply(self.config.clone()), [""; 0]);
+    }
+
+    /// Connects as a director does for a client that has connected to `front`.
+    pub async fn dial(&self, client: SocketAddr, front: SocketAddr) -> TcpStream {
+        let mut stream = TcpStream::connect(self.address).await.unwrap();
+        stream.set_nodelay(true).unwrap();
+        stream.write_all(&proxy_header(client, front)).await.unwrap();
+        stream
+    }
+
+    /// Connects to a port of [`VIP`] from a new port of [`CLIENT`].
+    pub async fn stream(&self, port: u16) -> TcpStream {
+        let client = (CLIENT, self.next_port.fetch_add(1, Ordering::Relaxed));
+        self.dial(client.into(), (VIP, port).into()).await
+    }
+
+    pub async fn connect(&self) -> Wire {
+        Wire::new(self.stream(80).await)
+    }
+
+    pub async fn http2(&self) -> Http2 {
+        Http2::new(self.stream(80).await).await
+    }
+
+    /// Sends the bytes of a request on a new connection.
+    pub async fn ask(&self, request: &str) -> Message {
+        self.connect().await.ask(request).await
+    }
+
+    /// Sends a GET request on a new connection. Each of `fields` is a line without its end.
+    pub async fn get(&self, path: &str, fields: &[&str]) -> Message {
+        self.connect().await.get(path, fields).await
+    }
+
+    /// The sum of the series of `holdfast_proxy_NAME` that have a label with this value.
+    pub fn metric(&self, name: &str, value: &str) -> u64 {
+        let (name, value) = (format!("holdfast_proxy_{name}{{"), format!("\"{value}\""));
+        let text = self.server.metrics().render();
+        let lines = text.lines().filter(|line| line.starts_with(&name) && line.contains(&value));
+        lines.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
+    }
+
+    pub fn refusals(&self, reason: &str) -> u64 {
+        self.metric("refusals_total", reason)
+    }
+}
+
+/// Upgrades a connection to WebSocket, with data directly behind both headers. Returns the client's and the server's end.
+pub async fn websocket(proxy: &Proxy, backend: &Scripted) -> (Wire, Wire) {
+    let upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
+    let mut client = proxy.connect().await;
+    client.send(format!("GET / HTTP/1.1\r\nHost: a\r\n{upgrade}up")).await;
+    let mut server = backend.accept().await;
+    assert_eq!(server.head().await.field("upgrade"), Some("websocket"));
+    server.send(format!("HTTP/1.1 101 Switching Protocols\r\n{upgrade}down")).await;
+    assert_eq!(client.head().await.status(), 101);
+    assert_eq!((server.bytes(2).await, client.bytes(4).await), (b"up".into(), b"down".into()));
+    (client, server)
+}
