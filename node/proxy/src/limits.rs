@@ -15,7 +15,11 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Limits {
-        Limits { max_connections: 50_000, max_requests: 50_000, drain_grace: Duration::from_secs(5) }
+        Limits {
+            max_connections: 50_000,
+            max_requests: 50_000,
+            drain_grace: Duration::from_secs(5),
+        }
     }
 }
 

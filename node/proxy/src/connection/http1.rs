@@ -174,7 +174,8 @@ fn after_error(client: &Rc<Client>, error: &hyper::Error) -> End {
         return End::Aborted;
     }
     // hyper has sent the response.
-    let failure = if error.is_parse_too_large() { Failure::HeaderTooLarge } else { Failure::Unparsable };
+    let failure =
+        if error.is_parse_too_large() { Failure::HeaderTooLarge } else { Failure::Unparsable };
     Exchange::record_unparsed(client, failure);
     End::Closed
 }

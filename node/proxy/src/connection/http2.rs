@@ -48,7 +48,8 @@ pub(super) async fn serve(mut socket: Socket) {
         .serve_connection(TokioIo::new(&mut socket), service);
 
     let mut timer = Timer::default();
-    let mut watch = Watch { client: &client, last_moved: Instant::now(), goaway: None, eviction: None };
+    let mut watch =
+        Watch { client: &client, last_moved: Instant::now(), goaway: None, eviction: None };
     poll_fn(|cx| {
         loop {
             if let Poll::Ready(result) = Pin::new(&mut connection).poll(cx) {
@@ -108,11 +109,14 @@ impl Watch<'_> {
             }
         }
         // A client that receives GOAWAY before it has sent a request may report a failure instead of reconnecting.
-        let unwanted = self.eviction.is_some() || client.has_sent_request.get() && client.should_close();
+        let unwanted =
+            self.eviction.is_some() || client.has_sent_request.get() && client.should_close();
         if self.goaway.is_some() || !unwanted {
             let own = self.eviction.or_else(|| self.idle_deadline());
             let header_deadline = header_deadline.filter(|_| self.eviction.is_none());
-            let Some(deadline) = own.into_iter().chain(header_deadline).min() else { return Poll::Pending };
+            let Some(deadline) = own.into_iter().chain(header_deadline).min() else {
+                return Poll::Pending;
+            };
             ready!(timer.poll_until(cx, deadline));
             if own != Some(deadline) {
                 return self.poll(cx, timer);
@@ -139,7 +143,11 @@ impl Watch<'_> {
         // The end of the last response may still be queued. Otherwise the client has not acknowledged GOAWAY.
         let since = since.max(goaway);
         let silence = since.max(self.last_moved) + client.worker.shared.limits.drain_grace;
-        Some(if client.unflushed.get() { since + timeouts.idle } else { silence.min(since + timeouts.idle) })
+        Some(if client.unflushed.get() {
+            since + timeouts.idle
+        } else {
+            silence.min(since + timeouts.idle)
+        })
     }
 }
 
@@ -176,7 +184,8 @@ impl<F: Future<Output = ()>> Future for StreamTask<F> {
         if this.stream.poll(cx).is_ready() {
             return Poll::Ready(());
         }
-        let Some(exchange) = this.exchange.as_ref().filter(|exchange| exchange.is_answered()) else {
+        let Some(exchange) = this.exchange.as_ref().filter(|exchange| exchange.is_answered())
+        else {
             return Poll::Pending;
         };
         ready!(this.timer.poll_until(cx, exchange.idle_deadline()));

@@ -53,7 +53,11 @@ pub(crate) fn spawn(worker: &Rc<Worker>, stream: TcpStream, slot: Slot) {
 }
 
 /// Finds the listener and the protocol of a connection, and returns the future that serves it.
-async fn open(worker: &Rc<Worker>, stream: TcpStream, excess: bool) -> Option<Pin<Box<dyn Future<Output = ()>>>> {
+async fn open(
+    worker: &Rc<Worker>,
+    stream: TcpStream,
+    excess: bool,
+) -> Option<Pin<Box<dyn Future<Output = ()>>>> {
     let metrics = &worker.shared.metrics;
     stream.set_nodelay(true).ok()?;
     let mut stream = Rewind::new(stream);

@@ -23,7 +23,11 @@ pub(super) async fn serve(mut stream: Rewind<TcpStream>, client: Rc<Client>, dea
 }
 
 /// Connects to the backend, and puts the client's handshake back into `stream`.
-async fn open(stream: &mut Rewind<TcpStream>, client: &Rc<Client>, deadline: Instant) -> Option<(TcpStream, Rc<Exchange>)> {
+async fn open(
+    stream: &mut Rewind<TcpStream>,
+    client: &Rc<Client>,
+    deadline: Instant,
+) -> Option<(TcpStream, Rc<Exchange>)> {
     if client.excess {
         client.refused(Refusal::ConnectionLimit);
         return None;
@@ -32,7 +36,11 @@ async fn open(stream: &mut Rewind<TcpStream>, client: &Rc<Client>, deadline: Ins
     let name = match timeout_at(deadline, tls::read_server_name(stream, &mut hello)).await {
         Ok(Ok(name)) => name.unwrap_or_default(),
         failed => {
-            client.refused(if failed.is_ok() { Refusal::ClientHello } else { Refusal::HeaderTimeout });
+            client.refused(if failed.is_ok() {
+                Refusal::ClientHello
+            } else {
+                Refusal::HeaderTimeout
+            });
             return None;
         }
     };
@@ -56,7 +64,11 @@ async fn open(stream: &mut Rewind<TcpStream>, client: &Rc<Client>, deadline: Ins
     }
 }
 
-async fn connect(listener: &Listener, rule: &Rule, exchange: &Exchange) -> Result<TcpStream, Failure> {
+async fn connect(
+    listener: &Listener,
+    rule: &Rule,
+    exchange: &Exchange,
+) -> Result<TcpStream, Failure> {
     let client = &exchange.client;
     exchange.check_limit()?;
     let Action::Forward(target) = &rule.action else { return Err(Failure::NotFound) };

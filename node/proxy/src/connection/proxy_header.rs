@@ -14,7 +14,9 @@ use super::socket::Rewind;
 pub(super) struct Invalid;
 
 /// Returns the client's address and the address that it has connected to, or `None` if the connection ends without data.
-pub(super) async fn read(stream: &mut Rewind<TcpStream>) -> Result<Option<(SocketAddr, SocketAddr)>, Invalid> {
+pub(super) async fn read(
+    stream: &mut Rewind<TcpStream>,
+) -> Result<Option<(SocketAddr, SocketAddr)>, Invalid> {
     loop {
         if !matches!(stream.fill().await, Ok(1..)) {
             return if stream.unread.is_empty() { Ok(None) } else { Err(Invalid) };
@@ -42,12 +44,21 @@ pub(super) async fn read(stream: &mut Rewind<TcpStream>) -> Result<Option<(Socke
 }
 
 /// The header that `method` puts in front of a client's data. It is empty for the methods that use none.
-pub(super) fn build(method: ClientAddress, client: SocketAddr, front: SocketAddr) -> std::io::Result<Vec<u8>> {
+pub(super) fn build(
+    method: ClientAddress,
+    client: SocketAddr,
+    front: SocketAddr,
+) -> std::io::Result<Vec<u8>> {
     match method {
-        ClientAddress::ProxyV1 => Ok(ppp::v1::Addresses::from((client, front)).to_string().into_bytes()),
-        ClientAddress::ProxyV2 => {
-            Builder::with_addresses(Version::Two | Command::Proxy, Protocol::Stream, (client, front)).build()
+        ClientAddress::ProxyV1 => {
+            Ok(ppp::v1::Addresses::from((client, front)).to_string().into_bytes())
         }
+        ClientAddress::ProxyV2 => Builder::with_addresses(
+            Version::Two | Command::Proxy,
+            Protocol::Stream,
+            (client, front),
+        )
+        .build(),
         ClientAddress::None | ClientAddress::Toa => Ok(Vec::new()),
     }
 }

@@ -26,7 +26,9 @@ pub(super) async fn run(
         let up = up.poll(cx, &mut client, &mut backend, |count| exchange.count_received(count));
         let down = down.poll(cx, &mut backend, &mut client, |count| exchange.count_sent(count));
         match (up, down) {
-            (Poll::Ready(Err(_)), _) | (_, Poll::Ready(Err(_))) | (Poll::Ready(_), Poll::Ready(_)) => Poll::Ready(()),
+            (Poll::Ready(Err(_)), _)
+            | (_, Poll::Ready(Err(_)))
+            | (Poll::Ready(_), Poll::Ready(_)) => Poll::Ready(()),
             _ => timer.poll_until(cx, exchange.idle_deadline()),
         }
     })

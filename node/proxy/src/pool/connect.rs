@@ -24,9 +24,15 @@ trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 
 /// Opens a connection for a relay, and counts the outcome.
-pub(crate) async fn connect_tcp(backend: &Backend, address: SocketAddr, timeout: Duration) -> Result<TcpStream, BackendFailure> {
+pub(crate) async fn connect_tcp(
+    backend: &Backend,
+    address: SocketAddr,
+    timeout: Duration,
+) -> Result<TcpStream, BackendFailure> {
     let result = tokio::time::timeout(timeout, tcp(backend, address)).await;
-    result.unwrap_or(Err(BackendFailure::Connect)).inspect_err(|failure| backend.metrics.failed(*failure))
+    result
+        .unwrap_or(Err(BackendFailure::Connect))
+        .inspect_err(|failure| backend.metrics.failed(*failure))
 }
 
 async fn tcp(backend: &Backend, address: SocketAddr) -> Result<TcpStream, BackendFailure> {
@@ -64,7 +70,10 @@ pub(super) async fn http1(to: Destination<'_>) -> Result<Http1, BackendFailure> 
 }
 
 /// Opens an HTTP/2 connection, which keeps `max_streams` up to date.
-pub(super) async fn http2(to: Destination<'_>, max_streams: &Rc<Cell<usize>>) -> Result<http2::SendRequest<Upload>, BackendFailure> {
+pub(super) async fn http2(
+    to: Destination<'_>,
+    max_streams: &Rc<Cell<usize>>,
+) -> Result<http2::SendRequest<Upload>, BackendFailure> {
     let mut builder = http2::Builder::new(LocalExecutor);
     builder
         .initial_max_send_streams(max_streams.get())

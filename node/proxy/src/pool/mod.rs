@@ -85,7 +85,8 @@ impl Link {
     pub fn send(
         &mut self,
         request: Request<Upload>,
-    ) -> impl Future<Output = Result<Response<Incoming>, TrySendError<Request<Upload>>>> + use<> {
+    ) -> impl Future<Output = Result<Response<Incoming>, TrySendError<Request<Upload>>>> + use<>
+    {
         match &mut self.kind {
             Kind::Http1(connection) => Either::Left(connection.sender.try_send_request(request)),
             Kind::Http2(_, sender) => Either::Right(sender.try_send_request(request)),
@@ -101,13 +102,17 @@ impl Pool {
             BackendProtocol::Http1 => match if fresh { None } else { self.take_idle(key) } {
                 Some(connection) => (Kind::Http1(connection), true),
                 // Boxed, so that the rare case does not enlarge the future of every request.
-                None => (Kind::Http1(Box::pin(within_timeout(to, connect::http1(to))).await?), false),
+                None => {
+                    (Kind::Http1(Box::pin(within_timeout(to, connect::http1(to))).await?), false)
+                }
             },
             BackendProtocol::Http2 => {
                 let connection = self.share(key);
                 let reused = connection.sender.initialized();
                 if !reused {
-                    let open = connection.sender.get_or_try_init(|| connect::http2(to, &connection.max_streams));
+                    let open = connection
+                        .sender
+                        .get_or_try_init(|| connect::http2(to, &connection.max_streams));
                     Box::pin(within_timeout(to, open)).await?;
                 }
                 let sender = connection.sender.get()?.clone();
@@ -155,13 +160,16 @@ impl Pool {
     fn share(self: &Rc<Pool>, key: Key) -> Rc<Http2> {
         let mut pools = self.http2.borrow_mut();
         let connections = pools.entry(key).or_default();
-        connections.retain(|connection| !connection.sender.get().is_some_and(|sender| sender.is_closed()));
-        let has_room = |connection: &&Rc<Http2>| Rc::strong_count(connection) <= connection.max_streams.get();
+        connections
+            .retain(|connection| !connection.sender.get().is_some_and(|sender| sender.is_closed()));
+        let has_room =
+            |connection: &&Rc<Http2>| Rc::strong_count(connection) <= connection.max_streams.get();
         if let Some(connection) = connections.iter().find(has_room) {
             return connection.clone();
         }
         // Until the backend has sent its settings, it is assumed to have the same limit as on its other connections.
-        let max_streams = connections.first().map_or(STREAMS as usize, |other| other.max_streams.get());
+        let max_streams =
+            connections.first().map_or(STREAMS as usize, |other| other.max_streams.get());
         let connection = Rc::new(Http2 {
             sender: OnceCell::new(),
             max_streams: Rc::new(Cell::new(max_streams)),
@@ -189,7 +197,9 @@ impl Pool {
     fn sweep(&self) {
         let (mut http1, mut http2) = (self.http1.borrow_mut(), self.http2.borrow_mut());
         http1.retain(|_, idle| {
-            idle.retain(|(connection, since)| !connection.sender.is_closed() && since.elapsed() < POOL_TIME);
+            idle.retain(|(connection, since)| {
+                !connection.sender.is_closed() && since.elapsed() < POOL_TIME
+            });
             !idle.is_empty()
         });
         http2.retain(|_, connections| {
@@ -203,7 +213,10 @@ impl Pool {
 }
 
 /// Applies `connect-timeout`, and counts the outcome.
-async fn within_timeout<T>(to: Destination<'_>, open: impl Future<Output = Result<T, BackendFailure>>) -> Option<T> {
+async fn within_timeout<T>(
+    to: Destination<'_>,
+    open: impl Future<Output = Result<T, BackendFailure>>,
+) -> Option<T> {
     let result = timeout(to.timeout, open).await.unwrap_or(Err(BackendFailure::Connect));
     result.map_err(|failure| to.backend.metrics.failed(failure)).ok()
 }

@@ -55,10 +55,13 @@ impl Content {
             Content::Backend { body, is_http2 } => {
                 let item = match ready!(Pin::new(&mut *body).poll_frame(cx)) {
                     // hyper also reports an end if the backend resets the stream with NO_ERROR.
-                    None if *is_http2 && !body.is_end_stream() => Some(Err("the body is incomplete".into())),
+                    None if *is_http2 && !body.is_end_stream() => {
+                        Some(Err("the body is incomplete".into()))
+                    }
                     item => item.map(|frame| frame.map_err(BoxError::from)),
                 };
-                let ended = item.as_ref().is_none_or(|frame| frame.as_ref().is_ok_and(Frame::is_trailers));
+                let ended =
+                    item.as_ref().is_none_or(|frame| frame.as_ref().is_ok_and(Frame::is_trailers));
                 (item, ended)
             }
         };
@@ -98,7 +101,9 @@ impl Body for Download {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.compressor.as_ref().map_or_else(|| self.content.has_ended(), |compressor| compressor.has_ended())
+        self.compressor
+            .as_ref()
+            .map_or_else(|| self.content.has_ended(), |compressor| compressor.has_ended())
     }
 
     fn size_hint(&self) -> SizeHint {

@@ -66,12 +66,21 @@ impl Summary {
     }
 
     pub fn of_relay(server_name: &str) -> Box<Summary> {
-        Box::new(Summary { host: server_name.as_bytes().into(), protocol: "TLS", ..Summary::default() })
+        Box::new(Summary {
+            host: server_name.as_bytes().into(),
+            protocol: "TLS",
+            ..Summary::default()
+        })
     }
 }
 
 impl Exchange {
-    pub fn begin(client: &Rc<Client>, report: &Arc<Report>, summary: Option<Box<Summary>>, header_bytes: usize) -> Rc<Exchange> {
+    pub fn begin(
+        client: &Rc<Client>,
+        report: &Arc<Report>,
+        summary: Option<Box<Summary>>,
+        header_bytes: usize,
+    ) -> Rc<Exchange> {
         let shared = &client.worker.shared;
         let now = Instant::now();
         client.begin_request();

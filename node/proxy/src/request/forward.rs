@@ -42,13 +42,17 @@ pub(super) async fn forward(
     let cookie = listener.cookie.as_ref().map(|cookie| cookie.take(&mut request.headers));
     let cookie = cookie.unwrap_or_default();
     rule.request_edits.apply(&mut request.headers);
-    let mut selection = target.select(listener, client.address, &cookie).ok_or(Failure::NoBackend)?;
+    let mut selection =
+        target.select(listener, client.address, &cookie).ok_or(Failure::NoBackend)?;
     address_to(selection.group, request, valid)?;
 
-    let (response, link, lease) = send(listener, rule, &mut selection, request, valid, exchange).await?;
+    let (response, link, lease) =
+        send(listener, rule, &mut selection, request, valid, exchange).await?;
     let (mut head, body) = response.into_parts();
     let switches = head.status == StatusCode::SWITCHING_PROTOCOLS;
-    let is_websocket = valid.wants_websocket && switches && headers::has_token(&head.headers, &UPGRADE, "websocket");
+    let is_websocket = valid.wants_websocket
+        && switches
+        && headers::has_token(&head.headers, &UPGRADE, "websocket");
     if !validate::response(&mut head.headers) || head.status.is_informational() && !is_websocket {
         lease.metrics.failed(BackendFailure::Response);
         return Err(Failure::BackendFailed);
@@ -57,18 +61,25 @@ pub(super) async fn forward(
     headers::prepare_response(&mut head.headers);
     rule.response_edits.apply(&mut head.headers);
     if let Some(settings) = &listener.cookie {
-        settings.set(&mut head.headers, &cookie, selection.group, selection.backend_to_keep(&lease));
+        settings.set(
+            &mut head.headers,
+            &cookie,
+            selection.group,
+            selection.backend_to_keep(&lease),
+        );
     }
     exchange.hold(lease);
     // After an HTTP/1.0 response, hyper would send the next request as HTTP/1.0 and omit a chunked body.
     let reusable = std::mem::replace(&mut head.version, Version::HTTP_11) != Version::HTTP_10;
 
     if is_websocket {
-        let upgrade = head.extensions.remove::<hyper::upgrade::OnUpgrade>().ok_or(Failure::BackendFailed)?;
+        let upgrade =
+            head.extensions.remove::<hyper::upgrade::OnUpgrade>().ok_or(Failure::BackendFailed)?;
         headers::mark_websocket(&mut head.headers);
         return Box::pin(async move {
             let _link = link;
-            let backend = timeout(listener.timeouts.connect, upgrade).await.ok().and_then(Result::ok);
+            let backend =
+                timeout(listener.timeouts.connect, upgrade).await.ok().and_then(Result::ok);
             exchange.set_tunnel(backend.ok_or(Failure::BackendFailed)?);
             Ok(Response::from_parts(head, Download::fixed(Bytes::new(), exchange.clone())))
         })
@@ -76,7 +87,13 @@ pub(super) async fn forward(
     }
     let compressor = listener.gzip.then(|| {
         let wanted = accepts_gzip && request.method != Method::HEAD && !body.is_end_stream();
-        gzip::negotiate(&request.headers, head.status, &mut head.headers, wanted, &client.worker.compressors)
+        gzip::negotiate(
+            &request.headers,
+            head.status,
+            &mut head.headers,
+            wanted,
+            &client.worker.compressors,
+        )
     });
     let body = Download::from_backend(body, link, reusable, compressor.flatten(), exchange.clone());
     Ok(Response::from_parts(head, body))
@@ -87,7 +104,9 @@ fn address_to(group: &Group, request: &mut Parts, valid: &Valid) -> Result<(), F
     let path = |uri: &Uri| match uri.path_and_query() {
         Some(target) if target.as_str().starts_with(['/', '*']) => Ok(target.clone()),
         // The path of a URL can be empty.
-        _ => PathAndQuery::try_from(uri.query().map_or("/".to_owned(), |query| format!("/?{query}"))),
+        _ => {
+            PathAndQuery::try_from(uri.query().map_or("/".to_owned(), |query| format!("/?{query}")))
+        }
     };
     let path = path(&request.uri).map_err(|_| Failure::BadTarget)?;
     match group.protocol {
@@ -142,20 +161,26 @@ async fn send(
     loop {
         let address = listener.address_of(&lease, exchange.client.front);
         exchange.begin_attempt(address);
-        let to = Destination { group, backend: &lease, address, timeout: listener.timeouts.connect };
+        let to =
+            Destination { group, backend: &lease, address, timeout: listener.timeouts.connect };
         let mut failure = Failure::BackendUnreachable;
         if let Some(mut link) = pool.link(to, fresh).await {
-            let setback = match attempt(&mut link, request, valid, exchange, listener.timeouts).await {
-                Ok(response) => return Ok((response, link, lease)),
-                Err(setback) => setback,
-            };
+            let setback =
+                match attempt(&mut link, request, valid, exchange, listener.timeouts).await {
+                    Ok(response) => return Ok((response, link, lease)),
+                    Err(setback) => setback,
+                };
             let repeatable = exchange.source.borrow().is_replayable()
                 && match setback {
                     Setback::Unprocessed => true,
                     Setback::Lost => idempotent,
                     Setback::Final(_) => false,
                 };
-            failure = if let Setback::Final(failure) = setback { failure } else { Failure::BackendFailed };
+            failure = if let Setback::Final(failure) = setback {
+                failure
+            } else {
+                Failure::BackendFailed
+            };
             if matches!(failure, Failure::BadBody | Failure::BodyTimeout) {
                 return Err(failure);
             }
@@ -172,7 +197,9 @@ async fn send(
                 _ => BackendFailure::Response,
             });
             // A request that crashes backends must not reach all of them.
-            if !repeatable || matches!(setback, Setback::Lost) && std::mem::replace(&mut lost_before, true) {
+            if !repeatable
+                || matches!(setback, Setback::Lost) && std::mem::replace(&mut lost_before, true)
+            {
                 return Err(failure);
             }
         }
@@ -200,7 +227,9 @@ async fn attempt(
         match result {
             Poll::Ready(Ok(response)) => return Poll::Ready(Ok(response)),
             _ if source.has_failed => return Poll::Ready(Err(Setback::Final(Failure::BadBody))),
-            Poll::Ready(Err(error)) if error.message().is_some() => return Poll::Ready(Err(Setback::Unprocessed)),
+            Poll::Ready(Err(error)) if error.message().is_some() => {
+                return Poll::Ready(Err(Setback::Unprocessed));
+            }
             Poll::Ready(Err(error)) => return Poll::Ready(Err(classify(error.error()))),
             Poll::Pending => {}
         }
@@ -212,7 +241,8 @@ async fn attempt(
             recheck.min(exchange.last_progress() + timeouts.idle)
         };
         ready!(timer.poll_until(cx, deadline));
-        let failure = if source.waits_for_client() { Failure::BodyTimeout } else { Failure::BackendTimeout };
+        let failure =
+            if source.waits_for_client() { Failure::BodyTimeout } else { Failure::BackendTimeout };
         Poll::Ready(Err(Setback::Final(failure)))
     })
     .await
@@ -252,7 +282,9 @@ fn copy(original: &Parts, valid: &Valid, exchange: &Rc<Exchange>) -> Request<Upl
 fn classify(error: &hyper::Error) -> Setback {
     match error.source().and_then(|cause| cause.downcast_ref::<h2::Error>()) {
         // h2 reports GOAWAY only for the streams that the backend has excluded in it (RFC 9113 section 8.7).
-        Some(cause) if cause.is_remote() && cause.reason() == Some(h2::Reason::REFUSED_STREAM) => Setback::Unprocessed,
+        Some(cause) if cause.is_remote() && cause.reason() == Some(h2::Reason::REFUSED_STREAM) => {
+            Setback::Unprocessed
+        }
         Some(cause) if cause.is_remote() && cause.is_go_away() => Setback::Unprocessed,
         Some(cause) if cause.is_library() => Setback::Final(Failure::BackendFailed),
         _ if error.is_parse() => Setback::Final(Failure::BackendFailed),

@@ -29,7 +29,9 @@ pub(super) fn is_accepted(request: &HeaderMap) -> bool {
             let mut parts = item.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);
             parts.next().filter(|name| name.eq_ignore_ascii_case(coding))?;
             Some(match parts.next() {
-                Some([b'q' | b'Q', b'=', value @ ..]) => value.iter().any(|digit| matches!(digit, b'1'..=b'9')),
+                Some([b'q' | b'Q', b'=', value @ ..]) => {
+                    value.iter().any(|digit| matches!(digit, b'1'..=b'9'))
+                }
                 _ => true,
             })
         })
@@ -64,7 +66,14 @@ pub(super) fn negotiate(
     if !wanted || Rc::strong_count(compressors) > COMPRESSORS {
         return None;
     }
-    for name in [CONTENT_LENGTH.as_str(), ACCEPT_RANGES.as_str(), "content-md5", "content-digest", "repr-digest", "digest"] {
+    for name in [
+        CONTENT_LENGTH.as_str(),
+        ACCEPT_RANGES.as_str(),
+        "content-md5",
+        "content-digest",
+        "repr-digest",
+        "digest",
+    ] {
         headers.remove(name);
     }
     headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
@@ -87,7 +96,8 @@ fn add_vary(headers: &mut HeaderMap) {
 
 /// The weak form of a strong `ETag`, which would promise identical bytes.
 fn weak_etag(headers: &HeaderMap) -> Option<HeaderValue> {
-    let strong = headers.get(ETAG).map(HeaderValue::as_bytes).filter(|tag| !tag.starts_with(b"W/"))?;
+    let strong =
+        headers.get(ETAG).map(HeaderValue::as_bytes).filter(|tag| !tag.starts_with(b"W/"))?;
     HeaderValue::from_bytes(&[b"W/", strong].concat()).ok()
 }
 
@@ -108,7 +118,10 @@ fn is_text(content_type: &str) -> bool {
         // An event stream would occupy a compressor for hours.
         Some(("text", subtype)) => subtype != "event-stream",
         Some((_, subtype)) if subtype.starts_with("grpc") => false,
-        Some(("application", "json" | "x-ndjson" | "javascript" | "x-javascript" | "xml" | "wasm")) => true,
+        Some((
+            "application",
+            "json" | "x-ndjson" | "javascript" | "x-javascript" | "xml" | "wasm",
+        )) => true,
         Some((_, subtype)) => subtype.ends_with("+json") || subtype.ends_with("+xml"),
         None => false,
     }
@@ -128,8 +141,14 @@ impl Compressor {
     }
 
     /// Returns the next compressed frame. Whenever `source` pauses, everything so far is flushed to the client.
-    pub fn poll(&mut self, cx: &mut Context<'_>, mut source: impl FnMut(&mut Context<'_>) -> Poll<Item>) -> Poll<Item> {
-        let Some(encoder) = &mut self.encoder else { return Poll::Ready(self.trailers.take().map(Ok)) };
+    pub fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut source: impl FnMut(&mut Context<'_>) -> Poll<Item>,
+    ) -> Poll<Item> {
+        let Some(encoder) = &mut self.encoder else {
+            return Poll::Ready(self.trailers.take().map(Ok));
+        };
         loop {
             match source(cx)? {
                 Poll::Pending if !self.unflushed => return Poll::Pending,
@@ -149,7 +168,9 @@ impl Compressor {
                 }
             }
             if !encoder.get_ref().is_empty() {
-                return Poll::Ready(Some(Ok(Frame::data(std::mem::take(encoder.get_mut()).into()))));
+                return Poll::Ready(Some(Ok(Frame::data(
+                    std::mem::take(encoder.get_mut()).into(),
+                ))));
             }
         }
     }

@@ -11,7 +11,10 @@ const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto")
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 
 /// The items of a field whose value is a comma-separated list.
-pub(super) fn items<'a>(headers: &'a HeaderMap, name: &HeaderName) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+pub(super) fn items<'a>(
+    headers: &'a HeaderMap,
+    name: &HeaderName,
+) -> impl Iterator<Item = &'a [u8]> + use<'a> {
     let fields = headers.get_all(name).into_iter();
     fields.flat_map(|field| field.as_bytes().split(|byte| *byte == b',')).map(<[u8]>::trim_ascii)
 }
@@ -24,7 +27,9 @@ pub(super) fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> 
 pub(super) fn prepare_request(headers: &mut HeaderMap, valid: &Valid, client: &Client) {
     let accepts_trailers = has_token(headers, &TE, "trailers");
     remove_connection_options(headers);
-    remove_where(headers, |name| is_hop_by_hop(name) || is_claim_about_client(name) || *name == EXPECT);
+    remove_where(headers, |name| {
+        is_hop_by_hop(name) || is_claim_about_client(name) || *name == EXPECT
+    });
     join_cookies(headers);
     if accepts_trailers {
         headers.insert(TE, HeaderValue::from_static("trailers"));
@@ -41,7 +46,9 @@ pub(super) fn prepare_request(headers: &mut HeaderMap, valid: &Valid, client: &C
 
 /// Removes the fields that a client must not add after the body, because some servers merge them into the header.
 pub(super) fn prepare_request_trailers(trailers: &mut HeaderMap) {
-    remove_where(trailers, |name| is_hop_by_hop(name) || is_claim_about_client(name) || *name == HOST);
+    remove_where(trailers, |name| {
+        is_hop_by_hop(name) || is_claim_about_client(name) || *name == HOST
+    });
 }
 
 pub(super) fn prepare_response(headers: &mut HeaderMap) {
@@ -57,9 +64,12 @@ pub(super) fn mark_websocket(headers: &mut HeaderMap) {
 /// Removes `Connection` and the fields that it names.
 fn remove_connection_options(headers: &mut HeaderMap) {
     let named = items(headers, &CONNECTION).filter(|item| {
-        ![&b"keep-alive"[..], b"close", b"content-length"].iter().any(|kept| item.eq_ignore_ascii_case(kept))
+        ![&b"keep-alive"[..], b"close", b"content-length"]
+            .iter()
+            .any(|kept| item.eq_ignore_ascii_case(kept))
     });
-    let named: Vec<HeaderName> = named.filter_map(|item| HeaderName::from_bytes(item).ok()).collect();
+    let named: Vec<HeaderName> =
+        named.filter_map(|item| HeaderName::from_bytes(item).ok()).collect();
     for name in named.iter().chain([&CONNECTION]) {
         headers.remove(name);
     }
@@ -75,7 +85,13 @@ fn remove_where(headers: &mut HeaderMap, unwanted: impl Fn(&HeaderName) -> bool)
 fn is_hop_by_hop(name: &HeaderName) -> bool {
     matches!(
         name.as_str(),
-        "connection" | "keep-alive" | "proxy-connection" | "te" | "transfer-encoding" | "upgrade" | "http2-settings"
+        "connection"
+            | "keep-alive"
+            | "proxy-connection"
+            | "te"
+            | "transfer-encoding"
+            | "upgrade"
+            | "http2-settings"
     )
 }
 
@@ -102,7 +118,9 @@ fn is_claim_about_client(name: &HeaderName) -> bool {
     };
     // CGI and its descendants give `X_Forwarded_For` the same variable as `X-Forwarded-For`.
     let name = name.as_str();
-    listed(name) || name.bytes().any(|byte| matches!(byte, b'_' | b'.')) && listed(&name.replace(['_', '.'], "-"))
+    listed(name)
+        || name.bytes().any(|byte| matches!(byte, b'_' | b'.'))
+            && listed(&name.replace(['_', '.'], "-"))
 }
 
 /// Joins the cookies that HTTP/2 clients send in separate fields (RFC 9113 section 8.2.3).

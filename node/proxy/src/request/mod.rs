@@ -38,7 +38,8 @@ pub(crate) fn handle(
     let listener = client.listener();
     let header_bytes = validate::header_bytes(&parts);
     let routed = listener.as_deref().ok_or(Failure::ListenerRemoved).and_then(|listener| {
-        let valid = validate::request(&parts, head, header_bytes, body.is_end_stream(), client.front)?;
+        let valid =
+            validate::request(&parts, head, header_bytes, body.is_end_stream(), client.front)?;
         let index = route(client, listener, &parts, &valid)?;
         Ok((valid, index))
     });
@@ -53,7 +54,9 @@ pub(crate) fn handle(
     let response = async move {
         let rule = listener.as_ref().map(|listener| listener.rule(index));
         let result = match (&routed, listener.as_ref().zip(rule)) {
-            (Ok((valid, _)), Some((listener, rule))) => act(listener, rule, &mut parts, valid, &exchange).await,
+            (Ok((valid, _)), Some((listener, rule))) => {
+                act(listener, rule, &mut parts, valid, &exchange).await
+            }
             (Ok(_), None) => Err(Failure::ListenerRemoved),
             (Err(failure), _) => Err(*failure),
         };
@@ -71,7 +74,12 @@ pub(crate) fn handle(
 }
 
 /// Checks that the connection may carry the request, and finds the rule.
-fn route(client: &Client, listener: &Listener, parts: &Parts, valid: &Valid) -> Result<RuleIndex, Failure> {
+fn route(
+    client: &Client,
+    listener: &Listener,
+    parts: &Parts,
+    valid: &Valid,
+) -> Result<RuleIndex, Failure> {
     if client.excess {
         return Err(Failure::TooManyConnections);
     }
@@ -106,14 +114,18 @@ async fn act(
         return Ok(local(StatusCode::OK, content_type, answer.to_owned().into(), parts, exchange));
     }
     let mut response = match &rule.action {
-        Action::Forward(target) => return forward::forward(listener, rule, target, parts, valid, exchange).await,
+        Action::Forward(target) => {
+            return forward::forward(listener, rule, target, parts, valid, exchange).await;
+        }
         Action::NotFound => return Err(Failure::NotFound),
         Action::Respond { status, content_type, body } => {
             local(*status, content_type.clone(), body.clone(), parts, exchange)
         }
         Action::Redirect(redirect) => {
-            let location = redirect.location(valid.host_name(), &parts.uri).ok_or(Failure::BadTarget)?;
-            let mut response = local(redirect.status(&parts.method), TEXT, Bytes::new(), parts, exchange);
+            let location =
+                redirect.location(valid.host_name(), &parts.uri).ok_or(Failure::BadTarget)?;
+            let mut response =
+                local(redirect.status(&parts.method), TEXT, Bytes::new(), parts, exchange);
             response.headers_mut().insert(LOCATION, location);
             response
         }
@@ -123,7 +135,13 @@ async fn act(
 }
 
 /// A response from the proxy itself.
-fn local(status: StatusCode, content_type: HeaderValue, body: Bytes, request: &Parts, exchange: &Rc<Exchange>) -> Response<Download> {
+fn local(
+    status: StatusCode,
+    content_type: HeaderValue,
+    body: Bytes,
+    request: &Parts,
+    exchange: &Rc<Exchange>,
+) -> Response<Download> {
     let has_content = !matches!(status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
     let length = body.len();
     let sent = if has_content && request.method != Method::HEAD { body } else { Bytes::new() };

@@ -60,7 +60,9 @@ impl Source {
     }
 
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ()>>> {
-        let Some(body) = &mut self.body else { return Poll::Ready(self.has_failed.then_some(Err(()))) };
+        let Some(body) = &mut self.body else {
+            return Poll::Ready(self.has_failed.then_some(Err(())));
+        };
         let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(cx) else {
             self.waiting = Some(cx.waker().clone());
             return Poll::Pending;
@@ -82,7 +84,11 @@ impl Source {
             self.body = None;
         }
         match frame.data_ref() {
-            Some(data) if self.is_replayable && data.len() <= self.replay_room && self.replay.len() < REPLAY_FRAGMENTS => {
+            Some(data)
+                if self.is_replayable
+                    && data.len() <= self.replay_room
+                    && self.replay.len() < REPLAY_FRAGMENTS =>
+            {
                 self.replay_room -= data.len();
                 self.replay.push(data.clone());
             }
@@ -143,7 +149,10 @@ impl Body for Upload {
     type Data = Bytes;
     type Error = Box<dyn Error + Send + Sync>;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         // An HTTP/2 backend receives this reason in RST_STREAM.
         let cancelled = || Poll::Ready(Some(Err(h2::Error::from(h2::Reason::CANCEL).into())));
         if self.done {

@@ -33,10 +33,20 @@ pub(super) fn header_bytes(parts: &Parts) -> usize {
     let target = parts.uri.path_and_query().map_or(0, |target| target.as_str().len());
     let authority = parts.uri.authority().map_or(0, |authority| authority.as_str().len());
     let fields = parts.headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4);
-    parts.method.as_str().len() + target + authority + "  HTTP/1.1\r\n\r\n".len() + fields.sum::<usize>()
+    parts.method.as_str().len()
+        + target
+        + authority
+        + "  HTTP/1.1\r\n\r\n".len()
+        + fields.sum::<usize>()
 }
 
-pub(super) fn request(parts: &Parts, head: Head, header_bytes: usize, is_empty: bool, front: SocketAddr) -> Result<Valid, Failure> {
+pub(super) fn request(
+    parts: &Parts,
+    head: Head,
+    header_bytes: usize,
+    is_empty: bool,
+    front: SocketAddr,
+) -> Result<Valid, Failure> {
     let headers = &parts.headers;
     if parts.version == Version::HTTP_2 && header_bytes > HEADER_BYTES {
         return Err(Failure::HeaderTooLarge);
@@ -74,7 +84,12 @@ pub(super) fn request(parts: &Parts, head: Head, header_bytes: usize, is_empty: 
         && has_token(headers, &UPGRADE, "websocket")
         && has_token(headers, &CONNECTION, "upgrade")
         && parts.method == Method::GET;
-    Ok(Valid { host, name_length, wants_websocket, awaits_continue: is_http11 && !is_empty && expectation.is_some() })
+    Ok(Valid {
+        host,
+        name_length,
+        wants_websocket,
+        awaits_continue: is_http11 && !is_empty && expectation.is_some(),
+    })
 }
 
 /// Whether the framing of a backend's response is unambiguous. Removes a length that was merely repeated.
@@ -91,13 +106,15 @@ pub(super) fn response(headers: &mut HeaderMap) -> bool {
 
 fn is_only_chunked(headers: &HeaderMap) -> bool {
     let mut fields = headers.get_all(TRANSFER_ENCODING).iter();
-    fields.next().is_some_and(|field| field.as_bytes().eq_ignore_ascii_case(b"chunked")) && fields.next().is_none()
+    fields.next().is_some_and(|field| field.as_bytes().eq_ignore_ascii_case(b"chunked"))
+        && fields.next().is_none()
 }
 
 /// Whether `Content-Length` is absent or a single number.
 fn has_plain_length(headers: &HeaderMap) -> bool {
     let mut fields = headers.get_all(CONTENT_LENGTH).iter();
-    let is_number = |field: &HeaderValue| !field.is_empty() && field.as_bytes().iter().all(u8::is_ascii_digit);
+    let is_number =
+        |field: &HeaderValue| !field.is_empty() && field.as_bytes().iter().all(u8::is_ascii_digit);
     fields.next().is_none_or(is_number) && fields.next().is_none()
 }
 
@@ -117,7 +134,9 @@ fn host(parts: &Parts, front: SocketAddr) -> Option<HeaderValue> {
         }
         (Some(authority), _) => HeaderValue::from_str(authority.as_str()).ok(),
         (None, Some(field)) => Some(field.clone()),
-        (None, None) if parts.version == Version::HTTP_10 => HeaderValue::try_from(front.to_string()).ok(),
+        (None, None) if parts.version == Version::HTTP_10 => {
+            HeaderValue::try_from(front.to_string()).ok()
+        }
         (None, None) => None,
     }
 }
@@ -129,7 +148,8 @@ fn name_length(host: &[u8]) -> Option<usize> {
         std::str::from_utf8(&host[1..close]).ok()?.parse::<Ipv6Addr>().ok()?;
         close + 1
     } else {
-        let in_name = |byte: &&u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
+        let in_name =
+            |byte: &&u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
         host.iter().take_while(in_name).count()
     };
     let (name, port) = host.split_at(end);

@@ -79,7 +79,9 @@ impl Compiler {
                 Err(error) => {
                     problems.push(format!("listener `{}` was not applied: {error:#}", spec.name));
                     let Some(old) = old_specs.get(&spec.name) else { continue };
-                    for (name, group) in old.groups().iter().filter_map(|name| old_groups.get_key_value(*name)) {
+                    for (name, group) in
+                        old.groups().iter().filter_map(|name| old_groups.get_key_value(*name))
+                    {
                         self.groups.entry(name.clone()).or_insert_with(|| group.clone());
                     }
                     let Ok(listener) = self.listener(old, &common) else { continue };
@@ -100,9 +102,10 @@ impl Compiler {
     }
 
     pub fn requests_by_backend(&self) -> BTreeMap<BackendId, u32> {
-        let counts = self.backends.iter().filter_map(|(id, state)| {
-            Some((*id, state.upgrade()?.requests.load(Relaxed)))
-        });
+        let counts = self
+            .backends
+            .iter()
+            .filter_map(|(id, state)| Some((*id, state.upgrade()?.requests.load(Relaxed))));
         counts.filter(|(_, count)| *count > 0).collect()
     }
 
@@ -190,7 +193,12 @@ impl Compiler {
         })
     }
 
-    fn action(&self, listener: &ListenerSpec, rule: &RuleSpec, common: &Common) -> anyhow::Result<Action> {
+    fn action(
+        &self,
+        listener: &ListenerSpec,
+        rule: &RuleSpec,
+        common: &Common,
+    ) -> anyhow::Result<Action> {
         let status = rule.status.map(final_status).transpose()?;
         if let Some(target) = &rule.redirect {
             let port = https_port(common.config, listener);
@@ -227,8 +235,10 @@ fn final_status(number: u16) -> anyhow::Result<StatusCode> {
 /// The port on which the listener's VIP serves HTTPS. It is 443 unless only other ports serve it.
 fn https_port(config: &ProxyConfig, from: &ListenerSpec) -> u16 {
     let port_of = |protocol| {
-        let secure = config.listeners.iter().filter(|to| to.vip == from.vip && to.protocol == protocol);
-        let ports = secure.map(|to| if to.ports().contains(443) { 443 } else { to.ports().first() });
+        let secure =
+            config.listeners.iter().filter(|to| to.vip == from.vip && to.protocol == protocol);
+        let ports =
+            secure.map(|to| if to.ports().contains(443) { 443 } else { to.ports().first() });
         ports.min_by_key(|port| (*port != 443, *port))
     };
     port_of(ListenerProtocol::Https).or_else(|| port_of(ListenerProtocol::Tls)).unwrap_or(443)

@@ -68,7 +68,11 @@ impl Presented {
 }
 
 impl Cookie {
-    pub(super) fn new(mode: CookieMode, listener: &ListenerSpec, secret: &hmac::Key) -> anyhow::Result<Cookie> {
+    pub(super) fn new(
+        mode: CookieMode,
+        listener: &ListenerSpec,
+        secret: &hmac::Key,
+    ) -> anyhow::Result<Cookie> {
         let name = listener.options.http.cookie_name().to_owned();
         // Both kinds of name are tokens.
         anyhow::ensure!(name.parse::<HeaderName>().is_ok(), "{name:?} is not a cookie name");
@@ -118,7 +122,13 @@ impl Cookie {
     }
 
     /// Makes the cookie in a response name `backend`.
-    pub fn set(&self, headers: &mut HeaderMap, presented: &Presented, group: &Group, backend: &Backend) {
+    pub fn set(
+        &self,
+        headers: &mut HeaderMap,
+        presented: &Presented,
+        group: &Group,
+        backend: &Backend,
+    ) {
         match self.mode {
             CookieMode::Insert => {
                 if presented.entries.iter().any(|entry| entry.backend() == backend.tag) {
@@ -158,7 +168,8 @@ impl Cookie {
 
     /// Encodes a new entry, followed by the client's entries for other groups.
     fn entries(&self, presented: &Presented, group: &Group, backend: &Backend) -> String {
-        let expiry = self.lifetime_seconds.map_or(u32::MAX, |seconds| now().saturating_add(seconds));
+        let expiry =
+            self.lifetime_seconds.map_or(u32::MAX, |seconds| now().saturating_add(seconds));
         let mut bytes = [&group.tag[..], &backend.tag, &expiry.to_be_bytes()].concat();
         let mac = hmac::sign(&self.key, &bytes);
         bytes.extend_from_slice(&mac.as_ref()[..ENTRY_BYTES - SIGNED_BYTES]);
@@ -183,7 +194,9 @@ fn split_mark(value: &[u8]) -> (&[u8], &[u8]) {
     let is_base64 = |byte: &&u8| byte.is_ascii_alphanumeric() || b"-_".contains(byte);
     let length = value.iter().take_while(is_base64).count();
     match value.split_at(length) {
-        (entries, [END_OF_MARK, session @ ..]) if length > 0 && length % ENTRY_TEXT == 0 => (entries, session),
+        (entries, [END_OF_MARK, session @ ..]) if length > 0 && length % ENTRY_TEXT == 0 => {
+            (entries, session)
+        }
         _ => (&[], value),
     }
 }

@@ -92,7 +92,12 @@ impl Group {
     }
 
     /// Selects a backend that is not in `tried`. The hashing schedulers use `hash`.
-    pub(super) fn schedule(&self, scheduler: Scheduler, hash: u64, tried: &[BackendId]) -> Result<Lease, Unavailable> {
+    pub(super) fn schedule(
+        &self,
+        scheduler: Scheduler,
+        hash: u64,
+        tried: &[BackendId],
+    ) -> Result<Lease, Unavailable> {
         let mut usable = (self.backends.iter())
             .filter(|backend| backend.spec.weight > 0 && !tried.contains(&backend.spec.id));
         // The loop repeats only if another thread has taken a backend's last place.
@@ -113,7 +118,10 @@ impl Group {
     }
 
     /// Smooth weighted round robin, which interleaves the turns of heavy and light backends.
-    fn in_turn<'a>(&self, candidates: impl Iterator<Item = &'a Arc<Backend>>) -> Option<&'a Arc<Backend>> {
+    fn in_turn<'a>(
+        &self,
+        candidates: impl Iterator<Item = &'a Arc<Backend>>,
+    ) -> Option<&'a Arc<Backend>> {
         let _turn = self.turn.lock();
         let mut total = 0;
         let credited = candidates.map(|backend| {
@@ -127,8 +135,13 @@ impl Group {
     }
 
     /// The backends with the fewest requests for their weight take turns.
-    fn least_loaded<'a>(&self, candidates: impl Iterator<Item = &'a Arc<Backend>> + Clone) -> Option<&'a Arc<Backend>> {
-        let load = |backend: &Backend| (u64::from(backend.requests()) << 32) / u64::from(backend.spec.weight);
+    fn least_loaded<'a>(
+        &self,
+        candidates: impl Iterator<Item = &'a Arc<Backend>> + Clone,
+    ) -> Option<&'a Arc<Backend>> {
+        let load = |backend: &Backend| {
+            (u64::from(backend.requests()) << 32) / u64::from(backend.spec.weight)
+        };
         let loads = candidates.map(|backend| (load(backend), backend));
         let (least, first) = loads.clone().min_by_key(|(load, _)| *load)?;
         let tied = loads.filter(|(load, _)| *load <= least).map(|(_, backend)| backend);
@@ -138,10 +151,14 @@ impl Group {
 
 /// Weighted rendezvous hashing. A change of one backend moves only the clients that it gains or loses, and there is no
 /// table to rebuild at each step of a slow start.
-fn by_hash<'a>(candidates: impl Iterator<Item = &'a Arc<Backend>>, hash: u64) -> Option<&'a Arc<Backend>> {
+fn by_hash<'a>(
+    candidates: impl Iterator<Item = &'a Arc<Backend>>,
+    hash: u64,
+) -> Option<&'a Arc<Backend>> {
     let (mut best, mut best_score) = (None, f64::INFINITY);
     for backend in candidates {
-        let draw = ((mix(hash ^ u64::from_be_bytes(backend.tag)) >> 11) + 1) as f64 / (1u64 << 53) as f64;
+        let draw =
+            ((mix(hash ^ u64::from_be_bytes(backend.tag)) >> 11) + 1) as f64 / (1u64 << 53) as f64;
         let weight = f64::from(backend.spec.weight);
         // `1 - draw` is a lower bound of `-ln(draw)`, and saves the logarithm for most backends.
         if 1.0 - draw < best_score * weight {

@@ -119,7 +119,8 @@ fn host_matches(pattern: &str, host: &str) -> bool {
     let host = host.as_bytes();
     match pattern.strip_prefix('*').map(str::as_bytes) {
         Some(suffix) => {
-            host.len() > suffix.len() && host[host.len() - suffix.len()..].eq_ignore_ascii_case(suffix)
+            host.len() > suffix.len()
+                && host[host.len() - suffix.len()..].eq_ignore_ascii_case(suffix)
         }
         None => host.eq_ignore_ascii_case(pattern.as_bytes()),
     }

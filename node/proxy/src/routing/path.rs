@@ -78,7 +78,8 @@ fn read(path: &[u8], reading: u8) -> Vec<u8> {
             segment = segment.split(|byte| *byte == b';').next().unwrap_or_default();
         }
         let decoded: Cow<[u8]> = percent_decode(segment).into();
-        let resolved = on(if *decoded == *segment { DOTS_ARE_RESOLVED } else { ENCODED_DOTS_ARE_RESOLVED });
+        let resolved =
+            on(if *decoded == *segment { DOTS_ARE_RESOLVED } else { ENCODED_DOTS_ARE_RESOLVED });
         match &*decoded {
             b".." if resolved => {
                 result.truncate(result.iter().rposition(|byte| *byte == b'/').unwrap_or(0));

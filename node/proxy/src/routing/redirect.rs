@@ -9,7 +9,11 @@ pub(crate) struct Redirect {
 }
 
 impl Redirect {
-    pub(super) fn new(target: &str, status: Option<StatusCode>, https_port: u16) -> anyhow::Result<Redirect> {
+    pub(super) fn new(
+        target: &str,
+        status: Option<StatusCode>,
+        https_port: u16,
+    ) -> anyhow::Result<Redirect> {
         HeaderValue::from_str(target).with_context(|| format!("{target:?} is not a URL"))?;
         let template = match (target, https_port) {
             ("https", 443) => "https://{host}{path}{query}".to_owned(),

@@ -38,7 +38,12 @@ impl Target {
     }
 
     /// Selects the group. Returns `None` if no group has a backend for the request.
-    pub fn select(&self, listener: &Listener, client: SocketAddr, cookie: &Presented) -> Option<Selection<'_>> {
+    pub fn select(
+        &self,
+        listener: &Listener,
+        client: SocketAddr,
+        cookie: &Presented,
+    ) -> Option<Selection<'_>> {
         let mut hasher = SipHasher13::new_with_key(&listener.hash_key);
         let mut scheduler = listener.scheduler;
         if let Some(session) = cookie.session() {

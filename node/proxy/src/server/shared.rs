@@ -39,7 +39,11 @@ pub(crate) struct Drain {
 impl Drain {
     /// The time at which a connection is closed. A connection that arrives after the deadline gets the drain's length.
     pub fn deadline_for(&self, accepted: Instant) -> Instant {
-        if accepted < self.deadline { self.deadline } else { accepted + (self.deadline - self.since) }
+        if accepted < self.deadline {
+            self.deadline
+        } else {
+            accepted + (self.deadline - self.since)
+        }
     }
 }
 

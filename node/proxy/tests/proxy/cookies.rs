@@ -7,7 +7,11 @@ use crate::support::*;
 
 /// Three backends in turn, so that only a cookie can keep a client on one of them.
 async fn site(mode: CookieMode) -> ProxyConfig {
-    let mut config = config([Echo::start("a").await.spec(), Echo::start("b").await.spec(), Echo::start("c").await.spec()]);
+    let mut config = config([
+        Echo::start("a").await.spec(),
+        Echo::start("b").await.spec(),
+        Echo::start("c").await.spec(),
+    ]);
     config.web().options.scheduler = Scheduler::RoundRobin;
     config.http().cookie = Some(mode);
     config.http().cookie_name = (mode == CookieMode::Application).then(|| "sid".into());
@@ -45,11 +49,20 @@ async fn altered_or_foreign_cookie_is_replaced() {
     let cookie = cookie(&proxy.get("/", &[]).await);
     for position in "Cookie: holdfast=".len()..cookie.len() {
         let mut altered = cookie.clone();
-        altered.replace_range(position..=position, if cookie[position..].starts_with('A') { "B" } else { "A" });
+        altered.replace_range(
+            position..=position,
+            if cookie[position..].starts_with('A') { "B" } else { "A" },
+        );
         assert!(proxy.get("/", &[&altered]).await.field("set-cookie").is_some(), "{altered}");
     }
     for value in ["", "\"", "=", "é", &"=".repeat(40), &"A".repeat(4000)] {
-        assert!(proxy.get("/", &[&format!("Cookie: holdfast={value}")]).await.field("set-cookie").is_some());
+        assert!(
+            proxy
+                .get("/", &[&format!("Cookie: holdfast={value}")])
+                .await
+                .field("set-cookie")
+                .is_some()
+        );
     }
     proxy.change(|config| config.secret = Secret("another cluster".into()));
     assert!(proxy.get("/", &[&cookie]).await.field("set-cookie").is_some());
@@ -61,7 +74,13 @@ async fn cookie_of_a_lost_backend_gets_another() {
     for case in ["removed", "unhealthy", "unreachable"] {
         let mut proxy = Proxy::start(site(CookieMode::Insert).await);
         let old = proxy.get("/", &[]).await;
-        let index = proxy.config.app().backends.iter().position(|backend| backend.name == old.backend()).unwrap();
+        let index = proxy
+            .config
+            .app()
+            .backends
+            .iter()
+            .position(|backend| backend.name == old.backend())
+            .unwrap();
         proxy.change(|config| config.app().backends[index].weight = 0);
         assert_kept(&proxy, "/", &cookie(&old), &old.backend()).await;
         proxy.change(|config| match case {
@@ -78,7 +97,10 @@ async fn cookie_of_a_lost_backend_gets_another() {
 #[tokio::test]
 async fn one_cookie_serves_several_groups() {
     let mut config = site(CookieMode::Insert).await;
-    config.groups.insert("api".into(), group([Echo::start("x").await.spec(), Echo::start("y").await.spec()]));
+    config.groups.insert(
+        "api".into(),
+        group([Echo::start("x").await.spec(), Echo::start("y").await.spec()]),
+    );
     config.rule(|rule| (rule.path, rule.group) = (Some("/api".into()), Some("api".into())));
     let proxy = Proxy::start(config);
     let page = proxy.get("/", &[]).await;
@@ -92,7 +114,11 @@ async fn one_cookie_serves_several_groups() {
 async fn cookie_keeps_the_group_of_a_split() {
     let mut config = site(CookieMode::Insert).await;
     config.groups.insert("new".into(), group([Echo::start("x").await.spec()]));
-    let share = |(group, weight): (&str, u16)| SplitSpec { group: group.into(), weight, ..SplitSpec::default() };
+    let share = |(group, weight): (&str, u16)| SplitSpec {
+        group: group.into(),
+        weight,
+        ..SplitSpec::default()
+    };
     config.rule(|rule| rule.split = [("app", 0), ("new", 1)].map(share).into());
     let mut proxy = Proxy::start(config);
     let cookie = cookie(&proxy.get("/", &[]).await);
@@ -128,7 +154,10 @@ async fn application_cookie_is_marked_and_restored() {
         let response = proxy.get("/", &[&format!("Reply-Set-Cookie: {untouched}")]).await;
         assert_eq!(response.field("set-cookie"), Some(untouched));
     }
-    assert_eq!(proxy.get("/", &["Cookie: sid=a~b"]).await.echoed().field("cookie"), Some("sid=a~b"));
+    assert_eq!(
+        proxy.get("/", &["Cookie: sid=a~b"]).await.echoed().field("cookie"),
+        Some("sid=a~b")
+    );
     for value in ["s~1", "\"quoted\""] {
         let login = proxy.get("/", &[&format!("Reply-Set-Cookie: sid={value}; Secure")]).await;
         assert!(login.field("set-cookie").unwrap().ends_with("; Secure"));

@@ -31,7 +31,8 @@ async fn silent_connections_close_after_the_grace_period() {
     let mut config = config([Echo::start("a").await.spec()]);
     config.http().header_timeout_ms = Some(600_000);
     let proxy = Proxy::start_with(config, 2, grace(Duration::from_millis(400)));
-    let (mut used, mut unused, http2) = (proxy.connect().await, proxy.connect().await, proxy.http2().await);
+    let (mut used, mut unused, http2) =
+        (proxy.connect().await, proxy.connect().await, proxy.http2().await);
     used.get("/", &[]).await;
     let start = Instant::now();
     proxy.server.begin_drain(LONG);
@@ -52,7 +53,10 @@ async fn http2_request_finishes_after_goaway() {
     server.head().await;
     proxy.server.begin_drain(LONG);
     let mut cx = std::task::Context::from_waker(std::task::Waker::noop());
-    eventually(|| matches!(client.sender.clone().poll_ready(&mut cx), std::task::Poll::Ready(Err(_)))).await;
+    eventually(|| {
+        matches!(client.sender.clone().poll_ready(&mut cx), std::task::Poll::Ready(Err(_)))
+    })
+    .await;
     let body = "x".repeat(1 << 20);
     let ((), response) = tokio::join!(server.respond(&[], &body), Http2::finish(response));
     assert_eq!(response.body.len(), body.len());

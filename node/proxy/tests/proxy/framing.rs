@@ -92,7 +92,8 @@ async fn malformed_chunk_gets_400_and_stays_incomplete() {
 #[tokio::test]
 async fn get_keeps_its_chunked_body() {
     let proxy = Proxy::start(config([Echo::start("a").await.spec()]));
-    let request = "GET / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n";
+    let request =
+        "GET / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n";
     assert_eq!(proxy.ask(request).await.echoed().text(), "hello");
 }
 
@@ -100,7 +101,8 @@ async fn get_keeps_its_chunked_body() {
 async fn pipelined_requests_are_answered_in_order() {
     let proxy = Proxy::start(config([Echo::start("a").await.spec()]));
     let mut client = proxy.connect().await;
-    let request = |number| format!("POST /{number} HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\nx\r\n");
+    let request =
+        |number| format!("POST /{number} HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\nx\r\n");
     client.send((0..40).map(request).collect::<String>()).await;
     for number in 0..40 {
         assert_eq!(client.message().await.echoed().line, format!("POST /{number} HTTP/1.1"));
@@ -117,7 +119,10 @@ async fn every_form_of_target_is_forwarded() {
         ("GET /old HTTP/1.0", "GET /old", "203.0.113.10:80"),
     ] {
         let seen = proxy.ask(&format!("{request}\r\n\r\n")).await.echoed();
-        assert_eq!((seen.line.as_str(), seen.field("host")), (&*format!("{line} HTTP/1.1"), Some(host)));
+        assert_eq!(
+            (seen.line.as_str(), seen.field("host")),
+            (&*format!("{line} HTTP/1.1"), Some(host))
+        );
     }
 }
 
@@ -190,7 +195,11 @@ async fn trailers_pass_except_forged_ones() {
     let proxy = Proxy::start(config([backend.spec()]));
     let mut client = proxy.connect().await;
     let rest = "Transfer-Encoding: chunked\r\nTrailer: sum, x-forwarded-for\r\n\r\n1\r\nx\r\n0\r\nsum: 1\r\n";
-    client.send(format!("POST / HTTP/1.1\r\nHost: a\r\nTE: trailers\r\n{rest}x-forwarded-for: 1\r\n\r\n")).await;
+    client
+        .send(format!(
+            "POST / HTTP/1.1\r\nHost: a\r\nTE: trailers\r\n{rest}x-forwarded-for: 1\r\n\r\n"
+        ))
+        .await;
     let mut server = backend.accept().await;
     let expected = [("sum".to_owned(), "1".to_owned())];
     assert_eq!(server.message().await.trailers, expected);

@@ -8,7 +8,13 @@ const ACCEPT: &str = "Accept-Encoding: br, gzip;q=0.5";
 const HTML: &str = "Content-Type: text/html; charset=utf-8";
 
 /// Returns the response that a client receives if the backend answers with `status`, `fields` and `body`.
-async fn relayed(gzip: bool, request: &[&str], status: u16, fields: &[&str], body: &str) -> Message {
+async fn relayed(
+    gzip: bool,
+    request: &[&str],
+    status: u16,
+    fields: &[&str],
+    body: &str,
+) -> Message {
     let backend = Scripted::start().await;
     let mut config = config([backend.spec()]);
     config.http().gzip = gzip;
@@ -17,21 +23,33 @@ async fn relayed(gzip: bool, request: &[&str], status: u16, fields: &[&str], bod
     client.send_get("/", request).await;
     let mut server = backend.accept().await;
     server.head().await;
-    let response = format!("HTTP/1.1 {status} X\r\n{}\r\nContent-Length: {}\r\n\r\n{body}", fields.join("\r\n"), body.len());
+    let response = format!(
+        "HTTP/1.1 {status} X\r\n{}\r\nContent-Length: {}\r\n\r\n{body}",
+        fields.join("\r\n"),
+        body.len()
+    );
     tokio::join!(server.send(response), client.message()).1
 }
 
 #[tokio::test]
 async fn text_is_compressed_with_adapted_fields() {
     let body: String = (0..200_000).map(|number| format!("<p>{number}</p>")).collect();
-    let response = relayed(true, &[ACCEPT], 200, &[HTML, "ETag: \"1\"", "Vary: Cookie", "Accept-Ranges: bytes"], &body).await;
+    let response = relayed(
+        true,
+        &[ACCEPT],
+        200,
+        &[HTML, "ETag: \"1\"", "Vary: Cookie", "Accept-Ranges: bytes"],
+        &body,
+    )
+    .await;
     assert_eq!(response.field("content-encoding"), Some("gzip"));
     assert_eq!(response.all("vary"), ["Cookie", "Accept-Encoding"]);
     assert_eq!((response.field("etag"), response.field("accept-ranges")), (Some("W/\"1\""), None));
     let mut text = String::new();
     flate2::read::GzDecoder::new(&response.body[..]).read_to_string(&mut text).unwrap();
     assert!(text == body && response.body.len() < body.len() / 3);
-    let response = relayed(true, &[ACCEPT, "If-None-Match: W/\"1\""], 304, &["ETag: \"1\""], "").await;
+    let response =
+        relayed(true, &[ACCEPT, "If-None-Match: W/\"1\""], 304, &["ETag: \"1\""], "").await;
     assert_eq!((response.status(), response.field("etag")), (304, Some("W/\"1\"")));
 }
 

@@ -56,7 +56,8 @@ async fn rule_edits_follow_those_of_the_listener() {
     let mut config = config([Echo::start("a").await.spec()]);
     config.http().set_request_headers = vec!["A: listener".into(), "B: listener".into()];
     config.http().remove_request_headers = vec!["C".into()];
-    config.http().set_response_headers = vec!["Link: 1".into(), "Link: 2".into(), "D: listener".into()];
+    config.http().set_response_headers =
+        vec!["Link: 1".into(), "Link: 2".into(), "D: listener".into()];
     config.rule(|rule| {
         rule.path = Some("/rule".into());
         rule.set_request_headers = vec!["B: rule".into(), "Host: inner".into()];
@@ -64,11 +65,18 @@ async fn rule_edits_follow_those_of_the_listener() {
     });
     config.rule(|rule| (rule.path, rule.status) = (Some("/fixed".into()), Some(204)));
     let proxy = Proxy::start(config);
-    let response = proxy.get("/rule", &["A: client", "C: client", "Connection: A", "Reply-Link: 0"]).await;
+    let response =
+        proxy.get("/rule", &["A: client", "C: client", "Connection: A", "Reply-Link: 0"]).await;
     assert_eq!((response.all("link"), response.field("d")), (vec!["1", "2"], None));
     let seen = response.echoed();
-    assert_eq!(["a", "b", "c"].map(|name| seen.field(name)), [Some("listener"), Some("rule"), None]);
-    assert_eq!((seen.field("host"), seen.field("x-forwarded-host")), (Some("inner"), Some("example.com")));
+    assert_eq!(
+        ["a", "b", "c"].map(|name| seen.field(name)),
+        [Some("listener"), Some("rule"), None]
+    );
+    assert_eq!(
+        (seen.field("host"), seen.field("x-forwarded-host")),
+        (Some("inner"), Some("example.com"))
+    );
     assert_eq!(proxy.get("/", &[]).await.field("d"), Some("listener"));
     assert_eq!(proxy.get("/fixed", &[]).await.field("d"), Some("listener"));
 }
@@ -76,7 +84,8 @@ async fn rule_edits_follow_those_of_the_listener() {
 #[tokio::test]
 async fn split_http2_cookies_are_joined() {
     let proxy = Proxy::start(config([Echo::start("a").await.spec()]));
-    let response = proxy.http2().await.get("http://a/", &[("cookie", "a=1"), ("cookie", "b=2")]).await;
+    let response =
+        proxy.http2().await.get("http://a/", &[("cookie", "a=1"), ("cookie", "b=2")]).await;
     assert_eq!(response.echoed().all("cookie"), ["a=1; b=2"]);
 }
 
@@ -114,7 +123,9 @@ async fn ipv6_proxy_header_may_arrive_in_fragments() {
     stream.set_nodelay(true).unwrap();
     let mut client = Wire::new(stream);
     eventually(|| proxy.server.load().connections == 1).await;
-    for byte in proxy_header("[2001:db8::7]:1".parse().unwrap(), "[2001:db8::10]:80".parse().unwrap()) {
+    for byte in
+        proxy_header("[2001:db8::7]:1".parse().unwrap(), "[2001:db8::10]:80".parse().unwrap())
+    {
         client.send([byte]).await;
     }
     assert_eq!(client.get("/", &[]).await.echoed().field("x-forwarded-for"), Some("2001:db8::7"));

@@ -20,7 +20,8 @@ async fn with_http2_backend(max_streams: u32) -> (Proxy, mpsc::UnboundedReceiver
     tokio::spawn(async move {
         loop {
             let (stream, sender) = (backend.accept_stream().await, sender.clone());
-            let handshake = h2::server::Builder::new().max_concurrent_streams(max_streams).handshake(stream);
+            let handshake =
+                h2::server::Builder::new().max_concurrent_streams(max_streams).handshake(stream);
             tokio::spawn(async move {
                 let mut connection = handshake.await.unwrap();
                 while let Some(Ok(call)) = connection.accept().await {
@@ -37,12 +38,20 @@ async fn grpc_streams_both_ways_and_ends_with_trailers() {
     let (mut proxy, mut calls) = with_http2_backend(100).await;
     proxy.change(|config| config.http().gzip = true);
     let client = proxy.http2().await;
-    let fields = [("content-type", "application/grpc+json"), ("te", "trailers"), ("accept-encoding", "gzip")];
+    let fields = [
+        ("content-type", "application/grpc+json"),
+        ("te", "trailers"),
+        ("accept-encoding", "gzip"),
+    ];
     let (response, mut up) = client.open("POST", "http://a/chat.Chat/Talk", &fields, false).await;
     let (mut request, mut respond) = soon(calls.recv()).await.unwrap();
     assert_eq!(request.uri(), "http://a/chat.Chat/Talk");
-    assert_eq!((request.headers()["te"].as_bytes(), request.headers().get("host")), (&b"trailers"[..], None));
-    let head = Response::builder().header("content-type", "application/grpc+json").body(()).unwrap();
+    assert_eq!(
+        (request.headers()["te"].as_bytes(), request.headers().get("host")),
+        (&b"trailers"[..], None)
+    );
+    let head =
+        Response::builder().header("content-type", "application/grpc+json").body(()).unwrap();
     let mut down = respond.send_response(head, false).unwrap();
     let mut response = soon(response).await.unwrap().into_body();
     for message in ["\0\0\0\0\x01a", "\0\0\0\0\x01b"] {
@@ -64,7 +73,9 @@ async fn trailers_only_response_stays_one_frame() {
     let client = proxy.http2().await;
     let (response, _up) = client.open("POST", "http://a/", &[], false).await;
     let (_request, mut respond) = soon(calls.recv()).await.unwrap();
-    respond.send_response(Response::builder().header("grpc-status", 12).body(()).unwrap(), true).unwrap();
+    respond
+        .send_response(Response::builder().header("grpc-status", 12).body(()).unwrap(), true)
+        .unwrap();
     let response = soon(response).await.unwrap();
     assert!(response.headers()["grpc-status"] == "12" && response.body().is_end_stream());
 }
@@ -79,7 +90,10 @@ async fn cancellation_reaches_the_backend() {
         let mut down = respond.send_response(Response::new(()), false).unwrap();
         let _response = soon(response).await.unwrap();
         up.send_reset(Reason::CANCEL);
-        assert_eq!(soon(std::future::poll_fn(|cx| down.poll_reset(cx))).await.unwrap(), Reason::CANCEL);
+        assert_eq!(
+            soon(std::future::poll_fn(|cx| down.poll_reset(cx))).await.unwrap(),
+            Reason::CANCEL
+        );
     }
     eventually(|| proxy.server.load().requests == 0).await;
 }
@@ -118,7 +132,10 @@ async fn full_backend_connection_is_joined_by_another() {
     for _ in 0..7 {
         let (response, _) = client.open("GET", "http://a/", &[], true).await;
         let (_, mut respond) = soon(calls.recv()).await.unwrap();
-        open.push((respond.send_response(Response::new(()), false).unwrap(), soon(response).await.unwrap()));
+        open.push((
+            respond.send_response(Response::new(()), false).unwrap(),
+            soon(response).await.unwrap(),
+        ));
     }
     assert_eq!(proxy.metric("backend_connections_total", "app"), 4);
 }
@@ -130,7 +147,9 @@ async fn concurrent_requests_share_one_backend_connection() {
     config.app().protocol = BackendProtocol::Http2;
     let proxy = Proxy::start(config);
     let client = proxy.http2().await;
-    for response in futures_util::future::join_all((0..50).map(|_| client.get("http://a/x?y", &[]))).await {
+    for response in
+        futures_util::future::join_all((0..50).map(|_| client.get("http://a/x?y", &[]))).await
+    {
         assert_eq!(response.echoed().line, "GET http://a/x?y HTTP/2.0");
     }
     assert_eq!(echo.connections(), 1);
@@ -150,7 +169,8 @@ async fn body_longer_than_its_length_smuggles_nothing() {
     let echo = Echo::start("a").await;
     let proxy = Proxy::start(config([echo.spec()]));
     let client = proxy.http2().await;
-    let (response, mut up) = client.open("POST", "http://a/", &[("content-length", "1")], false).await;
+    let (response, mut up) =
+        client.open("POST", "http://a/", &[("content-length", "1")], false).await;
     up.send_data("xGET /smuggled HTTP/1.1\r\nHost: a\r\n\r\n".into(), true).unwrap();
     assert_eq!(soon(response).await.unwrap_err().reason(), Some(Reason::PROTOCOL_ERROR));
     assert_eq!(client.get("http://a/next", &[]).await.echoed().line, "GET /next HTTP/1.1");

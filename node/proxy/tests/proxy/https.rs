@@ -27,11 +27,18 @@ async fn one_connection_serves_the_hosts_of_its_certificate() {
     config.groups.insert("b".into(), group([Echo::start("b").await.spec()]));
     config.rule(|rule| (rule.hosts, rule.group) = (vec!["b.test".into()], Some("b".into())));
     let proxy = Proxy::start(config);
-    let client = Http2::new(ca.connect(proxy.stream(443).await, "a.test", "h2").await.unwrap()).await;
+    let client =
+        Http2::new(ca.connect(proxy.stream(443).await, "a.test", "h2").await.unwrap()).await;
     assert_eq!(client.get("https://b.test/", &[]).await.backend(), "b");
     assert_eq!(client.get("https://c.test/", &[]).await.status(), 421);
-    assert_eq!(client.get("http://a.test/", &[]).await.echoed().field("x-forwarded-proto"), Some("https"));
-    assert_eq!(connect(&proxy, &ca, "c.test").await.get("/", &["Host: c.test"]).await.backend(), "a");
+    assert_eq!(
+        client.get("http://a.test/", &[]).await.echoed().field("x-forwarded-proto"),
+        Some("https")
+    );
+    assert_eq!(
+        connect(&proxy, &ca, "c.test").await.get("/", &["Host: c.test"]).await.backend(),
+        "a"
+    );
 }
 
 #[tokio::test]
@@ -54,10 +61,16 @@ async fn renewed_certificate_is_served_and_broken_one_is_not() {
     let mut proxy = Proxy::start(site(&old).await);
     let mut open = connect(&proxy, &old, "a.test").await;
     proxy.change(|config| drop(config.certificates.insert("ab".into(), new.issue(&["a.test"]))));
-    assert_eq!(connect(&proxy, &new, "a.test").await.get("/", &["Host: a.test"]).await.status(), 200);
+    assert_eq!(
+        connect(&proxy, &new, "a.test").await.get("/", &["Host: a.test"]).await.status(),
+        200
+    );
     proxy.config.certificates.get_mut("ab").unwrap().chain = old.issue(&["a.test"]).chain;
     assert_eq!(proxy.server.apply(proxy.config.clone()).len(), 1);
-    assert_eq!(connect(&proxy, &new, "a.test").await.get("/", &["Host: a.test"]).await.status(), 200);
+    assert_eq!(
+        connect(&proxy, &new, "a.test").await.get("/", &["Host: a.test"]).await.status(),
+        200
+    );
     assert_eq!(open.get("/", &["Host: a.test"]).await.status(), 200);
 }
 
@@ -78,7 +91,12 @@ async fn stalled_handshake_ends_at_the_header_timeout() {
 async fn backend_certificate_is_verified_also_for_pooled_connections() {
     for protocol in [BackendProtocol::Http1, BackendProtocol::Http2] {
         let ca = Ca::generate("ca");
-        let echo = Echo::start_with("a", protocol == BackendProtocol::Http2, Some(ca.acceptor("app.test"))).await;
+        let echo = Echo::start_with(
+            "a",
+            protocol == BackendProtocol::Http2,
+            Some(ca.acceptor("app.test")),
+        )
+        .await;
         let mut config = config([echo.spec()]);
         config.authorities.insert("ca".into(), ca.pem());
         (config.app().protocol, config.app().tls) = (protocol, true);
@@ -98,15 +116,24 @@ async fn backend_certificate_is_verified_also_for_pooled_connections() {
 #[tokio::test]
 async fn tls_listener_routes_by_server_name() {
     let (ca, unreachable) = (Ca::generate("ca"), Unreachable::reserve());
-    let mut config = config([Echo::start_with("a", false, Some(ca.acceptor("a.test"))).await.spec(), unreachable.spec()]);
+    let mut config = config([
+        Echo::start_with("a", false, Some(ca.acceptor("a.test"))).await.spec(),
+        unreachable.spec(),
+    ]);
     (config.web().protocol, config.web().port) = (ListenerProtocol::Tls, 443);
-    config.groups.insert("b".into(), group([Echo::start_with("b", false, Some(ca.acceptor("x.b.test"))).await.spec()]));
+    config.groups.insert(
+        "b".into(),
+        group([Echo::start_with("b", false, Some(ca.acceptor("x.b.test"))).await.spec()]),
+    );
     config.rule(|rule| (rule.hosts, rule.group) = (vec!["*.b.test".into()], Some("b".into())));
     let mut proxy = Proxy::start(config);
     assert_eq!(connect(&proxy, &ca, "x.b.test").await.get("/", &[]).await.backend(), "b");
     for _ in 0..8 {
         let response = connect(&proxy, &ca, "a.test").await.get("/", &[]).await;
-        assert_eq!((response.backend().as_str(), response.echoed().field("x-forwarded-for")), ("a", None));
+        assert_eq!(
+            (response.backend().as_str(), response.echoed().field("x-forwarded-for")),
+            ("a", None)
+        );
     }
     eventually(|| proxy.metric("requests_total", "none") == 9).await;
     proxy.change(|config| config.web().group.clear());
@@ -120,7 +147,9 @@ async fn tls_listener_routes_by_server_name() {
 async fn tls_listener_passes_the_client_address_on() {
     let version1 = b"PROXY TCP4 198.51.100.7 203.0.113.10 40000 443\r\n".to_vec();
     let version2 = proxy_header((CLIENT, 40_000).into(), (VIP, 443).into());
-    for (method, expected) in [(ClientAddress::ProxyV1, version1), (ClientAddress::ProxyV2, version2)] {
+    for (method, expected) in
+        [(ClientAddress::ProxyV1, version1), (ClientAddress::ProxyV2, version2)]
+    {
         let (ca, backend) = (Ca::generate("ca"), Scripted::start().await);
         let mut config = config([backend.spec()]);
         (config.web().protocol, config.web().port) = (ListenerProtocol::Tls, 443);

@@ -11,13 +11,17 @@ use crate::support::*;
 #[tokio::test]
 async fn large_cookies_pass_both_ways_or_get_431() {
     let proxy = Proxy::start(config([Echo::start("a").await.spec()]));
-    let (large, excessive) = (format!("a={}", "x".repeat(30_000)), format!("a={}", "x".repeat(70_000)));
+    let (large, excessive) =
+        (format!("a={}", "x".repeat(30_000)), format!("a={}", "x".repeat(70_000)));
     let http2 = proxy.http2().await;
     for response in [
         proxy.get("/", &[&format!("Cookie: {large}"), &format!("Reply-Set-Cookie: {large}")]).await,
         http2.get("http://a/", &[("cookie", &large), ("reply-set-cookie", &large)]).await,
     ] {
-        assert!(response.field("set-cookie") == Some(&large) && response.echoed().field("cookie") == Some(&large));
+        assert!(
+            response.field("set-cookie") == Some(&large)
+                && response.echoed().field("cookie") == Some(&large)
+        );
     }
     assert_eq!(http2.get("http://a/", &[("cookie", &excessive)]).await.status(), 431);
     assert_eq!(http2.get("http://a/", &[]).await.status(), 200);
@@ -128,7 +132,10 @@ async fn connections_beyond_the_limit_get_503() {
     for _ in 0..256 {
         excess.push(proxy.connect().await);
     }
-    assert_eq!(Wire::new(tokio::net::TcpStream::connect(proxy.address).await.unwrap()).rest().await, "");
+    assert_eq!(
+        Wire::new(tokio::net::TcpStream::connect(proxy.address).await.unwrap()).rest().await,
+        ""
+    );
     assert_eq!(proxy.refusals("connection_limit"), 3);
     assert_eq!(first.get("/", &[]).await.status(), 200);
     drop((second, excess));
@@ -139,7 +146,11 @@ async fn connections_beyond_the_limit_get_503() {
 #[tokio::test]
 async fn requests_beyond_the_limit_get_503() {
     let backend = Scripted::start().await;
-    let proxy = Proxy::start_with(config([backend.spec()]), 2, Limits { max_requests: 1, ..Limits::default() });
+    let proxy = Proxy::start_with(
+        config([backend.spec()]),
+        2,
+        Limits { max_requests: 1, ..Limits::default() },
+    );
     let _websocket = websocket(&proxy, &backend).await;
     assert_eq!(proxy.get("/", &[]).await.status(), 503);
     assert_eq!(proxy.refusals("request_limit"), 1);
@@ -167,7 +178,9 @@ async fn rapid_resets_end_the_connection() {
     });
     let client = proxy.http2().await;
     let mut sender = client.sender.clone();
-    let mut send = |path: &str| sender.send_request(http::Request::get(format!("http://a{path}")).body(()).unwrap(), true);
+    let mut send = |path: &str| {
+        sender.send_request(http::Request::get(format!("http://a{path}")).body(()).unwrap(), true)
+    };
     let mut resets = 0;
     soon(async {
         loop {
@@ -203,12 +216,20 @@ async fn served_and_refused_requests_are_logged() {
     let Proxy { server, logs, .. } = proxy;
     drop(server);
     let files = std::fs::read_dir(logs.path().join("web")).unwrap();
-    let text: String = files.map(|file| std::fs::read_to_string(file.unwrap().path()).unwrap()).collect();
-    let lines: Vec<serde_json::Value> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let text: String =
+        files.map(|file| std::fs::read_to_string(file.unwrap().path()).unwrap()).collect();
+    let lines: Vec<serde_json::Value> =
+        text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let with_status = |status: u16| lines.iter().find(|line| line["status"] == status).unwrap();
     assert_eq!(with_status(400)["client_port"], 40_001, "{text}");
     let served = with_status(200);
-    assert_eq!([&served["method"], &served["uri"], &served["host"], &served["user_agent"]], ["POST", "/a?b", "c", "d"]);
-    assert_eq!([&served["request_length"], &served["body_bytes_sent"]], [request.len(), response.body.len()]);
+    assert_eq!(
+        [&served["method"], &served["uri"], &served["host"], &served["user_agent"]],
+        ["POST", "/a?b", "c", "d"]
+    );
+    assert_eq!(
+        [&served["request_length"], &served["body_bytes_sent"]],
+        [request.len(), response.body.len()]
+    );
     assert_eq!(served["backend"], echo.spec().address.to_string());
 }

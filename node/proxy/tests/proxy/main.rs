@@ -1,1 +1,15 @@
 //! Tests the proxy with clients and backends on the loopback interface.
+
+mod cookies;
+mod draining;
+mod framing;
+mod gzip;
+mod headers;
+mod http2;
+mod https;
+mod limits;
+mod retries;
+mod rules;
+mod scheduling;
+mod streaming;
+mod support;

@@ -41,7 +41,10 @@ async fn idempotent_request_survives_a_dying_pooled_connection() {
         drop(server);
         let mut server = backend.accept().await;
         let second = server.message().await;
-        assert_eq!((first.line, first.fields, first.body), (second.line, second.fields, second.body));
+        assert_eq!(
+            (first.line, first.fields, first.body),
+            (second.line, second.fields, second.body)
+        );
         server.respond(&[], "again").await;
         assert_eq!(client.message().await.text(), "again");
         assert_eq!(proxy.metric("retries_total", "web"), 1);
@@ -50,7 +53,8 @@ async fn idempotent_request_survives_a_dying_pooled_connection() {
 
 #[tokio::test]
 async fn sent_post_or_large_put_is_never_repeated() {
-    let large = format!("PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 70000\r\n\r\n{}", "x".repeat(70_000));
+    let large =
+        format!("PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 70000\r\n\r\n{}", "x".repeat(70_000));
     for request in [POST, "POST / HTTP/1.1\r\nHost: a\r\n\r\n", &large] {
         let backend = Scripted::start().await;
         let proxy = Proxy::start(config([backend.spec()]));
@@ -142,19 +146,23 @@ async fn departed_client_closes_the_backend_connection() {
     server.head().await;
     drop(client);
     assert_eq!(server.rest().await, "");
-    eventually(|| proxy.server.load().requests == 0 && proxy.metric("requests_total", "4xx") == 1).await;
+    eventually(|| proxy.server.load().requests == 0 && proxy.metric("requests_total", "4xx") == 1)
+        .await;
 }
 
 #[tokio::test]
 async fn post_is_repeated_only_if_its_stream_was_refused() {
-    for (reason, repeated) in [(h2::Reason::REFUSED_STREAM, true), (h2::Reason::INTERNAL_ERROR, false)] {
+    for (reason, repeated) in
+        [(h2::Reason::REFUSED_STREAM, true), (h2::Reason::INTERNAL_ERROR, false)]
+    {
         let backend = Scripted::start().await;
         let mut config = config([backend.spec()]);
         config.app().protocol = BackendProtocol::Http2;
         let proxy = Proxy::start(config);
         tokio::spawn(async move {
             for refusal in [Some(reason), None] {
-                let mut connection = h2::server::handshake(backend.accept_stream().await).await.unwrap();
+                let mut connection =
+                    h2::server::handshake(backend.accept_stream().await).await.unwrap();
                 let (request, mut respond) = connection.accept().await.unwrap().unwrap();
                 tokio::spawn(async move { while connection.accept().await.is_some() {} });
                 let body = read_body(&mut request.into_body()).await.unwrap();
@@ -167,6 +175,9 @@ async fn post_is_repeated_only_if_its_stream_was_refused() {
             }
         });
         let response = proxy.ask(POST).await;
-        assert_eq!((response.status(), response.text() == "body"), (if repeated { 200 } else { 502 }, repeated));
+        assert_eq!(
+            (response.status(), response.text() == "body"),
+            (if repeated { 200 } else { 502 }, repeated)
+        );
     }
 }

@@ -37,7 +37,11 @@ async fn first_rule_that_matches_host_and_path_decides() {
         ("example.com", "/API", "rest"),
         ("example.com", "/%C3%a9", "accent"),
     ] {
-        assert_eq!(proxy.get(path, &[&format!("Host: {host}")]).await.text(), expected, "{host}{path}");
+        assert_eq!(
+            proxy.get(path, &[&format!("Host: {host}")]).await.text(),
+            expected,
+            "{host}{path}"
+        );
     }
     eventually(|| proxy.metric("requests_total", "3") == 2).await;
 }
@@ -65,7 +69,9 @@ async fn unusual_paths_neither_evade_rules_nor_change() {
     ] {
         assert_eq!(proxy.get(path, &[]).await.status(), 400, "{path}");
     }
-    for path in ["/a//b", "/a/b/../c", "/group%2Fproject", "/%7Euser/%zz;v=1?a=../admin", "/%252Fadmin"] {
+    for path in
+        ["/a//b", "/a/b/../c", "/group%2Fproject", "/%7Euser/%zz;v=1?a=../admin", "/%252Fadmin"]
+    {
         assert_eq!(proxy.get(path, &[]).await.echoed().line, format!("GET {path} HTTP/1.1"));
     }
 }
@@ -76,26 +82,43 @@ async fn https_redirect_uses_the_port_of_the_vip() {
     config.http().redirect = Some("https".into());
     let mut proxy = Proxy::start(config);
     let response = proxy.get("/a%20b?c", &["Host: example.com:80"]).await;
-    assert_eq!((response.status(), response.field("location")), (301, Some("https://example.com/a%20b?c")));
+    assert_eq!(
+        (response.status(), response.field("location")),
+        (301, Some("https://example.com/a%20b?c"))
+    );
     proxy.change(|config| {
         let mut secure = ListenerSpec::new("secure", VIP, 8443, ListenerProtocol::Https, "app");
         secure.options.http.certificates = vec!["site".into()];
         config.certificates.insert("site".into(), Ca::generate("ca").issue(&["example.com"]));
         config.listeners.push(secure);
     });
-    let response = proxy.ask("POST /x HTTP/1.1\r\nHost: example.com\r\nContent-Length: 1\r\n\r\nx").await;
-    assert_eq!((response.status(), response.field("location")), (308, Some("https://example.com:8443/x")));
+    let response =
+        proxy.ask("POST /x HTTP/1.1\r\nHost: example.com\r\nContent-Length: 1\r\n\r\nx").await;
+    assert_eq!(
+        (response.status(), response.field("location")),
+        (308, Some("https://example.com:8443/x"))
+    );
 }
 
 #[tokio::test]
 async fn redirect_template_treats_client_text_as_text() {
     let mut config = config([]);
-    config.rule(|rule| (rule.hosts, rule.redirect) = (vec!["local".into()], Some("{path}/".into())));
-    config.rule(|rule| (rule.redirect, rule.status) = (Some("https://www.{host}/v2{path}{query}".into()), Some(302)));
+    config
+        .rule(|rule| (rule.hosts, rule.redirect) = (vec!["local".into()], Some("{path}/".into())));
+    config.rule(|rule| {
+        (rule.redirect, rule.status) =
+            (Some("https://www.{host}/v2{path}{query}".into()), Some(302))
+    });
     let proxy = Proxy::start(config);
     let response = proxy.get("/{host}?{path}", &[]).await;
-    assert_eq!((response.status(), response.field("location")), (302, Some("https://www.example.com/v2/{host}?{path}")));
-    assert_eq!(proxy.get("//other.test", &["Host: local"]).await.field("location"), Some("/other.test/"));
+    assert_eq!(
+        (response.status(), response.field("location")),
+        (302, Some("https://www.example.com/v2/{host}?{path}"))
+    );
+    assert_eq!(
+        proxy.get("//other.test", &["Host: local"]).await.field("location"),
+        Some("/other.test/")
+    );
 }
 
 #[tokio::test]
@@ -107,8 +130,12 @@ async fn fixed_response_has_no_body_for_head() {
     });
     let proxy = Proxy::start(config);
     let response = proxy.get("/", &[]).await;
-    assert_eq!((response.status(), response.field("content-type"), response.text()), (418, Some("application/json"), "{}"));
-    let response = Http2::finish(proxy.http2().await.open("HEAD", "http://a/", &[], true).await.0).await;
+    assert_eq!(
+        (response.status(), response.field("content-type"), response.text()),
+        (418, Some("application/json"), "{}")
+    );
+    let response =
+        Http2::finish(proxy.http2().await.open("HEAD", "http://a/", &[], true).await.0).await;
     assert_eq!((response.field("content-length"), response.text()), (Some("2"), ""));
 }
 
@@ -129,7 +156,10 @@ async fn pending_challenge_precedes_every_rule() {
     config.rule(|rule| rule.redirect = Some("https".into()));
     config.challenges.insert("token".into(), "token.thumbprint".into());
     let proxy = Proxy::start(config);
-    assert_eq!(proxy.get("/.well-known/acme-challenge/token", &[]).await.text(), "token.thumbprint");
+    assert_eq!(
+        proxy.get("/.well-known/acme-challenge/token", &[]).await.text(),
+        "token.thumbprint"
+    );
     assert_eq!(proxy.get("/.well-known/acme-challenge/other", &[]).await.status(), 301);
 }
 

@@ -25,7 +25,8 @@ async fn sequence(proxy: &Proxy, count: usize) -> String {
 async fn by_address(proxy: &Proxy, port: u16) -> String {
     let mut names = String::new();
     for host in 0..200 {
-        let stream = proxy.dial((IpAddr::from([192, 0, 2, host]), port).into(), (VIP, 80).into()).await;
+        let stream =
+            proxy.dial((IpAddr::from([192, 0, 2, host]), port).into(), (VIP, 80).into()).await;
         names += &Wire::new(stream).get("/", &[]).await.backend();
     }
     names
@@ -33,7 +34,8 @@ async fn by_address(proxy: &Proxy, port: u16) -> String {
 
 #[tokio::test]
 async fn round_robin_interleaves_by_weight_across_changes() {
-    let mut config = config([weighted("a", 200).await, weighted("b", 100).await, weighted("c", 0).await]);
+    let mut config =
+        config([weighted("a", 200).await, weighted("b", 100).await, weighted("c", 0).await]);
     config.web().options.scheduler = Scheduler::RoundRobin;
     let mut proxy = Proxy::start(config);
     let mut names = String::new();
@@ -46,7 +48,8 @@ async fn round_robin_interleaves_by_weight_across_changes() {
 
 #[tokio::test]
 async fn source_hash_is_weighted_and_consistent_on_all_proxies() {
-    let mut config = config([weighted("a", 600).await, weighted("b", 100).await, weighted("c", 100).await]);
+    let mut config =
+        config([weighted("a", 600).await, weighted("b", 100).await, weighted("c", 100).await]);
     config.web().options.scheduler = Scheduler::SourceHash;
     let (first, mut second) = (Proxy::start(config.clone()), Proxy::start(config));
     let before = by_address(&first, 1).await;
@@ -107,7 +110,11 @@ async fn split_follows_weights_and_skips_dead_groups() {
     let mut config = config([weighted("a", 100).await]);
     config.groups.insert("new".into(), group([weighted("b", 100).await]));
     config.groups.insert("off".into(), group([weighted("c", 100).await]));
-    let share = |(group, weight): (&str, u16)| SplitSpec { group: group.into(), weight, ..SplitSpec::default() };
+    let share = |(group, weight): (&str, u16)| SplitSpec {
+        group: group.into(),
+        weight,
+        ..SplitSpec::default()
+    };
     config.rule(|rule| rule.split = [("off", 0), ("app", 90), ("new", 10)].map(share).into());
     let mut proxy = Proxy::start(config);
     let names = sequence(&proxy, 200).await;

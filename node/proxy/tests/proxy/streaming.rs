@@ -8,14 +8,16 @@ use tokio_tungstenite::tungstenite::Message as Frame;
 
 use crate::support::*;
 
-const EXPECTING: &str = "POST / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 4\r\n\r\n";
+const EXPECTING: &str =
+    "POST / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 4\r\n\r\n";
 const HUGE: usize = 256 << 20;
 
 /// Writes until the peer has taken nothing for a while, and returns the number of bytes.
 async fn write_until_blocked(wire: &mut Wire) -> usize {
     let (block, mut total) = (vec![b'x'; 1 << 20], 0);
     while total < HUGE
-        && let Ok(written) = tokio::time::timeout(Duration::from_millis(300), wire.0.write(&block)).await
+        && let Ok(written) =
+            tokio::time::timeout(Duration::from_millis(300), wire.0.write(&block)).await
     {
         total += written.unwrap();
     }
@@ -32,7 +34,8 @@ async fn slow_reader_holds_the_writer_back_in_both_directions() {
     server.head().await;
     server.send(format!("HTTP/1.1 200 OK\r\nContent-Length: {HUGE}\r\n\r\n")).await;
     client.head().await;
-    let (up, down) = tokio::join!(write_until_blocked(&mut client), write_until_blocked(&mut server));
+    let (up, down) =
+        tokio::join!(write_until_blocked(&mut client), write_until_blocked(&mut server));
     // The buffers of the four sockets account for nearly all of this.
     assert!(up < HUGE / 2 && down < HUGE / 2, "{up} {down}");
     tokio::join!(server.bytes(up), client.bytes(down));
@@ -47,7 +50,8 @@ async fn large_body_arrives_intact_over_every_protocol() {
             config.app().protocol = holdfast_schema::config::BackendProtocol::Http2;
         }
         let proxy = Proxy::start(config);
-        let request = format!("PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        let request =
+            format!("PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n{body}", body.len());
         assert!(proxy.ask(&request).await.echoed().text() == body);
         let client = proxy.http2().await;
         let (response, mut stream) = client.open("PUT", "http://a/", &[], false).await;
@@ -115,15 +119,19 @@ async fn websocket_survives_a_change_of_configuration() {
     let backend = Scripted::start().await;
     let mut proxy = Proxy::start(config([backend.spec()]));
     let (client, server) = tokio::join!(
-        async { soon(tokio_tungstenite::client_async("ws://a/chat", proxy.stream(80).await)).await },
+        async {
+            soon(tokio_tungstenite::client_async("ws://a/chat", proxy.stream(80).await)).await
+        },
         async { soon(tokio_tungstenite::accept_async(backend.accept_stream().await)).await },
     );
     let (mut client, mut server) = (client.unwrap().0, server.unwrap());
     for size in [1, 3_000_000] {
         let frame = Frame::binary(vec![7; size]);
-        let (sent, received) = soon(async { tokio::join!(client.send(frame.clone()), server.next()) }).await;
+        let (sent, received) =
+            soon(async { tokio::join!(client.send(frame.clone()), server.next()) }).await;
         assert!(sent.is_ok() && received.unwrap().unwrap() == frame);
-        let (sent, received) = soon(async { tokio::join!(server.send(frame.clone()), client.next()) }).await;
+        let (sent, received) =
+            soon(async { tokio::join!(server.send(frame.clone()), client.next()) }).await;
         assert!(sent.is_ok() && received.unwrap().unwrap() == frame);
         proxy.change(|config| config.groups.clear());
     }

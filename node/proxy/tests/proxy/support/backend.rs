@@ -23,7 +23,14 @@ use super::{Wire, soon};
 fn spec(name: &str, address: SocketAddr) -> ProxyBackend {
     static NEXT_ID: AtomicU32 = AtomicU32::new(1);
     let id = BackendId(NEXT_ID.fetch_add(1, Relaxed));
-    ProxyBackend { id, name: name.to_owned(), address, weight: 100, keeps_clients: true, max_requests: None }
+    ProxyBackend {
+        id,
+        name: name.to_owned(),
+        address,
+        weight: 100,
+        keeps_clients: true,
+        max_requests: None,
+    }
 }
 
 /// Answers each request with its text, and with the backend's name in `X-Backend`. A request field `Reply-NAME`
@@ -61,7 +68,11 @@ impl Echo {
                     let stream = TokioIo::new(stream);
                     if http2 {
                         let mut builder = http2::Builder::new(TokioExecutor::new());
-                        builder.max_header_list_size(1 << 20).serve_connection(stream, service).await.ok()
+                        builder
+                            .max_header_list_size(1 << 20)
+                            .serve_connection(stream, service)
+                            .await
+                            .ok()
                     } else {
                         http1::Builder::new().serve_connection(stream, service).await.ok()
                     }
@@ -84,7 +95,10 @@ impl Echo {
     }
 }
 
-async fn answer(name: &'static str, request: Request<Incoming>) -> hyper::Result<Response<Full<Bytes>>> {
+async fn answer(
+    name: &'static str,
+    request: Request<Incoming>,
+) -> hyper::Result<Response<Full<Bytes>>> {
     let (head, body) = request.into_parts();
     let mut response = Response::builder().header("x-backend", name);
     let mut text = format!("{} {} {:?}\n", head.method, head.uri, head.version).into_bytes();

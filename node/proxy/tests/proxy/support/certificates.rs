@@ -35,12 +35,22 @@ impl Ca {
     }
 
     /// Performs a client's handshake, and trusts only this CA.
-    pub async fn connect(&self, stream: TcpStream, name: &str, alpn: &str) -> std::io::Result<TlsStream<TcpStream>> {
+    pub async fn connect(
+        &self,
+        stream: TcpStream,
+        name: &str,
+        alpn: &str,
+    ) -> std::io::Result<TlsStream<TcpStream>> {
         let mut roots = RootCertStore::empty();
         roots.add(self.0.der().clone()).unwrap();
-        let mut config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        let mut config =
+            ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
         config.alpn_protocols = vec![alpn.into()];
-        soon(TlsConnector::from(Arc::new(config)).connect(name.to_owned().try_into().unwrap(), stream)).await
+        soon(
+            TlsConnector::from(Arc::new(config))
+                .connect(name.to_owned().try_into().unwrap(), stream),
+        )
+        .await
     }
 
     /// The server side for a backend with this name.
@@ -48,7 +58,8 @@ impl Ca {
         let certificate = self.issue(&[name]);
         let chain = vec![CertificateDer::from_pem_slice(certificate.chain.as_bytes()).unwrap()];
         let key = PrivateKeyDer::from_pem_slice(certificate.key.0.as_bytes()).unwrap();
-        let mut config = ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).unwrap();
+        let mut config =
+            ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).unwrap();
         config.alpn_protocols = vec![b"h2".into(), b"http/1.1".into()];
         TlsAcceptor::from(Arc::new(config))
     }

@@ -22,9 +22,16 @@ impl Http2 {
     }
 
     /// Sends the header of a request. With `end`, the request has no body.
-    pub async fn open(&self, method: &str, url: &str, fields: &[(&str, &str)], end: bool) -> (ResponseFuture, SendStream<Bytes>) {
+    pub async fn open(
+        &self,
+        method: &str,
+        url: &str,
+        fields: &[(&str, &str)],
+        end: bool,
+    ) -> (ResponseFuture, SendStream<Bytes>) {
         let request = Request::builder().method(method).uri(url);
-        let request = fields.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+        let request =
+            fields.iter().fold(request, |request, (name, value)| request.header(*name, *value));
         let mut sender = soon(self.sender.clone().ready()).await.unwrap();
         sender.send_request(request.body(()).unwrap(), end).unwrap()
     }
@@ -53,5 +60,8 @@ pub async fn read_body(stream: &mut RecvStream) -> Result<Vec<u8>, h2::Error> {
 }
 
 fn pairs(fields: &HeaderMap) -> Vec<(String, String)> {
-    fields.iter().map(|(name, value)| (name.to_string(), value.to_str().unwrap().to_owned())).collect()
+    fields
+        .iter()
+        .map(|(name, value)| (name.to_string(), value.to_str().unwrap().to_owned()))
+        .collect()
 }

@@ -82,7 +82,9 @@ impl Parts for ProxyConfig {
 }
 
 pub fn proxy_header(client: SocketAddr, front: SocketAddr) -> Vec<u8> {
-    Builder::with_addresses(Version::Two | Command::Proxy, Protocol::Stream, (client, front)).build().unwrap()
+    Builder::with_addresses(Version::Two | Command::Proxy, Protocol::Stream, (client, front))
+        .build()
+        .unwrap()
 }
 
 pub struct Proxy {
@@ -103,7 +105,9 @@ impl Proxy {
         let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = socket.local_addr().unwrap();
         let logs = TempDir::new().unwrap();
-        let server = Server::start(socket, Options { threads, limits, log_dir: logs.path().into() }).unwrap();
+        let server =
+            Server::start(socket, Options { threads, limits, log_dir: logs.path().into() })
+                .unwrap();
         assert_eq!(server.apply(config.clone()), [""; 0]);
         Proxy { server, address, config, logs, next_port: AtomicU16::new(40_000) }
     }

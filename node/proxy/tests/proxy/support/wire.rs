@@ -26,7 +26,11 @@ impl Message {
     }
 
     pub fn all(&self, name: &str) -> Vec<&str> {
-        self.fields.iter().filter(|(found, _)| found == name).map(|(_, value)| value.as_str()).collect()
+        self.fields
+            .iter()
+            .filter(|(found, _)| found == name)
+            .map(|(_, value)| value.as_str())
+            .collect()
     }
 
     /// The value of a field that occurs at most once.
@@ -43,7 +47,9 @@ impl Message {
     /// The name of the [`super::Echo`] that has answered.
     #[track_caller]
     pub fn backend(&self) -> String {
-        self.field("x-backend").unwrap_or_else(|| panic!("{}: {}", self.line, self.text())).to_owned()
+        self.field("x-backend")
+            .unwrap_or_else(|| panic!("{}: {}", self.line, self.text()))
+            .to_owned()
     }
 
     /// The request that an [`super::Echo`] has received.
@@ -53,7 +59,12 @@ impl Message {
         let (head, body) = self.text().split_once("\n\n").unwrap();
         let mut lines = head.lines();
         let line = lines.next().unwrap().to_owned();
-        Message { line, fields: lines.map(parse_field).collect(), body: body.into(), trailers: Vec::new() }
+        Message {
+            line,
+            fields: lines.map(parse_field).collect(),
+            body: body.into(),
+            trailers: Vec::new(),
+        }
     }
 }
 
@@ -79,8 +90,10 @@ impl Wire {
 
     /// Sends a GET request. The host is `example.com` unless `fields` has another.
     pub async fn send_get(&mut self, path: &str, fields: &[&str]) {
-        let host = (!fields.iter().any(|field| field.starts_with("Host:"))).then_some(&"Host: example.com");
-        let fields: String = host.into_iter().chain(fields).map(|field| format!("{field}\r\n")).collect();
+        let host = (!fields.iter().any(|field| field.starts_with("Host:")))
+            .then_some(&"Host: example.com");
+        let fields: String =
+            host.into_iter().chain(fields).map(|field| format!("{field}\r\n")).collect();
         self.send(format!("GET {path} HTTP/1.1\r\n{fields}\r\n")).await;
     }
 
@@ -92,13 +105,19 @@ impl Wire {
     /// Sends a response with status 200.
     pub async fn respond(&mut self, fields: &[&str], body: &str) {
         let fields: String = fields.iter().map(|field| format!("{field}\r\n")).collect();
-        self.send(format!("HTTP/1.1 200 OK\r\n{fields}Content-Length: {}\r\n\r\n{body}", body.len())).await;
+        self.send(format!(
+            "HTTP/1.1 200 OK\r\n{fields}Content-Length: {}\r\n\r\n{body}",
+            body.len()
+        ))
+        .await;
     }
 
     async fn line(&mut self) -> String {
         let mut line = String::new();
         soon(self.0.read_line(&mut line)).await.unwrap();
-        line.strip_suffix("\r\n").unwrap_or_else(|| panic!("the stream ended after {line:?}")).to_owned()
+        line.strip_suffix("\r\n")
+            .unwrap_or_else(|| panic!("the stream ended after {line:?}"))
+            .to_owned()
     }
 
     async fn fields(&mut self) -> Vec<(String, String)> {
