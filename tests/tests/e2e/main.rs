@@ -41,5 +41,6 @@ mod recovery;
 mod scenario;
 mod schedulers;
 mod shared_subnet;
+mod site_certificates;
 mod two_interfaces;
 mod upgrade;
