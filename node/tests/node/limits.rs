@@ -8,7 +8,9 @@ use holdfast_node::admin::server::{DEADLINE, MAX_CONCURRENT_REQUESTS};
 use holdfast_schema::bucket::BUCKETS;
 use holdfast_schema::config::{limits, parse_node};
 use holdfast_state_store::control::proxies::MAX_PROXIES;
-use holdfast_state_store::control::{MAX_MEMBERS, MAX_SLOTS, MAX_VOTERS};
+use holdfast_state_store::control::{
+    MAX_CERTIFICATE_BYTES, MAX_CERTIFICATES, MAX_MEMBERS, MAX_SLOTS, MAX_VOTERS,
+};
 use holdfast_state_store::{Limits, shard};
 
 /// A node file with only the required keys, so that all other keys have their defaults.
@@ -75,6 +77,7 @@ fn documented_limits_match_the_code() {
             vec![Limits::default().registrations_per_witness as u64],
         ),
         ("requests to the admin API", vec![MAX_CONCURRENT_REQUESTS as u64, DEADLINE.as_secs()]),
+        ("certificates and CAs", vec![MAX_CERTIFICATES as u64, MAX_CERTIFICATE_BYTES as u64 >> 20]),
         ("proxies", vec![MAX_PROXIES as u64; 2]),
         ("join tokens", vec![MAX_SLOTS as u64, MAX_TOKEN_LIFETIME_S / 86_400]),
     ];

@@ -166,7 +166,7 @@ impl Attempt<'_> {
         let deadline = Instant::now() + DELIVERY_TIMEOUT;
         loop {
             let cluster = applied(self.node)?;
-            let behind: Vec<String> = cluster.proxies.enrolled.keys().cloned().collect();
+            let behind = crate::proxies::behind(self.node, &cluster);
             let cause = match super::obstacle(self.node, &cluster) {
                 Some(obstacle) => obstacle.to_owned(),
                 None if cluster.certificates.version < self.changed => {

@@ -174,6 +174,15 @@ fn uploaded_certificate_survives_lost_directors_and_a_restore() -> Result<()> {
     let message = cluster.holdfast("cluster rotate-ca")?["message"].to_string();
     ensure!(message.contains("the proxies have a new secret"), "{message}");
 
+    // No other director can write the storage key, so a new private key would depend on one disk.
+    let blocked: Vec<PathBuf> = cluster.live()[1..].iter().map(key_file).collect::<Result<_>>()?;
+    for path in &blocked {
+        std::fs::remove_file(path).and_then(|()| std::fs::create_dir(path))?;
+    }
+    expect_refusal(cluster.holdfast(&replace(&third)), "2 directors must hold the storage key")?;
+    blocked.iter().try_for_each(std::fs::remove_dir)?;
+    fetch(&lab, &vip, &second.chain)?;
+
     // The director that has created the storage key fails and loses its copy.
     let lost = cluster.kill("d1")?;
     std::fs::remove_file(key_file(&lost)?)?;
