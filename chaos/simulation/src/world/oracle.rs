@@ -291,13 +291,11 @@ impl World {
         }
     }
 
-    /// The client of a SYN that director `id` has forwarded or dropped. `None` for any other packet.
-    fn client_of_syn(&self, id: u32, packet: &[u8]) -> Option<FlowId> {
-        let Fingerprint::Segment(_, _, flags, _) = fingerprint(packet) else { return None };
+    /// The client of a segment that director `id` has forwarded to a backend or dropped. For a backend's segment, the
+    /// result matches no client.
+    fn client_of_segment(&self, id: u32, packet: &[u8]) -> Option<FlowId> {
+        let Fingerprint::Segment(..) = fingerprint(packet) else { return None };
         let (src, dst, _) = frame::sockets(packet)?;
-        if !Flags(flags).has(Flags::SYN) || Flags(flags).has(Flags::ACK) {
-            return None;
-        }
         if !self.owners.contains_key(&forwarding::canonical_ip(src.ip())) {
             return Some(forwarding::encode_socket(src));
         }
@@ -311,9 +309,9 @@ impl World {
     pub(super) fn check_outcome(&mut self, id: u32, sent: &PacketOutcome) -> Option<Vec<u8>> {
         let current_packet = sent.packet.as_deref().or(sent.original.as_deref());
         let waited = match sent.was_parked {
-            true => current_packet.and_then(|packet| match self.client_of_syn(id, packet) {
-                Some(client) => self.oracle.parked.release_syn(id, packet, client),
-                None => self.oracle.parked.release(id, packet),
+            true => current_packet.and_then(|packet| {
+                let client = self.client_of_segment(id, packet);
+                self.oracle.parked.release(id, packet, client)
             }),
             false => None,
         };

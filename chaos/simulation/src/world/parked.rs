@@ -80,31 +80,25 @@ impl ParkedPackets {
         }
     }
 
-    /// Removes and returns the parked packet from which the director produced `rewritten`.
-    pub(super) fn release(&mut self, id: u32, rewritten: &[u8]) -> Option<Vec<u8>> {
-        let header = self.header;
-        let waiting = self.at.get_mut(&id)?;
-        // Prefer an unanswered copy, because the packet may have arrived again after the first copy was answered.
-        let same = |(before, _): &(Vec<u8>, bool)| is_rewrite_of(before, rewritten, header);
-        let open = waiting.iter().position(|waits| !waits.1 && same(waits));
-        let at = open.or_else(|| waiting.iter().position(same))?;
-        waiting.remove(at).map(|(before, _)| before)
-    }
-
-    /// Like `release`, but for the SYN of a known client. Different clients often choose the same initial sequence
-    /// number near 2^32, and their SYNs are then equal except for the addresses.
-    pub(super) fn release_syn(
+    /// Removes and returns the parked packet from which the director produced `rewritten`. Different clients often
+    /// choose the same initial sequence number near 2^32, and their segments are then equal except for the addresses.
+    /// A packet of `client` therefore takes precedence, and a SYN must be one of `client`.
+    pub(super) fn release(
         &mut self,
         id: u32,
         rewritten: &[u8],
-        client: FlowId,
+        client: Option<FlowId>,
     ) -> Option<Vec<u8>> {
+        let header = self.header;
         let waiting = self.at.get_mut(&id)?;
-        let same = |(before, _): &(Vec<u8>, bool)| {
-            super::packets::source(before) == Some(client) && is_rewrite_of(before, rewritten, None)
-        };
-        let open = waiting.iter().position(|waits| !waits.1 && same(waits));
-        let at = open.or_else(|| waiting.iter().position(same))?;
+        let opens = matches!(fingerprint(rewritten), Fingerprint::Segment(_, _, flags, _)
+            if Flags(flags).has(Flags::SYN) && !Flags(flags).has(Flags::ACK));
+        let is_other = |before: &[u8]| client.is_some() && super::packets::source(before) != client;
+        // Prefer an unanswered copy, because the packet may have arrived again after the first copy was answered.
+        let (at, _) = (waiting.iter().enumerate())
+            .filter(|(_, (before, _))| is_rewrite_of(before, rewritten, header))
+            .filter(|(_, (before, _))| !(opens && is_other(before)))
+            .min_by_key(|(_, (before, answered))| (is_other(before), *answered))?;
         waiting.remove(at).map(|(before, _)| before)
     }
 
@@ -180,6 +174,20 @@ mod tests {
     }
 
     #[test]
+    fn equal_segments_are_released_for_their_own_clients() {
+        let ack = |src: &str, dst: &str| {
+            Segment::bare(src.parse().unwrap(), dst.parse().unwrap(), ACK).encode(&[])
+        };
+        let (first, second, vip) = ("198.51.100.1:1000", "198.51.100.1:1001", "203.0.113.10:80");
+        let mut waiting = ParkedPackets::default();
+        waiting.park(1, ack(first, vip));
+        waiting.park(1, ack(second, vip));
+        let client = frame::encode_socket(&second.parse().unwrap());
+        let released = waiting.release(1, &ack("10.9.0.1:1063", "10.1.0.1:8080"), Some(client));
+        assert_eq!(released, Some(ack(second, vip)));
+    }
+
+    #[test]
     fn parked_packet_is_released_once() {
         let datagram = |client: &str, payload: &[u8]| {
             let (src, dst) = (client.parse().unwrap(), "203.0.113.10:53".parse().unwrap());
@@ -188,9 +196,15 @@ mod tests {
         let mut waiting = ParkedPackets::default();
         waiting.park(1, datagram("198.51.100.1:1000", b"one"));
         let rewritten = datagram("10.9.0.1:4000", b"one");
-        assert!(waiting.release(1, &datagram("10.9.0.1:4000", b"two")).is_none());
-        assert!(waiting.release(2, &rewritten).is_none(), "director 2 did not park the packet");
-        assert_eq!(waiting.release(1, &rewritten), Some(datagram("198.51.100.1:1000", b"one")));
-        assert!(waiting.release(1, &rewritten).is_none(), "the packet was already released");
+        assert!(waiting.release(1, &datagram("10.9.0.1:4000", b"two"), None).is_none());
+        assert!(
+            waiting.release(2, &rewritten, None).is_none(),
+            "director 2 did not park the packet"
+        );
+        assert_eq!(
+            waiting.release(1, &rewritten, None),
+            Some(datagram("198.51.100.1:1000", b"one"))
+        );
+        assert!(waiting.release(1, &rewritten, None).is_none(), "the packet was already released");
     }
 }
