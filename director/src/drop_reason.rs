@@ -105,7 +105,7 @@ reasons! {
     OtherBackend "other_backend"
         "The client's SYN reached two directors, its segment may belong to the other director's session and backend, \
          and that session was not found in time. Also counts a backend's reset of a connection whose handshake no \
-         director saw complete.";
+         director saw complete, or whose sequence number belongs to another connection.";
     SessionDenied "session_denied"
         "The packet's session was authoritatively denied, and its listener drops such packets.";
     DeniedOnce "denied_once"

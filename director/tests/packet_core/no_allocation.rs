@@ -328,9 +328,9 @@ fn the_packet_path_allocates_nothing() {
     }
     assert_eq!(registered, 600, "the ring is full");
     let lost = bench.lab.counters().count(Count::RegistrationsDropped);
-    // Each flow completed three handshakes, which cause three registrations each. It also left two handshakes
+    // Each flow opened and closed three connections, which cause four registrations each. It also left two handshakes
     // incomplete, which cause two registrations each.
-    assert_eq!(lost, u64::from(FLOWS) * (3 * 3 + 2 * 2) - 600);
+    assert_eq!(lost, u64::from(FLOWS) * (3 * 4 + 2 * 2) - 600);
     assert_eq!(bench.lab.table.stats().opened, u64::from(FLOWS) * 5);
     assert_eq!(bench.allocated, 0);
     assert!(counting::count() > 0, "the counting allocator is in use");

@@ -9,7 +9,9 @@ use holdfast_director::session::{Lookup, Side};
 use holdfast_director::tables::ForwardingTables;
 use holdfast_schema::cluster::{Backend, BackendId, ClusterState};
 use holdfast_schema::flow::{FlowKey, Protocol};
-use holdfast_schema::session::{SessionFlags as F, SessionSink};
+use holdfast_schema::session::{
+    CLOSE_LINGER_MS, SessionFlags as F, SessionSink, TIME_WAIT_LINGER_MS,
+};
 
 use super::full_nat::{open, open_answered};
 use super::misses::send_and_deny;
@@ -82,6 +84,33 @@ fn blind_reset_is_forwarded_but_keeps_session_open() {
         assert_eq!(lab.sent(&genuine.bytes()), genuine.forwarded(to_src, to_dst).bytes());
         assert!(lab.table.session_of(client, vip).flags.has(F::RESET));
     }
+}
+
+#[test]
+fn backend_reset_for_another_connection_is_dropped() {
+    let mut lab = Lab::new();
+    let (client, vip) = (at(CLIENT, 43_011), at(VIP, WEB));
+    let (local, backend) = open(&mut lab, &Packet::tcp(client, vip, SYN, 100, 0));
+    lab.sent(&Packet::tcp(backend, local, SYN | ACK, 500, 101).bytes());
+    lab.sent(&Packet::tcp(client, vip, ACK, 101, 501).bytes());
+    let reset = Packet::tcp(backend, local, RST, 1 << 30, 0);
+    assert_eq!(lab.process_one(&reset.bytes()).0, Verdict::Drop(DropReason::OtherBackend));
+    assert_eq!(lab.table.session_of(client, vip).flags.state_name(), "established");
+}
+
+#[test]
+fn retransmission_after_both_fins_prolongs_linger() {
+    let mut lab = Lab::new();
+    let (client, vip) = (at(CLIENT, 43_012), at(VIP, WEB));
+    let (local, backend) = open(&mut lab, &Packet::tcp(client, vip, SYN, 100, 0));
+    lab.sent(&Packet::tcp(backend, local, SYN | ACK, 500, 101).bytes());
+    lab.sent(&Packet::tcp(client, vip, ACK | FIN, 101, 501).bytes());
+    let data = |bits, seq| Packet::tcp(backend, local, bits, seq, 102).payload(&[1; 10]).bytes();
+    lab.sent(&data(ACK, 501));
+    lab.sent(&data(ACK | FIN, 511));
+    assert_eq!(lab.table.session_of(client, vip).idle_limit_ms(), CLOSE_LINGER_MS);
+    lab.sent(&data(ACK, 501));
+    assert_eq!(lab.table.session_of(client, vip).idle_limit_ms(), TIME_WAIT_LINGER_MS);
 }
 
 #[test]

@@ -137,7 +137,7 @@ fn assert_serves_traffic(workers: u16) {
         opened += 1;
         assert!(slot.index() < 9);
     }));
-    assert_eq!(opened, 8 * 3 + 2);
+    assert_eq!(opened, 8 * 4 + 2);
     assert_eq!(counters.by_worker.len(), usize::from(workers));
     if workers > 1 {
         let all = |w: &holdfast_director::core::Counters| w.count(Count::ReceivedPackets) > 0;

@@ -86,6 +86,9 @@ impl SessionFlags {
     pub const PROXY_HEADER_ACKED: SessionFlags = SessionFlags(1 << 9);
     /// The PROXY header has version 1 instead of version 2. Set only together with `PROXY_HEADER`. (Since format 4.)
     pub const PROXY_V1: SessionFlags = SessionFlags(1 << 10);
+    /// A side has retransmitted data after both FINs, so its peer may still lack those data. Releases that do not
+    /// support this flag ignore it.
+    pub const LATE_DATA: SessionFlags = SessionFlags(1 << 11);
 
     /// Whether every flag of `other` is set.
     #[inline]
@@ -123,7 +126,9 @@ impl SessionFlags {
     #[inline]
     pub fn idle_limit_ms(self, idle_timeout_ms: u32) -> u32 {
         if self.closing() {
-            let short = self.has(Self::CLIENT_FIN) && !self.has(Self::BACKEND_CLOSED_FIRST);
+            let short = self.has(Self::CLIENT_FIN)
+                && !self.has(Self::BACKEND_CLOSED_FIRST)
+                && !self.has(Self::LATE_DATA);
             if short || self.has(Self::RESET) { CLOSE_LINGER_MS } else { TIME_WAIT_LINGER_MS }
         } else if self.established() {
             idle_timeout_ms

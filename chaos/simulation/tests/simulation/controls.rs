@@ -74,10 +74,11 @@ fn without_duplicate_detection_a_split_syn_reaches_the_wrong_backend() {
 }
 
 /// The client completes the handshake of the newer of two duplicate sessions, and its ACK reaches a director that has
-/// neither session. That director's query must include the ACK number to find the right session.
+/// neither session. That director's query must include the ACK number to find the right session. Otherwise the
+/// handshake times out at the client, or at the backend, after which the client is reset.
 #[test]
 fn without_ack_in_query_a_handshake_across_three_directors_times_out() {
-    control(Without::AckInQuery, 15, &[Rule::WithoutLeader], Plan::split_syns);
+    control(Without::AckInQuery, 15, &[Rule::WithoutLeader, Rule::NoReset], Plan::split_syns);
 }
 
 /// A tenth of all packets is lost for 30 s, and the router redistributes flows among the directors twice a second.

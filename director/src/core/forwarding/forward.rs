@@ -7,7 +7,6 @@
 //! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread.
 //! With direct server return, the backend's packets go straight to the client and bypass the directors.
 
-use holdfast_schema::config::Scheduler;
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{ForwardingMode, SessionFlags};
 
@@ -18,7 +17,9 @@ use crate::core::packet::local_reply::{self, IcmpError};
 use crate::core::packet::packet_meta::{Content, Meta, Segment};
 use crate::core::packet::{nat_ipv4, tcp_state, toa};
 use crate::core::recovery::duplicate_session;
-use crate::core::recovery::revalidation::{acknowledges_syn, continues_stream, contradicts_record};
+use crate::core::recovery::revalidation::{
+    acknowledges_syn, continues_stream, contradicts_record, resets_other_connection,
+};
 use crate::core::recovery::tcp_probe::ExpiryAction;
 use crate::core::{BatchContext, Core};
 use crate::counter_slots::{CounterSlot, Failure, Sender};
@@ -331,6 +332,13 @@ impl Core {
                 }
                 return Err(Obstacle::Drop(DropReason::OtherBackend));
             }
+            if side == Side::Backend
+                && mode == ForwardingMode::FullNat
+                && flags.established()
+                && resets_other_connection(&session, ctx.now_ms, segment)
+            {
+                return Err(Obstacle::Drop(DropReason::OtherBackend));
+            }
             // Do not record an implausible reset, or its sequence number would make the next reset look valid.
             if side == Side::Client
                 && flags.has(SessionFlags::PROXY_HEADER_ACKED)
@@ -429,15 +437,7 @@ impl Core {
             }
             let has_ended =
                 |flags: SessionFlags| if direct { flags.ending() } else { flags.closing() };
-            let is_counted = || {
-                let listener = ctx.tables.listener_by_id(self.table.session(slot).listener());
-                listener.is_some_and(|l| {
-                    l.has_limits
-                        || l.limits_backends
-                        || l.options.scheduler == Scheduler::LeastConnections
-                })
-            };
-            if flags.established() && has_ended(after) && !has_ended(flags) && is_counted() {
+            if flags.established() && has_ended(after) && !has_ended(flags) {
                 // If this director fails, the witnesses would otherwise replicate the session as an open one.
                 self.queue_registration(slot);
             }

@@ -13,7 +13,8 @@ use crate::wire::TcpFlags;
 /// number and the acknowledgement number of a side's last packet.
 ///
 /// An implausible reset is still forwarded. If the endpoint accepts the reset, the session ends by its idle timeout.
-/// One kind of reset is not forwarded ([`denies_handshake`]). A backend sends it when the client's segment belongs to a
+/// Resets from another connection are not forwarded ([`denies_handshake`], and `resets_other_connection` in the
+/// revalidation module). A backend sends it when the client's segment belongs to a
 /// connection with a different backend. That reset has exactly the sequence number that the client expects, so it would
 /// end the client's connection with the other backend.
 #[cold]
@@ -93,6 +94,10 @@ pub(in crate::core) fn flags_after(
     isn: u32,
     completes: impl FnOnce() -> bool,
 ) -> SessionFlags {
+    let flags = match flags.closing() && segment.has_data && !flags.has(SessionFlags::RESET) {
+        true => flags.with(SessionFlags::LATE_DATA),
+        false => flags,
+    };
     match (protocol, side) {
         (Protocol::Tcp, Side::Client) => flags_after_client(flags, segment, completes),
         (Protocol::Tcp, Side::Backend) => flags_after_backend(flags, segment, isn),

@@ -92,6 +92,20 @@ pub(in crate::core) fn contradicts_record(
     far_seq && (ack || ack_decreased) || far_ack && seq
 }
 
+/// Whether a backend's reset is meant for a later connection from the same client port. A director with a stale,
+/// half-open record of this session probes the backend with that connection's acknowledgement number, and the backend's
+/// reset then has exactly the sequence number that the client expects. Only this director's own observation of the
+/// backend is reliable enough for the comparison.
+#[cold]
+pub(in crate::core) fn resets_other_connection(
+    session: &Session<'_>,
+    now_ms: u64,
+    segment: &Segment,
+) -> bool {
+    session.local_idle_ms(Side::Backend, now_ms) != u64::MAX
+        && is_beyond(MAX_SEQ_DISTANCE, segment.seq, idle_numbers(session, Side::Backend).next)
+}
+
 /// The maximum distance by which a client's acknowledgement may advance in one step when the backend's sequence numbers
 /// are unknown. It is one window, because the network may have lost all but the last of the client's acknowledgements.
 const WINDOW: u32 = 1 << 23;
