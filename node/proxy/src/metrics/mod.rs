@@ -42,6 +42,11 @@ pub struct Metrics {
     revision: AtomicU64,
     config_problems: AtomicU64,
     feed_connected: AtomicBool,
+    feed_directors: AtomicU64,
+    ignored_configurations: AtomicU64,
+    save_failures: AtomicU64,
+    upgrade_failures: AtomicU64,
+    status_evictions: AtomicU64,
     draining: AtomicBool,
 }
 
@@ -79,6 +84,31 @@ impl Metrics {
     /// Records whether the proxy receives its configuration from a director.
     pub fn set_feed_connected(&self, connected: bool) {
         self.feed_connected.store(connected, Relaxed);
+    }
+
+    /// Records how many directors send heartbeats.
+    pub fn set_feed_directors(&self, directors: usize) {
+        self.feed_directors.store(directors as u64, Relaxed);
+    }
+
+    /// Counts a configuration that was ignored.
+    pub fn configuration_ignored(&self) {
+        self.ignored_configurations.fetch_add(1, Relaxed);
+    }
+
+    /// Counts a failed attempt to save the configuration.
+    pub fn save_failed(&self) {
+        self.save_failures.fetch_add(1, Relaxed);
+    }
+
+    /// Counts a failed upgrade in place.
+    pub fn upgrade_failed(&self) {
+        self.upgrade_failures.fetch_add(1, Relaxed);
+    }
+
+    /// Counts a connection to the status port that was closed for a newer one.
+    pub fn status_connection_evicted(&self) {
+        self.status_evictions.fetch_add(1, Relaxed);
     }
 
     /// Records whether the proxy is draining.

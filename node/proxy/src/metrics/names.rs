@@ -35,6 +35,16 @@ definitions! {
          them.";
     FEED = gauge "holdfast_proxy_feed_connected" []
         "Whether this proxy receives its configuration and backend health from a director.";
+    FEED_DIRECTORS = gauge "holdfast_proxy_feed_directors" []
+        "Directors that send heartbeats to this proxy.";
+    FEED_IGNORED = counter "holdfast_proxy_feed_ignored_total" []
+        "Configurations that were ignored because they may be older than the one in force.";
+    SAVE_FAILURES = counter "holdfast_proxy_save_failures_total" []
+        "Failed attempts to save the configuration in the state directory.";
+    UPGRADE_FAILURES = counter "holdfast_proxy_upgrade_failures_total" []
+        "Upgrades in place in which the new program did not start.";
+    STATUS_EVICTIONS = counter "holdfast_proxy_status_evictions_total" []
+        "Connections to the status port that were closed to make room for newer ones.";
     DRAINING = gauge "holdfast_proxy_draining" [] "Whether this proxy is drained or draining.";
     CONNECTIONS = counter "holdfast_proxy_connections_total" [listener] "Connections from clients.";
     OPEN = gauge "holdfast_proxy_open_connections" [listener] "Connections from clients that are open.";

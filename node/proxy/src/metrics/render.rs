@@ -21,6 +21,11 @@ pub(super) fn text(metrics: &Metrics) -> String {
     scrape.put(names::REVISION, &[], metrics.revision.load(Relaxed));
     scrape.put(names::PROBLEMS, &[], metrics.config_problems.load(Relaxed));
     scrape.put(names::FEED, &[], metrics.feed_connected.load(Relaxed).into());
+    scrape.put(names::FEED_DIRECTORS, &[], metrics.feed_directors.load(Relaxed));
+    scrape.put(names::FEED_IGNORED, &[], metrics.ignored_configurations.load(Relaxed));
+    scrape.put(names::SAVE_FAILURES, &[], metrics.save_failures.load(Relaxed));
+    scrape.put(names::UPGRADE_FAILURES, &[], metrics.upgrade_failures.load(Relaxed));
+    scrape.put(names::STATUS_EVICTIONS, &[], metrics.status_evictions.load(Relaxed));
     scrape.put(names::DRAINING, &[], metrics.draining.load(Relaxed).into());
     scrape.each(names::REFUSALS, &["-"], Refusal::LABELS, &metrics.refusals);
     for (name, listener) in metrics.listeners.live() {
