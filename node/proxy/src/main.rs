@@ -1,3 +1,31 @@
-//! Runs the proxy.
+//! `holdfast-proxy` enrols in a cluster, and serves its HTTP, HTTPS and TLS listeners.
+#![forbid(unsafe_code)]
 
-fn main() {}
+mod process;
+
+use std::process::ExitCode;
+
+use clap::Parser;
+use process::{Arguments, NotEnrolled};
+use tracing_subscriber::EnvFilter;
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+fn main() -> ExitCode {
+    let arguments = Arguments::parse();
+    let filter = EnvFilter::try_from_env("HOLDFAST_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
+    // Standard output carries the access log.
+    tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(std::io::stderr)
+        .with_ansi(false)
+        .init();
+    match process::execute(arguments) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("error: {error:#}");
+            if error.is::<NotEnrolled>() { ExitCode::from(3) } else { ExitCode::FAILURE }
+        }
+    }
+}

@@ -8,6 +8,7 @@ mod headers;
 mod http2;
 mod https;
 mod limits;
+mod program;
 mod retries;
 mod rules;
 mod scheduling;

@@ -1,0 +1,71 @@
+//! Fits the limits on connections and requests to the limit on file descriptors.
+
+use anyhow::{Context, Result, ensure};
+use holdfast_proxy::Limits;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+
+/// The descriptors for the connections that receive status 503, the status port, the feed and log files.
+const RESERVED: usize = 512;
+
+/// The descriptors for the event loop of one thread.
+const PER_THREAD: usize = 8;
+
+/// Raises the soft limit on descriptors to the hard limit, and returns that limit.
+pub fn raise_limit() -> Result<usize> {
+    let (_, hard) =
+        getrlimit(Resource::RLIMIT_NOFILE).context("cannot read the descriptor limit")?;
+    setrlimit(Resource::RLIMIT_NOFILE, hard, hard).context("cannot raise the descriptor limit")?;
+    Ok(usize::try_from(hard).unwrap_or(usize::MAX))
+}
+
+/// Validates the requested limits, and chooses the others. A connection needs one descriptor, and a request needs
+/// another for its backend.
+pub fn limits(
+    connections: Option<usize>,
+    requests: Option<usize>,
+    descriptors: usize,
+    threads: usize,
+) -> Result<Limits> {
+    let reserved = RESERVED + PER_THREAD * threads;
+    let available = descriptors.saturating_sub(reserved);
+    let left = requests.map_or(available / 2, |requests| available.saturating_sub(requests));
+    let max_connections = connections.unwrap_or(left.clamp(1, Limits::default().max_connections));
+    let max_requests = requests.unwrap_or(max_connections);
+    ensure!(
+        max_connections + max_requests <= available,
+        "{max_connections} connections and {max_requests} requests need {} file descriptors, but the process \
+         may open only {descriptors}; raise LimitNOFILE in the unit (`ulimit -n` in a shell), or lower \
+         --max-connections and --max-requests",
+        reserved + max_connections + max_requests
+    );
+    Ok(Limits { max_connections, max_requests, ..Limits::default() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn chosen(
+        connections: Option<usize>,
+        requests: Option<usize>,
+        descriptors: usize,
+    ) -> [usize; 2] {
+        let limits = limits(connections, requests, descriptors, 4).unwrap();
+        [limits.max_connections, limits.max_requests]
+    }
+
+    #[test]
+    fn defaults_shrink_to_fit_the_descriptors() {
+        assert_eq!(chosen(None, None, 524_288), [50_000, 50_000]);
+        assert_eq!(chosen(None, None, 1024), [240, 240]);
+        assert_eq!(chosen(None, Some(400), 1024), [80, 400]);
+        assert!(limits(None, None, 100, 4).is_err());
+    }
+
+    #[test]
+    fn requested_limits_must_fit_the_descriptors() {
+        assert_eq!(chosen(Some(240), None, 1024), [240, 240]);
+        let error = limits(Some(240), Some(241), 1024, 4).unwrap_err().to_string();
+        assert!(error.contains("need 1025 file descriptors"), "{error}");
+    }
+}

@@ -1,0 +1,56 @@
+//! Reads and writes the files of the state directory.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use anyhow::{Result, anyhow};
+
+/// Adds the path to an error, and the remedy if a permission is missing.
+pub fn explain(action: &str, path: &Path, error: io::Error) -> anyhow::Error {
+    let remedy = match error.kind() {
+        ErrorKind::PermissionDenied => {
+            "; the state directory and its files must belong to the user that the proxy runs as (--user)"
+        }
+        _ => "",
+    };
+    anyhow!("cannot {action} {}: {error}{remedy}", path.display())
+}
+
+/// Returns `None` if the file does not exist.
+pub fn read(path: &Path) -> Result<Option<Vec<u8>>> {
+    match fs::read(path) {
+        Ok(content) => Ok(Some(content)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(explain("read", path, error)),
+    }
+}
+
+/// Replaces a file atomically and durably. Only the owner can read the new file.
+pub fn replace(path: &Path, content: &[u8]) -> Result<()> {
+    let temporary = path.with_extension("new");
+    let write = || {
+        // During an upgrade, two processes write to the directory.
+        let directory = File::open(path.with_file_name("."))?;
+        let directory = nix::fcntl::Flock::lock(directory, nix::fcntl::FlockArg::LockExclusive)
+            .map_err(|(_, errno)| errno)?;
+        let mut options = OpenOptions::new();
+        let mut file =
+            options.write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+        let written = file.write_all(content).and_then(|()| file.sync_all());
+        written.and_then(|()| fs::rename(&temporary, path)).inspect_err(|_| {
+            let _ = fs::remove_file(&temporary);
+        })?;
+        directory.sync_all()
+    };
+    write().map_err(|error| explain("write", path, error))
+}
+
+/// Removes a file, if it exists.
+pub fn remove(path: &Path) -> Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(explain("remove", path, error)),
+        _ => Ok(()),
+    }
+}

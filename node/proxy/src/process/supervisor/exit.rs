@@ -1,0 +1,135 @@
+//! Ends the process without failing a request. The process follows the feed until its last connection has ended, so that
+//! backend health stays current and the cluster counts its connections.
+
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use sd_notify::NotifyState;
+use tokio::time::{Instant, timeout_at};
+
+use super::{PID_FILE, Supervisor, notify};
+use crate::process::identity::Identity;
+use crate::process::saved::StateFile;
+use crate::process::{NotEnrolled, files, sockets};
+
+/// The time that the directors get to stop sending new connections.
+const DIRECTORS_DELAY: Duration = Duration::from_millis(500);
+
+/// The time that clients get to complete a handshake before the traffic port is closed.
+const HANDSHAKE_DELAY: Duration = Duration::from_millis(500);
+
+/// The reason for an exit.
+pub enum Exit {
+    /// The operator has stopped the proxy.
+    Stopped,
+    /// The process with this ID has taken over the sockets.
+    Replaced(u32),
+    /// The cluster has removed the proxy.
+    Removed,
+}
+
+impl Supervisor {
+    pub(super) async fn exit(mut self, exit: Exit) -> Result<()> {
+        let mut result = Ok(());
+        match exit {
+            Exit::Stopped => {
+                notify(&[NotifyState::Stopping]);
+                self.begin_stop();
+                self.empty_accept_queue().await;
+                self.close_traffic_port();
+            }
+            Exit::Replaced(pid) => {
+                tracing::info!(pid, "the new process serves; draining");
+                notify(&[NotifyState::MainPid(pid), NotifyState::Ready, NotifyState::Status("")]);
+                self.close_traffic_port();
+                // Only the new process may answer health checks and write the state from now on.
+                self.close_status_port().await;
+                self.begin_stop();
+                self.stop_saving().await;
+            }
+            Exit::Removed => {
+                tracing::warn!("the cluster no longer accepts this proxy's key; stopping");
+                notify(&[NotifyState::Stopping]);
+                self.close_traffic_port();
+                self.begin_stop();
+                self.stop_saving().await;
+                result = self.forget_cluster();
+            }
+        }
+        self.wait_for_clients().await;
+        self.stop_saving().await;
+        self.close_status_port().await;
+        if !matches!(exit, Exit::Replaced(_)) {
+            self.remove_pid_file();
+        }
+        result
+    }
+
+    fn begin_stop(&mut self) {
+        self.stopping = true;
+        self.server.begin_drain(self.drain_timeout);
+        self.publish();
+    }
+
+    async fn follow_feed_for(&mut self, time: Duration) {
+        let deadline = Instant::now() + time;
+        while timeout_at(deadline, self.next_effect()).await.is_ok() && Instant::now() < deadline {}
+    }
+
+    async fn empty_accept_queue(&mut self) {
+        self.follow_feed_for(DIRECTORS_DELAY).await;
+        if let Some(open) = &self.sockets
+            && let Err(error) = sockets::ignore_new_connections(&open.traffic)
+        {
+            tracing::warn!(%error, "connections that open at this moment may be reset");
+        }
+        self.follow_feed_for(HANDSHAKE_DELAY).await;
+    }
+
+    fn close_traffic_port(&mut self) {
+        self.server.stop_accepting();
+        self.sockets = None;
+    }
+
+    async fn close_status_port(&mut self) {
+        if let Some(port) = self.status_port.take() {
+            port.close().await;
+        }
+    }
+
+    async fn stop_saving(&mut self) {
+        if let Some(saver) = self.saver.take() {
+            saver.finish().await;
+        }
+    }
+
+    /// The server closes the remaining connections at the deadline. The limit here only guards against a stalled thread.
+    async fn wait_for_clients(&mut self) {
+        let limit = Instant::now() + self.drain_timeout + Duration::from_secs(2);
+        while self.server.load().connections > 0 && Instant::now() < limit {
+            self.next_effect().await;
+        }
+    }
+
+    /// Deletes the key and the configuration, and returns the error with which the process ends.
+    fn forget_cluster(&self) -> Result<()> {
+        if Identity::read(&self.state_dir).is_ok_and(|stored| stored.key != self.identity.key) {
+            bail!("the proxy was enrolled again; start it again to use the new key");
+        }
+        if let Err(error) =
+            StateFile::remove(&self.state_dir).and(Identity::remove(&self.state_dir))
+        {
+            tracing::error!("{error:#}");
+        }
+        Err(NotEnrolled(format!("the cluster has removed the proxy {}", self.identity.name)).into())
+    }
+
+    /// Leaves the file of another process, which may have been started during this one's drain.
+    fn remove_pid_file(&self) {
+        let path = self.state_dir.join(PID_FILE);
+        let own = format!("{}\n", std::process::id()).into_bytes();
+        if files::read(&path).is_ok_and(|content| content == Some(own)) {
+            let _ = files::remove(&path);
+        }
+    }
+}

@@ -1,0 +1,260 @@
+//! Connects the feed, the signals and the server for the lifetime of the process. [`exit`] ends it.
+
+mod exit;
+mod signals;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use exit::Exit;
+use holdfast_proxy::Server;
+use holdfast_schema::config::keys::KEY_LEVEL;
+use holdfast_schema::proxy::{DrainOrder, ProxyReport, ProxyState};
+use sd_notify::NotifyState;
+use signals::Order;
+pub use signals::Signals;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use super::feed::{Effect, Feed};
+use super::files;
+use super::identity::Identity;
+use super::saved::{Saver, StateFile};
+use super::sockets::Sockets;
+use super::status::{Pages, StatusPort};
+use super::upgrade::{Predecessor, Successor};
+
+/// Contains the ID of the process that accepts connections.
+const PID_FILE: &str = "pid";
+
+/// The longest time between two readings of the server's load.
+const TICK: Duration = Duration::from_millis(250);
+
+/// How long a new process waits for the directors before it releases the old process. A director that knows only the
+/// old, stopping process sends the proxy no new connections.
+const INTRODUCTION_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The limits on the problems in a report, which keep it below the directors' limit on a message.
+const MAX_PROBLEMS: usize = 16;
+const MAX_PROBLEM_CHARS: usize = 500;
+
+/// What a supervisor starts with.
+pub struct Parts {
+    pub state_dir: PathBuf,
+    pub drain_timeout: Duration,
+    pub identity: Identity,
+    pub file: StateFile,
+    pub feed: Feed,
+    pub server: Server,
+    pub sockets: Sockets,
+}
+
+/// The state of the running process.
+pub struct Supervisor {
+    state_dir: PathBuf,
+    drain_timeout: Duration,
+    identity: Identity,
+    file: Arc<StateFile>,
+    feed: Feed,
+    server: Server,
+    /// Identifies this process to the directors.
+    instance: u64,
+    state: watch::Sender<ProxyState>,
+    /// The parts of the configuration that the server could not apply.
+    problems: Vec<String>,
+    /// The cluster's order that the server follows.
+    drain: Option<DrainOrder>,
+    stopping: bool,
+    // The following parts are given up during the exit.
+    sockets: Option<Sockets>,
+    status_port: Option<StatusPort>,
+    saver: Option<Saver>,
+}
+
+fn notify(states: &[NotifyState]) {
+    if let Err(error) = sd_notify::notify(states) {
+        tracing::warn!(%error, "cannot notify the service manager");
+    }
+}
+
+impl Supervisor {
+    pub fn start(parts: Parts) -> Result<Supervisor> {
+        let Parts { state_dir, drain_timeout, identity, file, feed, server, sockets } = parts;
+        let mut supervisor = Supervisor {
+            state_dir,
+            drain_timeout,
+            identity,
+            file: Arc::new(file),
+            feed,
+            server,
+            instance: rand::random(),
+            state: watch::Sender::default(),
+            problems: Vec::new(),
+            drain: None,
+            stopping: false,
+            sockets: None,
+            status_port: None,
+            saver: None,
+        };
+        supervisor.apply();
+        supervisor.publish();
+        let metrics = supervisor.server.metrics().clone();
+        let pages = Pages { state: supervisor.state.subscribe(), metrics: metrics.clone() };
+        supervisor.status_port = Some(StatusPort::start(sockets.status.try_clone()?, pages)?);
+        supervisor.sockets = Some(sockets);
+        let state = supervisor.feed.view().state.clone();
+        supervisor.saver = Some(Saver::start(supervisor.file.clone(), state, metrics));
+        Ok(supervisor)
+    }
+
+    pub async fn run(
+        mut self,
+        mut signals: Signals,
+        predecessor: Option<Predecessor>,
+    ) -> Result<()> {
+        let deadline = Instant::now() + INTRODUCTION_TIMEOUT;
+        while predecessor.is_some() && !self.feed.has_tried_all() && Instant::now() < deadline {
+            let effect = self.next_effect().await;
+            if effect == Effect::Removed {
+                return self.exit(Exit::Removed).await;
+            }
+        }
+        let pid = format!("{}\n", std::process::id());
+        match predecessor {
+            Some(predecessor) => predecessor.release(),
+            // The proxy is ready without the cluster, so that a director's absence cannot delay the machine's start.
+            None => notify(&[NotifyState::Ready]),
+        }
+        if let Err(error) = files::replace(&self.state_dir.join(PID_FILE), pid.as_bytes()) {
+            tracing::warn!("{error:#}");
+        }
+        let exit = self.serve(&mut signals).await;
+        self.exit(exit).await
+    }
+
+    async fn serve(&mut self, signals: &mut Signals) -> Exit {
+        let mut successor: Option<Successor> = None;
+        let exit = loop {
+            let started = async {
+                match &mut successor {
+                    Some(successor) => successor.started().await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                started = started => match started {
+                    Ok(pid) => return Exit::Replaced(pid),
+                    Err(error) => {
+                        successor = None;
+                        self.upgrade_failed(&error);
+                    }
+                },
+                order = signals.next() => match order {
+                    Order::Stop => break Exit::Stopped,
+                    Order::Upgrade if successor.is_some() => tracing::warn!("an upgrade is already in progress"),
+                    Order::Upgrade => successor = self.upgrade().inspect_err(|error| self.upgrade_failed(error)).ok(),
+                },
+                effect = self.next_effect() => if effect == Effect::Removed {
+                    break Exit::Removed;
+                },
+            }
+        };
+        if let Some(successor) = successor {
+            successor.stop();
+        }
+        exit
+    }
+
+    fn upgrade(&self) -> Result<Successor> {
+        tracing::info!("upgrading in place");
+        notify(&[NotifyState::Reloading]);
+        let sockets = self.sockets.as_ref().expect("the sockets are open until the exit");
+        Successor::spawn(sockets, self.file.encrypt(&self.feed.view().state)?)
+    }
+
+    fn upgrade_failed(&self, error: &anyhow::Error) {
+        let message = format!("the upgrade failed, and the old process keeps serving: {error:#}");
+        tracing::error!("{message}");
+        self.server.metrics().upgrade_failed();
+        notify(&[NotifyState::Ready, NotifyState::Status(&message.replace('\n', " "))]);
+    }
+
+    /// Acts on the feed's next event, or returns after a tick. Cancelling the future loses no event.
+    async fn next_effect(&mut self) -> Effect {
+        let effect = tokio::select! {
+            effect = self.feed.next() => effect,
+            () = sleep(TICK) => Effect::None,
+        };
+        match effect {
+            Effect::Config => self.apply(),
+            Effect::Reconnect => self.server.metrics().configuration_ignored(),
+            Effect::None | Effect::Membership | Effect::Removed => {}
+        }
+        if let (Effect::Config | Effect::Membership, Some(saver)) = (effect, &self.saver) {
+            saver.save(self.feed.view().state.clone());
+        }
+        self.follow_drain_order();
+        self.publish();
+        effect
+    }
+
+    fn apply(&mut self) {
+        let Some((_, config)) = &self.feed.view().state.config else { return };
+        let problems = self.server.apply(config.clone());
+        tracing::debug!(revision = config.revision, "applied a configuration");
+        let shorten = |problem: &String| problem.chars().take(MAX_PROBLEM_CHARS).collect();
+        self.problems = problems.iter().take(MAX_PROBLEMS).map(shorten).collect();
+    }
+
+    fn follow_drain_order(&mut self) {
+        let order = self.feed.view().drain();
+        if order == self.drain || self.stopping {
+            return;
+        }
+        self.drain = order;
+        match order {
+            Some(DrainOrder { timeout_ms }) => {
+                tracing::info!(timeout_ms, "draining on the cluster's order");
+                self.server.begin_drain(Duration::from_millis(timeout_ms.into()));
+            }
+            None => {
+                tracing::info!("the cluster has ended the drain");
+                self.server.cancel_drain();
+            }
+        }
+    }
+
+    /// Passes the current state to the directors, the status port and the metrics.
+    fn publish(&mut self) {
+        let (view, load) = (self.feed.view(), self.server.load());
+        let state = match (&view.state.config, self.drain) {
+            _ if self.stopping => ProxyState::Stopping,
+            (None, _) => ProxyState::Starting,
+            (_, Some(_)) if load.connections == 0 => ProxyState::Drained,
+            (_, Some(_)) => ProxyState::Draining,
+            (_, None) => ProxyState::Serving,
+        };
+        if self.state.send_replace(state) != state {
+            tracing::info!(?state, connections = load.connections, "the state has changed");
+        }
+        self.server.metrics().set_feed_directors(view.responding());
+        self.server.metrics().set_feed_connected(view.source().is_some());
+        self.server.metrics().set_draining(self.stopping || self.drain.is_some());
+        let report = ProxyReport {
+            instance: self.instance,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            key_level: KEY_LEVEL,
+            wants_config: false,
+            position: view.position(),
+            revision: view.state.config.as_ref().map_or(0, |(_, config)| config.revision),
+            state,
+            connections: load.connections as u64,
+            requests: load.backends.into_iter().map(|(id, count)| (id, count.into())).collect(),
+            errors: self.problems.clone(),
+        };
+        self.feed.report(report);
+    }
+}
