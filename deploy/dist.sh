@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Packs the files that directors and backends need, in the same layout as a checkout.
+# Packs the files that directors, proxies and backends need, in the same layout as a checkout.
 #
 # Usage: deploy/dist.sh BINARIES ARCHIVE.tar.gz
 set -euo pipefail
@@ -8,7 +8,7 @@ name=$(basename "$archive" .tar.gz)
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 mkdir -p "$work/$name/target/release"
-for program in holdfast holdfastd holdfast-guard holdfast-backend; do
+for program in holdfast holdfastd holdfast-guard holdfast-backend holdfast-proxy; do
     # Keep the symbols for backtraces and profiles.
     strip --strip-debug -o "$work/$name/target/release/$program" "$1/$program"
 done

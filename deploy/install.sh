@@ -1,17 +1,27 @@
 #!/usr/bin/env bash
-# Installs a director's programs and units from the unpacked `make dist` archive that contains this script.
-# It starts no service and does not change the configuration.
+# Installs the programs and units of a director and of a proxy from the unpacked `make dist` archive that contains this
+# script. With the argument `proxy`, it installs only the proxy. It starts no service and does not change the
+# configuration.
 set -euo pipefail
-[ $# = 0 ] || { echo "usage: [DESTDIR=FOLDER] deploy/install.sh" >&2; exit 2; }
+case "$*" in
+    '') programs=(holdfast holdfastd holdfast-guard holdfast-proxy) ;;
+    proxy) programs=(holdfast-proxy) ;;
+    *) echo "usage: [DESTDIR=FOLDER] deploy/install.sh [proxy]" >&2; exit 2 ;;
+esac
 deploy=$(dirname "$0")
 bin=$deploy/../target/release
 root=${DESTDIR:-}
-for program in holdfast holdfastd holdfast-guard; do
+for program in "${programs[@]}"; do
     [ -x "$bin/$program" ] || { echo "error: $bin/$program is missing; \`make dist' packs it" >&2; exit 1; }
 done
-install -D -m 755 -t "$root/usr/local/sbin" "$bin"/{holdfastd,holdfast-guard}
-install -D -m 755 -t "$root/usr/local/bin" "$bin/holdfast"
-install -D -m 644 -t "$root/etc/systemd/system" "$deploy"/systemd/{holdfastd,holdfast-rules}.service
-install -D -m 644 -t "$root/etc/systemd/system/bird.service.d" "$deploy/systemd/bird.service.d/priority.conf"
-mkdir -p "$root/etc/holdfast"
+if [ $# = 0 ]; then
+    install -D -m 755 -t "$root/usr/local/sbin" "$bin"/{holdfastd,holdfast-guard}
+    install -D -m 755 -t "$root/usr/local/bin" "$bin/holdfast"
+    install -D -m 644 -t "$root/etc/systemd/system" "$deploy"/systemd/{holdfastd,holdfast-rules}.service
+    install -D -m 644 -t "$root/etc/systemd/system/bird.service.d" "$deploy/systemd/bird.service.d/priority.conf"
+    mkdir -p "$root/etc/holdfast"
+fi
+install -D -m 755 -t "$root/usr/local/sbin" "$bin/holdfast-proxy"
+install -D -m 644 -t "$root/etc/systemd/system" "$deploy/systemd/holdfast-proxy.service"
+install -D -m 644 -t "$root/etc/sysusers.d" "$deploy/sysusers/holdfast-proxy.conf"
 echo "installed the programs of $(realpath "$bin") in $root/usr/local"

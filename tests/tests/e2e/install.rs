@@ -19,7 +19,7 @@ fn archive_installs_programs_needed_by_systemd_units() -> Result<()> {
     let root = dir.path().join("a root");
     call(Command::new(dir.path().join("holdfast-1/deploy/install.sh")).env("DESTDIR", &root))?;
 
-    for unit in ["holdfastd", "holdfast-rules"] {
+    for unit in ["holdfastd", "holdfast-rules", "holdfast-proxy"] {
         let text =
             std::fs::read_to_string(root.join(format!("etc/systemd/system/{unit}.service")))?;
         let start = text.split_whitespace().find_map(|word| word.strip_prefix("ExecStart=/"));
@@ -30,5 +30,17 @@ fn archive_installs_programs_needed_by_systemd_units() -> Result<()> {
             "holdfast-guard was not installed"
         );
     }
-    call(Command::new(root.join("usr/local/bin/holdfast")).arg("--version")).map(|_| ())
+    call(Command::new(root.join("usr/local/bin/holdfast")).arg("--version"))?;
+
+    let root = dir.path().join("a proxy");
+    let mut install = Command::new(dir.path().join("holdfast-1/deploy/install.sh"));
+    call(install.arg("proxy").env("DESTDIR", &root))?;
+    call(Command::new(root.join("usr/local/sbin/holdfast-proxy")).arg("--version"))?;
+    ensure!(!root.join("usr/local/sbin/holdfastd").exists(), "a director was installed too");
+    let unit = std::fs::read_to_string(root.join("etc/systemd/system/holdfast-proxy.service"))?;
+    let user = unit.lines().find_map(|line| line.strip_prefix("User="));
+    let user = user.context("the proxy's unit has no User")?;
+    let users = std::fs::read_to_string(root.join("etc/sysusers.d/holdfast-proxy.conf"))?;
+    ensure!(users.contains(&format!("\nu {user} ")), "the user {user} is not declared");
+    Ok(())
 }
