@@ -131,7 +131,7 @@ soak: packages ## Run SEEDS seeds of the simulation, beginning with FROM, on all
 	    soak --seeds $(SEEDS) --from $(FROM) --marks
 
 .PHONY: bench
-bench: cargo ## Run the benchmarks: comparison with other balancers, packet core, new sessions, forwarding rate, replication, takeover
+bench: cargo ## Run the benchmarks: comparison with other balancers, HTTP, packet core, new sessions, forwarding rate, replication, takeover
 	@$(SUDO) deploy/packages.sh bench
 	@SUDO="$(SUDO)" tests/bench.sh
 

@@ -16,6 +16,10 @@ echo "== comparison with other balancers: the same traffic through Holdfast, the
 $SUDO env HOLDFAST_BIN_DIR="${HOLDFAST_BIN_DIR:-$TARGET_DIR/release}" "$EXAMPLES/peers"
 
 echo
+echo "== HTTP: CPU time for a request and memory of idle connections, beside nginx and haproxy, alternating, medians of 5"
+"$EXAMPLES/http_bench"
+
+echo
 echo "== packet core: FullNAT, both directions, ns per packet (median) and instructions per packet"
 for sessions in 1000 100000 1000000; do
     "$EXAMPLES/core_bench" --sessions "$sessions"
