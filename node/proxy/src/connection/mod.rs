@@ -95,6 +95,7 @@ async fn open(
             let is_http2 = session.alpn_protocol() == Some(b"h2");
             let server_name = session.server_name().map(Box::from);
             client.tls = Some(TlsSession { policy: tls.client_policy(), server_name });
+            client.idle_since.set(Instant::now());
             (Rewind::new(Transport::Tls(stream)), is_http2)
         }
         _ => {

@@ -11,12 +11,15 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
 
 use super::Client;
 
-/// How long a closing connection waits for the client to close its side.
+/// How long a closing connection waits for a silent client to close its side.
 const LINGER: Duration = Duration::from_secs(5);
+/// How long it waits for a client that goes on sending, as an HTTP/2 client does while it reads a response.
+const LONGEST_LINGER: Duration = Duration::from_secs(30);
 
 /// Implements `AsyncWrite` by delegating to the stream that `$inner` selects.
 macro_rules! delegate_writes {
@@ -156,17 +159,17 @@ impl Socket {
         let linger = async {
             self.stream.write_all(last).await?;
             self.stream.shutdown().await?;
-            while self.stream.fill().await? > 0 {
+            while timeout(LINGER, self.stream.fill()).await?? > 0 {
                 self.stream.unread = Bytes::new();
             }
             io::Result::Ok(())
         };
-        let _ = tokio::time::timeout(LINGER, linger).await;
+        let _ = timeout(LONGEST_LINGER, linger).await;
     }
 
     /// Closes a connection that has no response in transit.
     pub async fn close_idle(mut self) {
-        let _ = tokio::time::timeout(LINGER, self.stream.shutdown()).await;
+        let _ = timeout(LINGER, self.stream.shutdown()).await;
     }
 
     fn record_write(&self, result: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {

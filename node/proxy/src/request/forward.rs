@@ -61,12 +61,7 @@ pub(super) async fn forward(
     headers::prepare_response(&mut head.headers);
     rule.response_edits.apply(&mut head.headers);
     if let Some(settings) = &listener.cookie {
-        settings.set(
-            &mut head.headers,
-            &cookie,
-            selection.group,
-            selection.backend_to_keep(&lease),
-        );
+        settings.set(&mut head.headers, &cookie, selection.group, &lease);
     }
     exchange.hold(lease);
     // After an HTTP/1.0 response, hyper would send the next request as HTTP/1.0 and omit a chunked body.

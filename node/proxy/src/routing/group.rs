@@ -52,8 +52,14 @@ pub(crate) enum Unavailable {
 }
 
 impl Lease {
+    /// For a client whose cookie names the backend. As with persistence at layer 4, the limit does not move such a client.
+    pub(super) fn beyond_limit(backend: &Arc<Backend>) -> Lease {
+        backend.state.requests.fetch_add(1, Relaxed);
+        Lease(backend.clone())
+    }
+
     /// Returns `None` if the backend has reached its limit.
-    pub(super) fn acquire(backend: &Arc<Backend>) -> Option<Lease> {
+    fn acquire(backend: &Arc<Backend>) -> Option<Lease> {
         let limit = backend.spec.max_requests.unwrap_or(u32::MAX);
         let add = |count| (count < limit).then(|| count + 1);
         backend.state.requests.fetch_update(Relaxed, Relaxed, add).ok()?;

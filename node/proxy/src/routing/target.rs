@@ -98,8 +98,8 @@ impl Selection<'_> {
         if self.tried.len() >= BACKENDS_TRIED {
             return Err(Unavailable::NoBackend);
         }
-        match self.named.and_then(Lease::acquire) {
-            Some(lease) => Ok(lease),
+        match self.named {
+            Some(backend) => Ok(Lease::beyond_limit(backend)),
             None => self.group.schedule(self.scheduler, self.hash, &self.tried),
         }
     }
@@ -108,11 +108,5 @@ impl Selection<'_> {
     pub fn exclude(&mut self, backend: &Backend) {
         self.named.take_if(|named| named.spec.id == backend.spec.id);
         self.tried.push(backend.spec.id);
-    }
-
-    /// The backend that the client's cookie should name after `served` has answered. A client whose backend was only
-    /// busy keeps that backend.
-    pub fn backend_to_keep<'a>(&'a self, served: &'a Backend) -> &'a Backend {
-        self.named.map_or(served, |named| named)
     }
 }

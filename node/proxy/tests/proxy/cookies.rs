@@ -95,6 +95,17 @@ async fn cookie_of_a_lost_backend_gets_another() {
 }
 
 #[tokio::test]
+async fn full_backend_keeps_its_clients() {
+    let mut proxy = Proxy::start(site(CookieMode::Insert).await);
+    let first = proxy.get("/", &[]).await;
+    proxy.change(|config| {
+        config.app().backends.iter_mut().for_each(|backend| backend.max_requests = Some(0))
+    });
+    assert_eq!(proxy.get("/", &[]).await.status(), 503);
+    assert_kept(&proxy, "/", &cookie(&first), &first.backend()).await;
+}
+
+#[tokio::test]
 async fn one_cookie_serves_several_groups() {
     let mut config = site(CookieMode::Insert).await;
     config.groups.insert(

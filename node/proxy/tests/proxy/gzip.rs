@@ -80,6 +80,24 @@ async fn unsuitable_responses_are_unchanged() {
 }
 
 #[tokio::test]
+async fn responses_beyond_the_limit_are_not_compressed() {
+    let backend = Scripted::start().await;
+    let mut config = config([backend.spec()]);
+    config.http().gzip = true;
+    let proxy = Proxy::start(config);
+    let mut open = Vec::new();
+    for number in 0..=128 {
+        let mut client = proxy.connect().await;
+        client.send_get("/", &[ACCEPT]).await;
+        let mut server = backend.accept().await;
+        server.head().await;
+        server.send(format!("HTTP/1.1 200 OK\r\n{HTML}\r\n\r\n")).await;
+        assert_eq!(client.head().await.field("content-encoding"), (number < 128).then_some("gzip"));
+        open.push((client, server));
+    }
+}
+
+#[tokio::test]
 async fn compressed_stream_is_flushed_when_the_backend_pauses() {
     let backend = Scripted::start().await;
     let mut config = config([backend.spec()]);

@@ -12,6 +12,7 @@ use std::time::Duration;
 use holdfast_proxy::{Limits, Options, Server};
 use holdfast_schema::config::{HttpOptions, ListenerProtocol, ListenerSpec, RuleSpec};
 use holdfast_schema::proxy::{ProxyBackend, ProxyConfig, ProxyGroup, Secret};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use ppp::v2::{Builder, Command, Protocol, Version};
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt;
@@ -37,6 +38,12 @@ pub async fn eventually(mut condition: impl FnMut() -> bool) {
         }
     })
     .await;
+}
+
+/// The tests run in parallel, and together need more than the usual 1,024 descriptors.
+pub fn raise_descriptor_limit() {
+    let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+    setrlimit(Resource::RLIMIT_NOFILE, hard, hard).unwrap();
 }
 
 pub fn group(backends: impl IntoIterator<Item = ProxyBackend>) -> ProxyGroup {
@@ -102,6 +109,7 @@ impl Proxy {
     }
 
     pub fn start_with(config: ProxyConfig, threads: usize, limits: Limits) -> Proxy {
+        raise_descriptor_limit();
         let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = socket.local_addr().unwrap();
         let logs = TempDir::new().unwrap();
