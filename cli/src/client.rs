@@ -48,6 +48,12 @@ impl Client {
         self.request_json(Method::GET, path, Bytes::new()).await
     }
 
+    /// Like [`Client::get`], but without the raw JSON, which is slow to build for a large response.
+    pub async fn get_parsed<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
+        let body = self.request(Method::GET, path, Bytes::new()).await?;
+        serde_json::from_slice(&body).map_err(|e| malformed_response(&format!("GET {path}"), &e))
+    }
+
     /// Sends a request with a JSON body.
     pub async fn send<T: DeserializeOwned>(
         &self,
@@ -67,6 +73,16 @@ impl Client {
         body: Bytes,
     ) -> Result<Response<T>, Failure> {
         let request_line = format!("{method} {path}");
+        let body = self.request(method, path, body).await?;
+        let malformed = |e| malformed_response(&request_line, &e);
+        let json: Value = serde_json::from_slice(&body).map_err(malformed)?;
+        let value = T::deserialize(&json).map_err(malformed)?;
+        Ok(Response { json, value })
+    }
+
+    /// Returns the body of a successful response.
+    async fn request(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes, Failure> {
+        let request_line = format!("{method} {path}");
         let exchange = self.exchange(method, path, body);
         let (status, body) =
             tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await.map_err(|_| {
@@ -79,11 +95,7 @@ impl Client {
         if !status.is_success() {
             return Err(error_response(status, &body, &request_line));
         }
-        let json: Value =
-            serde_json::from_slice(&body).map_err(|e| malformed_response(&request_line, &e))?;
-        let value = serde_json::from_value(json.clone())
-            .map_err(|e| malformed_response(&request_line, &e))?;
-        Ok(Response { json, value })
+        Ok(body)
     }
 
     async fn exchange(

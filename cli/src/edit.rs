@@ -117,7 +117,7 @@ pub async fn commit(
     change: impl Fn(&mut ClusterSpec) -> Result<(), Failure>,
 ) -> Result<Committed, Failure> {
     for attempt in 1.. {
-        let document = current(client).await?.value;
+        let document: ConfigDocument = client.get_parsed("/v1/config").await?;
         let mut spec = document.spec.clone();
         change(&mut spec)?;
         if spec == document.spec {
