@@ -45,6 +45,7 @@ test|openssh-server|/usr/sbin/sshd|is the SSH server in the tests
 test|pebble|pebble|is the ACME CA in the tests
 test|prometheus|promtool|scrapes the directors and checks the alert rules in the tests
 test|valgrind|valgrind|counts instructions in the benchmarks
+test|testssl.sh|testssl|scans an HTTPS listener in an optional test
 test|openssl|openssl|generates RSA keys in the tests
 test|chromium|chromium|opens the HTML report in the tests
 bench|wrk|wrk|opens connections and sends requests in the benchmarks

@@ -534,6 +534,18 @@ tests:
         exp_samples:
           - { labels: '{alertname="HoldfastProxyDisconnected", severity="warning", instance="p1"}', value: 1 }
 
+  - name: HoldfastProxyBehind
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_feed_behind{job="holdfast", instance="d1", proxy="p1"}', values: '1x40' }
+      - { series: 'holdfast_feed_behind{job="holdfast", instance="d2", proxy="p1"}', values: '0x8 1x30' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 6m }
+      - expr: *firing
+        eval_time: 8m
+        exp_samples:
+          - { labels: '{alertname="HoldfastProxyBehind", severity="warning"}', value: 1 }
+
   - name: HoldfastProxyConfigProblem
     interval: 15s
     input_series:
@@ -560,17 +572,19 @@ tests:
         exp_samples:
           - { labels: '{alertname="HoldfastHttpErrors", severity="critical"}', value: 1 }
 
-  - name: HoldfastProxyConnectionLimit
+  - name: HoldfastProxyAtLimit
     interval: 15s
     input_series:
       - { series: 'holdfast_proxy_refusals_total{job="proxies-holdfast", instance="p1", reason="connection_limit"}', values: '0x8 5+5x20' }
       - { series: 'holdfast_proxy_refusals_total{job="proxies-holdfast", instance="p1", reason="bad_request"}', values: '0+5x30' }
+      - { series: 'holdfast_proxy_refusals_total{job="proxies-holdfast", instance="p2", reason="request_limit"}', values: '0x8 5+5x20' }
     promql_expr_test:
       - { expr: *firing, eval_time: 2m }
       - expr: *firing
         eval_time: 4m
         exp_samples:
-          - { labels: '{alertname="HoldfastProxyConnectionLimit", severity="critical", instance="p1"}', value: 1 }
+          - { labels: '{alertname="HoldfastProxyAtLimit", severity="critical", instance="p1"}', value: 1 }
+          - { labels: '{alertname="HoldfastProxyAtLimit", severity="critical", instance="p2"}', value: 1 }
 
   - name: HoldfastAccessLogDrops
     interval: 15s

@@ -328,6 +328,14 @@ groups:
         annotations:
           summary: "Proxy {{ $labels.instance }} reaches no director, so it misses changes of configuration and backend health; `journalctl -u holdfast-proxy` shows the reason."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastproxydisconnected
+      - alert: HoldfastProxyBehind
+        expr: min by (job, proxy) (holdfast_feed_behind) == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Proxy {{ $labels.proxy }} receives connections, but does not use the current configuration; see `holdfast proxy list`."
+          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastproxybehind
       - alert: HoldfastProxyConfigProblem
         expr: holdfast_proxy_config_problems > 0
         for: 5m
@@ -346,13 +354,17 @@ groups:
         annotations:
           summary: "More than 5 % of the requests to listener {{ $labels.listener }} end with a server error; check `holdfast backend list` and the access log."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfasthttperrors
-      - alert: HoldfastProxyConnectionLimit
-        expr: sum by (job, instance) (increase(holdfast_proxy_refusals_total{reason="connection_limit"}[5m])) > 0
+      - alert: HoldfastProxyAtLimit
+        expr: |
+          sum by (job, instance, reason) (
+            increase(holdfast_proxy_refusals_total{reason="connection_limit"}[5m])
+            or increase(holdfast_proxy_refusals_total{reason="request_limit"}[5m])
+          ) > 0
         labels:
           severity: critical
         annotations:
-          summary: "Proxy {{ $labels.instance }} refuses connections because it has reached its limit; add a proxy or raise the limit."
-          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastproxyconnectionlimit
+          summary: "Proxy {{ $labels.instance }} refuses clients because it has reached a limit ({{ $labels.reason }}); add a proxy or raise the limit."
+          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastproxyatlimit
       - alert: HoldfastAccessLogDrops
         expr: sum by (job, instance, reason) (increase(holdfast_proxy_access_log_dropped_lines_total[5m])) > 0
         labels:

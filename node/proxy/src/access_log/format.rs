@@ -9,6 +9,7 @@ use time::OffsetDateTime;
 use time::macros::format_description;
 
 use super::Entry;
+use crate::metrics::NO_RULE;
 
 // Longer values are cut, so that even a fully escaped line fits in one journal entry of 48 KiB.
 const MAX_URI_BYTES: usize = 4096;
@@ -62,7 +63,8 @@ impl Line<'_> {
     fn json(&mut self, listener: &str, entry: &Entry, second: &str, millis: u32) {
         self.raw("{\"time\":\"").raw(second).raw(".").digits(millis.into(), 3);
         self.raw("Z\",\"listener\":").text(listener.as_bytes(), MAX_NAME_BYTES);
-        self.raw(",\"rule\":").text(entry.rule.as_bytes(), MAX_NAME_BYTES);
+        let rule = if entry.rule == NO_RULE { "" } else { entry.rule };
+        self.raw(",\"rule\":").text(rule.as_bytes(), MAX_NAME_BYTES);
         self.raw(",\"client_address\":\"").address(entry.client.ip());
         self.raw("\",\"client_port\":").number(entry.client.port());
         self.raw(",\"listener_address\":\"").address(entry.listener.ip());

@@ -1,5 +1,6 @@
 //! Tests the proxy with clients and backends on the loopback interface.
 
+mod access_logs;
 mod cookies;
 mod draining;
 mod framing;
@@ -8,9 +9,11 @@ mod headers;
 mod http2;
 mod https;
 mod limits;
+mod metrics;
 mod program;
 mod retries;
 mod rules;
 mod scheduling;
 mod streaming;
 mod support;
+mod testssl;
