@@ -431,6 +431,7 @@ impl<'r, 'd> Table<'r, 'd> {
             let is_nested = self.section.key(name).is_some_and(Key::is_nested);
             self.has(name) && !fields.contains_key(name) && !is_nested
         };
+        let mut refused = Vec::new();
         for key in self.section.keys() {
             // The conditions of a key cannot be evaluated if they depend on an invalid value.
             if key.only.iter().any(|only| is_invalid(only.key())) {
@@ -440,6 +441,7 @@ impl<'r, 'd> Table<'r, 'd> {
             {
                 if let Some(error) = settings.objection(key) {
                     self.invalid(key.name, &error.message, error.hint);
+                    refused.push(key.name);
                 }
             } else if matches!(key.presence, Presence::Required)
                 && !self.has(key.name)
@@ -448,6 +450,7 @@ impl<'r, 'd> Table<'r, 'd> {
                 self.missing(key);
             }
         }
+        refused.into_iter().for_each(|name| _ = settings.set(name, None));
         settings
     }
 

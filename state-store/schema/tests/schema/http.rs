@@ -268,7 +268,7 @@ fn admin_api_cannot_bypass_rules() {
     }
     type Change = fn(&mut ListenerSpec);
     let changes: [(Change, &str); 10] = [
-        (|l| l.mode = ForwardingMode::DsrL2, "cannot be \"dsr-l2\""),
+        (|l| l.mode = ForwardingMode::Dnat, "cannot be \"dnat\""),
         (|l| l.options.client_address = ClientAddress::Toa, "`client-address`"),
         (|l| l.options.client_address = ClientAddress::ProxyV1, "`client-address`"),
         (|l| l.options.http.set_request_headers = vec!["A: \n".into()], "control character"),
