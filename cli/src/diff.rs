@@ -1,12 +1,12 @@
 //! Describes the differences between two cluster configurations. The order of listeners, groups and backends is
-//! ignored.
+//! ignored. The order of rules is not.
 
 use std::collections::BTreeMap;
 
-use holdfast_schema::config::keys::{HEALTH, Key};
+use holdfast_schema::config::keys::{HEALTH, Key, RULE};
 use holdfast_schema::config::{
     BackendSpec, CheckType, ClusterSpec, DiscoverySpec, GroupSpec, HealthSpec, Keys, ListenerSpec,
-    Settings, endpoint_text, format_millis,
+    RuleSpec, Settings, endpoint_text, format_millis,
 };
 use serde::Serialize;
 
@@ -67,7 +67,50 @@ pub fn changes(old: &ClusterSpec, new: &ClusterSpec) -> Vec<Change> {
     let (old_items, new_items) =
         (by_name(&old.listeners, |l| &l.name), by_name(&new.listeners, |l| &l.name));
     compare(&mut found, "listener", &old_items, &new_items, listener, differences);
+    for (name, new) in &new_items {
+        let old_rules = old_items.get(name).map_or(&[][..], |old| &old.options.http.rules);
+        compare_rules(&mut found, name, old_rules, &new.options.http.rules);
+    }
     found
+}
+
+/// Lists the changes of a listener's rules. A rule is identified by its name, or else by its content.
+fn compare_rules(found: &mut Vec<Change>, listener: &str, old: &[RuleSpec], new: &[RuleSpec]) {
+    let mut unmatched: Vec<usize> = (0..old.len()).collect();
+    let mut take = |rule: &RuleSpec| {
+        let is_same =
+            |other: &RuleSpec| other == rule || rule.name.is_some() && other.name == rule.name;
+        unmatched.iter().position(|index| is_same(&old[*index])).map(|at| unmatched.remove(at))
+    };
+    let previous: Vec<Option<usize>> = new.iter().map(&mut take).collect();
+    let mut add = |change, rule: &RuleSpec, index, details| {
+        let name = format!("{listener}/{}", rule.label(index));
+        found.push(Change { change, what: "rule", name, details });
+    };
+    for index in unmatched {
+        add(ChangeKind::Removed, &old[index], index, vec![old[index].to_inline()]);
+    }
+    let is_reordered = !previous.iter().flatten().is_sorted();
+    for (index, (rule, previous)) in new.iter().zip(previous).enumerate() {
+        let Some(previous) = previous else {
+            let position = rule.name.as_ref().map(|_| format!("position {}", index + 1));
+            let details = [rule.to_inline()].into_iter().chain(position).collect();
+            add(ChangeKind::Added, rule, index, details);
+            continue;
+        };
+        let mut details = differences(&old[previous], rule);
+        let split =
+            |rule: &RuleSpec| RULE.key("split").map(|key| key.display(rule.get("split").as_ref()));
+        if let Some((before, after)) = split(&old[previous]).zip(split(rule)) {
+            push_if_changed(&mut details, "split", before, after);
+        }
+        if is_reordered {
+            push_if_changed(&mut details, "position", previous + 1, index + 1);
+        }
+        if !details.is_empty() {
+            add(ChangeKind::Changed, rule, index, details);
+        }
+    }
 }
 
 /// Formats the changes as text, one per line, followed by a line that counts them.
@@ -181,7 +224,8 @@ fn other_keys<T: Settings>(settings: &T, described: impl Fn(&Key) -> bool) -> St
 
 fn listener(l: &ListenerSpec) -> String {
     let others = other_keys(l, |key| key.since < 4 || key.name == "ports");
-    format!("{} {} to group {}{others}", l.protocol, l.front(), l.group)
+    let group = l.default_group().map(|group| format!(" to group {group}")).unwrap_or_default();
+    format!("{} {}{group}{others}", l.protocol, l.front())
 }
 
 fn group(g: &GroupSpec) -> String {
@@ -225,7 +269,9 @@ fn source(source: &DiscoverySpec) -> String {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_schema::config::{ReplicateAfter, parse_cluster, reference::EXAMPLE_CLUSTER};
+    use holdfast_schema::config::{
+        ReplicateAfter, parse_cluster, parse_rule, reference::EXAMPLE_CLUSTER,
+    };
 
     use super::*;
 
@@ -238,6 +284,29 @@ mod tests {
         let mut other = example();
         other.groups[0].backends.reverse();
         assert_eq!(changes(&example(), &other), []);
+    }
+
+    #[test]
+    fn rules_are_compared_by_name_content_and_order() {
+        let with = |rules: &[&str]| {
+            let mut spec = example();
+            spec.listeners[0].options.http.rules =
+                rules.iter().map(|text| parse_rule(text).unwrap()).collect();
+            spec
+        };
+        let (a, b) = ("path = '/a', status = 200", "path = '/b', status = 404");
+        let diff = |old: &[&str], new: &[&str]| print(&changes(&with(old), &with(new)));
+        assert_eq!(
+            diff(&[a], &[b, a]),
+            "+ rule web/1  { path = \"/b\", status = 404 }\n1 to add, 0 to change, 0 to remove\n"
+        );
+        assert!(diff(&[a, b], &[b, a]).starts_with("~ rule web/1  position: 2 -> 1\n"));
+        assert!(diff(&[a, a], &[a]).starts_with("- rule web/2 "));
+        let named =
+            |weight| format!("name = 'n', split = [{{ group = 'web', weight = {weight} }}]");
+        let text = diff(&[&named(1)], &[&named(2)]);
+        assert!(text.starts_with("~ rule web/n  split: ") && text.contains("weight = 2"), "{text}");
+        assert_eq!(changes(&with(&[a, b]), &with(&[a, b])), []);
     }
 
     #[test]

@@ -65,7 +65,13 @@ flag_sets! {
 }
 
 fn keys<S: FlagSet>() -> impl Iterator<Item = &'static Key> {
-    S::Settings::section().keys().filter(|key| !key.is_nested() && !S::EXCLUDED.contains(&key.name))
+    let has_flag = |key: &&Key| !key.is_nested() || is_repeated(key);
+    S::Settings::section().keys().filter(has_flag).filter(|key| !S::EXCLUDED.contains(&key.name))
+}
+
+/// Whether the key's flag is given once for each item of its value.
+fn is_repeated(key: &Key) -> bool {
+    key.name == "rule"
 }
 
 /// The values that the user gave with the flags of a [`FlagSet`].
@@ -99,8 +105,12 @@ impl<S: FlagSet> Flags<S> {
 
 impl<S: FlagSet> FromArgMatches for Flags<S> {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let given =
-            |key: &Key| Some((key.name.to_owned(), matches.get_one::<Value>(key.flag)?.clone()));
+        let given = |key: &Key| {
+            let mut values = matches.get_many::<Value>(key.flag)?.cloned();
+            let value =
+                if is_repeated(key) { Value::List(values.collect()) } else { values.next()? };
+            Some((key.name.to_owned(), value))
+        };
         Ok(Flags { fields: keys::<S>().filter_map(given).collect(), set: PhantomData })
     }
 
@@ -126,6 +136,11 @@ fn flag<S: FlagSet>(key: &'static Key) -> Arg {
     if matches!(key.kind, Kind::Prefixes) {
         help += "; `@FILE` reads one prefix from each line";
     }
+    if is_repeated(key) {
+        help +=
+            ". Repeat the option for each rule, such as 'path-prefix = \"/api\", group = \"api\"'";
+        help += if S::CREATES { "" } else { "; these rules replace all others" };
+    }
     if let (true, Presence::Optional, Some(default)) =
         (S::CREATES, &key.presence, S::Settings::default().get(key.name))
     {
@@ -138,6 +153,7 @@ fn flag<S: FlagSet>(key: &'static Key) -> Arg {
         .value_parser(KeyParser(key));
     let alternative = key.only.iter().find_map(|only| S::Settings::section().key(only.key()));
     match (&key.kind, alternative) {
+        _ if is_repeated(key) => arg.action(ArgAction::Append),
         (Kind::Bool, _) => arg.num_args(0..=1).default_missing_value("true"),
         (Kind::Text | Kind::Texts, _) => arg.allow_hyphen_values(true),
         (_, Some(other)) if S::REQUIRED.contains(&key.name) => {
@@ -183,6 +199,9 @@ impl TypedValueParser for KeyParser {
             (Kind::Prefixes, Some(file)) => read_list(self.0, file),
             // An unset shell variable must not remove a list.
             (Kind::Prefixes, None) if text.trim_matches([' ', '\t', '\n', ',']).is_empty() => {
+                Err(format!("the list is empty; to remove it, use `--unset {}`", self.0.flag))
+            }
+            (Kind::Texts, _) if self.0.since >= 5 && text.trim_matches([' ', ',']).is_empty() => {
                 Err(format!("the list is empty; to remove it, use `--unset {}`", self.0.flag))
             }
             _ => self.0.parse_flag(&text),

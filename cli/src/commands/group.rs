@@ -46,13 +46,13 @@ pub async fn run(context: &Context, command: GroupCommand) -> Result<(), Failure
                 let users: Vec<&str> = spec
                     .listeners
                     .iter()
-                    .filter(|l| l.group == name)
+                    .filter(|l| l.groups().contains(&name.as_str()))
                     .map(|l| l.name.as_str())
                     .collect();
                 if !users.is_empty() {
                     return Err(Failure::precondition(
                         format!("group \"{name}\" is used by listener {}", users.join(", ")),
-                        "remove the listener first, or give it another group",
+                        "remove the listener first, or give it and its rules another group",
                     ));
                 }
                 spec.groups.retain(|g| g.name != name);
@@ -91,7 +91,7 @@ async fn list(context: &Context) -> Result<(), Failure> {
         let spec = &response.value.spec;
         let mut table = Table::new(&["GROUP", ">BACKENDS", "HEALTH CHECK", "LISTENERS"]);
         for group in &spec.groups {
-            let users = spec.listeners.iter().filter(|l| l.group == group.name);
+            let users = spec.listeners.iter().filter(|l| l.groups().contains(&group.name.as_str()));
             let users: Vec<&str> = users.map(|l| l.name.as_str()).collect();
             table.row([
                 group.name.clone(),

@@ -62,6 +62,21 @@ fn find<'s>(spec: &'s mut ClusterSpec, name: &str) -> Result<&'s mut ListenerSpe
     }
 }
 
+/// Describes where a listener sends its traffic, such as `web + 2 rules`.
+fn targets(listener: &ListenerSpec) -> String {
+    let http = &listener.options.http;
+    let unmatched = match http.redirect {
+        Some(_) => Some("(redirect)"),
+        None => listener.default_group(),
+    };
+    let rules = match http.rules.len() {
+        0 => None,
+        1 => Some("1 rule".to_owned()),
+        count => Some(format!("{count} rules")),
+    };
+    unmatched.map(str::to_owned).into_iter().chain(rules).collect::<Vec<_>>().join(" + ")
+}
+
 async fn list(context: &Context) -> Result<(), Failure> {
     let response = edit::current(&context.client).await?;
     let raw = &response.json;
@@ -88,8 +103,8 @@ async fn list(context: &Context) -> Result<(), Failure> {
                 l.name.clone(),
                 l.protocol.to_string(),
                 l.front(),
-                l.group.clone(),
-                l.mode.word().to_owned(),
+                targets(l),
+                if l.protocol.is_proxied() { "proxy" } else { l.mode.word() }.to_owned(),
                 match l.replicate_after {
                     ReplicateAfter::Millis(millis) => format_millis(millis),
                     ReplicateAfter::Never => "never".to_owned(),
@@ -97,7 +112,10 @@ async fn list(context: &Context) -> Result<(), Failure> {
                 format_millis(l.idle_timeout_ms),
                 unknown,
                 l.options.scheduler.word().to_owned(),
-                l.options.persistence_ms.map_or("-".to_owned(), format_millis),
+                match l.options.http.cookie {
+                    Some(_) => format!("cookie {}", l.options.http.cookie_name()),
+                    None => l.options.persistence_ms.map_or("-".to_owned(), format_millis),
+                },
             ]);
         }
         table.print()

@@ -2,6 +2,7 @@
 //! which stores the configuration that it receives.
 
 use holdfast_schema::config::keys::KEY_LEVEL;
+use holdfast_schema::config::parse_cluster;
 use serde_json::{Value, json};
 
 use crate::fake::{FakeDirector, example, ok, status, with_config};
@@ -32,6 +33,40 @@ fn flags_set_keys_and_unset_resets_them() {
 }
 
 #[test]
+fn http_listener_is_managed_by_flags() {
+    let fake = with_config(example(), 0);
+    run(&fake, "listener add plain --vip 203.0.113.11 --port 80 --protocol http --redirect https")
+        .ok();
+    assert_eq!(stored(&fake, "/listeners/1/group"), "");
+    let add = "listener add site --vip 203.0.113.11 --port 443 --protocol https --certificates a,b --cookie insert \
+               --rule path='/up',status=200 --rule {host='A.test',split=[{group='web'}]}";
+    run(&fake, add).ok();
+    assert_eq!(stored(&fake, "/listeners/2/certificates"), json!(["a", "b"]));
+    let split = json!({ "hosts": ["a.test"], "split": [{ "group": "web", "weight": 100 }] });
+    assert_eq!(
+        stored(&fake, "/listeners/2/rules"),
+        json!([{ "path": "/up", "status": 200 }, split])
+    );
+    let list = run(&fake, "listener list").ok();
+    assert!(
+        ["(redirect)", "2 rules", "cookie holdfast"].iter().all(|text| list.contains(text)),
+        "{list}"
+    );
+    let shown = parse_cluster(&run(&fake, "config show").ok(), "shown").unwrap();
+    assert_eq!(serde_json::to_value(shown).unwrap(), stored(&fake, ""));
+    assert!(run(&fake, "group remove web").failed(6).contains("web, site"));
+
+    run(&fake, "listener set site --gzip --group web").ok();
+    assert_eq!(stored(&fake, "/listeners/2/rules/0/path"), "/up");
+    run(&fake, "listener set site --unset group").ok();
+    assert_eq!(stored(&fake, "/listeners/2/group"), "");
+    run(&fake, "listener set site --unset rule --group web").ok();
+    assert_eq!(stored(&fake, "/listeners/2/rules"), Value::Null);
+    run(&fake, "group set web --backend-tls --backend-ca inner --backend-protocol http2").ok();
+    assert_eq!(stored(&fake, "/groups/0/backend_ca"), "inner");
+}
+
+#[test]
 fn wrong_flags_are_explained_and_change_nothing() {
     let fake = with_config(example(), 0);
     for (line, cause) in [
@@ -41,6 +76,10 @@ fn wrong_flags_are_explained_and_change_nothing() {
         ("listener set web --unset vip", "is not an optional setting"),
         ("listener set web --allow=", "use `--unset allow`"),
         ("listener set web --ports 90-80", "90-80"),
+        ("listener set web --rule status=200", "has no effect with protocol"),
+        ("listener set web --rule path='a'", "does not begin with `/`"),
+        ("listener set web --certificates=", "use `--unset certificates`"),
+        ("group set web --backend-ca inner", "without `backend-tls`"),
     ] {
         let error = run(&fake, line).failed(2);
         assert!(error.contains(cause), "{line}: {error}");

@@ -79,13 +79,20 @@ impl SubmittedChange {
     /// Returns the change, with omitted keys filled in from `cluster`.
     pub fn complete(self, cluster: &ClusterState) -> Result<ConfigChange, ApiError> {
         let SubmittedChange { mut change, json } = self;
+        for options in change.spec.listeners.iter_mut().map(|listener| &mut listener.options) {
+            // No packet has an IPv4-mapped source, so such a prefix is stored as the IPv4 prefix that it stands for.
+            for list in [&mut options.allow, &mut options.deny] {
+                *list = list.iter().map(|prefix| prefix.unmapped()).collect::<Vec<_>>().into();
+            }
+        }
         if change.key_level >= Some(KEY_LEVEL) {
             return Ok(change);
         }
         let mut completer = Completer { client_level: change.key_level, any_omitted: false };
         for (index, listener) in change.spec.listeners.iter_mut().enumerate() {
-            if let Some(current) = cluster.listeners.get(&listener.name) {
-                completer.complete(listener, &current.spec, &[&json["spec"]["listeners"][index]]);
+            // `cluster.listeners` lacks the keys that proxies apply.
+            if let Some(current) = cluster.spec.listeners.iter().find(|l| l.name == listener.name) {
+                completer.complete(listener, current, &[&json["spec"]["listeners"][index]]);
             }
         }
         for (index, group) in change.spec.groups.iter_mut().enumerate() {
@@ -109,7 +116,8 @@ mod tests {
     use super::*;
     use crate::announce::desired::tests::cluster;
     use holdfast_schema::config::{
-        CheckType, ClientAddress, ListenerOptions, ListenerSpec, Scheduler,
+        CheckType, ClientAddress, ListenerOptions, ListenerProtocol, ListenerSpec, Scheduler,
+        parse_rule,
     };
     use serde_json::json;
 
@@ -231,7 +239,7 @@ mod tests {
             backends,
         };
         cluster.groups.insert("g".to_owned(), stored);
-        cluster.listeners.get_mut("web").unwrap().spec.options.scheduler = Scheduler::RoundRobin;
+        cluster.spec.listeners[0].options.scheduler = Scheduler::RoundRobin;
         let submit = |key_level: Option<u16>| {
             let body = json!({ "expected_revision": 1, "spec": plain, "key_level": key_level })
                 .to_string();
@@ -245,6 +253,29 @@ mod tests {
             );
         }
         assert_eq!(submit(Some(KEY_LEVEL)), plain);
+    }
+
+    #[test]
+    fn older_client_keeps_http_keys() {
+        let mut cluster = cluster_with_options();
+        let listener = &mut cluster.spec.listeners[0];
+        (listener.protocol, listener.options) = (ListenerProtocol::Https, Default::default());
+        listener.options.http.certificates = vec!["site".to_owned()];
+        listener.options.http.rules = vec![parse_rule("path = '/admin', status = 403").unwrap()];
+        let kept = listener_after_change(&cluster, 1, first_release_listener(&cluster)).unwrap();
+        assert_eq!(kept, cluster.spec.listeners[0]);
+        let mut listener = first_release_listener(&cluster);
+        listener["rules"] = json!([]);
+        assert_eq!(listener_after_change(&cluster, 1, listener).unwrap().options.http.rules, []);
+    }
+
+    #[test]
+    fn mapped_prefix_is_stored_as_ipv4() {
+        let cluster = cluster_with_options();
+        let mut listener = first_release_listener(&cluster);
+        listener["deny"] = json!(["::ffff:192.0.2.0/120"]);
+        let deny = listener_after_change(&cluster, 1, listener).unwrap().options.deny;
+        assert_eq!(deny[0].to_string(), "192.0.2.0/24");
     }
 
     #[test]
