@@ -6,6 +6,7 @@ use std::ops::RangeInclusive;
 
 use holdfast_schema::config::{closest, limits};
 
+use super::certificates::Certificates;
 use super::notes::{Class, Note};
 use super::statement::{Origin, Place, Statement, Tree, is_one_of};
 use super::text::{decode, printable};
@@ -48,6 +49,7 @@ pub type Explanation = (&'static str, Class, &'static str);
 
 pub struct Context<'a> {
     pub options: &'a Options,
+    pub certificates: Certificates,
     files: &'a dyn Files,
     names: Vec<String>,
     /// For each included file, the file that includes it.
@@ -64,6 +66,7 @@ impl<'a> Context<'a> {
         let ports = values::port_names(&options.services);
         Context {
             options,
+            certificates: Certificates::default(),
             files,
             names: Vec::new(),
             includers: HashMap::new(),

@@ -111,7 +111,7 @@ impl VirtualService {
         service.options.scheduler = scheduler;
         service.tcp_idle_ms = timeouts[0];
         service.udp_idle_ms = timeouts[1].or(Some(UDP_TIMEOUT_MS));
-        service.pool = model.pools.len();
+        service.pool = Some(model.pools.len());
         model.services.push(service);
         model.pools.push(pool);
     }

@@ -7,6 +7,7 @@
 //! This module does no I/O, and depends only on `holdfast_schema`, so that the fuzz target can include it.
 
 mod build;
+mod certificates;
 mod context;
 mod haproxy;
 mod ipvs;
@@ -14,6 +15,7 @@ mod keepalived;
 mod model;
 mod nginx;
 mod notes;
+mod routing;
 mod statement;
 mod text;
 mod values;

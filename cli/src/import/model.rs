@@ -5,14 +5,17 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::rc::Rc;
 
 use holdfast_schema::config::{
-    CheckType, HealthCheck, HealthSpec, ListenerOptions, NoBackend, NumberSet, limits,
+    CheckType, GroupSpec, HealthCheck, HealthSpec, ListenerOptions, ListenerProtocol, NoBackend,
+    NumberSet, limits,
 };
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::prefix::Prefix;
 use holdfast_schema::session::ForwardingMode;
 
+use super::context::Context;
+use super::routing::is_valid;
 use super::statement::Origin;
-use super::values;
+use super::{Class, values};
 
 #[derive(Default)]
 pub struct Model {
@@ -74,7 +77,7 @@ impl Front {
 
 /// One of the rules that admit clients. Within a phase, the first matching rule decides, and a client that matches no
 /// rule is admitted. A client must be admitted in every phase.
-#[derive(Clone, Debug)]
+#[derive(Clone, PartialEq, Debug)]
 pub struct Rule {
     /// A number below [`Rule::PHASES`].
     pub phase: usize,
@@ -86,6 +89,11 @@ pub struct Rule {
 
 impl Rule {
     pub const PHASES: usize = 6;
+
+    /// The rule that denies every client.
+    pub fn deny_all(phase: usize) -> Rule {
+        Rule { phase, allow: false, negated: true, prefixes: Rc::new([]) }
+    }
 }
 
 /// Fronts that share their settings and servers. It becomes one listener for each address and protocol.
@@ -95,18 +103,19 @@ pub struct Service {
     /// The name in the file, or an empty text.
     pub name: String,
     pub fronts: Vec<Front>,
-    /// An index into [`Model::pools`].
-    pub pool: usize,
+    /// An index into [`Model::pools`]. A service whose rules decide every request has none.
+    pub pool: Option<usize>,
     pub mode: ForwardingMode,
-    /// The options. The builder removes those that do not apply to a listener's protocol.
+    /// The options. The builder removes those that do not apply to a listener's protocol. Rules name their
+    /// groups by [`pool_label`].
     pub options: ListenerOptions,
     pub tcp_idle_ms: Option<u32>,
     pub udp_idle_ms: Option<u32>,
     /// The length of the prefix whose clients share a backend, in either address family.
     pub persistence_prefix: Option<u8>,
     pub rules: Vec<Rule>,
-    /// Whether the program proxies HTTP requests instead of connections.
-    pub http: bool,
+    /// The listeners' protocol, if proxies serve them.
+    pub protocol: Option<ListenerProtocol>,
     /// Whether the program connects to the servers with TLS.
     pub server_tls: bool,
 }
@@ -117,7 +126,7 @@ impl Service {
             origin,
             name: name.chars().take(limits::NAME_CHARS).collect(),
             fronts: Vec::new(),
-            pool,
+            pool: Some(pool),
             mode: ForwardingMode::FullNat,
             // None of the programs lets a client wait when no server is available.
             options: ListenerOptions { no_backend: NoBackend::Reject, ..Default::default() },
@@ -125,7 +134,7 @@ impl Service {
             udp_idle_ms: None,
             persistence_prefix: None,
             rules: Vec::new(),
-            http: false,
+            protocol: None,
             server_tls: false,
         }
     }
@@ -140,6 +149,41 @@ pub struct Pool {
     pub servers: Vec<Server>,
     pub min_healthy: Option<u32>,
     pub slow_start_ms: u32,
+    /// Whether the program answers the pool's requests by itself if it has no servers.
+    pub answers: bool,
+    /// A group of which only the `backend-*` keys are set.
+    pub connection: GroupSpec,
+}
+
+impl Pool {
+    /// Lets proxies use TLS with the servers. `ca` is the name of the CA against which they verify the servers.
+    pub fn use_tls(
+        &mut self,
+        context: &mut Context<'_>,
+        ca: Option<String>,
+        server_name: Option<&str>,
+    ) {
+        let group = &mut self.connection;
+        (group.backend_tls, group.backend_ca) = (true, ca);
+        group.backend_server_name = server_name.map(str::to_owned);
+        if !is_valid(group) {
+            group.backend_server_name = None;
+            context.note(
+                &self.origin,
+                Class::LeftOut,
+                "its TLS server name is not a fixed host name",
+            );
+        }
+        if group.backend_ca.is_some() && group.backend_server_name.is_none() {
+            let reason = "each server's certificate must name its address, unless you set `backend-server-name`";
+            context.note(&self.origin, Class::Approximated, reason);
+        }
+    }
+}
+
+/// The text that stands for a pool's group until the builder has named the groups.
+pub fn pool_label(index: usize) -> String {
+    index.to_string()
 }
 
 #[derive(Clone, Debug)]
@@ -192,8 +236,32 @@ pub const MONITORING_REASON: &str = "logging and monitoring; Holdfast has metric
     `holdfast status` (docs/monitoring.md)";
 /// The reason for the note on process settings.
 pub const PROCESS_REASON: &str = "concerns the process or its sockets, not the service";
-/// The reason for the note on a setting that needs an HTTP proxy.
-pub const HTTP_REASON: &str =
-    "needs HTTP processing, and a TCP listener forwards requests unchanged";
+/// The reason for the note on a setting of an HTTP proxy that Holdfast lacks.
+pub const HTTP_REASON: &str = "has no equivalent in an HTTP listener";
+/// The reason for the note on a header that proxies set by themselves.
+pub const FORWARDED_REASON: &str = "proxies always set X-Forwarded-For, -Proto and -Host";
+/// The reason for the note on a request header whose value depends on the request.
+pub const FORGEABLE_REASON: &str = "a listener sets only fixed values, so it removes this header, which \
+    clients could otherwise forge; X-Forwarded-For has the client's address";
+/// The reason for the note on a header that a listener cannot change.
+pub const HEADER_REASON: &str =
+    "a listener sets only fixed values, and no framing or hop-by-hop header";
+/// The reason for the note on a changed path.
+pub const REWRITE_REASON: &str = "proxies do not rewrite paths";
+/// The reason for the note on compression.
+pub const GZIP_REASON: &str = "`gzip` compresses a fixed set of text types, for the whole listener";
+/// The reason for the note on TLS versions and ciphers.
+pub const CIPHERS_REASON: &str = "proxies use TLS 1.2 and 1.3 with a fixed set of ciphers";
+/// The reason for the note on an error page.
+pub const ERROR_PAGE_REASON: &str = "proxies send a short text of their own with an error status";
+/// The reason for the note on a setting that keeps connections open or closes them.
+pub const KEEP_ALIVE_REASON: &str =
+    "proxies keep connections open for `idle-timeout`, and reuse those to servers";
+/// The reason for the note on an access rule that a TCP listener cannot apply.
+pub const DENIED_REASON: &str = "a listener tests only the client's address, so it denies every client that this \
+    may refuse; correct `allow` and `deny`";
 /// The reason for the note on a TLS setting.
-pub const TLS_REASON: &str = "directors do not terminate or originate TLS";
+pub const TLS_REASON: &str = "only HTTP listeners terminate or originate TLS";
+/// The reason for the note on a list of clients that has more than addresses.
+pub const INCOMPLETE_REASON: &str = "lists a host name or another item that is not an address, so the listener \
+    denies every client that the item could affect; write the addresses";

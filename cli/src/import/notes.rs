@@ -5,6 +5,8 @@
 pub enum Class {
     /// The cluster file has an example address that the operator must replace.
     Placeholder,
+    /// The cluster file names a certificate that the operator must store.
+    Certificate,
     /// The cluster file lacks the setting's behaviour.
     LeftOut,
     /// The cluster file has a similar behaviour.
@@ -16,13 +18,20 @@ pub enum Class {
 }
 
 impl Class {
-    const ALL: [Class; 5] =
-        [Class::Placeholder, Class::LeftOut, Class::Approximated, Class::Network, Class::NotNeeded];
+    const ALL: [Class; 6] = [
+        Class::Placeholder,
+        Class::Certificate,
+        Class::LeftOut,
+        Class::Approximated,
+        Class::Network,
+        Class::NotNeeded,
+    ];
 
     /// The name in JSON output.
     pub fn name(self) -> &'static str {
         match self {
             Class::Placeholder => "placeholder",
+            Class::Certificate => "certificate",
             Class::LeftOut => "left-out",
             Class::Approximated => "approximated",
             Class::Network => "network",
@@ -33,6 +42,7 @@ impl Class {
     fn label(self) -> &'static str {
         match self {
             Class::Placeholder => "PLACEHOLDER",
+            Class::Certificate => "certificate",
             Class::LeftOut => "left out",
             Class::Approximated => "approximated",
             Class::Network => "network set-up",

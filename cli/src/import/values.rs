@@ -97,6 +97,7 @@ pub fn prefix(text: &str) -> Option<Prefix> {
             Some(Prefix::containing(address.parse().ok()?, prefix_length(length)?))
         }
     }
+    .map(Prefix::unmapped)
 }
 
 /// Splits `HOST:PORT`, `[HOST]:PORT` or `HOST` at the last colon. The port is empty if there is none.

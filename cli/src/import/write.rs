@@ -9,6 +9,9 @@ use holdfast_schema::config::{ListenerSpec, Settings};
 
 use super::Program;
 use super::build::Built;
+use super::routing::REVIEW_PREFIX;
+
+const REVIEW_COMMENT: &str = "# REVIEW: a restriction or rewrite of these requests was left out. Without this rule, the next one applies.\n";
 
 /// The lines `KEY = VALUE` of the required keys, and of the keys that differ from `defaults`.
 fn assignments<T: Settings>(settings: &T, defaults: &T) -> Vec<(&'static str, String)> {
@@ -23,10 +26,10 @@ fn assignments<T: Settings>(settings: &T, defaults: &T) -> Vec<(&'static str, St
     .collect()
 }
 
-/// Formats a table. `comment` precedes the key that holds the table's address.
+/// Formats a table. `comment` precedes the key that holds the table's address or status.
 fn table<T: Settings>(settings: &T, defaults: &T, comment: &str) -> String {
     let line = |(key, line): (&str, String)| match key {
-        "vip" | "address" => format!("{comment}{line}\n"),
+        "vip" | "address" | "status" => format!("{comment}{line}\n"),
         _ => line + "\n",
     };
     let lines: String = assignments(settings, defaults).into_iter().map(line).collect();
@@ -52,6 +55,10 @@ pub fn cluster_file(program: Program, built: &Built) -> String {
         let mut defaults = ListenerSpec::new("", listener.vip, 0, listener.protocol, "");
         defaults.protocol = ListenerSpec::default().protocol;
         out += &table(listener, &defaults, &comment(listener.vip));
+        for rule in &listener.options.http.rules {
+            let is_review = rule.name.as_ref().is_some_and(|name| name.starts_with(REVIEW_PREFIX));
+            out += &table(rule, &Default::default(), if is_review { REVIEW_COMMENT } else { "" });
+        }
     }
     for group in &spec.groups {
         out += &table(group, &Default::default(), "");

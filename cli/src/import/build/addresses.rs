@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use holdfast_schema::config::{CheckType, ClusterSpec, NumberSet};
+use holdfast_schema::config::{CheckType, ClusterSpec, ListenerSpec, NumberSet};
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::prefix::Prefix;
 use holdfast_schema::session::ForwardingMode;
@@ -183,7 +183,12 @@ impl Addresses {
         for ipv6 in [false, true] {
             // The replies of DNAT backends are routed through LIPs, so only `dsr-l2` works without them.
             let mut users = spec.listeners.iter().filter(|l| l.mode != ForwardingMode::DsrL2);
-            let Some(user) = users.find(|l| families[&l.group][usize::from(ipv6)]) else {
+            // Directors reach the proxies from LIPs, and the file does not give the proxies' address family.
+            let needs = |l: &&ListenerSpec| match l.protocol.is_proxied() {
+                true => !ipv6 && pool.is_empty(),
+                false => families[&l.group][usize::from(ipv6)],
+            };
+            let Some(user) = users.find(needs) else {
                 continue;
             };
             if pool.iter().any(|prefix| prefix.address().is_ipv6() == ipv6) {

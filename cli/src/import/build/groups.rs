@@ -24,7 +24,7 @@ pub(super) fn of_pool(
     pool: Pool,
     listeners: &[&ListenerSpec],
 ) -> Result<GroupSpec, Error> {
-    let Pool { origin, mut servers, min_healthy, slow_start_ms, .. } = pool;
+    let Pool { origin, mut servers, min_healthy, slow_start_ms, connection, .. } = pool;
     context.spend(origin.place, servers.len() * listeners.len() / 8)?;
     for server in &mut servers {
         if !matches!(server.host, Host::Name(_)) {
@@ -41,7 +41,7 @@ pub(super) fn of_pool(
             "the weights were scaled to at most 1,000 and rounded",
         );
     }
-    let mut group = GroupSpec::new(name);
+    let mut group = GroupSpec { name, ..connection };
     group.health = shared_check(&servers);
     group.slow_start_ms =
         clamp(context, &origin, "slow-start", slow_start_ms, &limits::SLOW_START_MS);

@@ -4,18 +4,23 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use holdfast_schema::config::{ClientAddress, ListenerSpec, NumberSet, Settings, limits};
+use holdfast_schema::config::{
+    ClientAddress, ListenerProtocol, ListenerSpec, NumberSet, Settings, limits,
+};
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::ForwardingMode;
 
 use super::{Addresses, Names, access, check_count, clamp, valid_name};
 use crate::import::context::Context;
-use crate::import::model::{Front, Service, TLS_REASON};
+use crate::import::model::{Front, Service, TLS_REASON, pool_label};
 use crate::import::statement::Origin;
 use crate::import::{Class, Error};
 
-/// Decides how a front's HTTP and TLS are carried. Returns false if no listener can serve the front.
+/// Decides how a front's TLS is carried. Returns false if no listener can serve the front.
 fn carries_application(context: &mut Context<'_>, service: &Service, front: &Front) -> bool {
+    if matches!(service.protocol, Some(ListenerProtocol::Http | ListenerProtocol::Https)) {
+        return true;
+    }
     if front.tls != service.server_tls {
         let side = if front.tls { "clients" } else { "servers" };
         let reason = format!("has no listener, because only the {side} use TLS, and {TLS_REASON}");
@@ -27,14 +32,10 @@ fn carries_application(context: &mut Context<'_>, service: &Service, front: &Fro
             "TLS is passed through, so the servers need the certificate that clients expect";
         context.note(&front.origin, Class::Approximated, reason);
     }
-    if service.http {
-        let reason = "proxies HTTP, and became a TCP listener, which balances connections instead of requests";
-        context.note(&service.origin, Class::Approximated, reason);
-    }
     true
 }
 
-/// Returns one listener for each VIP and protocol of the service. The listeners have no group yet.
+/// Returns one listener for each VIP and protocol of the service. The listeners name their groups by [`pool_label`].
 pub(super) fn of_service(
     context: &mut Context<'_>,
     addresses: &mut Addresses,
@@ -64,13 +65,16 @@ pub(super) fn of_service(
     let mut listeners: Vec<(Origin, ListenerSpec)> = Vec::new();
     for (front, vip, ranges) in merged {
         let Some(ports) = NumberSet::new(ranges) else { continue };
+        let protocol = service.protocol.unwrap_or(front.protocol.into());
         let name = match (service.name.as_str(), ports.only()) {
-            ("", Some(port)) => format!("{}-{vip}-{port}", front.protocol),
-            ("", None) => format!("{}-{vip}", front.protocol),
+            ("", Some(port)) => format!("{protocol}-{vip}-{port}"),
+            ("", None) => format!("{protocol}-{vip}"),
             (name, _) => name.to_owned(),
         };
+        let group = service.pool.map(pool_label).unwrap_or_default();
         let mut listener =
-            ListenerSpec::new(names.unique(&name), vip, ports.first(), front.protocol, "");
+            ListenerSpec::new(names.unique(&name), vip, ports.first(), protocol, group);
+        context.spend(service.origin.place, service.options.http.rules.len() * 16)?;
         listener.options = service.options.clone();
         listener.options.ports = ports.only().is_none().then_some(ports);
         apply_settings(context, service, &mut listener)?;
@@ -109,6 +113,10 @@ fn apply_settings(
     }
     for (key, value, range) in [
         ("persistence", &mut options.persistence_ms, limits::PERSISTENCE_MS),
+        ("cookie-lifetime", &mut options.http.cookie_lifetime_ms, limits::PERSISTENCE_MS),
+        ("header-timeout", &mut options.http.header_timeout_ms, limits::HTTP_TIMEOUT_MS),
+        ("connect-timeout", &mut options.http.connect_timeout_ms, limits::HTTP_TIMEOUT_MS),
+        ("response-timeout", &mut options.http.response_timeout_ms, limits::HTTP_TIMEOUT_MS),
         ("max-connections", &mut options.max_connections, limits::CONNECTIONS),
         (
             "max-connections-per-client",
@@ -136,7 +144,8 @@ fn apply_settings(
     context.spend(origin.place, service.rules.iter().map(|rule| 1 + rule.prefixes.len()).sum())?;
     let (allow, deny) = access::lists(&service.rules, listener.vip);
     (options.allow, options.deny) = (allow.into(), deny.into());
-    listener.reset_ineffective(&|key| key.name == "port");
+    // Invalid keys of level 5 remove the listener later, because it would be more open without them.
+    listener.reset_ineffective(&|key| key.name == "port" || key.since >= 5);
 
     let requirement = match service.mode {
         ForwardingMode::FullNat => return Ok(()),

@@ -15,7 +15,7 @@ use holdfast_schema::config::{
 };
 
 use super::context::{Context, SPLIT_HINT};
-use super::model::Model;
+use super::model::{Model, pool_label};
 use super::statement::{Origin, Place};
 use super::{Class, Error};
 use addresses::Addresses;
@@ -48,17 +48,21 @@ pub fn build(context: &mut Context<'_>, model: Model) -> Result<Built, Error> {
         for (origin, listener) in
             listeners::of_service(context, &mut addresses, &mut names, service)?
         {
-            users[service.pool].push(spec.listeners.len());
+            for pool in listener.groups().iter().filter_map(|label| label.parse::<usize>().ok()) {
+                users[pool].push(spec.listeners.len());
+            }
             origins.listeners.insert(listener.name.clone(), origin);
             spec.listeners.push(listener);
         }
         check_count(context, "listeners", spec.listeners.len(), limits::LISTENERS)?;
     }
     let mut names = Names::default();
-    for (pool, users) in model.pools.into_iter().zip(users) {
+    let mut group_names = HashMap::new();
+    for (index, (pool, users)) in model.pools.into_iter().zip(users).enumerate() {
         let name = match users.first() {
             Some(first) if pool.name.is_empty() => names.unique(&spec.listeners[*first].name),
             Some(_) => names.unique(&pool.name),
+            None if pool.servers.is_empty() && pool.answers => continue,
             None if pool.name.is_empty() || pool.servers.is_empty() => {
                 context.note(&pool.origin, Class::LeftOut, "no listener uses it");
                 continue;
@@ -70,10 +74,17 @@ pub fn build(context: &mut Context<'_>, model: Model) -> Result<Built, Error> {
                 names.unique(&pool.name)
             }
         };
-        users.iter().for_each(|index| spec.listeners[*index].group.clone_from(&name));
+        group_names.insert(pool_label(index), name.clone());
         let listeners: Vec<_> = users.iter().map(|index| &spec.listeners[*index]).collect();
         let group = groups::of_pool(context, &mut addresses, &mut origins, name, pool, &listeners)?;
         spec.groups.push(group);
+    }
+    for listener in &mut spec.listeners {
+        let of_rules =
+            listener.options.http.rules.iter_mut().filter_map(|rule| rule.group.as_mut());
+        for group in of_rules.chain([&mut listener.group]) {
+            *group = group_names.get(group).cloned().unwrap_or_default();
+        }
     }
     spec.lip_pool = addresses.lip_pool(context, &spec, &origins)?;
     for _ in 0..REPAIR_ROUNDS {
@@ -162,8 +173,8 @@ fn clamp(
 ) -> u32 {
     let limited = value.clamp(*range.start(), *range.end());
     if limited != value {
-        let is_duration =
-            matches!(key, "idle-timeout" | "persistence" | "interval" | "timeout" | "slow-start");
+        let is_duration = key.ends_with("timeout")
+            || matches!(key, "persistence" | "interval" | "slow-start" | "cookie-lifetime");
         let shown = if is_duration { format_millis(limited) } else { limited.to_string() };
         context.note(
             origin,
@@ -176,13 +187,13 @@ fn clamp(
 
 /// Hands out valid names that differ from each other.
 #[derive(Default)]
-struct Names {
+pub struct Names {
     /// For each name in use, the last number that was appended to it.
     used: HashMap<String, usize>,
 }
 
 impl Names {
-    fn unique(&mut self, wanted: &str) -> String {
+    pub fn unique(&mut self, wanted: &str) -> String {
         let base = valid_name(wanted);
         let mut name = base.clone();
         while self.used.contains_key(&name) {

@@ -1,14 +1,17 @@
 //! Translates haproxy's rules on the client's address, and its limits on a client's connections and rate.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
 
+use holdfast_schema::config::ListenerProtocol;
 use holdfast_schema::prefix::Prefix;
 
+use super::conditions::{self, Acls, Facts, HELLO_TYPE};
 use super::proxy::{stick_table, take_table};
 use crate::import::context::Context;
-use crate::import::model::{Rule, Service};
-use crate::import::statement::{Statement, is_one_of};
+use crate::import::model::{DENIED_REASON, INCOMPLETE_REASON, Rule, Service};
+use crate::import::routing::{Cell, Truth};
+use crate::import::statement::{Place, Statement, is_one_of};
 use crate::import::text::{excerpt, printable};
 use crate::import::values::{self, millis, number};
 use crate::import::{Class, Error};
@@ -31,33 +34,42 @@ struct Condition<'s> {
     negated: bool,
 }
 
-/// Adds the rules of a section to a service. `first_phase` distinguishes the frontend's rules from the backend's.
+/// Adds the rules of a proxy's sections to a service. `first_phase` distinguishes the frontend's rules from the
+/// backend's. Returns the places of the rules that were added.
+///
+/// An HTTP listener applies the other rules to each request (`requests.rs`). Any other listener denies every client
+/// that such a rule may refuse.
 pub fn read(
     context: &mut Context<'_>,
-    section: &Statement,
+    sections: &[&Statement],
     first_phase: usize,
     tables: &HashMap<&str, &Statement>,
+    facts: Facts,
     service: &mut Service,
-) -> Result<(), Error> {
+) -> Result<BTreeSet<Place>, Error> {
+    let mut added = BTreeSet::new();
+    let Some(section) = sections.last() else { return Ok(added) };
+    let all =
+        |keywords: &'static str| sections.iter().flat_map(move |section| section.all(keywords));
     let mut acls: HashMap<&str, Vec<Test<'_>>> = HashMap::new();
-    for statement in section.all("acl") {
+    for statement in all("acl") {
         acls.entry(statement.word(1)).or_default().push(Test {
             statement,
             start: 2,
             end: statement.len(),
         });
     }
-    let tracker = section
-        .all("tcp-request")
+    let general = Acls::new(sections, facts);
+    let tracker = all("tcp-request")
         .find(|rule| rule.word(2).starts_with("track-sc") && rule.word(3) == "src");
     let table = stick_table(section, tracker, tables).map(|(_, table)| table);
     // Once a rule that admits clients is lost, the later rules of its phase may deny more than they did.
     let mut lost_allow = [false; PHASES];
-    for rule in section.all("tcp-request http-request") {
+    for rule in all("tcp-request http-request") {
         let (phase, action_at) = match (rule.keyword(), rule.word(1)) {
             ("tcp-request", "connection" | "session") => (0, 2),
             ("tcp-request", "content") => (1, 2),
-            ("http-request", _) if service.http => (2, 1),
+            ("http-request", _) if facts.is_http() => (2, 1),
             _ => continue,
         };
         let allow = match rule.word(action_at) {
@@ -65,52 +77,72 @@ pub fn read(
             "reject" | "deny" | "silent-drop" => false,
             _ => continue,
         };
-        let condition = condition(context, rule, action_at + 1, &acls)?;
-        let prefixes = condition
-            .as_ref()
-            .map(|condition| sources(context, &condition.tests))
-            .transpose()?
-            .flatten();
-        let Some(Condition { tests, negated }) = condition else {
-            lost_allow[phase] |= allow;
-            continue;
-        };
-        if let Some(prefixes) = prefixes {
-            service.rules.push(Rule { phase: first_phase + phase, allow, negated, prefixes });
-            if lost_allow[phase] && !allow {
-                let reason =
-                    "also denies the clients that an earlier rule, which is left out, admitted";
-                context.note(&rule.origin(), Class::Approximated, reason);
-            } else if phase == 2 && !allow {
-                context.note(
-                    &rule.origin(),
-                    Class::Approximated,
-                    "denied clients get no HTTP response",
-                );
-            }
-        } else if let ([test], Some(table), false, false) =
-            (tests.as_slice(), table, allow, negated)
-            && limit(context, rule, test, table, service).is_some()
-        {
-            tracker.inspect(|rule| rule.take_first(if rule.word(4) == "table" { 6 } else { 4 }));
-            take_table(table);
-        } else {
-            lost_allow[phase] |= allow;
+        if facts.is_http() && lost_allow[phase] && phase > 0 {
             continue;
         }
-        rule.take_all();
-        tests.iter().for_each(|test| test.statement.take_all());
+        let phase_of_rule = first_phase + phase;
+        if let Some(Condition { tests, negated }) = condition(context, rule, &acls)? {
+            let is_added = if let Some(Sources { prefixes, is_complete }) =
+                sources(context, &tests, facts)?
+            {
+                // Without the other items, a list of clients to admit is shorter, which is safe.
+                if is_complete || allow != negated {
+                    service.rules.push(Rule { phase: phase_of_rule, allow, negated, prefixes });
+                } else if !allow {
+                    service.rules.push(Rule::deny_all(phase_of_rule));
+                }
+                let origin = rule.origin();
+                if !is_complete {
+                    context.note(&origin, Class::LeftOut, INCOMPLETE_REASON);
+                } else if lost_allow[phase] && !allow {
+                    let reason =
+                        "also denies the clients that an earlier rule, which is left out, admitted";
+                    context.note(&origin, Class::Approximated, reason);
+                } else if phase == 2 && !allow {
+                    context.note(
+                        &origin,
+                        Class::Approximated,
+                        "denied clients get no HTTP response",
+                    );
+                }
+                true
+            } else if let ([test], Some(table), false, false) =
+                (tests.as_slice(), table, allow, negated)
+                && limit(context, rule, test, table, service).is_some()
+            {
+                tracker
+                    .inspect(|rule| rule.take_first(if rule.word(4) == "table" { 6 } else { 4 }));
+                take_table(table);
+                true
+            } else {
+                false
+            };
+            if is_added {
+                rule.take_all();
+                tests.iter().for_each(|test| test.statement.take_all());
+                added.insert(rule.place);
+                continue;
+            }
+        }
+        lost_allow[phase] |= allow;
+        if !allow && !facts.is_http() {
+            let test = general.condition(context, rule)?.test;
+            if test.at(&Cell::default()) != Truth::No || test.has_host() {
+                service.rules.push(Rule::deny_all(phase_of_rule));
+                context.explain(rule, Class::LeftOut, DENIED_REASON);
+            }
+        }
     }
-    Ok(())
+    Ok(added)
 }
 
-/// Parses the condition that begins at word `start`. It may have the forms `A or B` and `!A !B`.
+/// Parses the condition of a rule. It may have the forms `A or B` and `!A !B`.
 fn condition<'s>(
     context: &mut Context<'_>,
     rule: &'s Statement,
-    start: usize,
     acls: &HashMap<&str, Vec<Test<'s>>>,
 ) -> Result<Option<Condition<'s>>, Error> {
+    let start = conditions::start(rule);
     let unless = match rule.word(start) {
         "" => return Ok(Some(Condition { tests: Vec::new(), negated: true })),
         "if" => false,
@@ -150,20 +182,42 @@ fn condition<'s>(
     Ok((is_union || is_complement).then_some(Condition { tests, negated: is_complement != unless }))
 }
 
-/// The prefixes of the tests, if all of them test only the client's address.
-fn sources(context: &mut Context<'_>, tests: &[Test<'_>]) -> Result<Option<Rc<[Prefix]>>, Error> {
-    let mut prefixes = Vec::new();
+/// The addresses in a list of clients.
+struct Sources {
+    prefixes: Rc<[Prefix]>,
+    /// False if the list also has items that are not addresses, such as host names.
+    is_complete: bool,
+}
+
+/// The clients that the tests list, if all of them test only the client's address.
+fn sources(
+    context: &mut Context<'_>,
+    tests: &[Test<'_>],
+    facts: Facts,
+) -> Result<Option<Sources>, Error> {
+    let mut items = Vec::new();
     for Test { statement, start, end } in tests {
+        // Every client of a `tls` listener begins with a ClientHello.
+        if facts.protocol == Some(ListenerProtocol::Tls)
+            && is_one_of(statement.word(*start), HELLO_TYPE)
+            && statement.word(end - 1) == "1"
+        {
+            items.extend(["0.0.0.0/0", "::/0"].map(values::prefix));
+            continue;
+        }
         if statement.word(*start) != "src" {
             return Ok(None);
         }
         for index in
-            (start + 1..*end).filter(|index| !is_one_of(statement.word(*index), "-f -n --"))
+            (start + 1..*end).filter(|index| !is_one_of(statement.word(*index), "-f -n -i --"))
         {
-            if statement.word(index - 1) != "-f" {
-                let Some(prefix) = values::prefix(statement.word(index)) else { return Ok(None) };
-                prefixes.push(prefix);
-                continue;
+            match (statement.word(index - 1), statement.word(index)) {
+                (_, "-m") | ("-m", "ip") => continue,
+                ("-f", _) => {}
+                (_, item) => {
+                    items.push(values::prefix(item));
+                    continue;
+                }
             }
             let files = context.include(statement, index, statement.place.file, 0, "")?;
             if files.is_empty() {
@@ -176,21 +230,12 @@ fn sources(context: &mut Context<'_>, tests: &[Test<'_>]) -> Result<Option<Rc<[P
                 return Err(context.error(statement.place, &message, hint));
             }
             let lines = files.iter().flat_map(|file| file.text.lines());
-            let items = lines.filter_map(|line| line.split('#').next()?.split_whitespace().next());
-            match items.map(values::prefix).collect::<Option<Vec<_>>>() {
-                Some(listed) => prefixes.extend(listed),
-                None => {
-                    context.explain(
-                        statement,
-                        Class::LeftOut,
-                        "its file lists more than addresses, so the access rules that use it do not apply",
-                    );
-                    return Ok(None);
-                }
-            }
+            let listed = lines.filter_map(|line| line.split('#').next()?.split_whitespace().next());
+            items.extend(listed.map(values::prefix));
         }
     }
-    Ok(Some(prefixes.into()))
+    let is_complete = items.iter().all(Option::is_some);
+    Ok(Some(Sources { prefixes: items.into_iter().flatten().collect(), is_complete }))
 }
 
 /// Translates a test such as `sc0_conn_cur ge 10` or `src_conn_rate gt 20` into a limit per client.

@@ -4,20 +4,27 @@
 
 mod access;
 mod checks;
+mod conditions;
+mod http_settings;
+mod proxied;
 mod proxy;
+mod requests;
 mod servers;
 mod syntax;
+mod tls;
 
 use std::collections::HashMap;
 
-use holdfast_schema::config::{Scheduler, limits};
+use holdfast_schema::config::{ListenerProtocol, Scheduler, limits};
 
 use super::context::{Context, Explanation};
 use super::model::{
-    CONNECT_REASON, HTTP_REASON, MONITORING_REASON, Model, PROCESS_REASON, Service, TLS_REASON,
+    CIPHERS_REASON, CONNECT_REASON, DENIED_REASON, ERROR_PAGE_REASON, HTTP_REASON,
+    KEEP_ALIVE_REASON, MONITORING_REASON, Model, PROCESS_REASON, Rule, Service,
 };
 use super::statement::{Statement, is_one_of};
 use super::{Class, Error};
+use conditions::Facts;
 use proxy::Proxy;
 use servers::Backend;
 pub use syntax::parse;
@@ -30,13 +37,18 @@ const SECTIONS: &[Explanation] = &[
     ("peers", Class::NotNeeded, "directors always share their sessions and persistence tables"),
     ("resolvers", Class::Network, "directors resolve host names themselves (docs/discovery.md)"),
     ("mailers ring log-profile traces", Class::NotNeeded, MONITORING_REASON),
-    ("crt-store acme", Class::LeftOut, TLS_REASON),
+    ("crt-store", Class::NotNeeded, "no imported listener uses it"),
+    (
+        "acme",
+        Class::LeftOut,
+        "obtain the certificates with `holdfast certificate add NAME --acme HOSTS`",
+    ),
     ("userlist cache http-errors fcgi-app", Class::LeftOut, HTTP_REASON),
 ];
 
 const GLOBAL: &[Explanation] = &[
     ("log* stats description node", Class::NotNeeded, MONITORING_REASON),
-    ("ssl-* ca-base crt-base tune.ssl.*", Class::NotNeeded, TLS_REASON),
+    ("ssl-* ca-base crt-base tune.ssl.*", Class::NotNeeded, CIPHERS_REASON),
     (
         "maxconn",
         Class::NotNeeded,
@@ -74,9 +86,11 @@ const PROXY: &[Explanation] = &[
 /// The keywords, options and timeouts that apply only in HTTP mode.
 const HTTP_KEYWORDS: &str = "http-request http-response http-after-response http-reuse http-error \
     http-send-name-header cookie compression redirect \
-    errorfile* errorloc* req* rsp* appsession unique-id-header";
+    errorfile* errorloc* req* rsp* block appsession unique-id-header";
 const HTTP_OPTIONS: &str =
     "forwardfor forwarded originalto http-* httpclose forceclose accept-invalid-http-* checkcache";
+const KEEP_ALIVE_OPTIONS: &str =
+    "http-server-close http-keep-alive http-pretend-keepalive httpclose forceclose";
 const HTTP_TIMEOUTS: &str = "http-request http-keep-alive tarpit";
 
 /// A proxy with its section, and the index of its `defaults` section.
@@ -86,12 +100,16 @@ struct Entry<'s> {
     lineage: [Option<usize>; 2],
 }
 
+/// The proxies that have servers, by name.
+type Backends<'e, 's> = HashMap<&'s str, (&'e Entry<'s>, Backend)>;
+
 pub fn read(context: &mut Context<'_>, sections: &[Statement]) -> Result<Model, Error> {
     let entries = proxies(context, sections)?;
     let mut model = Model::default();
-    let mut backends: HashMap<&str, (&Entry<'_>, Backend)> = HashMap::new();
+    let mut backends = Backends::new();
     for entry in entries.iter().filter(|entry| entry.section.keyword() != "frontend") {
-        let backend = servers::read(context, entry.section, &entry.proxy, &mut model.pools)?;
+        let backend =
+            servers::read(context, sections, entry.section, &entry.proxy, &mut model.pools)?;
         backends.entry(entry.section.word(1)).or_insert((entry, backend));
     }
     let tables: HashMap<&str, &Statement> = entries
@@ -103,11 +121,17 @@ pub fn read(context: &mut Context<'_>, sections: &[Statement]) -> Result<Model, 
         entry.lineage.iter().flatten().for_each(|index| is_http[*index] |= entry.proxy.http);
     }
     for front in entries.iter().filter(|entry| entry.section.keyword() != "backend") {
-        let fronts = proxy::fronts(context, front.section);
+        let kind = proxied::kind(front, &backends);
+        let fronts = proxy::fronts(context, front.section, kind == Some(ListenerProtocol::Http));
         if fronts.is_empty() && front.section.keyword() == "listen" {
             continue;
         }
-        let Some((back, backend)) =
+        if let Some(kind) = kind.filter(|_| !fronts.is_empty()) {
+            let file = proxied::File { sections, backends: &backends, tables: &tables };
+            model.services.extend(proxied::services(context, &file, front, kind, &fronts)?);
+            continue;
+        }
+        let Some(((back, backend), is_conditional)) =
             choose_backend(context, front, &backends).filter(|_| !fronts.is_empty())
         else {
             context.explain(
@@ -117,13 +141,17 @@ pub fn read(context: &mut Context<'_>, sections: &[Statement]) -> Result<Model, 
             );
             continue;
         };
-        context
-            .spend(front.section.place, back.section.children.iter().map(Statement::len).sum())?;
+        context.spend(front.section.place, front.proxy.words() + back.proxy.words())?;
         let mut service = Service::new(front.section.origin(), front.section.word(1), backend.pool);
         service.fronts = fronts;
         service.server_tls = backend.tls;
-        service.http = front.proxy.http || back.proxy.http;
-        service.tcp_idle_ms = proxy::idle_timeout(context, &front.proxy, &back.proxy);
+        // The backend was reachable only for some clients.
+        let verifying = front.section.all("bind").find(|bind| tls::requires_certificate(bind));
+        if let Some(statement) = verifying.or(is_conditional) {
+            context.note(&statement.origin(), Class::LeftOut, DENIED_REASON);
+            service.rules.push(Rule::deny_all(0));
+        }
+        service.tcp_idle_ms = proxy::idle_timeout(context, &front.proxy, &back.proxy, false);
         let options = &mut service.options;
         options.max_connections = front.proxy.max_connections;
         options.max_new_connections = front.proxy.rate_limit;
@@ -132,9 +160,17 @@ pub fn read(context: &mut Context<'_>, sections: &[Statement]) -> Result<Model, 
         options.client_address = backend.client_address;
         options.reset_dead_after_ms = backend.resets_dead.then_some(0);
         proxy::persistence(context, back.section, &tables, &mut service);
-        access::read(context, front.section, 0, &tables, &mut service)?;
+        let facts = Facts::default();
+        access::read(context, &front.proxy.sections, 0, &tables, facts, &mut service)?;
         if !std::ptr::eq(front, *back) {
-            access::read(context, back.section, access::PHASES, &tables, &mut service)?;
+            access::read(
+                context,
+                &back.proxy.sections,
+                access::PHASES,
+                &tables,
+                facts,
+                &mut service,
+            )?;
         }
         model.services.push(service);
     }
@@ -142,7 +178,8 @@ pub fn read(context: &mut Context<'_>, sections: &[Statement]) -> Result<Model, 
         if section.keyword() == "global" {
             section.take(0);
             context.explain_known(&section.children, GLOBAL);
-        } else if section.is_handled() && !section.is_covered() {
+        } else if section.is_handled() && !section.is_covered() && section.keyword() != "crt-store"
+        {
             explain_rest(context, section, is_http);
         }
     }
@@ -199,26 +236,28 @@ fn proxies<'s>(
     Ok(entries)
 }
 
-/// Selects the one backend that gets all connections of a frontend.
+/// Selects the one backend that gets all connections of a frontend. Also returns the rule that names it, if the
+/// frontend has no default backend.
 fn choose_backend<'b, 's>(
     context: &mut Context<'_>,
     front: &Entry<'s>,
-    backends: &'b HashMap<&str, (&'b Entry<'s>, Backend)>,
-) -> Option<&'b (&'b Entry<'s>, Backend)> {
+    backends: &'b Backends<'b, 's>,
+) -> Option<(&'b (&'b Entry<'s>, Backend), Option<&'s Statement>)> {
     let section = front.section;
     let usable = |name: &str| backends.get(name).filter(|(_, backend)| backend.has_servers);
     let unconditional = section.all("use_backend").find(|rule| rule.len() == 2);
     let default =
         unconditional.or(front.proxy.default_backend).and_then(|rule| rule.value(1, usable));
     let own = || usable(section.word(1)).filter(|_| section.keyword() == "listen");
-    let first_rule = || section.all("use_backend").find_map(|rule| usable(rule.word(1)));
-    let chosen = default.or_else(own).or_else(first_rule)?;
+    let first_rule =
+        || section.all("use_backend").find_map(|rule| Some((usable(rule.word(1))?, Some(rule))));
+    let (chosen, rule) = default.or_else(own).map(|chosen| (chosen, None)).or_else(first_rule)?;
     for rule in section.all("use_backend").filter(|rule| !rule.is_handled()) {
         let name = crate::import::text::excerpt([chosen.0.section.word(1)]);
-        let reason = format!("a listener has one group, so all connections go to `{name}`");
+        let reason = format!("a TCP listener has one group, so all connections go to `{name}`");
         context.explain(rule, Class::LeftOut, reason);
     }
-    Some(chosen)
+    Some((chosen, rule))
 }
 
 /// Writes the notes for the known statements of a section that have no translation.
@@ -231,6 +270,23 @@ fn explain_rest(context: &mut Context<'_>, section: &Statement, is_http: bool) {
         let needs_http =
             is_one_of(keyword, HTTP_KEYWORDS) || option(HTTP_OPTIONS) || timeout(HTTP_TIMEOUTS);
         let (class, reason) = match keyword {
+            _ if is_http
+                && (option(KEEP_ALIVE_OPTIONS)
+                    || timeout("http-keep-alive")
+                    || keyword == "http-reuse") =>
+            {
+                (Class::Approximated, KEEP_ALIVE_REASON)
+            }
+            // The distribution's package installs these files, which only repeat the status.
+            "errorfile"
+                if is_http
+                    && statement.word(2) == format!("/etc/haproxy/errors/{argument}.http") =>
+            {
+                (Class::Approximated, ERROR_PAGE_REASON)
+            }
+            _ if is_http && (option("forwardfor") || timeout("http-request")) => {
+                (Class::NotNeeded, "no listener inherits this value")
+            }
             _ if needs_http && is_http && at == 0 => (Class::LeftOut, HTTP_REASON),
             _ if needs_http => (Class::NotNeeded, "applies only to HTTP mode"),
             _ if option("tcplog httplog httpslog dontlog* log* socket-stats contstats") => {

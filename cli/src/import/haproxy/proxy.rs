@@ -16,6 +16,8 @@ use crate::import::values::{millis, number, prefix_length, split_port};
 /// The settings that a proxy can inherit.
 #[derive(Clone, Default)]
 pub struct Proxy<'s> {
+    /// The proxy's `defaults` sections, followed by its own section.
+    pub sections: Vec<&'s Statement>,
     pub http: bool,
     pub scheduler: Option<Scheduler>,
     /// Whether the scheduler is `first`, which fills the servers in order.
@@ -45,8 +47,14 @@ impl<'s> Proxy<'s> {
         words.map(|word| 1 + word.len() / 16).sum()
     }
 
+    /// The number of words in the proxy's sections.
+    pub fn words(&self) -> usize {
+        self.sections.iter().flat_map(|section| &section.children).map(Statement::len).sum()
+    }
+
     /// Applies the statements of a section.
     pub fn read(&mut self, context: &mut Context<'_>, section: &'s Statement) {
+        self.sections.push(section);
         let steps: Vec<_> = section.all("tcp-check http-check external-check").collect();
         if !steps.is_empty() {
             self.check_steps = steps;
@@ -131,11 +139,19 @@ impl<'s> Proxy<'s> {
     }
 }
 
-/// The time after which haproxy closes an idle connection.
-pub fn idle_timeout(context: &mut Context<'_>, front: &Proxy<'_>, back: &Proxy<'_>) -> Option<u32> {
+/// The time after which haproxy closes an idle connection. A proxied listener closes it too.
+pub fn idle_timeout(
+    context: &mut Context<'_>,
+    front: &Proxy<'_>,
+    back: &Proxy<'_>,
+    is_proxied: bool,
+) -> Option<u32> {
     let mut value = |statement: &Statement| {
         let value = millis(statement.word(if statement.keyword() == "timeout" { 2 } else { 1 }))?;
-        context.explain(statement, Class::Approximated, IDLE_REASON);
+        match is_proxied {
+            true => statement.take_all(),
+            false => context.explain(statement, Class::Approximated, IDLE_REASON),
+        }
         Some(value).filter(|ms| *ms > 0)
     };
     let tunnel = back.idle[2].and_then(&mut value);
@@ -152,8 +168,9 @@ pub fn endpoint(text: &str) -> (Host, &str) {
     (Host::parse(if family.ends_with('6') && matches!(host, "" | "*") { "::" } else { host }), port)
 }
 
-/// The addresses of a section's `bind` statements, and of its header in the syntax before haproxy 1.6.
-pub fn fronts(context: &mut Context<'_>, section: &Statement) -> Vec<Front> {
+/// The addresses of a section's `bind` statements, and of its header in the syntax before haproxy 1.6. In HTTP
+/// mode, `tls::terminate` reads the TLS options.
+pub fn fronts(context: &mut Context<'_>, section: &Statement, is_http: bool) -> Vec<Front> {
     let mut fronts = Vec::new();
     for (statement, index) in
         [(section, 2)].into_iter().chain(section.all("bind").map(|bind| (bind, 1)))
@@ -198,7 +215,7 @@ pub fn fronts(context: &mut Context<'_>, section: &Statement) -> Vec<Front> {
                     let reason = "directors do not read PROXY headers, so the servers receive the client's header";
                     context.explain_words(statement, at..=at, Class::LeftOut, reason);
                 }
-                _ if last > at => {
+                _ if last > at && !is_http => {
                     context.explain_words(statement, at..=last, Class::LeftOut, TLS_REASON)
                 }
                 _ => {}

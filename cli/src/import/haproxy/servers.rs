@@ -4,23 +4,20 @@ use std::net::IpAddr;
 
 use holdfast_schema::config::{CheckProxyHeader, CheckType, ClientAddress, HealthSpec};
 
-use super::checks;
 use super::proxy::{Proxy, endpoint};
+use super::{checks, tls};
 use crate::import::context::Context;
-use crate::import::model::{HTTP_REASON, Pool, Server, TLS_REASON, check_count};
+use crate::import::model::{CIPHERS_REASON, HTTP_REASON, Pool, Server, check_count};
 use crate::import::statement::{Statement, is_one_of};
 use crate::import::values::{self, millis, number};
 use crate::import::{Class, Error};
 
 /// The options without a translation: their names, whether they have a value, their class and the reason.
 const OTHERS: &[(&str, bool, Class, &str)] = &[
-    ("cookie redir proto", true, Class::LeftOut, HTTP_REASON),
-    (
-        "verify verifyhost ca-file crt sni alpn ciphers* ssl-m* check-sni",
-        true,
-        Class::LeftOut,
-        TLS_REASON,
-    ),
+    ("redir", true, Class::LeftOut, HTTP_REASON),
+    ("crt", true, Class::LeftOut, "servers receive no client certificate"),
+    ("check-sni", true, Class::LeftOut, "a check's server name is its `host`"),
+    ("ciphers* ssl-m*", true, Class::Approximated, CIPHERS_REASON),
     ("fastinter downinter", true, Class::Approximated, "checks always run at the normal interval"),
     ("maxqueue minconn", true, Class::Approximated, "directors do not queue connections"),
     (
@@ -92,6 +89,7 @@ impl ServerOptions {
                 "fall" => self.fall = count(),
                 "weight" => self.weight = count(),
                 "maxconn" => self.max_connections = count().filter(|limit| *limit > 0),
+                _ if is_one_of(name, tls::SERVER_OPTIONS) => {}
                 "on-marked-down" => {
                     self.resets_dead = statement
                         .option(index, |action| (action == "shutdown-sessions").then_some(()))
@@ -176,6 +174,7 @@ pub struct Backend {
 /// Adds the pool of a section to `pools`.
 pub fn read(
     context: &mut Context<'_>,
+    sections: &[Statement],
     section: &Statement,
     proxy: &Proxy<'_>,
     pools: &mut Vec<Pool>,
@@ -233,7 +232,8 @@ pub fn read(
         context.note(&server.origin, Class::Approximated, reason);
     }
     let others = pool.servers.len().saturating_sub(1).min(u8::MAX.into()) as u32;
-    if let Some((_, statement)) = proxy.retries.filter(|(count, _)| *count > 0 && !proxy.redispatch)
+    if let Some((_, statement)) =
+        proxy.retries.filter(|(count, _)| *count > 0 && !proxy.redispatch && !proxy.http)
     {
         let reason =
             "without `option redispatch` it retries the same server, which is left to the client";
@@ -243,6 +243,9 @@ pub fn read(
         if proxy.redispatch { proxy.retries.map_or(3, |(count, _)| count).min(others) } else { 0 };
     let first = first.unwrap_or(defaults);
     pool.slow_start_ms = first.slow_start.unwrap_or(0);
+    pool.answers = proxy.http;
+    context.spend(section.place, proxy.words())?;
+    tls::originate(context, sections, proxy, first.tls, &mut pool);
     let has_servers = !pool.servers.is_empty();
     pools.push(pool);
     Ok(Backend {

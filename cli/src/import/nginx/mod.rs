@@ -1,27 +1,34 @@
-//! Reads the `stream` blocks of nginx.conf, and the servers of its `http` blocks that pass `/` to other servers.
+//! Reads the `stream` and `http` blocks of nginx.conf.
 
+mod access;
+mod directives;
+mod http;
+mod locations;
+mod stream;
 mod syntax;
 mod upstream;
 
+use std::cell::RefCell;
 use std::collections::HashMap;
 
-use holdfast_schema::config::{CheckType, ClientAddress, NumberSet, Scheduler, limits};
+use holdfast_schema::config::{CheckType, GroupSpec, NumberSet, Scheduler, limits};
 use holdfast_schema::flow::Protocol;
 
 use super::context::{Context, Explanation};
 use super::model::{
-    CONNECT_REASON, Front, HTTP_REASON, Host, IDLE_REASON, MONITORING_REASON, Model,
-    PROCESS_REASON, Pool, Rule, Service, TLS_REASON,
+    CIPHERS_REASON, CONNECT_REASON, Front, GZIP_REASON, HTTP_REASON, Host, KEEP_ALIVE_REASON,
+    MONITORING_REASON, Model, PROCESS_REASON, Pool, Service, TLS_REASON,
 };
 use super::statement::{Statement, is_one_of};
-use super::values::{self, number, seconds, split_port};
+use super::values::{number, split_port};
 use super::{Class, Error};
+use stream::Settings;
 pub use syntax::parse;
 use upstream::Upstream;
 
 /// The spellings that are suggested for an unknown keyword.
 pub const KEYWORDS: &str = "stream upstream server listen proxy_pass proxy_timeout proxy_connect_timeout \
-    proxy_protocol proxy_next_upstream least_conn hash allow deny limit_conn";
+    proxy_protocol proxy_next_upstream least_conn hash allow deny limit_conn location server_name proxy_set_header";
 
 const OTHERS: &[Explanation] = &[
     (
@@ -48,74 +55,150 @@ const OTHERS: &[Explanation] = &[
         Class::Approximated,
         "a UDP flow ends only after `idle-timeout`",
     ),
-    ("ssl_preread", Class::LeftOut, "directors do not read the server name of a TLS connection"),
-    ("ssl_* proxy_ssl_*", Class::LeftOut, TLS_REASON),
-    ("map geo split_clients set", Class::LeftOut, "a listener has one group, and no variables"),
     (
-        "location server_name proxy_set_header proxy_http_version proxy_redirect add_header return rewrite root gzip* \
-      keepalive_* client_*",
+        "ssl_preread",
+        Class::LeftOut,
+        "a `tls` listener needs a `map` of `$ssl_preread_server_name` in `proxy_pass`",
+    ),
+    ("ssl_* proxy_ssl_*", Class::LeftOut, TLS_REASON),
+    ("map geo split_clients set", Class::LeftOut, "a TCP listener has one group, and no variables"),
+];
+
+/// The directives of `http` blocks that have no translation. [`OTHERS`] applies after this table.
+const HTTP_OTHERS: &[Explanation] = &[
+    ("gzip*", Class::NotNeeded, GZIP_REASON),
+    ("keepalive_* proxy_http_version", Class::Approximated, KEEP_ALIVE_REASON),
+    ("http2", Class::NotNeeded, HTTP2_REASON),
+    (
+        "ssl_protocols ssl_ciphers ssl_prefer_* ssl_ecdh_curve ssl_dhparam",
+        Class::Approximated,
+        CIPHERS_REASON,
+    ),
+    ("ssl_session_* proxy_ssl_session_reuse", Class::NotNeeded, "TLS sessions resume on any proxy"),
+    ("ssl_certificate*", Class::NotNeeded, "no listener with TLS uses it"),
+    (
+        "proxy_buffer* proxy_busy_* proxy_request_buffering proxy_max_temp_* client_body_buffer_size",
+        Class::NotNeeded,
+        "proxies stream bodies and do not buffer them",
+    ),
+    (
+        "proxy_send_timeout grpc_send_timeout client_body_timeout send_timeout",
+        Class::Approximated,
+        "`idle-timeout` limits the time without progress",
+    ),
+    (
+        "proxy_next_upstream*",
+        Class::Approximated,
+        "proxies try another backend whenever that is safe",
+    ),
+    (
+        "proxy_set_header grpc_set_header add_header proxy_read_timeout proxy_connect_timeout",
+        Class::NotNeeded,
+        "no imported location inherits it",
+    ),
+    ("server_tokens", Class::NotNeeded, "proxies send no version"),
+    ("map geo split_clients set", Class::LeftOut, "listeners have no variables"),
+    (
+        "ssl_* proxy_ssl_* root alias index try_files error_page client_* proxy_redirect proxy_cache* limit_req* \
+         auth_*",
         Class::LeftOut,
         HTTP_REASON,
     ),
 ];
 
-/// The settings that a server inherits from its enclosing block.
-#[derive(Clone, Default)]
-struct Settings<'s> {
-    timeout: Option<&'s Statement>,
-    proxy_protocol: Option<bool>,
-    tls: Option<bool>,
-    next_upstream: Option<bool>,
-    tries: Option<u32>,
-    limit: Option<&'s Statement>,
-    rules: Vec<Rule>,
-}
-
-impl<'s> Settings<'s> {
-    /// Overrides the settings with those among the statements.
-    fn with(mut self, statements: &'s [Statement]) -> Settings<'s> {
-        let mut rules = Vec::new();
-        for statement in statements {
-            let switch =
-                || statement.value(1, |word| matches!(word, "on" | "off").then_some(word == "on"));
-            match statement.keyword() {
-                "proxy_timeout" => self.timeout = statement.value(1, seconds).map(|_| statement),
-                "proxy_protocol" => self.proxy_protocol = switch(),
-                "proxy_ssl" => self.tls = switch(),
-                "proxy_next_upstream" => self.next_upstream = switch(),
-                "proxy_next_upstream_tries" => {
-                    self.tries = statement.value(1, number).filter(|n| *n > 0)
-                }
-                "limit_conn" => self.limit = Some(statement),
-                keyword @ ("allow" | "deny") => rules.extend(statement.value(1, |word| {
-                    let prefixes = if word == "all" { vec![] } else { vec![values::prefix(word)?] };
-                    Some(Rule {
-                        phase: 0,
-                        allow: keyword == "allow",
-                        negated: word == "all",
-                        prefixes: prefixes.into(),
-                    })
-                })),
-                _ => {}
-            }
-        }
-        // As in nginx, a block with rules of its own inherits none.
-        if !rules.is_empty() {
-            self.rules = rules;
-        }
-        self
-    }
-}
+const HTTP2_REASON: &str = "an `https` listener always offers HTTP/2";
+const UNUSED_REASON: &str = "has no valid `listen`, or passes nothing to other servers";
 
 /// The contents of a `stream` or `http` block.
 struct Scope<'s> {
-    http: bool,
+    statements: &'s [Statement],
     settings: Settings<'s>,
     upstreams: HashMap<&'s str, Upstream>,
     /// The `map` blocks, by their variables.
     maps: HashMap<&'s str, &'s Statement>,
     /// The `limit_conn_zone` statements, by the zones' names.
     zones: HashMap<&'s str, &'s Statement>,
+    /// The pools of the servers that `proxy_pass` names directly, by address and default port.
+    direct: RefCell<HashMap<(String, u16), Upstream>>,
+    /// For each pool that HTTP locations use, the pool and its copies with other `backend-*` keys.
+    variants: RefCell<HashMap<usize, Vec<usize>>>,
+}
+
+impl Scope<'_> {
+    /// The upstream with this name, or else the server with this address.
+    fn target(
+        &self,
+        context: &Context<'_>,
+        statement: &Statement,
+        name: &str,
+        default_port: u16,
+        model: &mut Model,
+    ) -> Option<Upstream> {
+        let key = (name.to_owned(), default_port);
+        if let Some(known) = self.upstreams.get(name).or(self.direct.borrow().get(&key)) {
+            return Some(*known);
+        }
+        let servers = vec![upstream::server(context, statement, name, default_port)?];
+        model.pools.push(Pool { origin: statement.origin(), servers, ..Default::default() });
+        let upstream = Upstream { pool: model.pools.len() - 1, scheduler: Scheduler::RoundRobin };
+        // A stream's group is named after its only listener.
+        if default_port != 0 {
+            model.pools[upstream.pool].name = name.to_owned();
+            self.direct.borrow_mut().insert(key, upstream);
+        }
+        Some(upstream)
+    }
+
+    /// The pool with these servers and these `backend-*` keys. nginx has these settings for each location.
+    fn variant(
+        &self,
+        context: &mut Context<'_>,
+        pool: usize,
+        connection: GroupSpec,
+        model: &mut Model,
+    ) -> Result<usize, Error> {
+        let mut variants = self.variants.borrow_mut();
+        let known = variants.entry(pool).or_default();
+        context.spend(model.pools[pool].origin.place, known.len())?;
+        if let Some(index) =
+            known.iter().find(|index| model.pools[**index].connection == connection)
+        {
+            return Ok(*index);
+        }
+        let index = if known.is_empty() { pool } else { model.pools.len() };
+        if index != pool {
+            context.spend(model.pools[pool].origin.place, model.pools[pool].servers.len() * 16)?;
+            model.pools.push(model.pools[pool].clone());
+        }
+        model.pools[index].connection = connection;
+        known.push(index);
+        Ok(index)
+    }
+
+    /// Translates `limit_conn ZONE NUMBER`.
+    fn limit(&self, limit: Option<&Statement>, service: &mut Service) {
+        let Some((limit, zone)) =
+            limit.and_then(|limit| Some((limit, self.zones.get(limit.word(1))?)))
+        else {
+            return;
+        };
+        let options = &mut service.options;
+        let field = match zone.word(1) {
+            "$binary_remote_addr" | "$remote_addr" => &mut options.max_connections_per_client,
+            "$server_addr" | "$server_port" | "$server_name" => &mut options.max_connections,
+            _ => return,
+        };
+        *field = limit.option(1, number);
+        zone.take_first(3);
+    }
+}
+
+/// Writes the notes for the known statements of a block that have no translation.
+fn explain_rest(context: &mut Context<'_>, statements: &[Statement], http: bool) {
+    if http {
+        context.explain_known(statements, HTTP_OTHERS);
+    }
+    context.explain_known(statements, OTHERS);
 }
 
 pub fn read(context: &mut Context<'_>, statements: &[Statement]) -> Result<Model, Error> {
@@ -124,12 +207,14 @@ pub fn read(context: &mut Context<'_>, statements: &[Statement]) -> Result<Model
         scope(context, &block.children, block.take(0) == "http", &mut model)?;
     }
     // A file that another file includes has its servers at the top level.
-    let is_http = statements.iter().any(|block| block.last("location root return").is_some());
+    let is_http =
+        statements.iter().any(|block| block.last("location root return rewrite").is_some());
     scope(context, statements, is_http, &mut model)?;
     // A pool that serves only UDP cannot be checked by TCP.
     let mut protocols = vec![(false, false); model.pools.len()];
     for service in &model.services {
-        let (tcp, udp) = &mut protocols[service.pool];
+        let Some(pool) = service.pool else { continue };
+        let (tcp, udp) = &mut protocols[pool];
         service.fronts.iter().for_each(|front| {
             *(if front.protocol == Protocol::Tcp { &mut *tcp } else { &mut *udp }) = true
         });
@@ -163,101 +248,29 @@ fn scope(
         .filter_map(|zone| Some((zone.word(2).strip_prefix("zone=")?.split(':').next()?, zone)));
     let maps = with("map").map(|map| (map.word(2), map)).collect();
     let scope = Scope {
-        http,
-        settings: Settings::default().with(statements),
+        statements,
+        settings: match http {
+            true => Settings::of_http(context, statements),
+            false => Settings::default().with(context, statements),
+        },
         upstreams,
         maps,
         zones: zones.collect(),
+        direct: RefCell::default(),
+        variants: RefCell::default(),
     };
-    for block in with("server") {
-        // Each server processes the inherited statements again.
-        context.spend(block.place, scope.settings.rules.len() + 200)?;
-        match server(context, &scope, block, model)? {
-            Some(service) => model.services.push(service),
-            None if block
-                .all("location")
-                .any(|location| location.last("stub_status").is_some())
-                && block.all("location").all(|location| location.last("stub_status").is_some()) =>
-            {
-                context.explain(block, Class::NotNeeded, MONITORING_REASON);
-            }
-            None => context.explain(
-                block,
-                Class::LeftOut,
-                "has no valid `listen`, or passes nothing to other servers",
-            ),
-        }
+    match http {
+        true => http::read(context, &scope, model)?,
+        false => stream::read(context, &scope, model)?,
     }
-    context.explain_known(statements, OTHERS);
+    explain_rest(context, statements, http);
     Ok(())
 }
 
-fn server(
-    context: &mut Context<'_>,
-    scope: &Scope<'_>,
-    block: &Statement,
-    model: &mut Model,
-) -> Result<Option<Service>, Error> {
-    let location = block.all("location").find(|location| scope.http && location.word(1) == "/");
-    let Some(pass) = location.unwrap_or(block).last("proxy_pass") else { return Ok(None) };
-    let mut fronts: Vec<Front> =
-        block.all("listen").filter_map(|statement| listen(context, statement)).collect();
-    if scope.http && block.last("listen").is_none() {
-        fronts.push(Front::new(block.origin(), Host::parse("*"), 80, Protocol::Tcp));
-    }
-    let Some(Upstream { pool, scheduler }) =
-        target(context, scope, pass, model)?.filter(|_| !fronts.is_empty())
-    else {
-        return Ok(None);
-    };
-    block.take(0);
-    let mut settings = scope.settings.clone().with(&block.children);
-    if let Some(location) = location {
-        location.take(1);
-        settings = settings.with(&location.children);
-        context.explain_known(&location.children, OTHERS);
-    }
-    let servers = &model.pools[pool];
-    let mut service = Service::new(pass.origin(), &servers.name, pool);
-    service.server_tls = settings.tls == Some(true) || pass.word(1).starts_with("https://");
-    let timeout =
-        settings.timeout.and_then(|statement| seconds(statement.word(1))).or(Some(600_000));
-    if let Some(statement) =
-        settings.timeout.filter(|_| fronts.iter().any(|front| front.protocol == Protocol::Tcp))
-    {
-        context.note(&statement.origin(), Class::Approximated, IDLE_REASON);
-    }
-    (service.tcp_idle_ms, service.udp_idle_ms) = (timeout, timeout);
-    (service.fronts, service.rules, service.http) = (fronts, settings.rules, scope.http);
-    let options = &mut service.options;
-    options.scheduler = scheduler;
-    if settings.proxy_protocol == Some(true) {
-        options.client_address = ClientAddress::ProxyV1;
-    }
-    if settings.next_upstream != Some(false) {
-        let tries = settings.tries.unwrap_or(u32::MAX).min(servers.servers.len() as u32);
-        options.retries = tries.saturating_sub(1).min(u8::MAX.into()) as u8;
-    }
-    if let Some((limit, zone)) =
-        settings.limit.and_then(|limit| Some((limit, scope.zones.get(limit.word(1))?)))
-    {
-        let field = match zone.word(1) {
-            "$binary_remote_addr" | "$remote_addr" => Some(&mut options.max_connections_per_client),
-            "$server_addr" | "$server_port" | "$server_name" => Some(&mut options.max_connections),
-            _ => None,
-        };
-        if let Some(field) = field {
-            *field = limit.option(1, number);
-            zone.take_first(3);
-        }
-    }
-    context.explain_known(&block.children, OTHERS);
-    Ok(Some(service))
-}
-
-fn listen(context: &mut Context<'_>, statement: &Statement) -> Option<Front> {
+fn listen(context: &mut Context<'_>, statement: &Statement, http: bool) -> Option<Front> {
     let (host, ports) = statement.value(1, |text| {
         let (host, ports) = match split_port(text) {
+            (host, "") if http && host.parse::<u32>().is_err() => (host, "80"),
             (ports, "") => ("*", ports),
             both => both,
         };
@@ -267,7 +280,14 @@ fn listen(context: &mut Context<'_>, statement: &Statement) -> Option<Front> {
         Front { origin: statement.origin(), host, ports, protocol: Protocol::Tcp, tls: false };
     for index in 2..statement.len() {
         match statement.word(index) {
-            "udp" => front.protocol = statement.value(index, |_| Some(Protocol::Udp))?,
+            "quic" => {
+                context.explain(statement, Class::LeftOut, "proxies do not serve HTTP/3");
+                return None;
+            }
+            "http2" => {
+                context.explain_words(statement, index..=index, Class::NotNeeded, HTTP2_REASON)
+            }
+            "udp" if !http => front.protocol = statement.value(index, |_| Some(Protocol::Udp))?,
             "ssl" => front.tls = statement.value(index, Some).is_some(),
             "proxy_protocol" => {
                 let reason = "directors do not read PROXY headers, so the servers receive the client's header";
@@ -285,47 +305,4 @@ fn listen(context: &mut Context<'_>, statement: &Statement) -> Option<Front> {
         }
     }
     Some(front)
-}
-
-/// The servers that `proxy_pass` names. For a variable from a `map`, these are the default or else the first entry.
-fn target(
-    context: &mut Context<'_>,
-    scope: &Scope<'_>,
-    pass: &Statement,
-    model: &mut Model,
-) -> Result<Option<Upstream>, Error> {
-    let mut text = pass.take(1);
-    if let Some(map) = scope.maps.get(text) {
-        context.spend(pass.place, map.children.len())?;
-        let entry =
-            map.last("default").or_else(|| map.children.iter().find(|entry| entry.len() == 2));
-        text = entry.map_or(text, |entry| entry.word(1));
-        let name = super::text::excerpt([text]);
-        context.explain(
-            pass,
-            Class::LeftOut,
-            format!("a listener has one group, so all connections go to `{name}`"),
-        );
-    }
-    let (scheme, rest) = text.split_once("://").unwrap_or(("", text));
-    let (name, path) = rest.split_once('/').filter(|_| !scheme.is_empty()).unwrap_or((rest, ""));
-    if !path.is_empty() {
-        context.explain(pass, Class::LeftOut, format!("its path {HTTP_REASON}"));
-    }
-    if let Some(upstream) = scope.upstreams.get(name) {
-        return Ok(Some(*upstream));
-    }
-    // In a stream, a name without a port can only be an upstream.
-    if scheme.is_empty() && !name.contains(':') {
-        return Ok(None);
-    }
-    let server = upstream::server(context, pass, name, if scheme == "https" { 443 } else { 80 });
-    Ok(server.map(|server| {
-        model.pools.push(Pool {
-            origin: pass.origin(),
-            servers: vec![server],
-            ..Default::default()
-        });
-        Upstream { pool: model.pools.len() - 1, scheduler: Scheduler::RoundRobin }
-    }))
 }

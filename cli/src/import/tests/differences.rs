@@ -26,16 +26,42 @@ fn note_on_missing_include_mentions_access_rules() {
 
 #[test]
 fn tls_to_servers_affects_only_its_own_nginx_server() {
-    for (block, plain, tls) in [
-        ("stream", "proxy_pass a;", "proxy_pass a; proxy_ssl on;"),
-        ("http", "location / { proxy_pass http://a; }", "location / { proxy_pass https://a; }"),
+    let result = imported(
+        "stream { upstream a { server 10.9.1.1:1; }\n\
+         server { listen 1; proxy_pass a; }\nserver { listen 2; proxy_pass a; proxy_ssl on; } }",
+    );
+    result.has("port = 1").notes(3, LeftOut, "has no listener");
+    assert_eq!(result.spec.listeners.len(), 1);
+}
+
+#[test]
+fn host_name_in_address_list_never_admits_more_clients() {
+    let haproxy =
+        |rule: &str| format!("{LISTEN}tcp-request connection {rule}\nserver s 10.9.1.1:80");
+    let nginx = |rules: &str| {
+        format!("stream {{ server {{ listen 1;\nproxy_pass 10.9.1.1:1;\n{rules} }} }}")
+    };
+    let (office, none) = (r#"allow = ["10.1.0.0/16"]"#, r#"deny = ["0.0.0.0/0"]"#);
+    for (text, list) in [
+        (haproxy("reject unless { src 10.1.0.0/16 vpn.test }"), office),
+        (haproxy("reject if !{ src vpn.test ::ffff:10.1.0.0/112 }"), office),
+        (haproxy("reject if { src 10.1.0.0/16 bad.test }"), none),
+        (nginx("allow 10.1.0.0/16; allow vpn.test; deny all;"), office),
+        (nginx("allow vpn.test;"), none),
+        (nginx("deny bad.test;"), none),
     ] {
-        let result = imported(&format!(
-            "{block} {{ upstream a {{ server 10.9.1.1:1; }}\n\
-             server {{ listen 1; {plain} }}\nserver {{ listen 2; {tls} }} }}"
-        ));
-        result.has("port = 1").notes(3, LeftOut, "has no listener");
-        assert_eq!(result.spec.listeners.len(), 1);
+        imported(&text).has(list).notes(3, LeftOut, "not an address");
+    }
+}
+
+#[test]
+fn lost_condition_of_tcp_service_denies_all() {
+    for text in [
+        "frontend a\nbind 10.9.0.1:80\nuse_backend b if { src 10.1.0.0/16 }\nbackend b\nserver s 10.9.1.1:80",
+        "listen a\nserver s 10.9.1.1:80 ssl\nbind 10.9.0.1:80 ssl crt a.pem verify required",
+        "stream { map $remote_addr $u { 10.1.0.1 10.9.1.1:1; }\nserver { listen 1;\nproxy_pass $u; } }",
+    ] {
+        imported(text).has(r#"deny = ["0.0.0.0/0"]"#).notes(3, LeftOut, "denies every client");
     }
 }
 

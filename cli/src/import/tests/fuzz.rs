@@ -10,7 +10,8 @@ const EXTRA_WORDS: &str = "{ } ; \" ' \\ # ! $ ${ $x @ \u{1b} \u{e9} \u{0} 0 1 -
     ::1 [::] 0.0.0.0 224.0.0.1 fe80::1 * : 10.9.0.1-9 198.51.100.1 unix:/a _s._tcp.a.test include self fwmark fo \
     MISC_CHECK misc_path UDP_CHECK PING_CHECK SMTP_CHECK payload regex connect_ip TUN FNAT ops .if .else .endif ssl \
     tcp-check http-check send send-binary expect string binary connect meth uri hdr use_backend unless or from first \
-    external-check command server-template mysql-check check-ssl addr map default location / http -D -d -e -E --set";
+    external-check command server-template mysql-check check-ssl addr map default location / http -D -d -e -E --set \
+    path_reg hdr_end(host) req_ssl_sni deny auth redirect prefix rewrite if ~ ~* ^~ = ^/a.* /. // % *.a.test internal";
 
 /// The words of the samples, and words that reach the remaining branches.
 fn word() -> impl Strategy<Value = &'static str> {

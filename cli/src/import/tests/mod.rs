@@ -2,6 +2,8 @@
 
 mod differences;
 mod fuzz;
+mod haproxy_http;
+mod nginx_http;
 mod programs;
 mod properties;
 mod saved_files;
@@ -14,7 +16,9 @@ const KEEPALIVED: &str = include_str!("samples/keepalived.conf");
 const IPVS: &str = include_str!("samples/ipvs.txt");
 const HAPROXY: &str = include_str!("samples/haproxy.cfg");
 const NGINX: &str = include_str!("samples/nginx.conf");
-const SAMPLES: [&str; 4] = [KEEPALIVED, IPVS, HAPROXY, NGINX];
+const HAPROXY_HTTP: &str = include_str!("samples/haproxy-http.cfg");
+const NGINX_HTTP: &str = include_str!("samples/nginx-http.conf");
+const SAMPLES: [&str; 6] = [KEEPALIVED, IPVS, HAPROXY, NGINX, HAPROXY_HTTP, NGINX_HTTP];
 
 /// Included files, as pairs of name and contents.
 struct Memory<'a>(&'a [(&'a str, &'a str)]);
@@ -58,6 +62,42 @@ impl Outcome {
             "no {class:?} note with {text:?} in line {line}:\n{}",
             super::report(&self.notes)
         );
+        self
+    }
+
+    /// Describes how the listener on a port treats a request for `HOST/PATH`: by its group, its status and redirect, or
+    /// as `review`.
+    fn route(&self, port: u16, request: &str) -> String {
+        let listener = self.spec.listeners.iter().find(|l| l.port == port).expect(&self.text);
+        let (host, path) = request.split_at(request.find('/').unwrap());
+        let has_host = |pattern: &String| {
+            pattern.strip_prefix('*').map_or(pattern == host, |end| host.ends_with(end))
+        };
+        let rule = listener.options.http.rules.iter().find(|rule| {
+            (rule.hosts.is_empty() || rule.hosts.iter().any(has_host))
+                && rule.path.as_ref().is_none_or(|exact| exact == path)
+                && rule
+                    .path_prefix
+                    .as_ref()
+                    .is_none_or(|p| format!("{path}/").starts_with(&format!("{p}/")))
+        });
+        match rule {
+            None => listener.group.clone(),
+            Some(rule) if rule.name.is_some() => "review".to_owned(),
+            Some(rule) => {
+                let parts =
+                    [rule.group.clone(), rule.status.map(|s| s.to_string()), rule.redirect.clone()];
+                parts.into_iter().flatten().collect::<Vec<_>>().join(" ")
+            }
+        }
+    }
+
+    /// Asserts the result of [`Outcome::route`] for each request.
+    #[track_caller]
+    fn routes(&self, port: u16, cases: &[(&str, &str)]) -> &Outcome {
+        for (request, expected) in cases {
+            assert_eq!(self.route(port, request), *expected, "{request} in\n{}", self.text);
+        }
         self
     }
 

@@ -126,11 +126,11 @@ fn haproxy_proxies_keep_their_meaning() {
         .has(r#"health = { port = 5433, proxy-header = "none" }"#)
         .has(r#"weight = 10; host = "db.far.test"; port = 5432; backup = true"#)
         .has(r#"address = "10.9.1.4"; drain = true; health = { type = "none" }"#)
-        .notes(33, Approximated, "TCP listener")
+        .notes(36, NotNeeded, "X-Forwarded-For")
         .notes(34, Placeholder, "--vip")
         .notes(39, Placeholder, "--loopback")
         .notes(42, NotNeeded, "monitoring");
-    assert_eq!(result.lines_of(LeftOut), [36]);
+    assert_eq!(result.lines_of(LeftOut), [0; 0]);
     let check = &result.spec.groups[1].health.check;
     assert_eq!((check.method.as_deref(), check.host.as_deref()), (Some("HEAD"), Some("site.test")));
     assert_eq!(check.status.as_ref().unwrap().to_string(), "200-399");
@@ -154,7 +154,7 @@ fn tcp_check_dialogue_becomes_one_exchange() {
 }
 
 #[test]
-fn terminated_tls_gets_no_listener() {
+fn terminated_tls_in_tcp_mode_gets_no_listener() {
     let result = imported(
         "listen a\nbind 10.9.0.1:80\nbind 10.9.0.1:443 ssl crt a.pem\nserver s 10.9.1.1:80",
     );
@@ -162,9 +162,13 @@ fn terminated_tls_gets_no_listener() {
 }
 
 #[test]
-fn untranslated_access_rule_is_reported() {
+fn untranslated_access_rule_denies_all_unless_it_counts() {
     let text = "listen a\nbind 10.9.0.1:80\nacl x src 10.1.0.0/16\nacl y dst_port 80\nacl z src -f list\n\
                 tcp-request content reject if x y\ntcp-request content reject if z\nserver s 10.9.1.1:80";
+    let result =
+        attempt(text.as_bytes(), &Options::default(), &[("list", "# bad\n10.3.0.1\n")]).unwrap();
+    result.has(r#"deny = ["0.0.0.0/0"]"#).notes(6, LeftOut, "denies every client");
+    let text = text.replace("if x y", "if x { sc0_conn_cnt gt 9 }");
     let result =
         attempt(text.as_bytes(), &Options::default(), &[("list", "# bad\n10.3.0.1\n")]).unwrap();
     result.has(r#"deny = ["10.3.0.1/32"]"#).notes(6, LeftOut, "reject");
@@ -190,12 +194,12 @@ fn nginx_streams_keep_their_meaning() {
 }
 
 #[test]
-fn nginx_http_server_becomes_tcp_listener() {
+fn nginx_http_server_becomes_http_listener() {
     let text = "http {\nupstream app { server 10.9.1.1; }\nserver {\nlocation / { proxy_pass http://app; }\n\
                 location /files { root /srv; }\n}\n}";
     imported(text)
         .has(r#"address = "10.9.1.1:80""#)
-        .notes(4, Approximated, "TCP listener")
+        .routes(80, &[("a/", "app"), ("a/files/x", "404")])
         .notes(5, LeftOut, "/files");
 }
 

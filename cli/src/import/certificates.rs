@@ -1,0 +1,63 @@
+//! Names the certificates that the imported file refers to, and writes the commands that store them.
+
+use std::collections::HashMap;
+
+use super::Class;
+use super::build::Names;
+use super::context::Context;
+use super::statement::Origin;
+
+/// The CA certificates that Debian trusts.
+pub const SYSTEM_CA: &str = "/etc/ssl/certs/ca-certificates.crt";
+
+/// The file names that are the same for every site, so that the folder's name identifies the certificate.
+const GENERIC_STEMS: [&str; 4] = ["fullchain", "cert", "tls", "chain"];
+
+#[derive(Default)]
+pub struct Certificates {
+    names: Names,
+    by_arguments: HashMap<String, String>,
+}
+
+impl Context<'_> {
+    /// Returns the name of the certificate in these files.
+    pub fn certificate(&mut self, origin: &Origin, chain: &str, key: &str) -> String {
+        self.stored(origin, chain, format!("--chain {} --key {}", quoted(chain), quoted(key)))
+    }
+
+    /// Returns the name of the CA in this file.
+    pub fn authority(&mut self, origin: &Origin, file: &str) -> String {
+        self.stored(origin, file, format!("--ca {}", quoted(file)))
+    }
+
+    fn stored(&mut self, origin: &Origin, file: &str, arguments: String) -> String {
+        let mut parts = file.rsplit('/').filter(|part| !part.is_empty());
+        let last = parts.next().unwrap_or_default();
+        let stem = [".pem", ".crt", ".cer"].iter().find_map(|end| last.strip_suffix(end));
+        let wanted = match stem {
+            Some(stem) if GENERIC_STEMS.contains(&stem) => parts.next().unwrap_or(stem),
+            _ => stem.unwrap_or(last),
+        };
+        let Certificates { names, by_arguments } = &mut self.certificates;
+        let name =
+            by_arguments.entry(arguments.clone()).or_insert_with(|| names.unique(wanted)).clone();
+        let folder = match stem {
+            Some(_) => "",
+            None => {
+                "; if this is a folder or a list, store each certificate and name all in the cluster file"
+            }
+        };
+        let reason = format!("run `holdfast certificate add {name} {arguments}`{folder}");
+        self.note(origin, Class::Certificate, reason);
+        name
+    }
+}
+
+/// Quotes a path, so that it stays one word when the command is pasted into a shell.
+fn quoted(path: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-".contains(c);
+    match path.chars().all(is_plain) && !path.is_empty() {
+        true => path.to_owned(),
+        false => format!("'{}'", path.replace('\'', "'\\''")),
+    }
+}

@@ -1,0 +1,301 @@
+//! Translates the rules of a proxy that refuse, redirect, answer or change HTTP requests and responses.
+
+use std::collections::BTreeSet;
+
+use holdfast_schema::config::RuleSpec;
+
+use super::conditions::{self, Acls, Facts};
+use crate::import::context::Context;
+use crate::import::model::{FORGEABLE_REASON, FORWARDED_REASON, HEADER_REASON, REWRITE_REASON};
+use crate::import::routing::{self, Cell, Cells, Edit, Outcome, Test, Truth, refuses, status};
+use crate::import::statement::{Place, Statement, is_one_of};
+use crate::import::{Class, Error};
+
+/// The keywords and first arguments of each set of request rules, in the order in which haproxy applies the sets.
+const REQUEST_SETS: [(&str, &str); 8] = [
+    ("tcp-request", "connection"),
+    ("tcp-request", "session"),
+    ("tcp-request", "content"),
+    ("monitor-uri", "*"),
+    ("block", "*"),
+    ("http-request", "*"),
+    ("req*", "*"),
+    ("redirect", "*"),
+];
+const RESPONSE_SET: &str = "http-response http-after-response rsp*";
+
+enum Action {
+    /// Skips the remaining rules of the set.
+    Allow,
+    Answer(RuleSpec),
+    /// An action that may refuse the request, and that has no equivalent.
+    Close,
+    /// A change of the path, without which clients may reach other resources of the servers.
+    Rewrite,
+    Edit(Edit),
+}
+
+struct Step<'s> {
+    statement: &'s Statement,
+    test: Test,
+    action: Action,
+}
+
+impl Step<'_> {
+    fn restricts(&self) -> bool {
+        match &self.action {
+            Action::Answer(answer) => refuses(answer) || self.test.has_unknown_part(),
+            Action::Close => true,
+            Action::Allow | Action::Rewrite | Action::Edit(_) => false,
+        }
+    }
+}
+
+/// The rules of one proxy.
+pub struct Steps<'s> {
+    requests: Vec<Vec<Step<'s>>>,
+    responses: Vec<Step<'s>>,
+}
+
+impl<'s> Steps<'s> {
+    /// Reads the rules of a proxy's sections. `in_lists` has the rules that became the listener's own keys.
+    pub fn read(
+        context: &mut Context<'_>,
+        sections: &[&'s Statement],
+        facts: Facts,
+        in_lists: &BTreeSet<Place>,
+        cells: &mut Cells,
+    ) -> Result<Steps<'s>, Error> {
+        let acls = Acls::new(sections, facts);
+        let mut read =
+            |(keywords, arguments): (&'static str, &str)| -> Result<Vec<Step<'s>>, Error> {
+                let mut steps = Vec::new();
+                let all = sections.iter().flat_map(|section| section.all(keywords));
+                for statement in all.filter(|statement| is_one_of(statement.word(1), arguments)) {
+                    let Some(action) = action(context, statement, facts) else { continue };
+                    let is_listed = in_lists.contains(&statement.place);
+                    if is_listed && !matches!(action, Action::Allow) {
+                        continue;
+                    }
+                    let mut condition = acls.condition(context, statement)?;
+                    if statement.keyword() == "monitor-uri" {
+                        condition.test = Test::path(statement.word(1));
+                    }
+                    if !is_listed {
+                        condition.note(context, statement);
+                    }
+                    statement.take(0);
+                    (conditions::start(statement)..statement.len())
+                        .for_each(|at| _ = statement.take(at));
+                    cells.add(&condition.test);
+                    steps.push(Step { statement, test: condition.test, action });
+                }
+                let last_restriction = steps.iter().rposition(Step::restricts).unwrap_or(0);
+                for step in steps[..last_restriction]
+                    .iter()
+                    .filter(|s| in_lists.contains(&s.statement.place))
+                {
+                    let reason =
+                        "does not exempt its clients from the later rules on hosts and paths";
+                    context.note(&step.statement.origin(), Class::LeftOut, reason);
+                }
+                Ok(steps)
+            };
+        let requests = REQUEST_SETS.into_iter().map(&mut read).collect::<Result<_, _>>()?;
+        Ok(Steps { requests, responses: read((RESPONSE_SET, "*"))? })
+    }
+
+    /// Whether the rules may refuse a request.
+    pub fn restricts(&self) -> bool {
+        self.requests.iter().flatten().any(Step::restricts)
+    }
+
+    /// Applies the request rules to a cell. Returns true if a rule answers the requests.
+    pub fn request(&self, cell: &Cell<'_>, outcome: &mut Outcome<'s>) -> bool {
+        self.requests.iter().any(|steps| run(steps, cell, outcome))
+    }
+
+    pub fn response(&self, cell: &Cell<'_>, outcome: &mut Outcome<'s>) {
+        run(&self.responses, cell, outcome);
+    }
+}
+
+/// Applies one set of rules. Returns true if a rule answers the requests.
+fn run<'s>(steps: &[Step<'s>], cell: &Cell<'_>, outcome: &mut Outcome<'s>) -> bool {
+    for (index, step) in steps.iter().enumerate() {
+        let truth = step.test.at(cell);
+        match &step.action {
+            _ if truth == Truth::No => {}
+            Action::Allow if truth.holds() => {
+                if truth != Truth::Yes && steps[index..].iter().any(Step::restricts) {
+                    outcome.closed_by.push(step.statement);
+                }
+                return false;
+            }
+            Action::Answer(answer) if truth.holds() => {
+                outcome.answer(answer);
+                return true;
+            }
+            Action::Answer(answer) if refuses(answer) || truth == Truth::Unknown => {
+                outcome.closed_by.push(step.statement);
+            }
+            Action::Close | Action::Rewrite => outcome.closed_by.push(step.statement),
+            Action::Edit(edit) if truth.holds() => outcome.edit(edit),
+            // Servers may trust a header that the balancer sets or removes, so clients must not be able to send it.
+            Action::Edit(edit) if truth == Truth::Unknown && !edit.in_response => {
+                Edit::new(false, &edit.name, None).inspect(|removal| outcome.edit(removal));
+            }
+            _ => {}
+        }
+    }
+    false
+}
+
+/// Translates the action of a rule. Returns `None` for an action that has no effect on the translation.
+fn action(context: &mut Context<'_>, rule: &Statement, facts: Facts) -> Option<Action> {
+    let (keyword, end) = (rule.keyword(), conditions::start(rule));
+    let in_response = is_one_of(keyword, RESPONSE_SET);
+    let at = match keyword {
+        "tcp-request" => 2,
+        "http-request" | "http-response" | "http-after-response" => 1,
+        _ => 0,
+    };
+    let option = |name: &str| (at + 1..end).find(|index| rule.word(*index) == name);
+    let code =
+        |name: &str| option(name).and_then(|at| rule.option(at, |code| code.parse::<u16>().ok()));
+    let mut close = |reason: &str| {
+        context.explain(rule, Class::LeftOut, reason);
+        Some(Action::Close)
+    };
+    let action = match rule.word(at) {
+        "accept" | "allow" => Action::Allow,
+        "deny" | "block" | "tarpit" | "reject" | "silent-drop" if !in_response => {
+            let code =
+                code("deny_status").or(code("status")).filter(|code| (400..600).contains(code));
+            if !matches!(rule.word(at), "deny" | "block") && keyword != "tcp-request" {
+                context.note(&rule.origin(), Class::Approximated, "became a fixed response");
+            }
+            Action::Answer(status(code.unwrap_or(403)))
+        }
+        "auth" => return close("proxies do not authenticate users, except by client certificates"),
+        name if is_one_of(
+            name,
+            "deny lua.* use-service reqdeny reqideny reqtarpit reqitarpit rspdeny rspideny",
+        ) =>
+        {
+            return close("has no equivalent");
+        }
+        "set-path" | "set-pathq" | "set-uri" | "replace-path" | "replace-pathq" | "replace-uri" => {
+            return close(REWRITE_REASON).and(Some(Action::Rewrite));
+        }
+        "monitor-uri" if Test::path(rule.word(1)) != Test::UNKNOWN => {
+            rule.take(1);
+            Action::Answer(status(200))
+        }
+        "redirect" | "return" => {
+            let text = |name: &str| option(name).and_then(|at| rule.option(at, Some));
+            let answer = match rule.word(at) {
+                "redirect" => redirect(rule, at + 1, code("code"), option("drop-query"), facts),
+                _ => routing::response(
+                    code("status").unwrap_or(200),
+                    text("string"),
+                    text("content-type"),
+                ),
+            };
+            match answer.filter(|_| !in_response) {
+                Some(answer) => Action::Answer(answer),
+                None => return close("its target or status has no equivalent"),
+            }
+        }
+        name @ ("set-header" | "add-header" | "del-header")
+            if end <= at + 2 + usize::from(name != "del-header") =>
+        {
+            let value = (name != "del-header").then(|| rule.word(at + 2));
+            Action::Edit(edit(context, rule, facts, in_response, rule.word(at + 1), value)?)
+        }
+        "reqadd" | "rspadd" => {
+            let (name, value) = rule.word(1).split_once(':')?;
+            Action::Edit(edit(context, rule, facts, in_response, name, Some(value.trim()))?)
+        }
+        "reqdel" | "reqidel" | "rspdel" | "rspidel" => {
+            let pattern = rule.word(1).strip_prefix('^')?.trim_end_matches(".*");
+            let name = pattern.trim_end_matches([':', ' ']);
+            name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-').then_some(())?;
+            Action::Edit(edit(context, rule, facts, in_response, name, None)?)
+        }
+        _ => return None,
+    };
+    rule.take_first(at + 1);
+    Some(action)
+}
+
+/// Translates `location URL`, `prefix URL` or `scheme NAME` at word `at`.
+fn redirect(
+    rule: &Statement,
+    at: usize,
+    code: Option<u16>,
+    drop_query: Option<usize>,
+    facts: Facts,
+) -> Option<RuleSpec> {
+    let at = (at..rule.len()).find(|at| is_one_of(rule.word(*at), "location prefix scheme"))?;
+    let mut text = rule.option(at, Some).filter(|text| !text.contains(['{', '}']))?.to_owned();
+    for (sample, placeholder) in [
+        ("%[hdr(host)]", "{host}"),
+        ("%[req.hdr(host)]", "{host}"),
+        ("%[hdr(Host)]", "{host}"),
+        ("%[req.hdr(Host)]", "{host}"),
+        ("%[capture.req.uri]", "{path}{query}"),
+        ("%[pathq]", "{path}{query}"),
+        ("%[path]", "{path}"),
+    ] {
+        text = text.replace(sample, placeholder);
+    }
+    let query = drop_query.map_or("{query}", |at| &rule.take(at)[..0]);
+    let target = match (rule.word(at), text.as_str()) {
+        ("location", _) => text,
+        ("scheme", scheme) => format!("{scheme}://{{host}}{{path}}{query}"),
+        (_, prefix) => format!("{prefix}{{path}}{query}"),
+    };
+    routing::redirect(code.unwrap_or(302), &target, facts.is_https())
+}
+
+/// Translates the change of a header. `value` is in haproxy's log format.
+fn edit(
+    context: &mut Context<'_>,
+    rule: &Statement,
+    facts: Facts,
+    in_response: bool,
+    name: &str,
+    value: Option<&str>,
+) -> Option<Edit> {
+    let scheme = if facts.is_https() { "https" } else { "http" };
+    let is_automatic = match (name.to_ascii_lowercase().as_str(), value.unwrap_or_default()) {
+        ("x-forwarded-for", "%[src]" | "%ci") => true,
+        ("x-forwarded-proto", value) => value == scheme || value.starts_with("%[ssl_fc,iif("),
+        ("x-forwarded-host", value) => value.to_ascii_lowercase().ends_with("hdr(host)]"),
+        _ => false,
+    };
+    if is_automatic && !in_response {
+        context.explain(rule, Class::NotNeeded, FORWARDED_REASON);
+        return None;
+    }
+    let port = facts.port.map(|port| port.to_string());
+    let literal = value.map(|value| match value {
+        "%[dst_port]" | "%fp" => port.as_deref(),
+        _ => Some(value).filter(|value| !value.contains('%')),
+    });
+    let exact = match literal {
+        Some(None) => None,
+        value => Edit::new(in_response, name, value.flatten()),
+    };
+    let removal = Edit::new(false, name, None).filter(|_| !in_response);
+    match (&exact, &removal) {
+        (Some(_), _) if rule.words_from(0).take(2).any(|word| word.contains("add")) => {
+            context.explain(rule, Class::Approximated, "replaces an existing header of this name");
+        }
+        (Some(_), _) => rule.take_all(),
+        (None, Some(_)) => context.explain(rule, Class::LeftOut, FORGEABLE_REASON),
+        (None, None) => context.explain(rule, Class::LeftOut, HEADER_REASON),
+    }
+    exact.or(removal)
+}

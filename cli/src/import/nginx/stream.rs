@@ -1,0 +1,237 @@
+//! Translates the servers of a `stream` block.
+
+use holdfast_schema::config::{ClientAddress, ListenerProtocol, limits};
+use holdfast_schema::flow::Protocol;
+
+use super::upstream::Upstream;
+use super::{Scope, access, explain_rest, listen};
+use crate::import::context::Context;
+use crate::import::model::{DENIED_REASON, Front, IDLE_REASON, Model, Pool, Rule, Service};
+use crate::import::routing::{self, Cells, Outcome, Test};
+use crate::import::statement::Statement;
+use crate::import::text::excerpt;
+use crate::import::values::{number, seconds};
+use crate::import::{Class, Error};
+
+/// The settings that a server inherits from its enclosing block.
+#[derive(Clone, Default)]
+pub struct Settings<'s> {
+    timeout: Option<&'s Statement>,
+    proxy_protocol: Option<bool>,
+    tls: Option<bool>,
+    next_upstream: Option<bool>,
+    tries: Option<u32>,
+    limit: Option<&'s Statement>,
+    preread: Option<&'s Statement>,
+    verify_client: Option<&'s Statement>,
+    pub rules: Vec<Rule>,
+}
+
+impl<'s> Settings<'s> {
+    /// The settings of an `http` block. Its servers read all but the access rules by themselves.
+    pub fn of_http(context: &mut Context<'_>, statements: &[Statement]) -> Settings<'s> {
+        Settings { rules: access::rules(context, statements), ..Default::default() }
+    }
+
+    /// Overrides the settings with those among the statements.
+    pub fn with(mut self, context: &mut Context<'_>, statements: &'s [Statement]) -> Settings<'s> {
+        for statement in statements {
+            let switch =
+                || statement.value(1, |word| matches!(word, "on" | "off").then_some(word == "on"));
+            let if_on = Some(statement).filter(|statement| statement.word(1) == "on");
+            match statement.keyword() {
+                "proxy_timeout" => self.timeout = statement.value(1, seconds).map(|_| statement),
+                "proxy_protocol" => self.proxy_protocol = switch(),
+                "proxy_ssl" => self.tls = switch(),
+                "proxy_next_upstream" => self.next_upstream = switch(),
+                "proxy_next_upstream_tries" => {
+                    self.tries = statement.value(1, number).filter(|n| *n > 0)
+                }
+                "limit_conn" => self.limit = Some(statement),
+                "ssl_preread" => self.preread = if_on,
+                "ssl_verify_client" => self.verify_client = if_on,
+                _ => {}
+            }
+        }
+        let rules = access::rules(context, statements);
+        if !rules.is_empty() {
+            self.rules = rules;
+        }
+        self
+    }
+}
+
+pub fn read(context: &mut Context<'_>, scope: &Scope<'_>, model: &mut Model) -> Result<(), Error> {
+    for block in scope.statements.iter().filter(|statement| statement.keyword() == "server") {
+        // Each server processes the inherited statements again.
+        context.spend(block.place, scope.settings.rules.len() + 200)?;
+        match server(context, scope, block, model)? {
+            Some(service) => model.services.push(service),
+            None => context.explain(block, Class::LeftOut, super::UNUSED_REASON),
+        }
+    }
+    Ok(())
+}
+
+fn server<'s>(
+    context: &mut Context<'_>,
+    scope: &Scope<'s>,
+    block: &'s Statement,
+    model: &mut Model,
+) -> Result<Option<Service>, Error> {
+    let Some(pass) = block.last("proxy_pass") else { return Ok(None) };
+    let fronts: Vec<Front> =
+        block.all("listen").filter_map(|statement| listen(context, statement, false)).collect();
+    if fronts.is_empty() {
+        return Ok(None);
+    }
+    let settings = scope.settings.clone().with(context, &block.children);
+    let mut service = Service::new(pass.origin(), "", 0);
+    (service.fronts, service.rules) = (fronts, settings.rules);
+    let map = scope.maps.get(pass.take(1)).copied();
+    context.spend(pass.place, map.map_or(0, |map| map.children.len()))?;
+    let is_plain_tcp = |front: &Front| front.protocol == Protocol::Tcp && !front.tls;
+    let upstream = match (map, settings.preread) {
+        (Some(map), Some(preread))
+            if map.word(1) == "$ssl_preread_server_name"
+                && service.fronts.iter().all(is_plain_tcp) =>
+        {
+            preread.take(1);
+            by_server_name(context, scope, map, model, &mut service)?
+        }
+        (Some(map), _) => by_default_entry(context, scope, pass, map, model, &mut service),
+        (None, _) => target(context, scope, pass, pass.word(1), model),
+    };
+    let Some(Upstream { pool, scheduler }) = upstream else { return Ok(None) };
+    block.take(0);
+    let servers = &model.pools[pool];
+    if service.protocol.is_none() {
+        (service.name, service.pool) =
+            (servers.name.chars().take(limits::NAME_CHARS).collect(), Some(pool));
+    }
+    service.server_tls = settings.tls == Some(true);
+    if let Some(statement) = settings.verify_client.filter(|_| service.fronts.iter().any(|f| f.tls))
+    {
+        context.explain(statement, Class::LeftOut, DENIED_REASON);
+        service.rules = vec![Rule::deny_all(0)];
+    }
+    let timeout =
+        settings.timeout.and_then(|statement| seconds(statement.word(1))).or(Some(600_000));
+    let has_tcp = service.fronts.iter().any(|front| front.protocol == Protocol::Tcp);
+    if let Some(statement) = settings.timeout.filter(|_| has_tcp && service.protocol.is_none()) {
+        context.note(&statement.origin(), Class::Approximated, IDLE_REASON);
+    }
+    (service.tcp_idle_ms, service.udp_idle_ms) = (timeout, timeout);
+    let options = &mut service.options;
+    options.scheduler = scheduler;
+    if settings.proxy_protocol == Some(true) {
+        options.client_address = ClientAddress::ProxyV1;
+    }
+    if settings.next_upstream != Some(false) && service.protocol.is_none() {
+        let tries = settings.tries.unwrap_or(u32::MAX).min(servers.servers.len() as u32);
+        options.retries = tries.saturating_sub(1).min(u8::MAX.into()) as u8;
+    }
+    scope.limit(settings.limit, &mut service);
+    explain_rest(context, &block.children, false);
+    Ok(Some(service))
+}
+
+fn target(
+    context: &mut Context<'_>,
+    scope: &Scope<'_>,
+    statement: &Statement,
+    name: &str,
+    model: &mut Model,
+) -> Option<Upstream> {
+    // A name without a port can only be an upstream.
+    let is_known = name.contains(':') || scope.upstreams.contains_key(name);
+    is_known.then(|| scope.target(context, statement, name, 0, model)).flatten()
+}
+
+/// Sends all connections to the default entry of a `map`. Without one, the map admits only some clients.
+fn by_default_entry(
+    context: &mut Context<'_>,
+    scope: &Scope<'_>,
+    pass: &Statement,
+    map: &Statement,
+    model: &mut Model,
+    service: &mut Service,
+) -> Option<Upstream> {
+    let entries = || map.children.iter().filter(|entry| entry.len() == 2);
+    let name = map.last("default").or_else(|| entries().next())?.word(1);
+    let reason =
+        format!("a TCP listener has one group, so all connections go to `{}`", excerpt([name]));
+    context.explain(pass, Class::LeftOut, reason);
+    if map.last("default").is_none() || entries().any(|entry| entry.word(1).is_empty()) {
+        context.note(&pass.origin(), Class::LeftOut, DENIED_REASON);
+        service.rules = vec![Rule::deny_all(0)];
+    }
+    target(context, scope, pass, name, model)
+}
+
+/// Turns a `map` of server names into the rules of a `tls` listener. Returns the default or else the first upstream.
+fn by_server_name(
+    context: &mut Context<'_>,
+    scope: &Scope<'_>,
+    map: &Statement,
+    model: &mut Model,
+    service: &mut Service,
+) -> Result<Option<Upstream>, Error> {
+    map.take_all();
+    let has_wildcards = map.last("hostnames").inspect(|statement| _ = statement.take(0)).is_some();
+    let (mut cells, mut entries, mut default) = (Cells::default(), Vec::new(), None);
+    for entry in
+        map.children.iter().filter(|entry| entry.len() == 2 && entry.keyword() != "include")
+    {
+        let name = entry.keyword();
+        let tests = match name.strip_prefix('.').filter(|_| has_wildcards) {
+            Some(domain) => vec![Test::host(domain), Test::host(&format!("*{name}"))],
+            None if name.contains('*') && !has_wildcards => vec![Test::UNKNOWN],
+            None => vec![Test::host(name)],
+        };
+        let upstream = target(context, scope, entry, entry.word(1), model);
+        if tests.contains(&Test::UNKNOWN) {
+            context.explain(entry, Class::LeftOut, "rules match only exact names and `*.DOMAIN`");
+            if upstream.is_none() {
+                context.note(&entry.origin(), Class::LeftOut, DENIED_REASON);
+                service.rules = vec![Rule::deny_all(0)];
+            }
+            continue;
+        }
+        entry.take_all();
+        if name == "default" {
+            default = upstream;
+            continue;
+        }
+        // nginx closes the connections of a name without servers, as a group without backends does.
+        let pool = upstream.map(|upstream| upstream.pool).unwrap_or_else(|| {
+            model.pools.push(Pool {
+                origin: entry.origin(),
+                name: "refused".to_owned(),
+                ..Default::default()
+            });
+            model.pools.len() - 1
+        });
+        tests.iter().for_each(|test| cells.add(test));
+        entries.extend(tests.into_iter().map(|test| (test, pool, upstream)));
+    }
+    service.protocol = Some(ListenerProtocol::Tls);
+    routing::apply(context, service, &cells, |cell| {
+        let matching = entries.iter().rev().filter(|(test, ..)| test.at(cell).holds());
+        let chosen = matching.max_by_key(|(test, ..)| test.specificity()).map(|(_, pool, _)| *pool);
+        let mut outcome = Outcome::default();
+        chosen.or(default.map(|upstream| upstream.pool)).inspect(|pool| outcome.forward(*pool));
+        outcome
+    })?;
+    let mut upstreams =
+        default.into_iter().chain(entries.iter().filter_map(|(_, _, upstream)| *upstream));
+    let first = upstreams.next();
+    if first.is_some_and(|first| upstreams.any(|other| other.scheduler != first.scheduler)) {
+        context.note(
+            &map.origin(),
+            Class::Approximated,
+            "all its upstreams get the same scheduler",
+        );
+    }
+    Ok(first)
+}

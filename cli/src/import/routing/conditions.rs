@@ -1,0 +1,237 @@
+//! Defines conditions on a request, and evaluates them for whole sets of requests.
+
+use std::collections::BTreeSet;
+
+use holdfast_schema::config::RuleSpec;
+
+use super::is_valid;
+
+/// The extent to which the requests of a [`Cell`] meet a condition. The order is such that a conjunction has the
+/// minimum of its parts, and a disjunction has the maximum.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Truth {
+    No,
+    /// Only unusual requests meet it, such as `/apiary` for the prefix `/api`.
+    MostlyNo,
+    /// The condition tests something that rules cannot test.
+    Unknown,
+    MostlyYes,
+    Yes,
+}
+
+impl Truth {
+    /// Whether the translation treats the condition as met.
+    pub fn holds(self) -> bool {
+        self >= Truth::MostlyYes
+    }
+
+    fn negated(self) -> Truth {
+        [Truth::Yes, Truth::MostlyYes, Truth::Unknown, Truth::MostlyNo, Truth::No][self as usize]
+    }
+}
+
+/// The requests that a rule with this host and path matches, without those of the more specific cells.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Cell<'c> {
+    /// A host name, a suffix such as `.example.com`, or an empty text for every host.
+    pub host: &'c str,
+    /// A path, or a prefix without its final `/`.
+    pub path: &'c str,
+    pub is_exact: bool,
+}
+
+/// The hosts and paths that some conditions distinguish. Each pair of a host and a path is a [`Cell`].
+#[derive(Default)]
+pub struct Cells {
+    pub(super) hosts: BTreeSet<String>,
+    /// Each path, after whether it is exact.
+    pub(super) paths: BTreeSet<(bool, String)>,
+    /// The number of comparisons that evaluate one cell.
+    pub(super) cost: usize,
+}
+
+/// A condition on a request.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Test {
+    Constant(Truth),
+    Host(String),
+    /// The host ends with this text, which begins with a dot.
+    Subdomain(String),
+    Path(String),
+    /// The path begins with this text, which need not end at a segment.
+    Prefix(String),
+    Not(Box<Test>),
+    All(Vec<Test>),
+    Any(Vec<Test>),
+}
+
+impl From<bool> for Test {
+    fn from(holds: bool) -> Test {
+        Test::Constant(if holds { Truth::Yes } else { Truth::No })
+    }
+}
+
+impl std::ops::Not for Test {
+    type Output = Test;
+
+    fn not(self) -> Test {
+        Test::Not(Box::new(self))
+    }
+}
+
+impl Test {
+    pub const UNKNOWN: Test = Test::Constant(Truth::Unknown);
+
+    /// Tests for a host name, or for a wildcard such as `*.example.com`.
+    pub fn host(pattern: &str) -> Test {
+        let pattern = pattern.to_ascii_lowercase();
+        if !is_valid(&RuleSpec { hosts: vec![pattern.clone()], ..Default::default() }) {
+            return Test::UNKNOWN;
+        }
+        match pattern.strip_prefix('*') {
+            Some(suffix) => Test::Subdomain(suffix.to_owned()),
+            None => Test::Host(pattern),
+        }
+    }
+
+    /// Tests for a host name and its subdomains.
+    pub fn domain(name: &str) -> Test {
+        Test::Any(vec![Test::host(name), Test::host(&format!("*.{name}"))])
+    }
+
+    pub fn path(path: &str) -> Test {
+        match is_valid(&RuleSpec { path: Some(path.to_owned()), ..Default::default() }) {
+            true => Test::Path(path.to_owned()),
+            false => Test::UNKNOWN,
+        }
+    }
+
+    pub fn prefix(prefix: &str) -> Test {
+        match Test::path(prefix) {
+            Test::Path(prefix) => Test::Prefix(prefix),
+            unknown => unknown,
+        }
+    }
+
+    /// Tests the path with a regular expression. Only literal text after `^` is understood.
+    pub fn path_pattern(pattern: &str) -> Test {
+        let Some(mut rest) = pattern.strip_prefix('^').filter(|_| !pattern.contains('|')) else {
+            return Test::UNKNOWN;
+        };
+        let mut literal = String::new();
+        loop {
+            let escaped = rest.strip_prefix('\\').filter(|tail| tail.starts_with(['/', '.', '-']));
+            let plain = rest.starts_with(|c: char| c.is_ascii_alphanumeric() || "/_-~".contains(c));
+            let Some(tail) = escaped.or(plain.then_some(rest)) else { break };
+            literal.push_str(&tail[..1]);
+            rest = &tail[1..];
+        }
+        match rest {
+            "$" => Test::path(&literal),
+            "" | ".*" | ".*$" | "(.*)" | "(.*)$" => Test::prefix(&literal),
+            _ => {
+                // A quantifier may make the last character optional, so only the segments before it are certain.
+                if rest.starts_with(['?', '*', '{']) {
+                    literal.pop();
+                }
+                let parent = literal.rfind('/').map_or("/", |at| &literal[..=at]);
+                Test::All(vec![Test::prefix(parent), Test::UNKNOWN])
+            }
+        }
+    }
+
+    /// The test of which this one is an approximation, because further, unusual requests meet it.
+    pub fn or_similar(self) -> Test {
+        Test::Any(vec![self, Test::Constant(Truth::MostlyNo)])
+    }
+
+    pub fn at(&self, cell: &Cell<'_>) -> Truth {
+        let truth = |holds| if holds { Truth::Yes } else { Truth::No };
+        match self {
+            Test::Constant(truth) => *truth,
+            Test::Host(host) => truth(cell.host == host),
+            Test::Subdomain(suffix) => truth(cell.host.ends_with(suffix)),
+            Test::Path(path) => truth(cell.is_exact && cell.path == path),
+            Test::Prefix(prefix) if cell.path.starts_with(prefix) => Truth::Yes,
+            Test::Prefix(prefix) => match prefix.rsplit_once('/') {
+                Some((parent, "")) if !cell.is_exact && parent == cell.path => Truth::Yes,
+                Some((parent, _)) if !cell.is_exact && parent == cell.path => Truth::MostlyNo,
+                _ => Truth::No,
+            },
+            Test::Not(test) => test.at(cell).negated(),
+            Test::All(tests) => tests.iter().map(|t| t.at(cell)).min().unwrap_or(Truth::Yes),
+            Test::Any(tests) => tests.iter().map(|t| t.at(cell)).max().unwrap_or(Truth::No),
+        }
+    }
+
+    /// Calls `visit` with each test that has no parts.
+    fn visit(&self, visit: &mut dyn FnMut(&Test)) {
+        match self {
+            Test::Not(test) => test.visit(visit),
+            Test::All(tests) | Test::Any(tests) => tests.iter().for_each(|test| test.visit(visit)),
+            leaf => visit(leaf),
+        }
+    }
+
+    fn count(&self, select: impl Fn(&Test) -> bool) -> usize {
+        let mut count = 0;
+        self.visit(&mut |leaf| count += usize::from(select(leaf)));
+        count
+    }
+
+    /// The number of comparisons that evaluate the test.
+    pub fn size(&self) -> usize {
+        self.count(|_| true).max(1)
+    }
+
+    /// Orders tests of the host: an exact name has the highest value, and a longer wildcard a higher one than a shorter.
+    pub fn specificity(&self) -> usize {
+        match self {
+            Test::Subdomain(suffix) => suffix.len(),
+            _ => usize::MAX,
+        }
+    }
+
+    /// Whether the test compares the host.
+    pub fn has_host(&self) -> bool {
+        self.count(|leaf| matches!(leaf, Test::Host(_) | Test::Subdomain(_))) > 0
+    }
+
+    /// Whether rules cannot express some part of the test.
+    pub fn has_unknown_part(&self) -> bool {
+        self.count(|leaf| *leaf == Test::UNKNOWN) > 0
+    }
+
+    /// Describes how the rules differ from the test, if they approximate it.
+    pub fn approximation(&self) -> Option<&'static str> {
+        if self.count(|leaf| matches!(leaf, Test::Prefix(prefix) if !prefix.ends_with('/'))) > 0 {
+            return Some(
+                "became `path-prefix`, which compares whole segments: /a matches /a/b, but not /ab",
+            );
+        }
+        (self.count(|leaf| *leaf == Test::Constant(Truth::MostlyNo)) > 0)
+            .then_some("the rule compares hosts by whole labels, and paths with their exact case")
+    }
+}
+
+impl Cells {
+    /// Adds the hosts and paths that a test distinguishes.
+    pub fn add(&mut self, test: &Test) {
+        self.cost += test.size();
+        test.visit(&mut |leaf| match leaf {
+            Test::Host(host) | Test::Subdomain(host) => _ = self.hosts.insert(host.clone()),
+            Test::Path(path) => _ = self.paths.insert((true, path.clone())),
+            Test::Prefix(prefix) => {
+                let (parent, last) = prefix.rsplit_once('/').unwrap_or_default();
+                self.paths.insert((false, parent.to_owned()));
+                // The prefix `/a/` does not match the path `/a`, whereas `path-prefix` does.
+                match (parent, last) {
+                    ("", "") => {}
+                    (_, "") => _ = self.paths.insert((true, parent.to_owned())),
+                    _ => _ = self.paths.insert((false, prefix.clone())),
+                }
+            }
+            _ => {}
+        });
+    }
+}

@@ -1,0 +1,178 @@
+//! Converts another program's routing of requests to an ordered list of rules.
+//!
+//! The hosts and paths that a configuration mentions divide all requests into *cells*. A reader decides for each cell
+//! what its program would do, in that program's own order. [`apply`] then lists the cells from the most to the least
+//! specific, and omits each cell that a later rule already treats correctly.
+//!
+//! If the program may refuse some requests of a cell by a test that rules cannot express, a *review rule* precedes the
+//! cell's rule and refuses all of them. The result is therefore never more open than the original.
+
+mod conditions;
+mod outcome;
+
+use std::collections::BTreeMap;
+
+use holdfast_schema::config::{Keys, ListenerProtocol, RuleSpec, Settings, limits};
+
+use super::context::Context;
+use super::model::Service;
+use super::{Class, Error};
+pub use conditions::{Cell, Cells, Test, Truth};
+pub use outcome::{Edit, Outcome, redirect, refuses, response, status};
+
+/// The beginning of the names of review rules.
+pub const REVIEW_PREFIX: &str = "review-";
+
+const CLOSED_REASON: &str = "without it clients might reach more than before, so the rules named `review-N` \
+    answer all requests that it may affect with 403; delete them once the servers no longer rely on it";
+
+/// The number of comparisons that count as one item of the import's budget.
+const COMPARISONS_PER_ITEM: usize = 64;
+
+/// The rule for the requests with one path, without its host.
+#[derive(Clone, PartialEq)]
+struct Entry<'c> {
+    path: &'c str,
+    is_exact: bool,
+    action: RuleSpec,
+    is_closed: bool,
+}
+
+impl Entry<'_> {
+    fn matches(&self, cell: &Cell<'_>) -> bool {
+        match cell.path.strip_prefix(self.path) {
+            Some(rest) if self.is_exact => cell.is_exact && rest.is_empty(),
+            Some(rest) => rest.is_empty() || rest.starts_with('/'),
+            None => false,
+        }
+    }
+}
+
+/// Whether a cluster file accepts the values of all keys that are set.
+pub fn is_valid<T: Settings>(settings: &T) -> bool {
+    let mut valid = true;
+    settings.for_each_newer_key(&mut |name, _| {
+        let Some((key, value)) = T::section().key(name).zip(settings.get(name)) else { return };
+        valid &= key.check(&value).is_ok() && settings.objection(key).is_none();
+    });
+    valid
+}
+
+/// Sets the rules and the pool of a service, so that each cell gets the outcome that `decide` returns.
+pub fn apply<'s>(
+    context: &mut Context<'_>,
+    service: &mut Service,
+    cells: &Cells,
+    decide: impl Fn(&Cell<'_>) -> Outcome<'s>,
+) -> Result<(), Error> {
+    // Both lists begin with their least specific item.
+    let mut hosts: Vec<&str> = cells.hosts.iter().map(String::as_str).chain([""]).collect();
+    hosts.sort_by_key(
+        |host| if host.starts_with('.') { host.len() } else { host.len().min(1) << 16 },
+    );
+    let mut paths: Vec<(bool, &str)> = cells.paths.iter().map(|(e, p)| (*e, p.as_str())).collect();
+    paths.retain(|path| *path != (false, ""));
+    paths.insert(0, (false, ""));
+    let cost = (cells.cost + hosts.len() + paths.len()) / COMPARISONS_PER_ITEM + 1;
+    let work = hosts.len().saturating_mul(paths.len()).saturating_mul(cost);
+    context.spend(service.origin.place, work.min(usize::MAX / 2))?;
+
+    let mut closers = BTreeMap::new();
+    let mut tables: Vec<(&str, Vec<Entry<'_>>)> = Vec::new();
+    for host in hosts {
+        let is_wider =
+            |other: &str| other.is_empty() || other.starts_with('.') && host.ends_with(other);
+        let wider = tables.iter().filter(|(other, _)| is_wider(other));
+        let inherited: Vec<&Entry<'_>> = wider.flat_map(|(_, entries)| entries).collect();
+        let mut own: Vec<Entry<'_>> = Vec::new();
+        for &(is_exact, path) in &paths {
+            let cell = Cell { host, path, is_exact };
+            let Outcome { rule: action, closed_by } = decide(&cell);
+            let is_closed = !closed_by.is_empty() && !refuses(&action);
+            for statement in closed_by.into_iter().filter(|_| is_closed) {
+                closers.insert(std::ptr::from_ref(statement), statement);
+            }
+            let mut later = own.iter().rev().chain(inherited.iter().rev().copied());
+            let current = later.find(|entry| entry.matches(&cell));
+            if !current.is_some_and(|entry| entry.action == action && entry.is_closed == is_closed)
+            {
+                own.push(Entry { path, is_exact, action, is_closed });
+            }
+        }
+        if !own.is_empty() {
+            context.spend(service.origin.place, own.len() * 16)?;
+            tables.push((host, own));
+        }
+    }
+    for statement in closers.into_values() {
+        context.note(&statement.origin(), Class::LeftOut, CLOSED_REASON);
+    }
+    service.options.http.rules = list(tables);
+    move_to_listener(service);
+    Ok(())
+}
+
+/// Lists the rules from the most to the least specific. Host names with equal tables share their rules.
+fn list(tables: Vec<(&str, Vec<Entry<'_>>)>) -> Vec<RuleSpec> {
+    let (names, patterns): (Vec<_>, Vec<_>) =
+        tables.into_iter().partition(|(host, _)| !host.is_empty() && !host.starts_with('.'));
+    let mut merged: Vec<(Vec<String>, Vec<Entry<'_>>)> = Vec::new();
+    for (host, entries) in names {
+        match merged
+            .iter_mut()
+            .find(|(hosts, other)| hosts.len() < limits::TEXTS && *other == entries)
+        {
+            Some((hosts, _)) => hosts.push(host.to_owned()),
+            None => merged.push((vec![host.to_owned()], entries)),
+        }
+    }
+    for (suffix, entries) in patterns.into_iter().rev() {
+        merged.push((
+            (!suffix.is_empty()).then(|| format!("*{suffix}")).into_iter().collect(),
+            entries,
+        ));
+    }
+    let (mut rules, mut reviews) = (Vec::new(), 0);
+    for (hosts, entries) in merged {
+        for Entry { path, is_exact, action, is_closed } in entries.into_iter().rev() {
+            let with_conditions = |action| RuleSpec {
+                hosts: hosts.clone(),
+                path: is_exact.then(|| path.to_owned()),
+                path_prefix: (!is_exact && !path.is_empty()).then(|| path.to_owned()),
+                ..action
+            };
+            if is_closed {
+                reviews += 1;
+                let name = Some(format!("{REVIEW_PREFIX}{reviews}"));
+                rules.push(with_conditions(RuleSpec { name, ..status(403) }));
+            }
+            rules.push(with_conditions(action));
+        }
+    }
+    rules
+}
+
+/// Moves the header changes that all forwarding rules share to the listener, and turns a plain last rule into the
+/// listener's group.
+fn move_to_listener(service: &mut Service) {
+    let http = &mut service.options.http;
+    type List = fn(&mut RuleSpec) -> &mut Vec<String>;
+    let lists: [(&mut Vec<String>, List); 4] = [
+        (&mut http.set_request_headers, |rule| &mut rule.set_request_headers),
+        (&mut http.remove_request_headers, |rule| &mut rule.remove_request_headers),
+        (&mut http.set_response_headers, |rule| &mut rule.set_response_headers),
+        (&mut http.remove_response_headers, |rule| &mut rule.remove_response_headers),
+    ];
+    for (shared, of) in lists {
+        let mut forwarding = http.rules.iter_mut().filter(|rule| rule.group.is_some()).map(of);
+        *shared = forwarding.next().cloned().unwrap_or_default();
+        forwarding.for_each(|list| shared.retain(|item| list.contains(item)));
+        http.rules.iter_mut().map(of).for_each(|list| list.retain(|item| !shared.contains(item)));
+    }
+    let is_plain = |rule: &mut RuleSpec| {
+        let mut keys = 0;
+        rule.for_each_newer_key(&mut |key, _| keys += usize::from(key != "group"));
+        keys == 0 && (rule.group.is_some() || service.protocol == Some(ListenerProtocol::Tls))
+    };
+    service.pool = http.rules.pop_if(is_plain).and_then(|rule| rule.group?.parse().ok());
+}
