@@ -57,11 +57,11 @@ settings! {
             only(&[Only::With("cookie"), Only::Is("cookie", &["insert"])]), absent("until the browser is closed");
         /// Whether text responses are compressed for the clients that accept gzip.
         "gzip" gzip: bool => Kind::Bool, only(&[HTTP]);
-        /// The headers to set in requests, each as `"Name: value"`.
+        /// The headers to set in requests, each as `"Name: value"`. A repeated name gets all its values.
         "set-request-headers" set_request_headers: Vec<String> => Kind::Texts, only(&[HTTP]), absent("none");
         /// The names of the headers to remove from requests.
         "remove-request-headers" remove_request_headers: Vec<String> => Kind::Texts, only(&[HTTP]), absent("none");
-        /// The headers to set in responses, each as `"Name: value"`.
+        /// The headers to set in responses, each as `"Name: value"`. A repeated name gets all its values.
         "set-response-headers" set_response_headers: Vec<String> => Kind::Texts, only(&[HTTP]), absent("none");
         /// The names of the headers to remove from responses.
         "remove-response-headers" remove_response_headers: Vec<String> => Kind::Texts, only(&[HTTP]), absent("none");

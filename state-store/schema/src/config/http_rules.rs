@@ -35,6 +35,10 @@ pub(super) fn listener_conflict(listener: &ListenerSpec, key: &str) -> Option<Va
         _ if key.starts_with("persistence") => {
             no_effect("omit it; cookie = \"insert\" keeps a client on its backend")
         }
+        "reset-dead-after" if listener.options.reset_dead_after_ms.is_none() => problem(
+            format!("cannot be \"never\" with protocol = \"{protocol}\""),
+            "omit it, or write a duration; it applies to the connections of a failed proxy",
+        ),
         "retries" => no_effect("omit it; proxies try another backend whenever that is safe"),
         "client-address" if !is_tls => {
             no_effect("omit it; backends receive the client's address in X-Forwarded-For")

@@ -48,17 +48,16 @@ pub(super) fn check(settings: &impl Keys, key: &str) -> Option<ValueError> {
     };
     let items = texts(settings, key);
     let mut seen = HashSet::new();
-    if let Some(direction) = key.strip_prefix("set-") {
-        let removed = texts(settings, &format!("remove-{direction}"));
-        seen.extend(removed.iter().map(|name| name.to_ascii_lowercase()));
-    }
+    let removed = key.strip_prefix("set-").map(|rest| texts(settings, &format!("remove-{rest}")));
+    let is_removed =
+        |name: &str| removed.iter().flatten().any(|old| old.eq_ignore_ascii_case(name));
     items.iter().find_map(|text| {
-        let repeated = || match split_header(text).filter(|_| key.starts_with("set-")) {
-            Some((name, _)) => (!seen.insert(name.to_ascii_lowercase())).then_some((
-                "names a header that is already set or removed here",
-                "name each header once; a header that is set replaces all earlier values",
+        let repeated = || match split_header(text) {
+            Some((name, _)) if is_removed(name) => Some((
+                "names a header that is also removed",
+                "omit the removal; a header that is set loses its earlier values",
             )),
-            None => (!seen.insert(text.clone())).then_some(("is listed twice", "remove one")),
+            _ => (!seen.insert(text)).then_some(("is listed twice", "remove one")),
         };
         let (cause, hint) = fault(text).or_else(repeated)?;
         let shown: String = text.chars().take(QUOTED_CHARS).collect();

@@ -118,9 +118,11 @@ settings! {
             => Kind::Integer(limits::MSS), since(3), only(&[OVER_TCP]), absent("the announced values are not changed");
         /// The delay before clients of established TCP connections are reset, so that they reconnect, after health
         /// checks have marked their backend unhealthy. With `"never"` they are not reset, because a server that fails
-        /// its check may still serve existing connections.
+        /// its check may still serve existing connections. With `http`, `https` and `tls`, this concerns the
+        /// connections of an unhealthy proxy.
         "reset-dead-after" reset_dead_after_ms: Option<u32> = None
-            => Kind::MillisOrNever(limits::RESET_DEAD_MS), since(3), only(&[OVER_TCP]), absent("`\"never\"`");
+            => Kind::MillisOrNever(limits::RESET_DEAD_MS), since(3), only(&[OVER_TCP]),
+            absent("`\"never\"` for `tcp`, otherwise `\"5s\"`");
         /// Whether the XDP program may forward packets of established sessions by itself.
         "fast-lane" fast_lane: bool = true => Kind::Bool, since(3);
     }

@@ -32,7 +32,7 @@ cookie-lifetime = "1h"
 gzip = true
 set-request-headers = ["X-Site: a \"b\", c"]
 remove-request-headers = ["Proxy"]
-set-response-headers = ["Strict-Transport-Security: max-age=600"]
+set-response-headers = ["Strict-Transport-Security: max-age=600", "Vary: A", "Vary: B"]
 remove-response-headers = ["Server"]
 header-timeout = "3s"
 connect-timeout = "1s"
@@ -156,6 +156,7 @@ fn invalid_listener_keys_get_line_cause_and_remedy() {
         ("http", "mode = 'dnat'", "cannot be \"dnat\""),
         ("http", "persistence = '5m'", "no effect with protocol"),
         ("tls", "persistence-table = 't'", "no effect with protocol"),
+        ("http", "reset-dead-after = 'never'", "cannot be \"never\""),
         ("http", "retries = 1", "no effect with protocol"),
         ("http", "new-udp = 'ask'", "no effect with protocol"),
         ("http", "client-address = 'proxy-v2'", "no effect with protocol"),
@@ -174,8 +175,8 @@ fn invalid_listener_keys_get_line_cause_and_remedy() {
         ("http", "set-request-headers = ['Host: a/b']", "does not name a host"),
         ("http", r#"set-response-headers = ["A: b\r\nC: d"]"#, "control character"),
         ("http", "set-response-headers = ['content-LENGTH: 1']", "framing or hop-by-hop"),
-        ("http", "set-response-headers = ['A: 1', 'a: 2']", "already set or removed"),
-        ("http", "set-request-headers = ['A: 1']\nremove-request-headers = ['a']", "already set"),
+        ("http", "set-response-headers = ['A: 1', 'A: 1']", "listed twice"),
+        ("http", "set-request-headers = ['A: 1']\nremove-request-headers = ['a']", "also removed"),
         ("http", "remove-request-headers = ['Transfer-Encoding']", "framing or hop-by-hop"),
         ("http", "remove-request-headers = ['Host']", "every request needs"),
         ("http", "remove-response-headers = ['Server: x']", "not a header name"),
