@@ -47,13 +47,14 @@ fn http_listener_is_managed_by_flags() {
         stored(&fake, "/listeners/2/rules"),
         json!([{ "path": "/up", "status": 200 }, split])
     );
+    let written = stored(&fake, "");
     let list = run(&fake, "listener list").ok();
     assert!(
         ["(redirect)", "2 rules", "cookie holdfast"].iter().all(|text| list.contains(text)),
         "{list}"
     );
     let shown = parse_cluster(&run(&fake, "config show").ok(), "shown").unwrap();
-    assert_eq!(serde_json::to_value(shown).unwrap(), stored(&fake, ""));
+    assert_eq!(serde_json::to_value(shown).unwrap(), written);
     assert!(run(&fake, "group remove web").failed(6).contains("web, site"));
 
     run(&fake, "listener set site --gzip --group web").ok();

@@ -88,6 +88,9 @@ impl<'s> Steps<'s> {
                     (conditions::start(statement)..statement.len())
                         .for_each(|at| _ = statement.take(at));
                     cells.add(&condition.test);
+                    if let Action::Edit(edit) = &action {
+                        cells.edits += edit.size();
+                    }
                     steps.push(Step { statement, test: condition.test, action });
                 }
                 let last_restriction = steps.iter().rposition(Step::restricts).unwrap_or(0);

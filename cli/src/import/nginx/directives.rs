@@ -240,7 +240,11 @@ pub fn added_headers(context: &mut Context<'_>, levels: &Levels<'_>) -> Vec<Edit
             .and_then(|value| Edit::new(true, name, Some(&value)));
         match edit {
             Some(_) if edits.iter().any(|other| other.name.eq_ignore_ascii_case(name)) => {
-                context.explain(statement, Class::LeftOut, "a listener sets each header once");
+                context.explain(
+                    statement,
+                    Class::LeftOut,
+                    "only the first value of a header is imported",
+                );
             }
             Some(edit) => {
                 let reason =

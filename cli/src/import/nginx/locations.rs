@@ -111,7 +111,9 @@ impl<'s> Reader<'_, 's> {
             };
             self.content(context, &levels, &mut location)?;
             location.edits.extend(directives::added_headers(context, &levels));
-            context.spend(statement.place, location.edits.iter().map(Edit::size).sum())?;
+            let edits = location.edits.iter().map(Edit::size).sum();
+            self.cells.edits = self.cells.edits.max(edits);
+            context.spend(statement.place, edits)?;
             explain_rest(context, &statement.children, true);
             locations.push(location);
         }

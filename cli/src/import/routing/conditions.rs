@@ -48,6 +48,8 @@ pub struct Cells {
     pub(super) paths: BTreeSet<(bool, String)>,
     /// The number of comparisons that evaluate one cell.
     pub(super) cost: usize,
+    /// The total size of the header changes that one cell may receive.
+    pub edits: usize,
 }
 
 /// A condition on a request.

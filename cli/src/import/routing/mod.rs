@@ -73,7 +73,8 @@ pub fn apply<'s>(
     let mut paths: Vec<(bool, &str)> = cells.paths.iter().map(|(e, p)| (*e, p.as_str())).collect();
     paths.retain(|path| *path != (false, ""));
     paths.insert(0, (false, ""));
-    let cost = (cells.cost + hosts.len() + paths.len()) / COMPARISONS_PER_ITEM + 1;
+    let cost =
+        (cells.cost + hosts.len() + paths.len()) / COMPARISONS_PER_ITEM + cells.edits / 4 + 1;
     let work = hosts.len().saturating_mul(paths.len()).saturating_mul(cost);
     context.spend(service.origin.place, work.min(usize::MAX / 2))?;
 

@@ -1,6 +1,6 @@
 //! Defines what happens to a request: its action and the changes of its headers.
 
-use holdfast_schema::config::{RuleSpec, split_header};
+use holdfast_schema::config::{RuleSpec, limits, split_header};
 
 use super::is_valid;
 use crate::import::model::pool_label;
@@ -52,6 +52,8 @@ impl Outcome<'_> {
         });
         removed.retain(|old| !old.eq_ignore_ascii_case(name));
         match value {
+            // A longer list is already invalid, so the builder removes the listener.
+            _ if set.len().max(removed.len()) > limits::TEXTS => {}
             Some(value) => set.push(format!("{name}: {value}")),
             None => removed.push(name.clone()),
         }

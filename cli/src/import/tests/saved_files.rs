@@ -52,8 +52,9 @@ fn extra_word_on_any_line_is_reported() {
         };
         for (index, line) in lines.iter().enumerate() {
             let is_code = line.contains(char::is_alphabetic) && !line.starts_with(['!', '$']);
-            // A `defaults` section may have any name.
-            if !is_code || is_covered(line) || *line == "defaults" {
+            // A `defaults` section may have any name, and a default server serves every name.
+            let has_no_effect = *line == "defaults" || line.contains("server_name shop.test");
+            if !is_code || is_covered(line) || has_no_effect {
                 continue;
             }
             let (code, rest) =
