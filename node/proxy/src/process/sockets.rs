@@ -2,9 +2,10 @@
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
+use std::num::NonZeroU32;
 
 use anyhow::{Context, Result};
-use socket2::{Domain, SockFilter, SockRef, Socket, Type};
+use socket2::{Domain, SockRef, Socket, Type};
 
 use super::identity::Identity;
 
@@ -41,41 +42,30 @@ fn listen(address: SocketAddr) -> Result<TcpListener> {
     })
 }
 
-/// Drops the SYN of each new connection, but lets handshakes in progress complete.
+/// Refuses new connections, but lets handshakes in progress complete.
 ///
 /// Closing a listening socket resets the connections that it has answered and not yet handed to `accept`, and their
-/// requests would fail. A client whose SYN is dropped retransmits it, and then reaches another proxy.
-pub fn ignore_new_connections(listener: &TcpListener) -> io::Result<()> {
-    const LOAD_BYTE: u16 = 0x30;
-    const JUMP_IF_SET: u16 = 0x45;
-    const RETURN: u16 = 0x06;
-    const FLAGS_OFFSET: u32 = 13;
-    const SYN: u32 = 0x02;
-    // The filter of a TCP socket sees a segment from its TCP header on, and returns the number of bytes to keep.
-    SockRef::from(listener).attach_filter(&[
-        SockFilter::new(LOAD_BYTE, 0, 0, FLAGS_OFFSET),
-        SockFilter::new(JUMP_IF_SET, 0, 1, SYN),
-        SockFilter::new(RETURN, 0, 0, 0),
-        SockFilter::new(RETURN, 0, 0, u32::MAX),
-    ])
+/// requests would fail. A director sends a refused connection to another proxy.
+pub fn refuse_new_connections(listener: &TcpListener) -> io::Result<()> {
+    // No SYN matches a socket that is bound to an interface that does not exist, whereas the kernel finds a handshake in
+    // progress by its addresses. Unlike a socket filter, this option needs no privilege. It applies to IPv6 too.
+    SockRef::from(listener).bind_device_by_index_v4(NonZeroU32::new(i32::MAX as u32))
 }
 
 #[cfg(test)]
 mod tests {
     use std::io::{ErrorKind, Read, Write};
     use std::net::TcpStream;
-    use std::time::Duration;
 
     use super::*;
 
     #[test]
-    fn filter_drops_only_new_connections() {
+    fn refusal_spares_queued_connections() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let mut queued = TcpStream::connect(address).unwrap();
-        ignore_new_connections(&listener).unwrap();
-        let error = TcpStream::connect_timeout(&address, Duration::from_millis(200)).unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::TimedOut);
+        refuse_new_connections(&listener).unwrap();
+        assert_eq!(TcpStream::connect(address).unwrap_err().kind(), ErrorKind::ConnectionRefused);
         queued.write_all(b"x").unwrap();
         listener.accept().unwrap().0.read_exact(&mut [0]).unwrap();
     }

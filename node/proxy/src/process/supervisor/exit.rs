@@ -79,7 +79,7 @@ impl Supervisor {
     async fn empty_accept_queue(&mut self) {
         self.follow_feed_for(DIRECTORS_DELAY).await;
         if let Some(open) = &self.sockets
-            && let Err(error) = sockets::ignore_new_connections(&open.traffic)
+            && let Err(error) = sockets::refuse_new_connections(&open.traffic)
         {
             tracing::warn!(%error, "connections that open at this moment may be reset");
         }
