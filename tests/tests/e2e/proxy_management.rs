@@ -181,7 +181,7 @@ fn failed_proxy_resets_its_clients_and_feed_outlasts_the_quorum() -> Result<()> 
     let on_victim = connections(&lab, &cluster)?[1];
     assert!(on_victim > 0);
     let victim = proxies::of(&lab)?[1].pid()?.to_string();
-    let signal = |name| run(Command::new("kill").args([name, &victim]), TIMEOUT)?.ok();
+    let signal = |name: &str| run(Command::new("kill").args([name, &victim]), TIMEOUT)?.ok();
     signal("-STOP")?;
     let stopped = Instant::now();
     wait_for_states(&lab, &cluster, &["serving", "unhealthy", "serving"])?;
