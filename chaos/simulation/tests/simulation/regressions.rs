@@ -391,7 +391,7 @@ fn restarted_director_recovers_its_reported_sequence_numbers() {
 /// simulation also wrongly required a returning director to have sessions whose clients were gone.
 #[test]
 fn session_may_expire_while_its_director_is_partitioned() {
-    replay(Plan::without_attacks, &[2538])
+    replay(Plan::without_attacks, &[2538, 1843])
         .reach(&[CoveragePoint::LackedOnlyEndedSessions])
         .permit_loss(Cause::Unreachable);
 }
