@@ -38,6 +38,7 @@ test|postgresql|/usr/lib/postgresql/*/bin/postgres|is a backend in the tests of 
 test|mariadb-server|mariadbd|is a backend in the tests of health checks
 test|python3-aiosmtpd|/usr/lib/python3/dist-packages/aiosmtpd|is the mail server in the tests of health checks
 test|curl|curl|fetches through the load balancer in the tests
+test|nghttp2-client|h2load|sends HTTP/2 requests through the proxies in the tests
 test|git|git|checks out the first release for the upgrade tests
 test|iperf3|iperf3|streams through the load balancer in the tests
 test|openssh-client|ssh|keeps an SSH session open across a crash in the tests
@@ -47,7 +48,7 @@ test|prometheus|promtool|scrapes the directors and checks the alert rules in the
 test|valgrind|valgrind|counts instructions in the benchmarks
 test|testssl.sh|testssl|scans an HTTPS listener in an optional test
 test|openssl|openssl|generates RSA keys in the tests
-test|chromium|chromium|opens the HTML report in the tests
+test|chromium|chromium|opens the HTML report and an HTTPS site in the tests
 bench|wrk|wrk|opens connections and sends requests in the benchmarks
 bench|libnginx-mod-stream|/usr/lib/nginx/modules/ngx_stream_module.so|is a baseline in the benchmarks
 kernels|qemu-system-x86|qemu-system-x86_64|boots the guests

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use holdfast_tests::cluster::Cluster;
-use holdfast_tests::{Director, Lab, eventually, in_netns, run, web};
+use holdfast_tests::{Director, Lab, eventually, in_netns, proxies, run, web};
 use serde_json::Value;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -330,10 +330,32 @@ file = "backends.txt"
     ))
 }
 
+/// Sends HTTPS requests until every query of the proxies' dashboard has returned data.
+fn ensure_proxies_are_shown(
+    lab: &Lab,
+    prometheus: &Prometheus,
+    empty: &mut Vec<Query>,
+) -> Result<()> {
+    let (vip, backend) = (lab.text("/vips/0")?, lab.text("/backends/0/addr")?);
+    Cluster::of(lab)?.extend_configuration(&proxies::https_listener("site", &vip, &[&backend]))?;
+    let is_of_proxies = |(path, _): &mut Query| path.ends_with("holdfast-proxy.json");
+    let mut queries: Vec<Query> = empty.extract_if(.., is_of_proxies).collect();
+    ensure!(!queries.is_empty(), "the proxies have no dashboard");
+    eventually("the proxies' dashboard has data", 2 * TIMEOUT, || {
+        proxies::wait_until_served(lab, &format!("https://{vip}/"))?;
+        prometheus.keep_empty(&mut queries)?;
+        ensure!(queries.is_empty(), "these queries return no data: {queries:#?}");
+        Ok(())
+    })?;
+    let scraped = prometheus.query("up{job='proxies-holdfast'} == 1")?;
+    ensure!(scraped.len() == 2, "{scraped:?}");
+    Ok(())
+}
+
 #[test]
 fn dashboards_highlight_failed_listener_and_director() -> Result<()> {
     let mut empty = all_queries()?;
-    let lab = Lab::up_with(2, 1, 1, &["--prometheus"])?;
+    let lab = Lab::up_with(2, 1, 1, &["--prometheus", "--proxies"])?;
     let consoles = lab.text("/consoles")?;
     let address =
         consoles.split("/consoles/").next().context("the consoles' URL has no address")?.to_owned();
@@ -353,6 +375,8 @@ fn dashboards_highlight_failed_listener_and_director() -> Result<()> {
         (0..SESSIONS).map(|_| Ok(TcpStream::connect_timeout(&echo, TIMEOUT)?)).collect()
     })?;
     eventually("everything is green", TIMEOUT, || ensure_healthy(&prometheus, [first, second]))?;
+
+    ensure_proxies_are_shown(&lab, &prometheus, &mut empty)?;
 
     let backend = lab.text("/backends/0/addr")?;
     use_optional_features(&lab, vip, &backend)?;

@@ -18,6 +18,7 @@ mod forwarding;
 mod fragments;
 mod guard;
 mod health_checks;
+mod http_listeners;
 mod idle_timeout;
 mod import;
 mod install;

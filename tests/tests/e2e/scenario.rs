@@ -78,6 +78,29 @@ fn director_with_damaged_log_rejoins_without_losing_connections() -> Result<()> 
     Ok(())
 }
 
+#[test]
+fn no_request_fails_in_changes_drain_and_daemon_crash() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let path = dir.path().join("report.json");
+    let steps = "reconfigure,upgrade-proxies,kill-daemon,drain-node";
+    let finished = run_step(steps, &path, &["--seed", "15", "--proxies"])?;
+    println!("{}", finished.stdout);
+    assert_eq!(finished.code, 0, "{}", finished.stderr);
+    let report = report(&path)?;
+    for index in 0..4 {
+        let kinds =
+            report["steps"][index]["web"].as_array().context("the step has no web traffic")?;
+        assert_eq!(kinds.len(), 5);
+        for kind in kinds {
+            assert!(kind["succeeded"].as_u64() >= Some(20), "{kind}");
+            assert_eq!((&kind["failed"], &kind["permitted"]), (&0.into(), &0.into()), "{kind}");
+        }
+    }
+    let websockets = &report["steps"][1]["web"][4];
+    assert_eq!(websockets["at_deadline"], 6, "the upgrade must end every WebSocket: {websockets}");
+    Ok(())
+}
+
 /// Runs the two control runs in parallel, each in its own test cluster. Their verdicts do not depend on timing.
 #[test]
 fn verdict_is_fail_without_replication_and_unknown_without_fault() -> Result<()> {
