@@ -39,6 +39,7 @@ DIRECTORS ?= 3
 BACKENDS ?= 3
 CLIENTS ?= 1
 LAB ?= lab.json
+PROXIES ?= 1
 PROMETHEUS ?=
 watched = $(filter-out 0 no,$(PROMETHEUS))
 # make test-kernels: the Debian suites that provide the kernels, the network cards, and the time limit per guest in seconds
@@ -57,7 +58,7 @@ help: ## Show this list
 	@echo "    chaos   SEEDS=$(SEEDS) (number of seeds, starting at 1) or SEED=N (only seed N) MATRIX=$(MATRIX)"
 	@echo "            FAULTS=$(or $(FAULTS),(all, or a comma-separated list)) ARGS=$(or $(ARGS),(as above))"
 	@echo "    soak    SEEDS=$(SOAK_SEEDS) FROM=$(FROM)"
-	@echo "    lab-up  DIRECTORS=$(DIRECTORS) BACKENDS=$(BACKENDS) CLIENTS=$(CLIENTS) LAB=$(LAB) (lab-down: LAB)"
+	@echo "    lab-up  DIRECTORS=$(DIRECTORS) BACKENDS=$(BACKENDS) CLIENTS=$(CLIENTS) PROXIES=$(PROXIES) LAB=$(LAB) (lab-down: LAB)"
 	@echo "    demo, chaos, lab-up  PROMETHEUS=$(or $(PROMETHEUS),(1: with dashboards))"
 	@echo "    test-kernels  KERNELS=\"$(KERNELS)\" LIMIT=$(LIMIT) (seconds per guest)"
 	@echo "            CARDS=\"$(CARDS)\""
@@ -98,9 +99,9 @@ chaos: lab-packages build ## Run a matrix of faults in labs of up to six directo
 	$(SUDO) $(BIN)/holdfast-chaos chaos --bin-dir $(BIN) $(CHAOS_SEEDS) $(if $(watched),--prometheus) $(if $(FAULTS),--faults $(FAULTS)) $(ARGS) --commit $(COMMIT) --report $(abspath $(MATRIX))
 
 .PHONY: lab-up
-lab-up: $(if $(HOLDFAST_BIN_DIR),,lab-packages build) ## Start the lab and leave it running (DIRECTORS, BACKENDS, CLIENTS, LAB=lab.json, PROMETHEUS=1)
+lab-up: $(if $(HOLDFAST_BIN_DIR),,lab-packages build) ## Start the lab and leave it running (DIRECTORS, BACKENDS, CLIENTS, PROXIES=0, LAB=lab.json, PROMETHEUS=1)
 	$(if $(watched),@$(SUDO) deploy/packages.sh watch)
-	$(SUDO) $(LAB_BIN)/holdfast-chaos lab up --bin-dir $(LAB_BIN) --directors $(DIRECTORS) --backends $(BACKENDS) --clients $(CLIENTS) --lab $(abspath $(LAB)) $(if $(watched),--prometheus)
+	$(SUDO) $(LAB_BIN)/holdfast-chaos lab up --bin-dir $(LAB_BIN) --directors $(DIRECTORS) --backends $(BACKENDS) --clients $(CLIENTS) --lab $(abspath $(LAB)) $(if $(filter-out 0 no,$(PROXIES)),--proxies) $(if $(watched),--prometheus)
 
 .PHONY: lab-down
 lab-down: ## Remove the lab that LAB=lab.json describes
