@@ -69,10 +69,10 @@ fn selector(variable: &Value) -> Result<Option<&str>> {
     Ok(Some(inner.rsplit_once(", ").context("label_values has no label argument")?.0))
 }
 
-/// Replaces the dashboard variables in a query with patterns that match everything.
+/// Replaces the dashboard variables in a query with the directors' job and with patterns that match everything.
 fn expand_variables(query: &str) -> String {
-    let variables = ["$cluster", "$director", "$listener", "$group"];
-    let query = query.replace("$__rate_interval", "1m");
+    let variables = ["$director", "$listener", "$group"];
+    let query = query.replace("$__rate_interval", "1m").replace("$cluster", "holdfast");
     variables.iter().fold(query, |query, variable| query.replace(variable, ".+"))
 }
 

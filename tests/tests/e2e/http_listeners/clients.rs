@@ -124,6 +124,8 @@ pub fn h2load_has_no_failed_request(lab: &Lab) -> Result<()> {
     let [host, host6] = hosts(lab)?;
     for (host, option, protocol) in [(host, "-m10", "h2"), (host6, "--h1", "http/1.1")] {
         let mut h2load = lab.command_in(&lab.text("/clients/0/netns")?, "h2load");
+        // h2load would send an IPv6 address as the host without brackets, which is invalid.
+        h2load.args(["-H", ":authority: lab.test"]);
         h2load.args(["-n3000", "-c30", option, &format!("https://{host}/")]);
         let output = run(&mut h2load, 2 * TIMEOUT)?.ok()?;
         ensure!(field(&output, "Application protocol")? == protocol, "{output}");
