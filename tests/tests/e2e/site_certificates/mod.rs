@@ -144,7 +144,9 @@ fn start_new_proxy(lab: &Lab, director: &Director) -> Result<Background> {
     let (token, address) =
         (added["token"].as_str().context("no token")?, lab.text("/proxies/0/address")?);
     run(proxy("enrol").args(["--token", token, "--address", &address]), TIMEOUT)?.ok()?;
-    Background::start(proxy("run").args(["--threads", "1"]))
+    Background::start(
+        proxy("run").args(["--threads", "1", "--log-dir"]).arg(lab.dir().join("new-logs")),
+    )
 }
 
 #[test]
