@@ -8,12 +8,14 @@ use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use holdfast_tests::proxies;
 use holdfast_tests::reply_routes::route_replies_via_directors;
 use holdfast_tests::{Lab, eventually, in_netns, run, web};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Imports a file, and replaces the configuration of the cluster with the result.
+/// Imports a file, runs the commands in the notes that store certificates, and replaces the configuration of the
+/// cluster with the result.
 fn import(lab: &Lab, program: &str, text: &str, vip: &str) -> Result<()> {
     let director = &lab.directors()?[0];
     let (source, result) = (lab.dir().join(program), lab.dir().join(format!("{program}.toml")));
@@ -28,6 +30,13 @@ fn import(lab: &Lab, program: &str, text: &str, vip: &str) -> Result<()> {
     let imported = lab.query(director, &args)?;
     let file = imported["file"].as_str().context("no file was printed")?;
     ensure!(imported["from"] == program && !file.contains("PLACEHOLDER"), "{imported}");
+    for note in imported["notes"].as_array().into_iter().flatten() {
+        if note["class"] == "certificate" {
+            let command = note["reason"].as_str().and_then(|reason| reason.split('`').nth(1));
+            let words: Vec<_> = command.context("the note has no command")?.split(' ').collect();
+            lab.holdfast(director, &words[1..])?.ok()?;
+        }
+    }
     fs::write(&result, file)?;
     lab.holdfast(director, &["apply", "-f", &result.to_string_lossy(), "--force", "import test"])?
         .ok()?;
@@ -109,5 +118,73 @@ fn imported_files_serve_traffic() -> Result<()> {
     import(&lab, "nginx", &nginx, &vip)?;
     expect_responses(&lab, &vip, &["1".to_owned()])?;
     drop(servers);
+    lab.down()
+}
+
+/// Waits until each URL gets the expected body, status and redirect from the VIP.
+fn expect_site(lab: &Lab, vip: &str, cases: &[(&str, &str)]) -> Result<()> {
+    for (url, expected) in cases {
+        eventually(&format!("{url} responds with {expected:?}"), TIMEOUT, || {
+            let mut curl = proxies::curl(lab)?;
+            curl.args(["-sS", "--connect-timeout", "2", "--connect-to", &format!("::{vip}:")]);
+            let text =
+                run(curl.args(["-w", "[%{http_code}%{redirect_url}]", url]), TIMEOUT)?.ok()?;
+            ensure!(text.ends_with(expected), "the response is {text:?}");
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn imported_http_files_serve_sites() -> Result<()> {
+    let lab = Lab::up_with(1, 1, 1, &["--proxies"])?;
+    let (client, backend) = (client_address(&lab)?, lab.text("/backends/0/addr")?);
+    let directives = format!(
+        "listen {backend}:8083; return 200 '$server_port $http_x_site $http_x_forwarded_for';"
+    );
+    let netns = lab.text("/backends/0/netns")?;
+    let server = web::nginx(&lab, &netns, lab.dir(), &format!("{backend}:8082"), &directives)?;
+    let (pages, api) = (format!("8082  {client}[200]"), format!("8083 api {client}[200]"));
+    let cases = [
+        ("https://lab.test/", pages.as_str()),
+        ("https://lab.test/api/users", &api),
+        ("https://api.lab.test/", &api),
+        ("https://lab.test/private/file", "[403]"),
+        ("http://lab.test/a?b", "[301https://lab.test/a?b]"),
+    ];
+
+    // haproxy keeps the chain and the key in one file.
+    let (chain, key) = (lab.text("/certificate/chain")?, lab.text("/certificate/key")?);
+    let combined = lab.dir().join("combined.pem");
+    fs::write(&combined, fs::read_to_string(&chain)? + &fs::read_to_string(&key)?)?;
+    let haproxy = format!(
+        "defaults\n mode http\nfrontend site\n bind *:80\n bind *:443 ssl crt {}\n \
+         http-request redirect scheme https code 301 unless {{ ssl_fc }}\n \
+         http-request deny if {{ path_beg /private/ }}\n \
+         use_backend api if {{ path_beg /api }} || {{ hdr(host) -i api.lab.test }}\n default_backend pages\n\
+         backend pages\n server one {backend}:8082\n\
+         backend api\n http-request set-header X-Site api\n server one {backend}:8083\n",
+        combined.display()
+    );
+    let vip = lab.text("/spare_vips/0")?;
+    import(&lab, "haproxy", &haproxy, &vip)?;
+    expect_site(&lab, &vip, &cases)?;
+
+    let own = lab.dir().join("site.crt");
+    fs::copy(&chain, &own)?;
+    let to_api = format!("proxy_pass http://{backend}:8083; proxy_set_header X-Site api;");
+    let nginx = format!(
+        "http {{\n ssl_certificate {}; ssl_certificate_key {key};\n \
+         server {{ listen 80; return 301 https://$host$request_uri; }}\n \
+         server {{ listen 443 ssl; location / {{ proxy_pass http://{backend}:8082; }}\n \
+         location /api {{ {to_api} }} location /private/ {{ deny all; }} }}\n \
+         server {{ listen 443 ssl; server_name api.lab.test; location / {{ {to_api} }} }}\n}}\n",
+        own.display()
+    );
+    let vip = lab.text("/spare_vips/1")?;
+    import(&lab, "nginx", &nginx, &vip)?;
+    expect_site(&lab, &vip, &cases)?;
+    drop(server);
     lab.down()
 }
