@@ -59,6 +59,8 @@ fn http_listener_is_managed_by_flags() {
 
     run(&fake, "listener set site --gzip --group web").ok();
     assert_eq!(stored(&fake, "/listeners/2/rules/0/path"), "/up");
+    run(&fake, "listener set site --rule path='/up',status=204").ok();
+    assert_eq!(stored(&fake, "/listeners/2/group"), "web");
     run(&fake, "listener set site --unset group").ok();
     assert_eq!(stored(&fake, "/listeners/2/group"), "");
     run(&fake, "listener set site --unset rule --group web").ok();
@@ -77,6 +79,7 @@ fn wrong_flags_are_explained_and_change_nothing() {
         ("listener set web --unset vip", "is not an optional setting"),
         ("listener set web --allow=", "use `--unset allow`"),
         ("listener set web --ports 90-80", "90-80"),
+        ("listener set web --protocol http", "unexpected argument"),
         ("listener set web --rule status=200", "has no effect with protocol"),
         ("listener set web --rule path='a'", "does not begin with `/`"),
         ("listener set web --certificates=", "use `--unset certificates`"),

@@ -27,7 +27,7 @@ const RESPONSE_SET: &str = "http-response http-after-response rsp*";
 enum Action {
     /// Skips the remaining rules of the set.
     Allow,
-    Answer(RuleSpec),
+    Answer(Box<RuleSpec>),
     /// An action that may refuse the request, and that has no equivalent.
     Close,
     /// A change of the path, without which clients may reach other resources of the servers.
@@ -178,7 +178,7 @@ fn action(context: &mut Context<'_>, rule: &Statement, facts: Facts) -> Option<A
             if !matches!(rule.word(at), "deny" | "block") && keyword != "tcp-request" {
                 context.note(&rule.origin(), Class::Approximated, "became a fixed response");
             }
-            Action::Answer(status(code.unwrap_or(403)))
+            Action::Answer(status(code.unwrap_or(403)).into())
         }
         "auth" => return close("proxies do not authenticate users, except by client certificates"),
         name if is_one_of(
@@ -193,7 +193,7 @@ fn action(context: &mut Context<'_>, rule: &Statement, facts: Facts) -> Option<A
         }
         "monitor-uri" if Test::path(rule.word(1)) != Test::UNKNOWN => {
             rule.take(1);
-            Action::Answer(status(200))
+            Action::Answer(status(200).into())
         }
         "redirect" | "return" => {
             let text = |name: &str| option(name).and_then(|at| rule.option(at, Some));
@@ -206,7 +206,7 @@ fn action(context: &mut Context<'_>, rule: &Statement, facts: Facts) -> Option<A
                 ),
             };
             match answer.filter(|_| !in_response) {
-                Some(answer) => Action::Answer(answer),
+                Some(answer) => Action::Answer(answer.into()),
                 None => return close("its target or status has no equivalent"),
             }
         }

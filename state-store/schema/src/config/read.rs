@@ -174,7 +174,7 @@ impl Report<'_> {
         if let Some(range) = unquoted_range(line, span.start - start) {
             let span = start + range.start..start + range.end;
             let text = &line[range];
-            if !self.errors.borrow().last().is_some_and(|(at, _, _)| *at == span.start) {
+            if self.errors.borrow().last().is_none_or(|(at, _, _)| *at != span.start) {
                 let message = format!("TOML: the range {text} has no quotes");
                 self.add(&span, Class::Syntax, message, format!("write \"{text}\""));
             }
