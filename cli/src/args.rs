@@ -198,9 +198,9 @@ pub enum NodeCommand {
         /// The director
         #[arg(value_parser = values::name)]
         name: String,
-        /// How long to wait; the drain continues after a timeout
-        #[arg(long, default_value = "2m", value_name = "DURATION", value_parser = values::time)]
-        timeout: u32,
+        /// How long to wait; the drain continues after a timeout [default: 2m, plus --proxy-deadline]
+        #[arg(long, value_name = "DURATION", value_parser = values::time)]
+        timeout: Option<u32>,
         /// When a proxy on the machine closes the connections that remain, such as WebSockets [default: 1m]
         #[arg(long, value_name = "DURATION", value_parser = values::time)]
         proxy_deadline: Option<u32>,

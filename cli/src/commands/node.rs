@@ -13,12 +13,16 @@ use crate::diff::variant_name;
 use crate::failure::Failure;
 use crate::table::Table;
 
+/// The default time for which `node drain` waits, in addition to `--proxy-deadline`.
+const DRAIN_TIMEOUT_MS: u32 = 120_000;
+
 pub async fn run(context: &Context, command: NodeCommand) -> Result<(), Failure> {
     match command {
         NodeCommand::List => list(context).await,
         NodeCommand::Add { name, expires } => add(context, name, expires).await,
         NodeCommand::Drain { name, timeout, proxy_deadline, no_wait, force } => {
-            let wait = drain::Wait { timeout_ms: timeout, no_wait };
+            let default_ms = DRAIN_TIMEOUT_MS.saturating_add(proxy_deadline.unwrap_or(0));
+            let wait = drain::Wait { timeout_ms: timeout.unwrap_or(default_ms), no_wait };
             let request = DrainRequest { force: force.force, deadline_ms: proxy_deadline };
             drain::run(context, &name, wait, request).await
         }

@@ -152,6 +152,9 @@ fn dry_run(cluster: &ClusterState, command: ControlCommand) -> Result<u64, ApiEr
 /// A session keeps its mode and its backend, and `holdfast-backend` keeps a VIP for its remaining sessions. A change
 /// can therefore break a session only through the settings that directors read from the current listener.
 fn breaks_sessions(old: &ListenerSpec, new: &ListenerSpec) -> Option<&'static str> {
+    if old.protocol.is_proxied() && new.protocol != old.protocol && old.continues_as(new) {
+        return Some("proxies would no longer serve the connections of its previous protocol");
+    }
     match old.mode {
         ForwardingMode::Dnat if !new.ports().includes(&old.ports()) && old.continues_as(new) => {
             Some("directors would no longer translate the replies for the ports that it loses")
@@ -183,7 +186,7 @@ fn removed(cluster: &ClusterState, spec: &ClusterSpec) -> ResourceSet {
     let mut removed_items = ResourceSet::default();
     let listeners: HashMap<&str, _> = spec.listeners.iter().map(|l| (l.name.as_str(), l)).collect();
     for listener in cluster.listeners.values() {
-        let old = &listener.spec;
+        let old = cluster.as_written(listener);
         let kept = listeners
             .get(old.name.as_str())
             .is_some_and(|new| old.continues_as(new) && breaks_sessions(old, new).is_none());
@@ -230,7 +233,7 @@ async fn ensure_removed_items_unused(
 /// and one for removed discovery sources.
 fn explanations(cluster: &ClusterState, spec: &ClusterSpec) -> Vec<String> {
     let explain = |new: &ListenerSpec| {
-        let reason = breaks_sessions(&cluster.listeners.get(&new.name)?.spec, new)?;
+        let reason = breaks_sessions(cluster.as_written(cluster.listeners.get(&new.name)?), new)?;
         Some(format!(". Listener {} counts as removed: {reason}", new.name))
     };
     let mut all: Vec<String> = spec.listeners.iter().filter_map(explain).collect();
@@ -315,6 +318,15 @@ mod tests {
     fn unchanged_configuration_removes_no_proxy() {
         let cluster = crate::proxies::fixture::cluster();
         assert!(removed(&cluster, &cluster.spec).is_empty());
+    }
+
+    #[test]
+    fn http_listener_with_another_protocol_counts_as_removed() {
+        let cluster = crate::proxies::fixture::cluster();
+        let mut spec = cluster.spec.clone();
+        spec.listeners[0].protocol = Protocol::Tcp.into();
+        assert_eq!(removed(&cluster, &spec).listeners.len(), 1);
+        assert!(explanations(&cluster, &spec)[0].contains("previous protocol"));
     }
 
     #[test]

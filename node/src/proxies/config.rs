@@ -74,7 +74,11 @@ fn without_access_lists(listener: &ListenerSpec) -> ListenerSpec {
 }
 
 fn group(group: &Group, health: &HealthVersion, proxies: u32) -> ProxyGroup {
-    let healthy = |id: BackendId| health.healthy.get(&id) == Some(&true);
+    // A change may direct requests to a group that has not been checked yet. A proxy fails requests at once if their
+    // group has no backend, so the unchecked backends serve until one backend is known to be available.
+    let passed = |id: BackendId| health.healthy.get(&id) == Some(&true);
+    let uses_unchecked = !group.backends.values().any(|backend| backend.is_available(&passed));
+    let healthy = |id: BackendId| health.healthy.get(&id).copied().unwrap_or(uses_unchecked);
     let ramp = &health.transitions.ramp;
     let on_backups = group.uses_backups(&healthy, &health.transitions);
     let has_ramp = group.backends.values().any(|backend| ramp.contains_key(&backend.id));
@@ -197,6 +201,20 @@ pub(crate) mod tests {
         assert_eq!(shares(&health, "web"), [(0, false), (0, false), (0, false), (100, true)]);
         health.transitions.ramp.insert(id(&cluster, "api", "b"), 3);
         assert_eq!(shares(&health, "api"), [(1_000, true), (300, true)]);
+    }
+
+    #[test]
+    fn unchecked_backends_serve_only_while_none_is_available() {
+        let cluster = cluster();
+        let weights = |first: Option<bool>| -> Vec<u32> {
+            let mut health = HealthVersion::default();
+            health.healthy.extend(first.map(|healthy| (id(&cluster, "api", "a"), healthy)));
+            let config = derive(&cluster, &health);
+            config.groups["api"].backends.iter().map(|backend| backend.weight).collect()
+        };
+        assert_eq!(weights(None), [100, 100]);
+        assert_eq!(weights(Some(false)), [0, 100]);
+        assert_eq!(weights(Some(true)), [100, 0]);
     }
 
     #[test]

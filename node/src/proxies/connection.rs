@@ -15,10 +15,11 @@ use tokio::io::{
     AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader,
 };
 use tokio::net::TcpStream;
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::Accept;
 
+use super::gate::Permit;
 use super::server::Snapshots;
 use super::snapshot::{Snapshot, line};
 use super::{Event, enrol};
@@ -52,7 +53,7 @@ pub async fn serve(
     snapshots: Snapshots,
     id: u64,
     handshake: Accept<TcpStream>,
-    permit: OwnedSemaphorePermit,
+    permit: Permit,
 ) {
     if let Err(error) = converse(&node, snapshots, id, handshake, permit).await {
         use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
@@ -68,7 +69,7 @@ async fn converse(
     snapshots: Snapshots,
     id: u64,
     handshake: Accept<TcpStream>,
-    permit: OwnedSemaphorePermit,
+    permit: Permit,
 ) -> io::Result<()> {
     let stream = timeout(GREETING_TIMEOUT, handshake).await??;
     let (socket, tls) = stream.get_ref();

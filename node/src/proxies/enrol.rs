@@ -98,6 +98,14 @@ fn admit(
     now_s: u64,
 ) -> Result<Admission, Refusal> {
     let name = &request.name;
+    // Refusals repeat the name, so its length must be limited first.
+    if holdfast_schema::config::check_name(name).is_err() {
+        return Err(Refusal {
+            code: RefusalCode::Invalid,
+            message: "the token does not contain a valid name".to_owned(),
+            hint: "issue a new token with `holdfast proxy add`".to_owned(),
+        });
+    }
     let slot = match check_token(cluster, name, &sha256(request.secret.0.as_bytes())) {
         Ok(slot) => slot,
         Err(refusal) => {
@@ -153,6 +161,7 @@ mod tests {
         assert!(
             result("p3", "right", p1, 4, 99).unwrap_err().contains("not supported by proxy p3")
         );
+        assert!(result(&"p".repeat(9_000), "right", p1, 5, 99).unwrap_err().len() < 99);
         assert_eq!(result("p1", "used", p1, 5, 99), Ok(Admission::Repeated));
         assert!(result("p1", "used", p2, 5, 99).unwrap_err().contains("used already"));
     }

@@ -6,6 +6,7 @@
 mod config;
 mod connection;
 mod enrol;
+mod gate;
 mod registry;
 mod server;
 mod snapshot;

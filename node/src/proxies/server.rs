@@ -5,15 +5,14 @@ use std::time::Duration;
 
 use anyhow::Context;
 use tokio::net::TcpListener;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 
-use super::connection;
+use super::gate::Gate;
 use super::snapshot::{self, Snapshot};
+use super::{Event, connection};
 use crate::node::Node;
 
-/// The maximum number of connections whose client is not yet known to be a proxy. Further connections wait.
-const MAX_UNIDENTIFIED: usize = 64;
 /// The delay before a failed attempt to listen or to accept is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -66,10 +65,17 @@ async fn listen(node: &Arc<Node>, snapshots: Snapshots, connections: &mut u64) {
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     };
-    let permits = Arc::new(Semaphore::new(MAX_UNIDENTIFIED));
-    while let Ok(permit) = permits.clone().acquire_owned().await {
+    let gate = Gate::default();
+    loop {
         match listener.accept().await {
-            Ok((stream, _)) => {
+            Ok((stream, from)) => {
+                let is_enrolled = node.cluster().is_some_and(|cluster| {
+                    cluster.proxies.enrolled.values().any(|proxy| proxy.address.ip() == from.ip())
+                });
+                let Some(permit) = gate.admit(from.ip(), is_enrolled) else {
+                    node.proxies.count(Event::Failed);
+                    continue;
+                };
                 *connections += 1;
                 let (node, snapshots, id) = (node.clone(), snapshots.clone(), *connections);
                 let handshake = acceptor.accept(stream);

@@ -67,8 +67,8 @@ pub async fn publish(node: &Arc<Node>, to: &watch::Sender<Option<Arc<Snapshot>>>
     }
 }
 
-/// The backends' health, or `None` if this director has only just started. A configuration in which the unchecked
-/// backends have weight 0 would then replace a correct one.
+/// The backends' health, or `None` if this director has only just started. A configuration that is based on
+/// some of the results would then replace a correct one.
 fn known_health(node: &Node, cluster: &ClusterState) -> Option<Arc<HealthVersion>> {
     let health = node.health.view(!node.store.has_quorum());
     let groups = config::group_names(&cluster.spec).into_iter();
