@@ -7,6 +7,7 @@ mod client;
 mod director;
 mod servers;
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -29,6 +30,9 @@ struct Options {
     /// The number of idle connections whose memory is measured; 0 skips that measurement.
     #[arg(long, default_value_t = 5000, value_parser = clap::value_parser!(u16).range(..=10_000))]
     idle: u16,
+    /// Another build of holdfast-proxy to measure in the same rounds.
+    #[arg(long, value_name = "PROGRAM")]
+    other: Option<PathBuf>,
 }
 
 /// The median, the minimum and the maximum.
@@ -39,69 +43,94 @@ fn summary(values: impl Iterator<Item = f64>) -> [f64; 3] {
     [f64::midpoint(values[last / 2], values[values.len() / 2]), values[0], values[last]]
 }
 
-async fn cpu_time(bench: &Bench, client: &Client, options: &Options) -> Result<()> {
-    let servers = Proxy::ALL.iter().map(|proxy| bench.start(*proxy)).collect::<Result<Vec<_>>>()?;
-    let cases = if options.only.is_empty() { Case::value_variants() } else { &options.only };
-    let time = Duration::from_millis(options.millis);
-    println!("{:<12} {:<9} {:>10} {:>10}   of nginx (range)", "", "", "requests/s", "us/request");
-    for &case in cases {
-        // The microseconds for a request and the requests per second, for each server and round.
-        let mut results = vec![Vec::new(); servers.len()];
-        for server in &servers {
-            let warm_up = client.load(case, server.ports, Duration::from_millis(200)).await;
-            warm_up.with_context(|| format!("{case:?} through {} failed", server.name))?;
-        }
-        for round in 0..usize::from(options.rounds) {
-            // Rotate the order, so that each server runs first in some round.
-            for at in (0..servers.len()).map(|turn| (round + turn) % servers.len()) {
-                let server = &servers[at];
-                let before = server.cpu_time()?;
-                let count = client.load(case, server.ports, time).await;
-                let count =
-                    count.with_context(|| format!("{case:?} through {} failed", server.name))?;
-                let micros = (server.cpu_time()? - before).as_secs_f64() * 1e6;
-                results[at].push((micros / count as f64, count as f64 / time.as_secs_f64()));
-            }
-        }
-        for (server, rounds) in servers.iter().zip(&results) {
-            let [micros, ..] = summary(rounds.iter().map(|round| round.0));
-            let [rate, ..] = summary(rounds.iter().map(|round| round.1));
-            let ratios = rounds.iter().zip(&results[0]).map(|(round, nginx)| round.0 / nginx.0);
-            let [ratio, low, high] = summary(ratios);
-            let (case, name) = (format!("{case:?}"), server.name);
-            println!(
-                "{case:<12} {name:<9} {rate:>10.0} {micros:>10.1}   {ratio:.2} ({low:.2} to {high:.2})"
-            );
-        }
-    }
-    Ok(())
+struct Run {
+    options: Options,
+    bench: Bench,
+    client: Client,
+    runtime: tokio::runtime::Runtime,
+    proxies: Vec<Proxy>,
 }
 
-/// Measures each proxy in a new process, which has no freed memory to reuse.
-async fn memory(bench: &Bench, client: &Client, count: usize) -> Result<()> {
-    println!("\nKiB of resident memory for each of {count} idle connections");
-    for proxy in Proxy::ALL {
-        for (tls, kind) in [(false, "plain"), (true, "TLS")] {
-            let server = bench.start(proxy)?;
-            let _first = client.idle(server.ports, tls, 10).await?;
-            let before = server.resident_kib()?;
-            let _open = client.idle(server.ports, tls, count).await?;
-            let growth = (server.resident_kib()? - before) / count as f64;
-            println!("{kind:<12} {:<9} {growth:>10.1}", server.name);
+impl Run {
+    fn cpu_time(&self) -> Result<()> {
+        let Run { options, bench, client, runtime, proxies } = self;
+        let servers = proxies.iter().map(|proxy| bench.start(proxy)).collect::<Result<Vec<_>>>()?;
+        let cases = if options.only.is_empty() { Case::value_variants() } else { &options.only };
+        let time = Duration::from_millis(options.millis);
+        println!(
+            "{:<12} {:<9} {:>10} {:>10}   of nginx (range)",
+            "", "", "requests/s", "us/request"
+        );
+        for &case in cases {
+            // The microseconds for a request and the requests per second, for each server and round.
+            let mut results = vec![Vec::new(); servers.len()];
+            for server in &servers {
+                let warm_up =
+                    runtime.block_on(client.load(case, server.ports, Duration::from_millis(200)));
+                warm_up.with_context(|| format!("{case:?} through {} failed", server.name))?;
+            }
+            for round in 0..usize::from(options.rounds) {
+                // Rotate the order, so that each server runs first in some round.
+                for at in (0..servers.len()).map(|turn| (round + turn) % servers.len()) {
+                    let server = &servers[at];
+                    let before = server.cpu_time()?;
+                    let count = runtime.block_on(client.load(case, server.ports, time));
+                    let count = count
+                        .with_context(|| format!("{case:?} through {} failed", server.name))?;
+                    let micros = (server.cpu_time()? - before).as_secs_f64() * 1e6;
+                    results[at].push((micros / count as f64, count as f64 / time.as_secs_f64()));
+                }
+            }
+            for (server, rounds) in servers.iter().zip(&results) {
+                let [micros, ..] = summary(rounds.iter().map(|round| round.0));
+                let [rate, ..] = summary(rounds.iter().map(|round| round.1));
+                let ratios = rounds.iter().zip(&results[0]).map(|(round, nginx)| round.0 / nginx.0);
+                let [ratio, low, high] = summary(ratios);
+                let (case, name) = (format!("{case:?}"), server.name);
+                println!(
+                    "{case:<12} {name:<9} {rate:>10.0} {micros:>10.1}   {ratio:.2} ({low:.2} to {high:.2})"
+                );
+            }
         }
+        Ok(())
     }
-    Ok(())
+
+    /// Measures each proxy in a new process, which has no freed memory to reuse.
+    fn memory(&self) -> Result<()> {
+        let Run { options, bench, client, runtime, proxies } = self;
+        let count = usize::from(options.idle);
+        if count == 0 {
+            return Ok(());
+        }
+        println!("\nKiB of resident memory for each of {count} idle connections");
+        for proxy in proxies {
+            for (tls, kind) in [(false, "plain"), (true, "TLS")] {
+                let server = bench.start(proxy)?;
+                let _first = runtime.block_on(client.idle(server.ports, tls, 10))?;
+                let before = server.resident_kib()?;
+                let _open = runtime.block_on(client.idle(server.ports, tls, count))?;
+                let growth = (server.resident_kib()? - before) / count as f64;
+                println!("{kind:<12} {:<9} {growth:>10.1}", server.name);
+            }
+        }
+        Ok(())
+    }
 }
 
 fn main() -> Result<()> {
     let options = Options::parse();
     let bench = Bench::new()?;
     let client = Client::new(bench.certificate.clone())?;
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        cpu_time(&bench, &client, &options).await?;
-        if options.idle > 0 {
-            memory(&bench, &client, options.idle.into()).await?;
-        }
-        Ok(())
-    })
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let directory = match std::env::var_os("HOLDFAST_BIN_DIR") {
+        Some(directory) => PathBuf::from(directory),
+        None => std::env::current_exe()?.with_file_name(".."),
+    };
+    // The first proxy is the baseline.
+    let own = Proxy::Holdfast("Holdfast", directory.join("holdfast-proxy"));
+    let mut proxies = vec![Proxy::Nginx, Proxy::Haproxy, own];
+    proxies.extend(options.other.clone().map(|program| Proxy::Holdfast("other", program)));
+    let run = Run { options, bench, client, runtime, proxies };
+    run.cpu_time()?;
+    run.memory()
 }

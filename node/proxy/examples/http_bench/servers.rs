@@ -3,7 +3,7 @@
 use std::fs::{self, File, Permissions};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
@@ -24,16 +24,12 @@ pub const HOST: &str = "bench.test";
 pub const SMALL_BYTES: usize = 100;
 pub const LARGE_BYTES: usize = 1 << 20;
 
-/// The compared programs. The first is the baseline.
-#[derive(Clone, Copy)]
+/// The compared programs.
 pub enum Proxy {
     Nginx,
     Haproxy,
-    Holdfast,
-}
-
-impl Proxy {
-    pub const ALL: [Proxy; 3] = [Proxy::Nginx, Proxy::Haproxy, Proxy::Holdfast];
+    /// The name in the results, and the program.
+    Holdfast(&'static str, PathBuf),
 }
 
 /// The ports of a proxy on 127.0.0.1.
@@ -167,7 +163,7 @@ impl Bench {
         Ok(["-e".into(), "stderr".into(), "-c".into(), file])
     }
 
-    pub fn start(&self, proxy: Proxy) -> Result<Server> {
+    pub fn start(&self, proxy: &Proxy) -> Result<Server> {
         let [http, https] = free_ports()?;
         let (ports, pem, backend) =
             (Ports { http, https }, self.path("site.pem"), self.backend_port);
@@ -215,21 +211,24 @@ impl Bench {
                 command.args(["haproxy", "-db", "-f", &file]);
                 self.spawn("haproxy", command, ports)
             }
-            Proxy::Holdfast => self.start_holdfast(command, http, https),
+            Proxy::Holdfast(name, program) => {
+                self.start_holdfast(name, program, command, [http, https])
+            }
         }
     }
 
     /// Starts the real program, which receives its configuration from an imitated director.
-    fn start_holdfast(&self, mut command: Command, port: u16, status_port: u16) -> Result<Server> {
-        let directory = match std::env::var_os("HOLDFAST_BIN_DIR") {
-            Some(directory) => PathBuf::from(directory),
-            None => std::env::current_exe()?.with_file_name(".."),
-        };
-        let program = directory.join("holdfast-proxy");
+    fn start_holdfast(
+        &self,
+        name: &'static str,
+        program: &Path,
+        mut command: Command,
+        [port, status_port]: [u16; 2],
+    ) -> Result<Server> {
         let common = ["--user", "nobody", "--state-dir", &self.path(&format!("{port}.state"))];
         let cluster = Cluster::start(1)?;
         cluster.configure(&self.holdfast_config()?);
-        let mut enrol = Command::new(&program);
+        let mut enrol = Command::new(program);
         enrol.args(common).args(["enrol", "--token", &cluster.token().encode()]);
         enrol.args([
             "--address",
@@ -246,7 +245,7 @@ impl Bench {
             "--log-dir",
             &self.path("logs"),
         ]);
-        let mut server = self.spawn("Holdfast", command, Ports { http: port, https: port })?;
+        let mut server = self.spawn(name, command, Ports { http: port, https: port })?;
         server._cluster = Some(cluster);
         Ok(server)
     }
