@@ -217,4 +217,13 @@ impl Client {
         }
         Ok(streams)
     }
+
+    /// Completes another request on each connection, which proves that the server has kept all of them.
+    pub async fn verify(streams: &mut [Box<dyn Stream>]) -> Result<()> {
+        let (exchange, mut buffer) = (Exchange::new("/", "", SMALL_BYTES), [0; 4096]);
+        for stream in streams {
+            exchange.perform(&mut **stream, &mut buffer).await?;
+        }
+        Ok(())
+    }
 }

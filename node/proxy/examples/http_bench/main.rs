@@ -108,8 +108,11 @@ impl Run {
                 let server = bench.start(proxy)?;
                 let _first = runtime.block_on(client.idle(server.ports, tls, 10))?;
                 let before = server.resident_kib()?;
-                let _open = runtime.block_on(client.idle(server.ports, tls, count))?;
+                let mut open = runtime.block_on(client.idle(server.ports, tls, count))?;
                 let growth = (server.resident_kib()? - before) / count as f64;
+                runtime
+                    .block_on(Client::verify(&mut open))
+                    .context("an idle connection was closed")?;
                 println!("{kind:<12} {:<9} {growth:>10.1}", server.name);
             }
         }
