@@ -105,7 +105,10 @@ pub async fn rotate_ca(State(api): State<Api>) -> Result<Json<ChangeResponse>, A
     if let Some(key) =
         api.node.cluster().and_then(|c| Some(c.certificates.proxy_secret.as_ref()?.key))
     {
-        crate::site_certificates::keys::set_secret(&api.node, Some(key)).await?;
+        if let Err(error) = crate::site_certificates::keys::set_secret(&api.node, Some(key)).await {
+            let message = format!("{message}; but replacing the proxies' secret failed: {error}");
+            return Err(ApiError::new(ErrorCode::Unavailable, message, "repeat the command"));
+        }
         message += "; the proxies have a new secret, so earlier cookies and TLS tickets are void";
     }
     Ok(Json(ChangeResponse { revision, message }))

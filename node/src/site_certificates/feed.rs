@@ -28,8 +28,9 @@ pub(super) fn decrypt(
         if let CertificateContent::Authority(chain) = &item.content {
             config.authorities.insert(name.to_owned(), chain.pem.clone());
         } else if let Some(keyed) = item.content.keyed_chain() {
-            let key = keyring.unseal(PRIVATE_KEY, &keyed.key);
-            let key = Secret(key.map_err(|e| format!("cannot read certificate {name}: {e}"))?);
+            // The secret is readable and this key is not only after a storage key was lost. A proxy that receives no
+            // key keeps its copy of the certificate, and still receives the challenges that replace it.
+            let key = Secret(keyring.unseal(PRIVATE_KEY, &keyed.key).unwrap_or_default());
             let chain = keyed.chain.pem.clone();
             config.certificates.insert(name.to_owned(), ProxyCertificate { chain, key });
         }

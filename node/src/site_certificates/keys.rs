@@ -129,7 +129,7 @@ pub async fn for_sealing(node: &Node) -> Result<StorageKey, StoreError> {
                 return Err(StoreError::Refused(Refusal {
                     code: RefusalCode::Precondition,
                     message: format!(
-                        "nothing was changed: {required} directors must hold the storage key, which encrypts \
+                        "{required} directors must hold the storage key, which encrypts \
                          private keys, but it reached only {holders} ({})",
                         failures.join("; ")
                     ),

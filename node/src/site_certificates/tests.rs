@@ -79,7 +79,9 @@ fn proxies_receive_only_complete_and_used_material() {
         ("chain", "token.print")
     );
     cluster.spec.listeners[0].options.http.certificates.push("unused".into());
-    assert!(filled(&cluster).unwrap_err().starts_with("cannot read certificate unused"));
+    let config = filled(&cluster).unwrap();
+    assert_eq!(config.certificates["unused"].key.0, "", "a lost key must not block the challenges");
+    assert_eq!(config.challenges.len(), 1);
 }
 
 #[test]
@@ -158,7 +160,8 @@ fn order_in_progress_precedes_due_attempts() {
     assert_eq!(schedule::due(&waiting, &[key.id()], 9), Some("b"), "its key is lost");
     let ordered = acme(|acme| (acme.order, acme.next_attempt_s) = (order(&key), 50));
     let busy = cluster([("a", at(10)), ("b", ordered)]).certificates;
-    assert_eq!(schedule::due(&busy, &[], 30), Some("b"));
+    assert_eq!(schedule::due(&busy, &[], 50), Some("b"));
+    assert_eq!(schedule::due(&busy, &[], 49), Some("a"), "a kept order waits for its retry");
 }
 
 #[test]

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_schema::cluster::{AcmeStep, ClusterState, RefusalCode};
-use holdfast_schema::config::ListenerProtocol;
+use holdfast_schema::config::{ListenerProtocol, ListenerSpec};
 use holdfast_state_store::StoreError;
 
 use self::order::Attempt;
@@ -21,6 +21,9 @@ use crate::peers::Summary;
 /// The interval at which a director checks whether it leads and whether an order is due.
 const TICK: Duration = Duration::from_secs(1);
 
+/// The port to which CAs send their validation requests.
+const HTTP_PORT: u16 = 80;
+
 /// The time limit for one attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -30,9 +33,9 @@ const MAX_ERROR_CHARS: usize = 500;
 /// Returns the reason why a CA's validation request could not be answered now. No order begins then, because CAs limit
 /// the number of failed validations.
 pub fn obstacle(node: &Node, cluster: &ClusterState) -> Option<&'static str> {
-    let listeners = cluster.spec.listeners.iter();
-    let vips: Vec<_> =
-        listeners.filter(|l| l.protocol == ListenerProtocol::Http).map(|l| l.vip).collect();
+    let mut listeners: Vec<&ListenerSpec> = cluster.spec.listeners.iter().collect();
+    listeners.retain(|l| l.protocol == ListenerProtocol::Http && l.ports().contains(HTTP_PORT));
+    let vips: Vec<_> = listeners.iter().map(|listener| listener.vip).collect();
     if vips.is_empty() {
         return Some("the CA's validation needs an `http` listener on port 80, and there is none");
     }
@@ -73,27 +76,40 @@ pub async fn run(node: Arc<Node>) {
 async fn attempt(node: &Node, cluster: &ClusterState, name: &str) {
     let item = &cluster.certificates.items[name];
     let Some(state) = item.content.acme() else { return };
-    let mut attempt = Attempt { node, name, state, changed: item.changed };
+    let mut attempt =
+        Attempt { node, name, state, changed: item.changed, order: state.order.clone() };
     tracing::info!(certificate = name, directory = state.settings.directory, "ordering with ACME");
     let result = tokio::select! {
         result = tokio::time::timeout(ATTEMPT_TIMEOUT, attempt.obtain()) => result,
         () = superseded(node, name, item.configured) => return,
     };
-    let error = match result {
+    let (error, keep) = match result {
         Ok(Ok(())) => {
             return tracing::info!(certificate = name, "obtained a certificate with ACME");
         }
         Ok(Err(error)) if leaves_order_open(&error) => {
             return tracing::warn!(certificate = name, %error, "the ACME order was interrupted");
         }
-        Ok(Err(error)) => printable(&format!("{error:#}"), MAX_ERROR_CHARS),
-        Err(_) => format!("the order took longer than {} s", ATTEMPT_TIMEOUT.as_secs()),
+        Ok(Err(error)) => (printable(&format!("{error:#}"), MAX_ERROR_CHARS), keeps_order(&error)),
+        Err(_) => (format!("the order took longer than {} s", ATTEMPT_TIMEOUT.as_secs()), true),
     };
     tracing::warn!(certificate = name, error, "cannot obtain a certificate with ACME");
     let retry_at_s = schedule::retry_at(now_s(), state.failures.saturating_add(1));
-    if let Err(error) = attempt.record(AcmeStep::Failed { error, retry_at_s }).await {
-        tracing::warn!(certificate = name, %error, "cannot record the failure of an ACME order");
+    // A failure clears the order, so an order that is kept is recorded again.
+    let kept = attempt.order.take().filter(|_| keep).map(AcmeStep::Ordered);
+    for step in [AcmeStep::Failed { error, retry_at_s }].into_iter().chain(kept) {
+        if let Err(error) = attempt.record(step).await {
+            tracing::warn!(certificate = name, %error, "cannot record the failure of an ACME order");
+            return;
+        }
     }
+}
+
+/// Whether the next attempt should continue the order after this error. The CA may already have issued the
+/// certificate, and CAs limit the number of certificates for the same names.
+fn keeps_order(error: &anyhow::Error) -> bool {
+    error.is::<StoreError>()
+        || error.downcast_ref::<instant_acme::Error>().is_some_and(order::is_temporary)
 }
 
 /// Whether an attempt has ended because of a concurrent change or the loss of the majority. The CA has not refused
@@ -115,5 +131,25 @@ async fn superseded(node: &Node, name: &str, configured: u64) {
     };
     while node.control_term().is_some() && applied(node).is_ok_and(is_current) {
         tokio::time::sleep(TICK).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use instant_acme::{Error, Problem};
+
+    use super::*;
+
+    #[test]
+    fn order_is_kept_unless_the_ca_has_refused_it() {
+        let kept = |error: Error| keeps_order(&anyhow::Error::new(error).context("no certificate"));
+        let problem = |status| {
+            Error::Api(Problem { r#type: None, detail: None, status, subproblems: Vec::new() })
+        };
+        assert!(kept(Error::Other("connection reset".into())) && kept(Error::Timeout(None)));
+        assert!(kept(problem(Some(503))) && kept(problem(Some(429))));
+        assert!(!kept(problem(Some(403))) && !kept(problem(None)));
+        assert!(keeps_order(&StoreError::Closed.into()));
+        assert!(!keeps_order(&anyhow::anyhow!("the CA could not validate a.test")));
     }
 }

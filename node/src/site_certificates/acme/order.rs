@@ -44,6 +44,8 @@ pub struct Attempt<'n> {
     pub state: &'n AcmeCertificate,
     /// The version of the certificate's last change.
     pub changed: u64,
+    /// The order that has been replicated, unless the CA no longer accepts it.
+    pub order: Option<AcmeOrder>,
 }
 
 impl Attempt<'_> {
@@ -60,7 +62,7 @@ impl Attempt<'_> {
         let roots = self.state.settings.directory_ca.clone();
         let client = tokio::task::spawn_blocking(move || CaClient::new(roots.as_deref())).await??;
         let account = self.stored_account(&client).await?;
-        let (mut order, key) = match self.stored_order(account.as_ref()).await {
+        let (mut order, key) = match self.stored_order(account.as_ref()).await? {
             Some(resumed) => resumed,
             None => self.place_order(&client, account).await?,
         };
@@ -75,7 +77,7 @@ impl Attempt<'_> {
             order.finalize_csr(request.der()).await.context("the CA refused to issue")?;
         }
         let pem = order.poll_certificate(&POLLING).await.context("the CA did not issue")?;
-        let (chain, key) =
+        let (chain, _) =
             inspect::server(pem.as_bytes(), Some(key.as_bytes()), now_s()).map_err(|problem| {
                 anyhow!("the issued certificate is unusable: {}", problem.message)
             })?;
@@ -83,7 +85,8 @@ impl Attempt<'_> {
             bail!("the issued certificate lacks the name {host}");
         }
         let renew_at_s = schedule::renew_at(now_s(), chain.expires_s);
-        let issued = KeyedChain { chain, key: self.seal(PRIVATE_KEY, &key.0).await? };
+        let key = self.order.as_ref().context("the order was not recorded")?.key.clone();
+        let issued = KeyedChain { chain, key };
         Ok(self.record(AcmeStep::Issued { issued, renew_at_s }).await?)
     }
 
@@ -122,15 +125,29 @@ impl Attempt<'_> {
     }
 
     /// Returns the order in progress and its key, if the order can be continued.
-    async fn stored_order(&self, account: Option<&Account>) -> Option<(Order, String)> {
-        let stored = self.state.order.as_ref()?;
-        let key = self.node.store.keyring().unseal(PRIVATE_KEY, &stored.key).ok()?;
-        let mut order = account?.order(stored.url.clone()).await.ok()?;
-        if order.state().status == OrderStatus::Invalid {
-            return None;
+    async fn stored_order(
+        &mut self,
+        account: Option<&Account>,
+    ) -> anyhow::Result<Option<(Order, String)>> {
+        let keyring = self.node.store.keyring();
+        if let (Some(stored), Some(account)) = (&self.order, account)
+            && let Ok(key) = keyring.unseal(PRIVATE_KEY, &stored.key)
+        {
+            match account.order(stored.url.clone()).await {
+                Ok(mut order) => {
+                    if order.state().status != OrderStatus::Invalid {
+                        tracing::info!(certificate = self.name, "continuing the ACME order");
+                        return Ok(Some((order, key)));
+                    }
+                }
+                Err(error) if is_temporary(&error) => {
+                    return Err(error).context("cannot read the order in progress");
+                }
+                Err(_) => {}
+            }
         }
-        tracing::info!(certificate = self.name, "continuing the ACME order in progress");
-        Some((order, key))
+        self.order = None;
+        Ok(None)
     }
 
     /// Places a new order, replicates its challenges, and returns the order and its key.
@@ -157,7 +174,9 @@ impl Attempt<'_> {
         let challenges = challenges(&mut order).await?;
         let key = KeyPair::generate()?.serialize_pem();
         let (url, sealed) = (order.url().to_owned(), self.seal(PRIVATE_KEY, &key).await?);
-        self.record(AcmeStep::Ordered(AcmeOrder { url, key: sealed, challenges })).await?;
+        let stored = AcmeOrder { url, key: sealed, challenges };
+        self.record(AcmeStep::Ordered(stored.clone())).await?;
+        self.order = Some(stored);
         Ok((order, key))
     }
 
@@ -178,6 +197,15 @@ impl Attempt<'_> {
             ensure!(Instant::now() < deadline, "the challenges cannot be served: {cause}");
             tokio::time::sleep(DELIVERY_POLL).await;
         }
+    }
+}
+
+/// Whether the CA was unreachable, slow or overloaded. Such an error leaves the order as it is.
+pub fn is_temporary(error: &Error) -> bool {
+    match error {
+        Error::Api(problem) => problem.status.is_some_and(|status| status == 429 || status >= 500),
+        Error::Other(_) | Error::Timeout(_) => true,
+        _ => false,
     }
 }
 

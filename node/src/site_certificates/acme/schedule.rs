@@ -23,18 +23,15 @@ pub fn renew_at(now_s: i64, expires_s: i64) -> i64 {
     now_s + ((expires_s - now_s) / 3 * 2).max(MIN_RENEWAL_S)
 }
 
-/// The name of the certificate to work on now. An order in progress comes first, and then the attempt that has been due
-/// longest. A certificate whose storage key is `lost` is due at once, unless its last attempt has failed.
+/// The name of the certificate to work on now. Of those that are due, one with an order comes first, and then
+/// the one that has been due longest. A certificate whose storage key is `lost` is due at once, unless its last
+/// attempt has failed.
 pub fn due<'c>(stored: &'c Certificates, lost: &[StorageKeyId], now_s: i64) -> Option<&'c str> {
     let due = stored.items.iter().filter_map(|(name, item)| {
         let acme = item.content.acme()?;
         let unreadable = acme.issued.as_ref().is_some_and(|keyed| lost.contains(&keyed.key.key));
         let is_due = acme.next_attempt_s <= now_s || (unreadable && acme.failures == 0);
-        (is_due || acme.order.is_some()).then_some((
-            acme.order.is_none(),
-            acme.next_attempt_s,
-            name,
-        ))
+        is_due.then_some((acme.order.is_none(), acme.next_attempt_s, name))
     });
     due.min().map(|(_, _, name)| name.as_str())
 }
