@@ -27,10 +27,8 @@ impl Default for Limits {
 pub(crate) const EXCESS_CONNECTIONS: usize = 256;
 /// The time in which a director must send the PROXY header.
 pub(crate) const PROXY_HEADER_TIME: Duration = Duration::from_secs(10);
-/// The size of the header of a request or a response.
+/// The size of the header of a request or a response. In HTTP/1, hyper also limits it to 100 fields.
 pub(crate) const HEADER_BYTES: usize = 64 << 10;
-/// The number of fields in an HTTP/1 response. Requests have hyper's limit of 100.
-pub(crate) const RESPONSE_FIELDS: usize = 256;
 /// The number of concurrent streams on an HTTP/2 connection, from a client or to a backend.
 pub(crate) const STREAMS: u32 = 128;
 /// The number of unanswered requests that a client may cancel in a burst on one HTTP/2 connection.

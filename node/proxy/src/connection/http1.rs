@@ -12,6 +12,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use futures_util::FutureExt;
 use http::header::CONNECTION;
 use http::{HeaderValue, StatusCode};
 use hyper::server::conn::http1::Builder;
@@ -110,8 +111,8 @@ async fn serve_requests(socket: &mut Socket) -> End {
         progress.responding.set(false);
         let (exchange, response) = request::handle(&client, request, head);
         let progress = progress.clone();
-        async move {
-            let mut response = response.await;
+        // An async block would hold the large future twice.
+        response.map(move |mut response| {
             progress.responding.set(true);
             exchange.client.moved.set(true);
             if response.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -120,7 +121,7 @@ async fn serve_requests(socket: &mut Socket) -> End {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
             Ok::<_, Infallible>(response)
-        }
+        })
     });
     let mut connection = Builder::new()
         .header_read_timeout(None)

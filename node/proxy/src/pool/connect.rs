@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
 use super::{Destination, Http1};
-use crate::limits::{BACKEND_BUFFER, HEADER_BYTES, RESPONSE_FIELDS, STREAMS};
+use crate::limits::{BACKEND_BUFFER, HEADER_BYTES, STREAMS};
 use crate::metrics::BackendFailure;
 use crate::request::Upload;
 use crate::routing::Backend;
@@ -62,7 +62,7 @@ async fn stream(to: Destination<'_>) -> Result<TokioIo<Box<dyn Stream>>, Backend
 
 pub(super) async fn http1(to: Destination<'_>) -> Result<Http1, BackendFailure> {
     let mut builder = http1::Builder::new();
-    builder.max_buf_size(BACKEND_BUFFER).max_header_size(HEADER_BYTES).max_headers(RESPONSE_FIELDS);
+    builder.max_buf_size(BACKEND_BUFFER).max_header_size(HEADER_BYTES);
     let handshake = builder.handshake(stream(to).await?);
     let (sender, connection) = handshake.await.map_err(|_| BackendFailure::Connect)?;
     let task = tokio::task::spawn_local(connection.with_upgrades()).abort_handle();

@@ -4,6 +4,7 @@ pub mod director;
 mod enrolment;
 mod feed;
 pub mod machine;
+mod memory;
 mod start;
 mod stop;
 pub mod traffic;
