@@ -9,7 +9,9 @@ pub struct Limits {
     pub max_connections: usize,
     /// The number of requests in flight, including WebSockets and relayed connections.
     pub max_requests: usize,
-    /// How long an idle connection stays open during a drain, so that its client can learn of the drain from a response.
+    /// The number of idle HTTP/1 connections to all backends. Each thread has an equal share.
+    pub max_idle_connections: usize,
+    /// How long an idle connection stays open during a drain, so that a response can still announce the close.
     pub drain_grace: Duration,
 }
 
@@ -18,6 +20,7 @@ impl Default for Limits {
         Limits {
             max_connections: 50_000,
             max_requests: 50_000,
+            max_idle_connections: 50_000,
             drain_grace: Duration::from_secs(5),
         }
     }

@@ -43,7 +43,9 @@ pub(crate) struct Client {
     pub(super) retired: Cell<bool>,
     /// The time at which the client has earned back all the requests that it cancelled.
     resets_repaid: Cell<Instant>,
-    pub(super) exceeded_reset_rate: Cell<bool>,
+    exceeded_reset_rate: Cell<bool>,
+    /// Whether an HTTP/2 connection is to be closed without waiting for its requests.
+    pub(super) evicted: Cell<bool>,
     pub(super) scanner: RefCell<Scanner>,
     /// Whether bytes were sent or received since the flag was last cleared.
     pub(super) moved: Cell<bool>,
@@ -87,6 +89,7 @@ impl Client {
             retired: Cell::new(false),
             resets_repaid: Cell::new(now),
             exceeded_reset_rate: Cell::new(false),
+            evicted: Cell::new(false),
             scanner: RefCell::new(Scanner::Off),
             moved: Cell::new(false),
             unflushed: Cell::new(false),
@@ -132,7 +135,7 @@ impl Client {
         self.resets_repaid.set(repaid);
         if repaid > now + cost * RESET_BURST && !self.exceeded_reset_rate.replace(true) {
             self.refused(Refusal::ResetRate);
-            self.retire();
+            self.evict();
         }
     }
 
@@ -144,6 +147,11 @@ impl Client {
     pub fn retire(&self) {
         self.retired.set(true);
         self.waker.wake_by_ref();
+    }
+
+    pub(super) fn evict(&self) {
+        self.evicted.set(true);
+        self.retire();
     }
 
     pub(super) fn should_close(&self) -> bool {

@@ -14,7 +14,8 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use futures_util::FutureExt;
 use http::header::CONNECTION;
-use http::{HeaderValue, StatusCode};
+use http::{HeaderValue, Request, StatusCode, Version};
+use hyper::body::{Body, Incoming};
 use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
@@ -106,9 +107,10 @@ async fn serve_requests(socket: &mut Socket) -> End {
     let client = socket.client.clone();
     client.scanner.replace(Scanner::http1());
     let progress = Rc::new(Progress::default());
-    let service = service_fn(|request| {
+    let service = service_fn(|request: Request<Incoming>| {
         let head = client.scanner.borrow_mut().take_head();
         progress.responding.set(false);
+        let is_http10 = request.version() == Version::HTTP_10;
         let (exchange, response) = request::handle(&client, request, head);
         let progress = progress.clone();
         // An async block would hold the large future twice.
@@ -117,7 +119,14 @@ async fn serve_requests(socket: &mut Socket) -> End {
             exchange.client.moved.set(true);
             if response.status() == StatusCode::SWITCHING_PROTOCOLS {
                 progress.upgraded.set(Some(exchange));
-            } else if exchange.client.should_close() || !exchange.has_whole_request() {
+            } else if exchange.client.should_close()
+                || !exchange.has_whole_request()
+                || is_http10 && response.body().size_hint().exact().is_none()
+            {
+                // Otherwise hyper would add `keep-alive` for a client that has asked for it.
+                if is_http10 {
+                    *response.version_mut() = Version::HTTP_10;
+                }
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
             Ok::<_, Infallible>(response)

@@ -1,11 +1,9 @@
 //! Serves HTTP/2 to a client.
 
-use std::cell::Cell;
 use std::convert::Infallible;
 use std::error::Error;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -13,19 +11,19 @@ use futures_util::FutureExt;
 use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use pin_project_lite::pin_project;
 use tokio::time::Instant;
 
 use super::scan::Scanner;
 use super::socket::Socket;
+use super::stream_task::StreamExecutor;
 use super::{Client, Head};
 use crate::limits::{CLIENT_BUFFER, CONNECTION_WINDOW, HEADER_BYTES, STREAM_WINDOW, STREAMS};
 use crate::metrics::Refusal;
-use crate::request::{self, Exchange};
+use crate::request;
 use crate::timer::Timer;
 
 /// The time between GOAWAY and the close for a client that has exceeded a limit.
-const NOTICE: Duration = Duration::from_secs(1);
+pub(super) const NOTICE: Duration = Duration::from_secs(1);
 
 pub(super) async fn serve(mut socket: Socket) {
     let client = socket.client.clone();
@@ -104,7 +102,7 @@ impl Watch<'_> {
             if late {
                 client.refused(Refusal::HeaderTimeout);
             }
-            if late || client.exceeded_reset_rate.get() {
+            if late || client.evicted.get() {
                 self.eviction = Some(Instant::now() + NOTICE);
             }
         }
@@ -148,48 +146,5 @@ impl Watch<'_> {
         } else {
             silence.min(since + timeouts.idle)
         })
-    }
-}
-
-/// Runs each stream in a task that ends if the stream stalls.
-///
-/// A response body cannot apply that timeout itself, because hyper does not poll it while the client's window is closed.
-#[derive(Clone, Default)]
-struct StreamExecutor {
-    /// The request for which hyper has just called the service, and whose task it starts next.
-    newest: Rc<Cell<Option<Rc<Exchange>>>>,
-}
-
-impl<F: Future<Output = ()> + 'static> hyper::rt::Executor<F> for StreamExecutor {
-    fn execute(&self, stream: F) {
-        let exchange = self.newest.take();
-        tokio::task::spawn_local(StreamTask { stream, exchange, timer: Timer::default() });
-    }
-}
-
-pin_project! {
-    struct StreamTask<F> {
-        #[pin]
-        stream: F,
-        exchange: Option<Rc<Exchange>>,
-        timer: Timer,
-    }
-}
-
-impl<F: Future<Output = ()>> Future for StreamTask<F> {
-    type Output = ();
-
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let this = self.project();
-        if this.stream.poll(cx).is_ready() {
-            return Poll::Ready(());
-        }
-        let Some(exchange) = this.exchange.as_ref().filter(|exchange| exchange.is_answered())
-        else {
-            return Poll::Pending;
-        };
-        ready!(this.timer.poll_until(cx, exchange.idle_deadline()));
-        exchange.client.refused(Refusal::Stalled);
-        Poll::Ready(())
     }
 }

@@ -13,7 +13,7 @@ use super::socket::Rewind;
 /// The connection does not begin with a PROXY header of version 2 for TCP.
 pub(super) struct Invalid;
 
-/// Returns the client's address and the address that it has connected to, or `None` if the connection ends without data.
+/// Returns the client's address and its destination, or `None` if the connection ends without data.
 pub(super) async fn read(
     stream: &mut Rewind<TcpStream>,
 ) -> Result<Option<(SocketAddr, SocketAddr)>, Invalid> {

@@ -1,7 +1,7 @@
 //! Finds the beginning and the end of request headers in the bytes that hyper reads.
 //!
-//! hyper reports neither when a header begins, which `header-timeout` needs, nor that it has discarded a `Content-Length`
-//! in favour of `Transfer-Encoding`. Only hyper parses requests, so a mistake here cannot change their framing.
+//! hyper reports neither when a header begins, which `header-timeout` needs, nor that it has discarded a length in
+//! favour of `Transfer-Encoding`. Only hyper parses requests, so a mistake here cannot change their framing.
 
 use tokio::time::Instant;
 

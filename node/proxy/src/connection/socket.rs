@@ -153,8 +153,8 @@ impl Socket {
 
     /// Sends `last` and closes the connection.
     ///
-    /// Input is discarded until the client closes too. Otherwise the kernel would answer it with a reset, which destroys
-    /// the part of the response that the client has not read yet (RFC 9112 section 9.6).
+    /// Input is discarded until the client closes too. Otherwise the kernel would answer it with a reset, which
+    /// destroys the part of the response that the client has not read yet (RFC 9112 section 9.6).
     pub async fn close(mut self, last: &[u8]) {
         let linger = async {
             self.stream.write_all(last).await?;

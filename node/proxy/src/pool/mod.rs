@@ -1,6 +1,7 @@
 //! Keeps one thread's connections to backends for reuse.
 
 mod connect;
+mod http2;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -12,13 +13,14 @@ use futures_util::future::Either;
 use holdfast_schema::config::BackendProtocol;
 use http::{Request, Response};
 use hyper::body::Incoming;
-use hyper::client::conn::{TrySendError, http1, http2};
+use hyper::client::conn::{TrySendError, http1};
 use tokio::sync::OnceCell;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 
 pub(crate) use self::connect::connect_tcp;
-use crate::limits::{IDLE_PER_BACKEND, POOL_TIME, STREAMS};
+pub(crate) use self::http2::{UploadTask, claim_next_task};
+use crate::limits::{IDLE_PER_BACKEND, POOL_TIME};
 use crate::metrics::BackendFailure;
 use crate::request::Upload;
 use crate::routing::{Backend, Group};
@@ -31,6 +33,9 @@ pub(crate) struct Pool {
     /// The idle connections, with the most recently used last.
     http1: RefCell<BTreeMap<Key, Vec<(Http1, Instant)>>>,
     http2: RefCell<BTreeMap<Key, Vec<Rc<Http2>>>>,
+    /// The number of connections in `http1`, and its limit.
+    idle: Cell<usize>,
+    max_idle: usize,
     sweeping: Cell<bool>,
 }
 
@@ -46,13 +51,24 @@ impl Drop for Http1 {
     }
 }
 
-/// An HTTP/2 connection. The pool holds one reference, and each stream holds another.
+/// An HTTP/2 connection.
 struct Http2 {
     /// The first request opens the connection, and concurrent requests wait for it.
-    sender: OnceCell<http2::SendRequest<Upload>>,
-    /// The backend's limit of concurrent streams.
-    max_streams: Rc<Cell<usize>>,
+    open: OnceCell<http2::Open>,
+    /// Has a clone for each stream.
+    streams: Rc<()>,
     last_used: Cell<Instant>,
+}
+
+impl Http2 {
+    fn is_closed(&self) -> bool {
+        self.open.get().is_some_and(|open| open.sender.is_closed())
+    }
+
+    /// Whether the connection has room for a stream, or is not open yet.
+    fn has_room(&self) -> bool {
+        self.open.get().is_none_or(|open| Rc::strong_count(&self.streams) <= open.max_streams())
+    }
 }
 
 /// A connection or a stream, for the time of one request.
@@ -61,11 +77,17 @@ pub(crate) struct Link {
     kind: Kind,
     /// Whether the connection was open before this request, so that the backend may have been closing it.
     pub reused: bool,
+    /// Whether the request's stream was reset, which leaves its connection usable.
+    pub was_reset: bool,
 }
 
 enum Kind {
     Http1(Http1),
-    Http2(Rc<Http2>, http2::SendRequest<Upload>),
+    Http2 {
+        connection: Rc<Http2>,
+        sender: hyper::client::conn::http2::SendRequest<Upload>,
+        _stream: Rc<()>,
+    },
 }
 
 /// The backend to connect to.
@@ -79,7 +101,7 @@ pub(crate) struct Destination<'a> {
 
 impl Link {
     pub fn is_http2(&self) -> bool {
-        matches!(self.kind, Kind::Http2(..))
+        matches!(self.kind, Kind::Http2 { .. })
     }
 
     pub fn send(
@@ -89,12 +111,16 @@ impl Link {
     {
         match &mut self.kind {
             Kind::Http1(connection) => Either::Left(connection.sender.try_send_request(request)),
-            Kind::Http2(_, sender) => Either::Right(sender.try_send_request(request)),
+            Kind::Http2 { sender, .. } => Either::Right(sender.try_send_request(request)),
         }
     }
 }
 
 impl Pool {
+    pub fn new(max_idle: usize) -> Pool {
+        Pool { max_idle, ..Pool::default() }
+    }
+
     /// Returns a link to a backend, or `None` if it cannot be reached. With `fresh`, no idle HTTP/1 connection is used.
     pub async fn link(self: &Rc<Pool>, to: Destination<'_>, fresh: bool) -> Option<Link> {
         let key = (to.group.pool, to.address);
@@ -106,42 +132,51 @@ impl Pool {
                     (Kind::Http1(Box::pin(within_timeout(to, connect::http1(to))).await?), false)
                 }
             },
-            BackendProtocol::Http2 => {
+            // The loop repeats if other requests have filled a connection that this request has waited for.
+            BackendProtocol::Http2 => loop {
                 let connection = self.share(key);
-                let reused = connection.sender.initialized();
+                let reused = connection.open.initialized();
                 if !reused {
-                    let open = connection
-                        .sender
-                        .get_or_try_init(|| connect::http2(to, &connection.max_streams));
-                    Box::pin(within_timeout(to, open)).await?;
+                    let opening = async {
+                        connection.open.get_or_try_init(|| Box::pin(http2::Open::connect(to))).await
+                    };
+                    Box::pin(within_timeout(to, opening)).await?;
                 }
-                let sender = connection.sender.get()?.clone();
-                (Kind::Http2(connection, sender), reused)
-            }
+                if connection.has_room() {
+                    let (sender, _stream) =
+                        (connection.open.get()?.sender.clone(), connection.streams.clone());
+                    break (Kind::Http2 { connection, sender, _stream }, reused);
+                }
+            },
         };
-        Some(Link { key, kind, reused })
+        Some(Link { key, kind, reused, was_reset: false })
     }
 
     /// Takes back a link whose request and response are complete.
     pub fn release(self: &Rc<Pool>, link: Link, now: Instant) {
         match link.kind {
-            Kind::Http1(connection) if !connection.sender.is_closed() => {
+            Kind::Http1(connection)
+                if !connection.sender.is_closed() && self.idle.get() < self.max_idle =>
+            {
                 let mut pools = self.http1.borrow_mut();
                 let idle = pools.entry(link.key).or_default();
                 if idle.len() >= IDLE_PER_BACKEND {
                     idle.remove(0);
+                } else {
+                    self.idle.set(self.idle.get() + 1);
                 }
                 idle.push((connection, now));
                 self.start_sweeping();
             }
             Kind::Http1(_) => {}
-            Kind::Http2(connection, _) => connection.last_used.set(now),
+            Kind::Http2 { connection, .. } => connection.last_used.set(now),
         }
     }
 
     /// Stops using the connection of a link that has failed. Its other streams continue.
     pub fn discard(&self, link: Link) {
-        if let Kind::Http2(failed, _) = &link.kind
+        if let Kind::Http2 { connection: failed, .. } = &link.kind
+            && !link.was_reset
             && let Some(connections) = self.http2.borrow_mut().get_mut(&link.key)
         {
             connections.retain(|connection| !Rc::ptr_eq(connection, failed));
@@ -151,8 +186,11 @@ impl Pool {
     fn take_idle(&self, key: Key) -> Option<Http1> {
         let mut pools = self.http1.borrow_mut();
         let idle = pools.get_mut(&key)?;
-        while idle.pop_if(|(connection, _)| connection.sender.is_closed()).is_some() {}
+        while idle.pop_if(|(connection, _)| connection.sender.is_closed()).is_some() {
+            self.idle.set(self.idle.get() - 1);
+        }
         let position = idle.iter().rposition(|(connection, _)| connection.sender.is_ready())?;
+        self.idle.set(self.idle.get() - 1);
         Some(idle.remove(position).0)
     }
 
@@ -160,19 +198,13 @@ impl Pool {
     fn share(self: &Rc<Pool>, key: Key) -> Rc<Http2> {
         let mut pools = self.http2.borrow_mut();
         let connections = pools.entry(key).or_default();
-        connections
-            .retain(|connection| !connection.sender.get().is_some_and(|sender| sender.is_closed()));
-        let has_room =
-            |connection: &&Rc<Http2>| Rc::strong_count(connection) <= connection.max_streams.get();
-        if let Some(connection) = connections.iter().find(has_room) {
+        connections.retain(|connection| !connection.is_closed());
+        if let Some(connection) = connections.iter().find(|connection| connection.has_room()) {
             return connection.clone();
         }
-        // Until the backend has sent its settings, it is assumed to have the same limit as on its other connections.
-        let max_streams =
-            connections.first().map_or(STREAMS as usize, |other| other.max_streams.get());
         let connection = Rc::new(Http2 {
-            sender: OnceCell::new(),
-            max_streams: Rc::new(Cell::new(max_streams)),
+            open: OnceCell::new(),
+            streams: Rc::default(),
             last_used: Cell::new(Instant::now()),
         });
         connections.push(connection.clone());
@@ -208,6 +240,7 @@ impl Pool {
             });
             !connections.is_empty()
         });
+        self.idle.set(http1.values().map(Vec::len).sum());
         self.sweeping.set(!http1.is_empty() || !http2.is_empty());
     }
 }

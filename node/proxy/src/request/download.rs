@@ -97,7 +97,7 @@ impl Body for Download {
             }
             _ => {}
         }
-        Poll::Ready(item)
+        Poll::Ready(item.map(|frame| Ok(frame?.map_data(|data| exchange.enqueue(data)))))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -5,8 +5,10 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::task::Waker;
 use std::time::Duration;
 
+use bytes::Bytes;
 use http::header::{HOST, REFERER, USER_AGENT};
 use http::request::Parts;
 use hyper::upgrade::Upgraded;
@@ -38,6 +40,25 @@ pub(crate) struct Exchange {
     backend_response: Cell<Option<(u16, Duration)>>,
     lease: OnceCell<Lease>,
     tunnel: Cell<Option<Upgraded>>,
+    /// The task of an HTTP/2 stream. Each [`Queued`] has a clone.
+    stream_task: OnceCell<Arc<Waker>>,
+}
+
+/// A fragment of a response that wakes its stream's task when it has been written or discarded.
+///
+/// It does not hold the exchange, because h2 drops it under a lock that dropping a request body also takes.
+struct Queued(Bytes, Arc<Waker>);
+
+impl AsRef<[u8]> for Queued {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl Drop for Queued {
+    fn drop(&mut self) {
+        self.1.wake_by_ref();
+    }
 }
 
 /// The parts of a request that the access log shows. They are copies, which do not keep the connection's buffer alive.
@@ -99,6 +120,7 @@ impl Exchange {
             backend_response: Cell::new(None),
             lease: OnceCell::new(),
             tunnel: Cell::new(None),
+            stream_task: OnceCell::new(),
         })
     }
 
@@ -167,6 +189,22 @@ impl Exchange {
     pub fn count_sent(&self, bytes: usize) {
         self.sent.set(self.sent.get() + bytes as u64);
         self.touch();
+    }
+
+    /// Wakes `task` whenever a fragment of the response leaves the connection's queue.
+    pub fn track_queued_data(&self, task: &Waker) {
+        self.stream_task.get_or_init(|| Arc::new(task.clone()));
+    }
+
+    pub fn has_queued_data(&self) -> bool {
+        self.stream_task.get().is_some_and(|task| Arc::strong_count(task) > 1)
+    }
+
+    pub(super) fn enqueue(&self, data: Bytes) -> Bytes {
+        match self.stream_task.get() {
+            Some(task) => Bytes::from_owner(Queued(data, task.clone())),
+            None => data,
+        }
     }
 
     pub(super) fn touch(&self) {

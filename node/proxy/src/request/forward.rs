@@ -41,6 +41,7 @@ pub(super) async fn forward(
     headers::prepare_request(&mut request.headers, valid, client);
     let cookie = listener.cookie.as_ref().map(|cookie| cookie.take(&mut request.headers));
     let cookie = cookie.unwrap_or_default();
+    rule.request_edits.remove_edited(&mut request.headers);
     rule.request_edits.apply(&mut request.headers);
     let mut selection =
         target.select(listener, client.address, &cookie).ok_or(Failure::NoBackend)?;
@@ -147,8 +148,10 @@ async fn send(
 ) -> Result<(Response<Incoming>, Link, Lease), Failure> {
     let (group, pool) = (selection.group, &exchange.client.worker.pool);
     let idempotent = request.method.is_idempotent();
+    let is_http2 = group.protocol == BackendProtocol::Http2;
+    exchange.source.borrow_mut().direct(is_http2, &rule.request_edits);
     // An HTTP/2 backend can refuse a request after it was sent.
-    if idempotent || group.protocol == BackendProtocol::Http2 {
+    if idempotent || is_http2 {
         exchange.source.borrow_mut().enable_replay();
     }
     let mut lease = selection.lease()?;
@@ -225,7 +228,10 @@ async fn attempt(
             Poll::Ready(Err(error)) if error.message().is_some() => {
                 return Poll::Ready(Err(Setback::Unprocessed));
             }
-            Poll::Ready(Err(error)) => return Poll::Ready(Err(classify(error.error()))),
+            Poll::Ready(Err(error)) => {
+                link.was_reset = http2_cause(error.error()).is_some_and(h2::Error::is_reset);
+                return Poll::Ready(Err(classify(error.error())));
+            }
             Poll::Pending => {}
         }
         let deadline = if source.is_complete() {
@@ -274,8 +280,12 @@ fn copy(original: &Parts, valid: &Valid, exchange: &Rc<Exchange>) -> Request<Upl
     request
 }
 
+fn http2_cause(error: &hyper::Error) -> Option<&h2::Error> {
+    error.source()?.downcast_ref()
+}
+
 fn classify(error: &hyper::Error) -> Setback {
-    match error.source().and_then(|cause| cause.downcast_ref::<h2::Error>()) {
+    match http2_cause(error) {
         // h2 reports GOAWAY only for the streams that the backend has excluded in it (RFC 9113 section 8.7).
         Some(cause) if cause.is_remote() && cause.reason() == Some(h2::Reason::REFUSED_STREAM) => {
             Setback::Unprocessed

@@ -11,6 +11,8 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 
 use super::{Exchange, headers};
 use crate::limits::REPLAY_BYTES;
+use crate::pool::{self, UploadTask};
+use crate::routing::Edits;
 
 /// The number of fragments that are kept for a retry. Even a small fragment keeps a whole read buffer alive.
 const REPLAY_FRAGMENTS: usize = 32;
@@ -30,6 +32,12 @@ pub(super) struct Source {
     attempt: u32,
     /// The task of an attempt that waits for the client.
     waiting: Option<Waker>,
+    /// The task of an attempt at an HTTP/2 backend.
+    task: Weak<UploadTask>,
+    to_http2: bool,
+    received: u64,
+    /// The edits of the header, which trailers must not undo.
+    edits: Option<Edits>,
     pub has_failed: bool,
 }
 
@@ -39,6 +47,20 @@ impl Source {
         self.is_http2 = version == Version::HTTP_2;
         self.length = if body.is_end_stream() { Some(0) } else { body.size_hint().exact() };
         self.body = Some(body).filter(|body| !body.is_end_stream());
+    }
+
+    /// Records where the body goes.
+    pub fn direct(&mut self, to_http2: bool, edits: &Edits) {
+        self.to_http2 = to_http2;
+        self.edits = self.body.as_ref().map(|_| edits.clone());
+        self.end_at_length();
+    }
+
+    /// An HTTP/1 backend's request ends with its length, whereas an HTTP/2 client can end it in a later frame.
+    fn end_at_length(&mut self) {
+        if !self.to_http2 && self.length == Some(self.received) {
+            self.body = None;
+        }
     }
 
     /// Keeps the beginning of the body for a retry.
@@ -83,6 +105,8 @@ impl Source {
         if frame.is_trailers() || body.is_end_stream() {
             self.body = None;
         }
+        self.received += frame.data_ref().map_or(0, Bytes::len) as u64;
+        self.end_at_length();
         match frame.data_ref() {
             Some(data)
                 if self.is_replayable
@@ -96,20 +120,26 @@ impl Source {
         }
         if let Some(trailers) = frame.trailers_mut() {
             headers::prepare_request_trailers(trailers);
+            if let Some(edits) = &self.edits {
+                edits.remove_edited(trailers);
+            }
         }
         Poll::Ready(Some(Ok(frame)))
     }
 
-    fn wake_attempt(&mut self) {
+    fn end_attempt(&mut self) {
         if let Some(waker) = self.waiting.take() {
             waker.wake();
+        }
+        if let Some(task) = self.task.upgrade().and_then(|task| task.take()) {
+            task.abort();
         }
     }
 }
 
 impl Drop for Source {
     fn drop(&mut self) {
-        self.wake_attempt();
+        self.end_attempt();
     }
 }
 
@@ -121,6 +151,7 @@ pub(crate) struct Upload {
     position: usize,
     remaining: Option<u64>,
     done: bool,
+    task: Option<Rc<UploadTask>>,
     /// Holds the body back until the backend has agreed to receive it.
     gate: Option<Pin<Box<dyn Future<Output = ()>>>>,
 }
@@ -129,13 +160,14 @@ impl Upload {
     pub(super) fn new(exchange: &Rc<Exchange>) -> Upload {
         let mut source = exchange.source.borrow_mut();
         source.attempt += 1;
-        source.wake_attempt();
+        source.end_attempt();
         Upload {
             exchange: Rc::downgrade(exchange),
             attempt: source.attempt,
             position: 0,
             remaining: source.length,
             done: source.is_complete() && source.replay.is_empty(),
+            task: None,
             gate: None,
         }
     }
@@ -166,6 +198,11 @@ impl Body for Upload {
         let mut source = exchange.source.borrow_mut();
         if source.attempt != self.attempt {
             return cancelled();
+        }
+        if source.to_http2 && self.task.is_none() {
+            let task = self.task.insert(Rc::default());
+            pool::claim_next_task(task);
+            source.task = Rc::downgrade(task);
         }
         let frame = match source.replay.get(self.position) {
             Some(data) => Frame::data(data.clone()),

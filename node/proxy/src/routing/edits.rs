@@ -1,12 +1,15 @@
 //! Sets and removes the headers that a listener or a rule names.
 
+use std::sync::Arc;
+
 use anyhow::Context as _;
 use holdfast_schema::config::split_header;
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-#[derive(Default)]
-pub(crate) struct Edits(Vec<Edit>);
+#[derive(Clone, Default)]
+pub(crate) struct Edits(Arc<Vec<Edit>>);
 
+#[derive(Clone)]
 enum Edit {
     Remove(HeaderName),
     Set(HeaderName, HeaderValue),
@@ -18,7 +21,7 @@ impl Edits {
     pub(super) fn then(mut self, remove: &[String], set: &[String]) -> anyhow::Result<Edits> {
         for name in remove {
             let parsed = name.parse().with_context(|| format!("{name:?} is not a header name"))?;
-            self.0.push(Edit::Remove(parsed));
+            Arc::make_mut(&mut self.0).push(Edit::Remove(parsed));
         }
         let mut names = Vec::new();
         for line in set {
@@ -27,17 +30,30 @@ impl Edits {
             });
             let (name, value) = parsed.with_context(|| format!("{line:?} is not a header"))?;
             if names.contains(&name) {
-                self.0.push(Edit::Append(name, value));
+                Arc::make_mut(&mut self.0).push(Edit::Append(name, value));
             } else {
                 names.push(name.clone());
-                self.0.push(Edit::Set(name, value));
+                Arc::make_mut(&mut self.0).push(Edit::Set(name, value));
             }
         }
         Ok(self)
     }
 
+    /// Removes a client's fields that have an edited name. CGI and its descendants do not distinguish `-`, `_` and `.`.
+    pub fn remove_edited(&self, headers: &mut HeaderMap) {
+        let fold = |byte: u8| if matches!(byte, b'_' | b'.') { b'-' } else { byte };
+        for Edit::Remove(edited) | Edit::Set(edited, _) | Edit::Append(edited, _) in self.0.iter() {
+            let same = |name: &&HeaderName| {
+                name.as_str().bytes().map(fold).eq(edited.as_str().bytes().map(fold))
+            };
+            for name in headers.keys().filter(same).cloned().collect::<Vec<_>>() {
+                headers.remove(name);
+            }
+        }
+    }
+
     pub fn apply(&self, headers: &mut HeaderMap) {
-        for edit in &self.0 {
+        for edit in self.0.iter() {
             match edit {
                 Edit::Remove(name) => drop(headers.remove(name)),
                 Edit::Set(name, value) => drop(headers.insert(name, value.clone())),

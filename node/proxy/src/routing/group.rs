@@ -52,7 +52,7 @@ pub(crate) enum Unavailable {
 }
 
 impl Lease {
-    /// For a client whose cookie names the backend. As with persistence at layer 4, the limit does not move such a client.
+    /// For a client whose cookie names the backend. As at layer 4, the limit does not move such a client.
     pub(super) fn beyond_limit(backend: &Arc<Backend>) -> Lease {
         backend.state.requests.fetch_add(1, Relaxed);
         Lease(backend.clone())
@@ -110,6 +110,7 @@ impl Group {
         loop {
             let candidates = usable.clone().filter(|backend| backend.has_room());
             let chosen = match scheduler {
+                _ if self.backends.len() == 1 => candidates.last(),
                 Scheduler::Maglev | Scheduler::SourceHash => by_hash(candidates, hash),
                 Scheduler::RoundRobin => self.in_turn(candidates),
                 Scheduler::LeastConnections => self.least_loaded(candidates),

@@ -83,8 +83,9 @@ impl Listener {
     ///
     /// Returns `None` if the rule depends on how a server reads the path, because the request could then evade a rule.
     pub fn find_rule(&self, host: &str, path: &str) -> Option<RuleIndex> {
-        if self.rules.is_empty() {
-            return Some(RuleIndex::DEFAULT);
+        let first = self.rules.iter().position(|rule| rule.matches_host(host));
+        if first.is_none_or(|index| matches!(self.rules[index].path, PathCondition::Any)) {
+            return Some(RuleIndex(first));
         }
         path::agreed(path.as_bytes(), |path| {
             let matches = |rule: &Rule| rule.path.matches(path) && rule.matches_host(host);

@@ -18,6 +18,7 @@ use holdfast_schema::prefix::Prefix;
 
 pub(crate) use self::compile::Compiler;
 pub(crate) use self::cookie::Presented;
+pub(crate) use self::edits::Edits;
 pub(crate) use self::group::{Backend, Group, Lease, Unavailable};
 pub(crate) use self::listener::{Action, Listener, Report, Rule, RuleIndex, Timeouts};
 pub(crate) use self::target::{Selection, Target};

@@ -1,7 +1,7 @@
 //! Matches paths against rules.
 //!
-//! A path is forwarded as the client sent it, and servers differ in how they read `..`, `//`, `%2F`, `\` and `;`. A path
-//! with any of these is therefore matched in every reading, and is accepted only if all readings lead to the same rule.
+//! A path is forwarded as the client sent it, and servers differ in how they read `..`, `//`, `%2F`, `\` and `;`. A
+//! path with any of these is therefore matched in every reading, and is accepted only if all lead to the same rule.
 
 use std::borrow::Cow;
 
@@ -41,6 +41,13 @@ const PARAMETERS_ARE_IGNORED: u8 = 4;
 const SLASHES_ARE_MERGED: u8 = 8;
 const DOTS_ARE_RESOLVED: u8 = 16;
 const ENCODED_DOTS_ARE_RESOLVED: u8 = 32;
+const ENCODED_BACKSLASH_SEPARATES: u8 = 64;
+/// A server that parses the target as a URL reference reads `//name/path` as a host and a path.
+const HOST_IS_SKIPPED: u8 = 128;
+
+// A path that needs more work than this counts as ambiguous.
+const MAX_READINGS: usize = 64;
+const MAX_BYTES_READ: usize = 64 << 10;
 
 /// Returns the result of `decide` if it is the same for every reading of `path`.
 pub(super) fn agreed<T: PartialEq>(path: &[u8], decide: impl Fn(&[u8]) -> T) -> Option<T> {
@@ -49,6 +56,10 @@ pub(super) fn agreed<T: PartialEq>(path: &[u8], decide: impl Fn(&[u8]) -> T) -> 
         return Some(decide(path));
     }
     let relevant = relevant_bits(path);
+    let count = 1 << relevant.count_ones();
+    if count > MAX_READINGS || count * path.len() > MAX_BYTES_READ {
+        return None;
+    }
     let first = decide(&read(path, 0));
     let mut readings = (1..=relevant).filter(|reading| reading & !relevant == 0);
     readings.all(|reading| decide(&read(path, reading)) == first).then_some(first)
@@ -59,18 +70,29 @@ fn relevant_bits(path: &[u8]) -> u8 {
     let has = |text: &[u8]| path.windows(text.len()).any(|part| part.eq_ignore_ascii_case(text));
     let bit = |bit: u8, condition: bool| if condition { bit } else { 0 };
     let separators = bit(ENCODED_SLASH_SEPARATES, has(b"%2f"))
-        | bit(BACKSLASH_SEPARATES, has(b"\\") || has(b"%5c"))
+        | bit(BACKSLASH_SEPARATES, has(b"\\"))
+        | bit(ENCODED_BACKSLASH_SEPARATES, has(b"%5c"))
         | bit(PARAMETERS_ARE_IGNORED, has(b";"));
     separators
         | bit(SLASHES_ARE_MERGED, separators != 0 || has(b"//"))
         | bit(DOTS_ARE_RESOLVED, has(b"."))
         | bit(ENCODED_DOTS_ARE_RESOLVED, has(b"%2e"))
+        | bit(HOST_IS_SKIPPED, begins_with_host(path))
+}
+
+fn begins_with_host(path: &[u8]) -> bool {
+    matches!(path, [b'/', b'/' | b'\\', ..])
 }
 
 fn read(path: &[u8], reading: u8) -> Vec<u8> {
     let on = |bit: u8| reading & bit != 0;
     let mut result = Vec::with_capacity(path.len());
     let mut rest = Some(path.strip_prefix(b"/").unwrap_or(path));
+    if on(HOST_IS_SKIPPED) && begins_with_host(path) {
+        let slashes = path.iter().take_while(|byte| b"/\\".contains(byte)).count();
+        let (_host, after) = split_segment(&path[slashes..], reading & BACKSLASH_SEPARATES);
+        rest = Some(after.unwrap_or_default());
+    }
     while let Some(text) = rest {
         let mut segment;
         (segment, rest) = split_segment(text, reading);
@@ -110,7 +132,7 @@ fn split_segment(text: &[u8], reading: u8) -> (&[u8], Option<&[u8]>) {
         let length = match text[index..] {
             [b'/', ..] => 1,
             [b'\\', ..] if reading & BACKSLASH_SEPARATES != 0 => 1,
-            [b'%', b'5', b'c' | b'C', ..] if reading & BACKSLASH_SEPARATES != 0 => 3,
+            [b'%', b'5', b'c' | b'C', ..] if reading & ENCODED_BACKSLASH_SEPARATES != 0 => 3,
             [b'%', b'2', b'f' | b'F', ..] if reading & ENCODED_SLASH_SEPARATES != 0 => 3,
             _ => continue,
         };
@@ -130,9 +152,10 @@ mod tests {
         fn shortcuts_agree_with_trying_every_reading(
             path in r"/(/|/|a|admin|\.|\.\.|%2e|%2F|%5c|%61|\\|;){0,8}",
         ) {
+            prop_assume!(1 << relevant_bits(path.as_bytes()).count_ones() <= MAX_READINGS);
             for condition in [PathCondition::new(None, Some("/admin")), PathCondition::new(Some("/a/"), None)] {
                 let results: Vec<bool> =
-                    (0..64).map(|reading| condition.matches(&read(path.as_bytes(), reading))).collect();
+                    (0..=u8::MAX).map(|reading| condition.matches(&read(path.as_bytes(), reading))).collect();
                 let expected = results.iter().all(|result| *result == results[0]).then_some(results[0]);
                 prop_assert_eq!(agreed(path.as_bytes(), |path| condition.matches(path)), expected);
             }

@@ -18,8 +18,8 @@ use holdfast_schema::proxy::ProxyConfig;
 use parking_lot::Mutex;
 
 pub(crate) use self::shared::{Shared, Slot};
+pub(crate) use self::worker::Worker;
 use self::worker::{Command, Mailbox};
-pub(crate) use self::worker::{LocalExecutor, Worker};
 use crate::access_log::AccessLogs;
 use crate::limits::Limits;
 use crate::metrics::Metrics;

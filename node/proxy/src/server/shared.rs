@@ -61,6 +61,10 @@ impl Shared {
         }
     }
 
+    pub fn workers(&self) -> usize {
+        self.connections.len()
+    }
+
     pub fn connections(&self) -> usize {
         self.connections.iter().map(|count| count.load(Relaxed)).sum()
     }

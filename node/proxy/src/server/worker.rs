@@ -79,10 +79,11 @@ pub(super) fn start(index: usize, shared: Arc<Shared>) -> io::Result<(Mailbox, J
 }
 
 async fn run(index: usize, shared: Arc<Shared>, mut commands: mpsc::UnboundedReceiver<Command>) {
+    let pool = Rc::new(Pool::new(shared.limits.max_idle_connections / shared.workers()));
     let worker = Rc::new(Worker {
         index,
         shared,
-        pool: Rc::default(),
+        pool,
         compressors: Rc::default(),
         connections: RefCell::default(),
         next_connection: Cell::new(0),
@@ -112,15 +113,5 @@ async fn run(index: usize, shared: Arc<Shared>, mut commands: mpsc::UnboundedRec
             }
             Command::Stop => return,
         }
-    }
-}
-
-/// Runs hyper's tasks on the current worker.
-#[derive(Clone, Copy)]
-pub(crate) struct LocalExecutor;
-
-impl<F: Future + 'static> hyper::rt::Executor<F> for LocalExecutor {
-    fn execute(&self, future: F) {
-        tokio::task::spawn_local(future);
     }
 }

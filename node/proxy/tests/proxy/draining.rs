@@ -130,3 +130,30 @@ async fn handover_under_load_fails_no_request() {
         () = upgrades => {}
     }
 }
+
+#[tokio::test]
+async fn response_that_waits_for_the_window_outlasts_the_grace_period() {
+    let mut config = config([]);
+    config.rule(|rule| (rule.status, rule.body) = (Some(200), Some("x".repeat(100_000))));
+    let proxy = Proxy::start_with(config, 1, grace(Duration::from_millis(200)));
+    let client = proxy.http2().await;
+    let mut body =
+        soon(client.open("GET", "http://a/", &[], true).await.0).await.unwrap().into_body();
+    proxy.server.begin_drain(LONG);
+    // Each silent connection is closed after one grace period.
+    for _ in 0..3 {
+        proxy.connect().await.rest().await;
+    }
+    assert_eq!(proxy.server.load().requests, 1);
+    assert_eq!(read_body(&mut body).await.unwrap().len(), 100_000);
+}
+
+#[tokio::test]
+async fn http10_client_receives_close_without_keep_alive() {
+    let proxy = Proxy::start(config([Echo::start("a").await.spec()]));
+    let (mut client, request) =
+        (proxy.connect().await, "GET / HTTP/1.0\r\nConnection: keep-alive\r\n\r\n");
+    assert_eq!(client.ask(request).await.field("connection"), Some("keep-alive"));
+    proxy.server.begin_drain(LONG);
+    assert_eq!(client.ask(request).await.field("connection"), Some("close"));
+}

@@ -82,6 +82,23 @@ async fn rule_edits_follow_those_of_the_listener() {
 }
 
 #[tokio::test]
+async fn edits_cover_other_spellings_and_trailers() {
+    let backend = Scripted::start().await;
+    let mut config = config([backend.spec()]);
+    config.http().remove_request_headers = vec!["X-User".into()];
+    config.http().set_request_headers = vec!["X-Tier: public".into()];
+    let proxy = Proxy::start(config);
+    let mut client = proxy.connect().await;
+    client.send("POST / HTTP/1.1\r\nHost: a\r\nX_User: forged\r\nX.Tier: forged\r\nTrailer: x-user, sum\r\n").await;
+    client
+        .send("Transfer-Encoding: chunked\r\n\r\n1\r\nx\r\n0\r\nX-User: forged\r\nsum: 1\r\n\r\n")
+        .await;
+    let seen = backend.accept().await.message().await;
+    assert!(!format!("{seen:?}").contains("forged"), "{seen:?}");
+    assert_eq!((seen.field("x-tier"), seen.trailers.len()), (Some("public"), 1));
+}
+
+#[tokio::test]
 async fn split_http2_cookies_are_joined() {
     let proxy = Proxy::start(config([Echo::start("a").await.spec()]));
     let response =

@@ -175,3 +175,66 @@ async fn body_longer_than_its_length_smuggles_nothing() {
     assert_eq!(soon(response).await.unwrap_err().reason(), Some(Reason::PROTOCOL_ERROR));
     assert_eq!(client.get("http://a/next", &[]).await.echoed().line, "GET /next HTTP/1.1");
 }
+
+#[tokio::test]
+async fn cancellation_reaches_a_backend_that_stopped_reading() {
+    let (proxy, mut calls) = with_http2_backend(100).await;
+    let client = proxy.http2().await;
+    let (response, mut up) = client.open("POST", "http://a/", &[], false).await;
+    let (mut request, mut respond) = soon(calls.recv()).await.unwrap();
+    let mut down = respond.send_response(Response::new(()), false).unwrap();
+    let _response = soon(response).await.unwrap();
+    up.send_data(vec![0; 4 << 20].into(), false).unwrap();
+    eventually(|| request.body_mut().flow_control().used_capacity() == 65_535).await;
+    // These round trips give the proxy the time to fill its queue for the backend.
+    for _ in 0..50 {
+        client.get("http://a/", &[("expect", "nothing")]).await;
+    }
+    up.send_reset(Reason::CANCEL);
+    assert_eq!(soon(std::future::poll_fn(|cx| down.poll_reset(cx))).await.unwrap(), Reason::CANCEL);
+}
+
+#[tokio::test]
+async fn cold_burst_respects_the_limit_of_the_backend() {
+    for max_streams in [1, 10] {
+        let (proxy, mut calls) = with_http2_backend(max_streams).await;
+        let client = proxy.http2().await;
+        let mut open = Vec::new();
+        for _ in 0..40 {
+            open.push(client.open("POST", "http://a/", &[], true).await);
+        }
+        let mut received = Vec::new();
+        for _ in 0..40 {
+            received.push(soon(calls.recv()).await.unwrap());
+        }
+        assert_eq!(proxy.metric("backend_connections_total", "app"), u64::from(40 / max_streams));
+        assert_eq!(proxy.metric("retries_total", "web"), 0);
+    }
+}
+
+#[tokio::test]
+async fn reset_stream_leaves_the_backend_connection_in_use() {
+    let (proxy, mut calls) = with_http2_backend(100).await;
+    let client = proxy.http2().await;
+    for _ in 0..3 {
+        let (response, _up) = client.open("POST", "http://a/", &[], true).await;
+        soon(calls.recv()).await.unwrap().1.send_reset(Reason::CANCEL);
+        assert_eq!(Http2::finish(response).await.status(), 502);
+    }
+    assert_eq!(proxy.metric("backend_connections_total", "app"), 1);
+}
+
+#[tokio::test]
+async fn body_is_complete_at_its_length_for_an_http1_backend() {
+    let echo = Echo::start("a").await;
+    let proxy = Proxy::start(config([echo.spec()]));
+    let client = proxy.http2().await;
+    for body in ["hello", "", "again"] {
+        let length = body.len().to_string();
+        let (response, mut up) =
+            client.open("POST", "http://a/", &[("content-length", &length)], false).await;
+        up.send_data(body.into(), false).unwrap();
+        assert_eq!(Http2::finish(response).await.echoed().text(), body);
+    }
+    assert_eq!(echo.connections(), 1);
+}

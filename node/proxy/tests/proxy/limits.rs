@@ -233,3 +233,23 @@ async fn served_and_refused_requests_are_logged() {
     );
     assert_eq!(served["backend"], echo.spec().address.to_string());
 }
+
+#[tokio::test]
+async fn unread_end_of_a_response_ends_its_connection() {
+    let mut config = config([]);
+    config.web().idle_timeout_ms = 1000;
+    config.rule(|rule| (rule.path, rule.status) = (Some("/empty".into()), Some(204)));
+    config.rule(|rule| (rule.status, rule.body) = (Some(200), Some("x".repeat(100_000))));
+    let proxy = Proxy::start(config);
+    let client = proxy.http2().await;
+    let _unread = soon(client.open("GET", "http://a/", &[], true).await.0).await.unwrap();
+    soon(async {
+        while proxy.refusals("stalled") == 0 {
+            assert_eq!(client.get("http://a/empty", &[]).await.status(), 204);
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    })
+    .await;
+    let _ = soon(client.connection).await;
+    eventually(|| proxy.server.load().requests == 0).await;
+}

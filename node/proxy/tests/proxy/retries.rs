@@ -160,11 +160,16 @@ async fn post_is_repeated_only_if_its_stream_was_refused() {
         config.app().protocol = BackendProtocol::Http2;
         let proxy = Proxy::start(config);
         tokio::spawn(async move {
+            let mut connection =
+                h2::server::handshake(backend.accept_stream().await).await.unwrap();
+            let (sender, mut calls) = tokio::sync::mpsc::unbounded_channel();
+            tokio::spawn(async move {
+                while let Some(Ok(call)) = connection.accept().await {
+                    let _ = sender.send(call);
+                }
+            });
             for refusal in [Some(reason), None] {
-                let mut connection =
-                    h2::server::handshake(backend.accept_stream().await).await.unwrap();
-                let (request, mut respond) = connection.accept().await.unwrap().unwrap();
-                tokio::spawn(async move { while connection.accept().await.is_some() {} });
+                let Some((request, mut respond)) = calls.recv().await else { return };
                 let body = read_body(&mut request.into_body()).await.unwrap();
                 if let Some(reason) = refusal {
                     respond.send_reset(reason);
@@ -180,4 +185,17 @@ async fn post_is_repeated_only_if_its_stream_was_refused() {
             (if repeated { 200 } else { 502 }, repeated)
         );
     }
+}
+
+#[tokio::test]
+async fn idle_connections_of_all_backends_share_one_limit() {
+    let (a, b) = (Echo::start("a").await, Echo::start("b").await);
+    let mut config = config([a.spec(), b.spec()]);
+    config.web().options.scheduler = Scheduler::RoundRobin;
+    let limits = holdfast_proxy::Limits { max_idle_connections: 1, ..Default::default() };
+    let proxy = Proxy::start_with(config, 1, limits);
+    for _ in 0..6 {
+        assert_eq!(proxy.get("/", &[]).await.status(), 200);
+    }
+    assert_eq!((b.connections(), a.connections()), (1, 3));
 }

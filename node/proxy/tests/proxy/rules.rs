@@ -66,6 +66,10 @@ async fn unusual_paths_neither_evade_rules_nor_change() {
         "/x/..;/admin",
         "/x\\..\\admin",
         "/x%5c..%5cadmin",
+        "//x/admin",
+        "/\\x/admin",
+        "/a%5cb\\..\\admin",
+        &format!("/a/%2f;%2e./{}", "a/".repeat(2000)),
     ] {
         assert_eq!(proxy.get(path, &[]).await.status(), 400, "{path}");
     }

@@ -171,7 +171,7 @@ impl Proxy {
     }
 }
 
-/// Upgrades a connection to WebSocket, with data directly behind both headers. Returns the client's and the server's end.
+/// Upgrades a connection to WebSocket, with data directly behind both headers. Returns the client and the server.
 pub async fn websocket(proxy: &Proxy, backend: &Scripted) -> (Wire, Wire) {
     let upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
     let mut client = proxy.connect().await;
