@@ -136,16 +136,20 @@ fn start_daemon(lab: &Lab, director: &Director, token: Option<&str>) -> Result<B
 /// Enrols and starts a proxy without any cached configuration on a director's machine.
 fn start_new_proxy(lab: &Lab, director: &Director) -> Result<Background> {
     let added = lab.query(director, &["proxy", "add", &director.id])?;
+    // The lab has made the directory of the first machine accessible to the proxy's user.
+    let state_dir = PathBuf::from(lab.text("/proxies/0/state_dir")?).with_file_name("new-proxy");
     let proxy = |verb| {
         let mut command = lab.command_in(&director.netns, binary("holdfast-proxy"));
-        command.args([verb, "--user", "root", "--state-dir"]).arg(lab.dir().join("new-proxy"));
+        command.args([verb, "--user", "nobody", "--state-dir"]).arg(&state_dir);
         command
     };
     let (token, address) =
         (added["token"].as_str().context("no token")?, lab.text("/proxies/0/address")?);
     run(proxy("enrol").args(["--token", token, "--address", &address]), TIMEOUT)?.ok()?;
     Background::start(
-        proxy("run").args(["--threads", "1", "--log-dir"]).arg(lab.dir().join("new-logs")),
+        proxy("run")
+            .args(["--threads", "1", "--log-dir"])
+            .arg(state_dir.with_file_name("new-logs")),
     )
 }
 
