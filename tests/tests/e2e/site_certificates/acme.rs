@@ -15,6 +15,9 @@ use super::{
 /// The lifetime of Pebble's certificates. They are renewed after two thirds of it.
 const LIFETIME_S: u32 = 45;
 
+/// The address of the lab's first client.
+const CLIENT: &str = "10.72.1.2";
+
 /// Pebble and the name server that it uses.
 struct Pebble {
     /// The options with which `certificate add` uses this CA.
@@ -28,7 +31,7 @@ struct Pebble {
 impl Pebble {
     /// Starts a CA for which `site.test` and its subdomains resolve to `vip`.
     fn start(lab: &Lab, vip: &str) -> Result<Pebble> {
-        let (netns, address) = (lab.text("/clients/0/netns")?, lab.text("/clients/0/addr")?);
+        let (netns, address) = (lab.text("/clients/0/netns")?, CLIENT);
         let mut dnsmasq = lab.command_in(&netns, "dnsmasq");
         dnsmasq.args([
             "--keep-in-foreground",
@@ -48,7 +51,7 @@ impl Pebble {
             Background::start(dnsmasq.arg(format!("--host-record=site.test,www.site.test,{vip}")))?;
         dnsmasq.wait_for_line(TIMEOUT, |line| line.contains("started").then_some(()))?;
 
-        let own = Files::create(lab, "pebble", &address)?;
+        let own = Files::create(lab, "pebble", address)?;
         let [config, log, root] =
             ["pebble.json", "pebble.log", "root.pem"].map(|n| lab.dir().join(n));
         let settings = json!({ "pebble": {
