@@ -141,11 +141,11 @@ fn imported_http_files_serve_sites() -> Result<()> {
     let lab = Lab::up_with(1, 1, 1, &["--proxies"])?;
     let (client, backend) = (client_address(&lab)?, lab.text("/backends/0/addr")?);
     let directives = format!(
-        "listen {backend}:8083; return 200 '$server_port $http_x_site $http_x_forwarded_for';"
+        "listen {backend}:9083; return 200 '$server_port $http_x_site $http_x_forwarded_for';"
     );
     let netns = lab.text("/backends/0/netns")?;
-    let server = web::nginx(&lab, &netns, lab.dir(), &format!("{backend}:8082"), &directives)?;
-    let (pages, api) = (format!("8082  {client}[200]"), format!("8083 api {client}[200]"));
+    let server = web::nginx(&lab, &netns, lab.dir(), &format!("{backend}:9082"), &directives)?;
+    let (pages, api) = (format!("9082  {client}[200]"), format!("9083 api {client}[200]"));
     let cases = [
         ("https://lab.test/", pages.as_str()),
         ("https://lab.test/api/users", &api),
@@ -163,8 +163,8 @@ fn imported_http_files_serve_sites() -> Result<()> {
          http-request redirect scheme https code 301 unless {{ ssl_fc }}\n \
          http-request deny if {{ path_beg /private/ }}\n \
          use_backend api if {{ path_beg /api }} || {{ hdr(host) -i api.lab.test }}\n default_backend pages\n\
-         backend pages\n server one {backend}:8082\n\
-         backend api\n http-request set-header X-Site api\n server one {backend}:8083\n",
+         backend pages\n server one {backend}:9082\n\
+         backend api\n http-request set-header X-Site api\n server one {backend}:9083\n",
         combined.display()
     );
     let vip = lab.text("/spare_vips/0")?;
@@ -173,11 +173,11 @@ fn imported_http_files_serve_sites() -> Result<()> {
 
     let own = lab.dir().join("site.crt");
     fs::copy(&chain, &own)?;
-    let to_api = format!("proxy_pass http://{backend}:8083; proxy_set_header X-Site api;");
+    let to_api = format!("proxy_pass http://{backend}:9083; proxy_set_header X-Site api;");
     let nginx = format!(
         "http {{\n ssl_certificate {}; ssl_certificate_key {key};\n \
          server {{ listen 80; return 301 https://$host$request_uri; }}\n \
-         server {{ listen 443 ssl; location / {{ proxy_pass http://{backend}:8082; }}\n \
+         server {{ listen 443 ssl; location / {{ proxy_pass http://{backend}:9082; }}\n \
          location /api {{ {to_api} }} location /private/ {{ deny all; }} }}\n \
          server {{ listen 443 ssl; server_name api.lab.test; location / {{ {to_api} }} }}\n}}\n",
         own.display()
