@@ -32,7 +32,7 @@ fn numbers(cell: &str) -> Vec<u64> {
 fn documented_limits_match_the_code() {
     let node = parse_node(NODE, "node.toml").expect("the smallest node file is valid");
     let core = CoreConfig::for_workers(node.max_sessions, 1);
-    let rows: [(&str, Vec<u64>); 21] = [
+    let rows: [(&str, Vec<u64>); 23] = [
         (
             "sessions of a director",
             vec![node.max_sessions.into(), (*limits::MAX_SESSIONS.end()).into()],
@@ -41,6 +41,12 @@ fn documented_limits_match_the_code() {
         ("sessions of one LIP to one backend", vec![u64::from(CLASS_PORTS) * BUCKETS as u64]),
         ("directors", vec![MAX_MEMBERS as u64, MAX_VOTERS as u64]),
         ("listeners", vec![limits::LISTENERS as u64]),
+        (
+            "[rules](http.md)",
+            [limits::RULES, limits::ALL_RULES, limits::TEXTS, limits::SPLIT_GROUPS]
+                .map(|limit| limit as u64)
+                .into(),
+        ),
         (
             "prefixes in [allow and deny lists](access-lists.md#limits)",
             vec![limits::LIST_PREFIXES as u64, limits::ALL_LIST_PREFIXES as u64],
@@ -79,6 +85,7 @@ fn documented_limits_match_the_code() {
         ("requests to the admin API", vec![MAX_CONCURRENT_REQUESTS as u64, DEADLINE.as_secs()]),
         ("certificates and CAs", vec![MAX_CERTIFICATES as u64, MAX_CERTIFICATE_BYTES as u64 >> 20]),
         ("proxies", vec![MAX_PROXIES as u64; 2]),
+        ("HTTP headers, streams and requests", vec![]),
         ("join tokens", vec![MAX_SLOTS as u64, MAX_TOKEN_LIFETIME_S / 86_400]),
     ];
 
