@@ -11,7 +11,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use holdfast_tests::cluster::{Cluster, TIMEOUT};
 use holdfast_tests::proxies::{self, HTTP_PORT};
-use holdfast_tests::{Background, Director, Lab, binary, eventually, in_netns, run};
+use holdfast_tests::{Background, Director, Lab, binary, eventually, in_netns, run, web};
 use serde_json::{Value, json};
 
 /// Enough connections for every director and every proxy to receive some.
@@ -215,6 +215,9 @@ fn failed_proxy_resets_its_clients_and_feed_outlasts_the_quorum() -> Result<()> 
 fn ipv6_proxy_enrols_once_and_serves_until_removed() -> Result<()> {
     let lab = Lab::up_with(1, 1, 1, &["--families", "both"])?;
     let cluster = Cluster::of(&lab)?;
+    // The lab's backends have their own web service only with `--proxies`.
+    let (backend, port) = (lab.text("/backends/0/netns")?, HTTP_PORT.to_string());
+    let _server = web::nginx(&lab, &backend, lab.dir(), &port, "return 200;")?;
     let (director, site) = (&cluster.live()[0], Site::create(&lab, &cluster)?);
     let problem = site_status(&cluster)?["problem"].to_string();
     assert!(problem.contains("holdfast proxy add"), "{problem}");
