@@ -57,6 +57,12 @@ pub fn shadowed_rules(rules: &[RuleSpec]) -> Vec<(usize, usize)> {
     shadowed
 }
 
+fn has_variable(line: &str) -> bool {
+    let begins_name = |rest: &str| rest.starts_with(|c: char| c.is_ascii_lowercase() || c == '{');
+    line.split('$').skip(1).any(begins_name)
+        || ["%[", "{host}", "{path}", "{query}"].into_iter().any(|mark| line.contains(mark))
+}
+
 impl Validator<'_> {
     pub(super) fn warn_about_proxied_listeners(&mut self) {
         let spec = self.spec;
@@ -69,6 +75,7 @@ impl Validator<'_> {
         for (index, listener) in spec.listeners.iter().enumerate() {
             if listener.protocol.is_proxied() {
                 self.warn_about_shadowed_rules(index, listener);
+                self.warn_about_variables(index, listener);
             }
             if matches!(listener.protocol, ListenerProtocol::Http | ListenerProtocol::Https) {
                 http_groups.extend(listener.groups());
@@ -98,6 +105,35 @@ impl Validator<'_> {
                 );
                 let hint = "other listeners pass the client's bytes on unchanged";
                 self.add(Location::Group(index, key), message, hint);
+            }
+        }
+    }
+
+    /// Warns about header values that look like the variables of other proxies.
+    fn warn_about_variables(&mut self, index: usize, listener: &ListenerSpec) {
+        let http = &listener.options.http;
+        let own =
+            (Location::Listener(index, ""), &http.set_request_headers, &http.set_response_headers);
+        let of_rules = http.rules.iter().enumerate().map(|(position, rule)| {
+            (
+                Location::Rule(index, position, ""),
+                &rule.set_request_headers,
+                &rule.set_response_headers,
+            )
+        });
+        for (location, request, response) in [own].into_iter().chain(of_rules) {
+            for (key, lines) in
+                [("set-request-headers", request), ("set-response-headers", response)]
+            {
+                if let Some(line) = lines.iter().find(|line| has_variable(line)) {
+                    let message = format!(
+                        "listener \"{}\" sends \"{}\" literally, because header values have no variables",
+                        listener.name,
+                        line.escape_debug()
+                    );
+                    let hint = "backends receive the client's address, scheme and host in X-Forwarded-For, -Proto and -Host";
+                    self.add(location.with_key(key), message, hint);
+                }
             }
         }
     }

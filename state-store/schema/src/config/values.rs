@@ -207,8 +207,11 @@ impl Key {
             }
             Kind::Texts => {
                 let message = || format!("must be a list of strings, not {}", type_name(value));
-                let items =
-                    value.as_array().ok_or_else(|| problem(message(), "write it in brackets"))?;
+                let hint = match self.name.starts_with("set-") {
+                    true => "write it as [\"Name: value\"]",
+                    false => "write it in brackets",
+                };
+                let items = value.as_array().ok_or_else(|| problem(message(), hint))?;
                 Value::List(
                     items
                         .iter()

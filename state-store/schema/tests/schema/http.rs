@@ -157,6 +157,7 @@ fn invalid_listener_keys_get_line_cause_and_remedy() {
         ("http", "persistence = '5m'", "no effect with protocol"),
         ("tls", "persistence-table = 't'", "no effect with protocol"),
         ("http", "reset-dead-after = 'never'", "cannot be \"never\""),
+        ("http", "set-request-headers = { a = 'b' }", "must be a list of strings"),
         ("http", "retries = 1", "no effect with protocol"),
         ("http", "new-udp = 'ask'", "no effect with protocol"),
         ("http", "client-address = 'proxy-v2'", "no effect with protocol"),
@@ -319,6 +320,12 @@ fn doubtful_settings_get_warnings() {
         file("tls", "group = 'web'").replace("[[group]]\n", "[[group]]\nbackend-tls = true\n");
     for (text, line, cause) in [
         (file("http", rules), 11, "rule 2 of listener \"l\" never matches, because rule all"),
+        (file("http", "group = 'web'\nset-request-headers = ['A: $remote_addr']"), 9, "literally"),
+        (
+            file("http", "[[listener.rule]]\ngroup = 'web'\nset-response-headers = ['A: %[src]']"),
+            10,
+            "literally",
+        ),
         (portless, 7, "plain HTTP to port 443"),
         (unused, 10, "`backend-tls` of group \"web\" has no effect"),
     ] {
