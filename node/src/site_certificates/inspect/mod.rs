@@ -83,6 +83,13 @@ pub fn server(chain: &[u8], key: Option<&[u8]>, now_s: i64) -> Result<(Chain, Se
             ));
         }
     }
+    for (index, der) in ders.iter().enumerate() {
+        if let Some(first) = ders[..index].iter().position(|earlier| earlier == der) {
+            let this = describe(&certificates, index);
+            let message = format!("{this} repeats certificate {}", first + 1);
+            return Err(Problem::new(message, "remove the second copy from the chain"));
+        }
+    }
     check_order(&certificates)?;
     for index in 0..certificates.len() {
         check_validity(&certificates, index, now_s)?;
@@ -134,6 +141,7 @@ fn certificate_blocks(blocks: &[Block], file: &str) -> Result<Vec<Vec<u8>>, Prob
     }
     let hint = match blocks[0].label.as_str() {
         "PKCS7" => "convert it with `openssl pkcs7 -print_certs -in FILE -out NEW.pem`",
+        label if label.ends_with("PRIVATE KEY") => "a private key belongs after --key",
         "TRUSTED CERTIFICATE" => "convert it with `openssl x509 -in FILE -out NEW.pem`",
         label if label.ends_with("REQUEST") => {
             "use the certificate that the CA issued for this request"

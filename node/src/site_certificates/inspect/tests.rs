@@ -190,6 +190,7 @@ fn foreign_key_and_wrong_order_are_distinguished() {
             &leaf,
             "broken: certificate 1 (www.test) was not issued by certificate 2 (root)",
         ),
+        (&[&leaf, &leaf, &middle], &leaf, "certificate 2 (www.test) repeats certificate 1"),
         (&[&leaf, &namesake], &leaf, "broken: certificate 1 (www.test) was not issued by"),
     ] {
         let error = check(chain, key).unwrap_err();
