@@ -138,9 +138,7 @@ async fn watch(
         } else {
             let count = get_with_retry::<SessionCount>(context, &count_path).await?.value;
             let open = count.by_state.iter().filter(|(state, _)| !ENDED_STATES.contains(&&**state));
-            let requests =
-                cluster.proxies.iter().filter_map(|proxy| proxy.requests.get(&id.to_string()));
-            let open = open.map(|(_, sessions)| sessions).chain(requests).sum();
+            let open = open.map(|(_, sessions)| sessions).sum();
             if open == 0 && count.missing.is_empty() {
                 return Ok(names(&|node| !node.up));
             }

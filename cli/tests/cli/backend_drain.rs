@@ -83,15 +83,17 @@ web/web-1: waiting for the cluster to have a leader
 
 #[test]
 fn wait_includes_the_requests_at_proxies() {
-    fn proxy(state: ProxyCondition, revision: Option<u64>, requests: u64) -> Vec<ProxyStatus> {
-        let requests = [("web/web-1".into(), requests), ("web/web-2".into(), 9)].into();
-        vec![ProxyStatus { name: "p1".into(), state, revision, requests, ..Default::default() }]
+    fn proxy(state: ProxyCondition, revision: Option<u64>) -> Vec<ProxyStatus> {
+        vec![ProxyStatus { name: "p1".into(), state, revision, ..Default::default() }]
     }
     let fake = director(&[
-        |cluster, _| cluster.proxies = proxy(ProxyCondition::Disconnected, None, 0),
-        |cluster, _| cluster.proxies = proxy(ProxyCondition::Serving, Some(REVISION), 2),
-        |cluster, _| cluster.proxies = proxy(ProxyCondition::Serving, Some(REVISION - 1), 0),
-        |cluster, _| cluster.proxies = proxy(ProxyCondition::Unhealthy, None, 0),
+        |cluster, _| cluster.proxies = proxy(ProxyCondition::Disconnected, None),
+        |cluster, count| {
+            cluster.proxies = proxy(ProxyCondition::Serving, Some(REVISION));
+            count.by_state = states(&[("proxied", 2)]);
+        },
+        |cluster, _| cluster.proxies = proxy(ProxyCondition::Serving, Some(REVISION - 1)),
+        |cluster, _| cluster.proxies = proxy(ProxyCondition::Unhealthy, None),
     ]);
     let result = fake.run(&DRAIN);
     assert_eq!(result.code, 0, "{result:?}");

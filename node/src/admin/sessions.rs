@@ -3,13 +3,16 @@
 use axum::Json;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
-use holdfast_schema::admin::{ErrorCode, SESSION_STATES, SessionCount, SessionList, SessionQuery};
+use holdfast_schema::admin::{
+    ErrorCode, ProxyCondition, ProxyStatus, SESSION_STATES, SessionCount, SessionList, SessionQuery,
+};
 use holdfast_schema::cluster::ClusterState;
 use holdfast_schema::config::list_existing;
 use holdfast_state_store::StoreError;
 
 use super::error::ApiError;
 use super::server::Api;
+use crate::proxies;
 use crate::sessions::gather;
 use crate::sessions::query::backends;
 
@@ -67,7 +70,42 @@ pub async fn count(
     State(api): State<Api>,
     query: Result<Query<SessionQuery>, QueryRejection>,
 ) -> Result<Json<SessionCount>, ApiError> {
-    Ok(Json(gather::count(&api.node, validate_query(&api, query)?).await))
+    let query = validate_query(&api, query)?;
+    let is_filtered = query.client.is_some() || query.vip.is_some() || query.state.is_some();
+    let backend = query.backend.clone().filter(|_| !is_filtered);
+    let mut count = gather::count(&api.node, query).await;
+    if let (Some(backend), Some(cluster)) = (backend, api.node.cluster()) {
+        add_proxied(&mut count, &cluster, &backend, &proxies::status::all(&api.node, &cluster));
+    }
+    Ok(Json(count))
+}
+
+/// Adds the requests that proxies have in flight to `backend`. Their sessions end at the proxies, so a busy backend
+/// would otherwise have a count of 0.
+fn add_proxied(
+    count: &mut SessionCount,
+    cluster: &ClusterState,
+    backend: &str,
+    all: &[ProxyStatus],
+) {
+    let group = backend.split_once('/').map_or(backend, |(group, _)| group);
+    let is_used = cluster.proxied_listeners().any(|listener| listener.groups().contains(&group));
+    let mut proxied: u64 = 0;
+    for proxy in all {
+        let name = format!("proxy {}", proxy.name);
+        let may_serve =
+            matches!(proxy.state, ProxyCondition::Disconnected | ProxyCondition::Draining);
+        if let Some(requests) = proxy.requests.get(backend).filter(|requests| **requests > 0) {
+            proxied = proxied.saturating_add(*requests);
+            count.by_director.push((name, *requests));
+        } else if is_used && may_serve && proxy.connections.is_none() {
+            count.missing.push(name);
+        }
+    }
+    if proxied > 0 {
+        count.total = count.total.saturating_add(proxied);
+        count.by_state.push(("proxied".to_owned(), proxied));
+    }
 }
 
 #[cfg(test)]
@@ -109,6 +147,28 @@ mod tests {
         assert_eq!(body.code, ErrorCode::NotFound);
         assert!(body.message.contains(name), "{}", body.message);
         body.hint
+    }
+
+    #[test]
+    fn count_of_a_backend_includes_requests_at_proxies() {
+        let cluster = proxies::fixture::cluster();
+        let proxy =
+            |name: &str, state| ProxyStatus { name: name.to_owned(), state, ..Default::default() };
+        let mut busy = proxy("p1", ProxyCondition::Serving);
+        busy.requests.insert("web/a".to_owned(), 9);
+        let all = [busy, proxy("p2", ProxyCondition::Disconnected)];
+        let count = |backend: &str| {
+            let mut count =
+                SessionCount { total: 0, by_director: vec![], by_state: vec![], missing: vec![] };
+            add_proxied(&mut count, &cluster, backend, &all);
+            count
+        };
+        let web = count("web/a");
+        assert_eq!((web.total, web.by_state), (9, vec![("proxied".to_owned(), 9)]));
+        assert_eq!(web.by_director, [("proxy p1".to_owned(), 9)]);
+        assert_eq!(web.missing, ["proxy p2"]);
+        let sql = count("sql/a");
+        assert_eq!((sql.total, sql.missing.len()), (0, 0));
     }
 
     #[test]

@@ -134,6 +134,7 @@ fn drains_include_the_proxies_and_their_requests() -> Result<()> {
     let sockets = site.open(UPGRADE, 101)?;
     let message = refused(&lab, d3, "backend drain site b1 --wait --timeout 5s", TIMED_OUT)?;
     assert!(message.contains(&format!("({CONNECTIONS} open)")), "{message}");
+    assert_eq!(cluster.holdfast("session count --backend site/b1")?["total"], CONNECTIONS);
     site.open(GET, 503)?;
     drop(sockets);
     cluster.holdfast("backend drain site b1 --wait")?;
