@@ -223,10 +223,24 @@ async fn ensure_removed_items_unused(
     if removed_items.is_empty() {
         return Ok(());
     }
+    let hint = proxied_hint(cluster, &removed_items);
     require_no_sessions(&gather::live(&api.node, removed_items).await).map_err(|mut refusal| {
+        refusal.0.hint += hint;
         refusal.0.message.extend(explanations(cluster, spec));
         refusal
     })
+}
+
+/// The addition to the refusal's hint if proxies serve one of the removed listeners.
+fn proxied_hint(cluster: &ClusterState, removed_items: &ResourceSet) -> &'static str {
+    let mut proxied = cluster.listeners.values().filter(|l| l.spec.group == PROXY_GROUP);
+    match proxied.any(|listener| removed_items.listeners.contains(&listener.id)) {
+        true => {
+            "; draining backends does not end the connections of an http, https or tls listener, which stay \
+                 open until the client leaves or `idle-timeout` passes"
+        }
+        false => "",
+    }
 }
 
 /// Returns an explanation for each listener that counts as removed although it is still in the configuration,
@@ -327,6 +341,8 @@ mod tests {
         spec.listeners[0].protocol = Protocol::Tcp.into();
         assert_eq!(removed(&cluster, &spec).listeners.len(), 1);
         assert!(explanations(&cluster, &spec)[0].contains("previous protocol"));
+        assert!(proxied_hint(&cluster, &removed(&cluster, &spec)).contains("idle-timeout"));
+        assert_eq!(proxied_hint(&cluster, &ResourceSet::default()), "");
     }
 
     #[test]
