@@ -46,6 +46,8 @@ pub(crate) struct Client {
     exceeded_reset_rate: Cell<bool>,
     /// Whether an HTTP/2 connection is to be closed without waiting for its requests.
     pub(super) evicted: Cell<bool>,
+    /// Whether the client has sent its last request, so that the end of its input does not mean that it has left.
+    pub(super) may_half_close: Cell<bool>,
     pub(super) scanner: RefCell<Scanner>,
     /// Whether bytes were sent or received since the flag was last cleared.
     pub(super) moved: Cell<bool>,
@@ -90,6 +92,7 @@ impl Client {
             resets_repaid: Cell::new(now),
             exceeded_reset_rate: Cell::new(false),
             evicted: Cell::new(false),
+            may_half_close: Cell::new(false),
             scanner: RefCell::new(Scanner::Off),
             moved: Cell::new(false),
             unflushed: Cell::new(false),

@@ -32,9 +32,6 @@ use crate::timer::Timer;
 /// The idle time after which hyper's buffers are released.
 const RELEASE_AFTER: Duration = Duration::from_millis(200);
 
-const REQUEST_TIMEOUT: &[u8] =
-    b"HTTP/1.1 408 Request Timeout\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
-
 /// The reasons why hyper gives up a connection.
 enum End {
     Idle,
@@ -77,8 +74,16 @@ pub(super) async fn time_out(socket: Socket) {
     if socket.stream.unread.is_empty() {
         return socket.close_idle().await;
     }
-    Exchange::record_unparsed(&socket.client, Failure::HeaderTimeout);
-    socket.close(REQUEST_TIMEOUT).await;
+    refuse(socket, Failure::HeaderTimeout).await;
+}
+
+/// Answers a request that hyper has not parsed, and closes the connection.
+pub(super) async fn refuse(socket: Socket, failure: Failure) {
+    Exchange::record_unparsed(&socket.client, failure);
+    let (status, body) = (failure.status(), failure.message());
+    let fields = "connection: close\r\ncontent-type: text/plain; charset=utf-8\r\ncontent-length";
+    let response = format!("HTTP/1.1 {status}\r\n{fields}: {}\r\n\r\n{body}", body.len());
+    socket.close(response.as_bytes()).await;
 }
 
 /// Waits for the first byte of a request. Returns false if the connection is to be closed instead.
@@ -111,6 +116,9 @@ async fn serve_requests(socket: &mut Socket) -> End {
         let head = client.scanner.borrow_mut().take_head();
         progress.responding.set(false);
         let is_http10 = request.version() == Version::HTTP_10;
+        let names = |option| request::has_token(request.headers(), &CONNECTION, option);
+        let is_last = if is_http10 { !names("keep-alive") } else { names("close") };
+        client.may_half_close.set(is_last && request.body().is_end_stream());
         let (exchange, response) = request::handle(&client, request, head);
         let progress = progress.clone();
         // An async block would hold the large future twice.

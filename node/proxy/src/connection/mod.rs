@@ -25,6 +25,7 @@ pub(crate) use self::scan::Head;
 use self::socket::{Rewind, Socket, Transport};
 use crate::limits::PROXY_HEADER_TIME;
 use crate::metrics::Refusal;
+use crate::request::Failure;
 use crate::server::{Slot, Worker};
 use crate::timer::Timer;
 
@@ -86,6 +87,15 @@ async fn open(
                 client.refused(Refusal::NoCertificate);
                 return None;
             };
+            if stream.unread.is_empty() {
+                // The handshake below reports a failure or a timeout of this read.
+                let _ = timeout_at(deadline, stream.fill()).await;
+            }
+            // A method begins with a letter, and a TLS record does not.
+            if stream.unread.first().is_some_and(u8::is_ascii_uppercase) {
+                let socket = Socket::new(stream.map(Transport::Plain), Rc::new(client));
+                return Some(Box::pin(http1::refuse(socket, Failure::NotTls)));
+            }
             let handshake = Box::pin(tls.accept(stream, &listener.default.report.listener));
             let Ok(stream) = timeout_at(deadline, handshake).await else {
                 client.refused(Refusal::HeaderTimeout);

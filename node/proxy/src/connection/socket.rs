@@ -189,6 +189,10 @@ impl AsyncRead for Socket {
     ) -> Poll<io::Result<()>> {
         let start = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
+        // hyper would abandon the request. The response wakes the task.
+        if buffer.filled().len() == start && self.client.may_half_close.get() {
+            return Poll::Pending;
+        }
         self.client.moved.set(true);
         self.client.scanner.borrow_mut().feed(&buffer.filled()[start..]);
         Poll::Ready(Ok(()))

@@ -46,6 +46,7 @@ macro_rules! failures {
 
 failures! {
     Unparsable: BAD_REQUEST, Some(BadRequest), true, "The request is not valid HTTP.";
+    NotTls: BAD_REQUEST, Some(BadRequest), true, "This port serves HTTPS, but the request used plain HTTP.";
     BadHost: BAD_REQUEST, Some(BadRequest), true, "The request must name exactly one valid host.";
     BadTarget: BAD_REQUEST, Some(BadRequest), true, "The request target must be a path or an HTTP URL.";
     BadFraming: BAD_REQUEST, Some(BadRequest), true, "The length of the request body is ambiguous.";

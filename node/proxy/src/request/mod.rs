@@ -21,6 +21,7 @@ use hyper::body::{Body, Incoming};
 use self::download::Download;
 pub(crate) use self::exchange::{Exchange, Summary};
 pub(crate) use self::failure::Failure;
+pub(crate) use self::headers::has_token;
 pub(crate) use self::upload::Upload;
 use self::validate::Valid;
 use crate::connection::{Client, Head};

@@ -206,3 +206,27 @@ async fn trailers_pass_except_forged_ones() {
     server.send(format!("HTTP/1.1 200 OK\r\n{rest}\r\n")).await;
     assert_eq!(client.message().await.trailers, expected);
 }
+
+#[tokio::test]
+async fn client_may_half_close_after_its_last_request() {
+    let proxy = Proxy::start(config([Echo::start("a").await.spec()]));
+    for request in
+        ["GET / HTTP/1.0\r\n\r\n", "GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"]
+    {
+        let mut client = proxy.connect().await;
+        client.send(request).await;
+        tokio::io::AsyncWriteExt::shutdown(&mut client.0).await.unwrap();
+        assert_eq!(client.message().await.backend(), "a");
+        eventually(|| proxy.server.load().connections == 0).await;
+    }
+}
+
+#[tokio::test]
+async fn some_characters_of_a_target_must_be_encoded() {
+    let proxy = Proxy::start(config([Echo::start("a").await.spec()]));
+    for target in ["/<", "/>", "/`", "/?<", "/?>", "/?\""] {
+        assert_eq!(proxy.get(target, &[]).await.status(), 400, "{target}");
+    }
+    let target = "/{\"é\"}|^[]?{é}|^[]`";
+    assert_eq!(proxy.get(target, &[]).await.echoed().line, format!("GET {target} HTTP/1.1"));
+}

@@ -163,3 +163,10 @@ async fn tls_listener_passes_the_client_address_on() {
         });
     }
 }
+
+#[tokio::test]
+async fn plain_http_on_an_https_port_gets_400() {
+    let proxy = Proxy::start(site(&Ca::generate("ca")).await);
+    let response = Wire::new(proxy.stream(443).await).get("/", &[]).await;
+    assert!(response.status() == 400 && response.text().contains("HTTPS"), "{response:?}");
+}
