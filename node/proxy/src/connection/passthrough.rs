@@ -80,7 +80,8 @@ async fn connect(
     loop {
         let address = listener.address_of(&lease, client.front);
         exchange.begin_attempt(address);
-        if let Ok(mut backend) = pool::connect_tcp(&lease, address, listener.timeouts.connect).await
+        if let Some(mut backend) =
+            pool::connect_tcp(&lease, address, listener.timeouts.connect).await
             && backend.write_all(&header).await.is_ok()
         {
             exchange.hold(lease);

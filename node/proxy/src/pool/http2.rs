@@ -11,9 +11,8 @@ use pin_project_lite::pin_project;
 use tokio::task::AbortHandle;
 
 use super::Destination;
-use super::connect::{self, Io};
+use super::connect::{self, Io, Unopened};
 use crate::limits::{BACKEND_BUFFER, HEADER_BYTES, STREAMS};
-use crate::metrics::BackendFailure;
 use crate::request::Upload;
 
 /// The task in which hyper sends a request body, once it has started one.
@@ -41,7 +40,7 @@ pub(super) struct Open {
 
 impl Open {
     /// Connects and waits for the backend's settings, so that no request is admitted beyond its limit of streams.
-    pub async fn connect(to: Destination<'_>) -> Result<Open, BackendFailure> {
+    pub async fn connect(to: Destination<'_>) -> Result<Open, Unopened> {
         let executor = Executor::default();
         let opener = executor.opener.clone();
         let mut builder = Builder::new(executor);
@@ -53,7 +52,7 @@ impl Open {
             // Every stream can fill its window, so that slow clients cannot block the others.
             .initial_connection_window_size(2 * STREAMS * BACKEND_BUFFER as u32);
         let handshake = builder.handshake(connect::stream(to).await?);
-        let (sender, connection) = handshake.await.map_err(|_| BackendFailure::Connect)?;
+        let (sender, connection) = handshake.await.map_err(Unopened::because)?;
         let open = Open { sender, connection: Rc::new(RefCell::new(Some(connection))) };
         let connection = open.connection.clone();
         let dispatcher = poll_fn(move |cx| {
@@ -67,7 +66,8 @@ impl Open {
         tokio::task::spawn_local(Task { future: dispatcher, opener: opener.clone() });
         poll_fn(|cx| {
             if open.sender.is_closed() {
-                return Poll::Ready(Err(BackendFailure::Connect));
+                let cause = "the server sent no HTTP/2 settings; check `backend-protocol` and `backend-tls`";
+                return Poll::Ready(Err(Unopened::because(cause)));
             }
             if open.max_streams() > 0 {
                 return Poll::Ready(Ok(()));

@@ -16,12 +16,12 @@ use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http1};
 use tokio::sync::OnceCell;
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 pub(crate) use self::connect::connect_tcp;
+use self::connect::within_timeout;
 pub(crate) use self::http2::{UploadTask, claim_next_task};
 use crate::limits::{IDLE_PER_BACKEND, POOL_TIME};
-use crate::metrics::BackendFailure;
 use crate::request::Upload;
 use crate::routing::{Backend, Group};
 
@@ -79,6 +79,8 @@ pub(crate) struct Link {
     pub reused: bool,
     /// Whether the request's stream was reset, which leaves its connection usable.
     pub was_reset: bool,
+    /// The error that ended the request, unless it timed out.
+    pub error: Option<hyper::Error>,
 }
 
 enum Kind {
@@ -128,9 +130,13 @@ impl Pool {
             BackendProtocol::Http1 => match if fresh { None } else { self.take_idle(key) } {
                 Some(connection) => (Kind::Http1(connection), true),
                 // Boxed, so that the rare case does not enlarge the future of every request.
-                None => {
-                    (Kind::Http1(Box::pin(within_timeout(to, connect::http1(to))).await?), false)
-                }
+                None => (
+                    Kind::Http1(
+                        Box::pin(within_timeout(to.backend, to.timeout, connect::http1(to)))
+                            .await?,
+                    ),
+                    false,
+                ),
             },
             // The loop repeats if other requests have filled a connection that this request has waited for.
             BackendProtocol::Http2 => loop {
@@ -140,7 +146,7 @@ impl Pool {
                     let opening = async {
                         connection.open.get_or_try_init(|| Box::pin(http2::Open::connect(to))).await
                     };
-                    Box::pin(within_timeout(to, opening)).await?;
+                    Box::pin(within_timeout(to.backend, to.timeout, opening)).await?;
                 }
                 if connection.has_room() {
                     let (sender, _stream) =
@@ -149,7 +155,7 @@ impl Pool {
                 }
             },
         };
-        Some(Link { key, kind, reused, was_reset: false })
+        Some(Link { key, kind, reused, was_reset: false, error: None })
     }
 
     /// Takes back a link whose request and response are complete.
@@ -243,13 +249,4 @@ impl Pool {
         self.idle.set(http1.values().map(Vec::len).sum());
         self.sweeping.set(!http1.is_empty() || !http2.is_empty());
     }
-}
-
-/// Applies `connect-timeout`, and counts the outcome.
-async fn within_timeout<T>(
-    to: Destination<'_>,
-    open: impl Future<Output = Result<T, BackendFailure>>,
-) -> Option<T> {
-    let result = timeout(to.timeout, open).await.unwrap_or(Err(BackendFailure::Connect));
-    result.map_err(|failure| to.backend.metrics.failed(failure)).ok()
 }

@@ -92,8 +92,8 @@ impl Body for Download {
         });
         match (&item, exchange.backend()) {
             (Some(Ok(frame)), _) => exchange.count_sent(frame.data_ref().map_or(0, Bytes::len)),
-            (Some(Err(_)), Some(backend)) if !exchange.source.borrow().has_failed => {
-                backend.metrics.failed(BackendFailure::Response);
+            (Some(Err(error)), Some(backend)) if !exchange.source.borrow().has_failed => {
+                backend.failed(BackendFailure::Response, &error.to_string());
             }
             _ => {}
         }

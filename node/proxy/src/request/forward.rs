@@ -55,7 +55,10 @@ pub(super) async fn forward(
         && switches
         && headers::has_token(&head.headers, &UPGRADE, "websocket");
     if !validate::response(&mut head.headers) || head.status.is_informational() && !is_websocket {
-        lease.metrics.failed(BackendFailure::Response);
+        lease.failed(
+            BackendFailure::Response,
+            "the response has ambiguous framing or an unrequested upgrade",
+        );
         return Err(Failure::BackendFailed);
     }
     exchange.backend_responded(&lease, head.status.as_u16());
@@ -184,16 +187,18 @@ async fn send(
             }
             // A backend may close or refuse on a connection that is in use. That is no reason to avoid the backend.
             let routine = !fresh && (link.reused || matches!(setback, Setback::Unprocessed));
+            let cause = link.error.take();
             pool.discard(link);
             if repeatable && routine {
                 fresh = true;
                 rule.report.listener.retried();
                 continue;
             }
-            lease.metrics.failed(match failure {
-                Failure::BackendTimeout => BackendFailure::Timeout,
-                _ => BackendFailure::Response,
-            });
+            match cause {
+                Some(error) => lease
+                    .failed(BackendFailure::Response, &format!("{:#}", anyhow::Error::from(error))),
+                None => lease.failed(BackendFailure::Timeout, "the response did not begin in time"),
+            }
             // A request that crashes backends must not reach all of them.
             if !repeatable
                 || matches!(setback, Setback::Lost) && std::mem::replace(&mut lost_before, true)
@@ -225,12 +230,15 @@ async fn attempt(
         match result {
             Poll::Ready(Ok(response)) => return Poll::Ready(Ok(response)),
             _ if source.has_failed => return Poll::Ready(Err(Setback::Final(Failure::BadBody))),
-            Poll::Ready(Err(error)) if error.message().is_some() => {
-                return Poll::Ready(Err(Setback::Unprocessed));
-            }
             Poll::Ready(Err(error)) => {
+                let setback = if error.message().is_some() {
+                    Setback::Unprocessed
+                } else {
+                    classify(error.error())
+                };
                 link.was_reset = http2_cause(error.error()).is_some_and(h2::Error::is_reset);
-                return Poll::Ready(Err(classify(error.error())));
+                link.error = Some(error.into_error());
+                return Poll::Ready(Err(setback));
             }
             Poll::Pending => {}
         }

@@ -126,6 +126,7 @@ impl Compiler {
             let subject = [name.as_bytes(), &backend.id.0.to_be_bytes()];
             Arc::new(Backend {
                 spec: backend.clone(),
+                group: name.to_owned(),
                 tag: leading(&derive(&common.secret, "backend tag", &subject)),
                 state,
                 metrics: self.metrics.backend(name, &backend.name),

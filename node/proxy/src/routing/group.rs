@@ -3,14 +3,18 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI64, AtomicU32};
+use std::time::{Duration, Instant};
 
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::config::{BackendProtocol, Scheduler};
 use holdfast_schema::proxy::ProxyBackend;
 use parking_lot::Mutex;
 
-use crate::metrics::BackendMetrics;
+use crate::metrics::{BackendFailure, BackendMetrics};
 use crate::tls::BackendTls;
+
+/// The time between two warnings about one backend.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(crate) struct Group {
     /// Identifies the group in cookies.
@@ -26,6 +30,7 @@ pub(crate) struct Group {
 
 pub(crate) struct Backend {
     pub spec: ProxyBackend,
+    pub(super) group: String,
     /// Identifies the backend in cookies and in hashes. It is pseudorandom and the same on every proxy.
     pub(super) tag: [u8; 8],
     pub(super) state: Arc<BackendState>,
@@ -38,6 +43,7 @@ pub(super) struct BackendState {
     pub requests: AtomicU32,
     /// How far the backend is behind its share in the round robin.
     credit: AtomicI64,
+    last_warning: Mutex<Option<Instant>>,
 }
 
 /// Counts a request as in flight at a backend.
@@ -82,6 +88,22 @@ impl Drop for Lease {
 }
 
 impl Backend {
+    /// Counts a failure, and logs its cause unless the backend has had a recent warning.
+    pub fn failed(&self, failure: BackendFailure, cause: &str) {
+        self.metrics.failed(failure);
+        let mut last = self.state.last_warning.lock();
+        if last.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL) {
+            *last = Some(Instant::now());
+            drop(last);
+            tracing::warn!(
+                group = self.group,
+                backend = self.spec.name,
+                cause,
+                "a backend has failed"
+            );
+        }
+    }
+
     fn requests(&self) -> u32 {
         self.state.requests.load(Relaxed)
     }

@@ -9,6 +9,7 @@ mod start;
 mod stop;
 pub mod traffic;
 mod upgrade;
+mod warnings;
 
 use std::time::{Duration, Instant};
 
