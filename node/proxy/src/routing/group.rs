@@ -130,9 +130,9 @@ impl Group {
             .filter(|backend| backend.spec.weight > 0 && !tried.contains(&backend.spec.id));
         // The loop repeats only if another thread has taken a backend's last place.
         loop {
-            let candidates = usable.clone().filter(|backend| backend.has_room());
+            let mut candidates = usable.clone().filter(|backend| backend.has_room());
             let chosen = match scheduler {
-                _ if self.backends.len() == 1 => candidates.last(),
+                _ if self.backends.len() == 1 => candidates.next(),
                 Scheduler::Maglev | Scheduler::SourceHash => by_hash(candidates, hash),
                 Scheduler::RoundRobin => self.in_turn(candidates),
                 Scheduler::LeastConnections => self.least_loaded(candidates),

@@ -85,7 +85,8 @@ fn supported_keys_are_accepted_in_each_format() {
     ] {
         let dir = self_signed(key);
         let chain = check_files(dir.path(), "cert", "key").unwrap();
-        assert_eq!((chain.key_type.as_str(), chain.lifetime_s), (name, 30 * 86_400));
+        // openssl reads the clock separately for the two ends of the validity period.
+        assert_eq!((chain.key_type.as_str(), chain.lifetime_s / 86_400), (name, 30));
         assert_eq!(chain.names, ["a.test", "192.0.2.1"]);
         if let Some(label) = traditional {
             openssl(dir.path(), "pkey -in key -traditional -text -out old");
