@@ -4,7 +4,7 @@
 
 use etherparse::Icmpv4Type;
 use etherparse::icmpv4::DestUnreachableHeader;
-use holdfast_director::core::{MissAnswer, Verdict};
+use holdfast_director::core::{DropReason, MissAnswer, Verdict};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
@@ -71,6 +71,12 @@ proptest! {
         prop_assert_eq!(&at_backend, &packet.forwarded(local, backend).bytes());
         // The backend echoes the packet, with the endpoints swapped and everything else unchanged.
         let echoed = Packet { src: backend, dst: local, ttl: packet.ttl - 1, ..packet.clone() };
+        // The backend's next sequence number is 2. A reset that is far from it belongs to another connection.
+        let is_far = |seq: u32| seq.wrapping_sub(2).cast_signed().unsigned_abs() > 1 << 24;
+        if matches!(packet.l4, L4::Tcp { flags, seq, .. } if flags & RST != 0 && is_far(seq)) {
+            prop_assert_eq!(lab.process_one(&echoed.bytes()).0, Verdict::Drop(DropReason::OtherBackend));
+            return Ok(());
+        }
         let back = lab.sent(&echoed.bytes());
         prop_assert_eq!(back, echoed.forwarded(packet.dst, packet.src).bytes());
     }

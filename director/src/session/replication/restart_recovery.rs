@@ -198,7 +198,7 @@ mod tests {
         });
         assert_eq!(
             (LAYOUT & 0xffff, sum),
-            (3, 18_288_098_125_330_213_027),
+            (3, 9_698_332_626_403_897_004),
             "record the new checksum, and increment LAYOUT if the layout or meaning of a word changed"
         );
     }
