@@ -29,8 +29,10 @@ impl Format {
     pub const FOURTH: Format = Format(4);
     /// Adds proxies, the lowering of the listeners that they serve, and certificates.
     pub const FIFTH: Format = Format(5);
+    /// Adds the configuration's history and changes that await confirmation.
+    pub const SIXTH: Format = Format(6);
     /// The newest format that this release reads and writes.
-    pub const NEWEST: Format = Format::FIFTH;
+    pub const NEWEST: Format = Format::SIXTH;
 }
 
 impl Default for Format {
