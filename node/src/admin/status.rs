@@ -93,6 +93,7 @@ fn build_status(node: &Node) -> Status {
         xdp_mode: mode.map_or_else(|| "none".to_owned(), |(mode, _)| mode.to_owned()),
         fast_lane: node.forwarder.get().map(|forwarder| forwarder.fast_lane()),
         leading_drop: node.outages.leading_drop(),
+        lan: None,
         warnings,
     }
 }

@@ -347,6 +347,7 @@ pub fn status() -> Status {
         xdp_mode: "skb".into(),
         fast_lane: None,
         leading_drop: None,
+        lan: None,
         warnings: vec!["huge pages are not available".into()],
     }
 }

@@ -47,6 +47,7 @@
 
 mod certificates;
 mod discovery;
+mod lan;
 mod outage;
 mod proxies;
 pub(crate) mod query;
@@ -59,6 +60,7 @@ pub use certificates::{
     MAX_CERTIFICATE_FILE_BYTES, StoredCertificate,
 };
 pub use discovery::{SourceList, SourceStatus};
+pub use lan::{AddressKind, AddressState, LanAddress, LanStatus};
 pub use outage::{LeadingDrop, Outage, OutageKind};
 pub use proxies::{
     DEFAULT_DRAIN_DEADLINE_MS, DrainRequest, ProxyCondition, ProxyList, ProxyStatus,
@@ -272,6 +274,9 @@ pub struct Status {
     /// The director's most frequent drop reason, if the director has recently dropped packets.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leading_drop: Option<LeadingDrop>,
+    /// The holders of the VIPs and LIPs. `None` unless this director is in LAN mode.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lan: Option<LanStatus>,
     /// Warnings for the operator. The entries of [`ClusterStatus::outages`] are repeated here, for older API clients
     /// that do not know that field.
     pub warnings: Vec<String>,

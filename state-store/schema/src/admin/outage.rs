@@ -27,11 +27,17 @@ pub enum OutageKind {
     SourceFilter,
     /// Most of a director's traffic is a flood, which the director drops for a single reason.
     Flood,
+    /// In LAN mode, a host outside the cluster answers for a VIP or LIP.
+    AddressConflict,
+    /// In LAN mode, a director cannot use the LAN or an address on it, or directors have different modes.
+    Lan,
 }
 
 impl OutageKind {
     /// All kinds of outage, ordered so that causes come before their consequences.
-    pub const ALL: [OutageKind; 9] = [
+    pub const ALL: [OutageKind; 11] = [
+        OutageKind::Lan,
+        OutageKind::AddressConflict,
         OutageKind::BgpDown,
         OutageKind::VipUndelivered,
         OutageKind::LipUndelivered,
@@ -55,6 +61,8 @@ impl OutageKind {
             OutageKind::BfdDown => "bfd_down",
             OutageKind::SourceFilter => "source_filter",
             OutageKind::Flood => "flood",
+            OutageKind::AddressConflict => "address_conflict",
+            OutageKind::Lan => "lan",
         }
     }
 }

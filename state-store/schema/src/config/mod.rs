@@ -58,7 +58,7 @@ pub use listener::{
     ClientAddress, DEFAULT_GROUP, ListenerOptions, ListenerProtocol, ListenerSpec, NewUdp,
     NoBackend, ReplicateAfter, Scheduler, Tunnel, UnknownSession,
 };
-pub use node::{AnnounceSpec, DEFAULT_ADMIN_SOCKET, NodeSpec, XdpMode};
+pub use node::{AnnounceMode, AnnounceSpec, DEFAULT_ADMIN_SOCKET, NodeSpec, XdpMode};
 pub use node_file::parse_node;
 pub use numbers::NumberSet;
 pub use read::{FileKind, kind_of};

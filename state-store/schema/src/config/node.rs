@@ -67,11 +67,19 @@ impl NodeSpec {
     pub fn interfaces(&self) -> impl Iterator<Item = &str> {
         std::iter::once(self.interface.as_str()).chain(self.second_interface.as_deref())
     }
+
+    /// Whether the director answers ARP and neighbour solicitations instead of announcing routes.
+    pub fn is_lan(&self) -> bool {
+        self.announce.as_ref().is_some_and(|announce| announce.mode == AnnounceMode::Lan)
+    }
 }
 
 /// How routes are announced.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AnnounceSpec {
+    /// The protocol with which the director attracts traffic.
+    #[serde(default)]
+    pub mode: AnnounceMode,
     /// BIRD's control socket.
     pub bird_socket: PathBuf,
     /// Name of the TUN device that carries the routes. The guard process holds the device open.
@@ -80,6 +88,17 @@ pub struct AnnounceSpec {
     pub table: u32,
     /// The routing table that holds the blackhole routes for the VIP and LIP prefixes.
     pub blackhole_table: u32,
+}
+
+/// The protocol with which a director attracts traffic.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum AnnounceMode {
+    /// BIRD announces the VIPs and LIPs to routers.
+    #[default]
+    Bgp,
+    /// The director answers ARP and neighbour solicitations for the VIPs and LIPs.
+    Lan,
 }
 
 /// How the XDP program is attached.

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use super::error::ConfigErrors;
 use super::limits;
-use super::node::{AnnounceSpec, NodeSpec, XdpMode};
+use super::node::{AnnounceMode, AnnounceSpec, NodeSpec, XdpMode};
 use super::read::{FileKind, Table, read_file};
 
 /// Reads a node file (`kind = "node"`). `file` is the name used in error messages.
@@ -79,6 +79,10 @@ fn node(top: &Table<'_, '_>) -> Option<NodeSpec> {
 }
 
 fn announce(table: &Table<'_, '_>, interfaces: [Option<&str>; 2]) -> Option<AnnounceSpec> {
+    let mode = table.one_of("mode").map(|word| match word {
+        "lan" => AnnounceMode::Lan,
+        _ => AnnounceMode::Bgp,
+    });
     let bird_socket = socket_path(table, "bird-socket");
     let device = table.interface("device");
     if device.is_some() && interfaces.contains(&device.as_deref()) {
@@ -103,6 +107,7 @@ fn announce(table: &Table<'_, '_>, interfaces: [Option<&str>; 2]) -> Option<Anno
     }
     table.finish();
     Some(AnnounceSpec {
+        mode: mode?,
         bird_socket: bird_socket?,
         device: device?,
         table: announced?,

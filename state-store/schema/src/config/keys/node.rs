@@ -138,7 +138,7 @@ pub static NODE: Section = Section {
         Key::new(
             "announce",
             Kind::Table(&ANNOUNCE),
-            "How routes are announced.",
+            "How VIPs and LIPs are announced.",
         ).absent("nothing is announced; the director attracts no traffic"),
     ]],
     unsupported: &[],
@@ -147,9 +147,17 @@ pub static NODE: Section = Section {
 /// The keys of `[announce]` in a node file.
 pub static ANNOUNCE: Section = Section {
     title: "[announce]",
-    intro: "How VIP and LIP routes reach the router. The guard holds the routes on a TUN device, in a dedicated \
-            routing table, and BIRD announces that table.",
+    intro: "How the director attracts the traffic for VIPs and LIPs. With BGP, the guard holds their routes on a TUN \
+            device, in a dedicated routing table, and BIRD announces that table. LAN mode uses neither BIRD, nor the \
+            device, nor `table`.",
     parts: &[&[
+        Key::new(
+            "mode",
+            Kind::OneOf(&["bgp", "lan"]),
+            "`bgp`: BIRD announces the addresses to routers. `lan`: the addresses are in the directors' subnet, and \
+             the directors answer ARP and neighbour solicitations for them; see [a plain LAN](lan.md). All directors \
+             of a cluster need the same mode.",
+        ).default("\"bgp\""),
         Key::new(
             "bird-socket",
             Kind::Path,
