@@ -21,7 +21,7 @@ use crate::scenario::steps::StepName;
 /// failed, 128 + N interrupted by signal N. `lab shell` exits with its command's code. Other commands exit with 0 on
 /// success and 1 on failure. An invalid command line always exits with 3.
 #[derive(Parser, Debug)]
-#[command(name = "holdfast-chaos", version)]
+#[command(name = "holdfast-chaos", version = holdfast_version::version!())]
 pub struct Arguments {
     /// The subcommand.
     #[command(subcommand)]

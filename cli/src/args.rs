@@ -16,7 +16,7 @@ use crate::values;
 ///
 /// Connects to a director's admin API over its unix socket. You can use any director of the cluster.
 #[derive(Parser, Debug)]
-#[command(name = "holdfast", version, max_term_width = 100)]
+#[command(name = "holdfast", version = holdfast_version::version!(), max_term_width = 100)]
 #[command(after_long_help = crate::failure::exit_codes())]
 pub struct Arguments {
     /// Output format: `table` for people, `json` for programs (also applies to errors)

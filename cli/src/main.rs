@@ -23,12 +23,16 @@ mod values;
 use std::process::ExitCode;
 
 use clap::Parser;
+use holdfast_manual::Section;
 use clap::error::ErrorKind;
 
 use args::{Arguments, Format};
 use failure::Failure;
 
 fn main() -> ExitCode {
+    if let Some(code) = holdfast_manual::write_if_requested::<Arguments>(Section::Commands) {
+        return code;
+    }
     let arguments = match Arguments::try_parse() {
         Ok(arguments) => arguments,
         Err(error) => return usage(&error),

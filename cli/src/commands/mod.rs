@@ -64,8 +64,8 @@ pub async fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Session(command) => session::run(&context, command).await,
         Command::Persistence(command) => persistence::run(&context, command).await,
         Command::Version => {
-            let version = env!("CARGO_PKG_VERSION");
-            output.result(&json!({ "version": version }), || format!("holdfast {version}"))
+            let (version, commit) = (env!("CARGO_PKG_VERSION"), holdfast_version::commit!());
+            output.result(&json!({ "version": version, "commit": commit }), || format!("holdfast {version} ({commit})"))
         }
         Command::Completions { shell } => {
             let mut script = Vec::new();

@@ -309,14 +309,17 @@ fn failed_write_to_stdout_is_an_error() {
 #[test]
 fn help_version_and_completions_work_without_director() {
     let none = Path::new("/none");
-    assert_eq!(run(none, &["--version"]).ok(), format!("holdfast {}\n", env!("CARGO_PKG_VERSION")));
+    let commit = holdfast_version::commit!();
+    let line = format!("holdfast {} ({commit})\n", env!("CARGO_PKG_VERSION"));
+    assert_eq!(run(none, &["--version"]).ok(), line);
     let help = run(none, &["--help"]).ok();
     assert!(help.contains("Exit codes:\n") && help.contains("130  interrupted"), "{help}");
     assert!(run(none, &["node", "drain", "--help"]).ok().contains("--no-wait"));
     // `version` and `help` also work as subcommands, because users type them out of habit.
-    assert_eq!(run(none, &["version"]).ok(), format!("holdfast {}\n", env!("CARGO_PKG_VERSION")));
+    assert_eq!(run(none, &["version"]).ok(), line);
     let version = run(none, &["-o", "json", "version"]).value();
     assert_eq!(version["version"], env!("CARGO_PKG_VERSION"));
+    assert_eq!(version["commit"], commit);
     assert!(run(none, &["help"]).ok().contains("Exit codes:\n"));
     assert!(run(none, &["help", "node", "drain"]).ok().contains("--no-wait"));
     assert!(run(none, &["node", "help", "drain"]).ok().contains("--no-wait"));

@@ -30,6 +30,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+use holdfast_manual::Section;
 use config::Config;
 use tracing_subscriber::EnvFilter;
 
@@ -37,7 +38,7 @@ use tracing_subscriber::EnvFilter;
 #[derive(Parser, Debug)]
 #[command(
     name = "holdfast-backend",
-    version,
+    version = holdfast_version::version!(),
     about,
     after_help = "Logging: HOLDFAST_LOG=debug (same syntax as RUST_LOG).\nExit codes: 0 success, 1 error or failed \
                   check, 2 usage error."
@@ -87,6 +88,9 @@ async fn run_command(arguments: Arguments) -> anyhow::Result<ExitCode> {
 }
 
 fn main() -> ExitCode {
+    if let Some(code) = holdfast_manual::write_if_requested::<Arguments>(Section::Administration) {
+        return code;
+    }
     let arguments = Arguments::parse();
     let filter = EnvFilter::try_from_env("HOLDFAST_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
     tracing_subscriber::fmt()

@@ -6,6 +6,7 @@ mod process;
 use std::process::ExitCode;
 
 use clap::Parser;
+use holdfast_manual::Section;
 use process::{Arguments, NotEnrolled};
 use tracing_subscriber::EnvFilter;
 
@@ -13,6 +14,9 @@ use tracing_subscriber::EnvFilter;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    if let Some(code) = holdfast_manual::write_if_requested::<Arguments>(Section::Administration) {
+        return code;
+    }
     let arguments = Arguments::parse();
     let filter = EnvFilter::try_from_env("HOLDFAST_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
     // Standard output carries the access log.

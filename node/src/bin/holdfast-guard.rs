@@ -3,9 +3,26 @@
 
 use std::process::ExitCode;
 
+use clap::Parser;
+use holdfast_manual::Section;
 use holdfast_node::guard::run::{Arguments, run};
 
+/// Withdraws a director's routes when holdfastd crashes or hangs
+///
+/// holdfastd starts the holdfast-guard that is in its own directory, and passes it internal options. Both programs
+/// must come from the same build. Do not start the guard yourself.
+#[derive(Parser)]
+#[command(name = "holdfast-guard", version = holdfast_version::version!())]
+struct Help {}
+
 fn main() -> ExitCode {
+    if let Some(code) = holdfast_manual::write_if_requested::<Help>(Section::Administration) {
+        return code;
+    }
+    if std::env::args().any(|arg| matches!(arg.as_str(), "-h" | "--help" | "-V" | "--version")) {
+        // Prints the help or the version, and exits.
+        Help::parse();
+    }
     let args = match Arguments::parse(std::env::args().skip(1)) {
         Ok(args) => args,
         Err(message) => {

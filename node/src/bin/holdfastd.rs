@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{Parser, ValueEnum};
+use holdfast_manual::Section;
 use holdfast_node::fd_store::FdStorage;
 use holdfast_node::health::program::launcher;
 use holdfast_node::{daemon, install, metrics, os, privileges};
@@ -17,7 +18,7 @@ use tracing_subscriber::EnvFilter;
 #[derive(Parser, Debug)]
 #[command(
     name = "holdfastd",
-    version,
+    version = holdfast_version::version!(),
     about,
     after_help = "Logging: HOLDFAST_LOG=debug (or as in RUST_LOG).\nExit codes: 0 ok, 1 error, 2 usage, \
                   3 the data directory is lost."
@@ -115,6 +116,9 @@ fn run(args: Arguments) -> anyhow::Result<()> {
 }
 
 fn main() -> ExitCode {
+    if let Some(code) = holdfast_manual::write_if_requested::<Arguments>(Section::Administration) {
+        return code;
+    }
     if launcher::is_requested() {
         return launcher::run();
     }

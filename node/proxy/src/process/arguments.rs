@@ -13,7 +13,7 @@ const DEFAULT_PORT: u16 = 7080;
 #[derive(Parser)]
 #[command(
     name = "holdfast-proxy",
-    version,
+    version = holdfast_version::version!(),
     after_help = "Signals: SIGTERM stops gracefully. SIGHUP and SIGUSR2 upgrade in place.\n\
                   Logging: HOLDFAST_LOG=debug (same syntax as RUST_LOG).\n\
                   Exit codes: 0 success, 1 error, 2 usage error, 3 not enrolled or removed."
