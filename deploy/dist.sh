@@ -12,7 +12,7 @@ for program in holdfast holdfastd holdfast-guard holdfast-backend holdfast-proxy
     # Keep the symbols for backtraces and profiles.
     strip --strip-debug -o "$work/$name/target/release/$program" "$1/$program"
 done
-cp -r "$(dirname "$0")"/../{deploy,docs,README.md,LICENSE,LICENSES} "$work/$name"
+cp -r "$(dirname "$0")"/../{deploy,docs,README.md,CHANGELOG.md,LICENSE,LICENSES} "$work/$name"
 tar czf "$work/archive" -C "$work" --owner=0 --group=0 "$name"
 mv "$work/archive" "$archive"
 echo "$archive"

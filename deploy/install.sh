@@ -19,6 +19,9 @@ if [ $# = 0 ]; then
     install -D -m 755 -t "$root/usr/local/bin" "$bin/holdfast"
     install -D -m 644 -t "$root/etc/systemd/system" "$deploy"/systemd/{holdfastd,holdfast-rules}.service
     install -D -m 644 -t "$root/etc/systemd/system/bird.service.d" "$deploy/systemd/bird.service.d/priority.conf"
+    if grep -qs '^bird:' "$root/etc/group"; then
+        install -D -m 644 -t "$root/etc/systemd/system/holdfastd.service.d" "$deploy/systemd/holdfastd.service.d/bird.conf"
+    fi
     mkdir -p "$root/etc/holdfast"
 fi
 install -D -m 755 -t "$root/usr/local/sbin" "$bin/holdfast-proxy"

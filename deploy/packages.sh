@@ -3,10 +3,11 @@
 #
 #   build    compile Holdfast
 #   lab      compile Holdfast and run a lab
+#   deb      build the Debian packages from existing binaries
 #   watch    show a lab in dashboards
 #   test     run the tests (the default)
 #   bench    run the benchmarks; includes the packages of `test`
-#   kernels  test on real kernels; includes the packages of `lab`
+#   kernels  test on real kernels; includes the packages of `lab` and `deb`
 #
 # Prints each missing package and why it is needed. Skips packages that are already installed, and neither starts
 # nor enables the services of new packages. Run as root.
@@ -27,6 +28,8 @@ lab|nftables|nft|drops frames to simulate the loss of a machine in the lab
 lab|procps|ps|lists processes
 lab|e2fsprogs|/usr/sbin/mkfs.ext4|formats the small disk of one of the labs
 lab|nginx-light|nginx|serves the bulk downloads of the lab
+deb|debhelper|dh|builds the Debian packages
+deb|binutils|strip|removes debug information from the packaged programs
 watch|prometheus|prometheus|shows a lab in dashboards
 test|bind9-dnsutils|dig|queries a name server behind the load balancer in the tests
 test|dnsmasq-base|dnsmasq|is the name server in the tests
@@ -47,21 +50,25 @@ test|pebble|pebble|is the ACME CA in the tests
 test|prometheus|promtool|scrapes the directors and checks the alert rules in the tests
 test|valgrind|valgrind|counts instructions in the benchmarks
 test|testssl.sh|testssl|scans an HTTPS listener in an optional test
+test|lintian|lintian|checks the Debian packages in the tests
 test|openssl|openssl|generates RSA keys in the tests
 test|chromium|chromium|opens the HTML report and an HTTPS site in the tests
 bench|wrk|wrk|opens connections and sends requests in the benchmarks
 bench|libnginx-mod-stream|/usr/lib/nginx/modules/ngx_stream_module.so|is a baseline in the benchmarks
 kernels|qemu-system-x86|qemu-system-x86_64|boots the guests
 kernels|mmdebstrap|mmdebstrap|builds the disk images of the guests
+kernels|frr|/usr/lib/frr/bgpd|is the router of the quick start
+kernels|curl|curl|is the client of the quick start
 '
 case "${1:-test}" in
     build) wanted=' build ' ;;
     lab) wanted=' build lab ' ;;
+    deb) wanted=' deb ' ;;
     watch) wanted=' watch ' ;;
-    test) wanted=' build lab test ' ;;
-    bench) wanted=' build lab test bench ' ;;
-    kernels) wanted=' build lab kernels ' ;;
-    *) echo "usage: $0 [build | lab | watch | test | bench | kernels]" >&2; exit 2 ;;
+    test) wanted=' build lab deb test ' ;;
+    bench) wanted=' build lab deb test bench ' ;;
+    kernels) wanted=' build lab deb kernels ' ;;
+    *) echo "usage: $0 [build | lab | deb | watch | test | bench | kernels]" >&2; exit 2 ;;
 esac
 
 present() {

@@ -1,0 +1,65 @@
+#!/usr/bin/env bash
+# Builds the Debian packages from existing binaries, and replaces the Holdfast packages in FOLDER with them.
+#
+# Usage: deploy/deb.sh BINARIES FOLDER
+#
+# The packages' version is the programs' version number, followed by the time and the name of their commit, so that
+# apt treats a later commit as an upgrade. DEB_SUFFIX is appended to it, for example `+local1`.
+set -euo pipefail
+usage='usage: deploy/deb.sh BINARIES FOLDER'
+bin=$(realpath "${1:?$usage}")
+out=$(realpath -m "${2:?$usage}")
+root=$(realpath "$(dirname "$0")/..")
+programs=(holdfast holdfastd holdfast-guard holdfast-proxy holdfast-backend)
+fail() { echo "error: $*" >&2; exit 1; }
+
+build=
+for program in "${programs[@]}"; do
+    [ -x "$bin/$program" ] || fail "$bin/$program is missing; \`make build' builds it"
+    line=$("$bin/$program" --version) || fail "$bin/$program does not report its version"
+    build=${build:-${line#* }}
+    [ "${line#* }" = "$build" ] ||
+        fail "the programs come from different builds (holdfast $build, $line); run \`make build'"
+done
+[[ $build =~ ^([0-9.]+)\ \((.+)\)$ ]] || fail "\`holdfast $build' names no commit; package release 0.3.0 or newer"
+number=${BASH_REMATCH[1]} commit=${BASH_REMATCH[2]}
+# A build with uncommitted changes, or from an archive, is dated by its files.
+time=${SOURCE_DATE_EPOCH:-$(git -C "$root" log -1 --format=%ct "$commit" -- 2>/dev/null || stat -Lc %Y "$bin/holdfastd")}
+version=$number-$(date -u -d "@$time" +%Y%m%d%H%M%S).${commit//[^A-Za-z0-9]/.}${DEB_SUFFIX:-}
+
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+trap 'exit 130' INT TERM
+mkdir -p "$work/holdfast/bin"
+cd "$work/holdfast"
+cp -r "$root"/{deploy,docs,README.md,CHANGELOG.md} .
+mv deploy/debian .
+
+for program in "${programs[@]}"; do
+    strip --strip-debug --remove-section=.comment -o "bin/$program" "$bin/$program"
+    "bin/$program" --write-manual "share/$program"
+done
+sed -i -e 's|^ExecStart=/usr/local/sbin/|ExecStart=/usr/sbin/|' -e '/^#.*Install to \/etc/d' \
+    deploy/systemd/*.service deploy/systemd/bird.service.d/* deploy/sysusers/*
+cp deploy/sysusers/holdfast-proxy.conf debian/holdfast-proxy.sysusers
+mv debian/lintian-overrides .
+for package in holdfast holdfast-{director,proxy,backend}; do
+    cat lintian-overrides >>"debian/$package.lintian-overrides"
+done
+"$root/deploy/notices.sh" >third-party-notices
+cat >debian/changelog <<END
+holdfast ($version) unstable; urgency=medium
+
+  * Build of commit $commit. The upstream changelog lists the changes.
+
+ -- $(sed -n 's/^Maintainer: //p' debian/control)  $(date -u -R -d "@$time")
+END
+
+dpkg-buildpackage --build=binary --no-sign --no-pre-clean --no-check-builddeps >"$work/log" 2>&1 ||
+    { cat "$work/log" >&2; fail "the packages could not be built"; }
+mkdir -p "$out"
+rm -f "$out"/holdfast{,-director,-proxy,-backend}_*.deb
+for package in "$work"/*.deb; do
+    mv "$package" "$out"
+    echo "$out/${package##*/}"
+done
