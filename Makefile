@@ -9,7 +9,7 @@ SHELL := /bin/bash
 CARGO ?= cargo
 TARGET_DIR := $(if $(CARGO_TARGET_DIR),$(CARGO_TARGET_DIR),$(CURDIR)/target)
 BIN := $(TARGET_DIR)/release
-# If HOLDFAST_BIN_DIR is set, lab-up, lab-down and test-kernels use the binaries in that folder and build nothing.
+# If HOLDFAST_BIN_DIR is set, deb, lab-up, lab-down and test-kernels use the binaries in that folder and build nothing.
 LAB_BIN := $(or $(HOLDFAST_BIN_DIR),$(BIN))
 SUDO := $(shell [ "$$(id -u)" = 0 ] || echo sudo)
 # Compiles RocksDB outside cargo, which takes half the time, and exports its location for cargo.
@@ -42,7 +42,9 @@ LAB ?= lab.json
 PROXIES ?= 1
 PROMETHEUS ?=
 watched = $(filter-out 0 no,$(PROMETHEUS))
-# make test-kernels: the Debian suites that provide the kernels, the network cards, and the time limit per guest in seconds
+# make test-kernels: the runs, the Debian suites that provide the kernels, the network cards, and the time limit per run
+# in seconds
+RUNS ?= cards packages lan frr
 KERNELS ?= bullseye bookworm bookworm-backports
 CARDS ?= virtio-net virtio-net-mq e1000e vmxnet3 virtio-net+vlan virtio-net+bond virtio-net+jumbo
 LIMIT ?= 1800
@@ -60,7 +62,8 @@ help: ## Show this list
 	@echo "    soak    SEEDS=$(SOAK_SEEDS) FROM=$(FROM)"
 	@echo "    lab-up  DIRECTORS=$(DIRECTORS) BACKENDS=$(BACKENDS) CLIENTS=$(CLIENTS) PROXIES=$(PROXIES) LAB=$(LAB) (lab-down: LAB)"
 	@echo "    demo, chaos, lab-up  PROMETHEUS=$(or $(PROMETHEUS),(1: with dashboards))"
-	@echo "    test-kernels  KERNELS=\"$(KERNELS)\" LIMIT=$(LIMIT) (seconds per guest)"
+	@echo "    test-kernels  RUNS=\"$(RUNS)\" LIMIT=$(LIMIT) (seconds per run)"
+	@echo "            KERNELS=\"$(KERNELS)\""
 	@echo "            CARDS=\"$(CARDS)\""
 
 .PHONY: cargo
@@ -85,6 +88,11 @@ build: cargo ## Build all binaries
 .PHONY: dist
 dist: build ## Pack the programs, without debug information, and deploy/ into an archive named after the commit
 	@deploy/dist.sh $(BIN) $(TARGET_DIR)/holdfast-$(COMMIT).tar.gz
+
+.PHONY: deb
+deb: cargo $(if $(HOLDFAST_BIN_DIR),,build) ## Build the Debian packages for directors, proxies, backends and the command line, in target/deb
+	@$(SUDO) deploy/packages.sh deb
+	@CARGO=$(CARGO) deploy/deb.sh "$(LAB_BIN)" "$(TARGET_DIR)/deb"
 
 .PHONY: demo
 demo: lab-packages build ## Start the lab, inject faults under real traffic and report which connections survived
@@ -119,10 +127,10 @@ test: packages ## Run all CI checks
 test-all: test chaos test-kernels ## Run the CI checks, the fault matrix and the tests on real kernels (three hours)
 
 .PHONY: test-kernels
-test-kernels: $(if $(HOLDFAST_BIN_DIR),,build) ## Test a small cluster on real kernels with emulated network cards (KERNELS, CARDS)
+test-kernels: deb ## Test the packages and the quick start on real kernels with emulated network cards (RUNS, KERNELS, CARDS)
 	@$(SUDO) deploy/packages.sh kernels
-	@$(SUDO) env KERNELS="$(KERNELS)" CARDS="$(CARDS)" LIMIT="$(LIMIT)" \
-	    tests/kernels/run.sh "$(LAB_BIN)" "$(TARGET_DIR)/kernels"
+	@$(SUDO) env RUNS="$(RUNS)" KERNELS="$(KERNELS)" CARDS="$(CARDS)" LIMIT="$(LIMIT)" \
+	    tests/kernels/run.sh "$(TARGET_DIR)/deb" "$(TARGET_DIR)/kernels"
 
 # SEEDS on the command line overrides this default.
 soak: SEEDS = $(SOAK_SEEDS)

@@ -23,8 +23,8 @@ mod values;
 use std::process::ExitCode;
 
 use clap::Parser;
-use holdfast_manual::Section;
 use clap::error::ErrorKind;
+use holdfast_manual::Section;
 
 use args::{Arguments, Format};
 use failure::Failure;

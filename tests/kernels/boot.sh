@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Boots a guest with the given network card and runs the guest's test.
 #
-#   boot.sh IMAGE CARD PAYLOAD LOGS SECONDS     leaves console.log, test.log and journal.log in LOGS
+#   boot.sh IMAGE CARD TEST PAYLOAD SECONDS LOGS     leaves console.log, test.log and journal.log in LOGS
 #
 # IMAGE is a folder created by image.sh. PAYLOAD is a file created by payload.sh and becomes the second disk. CARD is
 # a QEMU device model, or `virtio-net-mq` for virtio-net with several queues. The suffix `+vlan`, `+bond` or `+jumbo`
-# selects how the guest configures the card (guest/network.sh).
+# selects how the guest configures the card (guest/network.sh). TEST is `cards` or `packages` (guest/run.sh).
 set -euo pipefail
-image=$1 card=${2%%+*} layout=${2#"${2%%+*}"} payload=$3 logs=$4 limit=$5
+image=$1 card=${2%%+*} layout=${2#"${2%%+*}"} test=$3 payload=$4 limit=$5 logs=$6
 
 qemu=(
     qemu-system-x86_64 -nodefaults -no-user-config -display none -no-reboot
@@ -15,7 +15,8 @@ qemu=(
     # affects it. Holdfast can therefore use the same timeouts as on real machines.
     -machine q35,sata=off -accel "tcg,thread=single" -icount "shift=0" -cpu max,la57=off -smp 1 -m 1500
     -kernel "$image/vmlinuz" -initrd "$image/initrd.img"
-    -append "root=/dev/vda console=ttyS0 mitigations=off panic=-1 systemd.show_status=no holdfast.layout=${layout#+}"
+    -append "root=/dev/vda console=ttyS0 mitigations=off panic=-1 systemd.show_status=no systemd.hostname=guest \
+        holdfast.layout=${layout#+} holdfast.test=$test"
     -drive "file=$image/root.img,format=raw,if=virtio,snapshot=on"
     -drive "file=$payload,format=raw,if=virtio,readonly=on"
     -serial "file:$logs/console.log" -serial "file:$logs/test.log" -serial "file:$logs/journal.log"

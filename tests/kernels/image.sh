@@ -31,7 +31,9 @@ trap 'exit 143' TERM
 sources=("deb $mirror $base main")
 [ "$suite" = "$base" ] || sources+=("deb $mirror $suite main")
 
-# The first hook keeps the initial RAM disk small. It only needs the drivers for the root disk.
+# The first hook keeps the initial RAM disk small. It only needs the drivers for the root disk. The second hook
+# downloads BIRD's package, and leaves only its dependencies installed.
+# shellcheck disable=SC2016 # mmdebstrap's shell expands $1
 mmdebstrap --mode=root --variant=minbase --quiet \
     --include=systemd-sysv,udev,dbus,iproute2,bird2,nftables,ethtool,procps,kmod,python3 \
     --include="linux-image-amd64/$suite" \
@@ -41,7 +43,14 @@ mmdebstrap --mode=root --variant=minbase --quiet \
     --dpkgopt='path-exclude=/lib/modules/*/kernel/drivers/media/*' \
     --dpkgopt='path-exclude=/lib/modules/*/kernel/sound/*' \
     --essential-hook="$here/small-initrd.sh \"\$1\"" \
+    --customize-hook='mkdir "$1/srv/mirror" && cd "$1/srv/mirror" &&
+        APT_CONFIG=$MMDEBSTRAP_APT_CONFIG apt-get -qq download bird2 && chroot "$1" dpkg --purge bird2' \
     "$base" "$work/root" "${sources[@]}"
+
+# The guests have no access to a mirror, so apt finds BIRD in a local repository.
+(cd "$work/root/srv/mirror" && dpkg-scanpackages . >Packages 2>/dev/null)
+echo 'deb [trusted=yes] file:/srv/mirror ./' >"$work/root/etc/apt/sources.list"
+chroot "$work/root" apt-get -qq update
 
 install -m 644 "$here/guest/start.service" "$work/root/etc/systemd/system/"
 ln -s ../start.service "$work/root/etc/systemd/system/multi-user.target.wants/start.service"
@@ -49,7 +58,8 @@ ln -s ../start.service "$work/root/etc/systemd/system/multi-user.target.wants/st
 ln -sf /dev/null "$work/root/etc/systemd/system/apt-daily.timer"
 ln -sf /dev/null "$work/root/etc/systemd/system/apt-daily-upgrade.timer"
 ln -sf /dev/null "$work/root/etc/systemd/system/getty.target"
-echo guest >"$work/root/etc/hostname"
+# The kernel's command line sets the host name.
+rm -f "$work/root/etc/hostname"
 echo '/dev/vda / ext4 rw,noatime 0 0' >"$work/root/etc/fstab"
 
 kernel=$(readlink -f "$work"/root/boot/vmlinuz-*)

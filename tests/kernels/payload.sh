@@ -1,15 +1,22 @@
 #!/usr/bin/env bash
-# Packs the binaries, deploy/ and the guest's test scripts into the file that becomes the guest's second disk.
+# Packs the Debian packages, deploy/ and the guest's test scripts into the file that becomes the guest's second disk.
 #
-#   payload.sh BINARIES FILE
+#   payload.sh PACKAGES FILE
+#
+# The folder `packages` has the packages as they are. The folder `upgrade` has them with a higher version.
 set -euo pipefail
 root=$(cd "$(dirname "$0")/../.." && pwd)
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-# Strip the debug information, which would be most of the data read from the emulated disk.
-mkdir "$work/bin"
-for program in holdfast holdfastd holdfast-guard; do
-    strip --strip-debug -o "$work/bin/$program" "$1/$program"
+mkdir "$work/packages" "$work/upgrade"
+for package in "$1"/holdfast{,-director,-proxy,-backend}_*.deb; do
+    cp "$package" "$work/packages"
+    version=$(dpkg-deb --field "$package" Version)
+    dpkg-deb --raw-extract "$package" "$work/tree"
+    sed -i "s/$version/&+upgrade/" "$work/tree/DEBIAN/control"
+    # Decompression is slow on an emulated processor.
+    dpkg-deb --root-owner-group -Znone --build "$work/tree" "$work/upgrade" >/dev/null
+    rm -rf "$work/tree"
 done
-tar -cf "$2" -C "$root" deploy -C tests kernels/guest -C "$work" bin
+tar -cf "$2" -C "$root" deploy -C tests kernels/guest -C "$work" packages upgrade

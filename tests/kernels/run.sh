@@ -1,12 +1,22 @@
 #!/usr/bin/env bash
-# Runs a small cluster test on real kernels and emulated network cards, one guest after another, and reports
-# whether each guest passed. Run as root.
+# Tests the Debian packages in PACKAGES on real kernels and emulated network cards, one run after another, and reports
+# whether each run passed. Run as root.
 #
-#   KERNELS="SUITE ..." CARDS="CARD ..." LIMIT=SECONDS run.sh BINARIES CACHE
+#   RUNS="RUN ..." KERNELS="SUITE ..." CARDS="CARD ..." LIMIT=SECONDS run.sh PACKAGES CACHE
 #
-# The guests' disks stay in CACHE, and their logs in CACHE/logs. LIMIT is how long a guest may take.
+#   cards      a cluster of one director, on each of the KERNELS with each of the CARDS
+#   packages   the life cycle of all packages on one machine
+#   lan, frr   the quick start, with one guest for each director
+#
+# The guests' disks stay in CACHE, and their logs in CACHE/logs. LIMIT is how long a run may take.
 set -uo pipefail
-bin=$(realpath "$1") || exit 1
+for name in $RUNS; do
+    case $name in
+        cards | packages | lan | frr) ;;
+        *) echo "error: there is no run \`$name'; RUNS may contain cards, packages, lan and frr" >&2; exit 2 ;;
+    esac
+done
+packages=$(realpath "$1") || exit 1
 mkdir -p "$2" && cache=$(realpath "$2") || exit 1
 cd "$(dirname "$0")" || exit 1
 
@@ -31,22 +41,41 @@ run() {
     return "$code"
 }
 
-./payload.sh "$bin" "$work/payload.tar" || exit 1
+./payload.sh "$packages" "$work/payload.tar" || exit 1
 
 failed=0
-for kernel in $KERNELS; do
-    if ! run timeout 1800 ./image.sh "$kernel" "$cache/$kernel"; then
-        echo "FAIL  $kernel: the disk image could not be built"
+image() { # SUITE: builds the image if necessary, and sets `version` to its kernel's
+    if ! run timeout 1800 ./image.sh "$1" "$cache/$1"; then
+        echo "FAIL  $1: the disk image could not be built"
         failed=1
-        continue
+        return 1
     fi
-    version=$(cat "$cache/$kernel/version")
-    for card in $CARDS; do
-        logs=$cache/logs/$version-$card
-        rm -rf "$logs" && mkdir -p "$logs"
-        SECONDS=0
-        run ./boot.sh "$cache/$kernel" "$card" "$work/payload.tar" "$logs" "$LIMIT" >"$logs/qemu.log" 2>&1
-        ./verdict.sh "$logs" "$version $card" "$SECONDS" || failed=1
-    done
+    version=$(cat "$cache/$1/version")
+}
+
+check() { # NAME COMMAND...: runs the command with the folder for its logs as the last argument, and prints the verdict
+    local logs=$cache/logs/$version-$1
+    rm -rf "$logs" && mkdir -p "$logs"
+    SECONDS=0
+    run "${@:2}" "$logs" >"$logs/qemu.log" 2>&1
+    ./verdict.sh "$logs" "$version $1" "$SECONDS" || failed=1
+}
+
+for name in $RUNS; do
+    if [ "$name" = cards ]; then
+        for kernel in $KERNELS; do
+            image "$kernel" || continue
+            for card in $CARDS; do
+                check "$card" ./boot.sh "$cache/$kernel" "$card" cards "$work/payload.tar" "$LIMIT"
+            done
+        done
+    elif ! image bookworm; then
+        continue
+    elif [ "$name" = packages ]; then
+        check packages ./boot.sh "$cache/bookworm" virtio-net packages "$work/payload.tar" "$LIMIT"
+    else
+        check "quickstart-$name" timeout --kill-after=20 "$LIMIT" \
+            quickstart/run.sh "$name" "$cache/bookworm" "$work/payload.tar"
+    fi
 done
 exit "$failed"

@@ -13,6 +13,6 @@ if [ "$result" = pass ]; then
     exit 0
 fi
 last=$(sed -n 's/^[0-9]* s: //p' "$log" | tail -n 1)
-echo "FAIL  $name: ${result:-the guest stopped or timed out at this step: ${last:-boot}}" \
+echo "FAIL  $name: ${result:-the run stopped or timed out at this step: ${last:-boot}}" \
     "(${notes:+$notes; }$took s; logs in $folder)"
 exit 1

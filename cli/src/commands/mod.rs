@@ -65,7 +65,9 @@ pub async fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Persistence(command) => persistence::run(&context, command).await,
         Command::Version => {
             let (version, commit) = (env!("CARGO_PKG_VERSION"), holdfast_version::commit!());
-            output.result(&json!({ "version": version, "commit": commit }), || format!("holdfast {version} ({commit})"))
+            output.result(&json!({ "version": version, "commit": commit }), || {
+                format!("holdfast {version} ({commit})")
+            })
         }
         Command::Completions { shell } => {
             let mut script = Vec::new();

@@ -27,7 +27,8 @@ fn expand(text: impl Fn(&str) -> String) -> TokenStream {
     let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let variable = std::env::var("HOLDFAST_COMMIT").ok();
     let source = source::find(variable.as_deref(), include_str!("../archive-commit"), &workspace);
-    let files = source.inputs.iter().map(|file| format!("const _: &[u8] = include_bytes!({file:?});"));
+    let files =
+        source.inputs.iter().map(|file| format!("const _: &[u8] = include_bytes!({file:?});"));
     let code = format!(
         "{{ const _: Option<&str> = option_env!(\"HOLDFAST_COMMIT\"); {} {:?} }}",
         files.collect::<String>(),

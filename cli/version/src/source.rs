@@ -27,7 +27,8 @@ fn checked_out(workspace: &Path) -> Option<Source> {
         return None;
     }
     let abbreviation = format!("--abbrev={ABBREVIATION}");
-    let commit = git(workspace, &["describe", "--always", "--dirty", "--exclude=*", &abbreviation])?;
+    let commit =
+        git(workspace, &["describe", "--always", "--dirty", "--exclude=*", &abbreviation])?;
     let branch = git(workspace, &["symbolic-ref", "--quiet", "HEAD"]);
     // A packed branch has no file, so only the log of HEAD shows its next commit.
     let names = ["HEAD", "logs/HEAD"].into_iter().chain(branch.as_deref());

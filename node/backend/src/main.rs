@@ -30,8 +30,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use holdfast_manual::Section;
 use config::Config;
+use holdfast_manual::Section;
 use tracing_subscriber::EnvFilter;
 
 /// Restores client addresses on backends and decapsulates the directors' tunnel packets.

@@ -1,10 +1,7 @@
 #!/usr/bin/env bash
-# Installs Holdfast as described in docs/install.md.
+# Installs the director's packages and BIRD, as described in docs/install.md.
 set -euo pipefail
-cd /test
-install -m 755 bin/holdfastd bin/holdfast-guard /usr/local/sbin/
-install -m 755 bin/holdfast /usr/local/bin/
-install -m 644 deploy/systemd/*.service /etc/systemd/system/
-install -D -m 644 deploy/systemd/bird.service.d/priority.conf /etc/systemd/system/bird.service.d/priority.conf
-install -d /etc/holdfast
+cd /test/packages
+apt-get install -qq ./holdfast_*.deb ./holdfast-director_*.deb bird2
+install -D -m 644 -t /etc/systemd/system/holdfastd.service.d /usr/share/holdfast/systemd/bird.conf
 systemctl daemon-reload

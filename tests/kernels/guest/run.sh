@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
-# Runs the small cluster test in the guest. The test output goes to the second serial port, and its last line
+# Runs the test that the kernel's command line names. The test output goes to the second serial port, and its last line
 # begins with `result`. The journal is streamed to the third port, so that it is available after any failure.
 set -uo pipefail
 cd "$(dirname "$0")" || exit 1
 export HERE=$PWD
-exec 3>/dev/ttyS1
 journalctl -f -n all -o short-monotonic >/dev/ttyS2 2>&1 &
+test=$(sed -n 's/.*holdfast\.test=\([a-z]*\).*/\1/p' /proc/cmdline)
+[ "$test" != shell ] || exec ./shell.sh
+exec 3>/dev/ttyS1
 
 failed=
 step() { # NAME SECONDS: runs NAME.sh; on failure, its last line of output describes the error
@@ -28,7 +30,12 @@ if grep -q 'layout=jumbo' /proc/cmdline && ! printf '6.6\n%s\n' "$(uname -r)" | 
     exit 0
 fi
 
-step install 60 && step network 60 && step servers 60 && step cluster 300 && step fetch 200 && step restart 300 &&
-    step crash 300
+if [ "$test" = packages ]; then
+    step archive 120 && step network 60 && step servers 60 && step cluster 300 && step migrate 300 &&
+        step proxy 200 && step agent 60 && step upgrade 300 && step remove 300
+else
+    step install 120 && step network 60 && step servers 60 && step cluster 300 && step fetch 200 && step restart 300 &&
+        step crash 300
+fi
 ./logs.sh >&3 2>&1
 echo "result ${failed:-pass}" >&3

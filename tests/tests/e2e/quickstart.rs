@@ -1,4 +1,4 @@
-//! Runs the commands of docs/quickstart.md as they are written, in one shell, and checks the output that the page
+//! Runs the commands of docs/lab-tutorial.md as they are written, in one shell, and checks the output that the page
 //! shows. The commands create a lab, which is a test cluster in network namespaces.
 
 use std::os::unix::fs::symlink;
@@ -26,7 +26,7 @@ impl Drop for LabFile<'_> {
 
 #[test]
 fn quickstart_commands_print_documented_output() -> Result<()> {
-    let page = Page::read(&repository().join("docs/quickstart.md"))?;
+    let page = Page::read(&repository().join("docs/lab-tutorial.md"))?;
     let mut script = String::new();
     // For each block of commands, the lines that the page shows as its output.
     let mut expected: Vec<Vec<&str>> = Vec::new();

@@ -1,0 +1,185 @@
+#!/usr/bin/env bash
+# Follows one section of docs/quickstart.md literally, with a guest for each director. Then a download must survive an
+# upgrade of the packages and a power-off, and purging the packages must leave nothing behind.
+#
+#   run.sh lan|frr IMAGE PAYLOAD LOGS     leaves test.log and each guest's terminal and journal in LOGS
+# shellcheck source-path=SCRIPTDIR
+set -euo pipefail
+mode=$1 image=$2 payload=$3 logs=$4
+here=$(cd "$(dirname "$0")" && pwd)
+root=$here/../../..
+export PATH=$PATH:/usr/sbin:/sbin
+. "$here/page.sh"
+. "$here/guests.sh"
+. "$here/network.sh"
+
+case $mode in
+    lan) section='Two directors on a plain LAN' guests='lb1 lb2' client=192.0.2.50 ;;
+    frr) section='Three directors behind a router' guests='lb1 lb2 lb3' client=198.18.0.7 ;;
+esac
+
+net=hf-quickstart-$$
+namespaces=()
+work=$(mktemp -d "$logs/work.XXXXXX")
+exec 3>"$logs/test.log"
+cleanup() {
+    trap '' INT TERM
+    for namespace in "${namespaces[@]}"; do
+        ip netns pids "$namespace" | xargs -r kill -9 || true
+        ip netns del "$namespace"
+    done
+    touch "$work/hurry"
+    wait
+    rm -rf "$work"
+}
+trap cleanup EXIT
+trap 'exit 130' INT
+trap 'exit 143' TERM
+
+step() { echo "$SECONDS s: $*" >&3; }
+fail() {
+    echo "result $*" >&3
+    # Each running guest adds its view to its log.
+    for guest in "${!qemu_pid[@]}"; do type_at "$guest" 'holdfast status --groups; ip rule; top -b -n 1 | head -n 15'; done
+    local end=$((SECONDS + 20))
+    for guest in "${!qemu_pid[@]}"; do
+        until output_of "$guest" | grep -q '^== exit' || [ "$SECONDS" -ge "$end" ]; do sleep 1; done
+    done
+    exit 1
+}
+eventually() { # SECONDS COMMAND...
+    local end=$((SECONDS + $1))
+    until "${@:2}" >"$work/said" 2>&1; do
+        [ "$SECONDS" -lt "$end" ] || fail "\`${*:2}' still fails after $1 s: $(tail -n 1 "$work/said")"
+        sleep 1
+    done
+}
+
+settled() { on "$1" 'timeout 180 sh -c "until holdfast status --check >/dev/null 2>&1; do sleep 3; done"'; }
+serves() { inside client curl --silent --show-error --fail --noproxy '*' --max-time 5 "http://$vip/"; }
+
+# Runs the page's commands in order. The installations run first and at the same time, which saves minutes.
+follow_page() {
+    local machine command next=
+    commands "$section" >"$work/commands"
+    for machine in $guests router; do
+        [ "$(grep -c "^$machine " "$work/commands")" -le 3 ] || fail "$machine needs more than three commands"
+    done
+    for machine in $guests; do
+        command=$(grep -m 1 "^$machine " "$work/commands")
+        type_at "$machine" "${command#* }"
+    done
+    for machine in $guests; do await "$machine" || fail "the first command failed on $machine"; done
+    on "$guests" '! systemctl is-active holdfastd holdfast-rules && ! systemctl is-enabled holdfastd holdfast-rules'
+    [ "$mode" != lan ] || on "$guests" '! command -v bird'
+
+    while read -r machine command <&4; do
+        step "$machine: $command"
+        if [ "$machine" = router ]; then
+            on_router "$command" || fail "\`$command' failed on the router"
+            continue
+        fi
+        # The reader pastes the command that the previous director printed. It must be the page's, with a real token.
+        if [[ $command == *hfj1-...* ]]; then
+            [[ $next == "${command%%...*}"*"${command#*...}" ]] || fail "the page has \`$command', but setup printed \`$next'"
+            command=$next
+        fi
+        on "$machine" "$command"
+        case $command in
+            'holdfast setup '*) next=$(output_of "$machine" | grep -o 'holdfast setup --join .*' | tail -n 1) ;;
+            *' > '*) # The reader copies this file to the router.
+                on "$machine" "base64 ${command##* > }"
+                output_of "$machine" | grep -E '^[A-Za-z0-9+/]+=*$' | base64 -d >"$work/${command##* > }"
+                ;;
+        esac
+    done 4< <(awk '$1 == "router" || seen[$1]++' "$work/commands")
+}
+
+# Starts a download from a port of the client. It is read slowly until `finish_download`.
+start_download() { # PORT
+    rm -f "$work/hurry"
+    : >"$work/got"
+    inside client curl --silent --show-error --noproxy '*' --local-port "$1" "http://$vip/large" 2>"$work/curl" | {
+        until [ -e "$work/hurry" ]; do dd bs=8k count=1 status=none; sleep 1; done
+        cat
+    } >>"$work/got" &
+    download=$!
+    eventually 60 has_read 50000
+}
+has_read() { [ "$(stat -c %s "$work/got")" -ge "$1" ]; }
+has_ended() { ! kill -0 "$download"; }
+
+finish_download() { # EVENT
+    ! has_read 7000000 || fail "the download was almost complete before the end of $1"
+    touch "$work/hurry"
+    eventually 240 has_ended
+    cmp -s "$work/got" "$work/www/large" || fail "a download did not survive $1: $(cat "$work/curl")"
+    echo "    note: a download survived $1" >&3
+}
+
+# Prints the guest to which the network sends the packets from a port of the client.
+carrier() { # PORT
+    local hop guest
+    if [ "$mode" = lan ]; then
+        hop=$(inside client ip neighbour show "$vip")
+    else
+        hop=$(inside router ip route get "$vip" from "$client" iif client ipproto tcp sport "$1" dport 80)
+    fi
+    for guest in $guests; do
+        case $hop in *"$(mac_of "$guest")"* | *"via $(address_of "$guest") "*) echo "$guest" ;; esac
+    done
+}
+has_paths() { [ "$(inside router ip route show "$vip" | grep -c 'via ')" = "$1" ]; }
+
+step boot
+blocks "$section" toml >"$work/cluster.toml"
+vip=$(sed -n 's/^vip = "\([0-9.]*\)".*/\1/p' "$work/cluster.toml")
+mapfile -t backends < <(grep -o 'address = "[0-9.]*' "$work/cluster.toml" | cut -d'"' -f2)
+build_network "$client" "${backends[@]}"
+[ "$mode" = lan ] || start_frr
+for guest in $guests; do power_on "$guest"; done
+for guest in $guests; do await "$guest"; done
+on lb1 "echo $(base64 -w 0 "$work/cluster.toml") | base64 -d >cluster.toml"
+
+step "install the packages"
+follow_page
+if [ "$mode" = frr ]; then
+    # BFD uses the slower of the two sides' intervals, so the router alone can allow for the emulation's pauses.
+    profile=$(awk '$1 == "profile" { print $2; exit }' "$work/holdfast.conf")
+    on_router "vtysh -c configure -c bfd -c 'profile $profile' -c 'receive-interval 2000' -c 'transmit-interval 2000'"
+fi
+
+step "wait for the first response"
+eventually 180 serves
+echo "    note: serving after $SECONDS s" >&3
+settled lb1
+[ "$mode" = lan ] || eventually 120 has_paths 3
+
+step upgrade
+start_download 40001
+on lb1 "holdfast explain $client:40001 $vip:80 | grep -E 'web[12]'"
+for guest in $guests; do
+    on "$guest" 'apt install /test/upgrade/holdfast_*.deb /test/upgrade/holdfast-director_*.deb'
+    # shellcheck disable=SC2016 # the guest expands this
+    on "$guest" '[ "$(readlink /proc/$(systemctl show -P MainPID holdfastd)/exe)" = /usr/sbin/holdfastd ] && sync'
+    settled "$guest"
+done
+finish_download "the upgrade of every director"
+
+step power-off
+start_download 40002
+victim=$(carrier 40002)
+[ -n "$victim" ] || fail "no director carries the download"
+power_off "$victim"
+finish_download "the power-off of $victim"
+eventually 60 serves
+
+step "boot $victim again"
+power_on "$victim"
+await "$victim"
+settled "$victim"
+
+step purge
+on "$guests" 'apt purge holdfast holdfast-director && rm -r /run/systemd/system/holdfastd.service.d'
+on "$guests" '/test/kernels/guest/leftovers.sh all'
+echo "result pass" >&3
