@@ -63,7 +63,7 @@ pub fn routes(machine: Machine) -> String {
 mod tests {
     use holdfast_schema::prefix::Prefix;
 
-    use super::super::lan;
+    use super::super::shared_subnet;
     use super::super::plan::{backend, client, director};
     use super::*;
 
@@ -79,7 +79,7 @@ mod tests {
             );
             assert!(four.contains(machine.addr().into()) && six.contains(machine.addr6().into()));
         }
-        let [lan_four, lan_six] = lan::addresses(backend(1));
+        let [lan_four, lan_six] = shared_subnet::addresses(backend(1));
         assert!(four.contains(lan_four) && six.contains(lan_six));
     }
 }

@@ -13,7 +13,7 @@ use super::certificate::Certificate;
 use super::families::SPARE_VIPS6;
 use super::plan::{METRICS_PORT, Machine, Plan, SPARE_VIPS};
 use super::spawn::processes;
-use super::{lan, prometheus, proxies};
+use super::{shared_subnet, prometheus, proxies};
 
 /// The description of a lab.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -177,7 +177,7 @@ pub async fn describe(plan: &Plan) -> Result<Description> {
                 netns: plan.netns(b),
                 addr: b.addr().to_string(),
                 addr6: b.addr6().to_string(),
-                lan: lan::addresses(b).to_vec(),
+                lan: shared_subnet::addresses(b).to_vec(),
             })
             .collect(),
         directors,

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 
 use super::families::{LIP_POOL6, VIP_PREFIX6};
 use super::plan::{DATA_INTERFACE, Machine, MachineKind, Plan};
-use super::{bridge, lan};
+use super::{bridge, shared_subnet};
 use crate::command::{ip_batch, run, run_in};
 use crate::router::probes;
 
@@ -103,7 +103,7 @@ pub async fn attach(plan: &Plan, machine: Machine) -> Result<()> {
     // BIRD uses the most recently added address when it announces IPv6 routes.
     let (lan, lan6) = match machine.kind {
         MachineKind::Director => {
-            let [v4, v6] = lan::addresses(machine);
+            let [v4, v6] = shared_subnet::addresses(machine);
             (format!("addr add {v4}/24 dev {data}\n"), format!("addr add {v6}/64 dev {data}\n"))
         }
         _ => Default::default(),

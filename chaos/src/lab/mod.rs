@@ -13,7 +13,7 @@ pub mod dnat_return;
 pub mod down;
 pub mod families;
 pub mod fd_store;
-pub mod lan;
+pub mod shared_subnet;
 pub mod leftovers;
 pub mod links;
 pub mod modes;
@@ -155,7 +155,7 @@ pub async fn create_infrastructure(plan: &Plan, progress: &dyn Fn(&str)) -> Resu
     for machine in plan.directors().chain(plan.clients()).chain(plan.backends()) {
         links::attach(plan, machine).await?;
     }
-    lan::create(plan).await?;
+    shared_subnet::create(plan).await?;
     progress("BIRD on the router and the directors");
     bird::start_router(plan).await?;
     for machine in plan.directors() {

@@ -12,7 +12,7 @@ use holdfast_schema::session::ForwardingMode;
 use serde_json::{Value, json};
 
 use super::backends::{ECHO_PORT, PROXIED_PORT, UDP_PORT};
-use super::lan;
+use super::shared_subnet;
 use super::plan::{DATA_INTERFACE, LIP_POOL, Machine, Plan};
 use super::spawn::{Priority, alive, spawn};
 use crate::command::{DEFAULT_TIMEOUT, run};
@@ -98,7 +98,7 @@ impl Service {
     /// The backend's address in the cluster configuration.
     pub fn backend(&self, machine: Machine) -> SocketAddr {
         let address = match self.variant.mode {
-            ForwardingMode::DsrL2 => lan::addresses(machine)[0],
+            ForwardingMode::DsrL2 => shared_subnet::addresses(machine)[0],
             _ => machine.addr().into(),
         };
         SocketAddr::new(address, self.backend_port)
@@ -121,7 +121,7 @@ pub fn services() -> impl Iterator<Item = Service> {
 /// shares with the directors, and the VIPs of the modes that do not rewrite the destination address.
 pub fn addresses(machine: Machine) -> Vec<IpAddr> {
     let direct = MODE_VARIANTS.iter().filter(|variant| variant.mode.is_direct());
-    let [lan, _] = lan::addresses(machine);
+    let [lan, _] = shared_subnet::addresses(machine);
     std::iter::once(lan).chain(direct.map(|variant| variant.vip.into())).collect()
 }
 

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::certificate::{self, Certificate};
 use super::cluster::{self, holdfast, last_lines};
-use super::lan;
+use super::shared_subnet;
 use super::plan::{Machine, Plan};
 use super::spawn::{Priority, alive, spawn};
 use crate::command::{DEFAULT_TIMEOUT, in_netns, run_in, run_within};
@@ -47,7 +47,7 @@ pub fn log(plan: &Plan, machine: Machine) -> PathBuf {
 
 /// The addresses from which a machine's proxy may connect to backends.
 pub fn sources(machine: Machine) -> [IpAddr; 4] {
-    let [lan, lan6] = lan::addresses(machine);
+    let [lan, lan6] = shared_subnet::addresses(machine);
     [machine.addr().into(), machine.addr6().into(), lan, lan6]
 }
 

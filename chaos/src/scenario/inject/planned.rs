@@ -10,7 +10,7 @@ use super::{Effect, other_director, wait_for_router};
 use crate::clock::now_ms;
 use crate::lab::cluster;
 use crate::lab::plan::{Machine, Plan};
-use crate::lab::{bird, lan, links, proxies, spawn};
+use crate::lab::{bird, shared_subnet, links, proxies, spawn};
 use crate::scenario::run::Run;
 use crate::scenario::wait::until;
 
@@ -27,7 +27,7 @@ pub async fn create_machines(run: &mut Run, new_directors: &[Machine]) -> Result
         run.plan.directors.push(machine.number);
         run.plan.save()?;
         links::attach(&run.plan, *machine).await?;
-        lan::join(&run.plan, *machine).await?;
+        shared_subnet::join(&run.plan, *machine).await?;
         bird::start_director(&run.plan, *machine).await?;
     }
     bird::reconfigure_router(&run.plan).await
