@@ -41,6 +41,9 @@ CLIENTS ?= 1
 LAB ?= lab.json
 PROXIES ?= 1
 PROMETHEUS ?=
+# make lab-up, make demo, make chaos: LAN=1 selects a plain LAN without BGP
+LAN ?=
+lan = $(if $(filter-out 0 no,$(LAN)),--lan)
 watched = $(filter-out 0 no,$(PROMETHEUS))
 # make test-kernels: the runs, the Debian suites that provide the kernels, the network cards, and the time limit per run
 # in seconds
@@ -61,7 +64,7 @@ help: ## Show this list
 	@echo "            FAULTS=$(or $(FAULTS),(all, or a comma-separated list)) ARGS=$(or $(ARGS),(as above))"
 	@echo "    soak    SEEDS=$(SOAK_SEEDS) FROM=$(FROM)"
 	@echo "    lab-up  DIRECTORS=$(DIRECTORS) BACKENDS=$(BACKENDS) CLIENTS=$(CLIENTS) PROXIES=$(PROXIES) LAB=$(LAB) (lab-down: LAB)"
-	@echo "    demo, chaos, lab-up  PROMETHEUS=$(or $(PROMETHEUS),(1: with dashboards))"
+	@echo "    demo, chaos, lab-up  PROMETHEUS=$(or $(PROMETHEUS),(1: with dashboards)) LAN=$(or $(LAN),(1: a plain LAN without BGP))"
 	@echo "    test-kernels  RUNS=\"$(RUNS)\" LIMIT=$(LIMIT) (seconds per run)"
 	@echo "            KERNELS=\"$(KERNELS)\""
 	@echo "            CARDS=\"$(CARDS)\""
@@ -98,18 +101,18 @@ deb: cargo $(if $(HOLDFAST_BIN_DIR),,build) ## Build the Debian packages for dir
 demo: lab-packages build ## Start the lab, inject faults under real traffic and report which connections survived
 	$(if $(watched),@$(SUDO) deploy/packages.sh watch)
 	@mkdir -p $(dir $(abspath $(REPORT)))
-	$(SUDO) $(BIN)/holdfast-chaos demo --bin-dir $(BIN) --seed $(SEED) $(if $(watched),--prometheus) $(ARGS) --commit $(COMMIT) --report $(abspath $(REPORT))
+	$(SUDO) $(BIN)/holdfast-chaos demo --bin-dir $(BIN) --seed $(SEED) $(lan) $(if $(watched),--prometheus) $(ARGS) --commit $(COMMIT) --report $(abspath $(REPORT))
 
 .PHONY: chaos
 chaos: lab-packages build ## Run a matrix of faults in labs of up to six directors (SEEDS=5 or SEED=3, FAULTS=kill-all,cut-off, MATRIX=FILE)
 	$(if $(watched),@$(SUDO) deploy/packages.sh watch)
 	@mkdir -p $(dir $(abspath $(MATRIX)))
-	$(SUDO) $(BIN)/holdfast-chaos chaos --bin-dir $(BIN) $(CHAOS_SEEDS) $(if $(watched),--prometheus) $(if $(FAULTS),--faults $(FAULTS)) $(ARGS) --commit $(COMMIT) --report $(abspath $(MATRIX))
+	$(SUDO) $(BIN)/holdfast-chaos chaos --bin-dir $(BIN) $(CHAOS_SEEDS) $(lan) $(if $(watched),--prometheus) $(if $(FAULTS),--faults $(FAULTS)) $(ARGS) --commit $(COMMIT) --report $(abspath $(MATRIX))
 
 .PHONY: lab-up
 lab-up: $(if $(HOLDFAST_BIN_DIR),,lab-packages build) ## Start the lab and leave it running (DIRECTORS, BACKENDS, CLIENTS, PROXIES=0, LAB=lab.json, PROMETHEUS=1)
 	$(if $(watched),@$(SUDO) deploy/packages.sh watch)
-	$(SUDO) $(LAB_BIN)/holdfast-chaos lab up --bin-dir $(LAB_BIN) --directors $(DIRECTORS) --backends $(BACKENDS) --clients $(CLIENTS) --lab $(abspath $(LAB)) $(if $(filter-out 0 no,$(PROXIES)),--proxies) $(if $(watched),--prometheus)
+	$(SUDO) $(LAB_BIN)/holdfast-chaos lab up --bin-dir $(LAB_BIN) --directors $(DIRECTORS) --backends $(BACKENDS) --clients $(CLIENTS) --lab $(abspath $(LAB)) $(if $(filter-out 0 no,$(PROXIES)),--proxies) $(lan) $(if $(watched),--prometheus)
 
 .PHONY: lab-down
 lab-down: ## Remove the lab that LAB=lab.json describes

@@ -11,8 +11,8 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
-use crate::lab::Families;
 use crate::lab::relay::Impairment;
+use crate::lab::{Families, Topology};
 use crate::scenario::steps::StepName;
 
 /// Runs Holdfast in network namespaces, injects faults under traffic, and reports which connections survived.
@@ -95,6 +95,12 @@ pub enum Action {
     /// Send a probe packet for each connection listed on standard input, so that the router records its path
     #[command(hide = true)]
     Probe,
+    /// Print the machines that answer ARP or neighbour solicitations; run this in the bridge's namespace
+    #[command(hide = true)]
+    Solicit {
+        /// The addresses
+        addresses: Vec<IpAddr>,
+    },
     /// Forward connections from the listening socket on standard input to an address in the current namespace
     #[command(hide = true, name = "way-to")]
     ForwardPort {
@@ -134,6 +140,14 @@ pub enum LabAction {
     },
     /// Update the description file of a running lab; process IDs change when a daemon restarts
     Refresh {
+        /// The lab's description file
+        #[arg(long, default_value = "lab.json")]
+        lab: PathBuf,
+    },
+    /// Show which machines answer ARP requests and neighbour solicitations in a lab with --lan
+    Holders {
+        /// The addresses to query [default: the lab's VIPs and LIPs]
+        addresses: Vec<IpAddr>,
         /// The lab's description file
         #[arg(long, default_value = "lab.json")]
         lab: PathBuf,
@@ -182,9 +196,23 @@ pub struct LabOptions {
     /// Put directors, clients and backends on one bridge and in one subnet, instead of separate links to the router
     #[arg(long)]
     pub bridge: bool,
+    /// Build a plain LAN without BGP: one bridge and subnet, a gateway, and one more client behind the gateway
+    #[arg(long, conflicts_with = "bridge")]
+    pub lan: bool,
     /// MTU of all links
     #[arg(long, default_value_t = 1500, value_parser = clap::value_parser!(u16).range(1500..=9216))]
     pub mtu: u16,
+}
+
+impl LabOptions {
+    /// The topology that the options select.
+    pub fn topology(&self) -> Topology {
+        match (self.lan, self.bridge) {
+            (true, _) => Topology::Lan,
+            (false, true) => Topology::Bridge,
+            (false, false) => Topology::Routed,
+        }
+    }
 }
 
 /// `lab up`.
@@ -293,6 +321,9 @@ pub struct Chaos {
     /// Disable the fast lane, so that the workers forward all packets
     #[arg(long)]
     pub no_fast_lane: bool,
+    /// Run the matrix on a plain LAN without BGP
+    #[arg(long)]
+    pub lan: bool,
     /// The address families that the labs' traffic uses
     #[arg(long, value_enum, default_value_t = Families::Both)]
     pub families: Families,
@@ -327,6 +358,7 @@ impl Chaos {
             modes: true,
             proxies: true,
             bridge: false,
+            lan: self.lan,
             mtu: 1500,
         }
     }

@@ -17,6 +17,7 @@ mod router;
 mod scenario;
 mod workload;
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -70,6 +71,7 @@ async fn dispatch(action: Action) -> Result<ExitCode> {
             match lab::shell::exec(&load_plan(&lab)?, &machine, &command)? {}
         }
         Action::Lab(LabAction::Refresh { lab }) => refresh(&lab).await?,
+        Action::Lab(LabAction::Holders { addresses, lab }) => holders(&lab, addresses).await?,
         Action::Lab(LabAction::List) => list(),
         Action::Demo(demo) => return scenario::demo(demo).await,
         Action::Chaos(chaos) => return scenario::matrix::chaos(chaos).await,
@@ -102,6 +104,9 @@ async fn dispatch(action: Action) -> Result<ExitCode> {
         }
         Action::Relay { directors, impairment } => lab::relay::main(directors, impairment).await?,
         Action::Probe => router::probes::send(std::io::stdin().lines())?,
+        Action::Solicit { addresses } => {
+            println!("{}", serde_json::to_string(&router::holders::solicit(&addresses)?)?);
+        }
         Action::ForwardPort { inside } => lab::prometheus::forward_port(inside).await?,
         Action::Fetch { address, path } => print!("{}", admin::fetch(address, &path)?),
     }
@@ -160,7 +165,7 @@ fn lab_spec(options: &LabOptions, cluster: bool) -> Result<LabSpec> {
         families: options.families,
         modes: options.modes,
         proxies: options.proxies,
-        bridge: options.bridge,
+        topology: options.topology(),
         mtu: options.mtu,
         replicate_after: options.replicate_after.clone(),
         bin_dir: options.bin_dir.clone().map_or_else(own_directory, Ok)?,
@@ -322,6 +327,23 @@ fn load_plan(file: &Path) -> Result<lab::Plan> {
 async fn refresh(file: &Path) -> Result<()> {
     let plan = load_plan(file)?;
     describe::write(&describe::describe(&plan).await?, file)
+}
+
+async fn holders(file: &Path, mut addresses: Vec<IpAddr>) -> Result<()> {
+    let plan = load_plan(file)?;
+    ensure!(
+        plan.topology.is_lan(),
+        "addresses have holders only in a lab that was started with --lan"
+    );
+    if addresses.is_empty() {
+        addresses = lab::cluster::addresses(&plan).await?;
+    }
+    for (address, machines) in router::holders::query(&plan, &addresses).await? {
+        let machines =
+            if machines.is_empty() { "-".into() } else { Vec::from_iter(machines).join(" ") };
+        println!("{address:<14} {machines}");
+    }
+    Ok(())
 }
 
 fn list() {

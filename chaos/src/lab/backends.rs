@@ -91,7 +91,7 @@ async fn start_lab_servers(plan: &Plan, machine: Machine) -> Result<()> {
     let mut addresses: Vec<IpAddr> = vec![machine.addr().into(), machine.addr6().into()];
     // A backend that is added after the lab has started serves only the full-NAT forwarding mode.
     if plan.modes && plan.backends().any(|b| b == machine) {
-        addresses.extend(modes::addresses(machine));
+        addresses.extend(modes::addresses(plan.topology, machine));
     }
     let addresses: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
     let log = plan.file(&name, "backend.log");
@@ -151,9 +151,9 @@ pub fn cluster_file(plan: &Plan) -> String {
         (bulk, 0, BULK_PORT, NGINX_PORT, "tcp"),
         (udp, 1, UDP_PORT, UDP_PORT, "udp"),
     ];
-    let pools = plan.families.lip_pools();
+    let pools = plan.lip_pools();
     let mut text = format!("kind = \"cluster\"\nlip-pool = {pools:?}\nlips-per-director = 2\n");
-    let vips = plan.families.vips();
+    let vips = plan.topology.vips(plan.families.vips());
     for (name, vip_index, port, backend_port, protocol) in services {
         // `vips` lists the IPv4 VIPs first and the IPv6 VIPs after them.
         for (vip, suffix) in vips.iter().skip(vip_index).step_by(VIPS.len()).zip(["", "6"]) {
@@ -165,7 +165,8 @@ pub fn cluster_file(plan: &Plan) -> String {
         text += &group(plan, name, protocol, address);
     }
     for service in modes::services().filter(|_| plan.modes) {
-        let (name, at) = (&service.name, SocketAddr::new(service.variant.vip.into(), service.port));
+        let (name, at) =
+            (&service.name, SocketAddr::new(plan.topology.vip(service.variant.vip), service.port));
         let protocol = if service.protocol == Protocol::Udp { "udp" } else { "tcp" };
         text += &listener(plan, name, name, at, protocol);
         text += service.variant.keys;

@@ -8,13 +8,15 @@
 
 use anyhow::{Context, Result};
 
+use super::lan;
 use super::plan::{Machine, MachineKind, Plan};
 use crate::command::{ip_batch, run, run_in};
 
 /// Prefix lengths (IPv4, IPv6) of the shared subnet, which contains the addresses of all machines.
 pub const PREFIX_LENGTHS: (u8, u8) = (12, 28);
 
-const BRIDGE: &str = "lan";
+/// The name of the bridge.
+pub const BRIDGE: &str = "lan";
 
 /// Creates the bridge.
 pub async fn create(plan: &Plan) -> Result<()> {
@@ -27,6 +29,9 @@ pub async fn create(plan: &Plan) -> Result<()> {
     ip_batch(Some(&switch), &create).await.context(
         "creating a bridge: use a kernel with CONFIG_BRIDGE, or load the module `bridge`",
     )?;
+    if plan.topology.is_lan() {
+        return lan::connect_gateway(plan).await;
+    }
     // Without these settings, each router interface would answer ARP requests for the addresses of all other
     // interfaces.
     let arp =
@@ -63,8 +68,8 @@ pub fn routes(machine: Machine) -> String {
 mod tests {
     use holdfast_schema::prefix::Prefix;
 
-    use super::super::shared_subnet;
     use super::super::plan::{backend, client, director};
+    use super::super::shared_subnet;
     use super::*;
 
     #[test]

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::families::{Families, SPARE_VIPS6};
 use super::plan::{Plan, SPARE_VIPS};
+use super::topology::Topology;
 
 /// The name under which the cluster stores the certificate.
 pub const NAME: &str = "lab";
@@ -50,7 +51,9 @@ impl Certificate {
     pub fn issue(&self) -> Result<()> {
         let ca_key = KeyPair::from_pem(&std::fs::read_to_string(self.ca_key())?)?;
         let spare = [SPARE_VIPS.map(IpAddr::V4), SPARE_VIPS6.map(IpAddr::V6)].concat();
-        let vips = Families::Both.vips().into_iter().chain(spare).map(|vip| vip.to_string());
+        let routed = [Families::Both.vips(), spare].concat();
+        let on_lan = Topology::Lan.vips(routed.clone());
+        let vips = routed.into_iter().chain(on_lan).map(|vip| vip.to_string());
         let names: Vec<String> =
             [HOST.into(), format!("*.{HOST}")].into_iter().chain(vips).collect();
         let mut params = CertificateParams::new(names)?;

@@ -4,9 +4,10 @@
 //! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
 //! namespaces on one host.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use holdfast_schema::admin::Status;
 use serde_json::Value;
 
@@ -15,6 +16,7 @@ use super::spawn::{Priority, alive, spawn};
 use super::{backends, clocks, describe, dnat_return, fd_store};
 use crate::admin;
 use crate::command::{DEFAULT_TIMEOUT, run_in, run_within};
+use crate::router::holders::{self, Holders};
 use crate::scenario::wait::{until, until_every};
 
 /// How long a cluster may take to settle on a busy machine.
@@ -48,6 +50,9 @@ pub async fn form(plan: &Plan, progress: &dyn Fn(&str)) -> Result<()> {
     }
     progress("the cluster settles");
     wait_until_settled(plan, SETTLE_TIMEOUT).await?;
+    if plan.topology.is_lan() {
+        wait_for_holders(plan).await?;
+    }
     if plan.modes {
         dnat_return::route_replies(plan).await?;
     }
@@ -148,6 +153,37 @@ fn check_settled(status: &Status, directors: usize) -> Result<()> {
     Ok(())
 }
 
+/// The LIPs of each director, as the director `at` reports them.
+pub async fn lips(plan: &Plan, at: Machine) -> Result<Vec<Vec<IpAddr>>> {
+    let status = admin::status(&plan.admin_socket(at)).await?;
+    let nodes = status.cluster.context("the director is not in a cluster")?.nodes;
+    nodes.iter().map(|node| node.lips.iter().map(|lip| Ok(lip.parse()?)).collect()).collect()
+}
+
+/// The VIPs of the lab's own listeners and the LIPs of all directors.
+pub async fn addresses(plan: &Plan) -> Result<Vec<IpAddr>> {
+    let mut lips = Err(anyhow!("the lab has no director"));
+    for machine in plan.directors() {
+        if lips.is_err() {
+            lips = self::lips(plan, machine).await;
+        }
+    }
+    Ok([plan.vips(), lips?.concat()].concat())
+}
+
+/// Waits until exactly one director answers for each VIP and LIP on the LAN, and returns the holders.
+pub async fn wait_for_holders(plan: &Plan) -> Result<Holders> {
+    until("each address has one holder", DEFAULT_TIMEOUT, async || {
+        let holders = holders::query(plan, &addresses(plan).await?).await?;
+        for (address, machines) in &holders {
+            let is_director = plan.directors().any(|d| machines.contains(&d.name()));
+            ensure!(machines.len() == 1 && is_director, "{address} is held by {machines:?}");
+        }
+        Ok(holders)
+    })
+    .await
+}
+
 /// The PID of a director's daemon. Fails if the daemon is not running.
 pub async fn daemon_pid(plan: &Plan, machine: Machine) -> Result<u32> {
     let pids = describe::pids(plan, machine).await?;
@@ -177,6 +213,10 @@ fn node_file(plan: &Plan, machine: Machine) -> String {
         newer_keys += &format!("backends-address = \"{addr}:{BACKENDS_PORT}\"\n");
         newer_keys += &format!("discovery-dir = \"{}\"\n", path("discovery"));
     }
+    let announce = match plan.topology.is_lan() {
+        true => "mode = \"lan\"".to_owned(),
+        false => format!("bird-socket = \"{}\"", path("bird.ctl")),
+    };
     format!(
         "kind = \"node\"\n\
          id = \"{name}\"\n\
@@ -188,11 +228,10 @@ fn node_file(plan: &Plan, machine: Machine) -> String {
          max-sessions = 65536\n\
          guard-timeout = \"{}ms\"\n{newer_keys}\n\
          [announce]\n\
-         bird-socket = \"{}\"\n",
+         {announce}\n",
         path("data"),
         path("admin.sock"),
         plan.guard_timeout_ms,
-        path("bird.ctl"),
     )
 }
 
@@ -215,7 +254,7 @@ mod tests {
             families: Default::default(),
             modes: false,
             proxies: false,
-            bridge: false,
+            topology: Default::default(),
             mtu: 1500,
             replicate_after: "3s".into(),
             bin_dir: "/".into(),

@@ -13,7 +13,7 @@ use super::certificate::Certificate;
 use super::families::SPARE_VIPS6;
 use super::plan::{METRICS_PORT, Machine, Plan, SPARE_VIPS};
 use super::spawn::processes;
-use super::{shared_subnet, prometheus, proxies};
+use super::{prometheus, proxies, shared_subnet};
 
 /// The description of a lab.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -30,7 +30,13 @@ pub struct Description {
     /// Unused IPv6 VIPs, for listeners that users add.
     #[serde(default)]
     pub spare_vips6: Vec<String>,
-    /// The clients.
+    /// The LIP pools.
+    #[serde(default)]
+    pub lip_pools: Vec<String>,
+    /// The namespace of the bridge, if the lab has one. Each port has its machine's name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub switch: Option<String>,
+    /// The clients. On a LAN, the last one is behind the gateway.
     pub clients: Vec<MachineDescription>,
     /// The routers.
     pub routers: Vec<MachineDescription>,
@@ -162,9 +168,11 @@ pub async fn describe(plan: &Plan) -> Result<Description> {
     Ok(Description {
         run: plan.run.clone(),
         vips: texts(&vips),
-        spare_vips: texts(&SPARE_VIPS.map(IpAddr::V4)),
+        spare_vips: texts(&plan.topology.vips(SPARE_VIPS)),
         vips6: texts(&vips6),
-        spare_vips6: texts(&SPARE_VIPS6.map(IpAddr::V6)),
+        spare_vips6: texts(&plan.topology.vips(SPARE_VIPS6)),
+        lip_pools: plan.lip_pools().into_iter().map(String::from).collect(),
+        switch: plan.topology.has_bridge().then(|| plan.switch()),
         clients: plan
             .clients()
             .map(|c| MachineDescription { name: c.name(), netns: plan.netns(c) })

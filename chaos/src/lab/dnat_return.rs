@@ -1,16 +1,16 @@
 //! Sets up the return path of the forwarding mode `dnat`. In this mode a backend replies to the client's own address,
-//! so the router must divert the replies to the directors (docs/dnat.md).
+//! so the router must divert the replies to the directors (docs/dnat.md). On a LAN, the backends do that themselves.
 //!
 //! A local IP (LIP) is an address that directors use as the source of packets to backends.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 
 use super::backends::{ECHO_PORT, UDP_PORT};
-use super::bird;
 use super::plan::{LIP_POOL, Plan};
-use crate::admin;
+use super::{bird, cluster};
 use crate::command::{DEFAULT_TIMEOUT, ip_batch, run};
 use crate::scenario::wait::until;
 
@@ -31,15 +31,15 @@ pub fn config_file(plan: &Plan) -> PathBuf {
 /// it announces a LIP that one of the current directors has now.
 pub async fn route_replies(plan: &Plan) -> Result<()> {
     let first = plan.directors().next().context("the lab has no director")?;
-    let status = admin::status(&plan.admin_socket(first)).await?;
-    let nodes = status.cluster.context("the director is not in a cluster")?.nodes;
-    let lips = nodes.iter().map(|node| {
-        let lip = node.lips.iter().find(|lip| !lip.contains(':'));
-        Ok(lip.with_context(|| format!("{} has no IPv4 LIP", node.name))?.as_str())
-    });
-    std::fs::write(config_file(plan), bird_config(&lips.collect::<Result<Vec<_>>>()?))?;
+    let all = cluster::lips(plan, first).await?;
+    let lips = all.iter().map(|lips| lips.iter().copied().find(IpAddr::is_ipv4));
+    let lips: Vec<IpAddr> = lips.collect::<Option<_>>().context("a director has no IPv4 LIP")?;
+    if plan.topology.is_lan() {
+        return route_on_backends(plan, &lips).await;
+    }
+    std::fs::write(config_file(plan), bird_config(&lips))?;
     let router = plan.router();
-    ip_batch(Some(&router), &rules()).await?;
+    ip_batch(Some(&router), &rules(LIP_POOL)).await?;
     bird::reconfigure_router(plan).await?;
     until("replies have a next hop through each director", DEFAULT_TIMEOUT, async || {
         let output = run(&["ip", "-n", &router, "route", "show", "table", REPLY_TABLE]).await?;
@@ -50,9 +50,20 @@ pub async fn route_replies(plan: &Plan) -> Result<()> {
     .await
 }
 
+/// Makes each backend on a LAN send its replies through one of `lips`. Replies to directors and LIPs, and those from a
+/// VIP, still take the direct path.
+async fn route_on_backends(plan: &Plan, lips: &[IpAddr]) -> Result<()> {
+    for (backend, lip) in plan.backends().zip(lips.iter().cycle()) {
+        let route = format!("route add default via {lip} table {REPLY_TABLE}\n");
+        let rules = rules(plan.lip_pools()[0]);
+        ip_batch(Some(&plan.netns(backend)), &(route + &rules)).await?;
+    }
+    Ok(())
+}
+
 /// Returns the BIRD configuration for a default route with one LIP of each director as a next hop. A director that
 /// takes over a LIP therefore also receives the replies that are routed through that LIP.
-fn bird_config(lips: &[&str]) -> String {
+fn bird_config(lips: &[IpAddr]) -> String {
     let each = lips.iter().map(|lip| {
         format!(
             "protocol static {{ ipv4 {{ table answers; }}; igp table master4; route 0.0.0.0/0 recursive {lip}; }}\n"
@@ -66,10 +77,10 @@ fn bird_config(lips: &[&str]) -> String {
 }
 
 /// The policy routing rules. Backend traffic to directors and LIPs still uses the main table.
-fn rules() -> String {
+fn rules(lip_pool: &str) -> String {
     // Without a route in this table, a reply would go straight to the client, whose reset would end the connection.
     let mut rules = format!("route add blackhole 0.0.0.0/0 table {REPLY_TABLE} metric 4000\n");
-    for to in [DIRECTOR_PREFIX, LIP_POOL] {
+    for to in [DIRECTOR_PREFIX, lip_pool] {
         rules += &format!("rule add priority 100 to {to} lookup main\n");
     }
     for (protocol, port) in [("tcp", ECHO_PORT), ("udp", UDP_PORT)] {

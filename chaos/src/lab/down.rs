@@ -160,7 +160,7 @@ mod tests {
             families: Default::default(),
             modes: false,
             proxies: false,
-            bridge: false,
+            topology: Default::default(),
             mtu: 1500,
             replicate_after: "3s".into(),
             bin_dir: "/".into(),

@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-use super::plan::{LIP_POOL, Machine, VIPS};
+use super::plan::{Machine, VIPS};
 
 /// IPv6 VIPs of the lab's own listeners.
 pub const VIPS6: [Ipv6Addr; 2] = [vip6(0x10), vip6(0x11)];
@@ -41,11 +41,6 @@ impl Families {
     pub fn vips(self) -> Vec<IpAddr> {
         let v6 = VIPS6.into_iter().filter(|_| self != Families::Ipv4).map(IpAddr::V6);
         VIPS.into_iter().map(IpAddr::V4).chain(v6).collect()
-    }
-
-    /// The LIP pools.
-    pub fn lip_pools(self) -> &'static [&'static str] {
-        if self == Families::Ipv4 { &[LIP_POOL] } else { &[LIP_POOL, LIP_POOL6] }
     }
 
     /// Returns the VIPs that the connections to one service use in turn. `index` selects the service's entry in

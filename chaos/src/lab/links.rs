@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 
 use super::families::{LIP_POOL6, VIP_PREFIX6};
 use super::plan::{DATA_INTERFACE, Machine, MachineKind, Plan};
-use super::{bridge, shared_subnet};
+use super::{bridge, lan, shared_subnet};
 use crate::command::{ip_batch, run, run_in};
 use crate::router::probes;
 
@@ -48,7 +48,11 @@ const CLIENT_SYSCTLS: [&str; 1] = ["net.ipv4.ip_local_port_range=10000 65000"];
 pub async fn create_router(plan: &Plan) -> Result<()> {
     let router = plan.router();
     run(&["ip", "netns", "add", &router]).await?;
-    sysctl(&router, COMMON_SYSCTLS.iter().chain(&ROUTER_SYSCTLS)).await?;
+    sysctl(&router, COMMON_SYSCTLS.iter()).await?;
+    if plan.topology.is_lan() {
+        return Ok(());
+    }
+    sysctl(&router, ROUTER_SYSCTLS.iter()).await?;
     set_hash_fields(plan, HashFields::All).await?;
     run_in(&router, &["nft", probes::RULES]).await?;
     run_in(&router, &["nft", NO_REDIRECTS]).await?;
@@ -75,7 +79,7 @@ pub async fn attach(plan: &Plan, machine: Machine) -> Result<()> {
         if machine.kind == MachineKind::Client { &CLIENT_SYSCTLS } else { &[] };
     sysctl(&netns, COMMON_SYSCTLS.iter().chain(&["net.ipv4.ip_forward=0"]).chain(client_sysctls))
         .await?;
-    let (mac, switch) = (machine.mac(), plan.switch());
+    let (mac, switch) = (machine.mac(), plan.far_end(machine));
     ip_batch(
         None,
         &format!(
@@ -83,15 +87,18 @@ pub async fn attach(plan: &Plan, machine: Machine) -> Result<()> {
         ),
     )
     .await?;
+    configure_offloads(plan, machine)
+        .await
+        .with_context(|| format!("cannot configure the offloads of the link to {name}"))?;
+    if plan.topology.is_lan() {
+        return lan::attach(plan, machine).await;
+    }
     let (mut lengths, mut routes) = ((24, 64), String::new());
-    if plan.bridge {
+    if plan.topology.has_bridge() {
         bridge::connect(plan, machine).await?;
         (lengths, routes) = (bridge::PREFIX_LENGTHS, bridge::routes(machine));
     }
     let (length, length6) = lengths;
-    configure_offloads(plan, machine)
-        .await
-        .with_context(|| format!("cannot configure the offloads of the link to {name}"))?;
     ip_batch(
         Some(&router),
         &format!(
@@ -133,7 +140,8 @@ async fn configure_offloads(plan: &Plan, machine: Machine) -> Result<()> {
     Ok(())
 }
 
-async fn sysctl<'a>(netns: &str, settings: impl Iterator<Item = &'a &'a str>) -> Result<()> {
+/// Applies kernel settings in a namespace.
+pub async fn sysctl<'a>(netns: &str, settings: impl Iterator<Item = &'a &'a str>) -> Result<()> {
     let mut argv = vec!["sysctl", "-qw"];
     argv.extend(settings);
     run_in(netns, &argv).await.map(|_| ())
@@ -165,36 +173,53 @@ pub async fn restore(plan: &Plan, machine: Machine) -> Result<()> {
 /// Fails if the lab has a bridge. Traffic between directors then bypasses the router, so the router cannot inject
 /// faults into that traffic.
 pub fn ensure_peers_routed(plan: &Plan) -> Result<()> {
-    ensure!(!plan.bridge, "this fault needs the router between the directors: leave out --bridge");
+    ensure!(
+        !plan.topology.has_bridge(),
+        "this fault needs the router between the directors: leave out --bridge"
+    );
     Ok(())
 }
 
-/// The table that [`block`] makes in the router.
+/// The table that [`block`] makes in the router, or in the bridge's namespace of a LAN.
 const BLOCK_TABLE: &str = "blocked";
+
+fn block_family(plan: &Plan) -> &'static str {
+    if plan.topology.is_lan() { "netdev" } else { "inet" }
+}
 
 /// Makes the router drop and count forwarded packets that match any of `rules`, which are nft expressions.
 pub async fn block(plan: &Plan, rules: &[String]) -> Result<()> {
-    ensure_peers_routed(plan)?;
+    let hook = if plan.topology.is_lan() {
+        let ports: Vec<String> = plan.directors().map(Machine::name).collect();
+        format!("ingress devices = {{ {} }}", ports.join(", "))
+    } else {
+        ensure_peers_routed(plan)?;
+        "forward".to_owned()
+    };
+    let family = block_family(plan);
     let rules: String = rules
         .iter()
-        .map(|rule| format!("add rule inet {BLOCK_TABLE} forward {rule} counter drop\n"))
+        .map(|rule| format!("add rule {family} {BLOCK_TABLE} forward {rule} counter drop\n"))
         .collect();
     let table = format!(
-        "add table inet {BLOCK_TABLE}\n\
-         add chain inet {BLOCK_TABLE} forward {{ type filter hook forward priority 0; }}\n{rules}"
+        "add table {family} {BLOCK_TABLE}\n\
+         add chain {family} {BLOCK_TABLE} forward {{ type filter hook {hook} priority 0; }}\n{rules}"
     );
-    run_in(&plan.router(), &["nft", &table]).await.map(|_| ())
+    run_in(&plan.switch(), &["nft", &table]).await.map(|_| ())
 }
 
 /// Returns the number of packets that each rule of [`block`] has dropped so far.
 pub async fn blocked_counts(plan: &Plan) -> Result<Vec<u64>> {
-    let output = run_in(&plan.router(), &["nft", "list", "table", "inet", BLOCK_TABLE]).await?;
+    let output =
+        run_in(&plan.switch(), &["nft", "list", "table", block_family(plan), BLOCK_TABLE]).await?;
     Ok(counters(&output))
 }
 
 /// Undoes [`block`].
 pub async fn unblock(plan: &Plan) -> Result<()> {
-    run_in(&plan.router(), &["nft", "delete", "table", "inet", BLOCK_TABLE]).await.map(|_| ())
+    run_in(&plan.switch(), &["nft", "delete", "table", block_family(plan), BLOCK_TABLE])
+        .await
+        .map(|_| ())
 }
 
 /// Parses the packet count of each counter from the output of `nft list table`.

@@ -13,7 +13,7 @@ pub mod dnat_return;
 pub mod down;
 pub mod families;
 pub mod fd_store;
-pub mod shared_subnet;
+pub mod lan;
 pub mod leftovers;
 pub mod links;
 pub mod modes;
@@ -21,9 +21,11 @@ pub mod plan;
 pub mod prometheus;
 pub mod proxies;
 pub mod relay;
+pub mod shared_subnet;
 pub mod shell;
 pub mod site;
 pub mod spawn;
+pub mod topology;
 
 use std::path::PathBuf;
 
@@ -31,6 +33,7 @@ use anyhow::{Context, Result, bail, ensure};
 
 pub use families::Families;
 pub use plan::Plan;
+pub use topology::Topology;
 
 /// The requested configuration of a lab.
 #[derive(Clone, Debug)]
@@ -51,8 +54,8 @@ pub struct LabSpec {
     pub modes: bool,
     /// Whether each director's machine also runs a proxy.
     pub proxies: bool,
-    /// Whether all machines share one bridge and subnet.
-    pub bridge: bool,
+    /// How the machines are connected.
+    pub topology: Topology,
     /// MTU of all links.
     pub mtu: u16,
     /// The `replicate-after` setting of the lab's listeners.
@@ -79,6 +82,10 @@ impl LabSpec {
         ensure!(
             !self.proxies || self.older_bin_dir.is_none(),
             "--proxies and --older-bin-dir exclude each other: older releases have no proxies"
+        );
+        ensure!(
+            !self.topology.is_lan() || self.older_bin_dir.is_none(),
+            "--lan and --older-bin-dir exclude each other: older releases need BGP"
         );
         let cluster = ["holdfastd", "holdfast-guard", "holdfast"].iter().filter(|_| self.cluster);
         let agent = [&modes::PROGRAM].into_iter().filter(|_| self.modes);
@@ -115,7 +122,7 @@ impl LabSpec {
             families: self.families,
             modes: self.modes,
             proxies: self.proxies,
-            bridge: self.bridge,
+            topology: self.topology,
             mtu: self.mtu,
             replicate_after: self.replicate_after,
             bin_dir: self
@@ -140,7 +147,7 @@ pub async fn create_infrastructure(plan: &Plan, progress: &dyn Fn(&str)) -> Resu
     plan.save()?;
     progress("namespaces and links");
     links::create_router(plan).await?;
-    if plan.bridge {
+    if plan.topology.has_bridge() {
         bridge::create(plan).await?;
     }
     if plan.clocks {
@@ -156,10 +163,12 @@ pub async fn create_infrastructure(plan: &Plan, progress: &dyn Fn(&str)) -> Resu
         links::attach(plan, machine).await?;
     }
     shared_subnet::create(plan).await?;
-    progress("BIRD on the router and the directors");
-    bird::start_router(plan).await?;
-    for machine in plan.directors() {
-        bird::start_director(plan, machine).await?;
+    if !plan.topology.is_lan() {
+        progress("BIRD on the router and the directors");
+        bird::start_router(plan).await?;
+        for machine in plan.directors() {
+            bird::start_director(plan, machine).await?;
+        }
     }
     if plan.modes {
         progress("VIPs and tunnels on the backends");
@@ -197,7 +206,7 @@ mod tests {
             families: Families::Ipv4,
             modes: true,
             proxies: false,
-            bridge: false,
+            topology: Topology::Routed,
             mtu: 1500,
             replicate_after: "3s".into(),
             bin_dir: "/".into(),

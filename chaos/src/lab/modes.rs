@@ -12,9 +12,10 @@ use holdfast_schema::session::ForwardingMode;
 use serde_json::{Value, json};
 
 use super::backends::{ECHO_PORT, PROXIED_PORT, UDP_PORT};
+use super::plan::{DATA_INTERFACE, Machine, Plan};
 use super::shared_subnet;
-use super::plan::{DATA_INTERFACE, LIP_POOL, Machine, Plan};
 use super::spawn::{Priority, alive, spawn};
+use super::topology::Topology;
 use crate::command::{DEFAULT_TIMEOUT, run};
 use crate::scenario::wait::until;
 
@@ -30,7 +31,7 @@ pub struct ModeVariant {
     pub mode: ForwardingMode,
     /// The listener configuration keys that select this variant.
     pub keys: &'static str,
-    /// The variant's VIP.
+    /// The variant's VIP behind a router. See [`Topology::vip`].
     pub vip: Ipv4Addr,
     /// Whether the variant passes the client's address to the backend, which is supported only for TCP.
     pub passes_client_address: bool,
@@ -76,7 +77,9 @@ const PROXY: &str = "proxy-v2";
 
 /// The name of the forwarding mode of one of the lab's VIPs.
 pub fn name_for_vip(vip: IpAddr) -> &'static str {
-    let known = MODE_VARIANTS.iter().find(|variant| IpAddr::V4(variant.vip) == vip);
+    let is_at =
+        |variant: &&ModeVariant| variant.vip == vip || Topology::Lan.vip(variant.vip) == vip;
+    let known = MODE_VARIANTS.iter().find(is_at);
     known.map_or(FULL_NAT, |variant| variant.name)
 }
 
@@ -119,10 +122,10 @@ pub fn services() -> impl Iterator<Item = Service> {
 
 /// Returns the additional addresses on which a backend listens. These are the backend's address in the subnet that it
 /// shares with the directors, and the VIPs of the modes that do not rewrite the destination address.
-pub fn addresses(machine: Machine) -> Vec<IpAddr> {
+pub fn addresses(topology: Topology, machine: Machine) -> Vec<IpAddr> {
     let direct = MODE_VARIANTS.iter().filter(|variant| variant.mode.is_direct());
     let [lan, _] = shared_subnet::addresses(machine);
-    std::iter::once(lan).chain(direct.map(|variant| variant.vip.into())).collect()
+    std::iter::once(lan).chain(direct.map(|variant| topology.vip(variant.vip))).collect()
 }
 
 /// Starts `holdfast-backend` on a backend, and waits until it has configured the VIPs. The program's BPF file system is
@@ -148,7 +151,7 @@ pub async fn prepare(plan: &Plan, machine: Machine) -> Result<()> {
         }
         // `holdfast-backend` adds the VIPs last, after it has attached its BPF programs.
         let output = run(&["ip", "-n", &netns, "-o", "-4", "address", "show", "dev", "lo"]).await?;
-        let missing = addresses(machine)
+        let missing = addresses(plan.topology, machine)
             .into_iter()
             .skip(1)
             .find(|vip| !output.contains(&format!(" {vip}/32 ")));
@@ -163,10 +166,10 @@ pub async fn prepare(plan: &Plan, machine: Machine) -> Result<()> {
 /// Returns the content of `facts.json`, from which `holdfast-backend` learns the VIPs and the directors' addresses. All
 /// values are known before the cluster is formed.
 fn cluster_facts(plan: &Plan) -> Value {
-    let vip = |Service { variant, protocol, port, .. }| json!({ "address": variant.vip, "protocol": protocol, "port": port, "mode": variant.mode });
+    let vip = |Service { variant, protocol, port, .. }| json!({ "address": plan.topology.vip(variant.vip), "protocol": protocol, "port": port, "mode": variant.mode });
     json!({
         "revision": 1,
-        "lips": [LIP_POOL],
+        "lips": [plan.lip_pools()[0]],
         "directors": plan.directors().map(|d| d.addr()).collect::<Vec<_>>(),
         "vips": services().map(vip).collect::<Vec<_>>(),
     })
@@ -206,7 +209,8 @@ mod tests {
                 true => service.variant.vip.into(),
                 false => service.backend(machine).ip(),
             };
-            let everywhere = [addresses(machine), vec![machine.addr().into()]].concat();
+            let everywhere =
+                [addresses(Topology::Routed, machine), vec![machine.addr().into()]].concat();
             assert!(everywhere.contains(&at), "{}", service.name);
             // Health checks use the backend's configured address.
             assert!(everywhere.contains(&service.backend(machine).ip()), "{}", service.name);

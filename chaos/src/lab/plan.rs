@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::families::Families;
 use super::modes::MODE_VARIANTS;
+use super::topology::Topology;
 
 /// The parent of each lab's directory, `hf-RUN`.
 pub const RUN_PARENT_DIR: &str = "/tmp";
@@ -121,6 +122,12 @@ impl Machine {
         format!("02:00:0a:{:02x}:{:02x}:02", self.second_octet(), self.number)
     }
 
+    /// The machine that has this MAC address.
+    pub fn with_mac(mac: &str) -> Option<Machine> {
+        let number = u8::from_str_radix(mac.split(':').nth(4)?, 16).ok()?;
+        [director(number), client(number), backend(number)].into_iter().find(|m| m.mac() == mac)
+    }
+
     /// The machine's IPv4 address. Each machine has its own /24, unless the lab has a bridge.
     pub fn addr(self) -> Ipv4Addr {
         self.subnet(2)
@@ -151,7 +158,7 @@ pub struct Plan {
     pub directors: Vec<u8>,
     /// The number of backends.
     pub backends: u8,
-    /// The number of clients.
+    /// The number of clients, without the one behind the gateway of a LAN.
     pub clients: u8,
     /// The directors' `guard-timeout` setting, in milliseconds.
     pub guard_timeout_ms: u32,
@@ -167,9 +174,9 @@ pub struct Plan {
     /// Whether each director's machine also runs a proxy.
     #[serde(default)]
     pub proxies: bool,
-    /// Whether all machines share one bridge and subnet.
+    /// How the machines are connected.
     #[serde(default)]
-    pub bridge: bool,
+    pub topology: Topology,
     /// MTU of all links.
     #[serde(default = "default_mtu")]
     pub mtu: u16,
@@ -232,7 +239,7 @@ impl Plan {
     /// The namespace that holds the far end of each machine's link. This is the bridge's namespace if the lab has a
     /// bridge, and the router's otherwise.
     pub fn switch(&self) -> String {
-        if self.bridge { format!("hf-{}-s1", self.run) } else { self.router() }
+        if self.topology.has_bridge() { format!("hf-{}-s1", self.run) } else { self.router() }
     }
 
     /// A machine's namespace.
@@ -264,7 +271,18 @@ impl Plan {
     /// The VIPs of the lab's own listeners.
     pub fn vips(&self) -> Vec<IpAddr> {
         let others = MODE_VARIANTS.iter().filter(|_| self.modes).map(|variant| variant.vip.into());
-        self.families.vips().into_iter().chain(others).collect()
+        self.topology.vips(self.families.vips().into_iter().chain(others))
+    }
+
+    /// See [`Families::vip_rotation`].
+    pub fn vip_rotation(&self, index: usize) -> Vec<IpAddr> {
+        self.topology.vips(self.families.vip_rotation(index))
+    }
+
+    /// The LIP pools.
+    pub fn lip_pools(&self) -> Vec<&'static str> {
+        let count = if self.families == Families::Ipv4 { 1 } else { 2 };
+        self.topology.lip_pools()[..count].to_vec()
     }
 
     /// The existing directors.
@@ -274,7 +292,17 @@ impl Plan {
 
     /// The clients.
     pub fn clients(&self) -> impl Iterator<Item = Machine> + use<> {
-        (1..=self.clients).map(client)
+        (1..=self.clients).map(client).chain(self.remote_client())
+    }
+
+    /// The client behind the gateway, which only a LAN has.
+    pub fn remote_client(&self) -> Option<Machine> {
+        self.topology.is_lan().then(|| client(self.clients + 1))
+    }
+
+    /// The namespace that holds the far end of a machine's link.
+    pub fn far_end(&self, machine: Machine) -> String {
+        if self.remote_client() == Some(machine) { self.router() } else { self.switch() }
     }
 
     /// The backends.

@@ -11,8 +11,8 @@ use serde_json::Value;
 
 use super::certificate::{self, Certificate};
 use super::cluster::{self, holdfast, last_lines};
-use super::shared_subnet;
 use super::plan::{Machine, Plan};
+use super::shared_subnet;
 use super::spawn::{Priority, alive, spawn};
 use crate::command::{DEFAULT_TIMEOUT, in_netns, run_in, run_within};
 use crate::scenario::wait::until;

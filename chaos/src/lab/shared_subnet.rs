@@ -47,12 +47,16 @@ pub async fn create(plan: &Plan) -> Result<()> {
 
 /// Connects a director to the subnet. Call this before starting its daemon, which reads its subnets at startup.
 pub async fn join(plan: &Plan, director: Machine) -> Result<()> {
+    // On a LAN, the machines' own subnet contains the backends' additional addresses.
+    if plan.topology.is_lan() {
+        return Ok(());
+    }
     let mut routes = String::new();
     for address in addresses(director) {
         writeln!(routes, "route add {address} dev {}", director.name())?;
     }
     ip_batch(Some(&plan.router()), &routes).await?;
-    if !plan.bridge {
+    if !plan.topology.has_bridge() {
         run_in(&plan.router(), &["nft", &switching_rules(plan, director)]).await?;
     }
     Ok(())

@@ -19,7 +19,7 @@ const PORT: u16 = 443;
 
 /// The addresses that the web clients use in turn.
 pub fn targets(plan: &Plan) -> Vec<SocketAddr> {
-    plan.families.vip_rotation(0).into_iter().map(|vip| SocketAddr::new(vip, PORT)).collect()
+    plan.vip_rotation(0).into_iter().map(|vip| SocketAddr::new(vip, PORT)).collect()
 }
 
 /// Applies a generation through the director `at`, and keeps the rest of the cluster's configuration.
@@ -43,7 +43,7 @@ fn without_site(file: &str) -> String {
 
 pub(super) fn configuration(plan: &Plan, generation: u32) -> String {
     let (mut text, is_odd) = (String::new(), generation % 2 == 1);
-    for vip in BTreeSet::from_iter(plan.families.vip_rotation(0)) {
+    for vip in BTreeSet::from_iter(plan.vip_rotation(0)) {
         let suffix = if vip.is_ipv4() { "" } else { "6" };
         write!(
             text,

@@ -2,7 +2,9 @@
 //! change, and when BFD declares a director down. None of these measurements relies on the directors' own reports.
 
 pub mod bfd;
+pub mod holders;
 pub mod monitor;
+pub mod neighbours;
 pub mod paths;
 pub mod probes;
 pub mod trace;

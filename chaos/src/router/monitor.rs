@@ -1,4 +1,5 @@
-//! Records how the router's routes change over time, by reading the output of `ip -ts -o monitor route`.
+//! Records how the router's routes change over time, by reading the output of `ip -ts -o monitor route`. On a
+//! LAN, the gateway's [`neighbours`] take the place of the routes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Stdio;
@@ -9,7 +10,8 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Child;
 use tokio::sync::watch;
 
-use super::paths::word_after;
+use super::neighbours;
+use super::paths::{Router, word_after};
 use crate::clock::{parse_utc, unix_to_monotonic};
 use crate::command::{command, in_netns, run};
 
@@ -101,7 +103,9 @@ impl History {
 
     /// Whether any route changed between two times.
     pub fn changed(&self, from_ms: u64, until_ms: u64) -> bool {
-        self.changes.iter().any(|c| (from_ms..until_ms).contains(&c.at_ms))
+        let before = self.at(from_ms.saturating_sub(1));
+        let mut changes = self.changes.iter().filter(|c| (from_ms..until_ms).contains(&c.at_ms));
+        changes.any(|c| before.get(&c.destination) != Some(&c.devices))
     }
 
     /// Whether any of `destinations` is currently routed through `device`.
@@ -145,12 +149,11 @@ fn parse_event(line: &str) -> Option<(i64, String, Interfaces)> {
     let at = parse_utc(stamp)?;
     let rest = rest.trim_start();
     // With `-o`, some versions of `ip` print the object type in brackets after the timestamp.
-    let rest = rest.strip_prefix("[ROUTE]").unwrap_or(rest);
+    let rest = rest.trim_start_matches("[ROUTE]").trim_start_matches("[NEIGH]");
+    let parse = |line| parse_route(line).or_else(|| neighbours::parse(line));
     match rest.strip_prefix("Deleted ") {
-        Some(gone) => {
-            parse_route(gone).map(|(destination, _)| (at, destination, Interfaces::new()))
-        }
-        None => parse_route(rest).map(|(destination, devices)| (at, destination, devices)),
+        Some(gone) => parse(gone).map(|(destination, _)| (at, destination, Interfaces::new())),
+        None => parse(rest).map(|(destination, devices)| (at, destination, devices)),
     }
 }
 
@@ -193,9 +196,11 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    /// Starts recording the routes in the network namespace `router`.
-    pub async fn start(router: &str) -> Result<Monitor> {
-        let mut child = command(&in_netns(router, &["ip", "-ts", "-o", "monitor", "route"]))
+    /// Starts recording the routes of `router`.
+    pub async fn start(router: &Router) -> Result<Monitor> {
+        let (is_gateway, router) = (router.is_gateway, router.netns.as_str());
+        let object = if is_gateway { "neigh" } else { "route" };
+        let mut child = command(&in_netns(router, &["ip", "-ts", "-o", "monitor", object]))
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
@@ -209,8 +214,14 @@ impl Monitor {
         let (change_tx, change_rx) = watch::channel(());
         tokio::spawn(async move {
             let mut lines = BufReader::new(out).lines();
+            let mut last = BTreeMap::new();
             while let Ok(Some(line)) = lines.next_line().await {
                 if let Some((unix, destination, devices)) = parse_event(&line) {
+                    // Most events of a neighbour entry change only its state.
+                    let previous = last.insert(destination.clone(), devices.clone());
+                    if is_gateway && previous.as_ref() == Some(&devices) {
+                        continue;
+                    }
                     let at_ms = unix_to_monotonic(unix);
                     to.lock().expect("the lock is not poisoned").changes.push(Change {
                         at_ms,
@@ -225,6 +236,9 @@ impl Monitor {
         for family in ["-4", "-6"] {
             let output = run(&["ip", "-n", router, family, "-o", "route", "show"]).await?;
             first.extend(output.lines().filter_map(parse_route));
+        }
+        if is_gateway {
+            first = neighbours::table(router).await?;
         }
         history.lock().expect("the lock is not poisoned").first = first;
         Ok(Monitor { history, change_rx, _child: child })

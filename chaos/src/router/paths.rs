@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, ensure};
 
-use super::probes;
+use super::{neighbours, probes};
 use crate::command::{DEFAULT_TIMEOUT, run_unchecked};
+use crate::lab::Plan;
 use crate::workload::messages::Flow;
 use crate::workload::record::Transport;
 
@@ -15,8 +16,31 @@ use crate::workload::record::Transport;
 /// Connections without a path are omitted.
 pub type Paths = BTreeMap<u64, String>;
 
-/// Asks the router for the paths of connections whose packets enter it through `interface`.
-pub async fn query(router: &str, interface: &str, flows: &[Flow]) -> Result<Paths> {
+/// The router, or the gateway of a LAN.
+#[derive(Clone, Debug, Default)]
+pub struct Router {
+    /// Its namespace.
+    pub netns: String,
+    /// Whether it finds directors by ARP and neighbour discovery instead of by routes.
+    pub is_gateway: bool,
+}
+
+impl Router {
+    /// The router of a lab.
+    pub fn of(plan: &Plan) -> Router {
+        Router { netns: plan.router(), is_gateway: plan.topology.is_lan() }
+    }
+}
+
+/// Asks the router for the paths of connections whose packets enter it through `interface`. On a LAN, the gateway's
+/// neighbour table also stands for those of the on-link clients, which receive the same announcements.
+pub async fn query(router: &Router, interface: &str, flows: &[Flow]) -> Result<Paths> {
+    if router.is_gateway {
+        let table = neighbours::table(&router.netns).await?;
+        let path = |f: &Flow| Some((f.id, table.get(&f.remote.ip().to_string())?.first()?.clone()));
+        return Ok(flows.iter().filter_map(path).collect());
+    }
+    let router = &router.netns;
     let (v4, v6): (Vec<Flow>, Vec<Flow>) = flows.iter().partition(|f| f.remote.is_ipv4());
     let mut paths = query_kernel(router, interface, &v4).await?;
     paths.extend(probes::query(router, interface, &v6).await?);

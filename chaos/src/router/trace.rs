@@ -13,7 +13,7 @@ use anyhow::{Result, bail};
 use tokio::task::JoinSet;
 
 use super::monitor::Watcher;
-use super::paths::{self, Paths};
+use super::paths::{self, Paths, Router};
 use crate::clock::now_ms;
 use crate::workload::messages::Flow;
 
@@ -66,7 +66,7 @@ impl TraceState {
 
 /// A tracker of the paths of connections. Dropping it stops the tracking.
 pub struct Trace {
-    router: String,
+    router: Router,
     state: Rc<RefCell<TraceState>>,
     // The tasks are aborted when the trace is dropped.
     tasks: JoinSet<()>,
@@ -74,7 +74,7 @@ pub struct Trace {
 
 impl Trace {
     /// Creates a trace that has no connections and does not follow route changes yet.
-    pub fn new(router: String) -> Trace {
+    pub fn new(router: Router) -> Trace {
         Trace { router, state: Rc::default(), tasks: JoinSet::new() }
     }
 
@@ -118,7 +118,7 @@ impl Trace {
 }
 
 async fn follow(
-    router: String,
+    router: Router,
     state: Rc<RefCell<TraceState>>,
     mut routes: Watcher,
     destinations: Vec<String>,
@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn connection_rerouted_and_back_counts_as_moved() {
-        let mut trace = Trace::new("r1".into());
+        let mut trace = Trace::new(Router::default());
         trace.record_paths(&paths(&[(1, "d1"), (2, "d1"), (3, "d2")]), 100);
         assert!(trace.moves().unwrap().is_empty());
         trace.record_paths(&paths(&[(1, "d2"), (2, "d1"), (3, "d2"), (4, "d2")]), 200);
@@ -168,7 +168,7 @@ mod tests {
             local: "10.72.1.2:40000".parse().unwrap(),
             remote: remote.parse().unwrap(),
         };
-        let mut trace = Trace::new("r1".into());
+        let mut trace = Trace::new(Router::default());
         let flows = vec![flow(1, "203.0.113.10:80"), flow(2, "203.0.113.11:80")];
         trace.set_flows([("c1".to_owned(), flows.clone())].into());
         let selected = trace.state.borrow().flows_to(|ip| ip == IpAddr::from([203, 0, 113, 11]));

@@ -209,6 +209,7 @@ mod tests {
         taken_ms: 100_000,
         releases_before: 0,
         young_needed: 0,
+        is_lan: false,
     };
 
     fn facts(name: StepName) -> StepFacts {

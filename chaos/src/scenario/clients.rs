@@ -17,8 +17,8 @@ use crate::lab::backends::{BULK_PORT, DRIP_PORT, ECHO_PORT, UDP_PORT};
 use crate::lab::describe::MachineDescription;
 use crate::lab::modes::MODE_VARIANTS;
 use crate::lab::spawn::LAUNCH_PREFIX;
-use crate::lab::{Families, Plan};
-use crate::router::paths::{self, Paths};
+use crate::lab::{Families, Plan, Topology};
+use crate::router::paths::{self, Paths, Router};
 use crate::router::trace::FlowsByInterface;
 use crate::workload::messages::{Command, ConnectionCounts, Flow, Reply, Request, Response};
 use crate::workload::queries::QueryLog;
@@ -32,6 +32,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The settings that determine which VIPs the clients connect to.
 #[derive(Clone, Copy, Debug)]
 struct VipSelection {
+    topology: Topology,
     families: Families,
     /// Whether the lab has VIPs for every forwarding mode.
     modes: bool,
@@ -58,7 +59,7 @@ fn targets(selection: VipSelection, cohort: Cohort) -> Vec<SocketAddr> {
         }
         _ => rotation,
     };
-    rotation.into_iter().map(|vip| SocketAddr::new(vip, port)).collect()
+    rotation.into_iter().map(|vip| SocketAddr::new(selection.topology.vip(vip), port)).collect()
 }
 
 /// A port that is reserved for a burst.
@@ -154,7 +155,8 @@ impl Clients {
             ClientProcess::start(machine, index as u64, &dir.join("client.log"))
         };
         let all = machines.iter().enumerate().map(start).collect::<Result<_>>()?;
-        let selection = VipSelection { families: plan.families, modes: plan.modes };
+        let selection =
+            VipSelection { topology: plan.topology, families: plan.families, modes: plan.modes };
         Ok(Clients { all, selection })
     }
 
@@ -238,7 +240,7 @@ impl Clients {
     }
 
     /// Binds sockets for a burst, and asks the router which director each socket's connection would be sent to.
-    pub async fn reserve(&mut self, router: &str, count: u32) -> Result<Vec<ReservedPort>> {
+    pub async fn reserve(&mut self, router: &Router, count: u32) -> Result<Vec<ReservedPort>> {
         let clients = self.all.len() as u32;
         let mut all = Vec::new();
         for (client, process) in self.all.iter_mut().enumerate() {
@@ -324,7 +326,7 @@ impl Clients {
     }
 
     /// Asks the router which director each flow is sent to.
-    pub async fn paths(&self, router: &str, flows: &Flows) -> Result<Paths> {
+    pub async fn paths(&self, router: &Router, flows: &Flows) -> Result<Paths> {
         let mut all = Paths::new();
         for (interface, flows) in self.flows_by_interface(flows) {
             all.extend(paths::query(router, &interface, &flows).await?);
@@ -355,7 +357,9 @@ mod tests {
     #[test]
     fn every_mode_and_family_gets_connections() {
         for families in [Families::Ipv4, Families::Both, Families::Ipv6] {
-            let targets = |modes, cohort| targets(VipSelection { families, modes }, cohort);
+            let targets = |modes, cohort| {
+                targets(VipSelection { topology: Topology::Routed, families, modes }, cohort)
+            };
             for cohort in [Cohort::Echo, Cohort::Udp] {
                 let all = targets(true, cohort);
                 let to = |vip: IpAddr| all.iter().filter(|target| target.ip() == vip).count();

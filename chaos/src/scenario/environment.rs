@@ -30,7 +30,7 @@ pub fn capture(plan: &Plan, commit: Option<&str>, command: String) -> Environmen
         load_after: 0,
         directors: plan.directors.len() as u64,
         backends: u64::from(plan.backends),
-        clients: u64::from(plan.clients),
+        clients: plan.clients().count() as u64,
         replicate_after: plan.replicate_after.clone(),
         guard_timeout_ms: u64::from(plan.guard_timeout_ms),
     }

@@ -97,6 +97,9 @@ pub fn description(step: StepName) -> &'static str {
         StepName::CutOff => {
             "for 12 s a director is partitioned from all its peers; clients and backends still reach it"
         }
+        StepName::Partition => {
+            "for 12 s a director is alone on a segment of the LAN, with its link up; then the partition heals"
+        }
         StepName::Reshuffle => {
             "the router changes its hash fields while two backends are drained; one is undrained, and the other is \
              removed after its last connection has ended"

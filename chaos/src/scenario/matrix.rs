@@ -38,66 +38,108 @@ struct Testbed {
     /// If set, the lab has adjustable clocks, and the director with this number has its own disk.
     own_disk_director: Option<u8>,
     /// Whether all machines share one bridge. Traffic between directors then bypasses the router, so network faults
-    /// cannot be injected into that traffic.
+    /// cannot be injected into that traffic. `--lan` overrides this.
     bridge: bool,
     faults: &'static [StepName],
 }
 
 /// The labs of the matrix. Small labs are cheap to run, so the faults that need more directors get separate labs.
-const TESTBEDS: [Testbed; 4] = [
+const TESTBEDS: [Testbed; 4] = [THREE, GROWING, MACHINES, FIVE];
+
+const THREE: Testbed = Testbed {
+    name: "three",
+    directors: 3,
+    own_disk_director: None,
+    bridge: false,
+    faults: &[
+        StepName::Reconfigure,
+        StepName::UpgradeProxies,
+        StepName::RestartProxy,
+        StepName::KillDaemon,
+        StepName::HangDaemon,
+        StepName::LoseMachine,
+        StepName::OneWay,
+        StepName::CutOff,
+        StepName::Reshuffle,
+        StepName::BadLinks,
+        StepName::BlockedLinks,
+        // This step comes after `blocked-links`, which causes elections that spread the Raft leaders over the
+        // directors. Before then, one director leads every Raft group, so freezing another would cause no election.
+        StepName::FreezeFollower,
+        StepName::DamageLog,
+        StepName::KillAll,
+    ],
+};
+
+const GROWING: Testbed = Testbed {
+    name: "growing",
+    directors: 2,
+    own_disk_director: None,
+    bridge: true,
+    faults: &[
+        StepName::AddNode,
+        StepName::DrainNode,
+        StepName::UndrainNode,
+        StepName::RollingRestart,
+        StepName::EndDaemon,
+        StepName::AddThree,
+        StepName::DrainTwo,
+    ],
+};
+
+const MACHINES: Testbed = Testbed {
+    name: "machines",
+    directors: 3,
+    own_disk_director: Some(2),
+    bridge: false,
+    faults: &[StepName::ClockJump, StepName::DiskStall, StepName::DiskFull],
+};
+
+const FIVE: Testbed = Testbed {
+    name: "five",
+    directors: 5,
+    own_disk_director: None,
+    bridge: true,
+    faults: &[StepName::KillWithLeader],
+};
+
+/// The labs of the matrix on a plain LAN. Two directors are the usual installation there, and only one of them votes.
+const LAN_TESTBEDS: [Testbed; 5] = [
     Testbed {
-        name: "three",
-        directors: 3,
+        name: "two",
+        directors: 2,
         own_disk_director: None,
         bridge: false,
+        faults: &[
+            StepName::KillDaemon,
+            StepName::HangDaemon,
+            StepName::LoseMachine,
+            StepName::Partition,
+            StepName::BlockedLinks,
+            StepName::EndDaemon,
+            StepName::KillAll,
+        ],
+    },
+    Testbed {
         faults: &[
             StepName::Reconfigure,
             StepName::UpgradeProxies,
             StepName::RestartProxy,
             StepName::KillDaemon,
-            StepName::HangDaemon,
             StepName::LoseMachine,
+            StepName::Partition,
             StepName::OneWay,
             StepName::CutOff,
-            StepName::Reshuffle,
             StepName::BadLinks,
             StepName::BlockedLinks,
-            // This step comes after `blocked-links`, which causes elections that spread the Raft leaders over the
-            // directors. Before then, one director leads every Raft group, so freezing another would cause no election.
             StepName::FreezeFollower,
             StepName::DamageLog,
-            StepName::KillAll,
         ],
+        ..THREE
     },
-    Testbed {
-        name: "growing",
-        directors: 2,
-        own_disk_director: None,
-        bridge: true,
-        faults: &[
-            StepName::AddNode,
-            StepName::DrainNode,
-            StepName::UndrainNode,
-            StepName::RollingRestart,
-            StepName::EndDaemon,
-            StepName::AddThree,
-            StepName::DrainTwo,
-        ],
-    },
-    Testbed {
-        name: "machines",
-        directors: 3,
-        own_disk_director: Some(2),
-        bridge: false,
-        faults: &[StepName::ClockJump, StepName::DiskStall, StepName::DiskFull],
-    },
-    Testbed {
-        name: "five",
-        directors: 5,
-        own_disk_director: None,
-        bridge: true,
-        faults: &[StepName::KillWithLeader],
-    },
+    GROWING,
+    MACHINES,
+    FIVE,
 ];
 
 /// A lab to create and the faults to inject in it.
@@ -109,9 +151,15 @@ struct Job {
 }
 
 /// Returns the jobs that inject `faults` with each of the `seeds`. An empty `faults` selects all faults.
-fn jobs(faults: &[StepName], seeds: impl Iterator<Item = u64> + Clone) -> Result<Vec<Job>> {
+fn jobs(
+    is_lan: bool,
+    faults: &[StepName],
+    seeds: impl Iterator<Item = u64> + Clone,
+) -> Result<Vec<Job>> {
     let mut all = Vec::new();
-    for testbed in &TESTBEDS {
+    faults.iter().try_for_each(|fault| fault.check_topology("--faults", is_lan))?;
+    let testbeds: &'static [Testbed] = if is_lan { &LAN_TESTBEDS } else { &TESTBEDS };
+    for testbed in testbeds {
         let wanted = |f: &&StepName| faults.is_empty() || faults.contains(f);
         let chosen: Vec<StepName> = testbed.faults.iter().filter(wanted).copied().collect();
         let left_out = testbed.faults.iter().take_while(|f| !wanted(f));
@@ -148,7 +196,7 @@ pub async fn chaos(chaos: Chaos) -> Result<ExitCode> {
         Some(seed) => seed..=seed,
         None => 1..=chaos.seeds,
     };
-    let jobs = jobs(&chaos.faults, seeds)?;
+    let jobs = jobs(chaos.lan, &chaos.faults, seeds)?;
     let repro = ReproCommand::from_args("chaos", std::env::args());
     let command = command(&chaos, &repro);
     for file in chaos.report.iter().chain(&page(&chaos)) {
@@ -407,9 +455,14 @@ mod tests {
     fn every_fault_has_a_lab() {
         for fault in StepName::value_variants() {
             let found = TESTBEDS.iter().filter(|b| b.faults.contains(fault)).count();
-            assert_eq!(found, usize::from(!fault.changes_release()), "{}", fault.name());
+            let applies =
+                |is_lan| !fault.changes_release() && fault.check_topology("", is_lan).is_ok();
+            assert_eq!(found, usize::from(applies(false)), "{}", fault.name());
+            let on_lan =
+                jobs(true, &[], 1..=1).unwrap().iter().any(|job| job.faults.contains(fault));
+            assert_eq!(on_lan, applies(true), "{}", fault.name());
         }
-        let all = jobs(&[], 1..=2).unwrap();
+        let all = jobs(false, &[], 1..=2).unwrap();
         assert_eq!(all.len(), 2 * TESTBEDS.len());
         let most = TESTBEDS.iter().map(|b| {
             usize::from(b.directors) + b.faults.iter().map(|f| f.added_directors()).sum::<usize>()
@@ -419,19 +472,20 @@ mod tests {
 
     #[test]
     fn only_labs_for_requested_faults_are_created() {
-        let some = jobs(&[StepName::OneWay, StepName::KillDaemon], std::iter::once(7)).unwrap();
+        let some =
+            jobs(false, &[StepName::OneWay, StepName::KillDaemon], std::iter::once(7)).unwrap();
         assert_eq!(some.len(), 1);
         assert_eq!(
             some[0].faults,
             [StepName::KillDaemon, StepName::OneWay],
             "the faults run in the lab's order"
         );
-        let two = jobs(&[StepName::DrainTwo], std::iter::once(7)).unwrap();
+        let two = jobs(false, &[StepName::DrainTwo], std::iter::once(7)).unwrap();
         assert_eq!(
             two[0].directors, 6,
             "in the full matrix, four more directors have joined before this fault"
         );
-        let error = jobs(&[StepName::UndrainNode], std::iter::once(7)).err().unwrap();
+        let error = jobs(false, &[StepName::UndrainNode], std::iter::once(7)).err().unwrap();
         assert!(error.to_string().contains("--faults: at step 1"), "{error}");
     }
 
@@ -444,7 +498,7 @@ mod tests {
             for fault in testbed.faults {
                 // An undrain cannot run alone, because it needs the preceding drain step.
                 if *fault != StepName::UndrainNode {
-                    let alone = jobs(&[*fault], std::iter::once(7)).unwrap();
+                    let alone = jobs(false, &[*fault], std::iter::once(7)).unwrap();
                     assert_eq!(alone.len(), 1);
                     assert_eq!(alone[0].directors, directors, "{}", fault.name());
                 }

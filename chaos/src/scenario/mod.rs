@@ -73,7 +73,10 @@ pub async fn demo(demo: Demo) -> Result<ExitCode> {
         young: YoungLoad::for_demo(demo.young),
     };
     let plan = crate::lab_spec(&options, true)?.plan()?;
-    let steps = if demo.steps.is_empty() { StepName::DEMO.to_vec() } else { demo.steps.clone() };
+    let mut steps = demo.steps.clone();
+    if steps.is_empty() {
+        steps.extend(StepName::DEMO.into_iter().chain(options.lan.then_some(StepName::Partition)));
+    }
     if let Some(step) = steps.iter().find(|s| s.needs_matrix_lab()) {
         bail!(
             "--steps: {0} needs a lab of the matrix: `holdfast-chaos chaos --faults {0}`",
@@ -92,6 +95,7 @@ pub async fn demo(demo: Demo) -> Result<ExitCode> {
     if settings.kill_proxies && !steps.contains(&StepName::UpgradeProxies) {
         bail!("--control kill-proxies affects only one step: use --steps upgrade-proxies");
     }
+    steps.iter().try_for_each(|step| step.check_topology("--steps", options.lan))?;
     steps::check("--steps", &steps, plan.directors.len())?;
     let planned = plan.clone();
     let repro = ReproCommand::from_args("demo", std::env::args());
@@ -170,7 +174,7 @@ async fn run_scenario(
         plan.run,
         plan.directors.len(),
         plan.backends,
-        plan.clients
+        plan.clients().count()
     ));
     lab::create(&plan, &|text| progress.println(text)).await?;
     if settings.prometheus {

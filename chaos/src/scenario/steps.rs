@@ -46,6 +46,8 @@ pub enum StepName {
     OneWay,
     /// A director is partitioned from its peers, but still reaches clients and backends.
     CutOff,
+    /// The LAN is partitioned, so that a director is alone on its segment, and then healed.
+    Partition,
     /// The router's ECMP is reshuffled while one backend is drained and another one removed.
     Reshuffle,
     /// Packets between directors are delayed, reordered and occasionally dropped.
@@ -142,6 +144,7 @@ impl StepName {
             StepName::FreezeFollower => "freeze-follower",
             StepName::OneWay => "one-way",
             StepName::CutOff => "cut-off",
+            StepName::Partition => "partition",
             StepName::Reshuffle => "reshuffle",
             StepName::BadLinks => "bad-links",
             StepName::BlockedLinks => "blocked-links",
@@ -199,6 +202,7 @@ impl StepName {
                 | StepName::KillWithLeader
                 | StepName::KillAll
                 | StepName::FreezeFollower
+                | StepName::Partition
                 | StepName::DamageLog
         )
     }
@@ -224,17 +228,31 @@ impl StepName {
         matches!(self, StepName::Upgrade | StepName::Downgrade)
     }
 
-    /// Whether the step's result is inconclusive unless some connections move to another director.
-    pub fn requires_takeovers(self) -> bool {
-        self.is_crash()
-            || matches!(
-                self,
-                StepName::EndDaemon
-                    | StepName::CutOff
-                    | StepName::Reshuffle
-                    | StepName::BadLinks
-                    | StepName::DiskStall
-            )
+    /// Whether the step's result is inconclusive unless some connections move to another director. On a LAN,
+    /// connections move only if their director stops answering for its addresses.
+    pub fn requires_takeovers(self, is_lan: bool) -> bool {
+        match self {
+            StepName::EndDaemon => true,
+            StepName::CutOff | StepName::Reshuffle | StepName::BadLinks | StepName::DiskStall => {
+                !is_lan
+            }
+            _ => self.is_crash(),
+        }
+    }
+
+    /// Checks that the step has a meaning in the lab's topology. `option` is the flag to name in errors.
+    pub fn check_topology(self, option: &str, is_lan: bool) -> Result<()> {
+        match self {
+            StepName::Partition if !is_lan => {
+                bail!("{option}: partition splits a plain LAN: add --lan")
+            }
+            StepName::Reshuffle if is_lan => {
+                bail!(
+                    "{option}: reshuffle changes the router's ECMP hash, which a LAN does not have: leave out --lan"
+                )
+            }
+            _ => Ok(()),
+        }
     }
 
     /// How many directors the step adds.
@@ -260,6 +278,7 @@ impl StepName {
             StepName::DrainTwo => 3,
             StepName::OneWay
             | StepName::CutOff
+            | StepName::Partition
             | StepName::Reshuffle
             | StepName::RollingRestart
             | StepName::Upgrade

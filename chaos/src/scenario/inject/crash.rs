@@ -31,7 +31,10 @@ pub async fn choose_with_leader(run: &Run, serving: &[Machine]) -> Result<Vec<Ma
     let leader = *serving.iter().max_by_key(|s| shards_led(s)).context("no director is serving")?;
     ensure!(shards_led(&leader) > 0, "no serving director leads a shard");
     let others: Vec<Machine> = serving.iter().copied().filter(|s| *s != leader).collect();
-    let others = run.draw(StepName::KillWithLeader, others);
+    let mut others = run.draw(StepName::KillWithLeader, others);
+    if run.plan.topology.is_lan() {
+        super::lan::put_holder_first(run, &mut others);
+    }
     Ok(vec![*others.first().context("a second director is needed")?, leader])
 }
 
@@ -39,6 +42,11 @@ pub async fn choose_with_leader(run: &Run, serving: &[Machine]) -> Result<Vec<Ma
 pub async fn wait_for_withdrawal(run: &Run, targets: &[Machine], effect: &mut Effect) {
     effect.failed = targets.to_vec();
     effect.done_ms = effect.begin_ms;
+    // On a LAN, only another director's announcement changes the gateway's entries.
+    if run.plan.topology.is_lan() && run.serving().all(|d| targets.contains(&d)) {
+        effect.done_ms = now_ms();
+        return;
+    }
     for target in targets {
         let name = target.name();
         let left = until_every(
@@ -129,6 +137,9 @@ pub async fn lose_machine(run: &mut Run, target: Machine) -> Result<Effect> {
         spawn::signal(*pid, Signal::SIGSTOP)?;
     }
     wait_for_withdrawal(run, &[target], &mut effect).await;
+    if run.plan.topology.is_lan() {
+        return Ok(effect);
+    }
     let log = bird::log_file(&run.plan, "r1");
     let lost = until("BFD detects the failure", Duration::from_secs(2), async || {
         let text = std::fs::read_to_string(&log)?;
@@ -148,7 +159,9 @@ pub async fn replace_machine(run: &mut Run, target: Machine) -> Result<()> {
     spawn::kill_all(&run.plan.netns(target)).await?;
     fd_store::clear(&run.plan.notify_socket(target));
     links::restore(&run.plan, target).await?;
-    bird::start_director(&run.plan, target).await?;
+    if !run.plan.topology.is_lan() {
+        bird::start_director(&run.plan, target).await?;
+    }
     cluster::start(&run.plan, target, None).await?;
     if run.plan.proxies {
         proxies::start(&run.plan, target).await?;

@@ -6,6 +6,7 @@
 mod backend;
 mod crash;
 pub mod follower;
+pub mod lan;
 mod machine;
 mod network;
 mod planned;
@@ -27,6 +28,7 @@ use crate::lab::cluster::{self, SETTLE_TIMEOUT};
 use crate::lab::plan::{Machine, director};
 use crate::lab::{self, Plan, disks, links, spawn};
 use crate::router::monitor::History;
+use crate::router::neighbours;
 
 /// How long a step may take to have its effect.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -63,6 +65,8 @@ enum Recovery {
     Thaw(u32),
     /// Remove the router's drop rules.
     Unblock,
+    /// Move a machine back to the LAN's main segment.
+    Rejoin(Machine),
     /// Remove the relay process that drops and delays traffic between directors. The value is the relay's PID.
     BypassRelay(u32),
     /// Free the space on a disk.
@@ -126,6 +130,9 @@ pub async fn choose(run: &Run, step: StepName) -> Result<Vec<Machine>> {
     };
     ensure!(serving.len() >= count, "{} directors serve, {count} are needed", serving.len());
     let mut chosen = run.draw(step, serving);
+    if run.plan.topology.is_lan() {
+        lan::put_holder_first(run, &mut chosen);
+    }
     chosen.truncate(count);
     Ok(chosen)
 }
@@ -150,6 +157,7 @@ pub async fn inject(run: &mut Run, step: StepName, targets: &[Machine]) -> Resul
         StepName::LoseMachine => crash::lose_machine(run, first(targets)?).await,
         StepName::OneWay => network::one_way(run, targets).await,
         StepName::CutOff => network::cut_off(run, first(targets)?).await,
+        StepName::Partition => lan::partition(run, first(targets)?).await,
         StepName::Reshuffle => backend::reshuffle(run).await,
         StepName::BadLinks => network::bad_links(run).await,
         StepName::BlockedLinks => network::blocked_links(run).await,
@@ -183,6 +191,10 @@ pub async fn end_ongoing_fault(run: &mut Run) -> Result<()> {
         Recovery::Unblock => {
             links::unblock(&run.plan).await?;
             run.progress.println("the directors can reach each other again");
+        }
+        Recovery::Rejoin(machine) => {
+            lab::lan::rejoin(&run.plan, machine).await?;
+            run.progress.println("the partition has healed");
         }
         Recovery::BypassRelay(pid) => {
             network::bypass_relay(run, pid).await?;
@@ -264,6 +276,9 @@ fn names_with_verb(machines: &[Machine]) -> String {
 
 /// Waits until the router sends every VIP to every director that should be serving.
 async fn wait_for_expected_routes(run: &Run) -> Result<()> {
+    if run.plan.topology.is_lan() {
+        return lan::wait_for_gateway(&run.plan, &run.drained).await;
+    }
     until("the router uses every director", EFFECT_TIMEOUT, async || {
         let now = run.monitor.history().now();
         for vip in run.plan.vips() {
@@ -283,7 +298,12 @@ async fn wait_for_expected_routes(run: &Run) -> Result<()> {
     .await
 }
 
-fn vips(run: &Run) -> Vec<String> {
+/// The destinations that a serving director receives some of. On a LAN they include the LIPs, because there may be
+/// fewer VIPs than directors.
+fn destinations(run: &Run, history: &History) -> Vec<String> {
+    if run.plan.topology.is_lan() {
+        return history.now().into_keys().collect();
+    }
     run.plan.vips().iter().map(ToString::to_string).collect()
 }
 
@@ -325,11 +345,15 @@ async fn wait_for_router(
     effect: &mut Effect,
 ) {
     let result = until("the router updates its routes", within, async || {
+        if serves && run.plan.topology.is_lan() {
+            // A new director has new LIPs.
+            neighbours::track(&run.plan.router(), &cluster::addresses(&run.plan).await?).await?;
+        }
         let history = run.monitor.history();
         let late: BTreeSet<String> = targets
             .iter()
             .map(|t| t.name())
-            .filter(|name| history.serves(name, &vips(run)) != serves)
+            .filter(|name| history.serves(name, &destinations(run, &history)) != serves)
             .collect();
         ensure!(late.is_empty(), "{late:?}");
         Ok(())

@@ -41,6 +41,10 @@ pub async fn cut_off(run: &mut Run, target: Machine) -> Result<Effect> {
     let rules = ["saddr", "daddr"].map(|side| format!("ip {side} {addr} udp dport {PEER_PORT}"));
     let mut effect = start_dropping(run, &rules).await?;
     verify_drops(run, &mut effect).await;
+    // On a LAN the director still answers for its addresses, so they need not move.
+    if run.plan.topology.is_lan() {
+        return Ok(effect);
+    }
     wait_for_router(run, &[target], false, DEPREFERENCE_TIMEOUT, &mut effect).await;
     effect.routes_moved_ms = moved_after(&run.monitor.history(), &[target], effect.begin_ms);
     Ok(effect)
@@ -77,6 +81,13 @@ pub async fn blocked_links(run: &mut Run) -> Result<Effect> {
 /// Delays, reorders and occasionally drops the traffic between directors. The router's hash fields change too, so most
 /// connections move to another director, which causes a lot of traffic between directors.
 pub async fn bad_links(run: &mut Run) -> Result<Effect> {
+    if run.plan.topology.is_lan() {
+        let rule = format!("udp dport {PEER_PORT} numgen random mod 10 0");
+        let mut effect = start_dropping(run, &[rule]).await?;
+        verify_drops(run, &mut effect).await;
+        effect.notes.push("on a LAN, datagrams are only dropped".into());
+        return Ok(effect);
+    }
     links::ensure_peers_routed(&run.plan)?;
     let directors: Vec<(String, Ipv4Addr, Ipv4Addr)> =
         run.plan.directors().map(|d| (d.name(), d.addr(), d.gateway())).collect();

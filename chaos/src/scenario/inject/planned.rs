@@ -10,7 +10,7 @@ use super::{Effect, other_director, wait_for_router};
 use crate::clock::now_ms;
 use crate::lab::cluster;
 use crate::lab::plan::{Machine, Plan};
-use crate::lab::{bird, shared_subnet, links, proxies, spawn};
+use crate::lab::{bird, links, proxies, shared_subnet, spawn};
 use crate::scenario::run::Run;
 use crate::scenario::wait::until;
 
@@ -28,6 +28,11 @@ pub async fn create_machines(run: &mut Run, new_directors: &[Machine]) -> Result
         run.plan.save()?;
         links::attach(&run.plan, *machine).await?;
         shared_subnet::join(&run.plan, *machine).await?;
+    }
+    if run.plan.topology.is_lan() {
+        return Ok(());
+    }
+    for machine in new_directors {
         bird::start_director(&run.plan, *machine).await?;
     }
     bird::reconfigure_router(&run.plan).await

@@ -15,7 +15,7 @@ use super::Run;
 use crate::clock::now_ms;
 use crate::lab::backends::ECHO_PORT;
 use crate::lab::plan::Machine;
-use crate::router::paths::Paths;
+use crate::router::paths::{Paths, Router};
 use crate::router::trace::Trace;
 use crate::scenario::burst::{self, BEFORE_MS, BurstSize, DURATION_MS};
 use crate::scenario::clients::Flows;
@@ -58,7 +58,7 @@ impl PathsBefore {
 impl Run {
     /// Opens a burst of young connections and returns when it is time for the fault.
     pub async fn burst(&mut self, size: BurstSize, targets: &[Machine]) -> Result<PathsBefore> {
-        let router = self.plan.router();
+        let router = Router::of(&self.plan);
         let serving: BTreeSet<String> = self.serving().map(|d| d.name()).collect();
         let hit: BTreeSet<String> =
             targets.iter().map(|t| t.name()).filter(|name| serving.contains(name)).collect();

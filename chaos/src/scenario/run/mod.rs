@@ -36,7 +36,7 @@ use crate::clock::now_ms;
 use crate::lab::plan::{Machine, Plan};
 use crate::lab::{backends, describe, prometheus};
 use crate::router::monitor::Monitor;
-use crate::router::paths;
+use crate::router::paths::{self, Router};
 use crate::router::trace::{Moves, Trace};
 use crate::workload::messages::ConnectionCounts;
 use crate::workload::queries::QueryLog;
@@ -143,7 +143,10 @@ impl Run {
     ) -> Result<Run> {
         let description = describe::describe(&plan).await?;
         let clients = Clients::start(&description.clients, &plan)?;
-        let monitor = Monitor::start(&plan.router()).await?;
+        if plan.topology.is_lan() {
+            inject::lan::wait_for_gateway(&plan, &BTreeSet::new()).await?;
+        }
+        let monitor = Monitor::start(&Router::of(&plan)).await?;
         let mut sampler = Sampler::start(began_ms);
         sampler.follow(&plan);
         let mut run = Run {
@@ -251,6 +254,7 @@ impl Run {
         let name = step.name();
         let target_names = match step {
             StepName::Reconfigure => "the cluster".into(),
+            _ if targets.is_empty() && self.plan.topology.is_lan() => "the LAN".into(),
             _ if targets.is_empty() => "the router".into(),
             _ => names(&targets),
         };
@@ -279,7 +283,7 @@ impl Run {
         let size = if step.is_crash() { young.burst } else { young.planned };
         let mut before = self.burst(size, &targets).await?;
         let vips: Vec<String> = self.plan.vips().iter().map(ToString::to_string).collect();
-        let mut trace = Trace::new(self.plan.router());
+        let mut trace = Trace::new(Router::of(&self.plan));
         trace.set_flows(self.clients.flows_by_interface(&before.flows));
         trace.record_paths(&before.paths, before.queried_ms);
         // In a crash step, start tracing the paths only after the crash has taken effect. This leaves the CPU to the
@@ -290,7 +294,7 @@ impl Run {
         let mut effect = self.inject_if_enabled(step, &targets).await?;
         let routes = self.monitor.watcher();
         let flows = self.clients.flows(before.queried_ms).await?;
-        let after = self.clients.paths(&self.plan.router(), &flows).await?;
+        let after = self.clients.paths(&Router::of(&self.plan), &flows).await?;
         trace.set_flows(self.clients.flows_by_interface(&flows));
         before.add(flows);
         trace.record_paths(&before.paths, effect.begin_ms);
@@ -492,6 +496,7 @@ impl Run {
             taken_ms,
             releases_before: self.releases_before,
             young_needed: self.settings.young.needed,
+            is_lan: self.plan.topology.is_lan(),
         }
     }
 

@@ -24,7 +24,7 @@ impl Run {
         self.progress.println(&format!("sending {PER_SECOND} DNS-like queries a second"));
         let [.., group] = GROUPS;
         let director = self.serving().next().context("no director serves")?;
-        let vips = self.plan.families.vip_rotation(VIP_INDEX);
+        let vips = self.plan.vip_rotation(VIP_INDEX);
         for vip in vips.iter().collect::<BTreeSet<_>>() {
             let name = if vip.is_ipv4() { "dns" } else { "dns6" };
             let command = format!(

@@ -52,6 +52,8 @@ pub struct RunParams {
     pub releases_before: u64,
     /// The number of young connections that must change director in a crash for the step to be conclusive.
     pub young_needed: u64,
+    /// Whether the lab is a plain LAN.
+    pub is_lan: bool,
 }
 
 /// Returns the silence limit that applies during each step.
@@ -380,7 +382,9 @@ fn verdict(before: &EarlyProblems, steps: &[StepReport], params: &RunParams) -> 
         }
         if !step.happened {
             inconclusive.push(format!("{name} did not take effect: {}", step.notes.join("; ")));
-        } else if step.name.requires_takeovers() && step.eligible_taken_over < MIN_TAKEOVERS {
+        } else if step.name.requires_takeovers(params.is_lan)
+            && step.eligible_taken_over < MIN_TAKEOVERS
+        {
             inconclusive.push(format!(
                 "in {name} only {} eligible connections were taken over, {MIN_TAKEOVERS} are needed",
                 step.eligible_taken_over

@@ -27,6 +27,7 @@ const PARAMS: RunParams = RunParams {
     taken_ms: 100_000,
     releases_before: 0,
     young_needed: 0,
+    is_lan: false,
 };
 
 fn facts(name: StepName, begin_ms: u64) -> StepFacts {

@@ -1,0 +1,81 @@
+//! Selects how a lab's machines are connected, and places the VIPs and LIPs accordingly.
+//!
+//! A local IP (LIP) is an address that directors use as the source of packets to backends.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use serde::{Deserialize, Serialize};
+
+use super::families::LIP_POOL6;
+use super::plan::LIP_POOL;
+
+/// How a lab's machines are connected.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Topology {
+    /// Each machine has its own link to a BGP router.
+    #[default]
+    Routed,
+    /// All machines share one bridge and subnet with a BGP router.
+    Bridge,
+    /// All machines share one bridge and subnet, which also contains the VIPs and LIPs. The gateway has no BGP.
+    Lan,
+}
+
+impl Topology {
+    /// Whether the machines share a bridge.
+    pub fn has_bridge(self) -> bool {
+        self != Topology::Routed
+    }
+
+    /// Whether directors answer ARP for their addresses instead of announcing routes.
+    pub fn is_lan(self) -> bool {
+        self == Topology::Lan
+    }
+
+    /// Returns the address that one of the lab's VIPs has in this topology. On a LAN, the VIP keeps its host part and
+    /// moves into the machines' subnet.
+    pub fn vip(self, routed: impl Into<IpAddr>) -> IpAddr {
+        match routed.into() {
+            vip if !self.is_lan() => vip,
+            IpAddr::V4(vip) => Ipv4Addr::new(10, 75, 0, vip.octets()[3]).into(),
+            IpAddr::V6(vip) => Ipv6Addr::new(0xfd00, 75, 0, 0, 0, 0, 0, vip.segments()[7]).into(),
+        }
+    }
+
+    /// Applies [`Topology::vip`] to several VIPs.
+    pub fn vips(self, routed: impl IntoIterator<Item = impl Into<IpAddr>>) -> Vec<IpAddr> {
+        routed.into_iter().map(|vip| self.vip(vip)).collect()
+    }
+
+    /// The IPv4 and the IPv6 pool of LIPs.
+    pub fn lip_pools(self) -> [&'static str; 2] {
+        if self.is_lan() { ["10.76.0.0/26", "fd00:4c::/122"] } else { [LIP_POOL, LIP_POOL6] }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_schema::prefix::Prefix;
+
+    use super::super::bridge::PREFIX_LENGTHS;
+    use super::super::families::Families;
+    use super::super::plan::director;
+    use super::*;
+
+    #[test]
+    fn only_lan_has_vips_and_lips_in_machines_subnet() {
+        let subnets = [
+            Prefix::containing(director(1).addr().into(), PREFIX_LENGTHS.0),
+            Prefix::containing(director(1).addr6().into(), PREFIX_LENGTHS.1),
+        ];
+        for topology in [Topology::Bridge, Topology::Lan] {
+            let lips =
+                topology.lip_pools().map(|pool| pool.split('/').next().unwrap().parse().unwrap());
+            for address in topology.vips(Families::Both.vips()).into_iter().chain(lips) {
+                let on_link = subnets.iter().any(|subnet| subnet.contains(address));
+                assert_eq!(on_link, topology.is_lan(), "{address}");
+            }
+        }
+    }
+}
