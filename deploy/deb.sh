@@ -41,6 +41,10 @@ for program in "${programs[@]}"; do
 done
 sed -i -e 's|^ExecStart=/usr/local/sbin/|ExecStart=/usr/sbin/|' -e '/^#.*Install to \/etc/d' \
     deploy/systemd/*.service deploy/systemd/bird.service.d/* deploy/sysusers/*
+sed -i '/^Description=/a Documentation=man:holdfastd(8)' deploy/systemd/{holdfastd,holdfast-rules}.service
+for program in holdfast-proxy holdfast-backend; do
+    sed -i "/^Description=/a Documentation=man:$program(8)" "deploy/systemd/$program.service"
+done
 cp deploy/sysusers/holdfast-proxy.conf debian/holdfast-proxy.sysusers
 mv debian/lintian-overrides .
 for package in holdfast holdfast-{director,proxy,backend}; do

@@ -69,6 +69,8 @@ stage_build() {
 
 stage_older() { HOLDFAST_OLD_BIN=${HOLDFAST_OLD_BIN:-$(CARGO=$CARGO tests/older-release.sh "$TARGET_DIR")}; }
 
+stage_deb() { CARGO=$CARGO tests/deb.sh "${HOLDFAST_BIN_DIR:-$TARGET_DIR/release}"; }
+
 stage_clippy() { release clippy --workspace --features holdfast-tests/lab --all-targets -- -D warnings; }
 
 stage_docs() { RUSTDOCFLAGS="-D warnings" release doc --workspace --no-deps --quiet; }
@@ -149,7 +151,7 @@ else
     start_in_background checked clippy docs deny
     run e2e
     finish_background
-    start_in_background simulation models
+    start_in_background simulation models deb
     run unit lab
     finish_background
 fi

@@ -40,5 +40,5 @@ erase() {
     rmdir "${DPKG_ROOT:-}$1" 2>/dev/null || true
 }
 
-# Whether the machine still has UNIT after the package was removed. That installation uses the same state directory.
-installed_otherwise() { [ -f "${DPKG_ROOT:-}/etc/systemd/system/$1" ]; }
+# Whether a UNIT in /etc runs a program that is not the package's. That installation uses the same state directory.
+installed_otherwise() { grep -s '^ExecStart=' "${DPKG_ROOT:-}/etc/systemd/system/$1" | grep -qv '^ExecStart=/usr/sbin/'; }

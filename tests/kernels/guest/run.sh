@@ -3,7 +3,7 @@
 # begins with `result`. The journal is streamed to the third port, so that it is available after any failure.
 set -uo pipefail
 cd "$(dirname "$0")" || exit 1
-export HERE=$PWD
+export HERE=$PWD DEBIAN_FRONTEND=noninteractive
 journalctl -f -n all -o short-monotonic >/dev/ttyS2 2>&1 &
 test=$(sed -n 's/.*holdfast\.test=\([a-z]*\).*/\1/p' /proc/cmdline)
 [ "$test" != shell ] || exec ./shell.sh

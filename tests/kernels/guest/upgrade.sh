@@ -11,6 +11,7 @@ upgrade() {
     apt-get install -qq /test/upgrade/*.deb
     # The old program's file is deleted, which /proc shows.
     for unit in "${units[@]}"; do eventually 20 runs_new_program "$unit"; done
+    touch /run/upgraded
 }
 
 send_requests() {
@@ -29,7 +30,6 @@ send_requests >/run/requests &
 requests=$!
 trap 'touch /run/upgraded; kill "$monitor"' EXIT
 during_download "an upgrade of the single director" upgrade
-touch /run/upgraded
 wait "$requests" || fail "$(cat /run/requests)"
 cat /run/requests
 

@@ -1,5 +1,5 @@
-//! Runs the commands of docs/lab-tutorial.md as they are written, in one shell, and checks the output that the page
-//! shows. The commands create a lab, which is a test cluster in network namespaces.
+//! Runs the commands of docs/lab-tutorial.md and of the README's trial as they are written, in one shell, and checks
+//! the output that the page shows. The commands create a lab, which is a test cluster in network namespaces.
 
 use std::os::unix::fs::symlink;
 use std::path::Path;
@@ -25,8 +25,19 @@ impl Drop for LabFile<'_> {
 }
 
 #[test]
-fn quickstart_commands_print_documented_output() -> Result<()> {
-    let page = Page::read(&repository().join("docs/lab-tutorial.md"))?;
+fn tutorial_commands_print_documented_output() -> Result<()> {
+    follow(&Page::read(&repository().join("docs/lab-tutorial.md"))?)
+}
+
+#[test]
+fn readme_trial_explains_a_connection() -> Result<()> {
+    let readme = std::fs::read_to_string(repository().join("README.md"))?;
+    let section =
+        readme.split("\n## ").find(|section| section.starts_with("Try it on one machine"));
+    follow(&Page::parse(section.context("the README has no trial")?))
+}
+
+fn follow(page: &Page) -> Result<()> {
     let mut script = String::new();
     // For each block of commands, the lines that the page shows as its output.
     let mut expected: Vec<Vec<&str>> = Vec::new();

@@ -1,0 +1,47 @@
+#!/usr/bin/env bash
+# Builds the Debian packages, and checks them without installing them. `make test-kernels` installs them in guests.
+#
+# Usage: tests/deb.sh BINARIES
+set -euo pipefail
+root=$(realpath "$(dirname "$0")/..")
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+fail() { echo "error: $*" >&2; exit 1; }
+
+"$root/deploy/deb.sh" "${1:?usage: tests/deb.sh BINARIES}" "$work" >/dev/null
+cd "$work"
+lintian --allow-root --fail-on error,warning ./*.deb
+
+# Unpacks a package, and checks its programs and its other files.
+check() { # PACKAGE "PROGRAM..." FILE...
+    local package=$1 program file
+    dpkg-deb --extract "$package"_*.deb "$package"
+    for program in $2; do
+        "$package/usr/$program" --version | grep -qE "^${program#*/} [0-9.]+ \(.+\)$" || fail "$program names no commit"
+        zgrep -q '^\.SH OPTIONS' "$package/usr/share/man"/man?/"${program#*/}".?.gz || fail "$program has no man page"
+    done
+    for file in "usr/share/doc/$package"/{copyright,changelog.gz,third-party-notices.gz} "${@:3}"; do
+        [ -s "$package/$file" ] || fail "$package lacks /$file"
+    done
+    while read -r program; do
+        [ -x "$package$program" ] || fail "a unit of $package starts $program, which is not in the package"
+    done < <(grep -rhsoP '^ExecStart=\K\S+' "$package/lib/systemd/system")
+}
+
+units=lib/systemd/system completions=usr/share/bash-completion/completions
+check holdfast bin/holdfast "$completions/holdfast" usr/share/zsh/vendor-completions/_holdfast \
+    usr/share/fish/vendor_completions.d/holdfast.fish usr/share/man/man1/holdfast-node-drain.1.gz \
+    usr/share/holdfast/{grafana/holdfast-cluster.json,prometheus/holdfast-rules.yml} usr/share/doc/holdfast/docs/install.md
+check holdfast-director "sbin/holdfastd sbin/holdfast-guard" "$completions/holdfastd" \
+    "$units"/{holdfastd.service,holdfast-rules.service,bird.service.d/priority.conf}
+check holdfast-proxy sbin/holdfast-proxy "$units/holdfast-proxy.service" usr/lib/sysusers.d/holdfast-proxy.conf
+check holdfast-backend sbin/holdfast-backend "$units/holdfast-backend.service"
+! dpkg-deb --field holdfast-director_*.deb Depends Recommends | grep bird || fail "a director on a LAN would get BIRD"
+
+# The guests follow the quick start, so the README must show the same file and the same commands.
+# shellcheck source=tests/kernels/quickstart/page.sh
+. "$root/tests/kernels/quickstart/page.sh"
+for language in toml sh; do
+    lines=$(blocks 'Two directors on a plain LAN' "$language" | grep '^[^#]')
+    ! grep -vxFf <(sed 's/  *# .*//' "$root/README.md") <<<"$lines" || fail "the README lacks these lines of the quick start"
+done
