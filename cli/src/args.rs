@@ -77,7 +77,7 @@ pub enum Command {
     /// Prints the cluster file to standard output. Standard error lists, by line, every setting that was approximated
     /// or left out. Exit code 0 means that the file is valid. Needs no director. See docs/import.md.
     Import(crate::commands::import::ImportArgs),
-    /// Check configuration files, and show or compare the cluster's configuration
+    /// The configuration: check, show, diff, history, rollback, confirm
     #[command(subcommand)]
     Config(ConfigCommand),
     /// Sessions: list, show, count
@@ -233,6 +233,13 @@ pub struct Force {
     pub force: Option<String>,
 }
 
+#[derive(Args, Debug)]
+pub struct Note {
+    /// The reason for the change, for `holdfast config history` [default: a summary of the change]
+    #[arg(long, short = 'm', value_name = "TEXT", value_parser = values::message)]
+    pub message: Option<String>,
+}
+
 /// Listeners.
 #[derive(Subcommand, Debug)]
 pub enum ListenerCommand {
@@ -245,6 +252,8 @@ pub enum ListenerCommand {
         name: String,
         #[command(flatten)]
         flags: Flags<flags::NewListener>,
+        #[command(flatten)]
+        note: Note,
     },
     /// Change a listener; settings that you omit keep their values
     Set {
@@ -257,6 +266,8 @@ pub enum ListenerCommand {
         unset: Unset,
         #[command(flatten)]
         force: Force,
+        #[command(flatten)]
+        note: Note,
     },
     /// Remove a listener; refused while it has sessions, unless forced
     Remove {
@@ -265,6 +276,8 @@ pub enum ListenerCommand {
         name: String,
         #[command(flatten)]
         force: Force,
+        #[command(flatten)]
+        note: Note,
     },
 }
 
@@ -280,6 +293,8 @@ pub enum GroupCommand {
         name: String,
         #[command(flatten)]
         flags: Flags<flags::Group>,
+        #[command(flatten)]
+        note: Note,
         #[command(flatten, next_help_heading = "Health check")]
         health: Flags<flags::Health>,
     },
@@ -292,6 +307,8 @@ pub enum GroupCommand {
         unset: Unset,
         #[command(flatten)]
         flags: Flags<flags::Group>,
+        #[command(flatten)]
+        note: Note,
         #[command(flatten, next_help_heading = "Health check")]
         health: Flags<flags::Health>,
     },
@@ -302,6 +319,8 @@ pub enum GroupCommand {
         name: String,
         #[command(flatten)]
         force: Force,
+        #[command(flatten)]
+        note: Note,
     },
 }
 
@@ -323,6 +342,8 @@ pub enum BackendCommand {
         address: SocketAddr,
         #[command(flatten)]
         flags: Flags<flags::Backend>,
+        #[command(flatten)]
+        note: Note,
         #[command(flatten, next_help_heading = "Overrides of the group's health check")]
         health: Flags<flags::Health>,
     },
@@ -334,6 +355,8 @@ pub enum BackendCommand {
         unset: Unset,
         #[command(flatten)]
         flags: Flags<flags::Backend>,
+        #[command(flatten)]
+        note: Note,
         #[command(flatten, next_help_heading = "Overrides of the group's health check")]
         health: Flags<flags::Health>,
     },
@@ -347,11 +370,15 @@ pub enum BackendCommand {
         /// How long to wait; the drain continues after a timeout
         #[arg(long, default_value = "1h", value_name = "DURATION", value_parser = values::time, requires = "wait")]
         timeout: u32,
+        #[command(flatten)]
+        note: Note,
     },
     /// Resume sending new sessions to a drained backend
     Undrain {
         #[command(flatten)]
         id: BackendId,
+        #[command(flatten)]
+        note: Note,
     },
     /// Remove a backend; refused while it has sessions, unless forced
     Remove {
@@ -359,6 +386,8 @@ pub enum BackendCommand {
         id: BackendId,
         #[command(flatten)]
         force: Force,
+        #[command(flatten)]
+        note: Note,
     },
 }
 
@@ -385,8 +414,13 @@ pub struct ApplyArgs {
     /// Do not ask for confirmation
     #[arg(long, short = 'y')]
     pub yes: bool,
+    /// Roll the change back unless `holdfast config confirm` is run within this time (5s to 1d)
+    #[arg(long, value_name = "DURATION", value_parser = values::confirm_within)]
+    pub confirm_within: Option<u32>,
     #[command(flatten)]
     pub force: Force,
+    #[command(flatten)]
+    pub note: Note,
 }
 
 /// The path of a cluster file, given as a positional argument or with `--file`.
@@ -418,13 +452,30 @@ pub enum ConfigCommand {
         files: Vec<PathBuf>,
     },
     /// Show the cluster's configuration as a file for `holdfast apply`
-    Show,
-    /// Show what `holdfast apply` would change
+    Show {
+        /// Show this revision from the history instead of the current one
+        #[arg(long, value_name = "REVISION")]
+        revision: Option<u64>,
+    },
+    /// Show what `holdfast apply` would change, or what has changed since a revision
     ///
     /// Only compares. `holdfast apply --dry-run` also checks whether the cluster would accept the change.
-    Diff {
-        #[command(flatten)]
-        file: ClusterFile,
+    Diff(crate::commands::history::DiffArgs),
+    /// List the last 100 revisions with time, user, director and message
+    History {
+        /// List only this many of the newest revisions
+        #[arg(long, short = 'n', value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+        limit: Option<u16>,
+    },
+    /// Restore the configuration of an earlier revision, as a new revision
+    ///
+    /// Shows the changes first, and asks for confirmation if run at a terminal. The cluster validates the rollback like
+    /// any other change.
+    Rollback(crate::commands::history::RollbackArgs),
+    /// Keep the change that `holdfast apply --confirm-within` has made
+    Confirm {
+        /// Fail unless this is the revision that awaits confirmation
+        revision: Option<u64>,
     },
 }
 

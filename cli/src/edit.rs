@@ -4,17 +4,54 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use holdfast_schema::admin::{ChangeResponse, ConfigChange, ConfigDocument, Status};
+use holdfast_schema::admin::{ChangeNote, ChangeResponse, ConfigChange, ConfigDocument, Status};
+use holdfast_schema::cluster::check_message;
 use holdfast_schema::config::keys::{KEY_LEVEL, UNREPORTED_KEY_LEVEL};
 use holdfast_schema::config::{ClusterSpec, SpecError, validate, warnings};
 use hyper::Method;
 
+use crate::args::{Force, Note};
 use crate::client::{Client, Response};
 use crate::failure::Failure;
 use crate::output::Output;
 
 /// Maximum number of attempts when other clients change the configuration concurrently.
 const MAX_ATTEMPTS: u32 = 5;
+
+/// The options of a command that changes the configuration.
+#[derive(Clone, Debug)]
+pub struct Options {
+    force: Option<String>,
+    message: Option<String>,
+    /// The time within which the change must be confirmed.
+    pub confirm_within_ms: Option<u32>,
+}
+
+impl Options {
+    /// The options of a command without `--force`.
+    pub fn new(note: Note) -> Options {
+        Options { force: None, message: note.message, confirm_within_ms: None }
+    }
+
+    /// The options of a command that has `--force`.
+    pub fn forcible(note: Note, force: Force) -> Options {
+        Options { force: force.force, ..Options::new(note) }
+    }
+
+    /// Prints a note if the cluster cannot record the message.
+    pub fn warn_if_unrecorded(&self, output: Output, current: &ConfigDocument) {
+        if self.message.is_some() && !current.keeps_history && !output.is_json() {
+            output.note(
+                "note: the message is not recorded: the cluster keeps a history only from format 6",
+            );
+        }
+    }
+}
+
+/// The user who ran this command with `sudo`.
+pub fn sudo_user() -> Option<String> {
+    std::env::var("SUDO_USER").ok().filter(|name| check_message(name).is_ok())
+}
 
 /// Fetches the current configuration.
 pub async fn current(client: &Client) -> Result<Response<ConfigDocument>, Failure> {
@@ -27,7 +64,7 @@ async fn request(
     client: &Client,
     current: &ConfigDocument,
     spec: ClusterSpec,
-    force: Option<String>,
+    options: Options,
 ) -> Result<ConfigChange, Failure> {
     if let Some(key) = spec.keys_above(current.key_level.unwrap_or(UNREPORTED_KEY_LEVEL)).first() {
         let director = client.get::<Status>("/v1/status").await?.value.director;
@@ -37,11 +74,21 @@ async fn request(
             "upgrade all directors first; nothing was changed",
         ));
     }
+    let Options { force, message, confirm_within_ms } = options;
+    // An earlier release would ignore the field, and keep the change although it was never confirmed.
+    if confirm_within_ms.is_some() && !current.keeps_history {
+        return Err(Failure::precondition(
+            "--confirm-within needs format 6, which this cluster does not use yet",
+            "upgrade all directors, and check the format in `holdfast status`; nothing was changed",
+        ));
+    }
     Ok(ConfigChange {
         expected_revision: current.revision,
         spec,
         key_level: Some(KEY_LEVEL),
         force,
+        note: current.keeps_history.then(|| ChangeNote { message, sudo_user: sudo_user() }),
+        confirm_within_ms,
     })
 }
 
@@ -50,9 +97,9 @@ pub async fn put(
     client: &Client,
     current: &ConfigDocument,
     spec: ClusterSpec,
-    force: Option<String>,
+    options: Options,
 ) -> Result<Response<ChangeResponse>, Failure> {
-    client.send(Method::PUT, "/v1/config", &request(client, current, spec, force).await?).await
+    client.send(Method::PUT, "/v1/config", &request(client, current, spec, options).await?).await
 }
 
 /// Asks the cluster whether it would accept this configuration. A rejection is returned as the same error that [`put`]
@@ -61,9 +108,9 @@ pub async fn validate_on_cluster(
     client: &Client,
     current: &ConfigDocument,
     spec: ClusterSpec,
-    force: Option<String>,
+    options: Options,
 ) -> Result<bool, Failure> {
-    let change = request(client, current, spec, force).await?;
+    let change = request(client, current, spec, options).await?;
     match client.send::<ChangeResponse>(Method::POST, "/v1/config/check", &change).await {
         Ok(_) => Ok(true),
         Err(failure) if failure.code() == "not-found" => Ok(false),
@@ -93,11 +140,11 @@ impl Committed {
 pub async fn edit(
     client: &Client,
     output: Output,
-    force: Option<String>,
+    options: Options,
     message: &str,
     change: impl Fn(&mut ClusterSpec) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    match commit(client, output, force, change).await? {
+    match commit(client, output, options, change).await? {
         Committed::Unchanged(revision) => {
             let done = ChangeResponse { revision, message: "nothing to change".into() };
             output.result(&serde_json::to_value(&done).unwrap_or_default(), || done.message.clone())
@@ -113,7 +160,7 @@ pub async fn edit(
 pub async fn commit(
     client: &Client,
     output: Output,
-    force: Option<String>,
+    options: Options,
     change: impl Fn(&mut ClusterSpec) -> Result<(), Failure>,
 ) -> Result<Committed, Failure> {
     for attempt in 1.. {
@@ -128,8 +175,9 @@ pub async fn commit(
             return Err(Failure::spec(&errors));
         }
         let notes = new_errors(warnings, &document.spec, &spec);
-        match put(client, &document, spec, force.clone()).await {
+        match put(client, &document, spec, options.clone()).await {
             Ok(response) => {
+                options.warn_if_unrecorded(output, &document);
                 for note in notes.iter().filter(|_| !output.is_json()) {
                     output.note(&format!("note: {} ({})", note.message, note.hint));
                 }

@@ -14,6 +14,7 @@ mod flags;
 mod import;
 mod output;
 mod passphrase;
+mod printable;
 mod private_file;
 #[cfg(test)]
 mod reference;

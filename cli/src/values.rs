@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use holdfast_schema::cluster::source_of;
+use holdfast_schema::cluster::{CONFIRM_WITHIN_MS, check_message, source_of};
 use holdfast_schema::config::{DurationError, check_name, parse_endpoint, parse_millis};
 
 /// Parses a name. The same rules apply to all names in Holdfast.
@@ -31,6 +31,20 @@ pub fn reason(text: &str) -> Result<String, String> {
     match text.trim() {
         "" => Err("the reason must not be empty, because it is recorded".to_owned()),
         reason => Ok(reason.to_owned()),
+    }
+}
+
+/// Parses the message of a revision.
+pub fn message(text: &str) -> Result<String, String> {
+    check_message(text.trim()).map(|()| text.trim().to_owned())
+}
+
+/// Parses the time within which a change must be confirmed, in milliseconds.
+pub fn confirm_within(text: &str) -> Result<u32, String> {
+    match parse_millis(text) {
+        Ok(millis) if CONFIRM_WITHIN_MS.contains(&millis) => Ok(millis),
+        Ok(_) | Err(DurationError::TooLong) => Err("it must be from 5s to 1d".to_owned()),
+        Err(e) => Err(e.to_string()),
     }
 }
 

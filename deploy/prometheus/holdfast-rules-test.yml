@@ -410,6 +410,18 @@ tests:
         exp_samples:
           - { labels: '{alertname="HoldfastStorageKeyMissing", severity="warning", instance="d1"}', value: 1 }
 
+  - name: HoldfastRollbackOverdue
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_cluster_info{job="holdfast", instance="d1", cluster_id="a"}', values: '1x30' }
+      - { series: 'holdfast_config_rollback_overdue{job="holdfast", instance="d1"}', values: '0x3 1 0x7 1x18' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 2m }
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{alertname="HoldfastRollbackOverdue", severity="critical", cluster_id="a"}', value: 1 }
+
   - name: HoldfastTablesDiffer
     interval: 15s
     input_series:

@@ -180,6 +180,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot decrypt the private keys of the certificates."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfaststoragekeymissing
+      - alert: HoldfastRollbackOverdue
+        expr: max by (cluster_id) (holdfast_config_rollback_overdue * on (job, instance) group_left (cluster_id) holdfast_cluster_info) > 0
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: "A change of the configuration was not confirmed and could not be rolled back; `holdfast status` shows the reason."
+          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastrollbackoverdue
       - alert: HoldfastTablesDiffer
         expr: |
           max by (cluster_id) (holdfast_table_hash * on (job, instance) group_left (cluster_id) holdfast_cluster_info)

@@ -165,6 +165,7 @@ async fn prepare(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Arc<Node
         Phase::Waiting => None,
     };
     let node = Arc::new(Node {
+        confirmation: Default::default(),
         format_hold: FormatHold::read(&spec.data_dir),
         bird: spec.announce.as_ref().map(|a| BirdWatch::start(a.bird_socket.clone())),
         spec,
@@ -239,6 +240,7 @@ async fn start_services(
     essential(node, "the LIP quarantine task", fail).spawn(quarantine::run(node.clone()));
     essential(node, "the discovery task", fail).spawn(crate::discovery::run(node.clone()));
     essential(node, "the endpoint for proxies", fail).spawn(crate::proxies::run(node.clone()));
+    essential(node, "the confirmation timer", fail).spawn(crate::confirmation::run(node.clone()));
     essential(node, "the format monitor", fail).spawn(format::run(node.clone()));
     essential(node, "the exchange of storage keys", fail)
         .spawn(crate::site_certificates::keys::run(node.clone()));

@@ -11,6 +11,7 @@ pub mod announce;
 pub mod bird;
 pub mod certificates;
 pub mod clock;
+pub mod confirmation;
 pub mod control;
 pub mod daemon;
 pub mod discovery;

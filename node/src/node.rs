@@ -99,6 +99,8 @@ pub struct Node {
     pub health: Health,
     /// An operator's request to keep the cluster at its current data format.
     pub format_hold: FormatHold,
+    /// The deadline of the change that awaits confirmation.
+    pub confirmation: Mutex<crate::confirmation::timer::Timer>,
     /// The latest status messages from the other directors.
     pub summaries: Summaries,
     /// The version of the discovered backends in the installed forwarding tables.

@@ -13,7 +13,8 @@
 //! | 32 | SHA-256 of all fields above, to distinguish a damaged file from a wrong passphrase |
 //!
 //! In version 1, the content is an encoded [`ControlRecord`]. In version 2, the number of storage keys (4 bytes) and
-//! these keys precede the record. A backup without storage keys is written in version 1.
+//! these keys precede the record. In version 3, the keys are followed by the number of revisions in the history
+//! (4 bytes), and by each revision's length (4 bytes) and frame. A backup has the oldest version that can represent it.
 
 use std::num::NonZeroU32;
 
@@ -22,11 +23,12 @@ use ring::pbkdf2;
 
 use crate::codec;
 use crate::codec::disk::ControlRecord;
+use crate::history::History;
 use crate::keyring::{KEY_LEN, StorageKey};
 use crate::pki::sha256;
 
 const MAGIC: &[u8; 16] = b"holdfast-backup\n";
-const VERSION: u16 = 2;
+const VERSION: u16 = 3;
 /// The number of PBKDF2 iterations. Each guess at the passphrase then takes about a quarter of a second.
 const ITERATIONS: u32 = 600_000;
 /// The maximum iteration count that a file may specify. The limit prevents a damaged file from keeping a director busy.
@@ -45,23 +47,33 @@ pub struct Backup {
     pub record: ControlRecord,
     /// The keys that the secrets in the record are sealed with.
     pub storage_keys: Vec<StorageKey>,
+    /// The configuration's history.
+    pub history: History,
 }
 
 impl Backup {
     /// Returns the oldest version that can represent this backup, and the content in that version.
     fn encode(&self) -> (u16, Vec<u8>) {
         let record = codec::encode(&self.record);
-        if self.storage_keys.is_empty() {
+        if self.storage_keys.is_empty() && self.history.is_empty() {
             return (1, record);
         }
         let mut content = (self.storage_keys.len() as u32).to_le_bytes().to_vec();
         content.extend(self.storage_keys.iter().flat_map(|key| key.0));
+        if !self.history.is_empty() {
+            let frames = self.history.frames();
+            content.extend((frames.len() as u32).to_le_bytes());
+            for frame in frames {
+                content.extend((frame.len() as u32).to_le_bytes());
+                content.extend(frame);
+            }
+        }
         content.extend(record);
-        (2, content)
+        (if self.history.is_empty() { 2 } else { 3 }, content)
     }
 
     fn decode(version: u16, mut content: &[u8]) -> Result<Backup, BackupError> {
-        let cut = || BackupError::Content("its storage keys are incomplete".to_owned());
+        let cut = || BackupError::Content("it is incomplete".to_owned());
         let mut storage_keys = Vec::new();
         if version >= 2 {
             let (count, rest) = content.split_first_chunk().ok_or_else(cut)?;
@@ -72,8 +84,21 @@ impl Backup {
                 content = rest;
             }
         }
+        let mut frames = Vec::new();
+        if version >= 3 {
+            let (count, rest) = content.split_first_chunk().ok_or_else(cut)?;
+            content = rest;
+            for _ in 0..u32::from_le_bytes(*count) {
+                let (length, rest) = content.split_first_chunk().ok_or_else(cut)?;
+                let length = u32::from_le_bytes(*length) as usize;
+                let (frame, rest) = rest.split_at_checked(length).ok_or_else(cut)?;
+                frames.push(frame);
+                content = rest;
+            }
+        }
+        let history = History::from_frames(frames).map_err(BackupError::Content)?;
         let record = codec::decode(content).map_err(|e| BackupError::Content(e.to_string()))?;
-        Ok(Backup { record, storage_keys })
+        Ok(Backup { record, storage_keys, history })
     }
 }
 
@@ -196,7 +221,11 @@ mod tests {
     const SECRET: &str = "correct horse";
 
     fn sealed() -> (Backup, Vec<u8>) {
-        let backup = Backup { record: Cluster::of(3).record, storage_keys: Vec::new() };
+        let backup = Backup {
+            record: Cluster::of(3).record,
+            storage_keys: Vec::new(),
+            history: History::default(),
+        };
         let file = seal_with(&backup, SECRET, 10).unwrap();
         (backup, file)
     }
@@ -212,6 +241,16 @@ mod tests {
         assert!(!file.windows(KEY_LEN).any(|w| w == backup.storage_keys[0].0));
         assert_eq!(open(&file, SECRET).unwrap(), backup);
         assert!(Backup::decode(2, &backup.encode().1[..40]).is_err());
+    }
+
+    #[test]
+    fn backup_with_history_has_version_three() {
+        let (mut backup, _) = sealed();
+        backup.history.begin(&backup.record.cluster);
+        let file = seal_with(&backup, SECRET, 10).unwrap();
+        assert_eq!(file[MAGIC.len()], 3);
+        assert_eq!(open(&file, SECRET).unwrap(), backup);
+        assert!(Backup::decode(3, &backup.encode().1[..20]).is_err());
     }
 
     #[test]

@@ -26,6 +26,7 @@
 pub mod backup;
 pub mod codec;
 pub mod control;
+pub mod history;
 pub mod keyring;
 pub mod liveness;
 pub mod membership;

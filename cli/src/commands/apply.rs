@@ -4,7 +4,7 @@ use std::io::{IsTerminal, Read, Write};
 use std::path::Path;
 
 use holdfast_schema::admin::ConfigDocument;
-use holdfast_schema::config::{CheckedCluster, check_cluster};
+use holdfast_schema::config::{CheckedCluster, check_cluster, format_millis};
 use serde_json::json;
 
 use super::Context;
@@ -53,9 +53,10 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     if stale {
         return Err(outdated(&checked, &document, &changes));
     }
-    let force = args.force.force;
+    let mut options = edit::Options::forcible(args.note, args.force);
+    options.confirm_within_ms = args.confirm_within;
     if args.dry_run {
-        let validated = edit::validate_on_cluster(client, &document, checked.spec, force).await?;
+        let validated = edit::validate_on_cluster(client, &document, checked.spec, options).await?;
         report["judged"] = validated.into();
         if !validated && !output.is_json() {
             output.note(
@@ -71,7 +72,8 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     if needs_confirmation {
         confirm()?;
     }
-    let response = edit::put(client, &document, checked.spec, force).await;
+    options.warn_if_unrecorded(*output, &document);
+    let response = edit::put(client, &document, checked.spec, options).await;
     let response = response.map_err(|failure| match failure.code() {
         "revision-conflict" => failure.with_hint(
             "the configuration changed after the difference was shown; apply the file again",
@@ -81,7 +83,12 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     let revision = response.value.revision;
     report["revision"] = revision.into();
     report["done"] = response.json;
-    output.result(&report, || format!("applied (revision {revision})"))?;
+    output.result(&report, || match args.confirm_within.map(format_millis) {
+        None => format!("applied (revision {revision})"),
+        Some(within) => format!(
+            "applied (revision {revision}); it is rolled back unless you run `holdfast config confirm` within {within}"
+        ),
+    })?;
     if let Some(file_revision) = checked.revision.filter(|_| !output.is_json()) {
         output.note(&format!(
             "note: the file still has `revision = {file_revision}`; change it to {revision} before you apply the file again"
@@ -154,7 +161,8 @@ fn read(path: &Path) -> Result<(String, String), Failure> {
     Ok((text, "standard input".to_owned()))
 }
 
-fn confirm() -> Result<(), Failure> {
+/// Asks the user at the terminal whether to apply the changes that were shown.
+pub fn confirm() -> Result<(), Failure> {
     let _ = write!(std::io::stderr().lock(), "Apply this? [y/N] ");
     let mut line = String::new();
     let read = std::io::stdin().read_line(&mut line);

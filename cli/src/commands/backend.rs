@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::listener::already_exists;
 use super::{Context, backend_drain, group, node, status, unknown_name};
-use crate::args::{BackendCommand, BackendId};
+use crate::args::{BackendCommand, BackendId, Note};
 use crate::edit;
 use crate::failure::Failure;
 use crate::flags::{self, Flags};
@@ -14,24 +14,32 @@ use crate::flags::{self, Flags};
 pub async fn run(context: &Context, command: BackendCommand) -> Result<(), Failure> {
     match command {
         BackendCommand::List { group } => list(context, group.as_deref()).await,
-        BackendCommand::Add { id, address, flags, health } => {
+        BackendCommand::Add { id, address, flags, health, note } => {
             let mut backend = BackendSpec::new(&id.name, address);
             flags.apply(&mut backend)?;
             backend.health = health.fields.clone();
             let message = format!("backend {id} added");
-            edit::edit(&context.client, context.output, None, &message, |spec| {
-                let group = group::find(spec, &id.group)?;
-                if group.backends.iter().any(|b| b.name == id.name) {
-                    let hint =
-                        format!("change it with `holdfast backend set {} {}`", id.group, id.name);
-                    return Err(already_exists(&format!("backend \"{id}\""), hint));
-                }
-                group.backends.push(backend.clone());
-                check_overrides(group, &id, &health)
-            })
+            edit::edit(
+                &context.client,
+                context.output,
+                edit::Options::new(note),
+                &message,
+                |spec| {
+                    let group = group::find(spec, &id.group)?;
+                    if group.backends.iter().any(|b| b.name == id.name) {
+                        let hint = format!(
+                            "change it with `holdfast backend set {} {}`",
+                            id.group, id.name
+                        );
+                        return Err(already_exists(&format!("backend \"{id}\""), hint));
+                    }
+                    group.backends.push(backend.clone());
+                    check_overrides(group, &id, &health)
+                },
+            )
             .await
         }
-        BackendCommand::Set { id, unset, flags, health } => {
+        BackendCommand::Set { id, unset, flags, health, note } => {
             unset.validate::<flags::Backend, flags::Health>()?;
             let message =
                 match (flags.fields.get("weight"), flags.fields.len() + health.fields.len()) {
@@ -46,38 +54,50 @@ pub async fn run(context: &Context, command: BackendCommand) -> Result<(), Failu
                     }
                     _ => format!("backend {id} changed"),
                 };
-            edit::edit(&context.client, context.output, None, &message, |spec| {
-                let backend = find(spec, &id)?;
-                unset.apply::<flags::Backend>(backend);
-                flags.apply(backend)?;
-                for key in unset.keys::<flags::Health>() {
-                    backend.health.remove(key.name);
-                }
-                backend.health.extend(health.fields.clone());
-                check_overrides(group::find(spec, &id.group)?, &id, &health)
-            })
+            edit::edit(
+                &context.client,
+                context.output,
+                edit::Options::new(note),
+                &message,
+                |spec| {
+                    let backend = find(spec, &id)?;
+                    unset.apply::<flags::Backend>(backend);
+                    flags.apply(backend)?;
+                    for key in unset.keys::<flags::Health>() {
+                        backend.health.remove(key.name);
+                    }
+                    backend.health.extend(health.fields.clone());
+                    check_overrides(group::find(spec, &id.group)?, &id, &health)
+                },
+            )
             .await
         }
-        BackendCommand::Drain { id, wait: true, timeout } => {
-            backend_drain::run(context, &id, timeout).await
+        BackendCommand::Drain { id, wait: true, timeout, note } => {
+            backend_drain::run(context, &id, timeout, note).await
         }
-        BackendCommand::Drain { id, .. } => {
+        BackendCommand::Drain { id, note, .. } => {
             let message = format!(
                 "backend {id} gets no new sessions; `holdfast session count --backend {id}` counts those left"
             );
-            change(context, &id, &message, |b| b.draining = true).await
+            change(context, &id, note, &message, |b| b.draining = true).await
         }
-        BackendCommand::Undrain { id } => {
+        BackendCommand::Undrain { id, note } => {
             let message = format!("backend {id} gets new sessions again");
-            change(context, &id, &message, |b| b.draining = false).await
+            change(context, &id, note, &message, |b| b.draining = false).await
         }
-        BackendCommand::Remove { id, force } => {
+        BackendCommand::Remove { id, force, note } => {
             let message = format!("backend {id} removed");
-            edit::edit(&context.client, context.output, force.force, &message, |spec| {
-                find(spec, &id)?;
-                group::find(spec, &id.group)?.backends.retain(|b| b.name != id.name);
-                Ok(())
-            })
+            edit::edit(
+                &context.client,
+                context.output,
+                edit::Options::forcible(note, force),
+                &message,
+                |spec| {
+                    find(spec, &id)?;
+                    group::find(spec, &id.group)?.backends.retain(|b| b.name != id.name);
+                    Ok(())
+                },
+            )
             .await
         }
     }
@@ -117,10 +137,11 @@ pub(super) fn find<'s>(
 async fn change(
     context: &Context,
     id: &BackendId,
+    note: Note,
     message: &str,
     change: impl Fn(&mut BackendSpec),
 ) -> Result<(), Failure> {
-    edit::edit(&context.client, context.output, None, message, |spec| {
+    edit::edit(&context.client, context.output, edit::Options::new(note), message, |spec| {
         change(find(spec, id)?);
         Ok(())
     })

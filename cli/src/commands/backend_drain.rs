@@ -14,7 +14,7 @@ use serde_json::json;
 
 use super::progress::{Progress, get_with_retry, signals};
 use super::{Context, backend, node};
-use crate::args::BackendId;
+use crate::args::{BackendId, Note};
 use crate::edit;
 use crate::failure::Failure;
 
@@ -54,17 +54,23 @@ impl Step {
     }
 }
 
-pub async fn run(context: &Context, id: &BackendId, timeout_ms: u32) -> Result<(), Failure> {
+pub async fn run(
+    context: &Context,
+    id: &BackendId,
+    timeout_ms: u32,
+    note: Note,
+) -> Result<(), Failure> {
     let started = Instant::now();
     // Install the signal handlers before changing the configuration. The drain continues even if this command is
     // interrupted, and the command must report that.
     let (mut interrupt, mut terminate) = signals()?;
     let (mut revision, mut step) = (None, None);
     let draining = async {
-        let committed = edit::commit(&context.client, context.output, None, |spec| {
-            backend::find(spec, id)?.draining = true;
-            Ok(())
-        });
+        let committed =
+            edit::commit(&context.client, context.output, edit::Options::new(note), |spec| {
+                backend::find(spec, id)?.draining = true;
+                Ok(())
+            });
         let revision = *revision.insert(committed.await?.revision());
         watch(context, id, revision, &mut step).await
     };

@@ -9,7 +9,7 @@ use holdfast_schema::config::{
 };
 use serde_json::{Value, json};
 
-use super::{Context, apply};
+use super::{Context, history};
 use crate::args::ConfigCommand;
 use crate::edit;
 use crate::failure::Failure;
@@ -20,12 +20,16 @@ pub const MAX_FILE_BYTES: u64 = limits::FILE_BYTES as u64;
 pub async fn run(context: &Context, command: ConfigCommand) -> Result<(), Failure> {
     match command {
         ConfigCommand::Check { files } => check(context, &files),
-        ConfigCommand::Show => {
+        ConfigCommand::Show { revision: Some(revision) } => history::show(context, revision).await,
+        ConfigCommand::Show { revision: None } => {
             let response = edit::current(&context.client).await?;
             let document = &response.value;
             context.output.result(&response.json, || document.spec.to_toml_at(document.revision))
         }
-        ConfigCommand::Diff { file } => apply::compare(context, &file.path()).await,
+        ConfigCommand::Diff(args) => history::compare(context, args).await,
+        ConfigCommand::History { limit } => history::list(context, limit).await,
+        ConfigCommand::Rollback(args) => history::roll_back(context, args).await,
+        ConfigCommand::Confirm { revision } => history::confirm(context, revision).await,
     }
 }
 

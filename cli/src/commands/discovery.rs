@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::listener::already_exists;
 use super::{Context, group, unknown_name};
-use crate::args::Force;
+use crate::args::{Force, Note};
 use crate::failure::Failure;
 use crate::flags::{self, Flags, Unset};
 use crate::table::Table;
@@ -29,6 +29,8 @@ pub enum DiscoveryCommand {
         id: SourceId,
         #[command(flatten)]
         flags: Flags<flags::NewSource>,
+        #[command(flatten)]
+        note: Note,
     },
     /// Change a source; settings that you omit keep their values
     Set {
@@ -38,6 +40,8 @@ pub enum DiscoveryCommand {
         unset: Unset,
         #[command(flatten)]
         flags: Flags<flags::ChangedSource>,
+        #[command(flatten)]
+        note: Note,
     },
     /// Remove a source and its backends; refused while they have sessions, unless forced
     Remove {
@@ -45,6 +49,8 @@ pub enum DiscoveryCommand {
         id: SourceId,
         #[command(flatten)]
         force: Force,
+        #[command(flatten)]
+        note: Note,
     },
 }
 
@@ -68,43 +74,63 @@ pub async fn run(context: &Context, command: DiscoveryCommand) -> Result<(), Fai
     let Context { output, client } = context;
     match command {
         DiscoveryCommand::List { group } => list(context, group.as_deref()).await,
-        DiscoveryCommand::Add { id, flags } => {
+        DiscoveryCommand::Add { id, flags, note } => {
             let mut source = DiscoverySpec { name: id.name.clone(), ..Default::default() };
             flags.apply(&mut source)?;
-            edit::edit(client, *output, None, &format!("discovery source {id} added"), |spec| {
-                let group = group::find(spec, &id.group)?;
-                if group.discovery.iter().any(|source| source.name == id.name) {
-                    let hint =
-                        format!("change it with `holdfast discovery set {} {}`", id.group, id.name);
-                    return Err(already_exists(&format!("discovery source \"{id}\""), hint));
-                }
-                group.discovery.push(source.clone());
-                Ok(())
-            })
+            edit::edit(
+                client,
+                *output,
+                edit::Options::new(note),
+                &format!("discovery source {id} added"),
+                |spec| {
+                    let group = group::find(spec, &id.group)?;
+                    if group.discovery.iter().any(|source| source.name == id.name) {
+                        let hint = format!(
+                            "change it with `holdfast discovery set {} {}`",
+                            id.group, id.name
+                        );
+                        return Err(already_exists(&format!("discovery source \"{id}\""), hint));
+                    }
+                    group.discovery.push(source.clone());
+                    Ok(())
+                },
+            )
             .await
         }
-        DiscoveryCommand::Set { id, unset, flags } => {
+        DiscoveryCommand::Set { id, unset, flags, note } => {
             unset.validate::<flags::ChangedSource, flags::ChangedSource>()?;
             if flags.fields.is_empty() && unset.is_empty() {
                 return Err(Failure::usage("no setting was given", "for example, add --weight 50"));
             }
-            edit::edit(client, *output, None, &format!("discovery source {id} changed"), |spec| {
-                let source = find(spec, &id)?;
-                unset.apply::<flags::ChangedSource>(source);
-                flags.apply(source)?;
-                // After a change of the type, the settings of the previous type no longer apply.
-                source.reset_ineffective(&|_| false);
-                Ok(())
-            })
+            edit::edit(
+                client,
+                *output,
+                edit::Options::new(note),
+                &format!("discovery source {id} changed"),
+                |spec| {
+                    let source = find(spec, &id)?;
+                    unset.apply::<flags::ChangedSource>(source);
+                    flags.apply(source)?;
+                    // After a change of the type, the settings of the previous type no longer apply.
+                    source.reset_ineffective(&|_| false);
+                    Ok(())
+                },
+            )
             .await
         }
-        DiscoveryCommand::Remove { id, force } => {
+        DiscoveryCommand::Remove { id, force, note } => {
             let message = format!("discovery source {id} removed");
-            let removal = edit::edit(client, *output, force.force, &message, |spec| {
-                find(spec, &id)?;
-                group::find(spec, &id.group)?.discovery.retain(|source| source.name != id.name);
-                Ok(())
-            });
+            let removal = edit::edit(
+                client,
+                *output,
+                edit::Options::forcible(note, force),
+                &message,
+                |spec| {
+                    find(spec, &id)?;
+                    group::find(spec, &id.group)?.discovery.retain(|source| source.name != id.name);
+                    Ok(())
+                },
+            );
             removal.await
         }
     }

@@ -16,32 +16,44 @@ pub async fn run(context: &Context, command: GroupCommand) -> Result<(), Failure
     let Context { output, client } = context;
     match command {
         GroupCommand::List => list(context).await,
-        GroupCommand::Add { name, flags, health } => {
+        GroupCommand::Add { name, flags, health, note } => {
             let mut group = GroupSpec::new(&name);
             set(&mut group, &flags, &health)?;
-            edit::edit(client, *output, None, &format!("group {name} added"), |spec| {
-                if spec.groups.iter().any(|g| g.name == name) {
-                    let hint = format!("change it with `holdfast group set {name}`");
-                    return Err(already_exists(&format!("group \"{name}\""), hint));
-                }
-                spec.groups.push(group.clone());
-                Ok(())
-            })
+            edit::edit(
+                client,
+                *output,
+                edit::Options::new(note),
+                &format!("group {name} added"),
+                |spec| {
+                    if spec.groups.iter().any(|g| g.name == name) {
+                        let hint = format!("change it with `holdfast group set {name}`");
+                        return Err(already_exists(&format!("group \"{name}\""), hint));
+                    }
+                    spec.groups.push(group.clone());
+                    Ok(())
+                },
+            )
             .await
         }
-        GroupCommand::Set { name, unset, flags, health } => {
+        GroupCommand::Set { name, unset, flags, health, note } => {
             unset.validate::<flags::Group, flags::Health>()?;
-            edit::edit(client, *output, None, &format!("group {name} changed"), |spec| {
-                let group = find(spec, &name)?;
-                unset.apply::<flags::Group>(group);
-                unset.apply::<flags::Health>(&mut group.health);
-                set(group, &flags, &health)
-            })
+            edit::edit(
+                client,
+                *output,
+                edit::Options::new(note),
+                &format!("group {name} changed"),
+                |spec| {
+                    let group = find(spec, &name)?;
+                    unset.apply::<flags::Group>(group);
+                    unset.apply::<flags::Health>(&mut group.health);
+                    set(group, &flags, &health)
+                },
+            )
             .await
         }
-        GroupCommand::Remove { name, force } => {
+        GroupCommand::Remove { name, force, note } => {
             let message = format!("group {name} removed");
-            edit::edit(client, *output, force.force, &message, |spec| {
+            edit::edit(client, *output, edit::Options::forcible(note, force), &message, |spec| {
                 find(spec, &name)?;
                 let users: Vec<&str> = spec
                     .listeners

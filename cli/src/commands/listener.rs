@@ -15,32 +15,38 @@ pub async fn run(context: &Context, command: ListenerCommand) -> Result<(), Fail
     let Context { output, client } = context;
     match command {
         ListenerCommand::List => list(context).await,
-        ListenerCommand::Add { name, flags } => {
+        ListenerCommand::Add { name, flags, note } => {
             let mut listener = ListenerSpec { name: name.clone(), ..Default::default() };
             flags.apply(&mut listener)?;
-            edit::edit(client, *output, None, &format!("listener {name} added"), |spec| {
-                if spec.listeners.iter().any(|l| l.name == name) {
-                    let hint = format!("change it with `holdfast listener set {name}`");
-                    return Err(already_exists(&format!("listener \"{name}\""), hint));
-                }
-                spec.listeners.push(listener.clone());
-                Ok(())
-            })
+            edit::edit(
+                client,
+                *output,
+                edit::Options::new(note),
+                &format!("listener {name} added"),
+                |spec| {
+                    if spec.listeners.iter().any(|l| l.name == name) {
+                        let hint = format!("change it with `holdfast listener set {name}`");
+                        return Err(already_exists(&format!("listener \"{name}\""), hint));
+                    }
+                    spec.listeners.push(listener.clone());
+                    Ok(())
+                },
+            )
             .await
         }
-        ListenerCommand::Set { name, flags, unset, force } => {
+        ListenerCommand::Set { name, flags, unset, force, note } => {
             unset.validate::<ChangedListener, ChangedListener>()?;
             let message = format!("listener {name} changed");
-            edit::edit(client, *output, force.force, &message, |spec| {
+            edit::edit(client, *output, edit::Options::forcible(note, force), &message, |spec| {
                 let listener = find(spec, &name)?;
                 unset.apply::<ChangedListener>(listener);
                 flags.apply(listener)
             })
             .await
         }
-        ListenerCommand::Remove { name, force } => {
+        ListenerCommand::Remove { name, force, note } => {
             let message = format!("listener {name} removed");
-            edit::edit(client, *output, force.force, &message, |spec| {
+            edit::edit(client, *output, edit::Options::forcible(note, force), &message, |spec| {
                 find(spec, &name)?;
                 spec.listeners.retain(|l| l.name != name);
                 Ok(())

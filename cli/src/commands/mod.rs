@@ -9,6 +9,7 @@ mod config;
 pub mod discovery;
 mod drain;
 mod group;
+pub mod history;
 pub mod import;
 mod listener;
 mod node;

@@ -132,6 +132,9 @@ fn cluster_text(out: &mut String, cluster: &ClusterStatus, director: &str, all_g
         (_, false) => "OUTAGE, not settled",
     };
     let _ = writeln!(out, "state     {state}");
+    if let Some(pending) = &cluster.pending {
+        let _ = writeln!(out, "pending   {}", super::history::pending_text(pending));
+    }
     for planned in &cluster.planned {
         let _ = writeln!(out, "planned   {} of {}", variant_name(&planned.kind), planned.director);
     }

@@ -8,12 +8,15 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::body::Bytes;
-use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
+use axum::extract::{ConnectInfo, State};
 use holdfast_schema::admin::{
-    ChangeResponse, ConfigChange, ConfigDocument, ErrorCode, SessionCount,
+    ChangeNote, ChangeResponse, ConfigChange, ConfigDocument, ErrorCode, SessionCount,
 };
-use holdfast_schema::cluster::{ClusterState, ControlCommand, PROXY_GROUP, RequestId, source_of};
+use holdfast_schema::cluster::{
+    CONFIRM_WITHIN_MS, Cause, ClusterState, ControlCommand, NewRevision, PROXY_GROUP, RequestId,
+    RevisionCommand, check_message, source_of,
+};
 use holdfast_schema::config::keys::KEY_LEVEL;
 use holdfast_schema::config::{ClusterSpec, ListenerSpec, validate};
 use holdfast_schema::format::Format;
@@ -22,8 +25,11 @@ use holdfast_state_store::codec::disk::ControlRecord;
 use holdfast_state_store::codec::wire::{ControlEntry, Proposal};
 use holdfast_state_store::{StoreError, control};
 
+use super::caller::Caller;
+use super::change_summary::summarise;
 use super::cluster::COMMAND_TIMEOUT;
 use super::error::{ApiError, into_revision};
+use super::history;
 use super::key_support;
 use super::omitted_keys::SubmittedChange;
 use super::quorum;
@@ -42,16 +48,19 @@ pub async fn read(State(api): State<Api>) -> Result<Json<ConfigDocument>, ApiErr
         revision: cluster.revision,
         spec: cluster.spec.clone(),
         key_level: Some(KEY_LEVEL),
+        keeps_history: cluster.format >= Format::SIXTH,
     }))
 }
 
 /// `PUT /v1/config`
 pub async fn change(
     State(api): State<Api>,
+    ConnectInfo(caller): ConnectInfo<Caller>,
     request: Result<Bytes, BytesRejection>,
 ) -> Result<Json<ChangeResponse>, ApiError> {
-    let (cluster, change) = validate_change(&api, SubmittedChange::read(request)?).await?;
-    let revision = into_revision(api.node.store.control(command(change), COMMAND_TIMEOUT).await?)?;
+    let (cluster, command) =
+        prepare_submitted(&api, caller, SubmittedChange::read(request)?).await?;
+    let revision = into_revision(api.node.store.control(command, COMMAND_TIMEOUT).await?)?;
     let message = match revision == cluster.revision {
         true => format!("nothing changed, revision {revision}"),
         false => format!("revision {revision}"),
@@ -62,10 +71,12 @@ pub async fn change(
 /// `POST /v1/config/check`: a dry run that validates a change without applying it.
 pub async fn check(
     State(api): State<Api>,
+    ConnectInfo(caller): ConnectInfo<Caller>,
     request: Result<Bytes, BytesRejection>,
 ) -> Result<Json<ChangeResponse>, ApiError> {
-    let (cluster, change) = validate_change(&api, SubmittedChange::read(request)?).await?;
-    let revision = dry_run(&cluster, command(change))?;
+    let (cluster, command) =
+        prepare_submitted(&api, caller, SubmittedChange::read(request)?).await?;
+    let revision = dry_run(&cluster, command)?;
     Ok(Json(ChangeResponse {
         revision,
         message: "the cluster would accept this change".to_owned(),
@@ -81,19 +92,56 @@ pub fn tunnel_mtu_problems(node: &Node, spec: &ClusterSpec) -> Vec<String> {
     tunnel_mtu::problems(&spec, |to| tables.next_hop(&to.into()).map(|hop| hop.mtu))
 }
 
-fn command(change: ConfigChange) -> ControlCommand {
-    let ConfigChange { expected_revision, spec, force, .. } = change;
-    ControlCommand::Configure { expected: expected_revision, spec: Box::new(spec), force }
-}
-
-/// Validates a change before it is proposed. Returns the cluster state that was used for the validation, and the
-/// completed change, in which the keys that the client omitted have their current values.
-async fn validate_change(
+/// Completes and validates a client's change. Returns the cluster state that was used for the validation, and the
+/// command to propose.
+async fn prepare_submitted(
     api: &Api,
+    caller: Caller,
     submitted: SubmittedChange,
-) -> Result<(Arc<ClusterState>, ConfigChange), ApiError> {
+) -> Result<(Arc<ClusterState>, ControlCommand), ApiError> {
     let cluster = api.node.cluster().ok_or(StoreError::NotMember)?;
     let change = submitted.complete(&cluster)?;
+    // If the revisions differ, this director may lag behind, so the leader decides.
+    if change.expected_revision == cluster.revision {
+        control::revisions::require_none_pending(&cluster)?;
+    }
+    let command = prepare(api, caller, &cluster, change, Cause::Change).await?;
+    Ok((cluster, command))
+}
+
+/// Validates a change, and returns the command that makes it.
+pub(super) async fn prepare(
+    api: &Api,
+    caller: Caller,
+    cluster: &ClusterState,
+    change: ConfigChange,
+    cause: Cause,
+) -> Result<ControlCommand, ApiError> {
+    let bad = |message| ApiError::new(ErrorCode::BadRequest, message, "nothing was changed");
+    let ChangeNote { message, sudo_user } = change.note.clone().unwrap_or_default();
+    message.as_deref().map_or(Ok(()), check_message).map_err(bad)?;
+    if let Some(within_ms) = change.confirm_within_ms {
+        if !CONFIRM_WITHIN_MS.contains(&within_ms) {
+            return Err(bad(format!("`confirm_within_ms` must be in {CONFIRM_WITHIN_MS:?}")));
+        }
+        history::require_format(&api.node, cluster, "--confirm-within")?;
+    }
+    let author = caller.author(&api.node, sudo_user).await?;
+    validate_change(api, cluster, &change).await?;
+    let ConfigChange { expected_revision: expected, spec, force, confirm_within_ms, .. } = change;
+    if cluster.format < Format::SIXTH {
+        return Ok(ControlCommand::Configure { expected, spec: Box::new(spec), force });
+    }
+    let message = message.unwrap_or_else(|| summarise(&cluster.spec, &spec));
+    let new = NewRevision { expected, spec, cause, author, message, force, confirm_within_ms };
+    Ok(ControlCommand::Revision(RevisionCommand::Create(Box::new(new))))
+}
+
+async fn validate_change(
+    api: &Api,
+    cluster: &ClusterState,
+    change: &ConfigChange,
+) -> Result<(), ApiError> {
     let errors = validate(&change.spec);
     if !errors.is_empty() {
         let text: Vec<String> = errors.iter().map(ToString::to_string).collect();
@@ -107,22 +155,26 @@ async fn validate_change(
         let message = format!("as seen from {}: {}", api.node.spec.id, mtu_problems.join("; "));
         return Err(ApiError::new(ErrorCode::Invalid, message, "nothing was changed"));
     }
-    key_support::require(&api.node, &cluster, &change.spec)?;
-    key_support::require_of_proxies(&api.node, &cluster, &change.spec)?;
+    key_support::require(&api.node, cluster, &change.spec)?;
+    key_support::require_of_proxies(&api.node, cluster, &change.spec)?;
     let required = change.spec.required_format();
     if required > cluster.format {
-        let waits_for = format::status(&api.node, &cluster).waits_for;
+        let waits_for = format::status(&api.node, cluster).waits_for;
         return Err(format_too_old_error(required, cluster.format, &waits_for));
     }
     quorum::require(&api.node).await?;
     if change.force.is_none() {
-        ensure_removed_items_unused(api, &cluster, &change.spec).await?;
+        ensure_removed_items_unused(api, cluster, &change.spec).await?;
     }
-    Ok((cluster, change))
+    Ok(())
 }
 
 /// The error for a configuration that needs a newer format than the cluster uses.
-fn format_too_old_error(required: Format, current: Format, waits_for: &[String]) -> ApiError {
+pub(super) fn format_too_old_error(
+    required: Format,
+    current: Format,
+    waits_for: &[String],
+) -> ApiError {
     let message = format!(
         "this configuration needs format {required}, and the cluster is at format {current}"
     );
@@ -135,7 +187,7 @@ fn format_too_old_error(required: Format, current: Format, waits_for: &[String])
 
 /// Predicts the cluster's response to a command, by running the Raft leader's checks and then applying the command to a
 /// copy of the state.
-fn dry_run(cluster: &ClusterState, command: ControlCommand) -> Result<u64, ApiError> {
+pub(super) fn dry_run(cluster: &ClusterState, command: ControlCommand) -> Result<u64, ApiError> {
     if let Some(refusal) = control::objection(cluster, &command) {
         return Err(refusal.into());
     }
@@ -432,12 +484,9 @@ mod tests {
             [0; 32],
             vec!["203.0.113.0/24".parse().unwrap()],
         );
-        let attempt = |cluster: &ClusterState, expected_revision, spec: &ClusterSpec| {
-            let spec = spec.clone();
-            dry_run(
-                cluster,
-                command(ConfigChange { key_level: None, expected_revision, spec, force: None }),
-            )
+        let attempt = |cluster: &ClusterState, expected, spec: &ClusterSpec| {
+            let spec = Box::new(spec.clone());
+            dry_run(cluster, ControlCommand::Configure { expected, spec, force: None })
         };
         let before = cluster.clone();
         assert_eq!(attempt(&cluster, 1, &spec).unwrap(), 2);

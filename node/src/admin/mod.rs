@@ -2,11 +2,15 @@
 //! administrative access.
 
 mod backup;
+mod caller;
 mod certificates;
+mod change_summary;
 mod cluster;
 mod config;
+pub mod directors;
 mod discovery;
 pub mod error;
+mod history;
 pub mod key_support;
 mod omitted_keys;
 mod proxies;
@@ -16,7 +20,7 @@ pub mod server;
 mod services;
 mod sessions;
 pub mod settled;
-mod status;
+pub mod status;
 mod tunnel_mtu;
 
 pub use cluster::MAX_TOKEN_LIFETIME_S;

@@ -16,8 +16,11 @@ use holdfast_schema::admin::ErrorCode;
 use tokio::net::UnixListener;
 use tokio::sync::Semaphore;
 
+use super::caller::Caller;
 use super::error::ApiError;
-use super::{backup, certificates, cluster, config, proxies, recovery, sessions, status};
+use super::{
+    backup, certificates, cluster, config, directors, history, proxies, recovery, sessions, status,
+};
 use crate::node::Node;
 use crate::persistence::operator;
 
@@ -43,6 +46,9 @@ pub fn router(node: Arc<Node>) -> Router {
     let api = Api { node, permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)) };
     Router::new()
         .route("/v1/status", get(status::status))
+        .route("/v1/status/all", get(directors::statuses))
+        .route("/v1/traffic", get(directors::traffic))
+        .route("/v1/metrics", get(directors::metrics))
         .route("/v1/cluster/init", post(cluster::init))
         .route("/v1/cluster/format", put(cluster::hold_format))
         .route("/v1/cluster/recover", get(recovery::plan).post(recovery::recover))
@@ -66,6 +72,10 @@ pub fn router(node: Arc<Node>) -> Router {
         .route("/v1/certificates/{name}", put(certificates::replace).delete(certificates::remove))
         .route("/v1/config", get(config::read).put(config::change))
         .route("/v1/config/check", post(config::check))
+        .route("/v1/config/history", get(history::list))
+        .route("/v1/config/history/{revision}", get(history::read))
+        .route("/v1/config/rollback", post(history::roll_back))
+        .route("/v1/config/confirm", post(history::confirm))
         .route("/v1/sessions", get(sessions::list))
         .route("/v1/sessions/count", get(sessions::count))
         .route("/v1/persistence", get(operator::list).delete(operator::clear))
@@ -150,7 +160,8 @@ pub fn bind(path: &Path) -> io::Result<UnixListener> {
 
 /// Serves the API indefinitely.
 pub async fn run(listener: UnixListener, node: Arc<Node>) {
-    if let Err(error) = axum::serve(listener, router(node)).await {
+    let service = router(node).into_make_service_with_connect_info::<Caller>();
+    if let Err(error) = axum::serve(listener, service).await {
         tracing::error!(%error, "the admin API server stopped");
     }
 }

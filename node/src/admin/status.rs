@@ -28,7 +28,8 @@ pub async fn status(State(api): State<Api>) -> Json<Status> {
     Json(build_status(&api.node))
 }
 
-fn build_status(node: &Node) -> Status {
+/// Builds the status that this director reports.
+pub fn build_status(node: &Node) -> Status {
     let announced = node.announced.lock().clone();
     let phase = match node.store.phase() {
         Phase::Waiting => "waiting",
@@ -77,6 +78,8 @@ fn build_status(node: &Node) -> Status {
             Some(reason) => last_known_status(status, &cluster, reason),
         }
     });
+    warnings
+        .extend(cluster.iter().flat_map(|c| &c.pending).filter_map(crate::confirmation::warning));
     warnings.extend(cluster.iter().flat_map(|c| certificates::warnings(&c.certificates)));
     Status {
         director: node.spec.id.clone(),
@@ -206,6 +209,7 @@ fn cluster_status(node: &Node, cluster: &ClusterState, outages: Vec<Outage>) -> 
         format: Some(crate::format::status(node, cluster)),
         certificates: certificates::status(cluster, &summaries),
         revision: cluster.revision,
+        pending: crate::confirmation::status(node, cluster),
         membership_epoch: cluster.membership_epoch,
         leader,
         nodes,

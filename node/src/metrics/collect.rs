@@ -39,6 +39,9 @@ pub fn scrape(node: &Node) -> Scrape {
     if let (Some(forwarder), Some(cluster)) = (node.forwarder.get(), node.cluster()) {
         per_service::collect(&cluster, &forwarder.sessions().counter_values(), &mut out);
     }
+    let pending = node.cluster().and_then(|cluster| crate::confirmation::status(node, &cluster));
+    out.flag("holdfast_config_pending", &[], pending.is_some());
+    out.flag("holdfast_config_rollback_overdue", &[], pending.is_some_and(|p| p.problem.is_some()));
     super::scheduling::collect(node, &mut out);
     super::site_certificates::collect(node, &mut out);
     super::proxies::collect(node, &mut out);

@@ -332,6 +332,18 @@ const FIXED: &[(&str, Kind, &[&str], &str)] = &[
          version and discovery version.",
     ),
     ("holdfast_config_revision", Gauge, &[], "Configuration revision of the forwarding tables."),
+    (
+        "holdfast_config_pending",
+        Gauge,
+        &[],
+        "Whether a change of the configuration awaits confirmation.",
+    ),
+    (
+        "holdfast_config_rollback_overdue",
+        Gauge,
+        &[],
+        "Whether a change was not confirmed in time and could not be rolled back.",
+    ),
     ("holdfast_health_version", Gauge, &[], "Health version of the forwarding tables."),
     (
         "holdfast_discovery_version",

@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 
 use futures_util::future::BoxFuture;
 use holdfast_director::load::LoadReport;
-use holdfast_schema::admin::{DrainStatus, SessionQuery};
+use holdfast_schema::admin::{DrainStatus, SessionQuery, Status, Traffic};
 use holdfast_schema::cluster::{BackendId, DirectorId, ListenerId, StorageKeyId};
 use holdfast_schema::format::Format;
 use holdfast_schema::persistence::Binding;
@@ -164,6 +164,10 @@ pub enum Request {
     StorageKeys(Vec<StorageKeyId>),
     /// Makes the director write a storage key to its disk.
     StoreStorageKey(StorageKey),
+    /// Requests the director's status. This request and the next one were added in format 6.
+    Status,
+    /// Requests the director's traffic counters.
+    Traffic,
     /// Queries the progress of the director's drain.
     Drain,
     /// Queries the director's state in the control group, which may have lost its majority.
@@ -229,6 +233,10 @@ pub enum Response {
     StorageKeys(Vec<StorageKey>),
     /// The storage key is on the director's disk.
     StorageKeyStored,
+    /// The director's status.
+    Status(Box<Status>),
+    /// The director's traffic counters.
+    Traffic(Box<Traffic>),
     /// The progress of the drain.
     Drain(DrainStatus),
     /// The director's state in the control group.
@@ -358,6 +366,10 @@ async fn handle_request(node: Arc<Node>, request: Request) -> Response {
         }
         Request::StorageKeys(ids) => keys::supply(&node, &ids),
         Request::StoreStorageKey(key) => keys::accept(&node, &key),
+        Request::Status => Response::Status(Box::new(crate::admin::status::build_status(&node))),
+        Request::Traffic => {
+            Response::Traffic(Box::new(crate::admin::directors::own_traffic(&node)))
+        }
         Request::Drain => Response::Drain(node.drain_status()),
         Request::Standing { recovers } => {
             tokio::runtime::Handle::current().block_on(recovery::answer(&node, recovers))

@@ -4,7 +4,7 @@
 //! group's *generation* increases whenever the group is re-created after losing its majority.
 
 use bincode::{Decode, Encode};
-use holdfast_schema::cluster::{ClusterState, DirectorId, ReplicaId};
+use holdfast_schema::cluster::{ClusterState, DirectorId, ReplicaId, RevisionInfo};
 use holdfast_schema::session::{Incarnation, SessionFlags, SessionRecord};
 
 use super::{Framed, Kind};
@@ -17,7 +17,7 @@ framed! { StoredSession ShardMeta Tombs GroupMeta MachineImage }
 
 impl Framed for ControlRecord {
     const KIND: Kind = Kind::ControlRecord;
-    const NEWEST: u16 = 5;
+    const NEWEST: u16 = 6;
 
     fn layout(&self) -> u16 {
         self.cluster.layout().0
@@ -26,10 +26,19 @@ impl Framed for ControlRecord {
 
 impl Framed for Identity {
     const KIND: Kind = Kind::Identity;
-    const NEWEST: u16 = 5;
+    const NEWEST: u16 = 6;
 
     fn layout(&self) -> u16 {
         self.cluster.as_ref().map_or(1, |cluster| cluster.layout().0)
+    }
+}
+
+impl Framed for StoredRevision {
+    const KIND: Kind = Kind::StoredRevision;
+    const NEWEST: u16 = 6;
+
+    fn layout(&self) -> u16 {
+        6
     }
 }
 
@@ -80,6 +89,26 @@ pub struct ControlRecord {
     pub shards: Vec<ShardGeneration>,
     /// The operations that operators have forced, newest last. The oldest entries are discarded.
     pub forced: Vec<ForcedOperation>,
+}
+
+/// One revision in the configuration's history ([`crate::history`]).
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
+pub struct StoredRevision {
+    /// The revision's description.
+    pub info: RevisionInfo,
+    /// The encoded configuration, as its difference from that of the next newer revision.
+    pub content: Vec<Fragment>,
+}
+
+/// A part of a byte string: literal bytes, followed by a range of another byte string.
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode)]
+pub struct Fragment {
+    /// The literal bytes.
+    pub literal: Vec<u8>,
+    /// The offset of the range.
+    pub from: u32,
+    /// The length of the range.
+    pub length: u32,
 }
 
 /// An operation that an operator forced despite a failed precondition.

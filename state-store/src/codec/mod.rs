@@ -85,6 +85,8 @@ pub enum Kind {
     MachineImage = 0x4845,
     /// [`disk::Tombs`]
     Tombs = 0x4846,
+    /// [`disk::StoredRevision`]
+    StoredRevision = 0x4847,
 }
 
 /// The reason why a frame cannot be decoded.
@@ -156,6 +158,17 @@ pub fn encode<T: Framed>(value: &T) -> Vec<u8> {
     out[2..4].copy_from_slice(&value.layout().to_le_bytes());
     out[4..8].copy_from_slice(&length.to_le_bytes());
     out
+}
+
+/// Encodes a value without a frame's header, for embedding in another frame.
+pub fn encode_body<T: bincode::Encode>(value: &T) -> Vec<u8> {
+    bincode::encode_to_vec(value, CONFIG).expect("encoding into a Vec cannot fail")
+}
+
+/// Decodes the result of [`encode_body`].
+pub fn decode_body<T: bincode::Decode<()>>(bytes: &[u8]) -> Option<T> {
+    let (value, used) = bincode::decode_from_slice(bytes, CONFIG).ok()?;
+    (used == bytes.len()).then_some(value)
 }
 
 /// The number of bytes that a value occupies within a frame.

@@ -24,7 +24,7 @@ framed! { RaftBatch Forward NodeMessage Register Registration SnapshotHeader Sha
 
 impl Framed for ControlEntry {
     const KIND: Kind = Kind::ControlEntry;
-    const NEWEST: u16 = 5;
+    const NEWEST: u16 = 6;
 
     fn layout(&self) -> u16 {
         match self {
@@ -36,7 +36,7 @@ impl Framed for ControlEntry {
 
 impl Framed for Request {
     const KIND: Kind = Kind::Request;
-    const NEWEST: u16 = 5;
+    const NEWEST: u16 = 6;
 
     fn layout(&self) -> u16 {
         match self {
@@ -48,7 +48,7 @@ impl Framed for Request {
 
 impl Framed for Response {
     const KIND: Kind = Kind::Response;
-    const NEWEST: u16 = 5;
+    const NEWEST: u16 = 6;
 
     fn layout(&self) -> u16 {
         match self {
@@ -60,7 +60,7 @@ impl Framed for Response {
 
 impl Framed for JoinAnswer {
     const KIND: Kind = Kind::JoinAnswer;
-    const NEWEST: u16 = 5;
+    const NEWEST: u16 = 6;
 
     fn layout(&self) -> u16 {
         match self {

@@ -4,19 +4,15 @@
 use std::collections::BTreeMap;
 
 use holdfast_schema::cluster::{
-    Backend, BackendId, ClusterState, Group, GroupId, Listener, ListenerId, RefusalCode,
+    Backend, BackendId, ClusterState, Group, GroupId, Listener, ListenerId, Refusal, RefusalCode,
 };
 use holdfast_schema::config::{ClusterSpec, GroupSpec};
 use holdfast_schema::format::Format;
 
 use super::{CommandResult, discovery, lips, proxies, refuse, validate};
 
-/// Applies a new configuration if the current revision is still `expected`.
-pub(super) fn configure(
-    cluster: &mut ClusterState,
-    expected: u64,
-    spec: &ClusterSpec,
-) -> CommandResult {
+/// Refuses a change that is based on another revision than the current one.
+pub(super) fn require_revision(cluster: &ClusterState, expected: u64) -> Result<(), Refusal> {
     if expected != cluster.revision {
         return refuse(
             RefusalCode::RevisionConflict,
@@ -27,6 +23,16 @@ pub(super) fn configure(
             "review the new configuration and apply your change again",
         );
     }
+    Ok(())
+}
+
+/// Applies a new configuration if the current revision is still `expected`.
+pub(super) fn configure(
+    cluster: &mut ClusterState,
+    expected: u64,
+    spec: &ClusterSpec,
+) -> CommandResult {
+    require_revision(cluster, expected)?;
     if cluster.format == Format::FIRST {
         // In a cluster that still uses the first version of the data format, every Raft replica validates the
         // configuration. With later versions, only the leader validates it.

@@ -19,6 +19,7 @@ mod members;
 pub mod proxies;
 pub mod recovery;
 pub mod removal;
+pub mod revisions;
 mod tokens;
 mod validate;
 
@@ -181,6 +182,7 @@ fn command(record: &mut ControlRecord, proposal: &Proposal) -> CommandResult {
     let cluster = &mut record.cluster;
     match &proposal.command {
         ControlCommand::Configure { expected, spec, force } => {
+            revisions::require_none_pending(cluster)?;
             configure::configure(cluster, *expected, spec)?;
             if let Some(reason) = force {
                 record_forced(record, "configure", reason);
@@ -190,6 +192,7 @@ fn command(record: &mut ControlRecord, proposal: &Proposal) -> CommandResult {
         ControlCommand::Discover { revision, version, updates } => {
             discovery::discover(cluster, (*revision, *version), updates)
         }
+        ControlCommand::Revision(command) => revisions::apply(record, command),
         ControlCommand::Proxy(command) => proxies::apply(record, command),
         ControlCommand::Certificates(change) => {
             certificates::change(&mut cluster.certificates, change)

@@ -4,13 +4,15 @@
 //! A local IP (LIP) is an address that a director uses as the source of packets to backends. A format is a version of
 //! the data that directors store and exchange.
 
-use holdfast_schema::cluster::{ClusterState, ControlCommand, Refusal, RefusalCode};
+use holdfast_schema::cluster::{
+    ClusterState, ControlCommand, Refusal, RefusalCode, RevisionCommand,
+};
 use holdfast_schema::config::{ClusterSpec, groups_of, validate_for};
 use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
 use holdfast_schema::session::ForwardingMode;
 
-use super::{certificates, discovery, lips, proxies};
+use super::{certificates, discovery, lips, proxies, revisions};
 
 /// Checks that a configuration is consistent and suits the cluster's members. All problems are reported at once.
 pub fn check(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), Refusal> {
@@ -72,7 +74,11 @@ pub fn objection(cluster: &ClusterState, command: &ControlCommand) -> Option<Ref
             valid.and_then(|()| discovery::check_room(cluster, spec)).err()
         }
         ControlCommand::Proxy(command) => proxies::objection(cluster, command),
-        ControlCommand::Certificates(change) => certificates::objection(cluster, change),
+        ControlCommand::Revision(RevisionCommand::Create(new)) => {
+            revisions::objection(cluster, new)
+        }
+        ControlCommand::Certificates(change) => certificates::objection(cluster, change)
+            .or_else(|| revisions::certificate_objection(cluster, change)),
         ControlCommand::Join { name, connected, .. } if cluster.member_named(name).is_none() => {
             let mut foreign = Vec::new();
             check_neighbours(&cluster.spec, name, connected, &mut foreign);

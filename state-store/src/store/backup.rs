@@ -10,10 +10,17 @@ use super::error::StoreError;
 use crate::backup::{Backup, BackupError};
 use crate::codec::disk::ControlRecord;
 use crate::control::{self, recovery};
+use crate::history::History;
 use crate::peer::PeerInfo;
 use crate::pki::{Authority, DirectorKey, PkiError};
 
 impl Store {
+    /// Returns the configuration's history as this director has applied it. The history is empty before format 6, and
+    /// until this director has caught up after a start.
+    pub fn history(&self) -> History {
+        self.shared.published.view().map(|view| view.history.clone()).unwrap_or_default()
+    }
+
     /// Returns this director's copy of all the state that a new director needs in order to restore this cluster.
     pub fn backup(&self) -> Result<Backup, StoreError> {
         self.member()?;
@@ -43,12 +50,12 @@ impl Store {
         let storage_keys: Result<_, _> =
             cluster.certificates.storage_keys().into_iter().map(key).collect();
         let record = ControlRecord { cluster, shards: view.shards.clone(), forced: Vec::new() };
-        Ok(Backup { record, storage_keys: storage_keys? })
+        Ok(Backup { record, storage_keys: storage_keys?, history: view.history.clone() })
     }
 
     /// Restores a cluster from a backup with this director as its only member. Returns the former members' names.
     pub async fn restore_cluster(&self, backup: Backup) -> Result<Vec<String>, StoreError> {
-        let Backup { mut record, storage_keys } = backup;
+        let Backup { mut record, storage_keys, history } = backup;
         let _guard = self.shared.init_lock.lock().await;
         self.ensure_not_member()?;
         let config = &self.shared.config;
@@ -76,7 +83,7 @@ impl Store {
         for storage_key in &storage_keys {
             self.keyring().insert(storage_key, &in_use)?;
         }
-        let identity = self.write_initial_state(&record, me, &key, issued.chain_pem)?;
+        let identity = self.write_initial_state(&record, &history, me, &key, issued.chain_pem)?;
         let member = self.start_member(identity).await?;
         member.set_announced();
         tracing::warn!(cluster = record.cluster.cluster_id, %me, ?removed, "restored the cluster from a backup");

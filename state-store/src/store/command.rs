@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use holdfast_schema::cluster::{
     ClusterState, ControlCommand, ControlOutcome, DirectorId, JoinSlot, Refusal, RefusalCode,
-    RequestId,
+    RequestId, RevisionCommand,
 };
 use tokio::sync::oneshot;
 
@@ -149,6 +149,7 @@ impl Store {
         let guard = match &proposal.command {
             ControlCommand::Remove { .. }
             | ControlCommand::Configure { .. }
+            | ControlCommand::Revision(RevisionCommand::Create(_))
             | ControlCommand::Certificates(_)
             | ControlCommand::Join { .. }
             | ControlCommand::ReplaceAuthority { .. }

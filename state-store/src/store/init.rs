@@ -8,13 +8,14 @@ use holdfast_schema::cluster::{DirectorId, ReplicaId};
 
 use super::Store;
 use super::error::StoreError;
-use super::machines::control_records;
+use super::machines::records_with_history;
 use super::member::Member;
 use super::published::View;
 use super::types::Fsync;
 use crate::codec::disk::{ControlRecord, Identity};
 use crate::codec::wire::Address;
 use crate::control::{self, FOUNDER, InitParams};
+use crate::history::History;
 use crate::pki::{Authority, ClusterId, DirectorKey, PkiError};
 use crate::raft::{self, ReplicaKey};
 use crate::storage::{self, Database};
@@ -64,13 +65,14 @@ impl Store {
             key_fingerprint: issued.key_fingerprint,
             connected: config.connected.clone(),
         });
-        self.write_initial_state(&record, me, &key, issued.chain_pem)
+        self.write_initial_state(&record, &History::default(), me, &key, issued.chain_pem)
     }
 
     /// Writes the state of a cluster whose only member is this director to disk, together with the director's identity.
     pub(super) fn write_initial_state(
         &self,
         record: &ControlRecord,
+        history: &History,
         me: DirectorId,
         key: &DirectorKey,
         chain_pem: String,
@@ -85,7 +87,11 @@ impl Store {
         drop(sessions);
         let (generation, first) = (cluster.control.generation, cluster.control.replica(me));
         let replica_key = ReplicaKey { group: Address::CONTROL, generation, replica: first };
-        raft::bootstrap(&self.shared.control_db, replica_key, &control_records(record))?;
+        raft::bootstrap(
+            &self.shared.control_db,
+            replica_key,
+            &records_with_history(record, history),
+        )?;
         let identity = Identity {
             cluster_id: cluster.cluster_id.clone(),
             name: config.name.clone(),

@@ -21,7 +21,7 @@ use super::witness::WitnessSink;
 use crate::codec;
 use crate::codec::disk::ControlRecord;
 use crate::codec::wire::{Address, ChangeBatch, ControlEntry, ShardEntry};
-use crate::control;
+use crate::history::History;
 use crate::membership::MemberView;
 use crate::metrics::Metrics;
 use crate::raft::Feed;
@@ -30,7 +30,7 @@ use crate::shard::{Expiry, OwnerStatus, Shard};
 use crate::storage::{Database, Tag, key};
 use crate::witness::WitnessStore;
 
-/// Key of the control group's only record.
+/// Key of the control group's main record. Its other records hold the configuration's history.
 const CONTROL_KEY: &[u8] = b"cluster";
 
 /// Maximum number of changes in a batch that a leader generates itself.
@@ -44,6 +44,9 @@ const CARRIED_BATCHES_PER_TICK: usize = 8;
 pub struct ControlMachine {
     record: Option<ControlRecord>,
     dirty: bool,
+    history: History,
+    /// The history as of the last checkpoint, or `None` if a snapshot has replaced it since then.
+    stored_history: Option<History>,
     published: Arc<Published>,
     #[cfg(any(test, feature = "simulation"))]
     without_replica_ids: bool,
@@ -52,6 +55,11 @@ pub struct ControlMachine {
 /// Returns the stored records with which a control group starts.
 pub fn control_records(record: &ControlRecord) -> Records {
     vec![(CONTROL_KEY.to_vec(), codec::encode(record))]
+}
+
+/// Like [`control_records`], but includes the configuration's history.
+pub fn records_with_history(record: &ControlRecord, history: &History) -> Records {
+    control_records(record).into_iter().chain(history.records()).collect()
 }
 
 /// Decodes the control record from `records`.
@@ -73,13 +81,17 @@ impl ControlMachine {
         let mut machine = ControlMachine {
             record: None,
             dirty: false,
+            history: History::default(),
+            stored_history: None,
             published,
             #[cfg(any(test, feature = "simulation"))]
             without_replica_ids: false,
         };
-        if !records.is_empty() {
-            machine.install(records)?;
-        }
+        let stored = match records.is_empty() {
+            true => History::default(),
+            false => machine.replace(&records)?,
+        };
+        machine.stored_history = Some(stored);
         machine.dirty = false;
         Ok(machine)
     }
@@ -91,9 +103,19 @@ impl ControlMachine {
         self.without_replica_ids = true;
     }
 
+    /// Replaces and publishes the state. Returns the history as the records contain it.
+    fn replace(&mut self, records: &Records) -> Result<History, String> {
+        let (record, stored) = (control_record(records)?, History::from_records(records)?);
+        self.history = stored.clone();
+        self.history.begin(&record.cluster);
+        self.record = Some(record);
+        self.publish();
+        Ok(stored)
+    }
+
     fn publish(&self) {
         if let Some(record) = &self.record {
-            self.published.publish(View::of(record));
+            self.published.publish(View { history: self.history.clone(), ..View::of(record) });
         }
     }
 }
@@ -111,7 +133,7 @@ impl Machine for ControlMachine {
         let record =
             self.record.as_mut().ok_or("cannot apply an entry before the first snapshot")?;
         let forced = record.forced.len();
-        let applied = control::apply(record, &entry);
+        let applied = self.history.apply(record, &entry);
         for act in record.forced.iter().skip(forced) {
             tracing::warn!(act = act.operation, reason = act.reason, "applied a forced change");
         }
@@ -127,20 +149,24 @@ impl Machine for ControlMachine {
 
     fn take_dirty(&mut self) -> Dirty {
         let changed = std::mem::take(&mut self.dirty);
-        let record = self.record.as_ref().filter(|_| changed);
-        let records =
-            record.map(|r| (CONTROL_KEY.to_vec(), Some(codec::encode(r)))).into_iter().collect();
-        Dirty { replaced: false, records }
+        let Some(record) = self.record.as_ref().filter(|_| changed) else {
+            return Dirty::default();
+        };
+        let stored = self.stored_history.replace(self.history.clone());
+        let replaced = stored.is_none();
+        let mut records = self.history.changes_since(&stored.unwrap_or_default());
+        records.push((CONTROL_KEY.to_vec(), Some(codec::encode(record))));
+        Dirty { replaced, records }
     }
 
     fn image(&self) -> Records {
-        self.record.as_ref().map(control_records).unwrap_or_default()
+        self.record.as_ref().map(|r| records_with_history(r, &self.history)).unwrap_or_default()
     }
 
     fn install(&mut self, records: Records) -> Result<(), String> {
-        self.record = Some(control_record(&records)?);
+        self.replace(&records)?;
+        self.stored_history = None;
         self.dirty = true;
-        self.publish();
         Ok(())
     }
 

@@ -142,7 +142,12 @@ impl Member {
             };
             let shards = identity.generations.iter().map(form).collect();
             let cluster = Arc::new(cluster.as_ref().clone());
-            published.publish(View { cluster, shards, ca_key: String::new() });
+            published.publish(View {
+                cluster,
+                shards,
+                ca_key: String::new(),
+                history: Default::default(),
+            });
         }
         let load = {
             let published = published.clone();

@@ -13,6 +13,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{oneshot, watch};
 
 use crate::codec::disk::{ControlRecord, ShardGeneration};
+use crate::history::History;
 use crate::membership::MemberView;
 
 /// An immutable snapshot of the cluster state.
@@ -23,15 +24,22 @@ pub struct View {
     pub shards: Vec<ShardGeneration>,
     /// The CA's key in PEM format. It is empty until the state has been loaded from the control group's log.
     pub ca_key: String,
+    /// The configuration's history. It is empty until the state has been loaded from the control group's log.
+    pub history: History,
 }
 
 impl View {
-    /// Builds the view of a record.
+    /// Builds the view of a record, without a history.
     pub fn of(record: &ControlRecord) -> View {
         let mut cluster = record.cluster.clone();
         cluster.requests.clear();
         let ca_key = std::mem::take(&mut cluster.ca_key);
-        View { cluster: Arc::new(cluster), shards: record.shards.clone(), ca_key }
+        View {
+            cluster: Arc::new(cluster),
+            shards: record.shards.clone(),
+            ca_key,
+            history: History::default(),
+        }
     }
 
     /// Lists the members, each identified by its replica in the session groups.

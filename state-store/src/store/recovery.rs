@@ -11,11 +11,12 @@ use tokio::sync::oneshot;
 use super::Store;
 use super::command::is_running;
 use super::error::StoreError;
-use super::machines::{control_record, control_records};
+use super::machines::{control_record, records_with_history};
 use super::member::Member;
 use crate::codec;
 use crate::codec::wire::{Address, ControlEntry};
 use crate::control::recovery::{self, RecoveryReport, Survey};
+use crate::history::History;
 use crate::raft::{Input, Rebuild};
 use crate::storage;
 
@@ -102,8 +103,12 @@ impl Store {
                 .iter()
                 .map(|entry| codec::decode(entry).map_err(|e| e.to_string()))
                 .collect::<Result<_, _>>()?;
+            let (mut history, mut replayed) = (History::from_records(&records)?, record.clone());
+            for entry in &entries {
+                history.apply(&mut replayed, entry);
+            }
             recovery::recover(&mut record, &entries, me, &lost, &reason).map_err(|r| r.message)?;
-            Ok((record.cluster.control.generation, control_records(&record)))
+            Ok((record.cluster.control.generation, records_with_history(&record, &history)))
         });
         let (reply, answer) = oneshot::channel();
         if !member.control.handle.send(Input::Recover(Address::CONTROL, rebuild, reply)) {

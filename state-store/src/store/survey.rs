@@ -274,7 +274,12 @@ mod tests {
     fn shard_is_recreated_only_after_grace_periods() {
         let form = ShardGeneration { generation: 4, first_voter: ReplicaId(1) };
         let cluster = Arc::new(cluster());
-        let view = View { cluster, shards: vec![form], ca_key: String::new() };
+        let view = View {
+            cluster,
+            shards: vec![form],
+            ca_key: String::new(),
+            history: Default::default(),
+        };
         let (me, s) = (DirectorId(1), Duration::from_secs);
         let empty = [(me, vec![ReplicaConfig { generation: 4, ..ReplicaConfig::default() }])];
         let lost = [LostShard { shard: 0, old_generation: 4, voter: me }];

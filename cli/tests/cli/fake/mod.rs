@@ -320,6 +320,7 @@ pub fn status() -> Status {
                 .to_vec(),
             id: "0123456789abcdef0123456789abcdef".into(),
             revision: 7,
+            pending: None,
             membership_epoch: 3,
             leader: Some("d1".into()),
             nodes: vec![

@@ -3,6 +3,9 @@
 //! | method and path | body | response |
 //! |---|---|---|
 //! | `GET /v1/status` | | [`Status`] |
+//! | `GET /v1/status/all` | | [`DirectorReports`] of [`Status`] |
+//! | `GET /v1/traffic` | | [`DirectorReports`] of [`Traffic`] |
+//! | `GET /v1/metrics` | | the responding director's metrics, in Prometheus' text format |
 //! | `POST /v1/cluster/init` | [`InitRequest`] | [`ChangeResponse`] |
 //! | `PUT /v1/cluster/format` | [`HoldRequest`] | [`ChangeResponse`] |
 //! | `POST /v1/cluster/authority` | | [`ChangeResponse`] |
@@ -30,6 +33,10 @@
 //! | `GET /v1/config` | | [`ConfigDocument`] |
 //! | `PUT /v1/config` | [`ConfigChange`] | [`ChangeResponse`] |
 //! | `POST /v1/config/check` | [`ConfigChange`] | [`ChangeResponse`], or the error that `PUT` would return; changes nothing |
+//! | `GET /v1/config/history` | | [`RevisionList`] |
+//! | `GET /v1/config/history/REVISION` | | [`ConfigDocument`] |
+//! | `POST /v1/config/rollback` | [`RollbackRequest`] | [`ChangeResponse`] |
+//! | `POST /v1/config/confirm` | [`ConfirmRequest`] | [`ChangeResponse`] |
 //! | `GET /v1/sessions?client=&vip=&backend=&state=&limit=` ([`SessionQuery`]) | | [`SessionList`], of all live directors |
 //! | `GET /v1/sessions/count?client=&vip=&backend=&state=` ([`SessionQuery`]) | | [`SessionCount`] |
 //! | `GET /v1/persistence?table=&client=&backend=&limit=` | | [`BindingList`](crate::persistence::BindingList) |
@@ -46,7 +53,9 @@
 //! their packets to backends. A format is a version of the data that directors store and exchange.
 
 mod certificates;
+mod directors;
 mod discovery;
+mod history;
 mod lan;
 mod outage;
 mod proxies;
@@ -59,7 +68,9 @@ pub use certificates::{
     AcmeStatus, CertificateAddRequest, CertificateChanged, CertificateList, CertificateSource,
     MAX_CERTIFICATE_FILE_BYTES, StoredCertificate,
 };
+pub use directors::{DirectorReports, Traffic, TrafficCounters};
 pub use discovery::{SourceList, SourceStatus};
+pub use history::{ChangeNote, ConfirmRequest, PendingStatus, RevisionList, RollbackRequest};
 pub use lan::{AddressKind, AddressState, LanAddress, LanStatus};
 pub use outage::{LeadingDrop, Outage, OutageKind};
 pub use proxies::{
@@ -229,6 +240,10 @@ pub struct ConfigDocument {
     /// The [key level](crate::config::keys::KEY_LEVEL) of the responding director. Earlier releases do not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_level: Option<u16>,
+    /// Whether the cluster keeps a history. If this field is absent, the director may be of an earlier release, which
+    /// ignores `note` and `confirm_within_ms` in a [`ConfigChange`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_history: bool,
 }
 
 /// Request to replace the configuration.
@@ -246,6 +261,12 @@ pub struct ConfigChange {
     /// reason is recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub force: Option<String>,
+    /// The description of the new revision in the history.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub note: Option<ChangeNote>,
+    /// If set, the cluster rolls the change back unless it is confirmed within this time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confirm_within_ms: Option<u32>,
 }
 
 /// A director's view of the cluster and of itself.
@@ -322,6 +343,9 @@ pub struct ClusterStatus {
     pub certificates: Vec<CertificateStatus>,
     /// Configuration revision.
     pub revision: u64,
+    /// The change that awaits confirmation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pending: Option<PendingStatus>,
     /// A counter that increases when the members or their states change.
     pub membership_epoch: u64,
     /// Leader of the control group, by name.

@@ -16,6 +16,9 @@ use crate::layout;
 impl ClusterState {
     /// The oldest format that can represent this state. Directors that support that format can read the state.
     pub fn layout(&self) -> Format {
+        if self.pending.is_some() {
+            return Format::SIXTH;
+        }
         if !self.proxies.is_empty() || self.certificates.version > 0 {
             return Format::FIFTH;
         }
@@ -58,6 +61,9 @@ impl Encode for ClusterState {
             self.proxies.encode(to)?;
             self.certificates.encode(to)?;
         }
+        if layout >= Format::SIXTH {
+            self.pending.encode(to)?;
+        }
         Ok(())
     }
 }
@@ -66,7 +72,7 @@ bincode::impl_borrow_decode!(ClusterState);
 
 impl<Context> Decode<Context> for ClusterState {
     fn decode<D: Decoder<Context = Context>>(from: &mut D) -> Result<Self, DecodeError> {
-        let (layout, cluster_id) = layout::read_header(Format::FIFTH, "the cluster's state", from)?;
+        let (layout, cluster_id) = layout::read_header(Format::SIXTH, "the cluster's state", from)?;
         let mut cluster = ClusterState {
             cluster_id,
             bucket_key: Decode::decode(from)?,
@@ -90,6 +96,7 @@ impl<Context> Decode<Context> for ClusterState {
             discovery: Default::default(),
             proxies: Default::default(),
             certificates: Default::default(),
+            pending: None,
         };
         if layout > Format::FIRST {
             cluster.format = Decode::decode(from)?;
@@ -101,6 +108,9 @@ impl<Context> Decode<Context> for ClusterState {
         if layout >= Format::FIFTH {
             cluster.proxies = Decode::decode(from)?;
             cluster.certificates = Decode::decode(from)?;
+        }
+        if layout >= Format::SIXTH {
+            cluster.pending = Decode::decode(from)?;
         }
         Ok(cluster)
     }

@@ -9,6 +9,7 @@ mod certificates;
 mod discovery;
 mod layout;
 mod proxies;
+mod revisions;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -23,6 +24,10 @@ pub use discovery::{
     DiscoveredBackend, Discovery, SourceState, SourceUpdate, discovered_name, source_of,
 };
 pub use proxies::{PROXY_GROUP, Proxies, Proxy, ProxyCommand, ProxyDrain};
+pub use revisions::{
+    Author, CONFIRM_WITHIN_MS, Cause, MAX_MESSAGE_CHARS, NewRevision, PendingChange,
+    RevisionCommand, RevisionInfo, check_message,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::bucket::{BucketKey, ShardTable};
@@ -124,6 +129,9 @@ pub struct ClusterState {
     /// The certificates of listeners, and the CAs that listeners and groups trust. They are never written as JSON.
     #[serde(skip)]
     pub certificates: Certificates,
+    /// The change that is rolled back unless an operator confirms it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pending: Option<PendingChange>,
 }
 
 /// Records how the control group was last created, and which of its replicas have been replaced.
@@ -444,6 +452,8 @@ pub enum ControlCommand {
     Proxy(ProxyCommand),
     /// Change the certificates. The configuration's revision does not change. This command was added in format 5.
     Certificates(Box<CertificateChange>),
+    /// Create or confirm a revision of the configuration. From format 6, this command replaces `Configure`.
+    Revision(RevisionCommand),
 }
 
 impl ControlCommand {
@@ -456,6 +466,7 @@ impl ControlCommand {
             ControlCommand::Configure { spec, .. } => spec.layout(),
             ControlCommand::Discover { .. } => Format::FOURTH,
             ControlCommand::Proxy(_) | ControlCommand::Certificates(_) => Format::FIFTH,
+            ControlCommand::Revision(_) => Format::SIXTH,
             _ => Format::FIRST,
         }
     }
@@ -544,6 +555,7 @@ impl ClusterState {
             discovery: Discovery::default(),
             proxies: Proxies::default(),
             certificates: Certificates::default(),
+            pending: None,
         }
     }
 

@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 
 use holdfast_schema::cluster::{
-    CertificateChange, ClusterState, DiscoveredBackend, PlannedKind, ProxyCommand, ProxyDrain,
-    SourceState, SourceUpdate,
+    Cause, CertificateChange, ClusterState, DiscoveredBackend, NewRevision, PlannedKind,
+    ProxyCommand, ProxyDrain, RevisionCommand, SourceState, SourceUpdate,
 };
 use holdfast_schema::config::HealthCheck;
 use holdfast_schema::config::{CheckType, ListenerProtocol, NumberSet};
@@ -17,6 +17,7 @@ use crate::codec;
 use crate::codec::frames::history::{Checksum, SplitMix64, compare};
 use crate::codec::frames::values::Samples;
 use crate::codec::wire::Response;
+use crate::history::History;
 
 /// The number of random log entries that the test applies for each format.
 const ENTRIES: usize = 6_000;
@@ -181,6 +182,28 @@ fn proxy_command(rng: &mut SplitMix64) -> ProxyCommand {
     }
 }
 
+fn revision_command(rng: &mut SplitMix64, cluster: &ClusterState) -> RevisionCommand {
+    let revision = cluster.revision - u64::from(rng.once_in(10));
+    let to = revision.saturating_sub(1);
+    match rng.below(5) {
+        0 => RevisionCommand::Confirm { revision, author: super::revisions::author() },
+        1 => {
+            let remaining_ms = rng.below(9_000) as u32;
+            RevisionCommand::Countdown { revision, remaining_ms, failure: reason(rng) }
+        }
+        _ => RevisionCommand::Create(Box::new(NewRevision {
+            cause: rng.pick(&[
+                Cause::Change,
+                Cause::Rollback { to },
+                Cause::AutomaticRollback { to },
+            ]),
+            force: reason(rng),
+            confirm_within_ms: rng.once_in(3).then_some(5_000),
+            ..super::revisions::change(revision, configuration(rng))
+        })),
+    }
+}
+
 fn source_update(rng: &mut SplitMix64) -> SourceUpdate {
     let mut state = SourceState::default();
     for _ in 0..rng.below(5) {
@@ -285,6 +308,7 @@ fn draw(name: &str, rng: &mut SplitMix64, cluster: &ClusterState) -> ControlComm
         "ReplaceAuthority" => {
             ControlCommand::ReplaceAuthority { certificate: format!("c{n}"), key: format!("k{n}") }
         }
+        "Revision" => ControlCommand::Revision(revision_command(rng, cluster)),
         "Proxy" => ControlCommand::Proxy(proxy_command(rng)),
         "Certificates" => {
             let mut changes = Samples(cluster.format.0).certificate_changes();
@@ -316,7 +340,7 @@ fn commands_have_same_effect_in_every_release() {
         let mut record = Cluster::new().record;
         record.cluster.format = Format(format);
         let names: Vec<_> = Samples(format).commands().into_iter().map(|(name, _)| name).collect();
-        let mut done = BTreeSet::new();
+        let (mut done, mut history) = (BTreeSet::new(), History::default());
         for n in 0..ENTRIES {
             let name = rng.pick(&names);
             let command = draw(name, &mut rng, &record.cluster);
@@ -333,7 +357,7 @@ fn commands_have_same_effect_in_every_release() {
                     ControlEntry::Command(Box::new(Proposal { request, command, incarnation }))
                 }
             };
-            let applied = apply(&mut record, &entry);
+            let applied = history.apply(&mut record, &entry);
             if matches!(applied.outcome, ControlOutcome::Done { .. }) {
                 done.insert(name);
             }
@@ -358,6 +382,7 @@ fn commands_have_same_effect_in_every_release() {
         let requests = std::mem::take(&mut record.cluster.requests).into_iter();
         record.cluster.requests = requests.map(|(id, o)| (id, without_text(o))).collect();
         sum.add(&codec::encode(&record));
+        history.frames().for_each(|frame| sum.add(&frame));
         compare(format, "control", &sum);
     }
 }

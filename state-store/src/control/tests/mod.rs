@@ -10,6 +10,7 @@ mod members;
 mod proxies;
 mod recovery;
 mod requests;
+pub(crate) mod revisions;
 
 use std::net::SocketAddr;
 

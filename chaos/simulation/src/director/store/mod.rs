@@ -121,6 +121,7 @@ impl SimStore {
             first_voter: ReplicaId(0),
         };
         published.publish(View {
+            history: Default::default(),
             cluster: cluster.clone(),
             shards: identity.generations.iter().map(shard_generation).collect(),
             ca_key: String::new(),

@@ -249,6 +249,7 @@ impl Samples {
             discovery: self.discovery(),
             proxies: self.proxies(),
             certificates: self.certificates(),
+            pending: self.pending(),
         }
     }
 

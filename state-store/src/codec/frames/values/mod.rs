@@ -60,6 +60,7 @@ fn socket(n: u8) -> SocketAddr {
 
 pub(crate) mod certificates;
 mod cluster;
+mod revisions;
 
 /// Generates sample values. The field is a format number, and the samples use only what exists in that format.
 pub struct Samples(pub u16);
@@ -88,6 +89,7 @@ impl Samples {
             1 Kind::Identity => Kind::Identity,
             1 Kind::MachineImage => Kind::MachineImage,
             1 Kind::Tombs => Kind::Tombs,
+            6 Kind::StoredRevision => Kind::StoredRevision,
         }))
     }
 
@@ -182,6 +184,7 @@ impl Samples {
             Kind::MachineImage => {
                 one(MachineImage { records: vec![(vec![26], vec![27, 28]), (vec![29], vec![])] })
             }
+            Kind::StoredRevision => all(self.stored_revisions()),
             Kind::Tombs => {
                 let tombstone =
                     |n| Tombstone { incarnation: self.incarnation(n), flags: SessionFlags(0x2f) };
@@ -282,6 +285,10 @@ impl Samples {
             let proposal = self.proposal(ControlCommand::Certificates(Box::new(change)));
             entries.push((name, ControlEntry::Command(Box::new(proposal))));
         }
+        for (name, command) in self.revision_commands() {
+            let proposal = self.proposal(ControlCommand::Revision(command));
+            entries.push((name, ControlEntry::Command(Box::new(proposal))));
+        }
         entries
     }
 
@@ -346,6 +353,9 @@ impl Samples {
             },
             5 ControlCommand::Proxy(_) => {
                 ControlCommand::Proxy(ProxyCommand::Remove { name: "p9".into(), force: None })
+            },
+            6 ControlCommand::Revision(_) => {
+                ControlCommand::Revision(RevisionCommand::Countdown { revision: 21, remaining_ms: 22, failure: None })
             },
         })
     }

@@ -1,0 +1,229 @@
+//! Implements the commands of `holdfast config` that use the configuration's history.
+
+use std::io::IsTerminal;
+use std::path::PathBuf;
+
+use clap::Args;
+use holdfast_schema::admin::{
+    ChangeNote, ChangeResponse, ConfigDocument, ConfirmRequest, PendingStatus, RevisionList,
+    RollbackRequest,
+};
+use holdfast_schema::cluster::{Author, Cause, RevisionInfo};
+use holdfast_schema::config::format_millis;
+use hyper::Method;
+use serde_json::json;
+use time::OffsetDateTime;
+use time::macros::format_description;
+
+use super::{Context, apply};
+use crate::args::{Force, Note};
+use crate::client::Response;
+use crate::failure::Failure;
+use crate::printable::printable;
+use crate::table::Table;
+use crate::{diff, edit};
+
+#[derive(Args, Debug)]
+pub struct DiffArgs {
+    /// A cluster file (`-` is standard input), or the revision to compare from
+    #[arg(value_name = "FILE|REVISION", required_unless_present = "file")]
+    path: Option<PathBuf>,
+    /// The revision to compare with [default: the current revision]
+    #[arg(value_name = "REVISION")]
+    to: Option<u64>,
+    /// The cluster file; an alternative to the positional argument
+    #[arg(short = 'f', long = "file", value_name = "FILE", conflicts_with = "path")]
+    file: Option<PathBuf>,
+}
+
+#[derive(Args, Debug)]
+pub struct RollbackArgs {
+    /// The revision to restore [default: the one before the current revision]
+    revision: Option<u64>,
+    /// Show the changes and whether the cluster would accept them, without applying them
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask for confirmation
+    #[arg(long, short = 'y')]
+    yes: bool,
+    #[command(flatten)]
+    force: Force,
+    #[command(flatten)]
+    note: Note,
+}
+
+async fn fetch(context: &Context, revision: u64) -> Result<Response<ConfigDocument>, Failure> {
+    context.client.get(&format!("/v1/config/history/{revision}")).await
+}
+
+/// Implements `holdfast config show --revision`. The file has no `revision` key, so that it can be applied as it is.
+pub async fn show(context: &Context, revision: u64) -> Result<(), Failure> {
+    let Response { json, value } = fetch(context, revision).await?;
+    context.output.result(&json, || format!("# revision {revision}\n{}", value.spec.to_toml()))
+}
+
+/// Implements `holdfast config diff`.
+pub async fn compare(context: &Context, args: DiffArgs) -> Result<(), Failure> {
+    let number = args.path.as_ref().and_then(|path| path.to_str()?.parse::<u64>().ok());
+    let path = args.path.or(args.file).unwrap_or_default();
+    let from = match (number, args.to) {
+        // An existing file whose name is a number is still read as a file.
+        (Some(from), to) if to.is_some() || !path.is_file() => from,
+        (_, None) => return apply::compare(context, &path).await,
+        (_, Some(_)) => {
+            return Err(Failure::usage(
+                "a file can be compared only with the current revision",
+                "give a file, or one or two revisions",
+            ));
+        }
+    };
+    let old = fetch(context, from).await?.value;
+    let new = match args.to {
+        Some(to) => fetch(context, to).await?.value,
+        None => edit::current(&context.client).await?.value,
+    };
+    let changes = diff::changes(&old.spec, &new.spec);
+    let report = json!({ "from": from, "revision": new.revision, "changes": changes });
+    context.output.result(&report, || match changes.is_empty() {
+        true => format!("no difference between revisions {from} and {}", new.revision),
+        false => diff::print(&changes),
+    })
+}
+
+/// Implements `holdfast config history`.
+pub async fn list(context: &Context, limit: Option<u16>) -> Result<(), Failure> {
+    let Response { mut json, mut value } =
+        context.client.get::<RevisionList>("/v1/config/history").await?;
+    let limit = limit.map_or(usize::MAX, usize::from);
+    value.revisions.truncate(limit);
+    if let Some(revisions) = json["revisions"].as_array_mut() {
+        revisions.truncate(limit);
+    }
+    context.output.result(&json, || text(&value))
+}
+
+/// Formats the history as a table.
+pub fn text(list: &RevisionList) -> String {
+    let mut table = Table::new(&[">REVISION", "TIME (UTC)", "USER", "DIRECTOR", "MESSAGE"]);
+    for info in &list.revisions {
+        let author = info.author.as_ref();
+        let cells = [
+            info.revision.to_string(),
+            author.and_then(|author| time_text(author.time_s)).unwrap_or_default(),
+            author.map(user_text).unwrap_or_default(),
+            author.map(|author| author.director.clone()).unwrap_or_default(),
+            message_text(info),
+        ];
+        table.row(cells.map(|cell| printable(&cell)));
+    }
+    match &list.pending {
+        Some(pending) => format!("{}\n{}\n", table.print(), pending_text(pending)),
+        None => table.print(),
+    }
+}
+
+fn time_text(time_s: u64) -> Option<String> {
+    let time = OffsetDateTime::from_unix_timestamp(time_s.try_into().ok()?).ok()?;
+    time.format(format_description!("[year]-[month]-[day] [hour]:[minute]:[second]")).ok()
+}
+
+fn user_text(author: &Author) -> String {
+    match &author.sudo_user {
+        Some(sudo_user) if *sudo_user != author.user => format!("{sudo_user} as {}", author.user),
+        _ => author.user.clone(),
+    }
+}
+
+fn message_text(info: &RevisionInfo) -> String {
+    let message = &info.message;
+    let mut text = match info.cause {
+        Cause::Initial => "the history begins with this configuration".to_owned(),
+        Cause::Change => message.clone(),
+        Cause::Rollback { to } | Cause::AutomaticRollback { to } => {
+            format!("rollback to {to}: {message}")
+        }
+    };
+    if let Some(reason) = &info.force {
+        text += &format!(" [forced: {reason}]");
+    }
+    match (&info.confirmed_by, info.confirm_within_ms) {
+        (Some(author), _) => text + &format!(" [confirmed by {}]", user_text(author)),
+        (None, Some(_)) => text + " [not confirmed]",
+        (None, None) => text,
+    }
+}
+
+/// Describes the change that awaits confirmation.
+pub fn pending_text(pending: &PendingStatus) -> String {
+    let PendingStatus { revision, rolls_back_to: to, remaining_ms, problem } = pending;
+    let left = match remaining_ms.div_ceil(1_000) {
+        _ if problem.is_some() => {
+            return format!("revision {revision} was not confirmed; ROLLBACK TO {to} OVERDUE");
+        }
+        0 => return format!("revision {revision} was not confirmed; rolling back to {to}"),
+        seconds if seconds < 60 || seconds % 60 == 0 => format_millis(seconds * 1_000),
+        seconds => format!("{}m{}s", seconds / 60, seconds % 60),
+    };
+    format!("revision {revision} awaits `holdfast config confirm`; rollback to {to} in {left}")
+}
+
+/// Implements `holdfast config rollback`.
+pub async fn roll_back(context: &Context, args: RollbackArgs) -> Result<(), Failure> {
+    let Context { output, client } = context;
+    let current = edit::current(client).await?.value;
+    let to = args.revision.unwrap_or(current.revision.saturating_sub(1).max(1));
+    let changes = diff::changes(&current.spec, &fetch(context, to).await?.value.spec);
+    let mut report = json!({
+        "revision": current.revision,
+        "restores": to,
+        "dry_run": args.dry_run,
+        "changes": changes,
+    });
+    if changes.is_empty() {
+        return output.result(&report, || {
+            format!("nothing to change: the configuration equals revision {to}")
+        });
+    }
+    let asks = !args.dry_run && !args.yes && std::io::stdin().is_terminal();
+    match output.is_json() {
+        false => output.text(&diff::print(&changes))?,
+        true if asks => output.note(&diff::print(&changes)),
+        true => {}
+    }
+    if asks {
+        apply::confirm()?;
+    }
+    let request = RollbackRequest {
+        revision: to,
+        expected_revision: current.revision,
+        dry_run: args.dry_run,
+        force: args.force.force,
+        note: ChangeNote { message: args.note.message, sudo_user: edit::sudo_user() },
+    };
+    let response =
+        client.send::<ChangeResponse>(Method::POST, "/v1/config/rollback", &request).await;
+    let response = response.map_err(|failure| match failure.code() {
+        "revision-conflict" => failure.with_hint(
+            "the configuration changed after the difference was shown; see `holdfast config history`",
+        ),
+        _ => failure,
+    })?;
+    if args.dry_run {
+        return output.result(&report, || {
+            format!(
+                "the cluster would accept this; nothing was changed (revision {})",
+                current.revision
+            )
+        });
+    }
+    report["revision"] = response.value.revision.into();
+    output.result(&report, || response.value.message)
+}
+
+/// Implements `holdfast config confirm`.
+pub async fn confirm(context: &Context, revision: Option<u64>) -> Result<(), Failure> {
+    let request = ConfirmRequest { revision, sudo_user: edit::sudo_user() };
+    let Response { json, value } =
+        context.client.send::<ChangeResponse>(Method::POST, "/v1/config/confirm", &request).await?;
+    context.output.result(&json, || value.message)
+}
