@@ -4,6 +4,7 @@ mod cluster;
 mod crash;
 mod damage;
 mod data;
+mod history;
 mod lab;
 mod quic;
 mod recover;
