@@ -31,6 +31,7 @@ lab|nginx-light|nginx|serves the bulk downloads of the lab
 deb|debhelper|dh|builds the Debian packages
 deb|binutils|strip|removes debug information from the packaged programs
 watch|prometheus|prometheus|shows a lab in dashboards
+test|tmux|tmux|emulates a terminal for the test of holdfast top
 test|bind9-dnsutils|dig|queries a name server behind the load balancer in the tests
 test|dnsmasq-base|dnsmasq|is the name server in the tests
 test|etcd-server|etcd|is a source of discovered backends in the tests

@@ -46,6 +46,12 @@ pub enum Command {
     Cluster(ClusterCommand),
     /// Show the cluster's members, Raft groups, backends and problems
     Status(StatusArgs),
+    /// Show directors, listeners, backends and problems live, with their rates
+    Top(crate::commands::top::TopArgs),
+    /// Collect what a bug report needs into one file, without secrets
+    ///
+    /// Also works while the daemon is down. Lists the sources that could not be collected. See docs/support-bundle.md.
+    SupportBundle(crate::commands::support_bundle::BundleArgs),
     /// Directors: list, add, drain, undrain, remove
     #[command(subcommand)]
     Node(NodeCommand),

@@ -54,6 +54,12 @@ impl Client {
         serde_json::from_slice(&body).map_err(|e| malformed_response(&format!("GET {path}"), &e))
     }
 
+    /// Sends a `GET` request whose response is text.
+    pub async fn get_text(&self, path: &str) -> Result<String, Failure> {
+        let body = self.request(Method::GET, path, Bytes::new()).await?;
+        Ok(String::from_utf8_lossy(&body).into_owned())
+    }
+
     /// Sends a request with a JSON body.
     pub async fn send<T: DeserializeOwned>(
         &self,

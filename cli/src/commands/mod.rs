@@ -20,6 +20,8 @@ pub mod proxy;
 mod recovery;
 mod session;
 mod status;
+pub mod support_bundle;
+pub mod top;
 
 use std::path::PathBuf;
 
@@ -52,6 +54,8 @@ pub async fn run(arguments: Arguments) -> Result<(), Failure> {
     match arguments.command {
         Command::Cluster(command) => cluster::run(&context, command).await,
         Command::Status(args) => status::run(&context, &args).await,
+        Command::Top(args) => top::run(&context, args).await,
+        Command::SupportBundle(args) => support_bundle::run(&context, args).await,
         Command::Node(command) => node::run(&context, command).await,
         Command::Proxy(command) => proxy::run(&context, command).await,
         Command::Listener(command) => listener::run(&context, command).await,

@@ -1,0 +1,266 @@
+//! Turns the status and the directors' counters into rows with rates. This module does no I/O.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use holdfast_schema::admin::{
+    BackendStatus, ClusterStatus, DirectorReports, ListenerStatus, NodeStatus, Status, Traffic,
+    TrafficCounters,
+};
+use holdfast_schema::cluster::MemberState;
+use holdfast_schema::config::endpoint_text;
+
+use crate::commands::{history, problems, proxy};
+use crate::diff::variant_name;
+
+/// The headings of a row's numbers.
+pub const NUMBERS: [&str; 6] = ["SESSIONS", "NEW/S", "FAIL/S", "IN BIT/S", "OUT BIT/S", "PKT/S"];
+
+/// The numbers of a row. A number is `None` if it is unknown.
+pub type Numbers = [Option<f64>; NUMBERS.len()];
+
+/// How urgently a row needs attention. The most urgent comes first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Severity {
+    Problem,
+    Warning,
+    Good,
+}
+
+/// A director, a listener, a backend or a problem.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Row {
+    pub name: String,
+    pub state: String,
+    pub severity: Severity,
+    pub numbers: Numbers,
+    pub detail: String,
+}
+
+/// The contents of one update.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct Snapshot {
+    pub title: String,
+    /// The rows of the directors, the listeners, the backends and the problems.
+    pub panes: [Vec<Row>; 4],
+}
+
+/// Remembers each director's previous counters.
+#[derive(Default)]
+pub struct Model {
+    previous: BTreeMap<String, Traffic>,
+}
+
+/// The counters of a director at this update and, if it has not restarted since, at the previous update.
+struct Sample<'t> {
+    now: &'t Traffic,
+    before: Option<&'t Traffic>,
+}
+
+impl Sample<'_> {
+    fn rate(&self, now: u64, before: u64) -> Option<f64> {
+        let elapsed_ms = self.now.clock_ms - self.before?.clock_ms;
+        Some(now.saturating_sub(before) as f64 * 1_000.0 / elapsed_ms as f64)
+    }
+
+    fn numbers(&self, select: impl Fn(&Traffic) -> Option<&TrafficCounters>) -> Numbers {
+        let now = select(self.now).copied().unwrap_or_default();
+        let before = self.before.and_then(&select).copied().unwrap_or_default();
+        let bits = |rate: f64| rate * 8.0;
+        [
+            Some(now.sessions as f64),
+            self.rate(now.opened, before.opened),
+            self.rate(now.failed, before.failed),
+            self.rate(now.bytes_in, before.bytes_in).map(bits),
+            self.rate(now.bytes_out, before.bytes_out).map(bits),
+            self.rate(now.packets, before.packets),
+        ]
+    }
+}
+
+fn add(sum: &mut Numbers, numbers: Numbers) {
+    for (sum, number) in sum.iter_mut().zip(numbers) {
+        *sum = number.map(|number| sum.unwrap_or(0.0) + number).or(*sum);
+    }
+}
+
+/// The numbers of each listener or backend, summed over all directors.
+struct Sums<'t> {
+    by_name: HashMap<&'t str, Numbers>,
+    /// The numbers of an item without traffic.
+    idle: Numbers,
+}
+
+impl<'t> Sums<'t> {
+    fn of(
+        samples: &BTreeMap<&str, Sample<'t>>,
+        items: fn(&Traffic) -> &BTreeMap<String, TrafficCounters>,
+    ) -> Sums<'t> {
+        let mut idle = Numbers::default();
+        samples.values().for_each(|sample| add(&mut idle, sample.numbers(|_| None)));
+        let mut by_name = HashMap::new();
+        for sample in samples.values() {
+            for name in items(sample.now).keys() {
+                let numbers = sample.numbers(|traffic| items(traffic).get(name));
+                add(by_name.entry(name.as_str()).or_insert(idle), numbers);
+            }
+        }
+        Sums { by_name, idle }
+    }
+
+    fn get(&self, name: &str) -> Numbers {
+        self.by_name.get(name).copied().unwrap_or(self.idle)
+    }
+}
+
+impl Model {
+    /// Builds the rows. Each director's rates are measured on its own clock, so a restart or a missing response affects
+    /// only that director's share.
+    pub fn snapshot(
+        &mut self,
+        status: &Status,
+        traffic: Result<DirectorReports<Traffic>, String>,
+    ) -> Snapshot {
+        let mut problems = problem_rows(status);
+        let mut warn = |text| problems.push(problem(Severity::Warning, text));
+        let current = match traffic {
+            Ok(DirectorReports { directors, missing }) => {
+                for (name, reason) in missing {
+                    warn(format!("the numbers omit {name}: {reason}"));
+                }
+                directors
+            }
+            Err(reason) => {
+                warn(format!("there are no numbers: {reason}"));
+                BTreeMap::new()
+            }
+        };
+        let mut snapshot = Snapshot { title: title(status), ..Snapshot::default() };
+        if let Some(cluster) = &status.cluster {
+            let samples = current.iter().map(|(name, now)| {
+                let continues = |before: &&Traffic| {
+                    before.incarnation == now.incarnation && before.clock_ms < now.clock_ms
+                };
+                (name.as_str(), Sample { now, before: self.previous.get(name).filter(continues) })
+            });
+            snapshot.panes = rows(cluster, &samples.collect());
+        }
+        snapshot.panes[3] = problems;
+        self.previous = current;
+        snapshot
+    }
+}
+
+fn title(status: &Status) -> String {
+    let Some(cluster) = &status.cluster else { return format!("{}, no cluster", status.director) };
+    let state = match (cluster.outages.iter().flatten().next(), cluster.settled) {
+        (Some(_), _) => "OUTAGE",
+        (None, true) => "settled",
+        (None, false) => "not settled",
+    };
+    let leader = cluster.leader.as_deref().unwrap_or("none");
+    format!("{}, revision {}, leader {leader}, {state}", status.director, cluster.revision)
+}
+
+fn rows(cluster: &ClusterStatus, samples: &BTreeMap<&str, Sample<'_>>) -> [Vec<Row>; 4] {
+    let directors = cluster.nodes.iter().map(|n| director(n, samples.get(n.name.as_str())));
+    let (by_listener, by_backend) =
+        (Sums::of(samples, |t| &t.listeners), Sums::of(samples, |t| &t.backends));
+    let listeners = cluster.listeners.as_deref().unwrap_or_default();
+    // Directors do not count the traffic between proxies and backends.
+    let direct: HashSet<&str> =
+        listeners.iter().filter(|l| l.proxied.is_none()).map(|l| l.group.as_str()).collect();
+    let backends = cluster.backends.iter().map(|status| {
+        let row = backend(status);
+        let is_counted = direct.contains(status.group.as_str())
+            || by_backend.by_name.contains_key(row.name.as_str());
+        Row { numbers: if is_counted { by_backend.get(&row.name) } else { row.numbers }, ..row }
+    });
+    let listeners = listeners.iter().map(|l| listener(l, by_listener.get(&l.name)));
+    [directors.collect(), listeners.collect(), backends.collect(), Vec::new()]
+}
+
+fn director(node: &NodeStatus, sample: Option<&Sample<'_>>) -> Row {
+    let (severity, state) = match (node.up, node.state, node.ready) {
+        (false, ..) => (Severity::Problem, "DOWN".to_owned()),
+        (_, MemberState::Active, Some(true)) => (Severity::Good, "active".to_owned()),
+        (_, MemberState::Active, Some(false)) => (Severity::Problem, "NOT READY".to_owned()),
+        (_, MemberState::Active, None) => (Severity::Warning, "unknown".to_owned()),
+        (_, state, _) => (Severity::Warning, variant_name(&state)),
+    };
+    let drops = sample.and_then(|s| s.rate(s.now.dropped, s.before?.dropped));
+    let drops = drops.map(|rate| format!("{} drops/s", number_text(Some(rate))));
+    let detail: Vec<String> = node.announcement.clone().into_iter().chain(drops).collect();
+    let numbers = sample.map_or_else(Numbers::default, |s| s.numbers(|t| Some(&t.total)));
+    Row { name: node.name.clone(), state, severity, numbers, detail: detail.join(", ") }
+}
+
+fn listener(listener: &ListenerStatus, numbers: Numbers) -> Row {
+    let (severity, state) = match (&listener.problem, listener.served_by_backups) {
+        (Some(_), _) => (Severity::Problem, "DOWN".to_owned()),
+        (None, true) => (Severity::Warning, "backups".to_owned()),
+        (None, false) => (Severity::Good, format!("{} up", listener.backends)),
+    };
+    let protocol = listener.proxied.unwrap_or(listener.protocol.into());
+    let detail = with_reason(format!("{protocol} {}", listener.front_text()), &listener.problem);
+    Row { name: listener.name.clone(), state, severity, numbers, detail }
+}
+
+fn backend(backend: &BackendStatus) -> Row {
+    let (severity, state) = match (backend.healthy, backend.draining) {
+        (_, true) => (Severity::Warning, "draining"),
+        (Some(false), _) => (Severity::Problem, "UNHEALTHY"),
+        (None, _) => (Severity::Warning, "unknown"),
+        (Some(true), _) if backend.backup => (Severity::Good, "backup"),
+        (Some(true), _) => (Severity::Good, "healthy"),
+    };
+    Row {
+        name: format!("{}/{}", backend.group, backend.name),
+        state: state.to_owned(),
+        severity,
+        numbers: Numbers::default(),
+        detail: with_reason(endpoint_text(backend.address), &backend.reason),
+    }
+}
+
+fn with_reason(text: String, reason: &Option<String>) -> String {
+    match reason {
+        Some(reason) => format!("{text}, {reason}"),
+        None => text,
+    }
+}
+
+fn problem(severity: Severity, detail: String) -> Row {
+    let state = if severity == Severity::Problem { "problem" } else { "warning" }.to_owned();
+    Row { name: String::new(), state, severity, numbers: Numbers::default(), detail }
+}
+
+/// The problems and warnings that `holdfast status` shows.
+fn problem_rows(status: &Status) -> Vec<Row> {
+    let outages = status.cluster.iter().flat_map(|cluster| cluster.outages.iter().flatten());
+    let mut found: Vec<String> = outages.map(ToString::to_string).collect();
+    let mut warnings = status.warnings.clone();
+    warnings.retain(|warning| !found.contains(warning));
+    found.extend(problems::director_problems(status));
+    if let Some(cluster) = &status.cluster {
+        found.extend(problems::service_problems(cluster).unwrap_or_default());
+        warnings.extend(cluster.pending.iter().map(history::pending_text));
+        warnings.extend(proxy::warnings(&cluster.proxies));
+        warnings.extend(problems::backup_warnings(cluster));
+        warnings.extend(problems::backend_warnings(cluster));
+    }
+    let found = found.into_iter().map(|text| problem(Severity::Problem, text));
+    found.chain(warnings.into_iter().map(|text| problem(Severity::Warning, text))).collect()
+}
+
+/// Formats a number in at most five characters, such as `0.5`, `812` or `12.3M`.
+pub fn number_text(number: Option<f64>) -> String {
+    let Some(mut number) = number else { return "-".to_owned() };
+    let mut unit = "";
+    for larger in ["k", "M", "G", "T", "P"] {
+        if number >= 999.5 {
+            (number, unit) = (number / 1_000.0, larger);
+        }
+    }
+    let has_decimal = if unit.is_empty() { number > 0.0 && number < 0.95 } else { number < 99.95 };
+    format!("{number:.*}{unit}", usize::from(has_decimal))
+}

@@ -1,0 +1,125 @@
+//! Tests the commands that use the configuration's history, where the client makes the decisions.
+
+use holdfast_schema::config::keys::KEY_LEVEL;
+use holdfast_schema::config::reference::EXAMPLE_CLUSTER;
+use serde_json::json;
+
+use crate::fake::{FakeDirector, command_output, done, example, ok, run_with_input, with_config};
+
+/// A director at revision 7 whose listener had port N in revision N.
+fn with_history() -> FakeDirector {
+    FakeDirector::start(|request| {
+        let revision = match request.line().as_str() {
+            "GET /v1/config" => 7,
+            line => match line.strip_prefix("GET /v1/config/history/") {
+                Some(revision) => revision.parse().unwrap(),
+                None => return done(8, "done"),
+            },
+        };
+        let mut spec = example();
+        spec.listeners[0].port = revision;
+        ok(
+            &json!({ "revision": revision, "spec": spec, "key_level": KEY_LEVEL, "keeps_history": true }),
+        )
+    })
+}
+
+#[test]
+fn every_changing_command_sends_message_and_sudo_user() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("c.toml"), EXAMPLE_CLUSTER).unwrap();
+    for line in [
+        "listener add other --vip 203.0.113.9 --port 80 --group web",
+        "listener set web --port 81",
+        "listener remove web",
+        "group add other",
+        "group set web --rise 7",
+        "backend add web other 10.0.0.99:80",
+        "backend set web web-1 --weight 3",
+        "backend drain web web-1",
+        "backend remove web web-1",
+        "discovery add web other --host a.example",
+        "apply c.toml",
+        "config rollback",
+    ] {
+        let fake = with_history();
+        let args: Vec<&str> = line.split(' ').chain(["-m", " ticket 12 "]).collect();
+        let mut command = fake.command(&args);
+        let output =
+            command_output(command.env("SUDO_USER", "ada").current_dir(&dir).output().unwrap());
+        assert_eq!(output.code, 0, "{line}: {}", output.err);
+        let note = &fake.requests().pop().unwrap().body["note"];
+        assert_eq!(*note, json!({ "message": "ticket 12", "sudo_user": "ada" }), "{line}");
+    }
+}
+
+#[test]
+fn bad_message_or_time_is_a_usage_error() {
+    let fake = with_history();
+    for (option, value, cause) in [
+        ("-m", "a\x1b[2J", "without control characters"),
+        ("-m", &"x".repeat(201), "longer than 200"),
+        ("--confirm-within", "4s", "from 5s to 1d"),
+        ("--confirm-within", "60d", "from 5s to 1d"),
+    ] {
+        assert!(fake.run(&["apply", "c.toml", option, value]).failed(2).contains(cause), "{value}");
+    }
+    assert!(fake.requests().is_empty());
+}
+
+#[test]
+fn older_cluster_gets_no_change_that_needs_confirmation() {
+    let fake = with_config(example(), 0);
+    let file = EXAMPLE_CLUSTER.replace("port = 443", "port = 444");
+    let refused = run_with_input(&fake.socket(), &["apply", "-", "--confirm-within", "5m"], &file);
+    assert!(refused.code == 6 && refused.err.contains("needs format 6"), "{refused:?}");
+    assert_eq!(fake.request_lines(), ["GET /v1/config"]);
+    let applied = run_with_input(&fake.socket(), &["apply", "-", "-m", "why"], &file);
+    assert!(
+        applied.code == 0 && applied.err.contains("the message is not recorded"),
+        "{applied:?}"
+    );
+}
+
+#[test]
+fn diff_takes_revisions_unless_a_file_has_that_name() {
+    let (fake, dir) = (with_history(), tempfile::tempdir().unwrap());
+    std::fs::write(dir.path().join("3"), EXAMPLE_CLUSTER).unwrap();
+    let diff = |args: &[&str]| {
+        let mut command = fake.command(&[&["config", "diff"], args].concat());
+        command_output(command.current_dir(&dir).output().unwrap())
+    };
+    for (args, change) in [(&["5"][..], "5 -> 7"), (&["3", "2"], "3 -> 2"), (&["3"], "7 -> 443")] {
+        assert!(diff(args).ok().contains(&format!("port: {change}\n")), "{args:?}");
+    }
+    assert!(diff(&["c.toml", "2"]).failed(2).contains("only with the current revision"));
+}
+
+#[test]
+fn history_table_shows_authors_and_neutralises_escapes() {
+    let author =
+        json!({ "user": "root", "sudo_user": "ada", "director": "d2", "time_s": 1_800_000_000 });
+    let fake = FakeDirector::always(move || {
+        ok(&json!({
+            "revisions": [
+                { "revision": 9, "cause": { "kind": "change" }, "author": author, "message": "m", "confirm_within_ms": 300_000 },
+                { "revision": 8, "cause": { "kind": "rollback", "to": 2 }, "author": author, "message": "n", "force": "\x1b[2J" },
+                { "revision": 7, "cause": { "kind": "initial" }, "message": "" },
+            ],
+            "pending": { "revision": 9, "rolls_back_to": 8, "remaining_ms": 271_500 },
+        }))
+    });
+    assert_eq!(
+        fake.run(&["config", "history"]).ok(),
+        "\
+REVISION  TIME (UTC)           USER         DIRECTOR  MESSAGE
+       9  2027-01-15 08:00:00  ada as root  d2        m [not confirmed]
+       8  2027-01-15 08:00:00  ada as root  d2        rollback to 2: n [forced: ?[2J]
+       7  -                    -            -         the history begins with this configuration
+
+revision 9 awaits `holdfast config confirm`; rollback to 8 in 4m32s
+"
+    );
+    let newest = fake.json(&["config", "history", "-n", "1"]).value();
+    assert_eq!(newest["revisions"].as_array().unwrap().len(), 1);
+}
