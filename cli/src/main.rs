@@ -14,7 +14,6 @@ mod flags;
 mod import;
 mod output;
 mod passphrase;
-mod printable;
 mod private_file;
 #[cfg(test)]
 mod reference;

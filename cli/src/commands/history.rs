@@ -19,7 +19,7 @@ use super::{Context, apply};
 use crate::args::{Force, Note};
 use crate::client::Response;
 use crate::failure::Failure;
-use crate::printable::printable;
+use crate::import::text::printable;
 use crate::table::Table;
 use crate::{diff, edit};
 

@@ -17,7 +17,7 @@ mod nginx;
 mod notes;
 mod routing;
 mod statement;
-mod text;
+pub mod text;
 mod values;
 mod write;
 

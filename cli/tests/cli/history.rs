@@ -114,7 +114,7 @@ fn history_table_shows_authors_and_neutralises_escapes() {
         "\
 REVISION  TIME (UTC)           USER         DIRECTOR  MESSAGE
        9  2027-01-15 08:00:00  ada as root  d2        m [not confirmed]
-       8  2027-01-15 08:00:00  ada as root  d2        rollback to 2: n [forced: ?[2J]
+       8  2027-01-15 08:00:00  ada as root  d2        rollback to 2: n [forced: \\u{1b}[2J]
        7  -                    -            -         the history begins with this configuration
 
 revision 9 awaits `holdfast config confirm`; rollback to 8 in 4m32s

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use super::Context;
 use crate::failure::Failure;
-use crate::printable::printable;
+use crate::import::text::printable;
 use crate::{private_file, values};
 
 /// The maximum size of one file in the bundle.

@@ -152,12 +152,12 @@ fn user_text_cannot_control_the_terminal() {
     let hostile = "\x1b]0;title\x07\u{9b}2J\r\n";
     let mut status = status(3, hostile);
     status.director = hostile.to_owned();
-    status.cluster.as_mut().unwrap().backends[0].name = hostile.to_owned();
+    status.cluster.as_mut().unwrap().backends[0].name = format!("{hostile}{}", "x".repeat(30));
     let (_, mut screen) = running(&status);
     screen.update(Err(hostile.to_owned()));
-    let text = drawn(&mut screen, 140, 24).concat();
+    let text = drawn(&mut screen, 160, 24).concat();
     assert!(!text.contains(char::is_control), "{text:?}");
-    assert_eq!(text.matches("?]0;title??2J??").count(), 5, "{text}");
+    assert_eq!(text.matches(r"\u{1b}]0;title\u{7}\u{9b}2J\r\n").count(), 4, "{text}");
 }
 
 #[test]

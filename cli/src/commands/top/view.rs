@@ -7,7 +7,7 @@ use ratatui::text::{Line, Span};
 
 use super::model::{NUMBERS, Row, Severity, number_text};
 use super::screen::{PANES, PROBLEMS, Screen};
-use crate::printable::printable;
+use crate::import::text::printable;
 
 /// With fewer lines than this for the panes, only the focused pane is shown.
 const ALL_PANES_LINES: u16 = 14;
