@@ -49,6 +49,7 @@
 //! snapshot.
 
 mod accept;
+mod acks;
 mod error;
 mod heartbeat;
 mod join;

@@ -130,6 +130,9 @@ fn dialer(purpose: Purpose) -> TransportConfig {
         .stream_receive_window(VarInt::from_u32(4 << 20))
         .receive_window(VarInt::from_u32(32 << 20))
         .datagram_receive_buffer_size(None);
+    if purpose != Purpose::Snapshot {
+        super::acks::reduce(&mut config);
+    }
     config
 }
 
