@@ -69,6 +69,11 @@ pub trait Transport: Send + Sync {
 pub trait Receiver: Send + Sync {
     /// Handles a message that needs no reply.
     fn message(&self, from: DirectorId, message: Bytes);
+    /// Handles a message if that is possible without waiting, and returns whether the message was handled. The
+    /// transport may call this function on the thread that sends heartbeats.
+    fn try_message(&self, _from: DirectorId, _message: &Bytes) -> bool {
+        false
+    }
     /// Handles a request. The future yields the reply.
     fn request(&self, from: DirectorId, body: Bytes) -> BoxFuture<'static, Bytes>;
     /// Handles a complete Raft snapshot. `image` holds the snapshot's data.

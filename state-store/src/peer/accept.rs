@@ -14,6 +14,7 @@ use quinn::{Connection, Endpoint, Incoming, RecvStream, SendStream};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use super::dispatch::Dispatcher;
 use super::error::{close, describe, reports_removal};
 use super::link::Failure;
 use super::metrics::{HandshakeFailure, add};
@@ -271,11 +272,7 @@ async fn serve_uni_stream(shared: Arc<Shared>, entry: Entry, mut stream: RecvStr
         (kind::HEARTBEAT, Some(TrafficClass::Control)) => {
             heartbeat::receive(&shared, &entry, stream).await
         }
-        (kind::MESSAGES, Some(class)) => {
-            // This task calls the handler, so it must run on the handler's runtime.
-            let task = receive_messages(shared.clone(), entry, class, stream);
-            shared.spawn(&shared.handler_runtime, task);
-        }
+        (kind::MESSAGES, Some(class)) => receive_messages(shared, entry, class, stream).await,
         (other, _) => protocol_violation(
             &shared,
             &entry,
@@ -317,6 +314,7 @@ async fn receive_messages(
     mut stream: RecvStream,
 ) {
     let counters = shared.metrics.class(entry.purpose);
+    let dispatcher = Dispatcher::start(&shared, entry.peer, class);
     let mut buffer = BytesMut::new();
     // A read error means that the connection has ended. The `serve` task reports the end of the connection.
     while let Ok(Some(chunk)) = stream.read_chunk(READ_BYTES, true).await {
@@ -326,7 +324,7 @@ async fn receive_messages(
                 Ok(Some(message)) => {
                     add(&counters.messages_in, 1);
                     add(&counters.bytes_in, message.len() as u64);
-                    shared.handler.message(entry.peer, class, message);
+                    dispatcher.dispatch(message).await;
                 }
                 Ok(None) => break,
                 Err(malformed) => {

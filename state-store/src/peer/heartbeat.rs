@@ -101,10 +101,11 @@ pub(super) async fn receive(shared: &Shared, entry: &Entry, mut stream: RecvStre
     if known {
         add(&shared.metrics.heartbeats_in, 1);
         // If the queue to the heartbeat handler is full, skip this heartbeat. The next heartbeat arrives in 100 ms.
-        if shared
-            .heartbeats
-            .try_send((entry.peer, heartbeat.incarnation, heartbeat.payload))
-            .is_err()
+        if shared.handler.handles_heartbeats()
+            && shared
+                .heartbeats
+                .try_send((entry.peer, heartbeat.incarnation, heartbeat.payload))
+                .is_err()
         {
             add(&shared.metrics.heartbeats_unhandled, 1);
         }

@@ -15,9 +15,10 @@
 //! # Threads
 //!
 //! The socket, all accepted connections, the control connections and the heartbeats run on a dedicated thread
-//! (`hf-peers`), which never waits for a disk or for the rest of the daemon. The handler ([`Inbound`]) is always called
-//! on the runtime that [`Network::bind`] was called on. If that runtime stalls, heartbeats therefore continue, and the
-//! director does not appear dead.
+//! (`hf-peers`), which never waits for a disk or for the rest of the daemon. The handler ([`Inbound`]) is called on the
+//! runtime that [`Network::bind`] was called on. If that runtime stalls, heartbeats therefore continue, and the
+//! director does not appear dead. The exception is [`Inbound::try_message`], which saves a second wake-up for frequent
+//! small messages.
 //!
 //! # Authentication
 //!
@@ -50,6 +51,7 @@
 
 mod accept;
 mod acks;
+mod dispatch;
 mod error;
 mod heartbeat;
 mod join;
@@ -212,10 +214,16 @@ pub struct PeerLiveness {
     pub error: Option<String>,
 }
 
-/// The handler for incoming traffic. All methods are called on the runtime of [`Network::bind`].
+/// The handler for incoming traffic. Its methods are called on the runtime of [`Network::bind`], unless stated
+/// otherwise.
 pub trait Inbound: Send + Sync + 'static {
     /// Handles a message. Must not block, because that would delay the following messages.
     fn message(&self, from: DirectorId, class: TrafficClass, message: Bytes);
+    /// Handles a message on the thread `hf-peers`, if that is possible without waiting. If this function returns false,
+    /// the message is passed to [`Inbound::message`].
+    fn try_message(&self, _from: DirectorId, _class: TrafficClass, _message: &Bytes) -> bool {
+        false
+    }
     /// Handles a request and returns the response. The future is dropped at the requester's deadline.
     fn request(&self, from: DirectorId, request: Bytes) -> BoxFuture<'static, Bytes>;
     /// Receives a snapshot. The result is returned to the director that sent the snapshot.
@@ -229,6 +237,10 @@ pub trait Inbound: Send + Sync + 'static {
     fn join(&self, from: SocketAddr, request: Bytes) -> BoxFuture<'static, Bytes>;
     /// Handles a heartbeat's payload. Must not block. Heartbeats may be skipped if the handler falls behind.
     fn heartbeat(&self, from: DirectorId, incarnation: u64, payload: Bytes);
+    /// Whether [`Inbound::heartbeat`] is to be called. This function is called on the thread `hf-peers`.
+    fn handles_heartbeats(&self) -> bool {
+        true
+    }
 
     /// Handles a peer's report that this director was removed from the cluster. Called only for the first report.
     fn removed(&self, by: DirectorId) {

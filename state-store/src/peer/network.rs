@@ -67,6 +67,8 @@ pub(super) struct Shared {
     pub(super) snapshots_out: Semaphore,
     pub(super) snapshots_in: Semaphore,
     pub(super) snapshot_pacer: Mutex<Pacer>,
+    /// Limits the messages that the thread `hf-peers` handles itself.
+    pub(super) direct_pacer: Mutex<Pacer>,
     pub(super) join_pacer: Mutex<Pacer>,
     pub(super) joins: Semaphore,
     /// The runtime that the handler is called on.
@@ -241,6 +243,7 @@ impl Network {
                 // Allow a burst of a tenth of a second at the full rate.
                 limits.snapshot_bytes_per_s / 10,
             )),
+            direct_pacer: Mutex::new(super::dispatch::pacer()),
             join_pacer: Mutex::new(Pacer::new(
                 limits.joins_per_s.into(),
                 limits.joins_per_s.into(),

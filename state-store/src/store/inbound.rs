@@ -13,7 +13,8 @@ use super::member::Member;
 use super::{Shared, Store};
 use crate::codec;
 use crate::codec::wire::{
-    Address, JoinAsk, NodeMessage, Register, Registration, ReplicaConfig, Request, Response,
+    Address, Forward, JoinAsk, NodeMessage, RaftBatch, Register, Registration, ReplicaConfig,
+    Request, Response,
 };
 use crate::metrics::count;
 use crate::transport::Receiver;
@@ -43,6 +44,21 @@ impl Receiver for Inbox {
         if store.handle_message(&member, from, &message).is_err() {
             count(&store.shared.metrics.messages_malformed);
         }
+    }
+
+    fn try_message(&self, from: DirectorId, message: &Bytes) -> bool {
+        let is_witness_idle = || {
+            let member = self.store().and_then(|store| store.shared.member());
+            member.is_some_and(|member| !member.young.witness_store().is_locked())
+        };
+        // Raft messages are only put into a driver's queue, which never blocks.
+        let is_quick = codec::is::<RaftBatch>(message)
+            || codec::is::<Forward>(message)
+            || codec::is::<Register>(message) && is_witness_idle();
+        if is_quick {
+            self.message(from, message.clone());
+        }
+        is_quick
     }
 
     fn request(&self, from: DirectorId, body: Bytes) -> BoxFuture<'static, Bytes> {

@@ -151,6 +151,10 @@ impl Inbound for Adapter {
         self.0.message(from, message);
     }
 
+    fn try_message(&self, from: DirectorId, _class: TrafficClass, message: &Bytes) -> bool {
+        self.0.try_message(from, message)
+    }
+
     fn request(&self, from: DirectorId, request: Bytes) -> BoxFuture<'static, Bytes> {
         self.0.request(from, request)
     }
@@ -188,7 +192,10 @@ impl Inbound for Adapter {
         self.0.removed(by);
     }
 
-    fn heartbeat(&self, _from: DirectorId, _incarnation: u64, _payload: Bytes) {
-        // There is nothing to do, because `Network` itself tracks the liveness reports in heartbeats.
+    fn heartbeat(&self, _from: DirectorId, _incarnation: u64, _payload: Bytes) {}
+
+    fn handles_heartbeats(&self) -> bool {
+        // `Network` itself tracks the liveness reports in heartbeats.
+        false
     }
 }

@@ -144,3 +144,16 @@ async fn heartbeats_carry_payload_and_incarnation() {
     assert_eq!((seen.id, seen.incarnation, seen.connected), (id(1), 4, true));
     assert!(seen.heartbeat_age_ms.unwrap() < 1_000 && seen.rtt_us.unwrap() > 0, "{seen:?}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn directly_handled_message_does_not_overtake_queued_messages() {
+    let (_ca, nodes) = connected(2).await;
+    // The handler accepts the even messages directly, and declines the odd messages.
+    let sent: Vec<Bytes> = (0..200u8).map(|n| vec![n; 20 + usize::from(n % 2)].into()).collect();
+    sent.iter().for_each(|m| nodes[0].network.send(id(2), TrafficClass::Control, m.clone()));
+    let recorder = &nodes[1].recorder;
+    wait_until("200 messages", || recorder.messages.lock().len() == sent.len()).await;
+    let received: Vec<Bytes> = recorder.messages.lock().iter().map(|(.., m)| m.clone()).collect();
+    assert_eq!(received, sent);
+    assert!(*recorder.direct.lock() > 0);
+}

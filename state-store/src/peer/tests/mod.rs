@@ -78,6 +78,8 @@ type Snapshot = (DirectorId, Bytes, Result<Vec<u8>, String>);
 /// Records everything that a test director receives.
 struct Recorder {
     messages: Mutex<Vec<(DirectorId, TrafficClass, Bytes)>>,
+    /// The number of messages that the thread `hf-peers` has handled itself.
+    direct: Mutex<usize>,
     heartbeats: Mutex<Vec<(DirectorId, u64, Bytes)>>,
     snapshots: Mutex<Vec<Snapshot>>,
     joins: Mutex<Vec<Bytes>>,
@@ -94,6 +96,7 @@ impl Recorder {
     fn with(on_snapshot: OnSnapshot) -> Arc<Recorder> {
         Arc::new(Recorder {
             messages: Mutex::default(),
+            direct: Mutex::default(),
             heartbeats: Mutex::default(),
             snapshots: Mutex::default(),
             joins: Mutex::default(),
@@ -110,6 +113,15 @@ struct RecordingHandler(Arc<Recorder>);
 impl Inbound for RecordingHandler {
     fn message(&self, from: DirectorId, class: TrafficClass, message: Bytes) {
         self.0.messages.lock().push((from, class, message));
+    }
+
+    /// Accepts every message of 20 bytes, so that the tests use both paths.
+    fn try_message(&self, from: DirectorId, class: TrafficClass, message: &Bytes) -> bool {
+        if message.len() == 20 {
+            self.message(from, class, message.clone());
+            *self.0.direct.lock() += 1;
+        }
+        message.len() == 20
     }
 
     fn request(&self, from: DirectorId, request: Bytes) -> BoxFuture<'static, Bytes> {
