@@ -19,6 +19,13 @@ use crate::pki::JoinToken;
 pub trait Transport: Send + Sync {
     /// Sends a message, best effort. Messages on the same `TrafficClass` stay in order.
     fn send(&self, to: DirectorId, class: TrafficClass, message: Bytes);
+    /// Sends a periodic message of the class `Control`. The transport may delay it by up to 100 ms, so that it shares a
+    /// packet with other messages.
+    fn send_periodic(&self, to: DirectorId, message: Bytes) {
+        self.send(to, TrafficClass::Control, message);
+    }
+    /// Sets whether periodic messages may be delayed. Initially they may not.
+    fn allow_deferral(&self, _allowed: bool) {}
     /// Whether the send queue to a peer is congested. If so, non-urgent messages should be held back, because a full
     /// queue drops its oldest messages, including urgent ones.
     fn is_congested(&self, to: DirectorId, class: TrafficClass) -> bool;

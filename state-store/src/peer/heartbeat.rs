@@ -39,6 +39,8 @@ pub(super) async fn run(shared: Arc<Shared>) {
                 "this director was stalled; failure detection ignores that period"
             );
         }
+        // Deferred messages wait at most until now, and share a packet with the heartbeat.
+        shared.peers.read().values().for_each(|p| p.link(TrafficClass::Control).queue.flush());
         let incarnation = shared.incarnation.load(Ordering::Relaxed);
         if incarnation == 0 {
             continue;

@@ -20,6 +20,7 @@ use super::error::{NetError, close};
 use super::link::Peer;
 use super::metrics::{NetMetrics, add};
 use super::pacer::Pacer;
+use super::queue::SendQueue;
 use super::registry::Registry;
 use super::tls::Tls;
 use super::wire::MAX_HEARTBEAT_PAYLOAD;
@@ -61,6 +62,8 @@ pub(super) struct Shared {
     next_director_id: AtomicU32,
     /// Whether a peer has reported that this director was removed from the cluster.
     removal_reported: AtomicBool,
+    /// Whether periodic messages may wait for other messages.
+    defers: AtomicBool,
     pub(super) payload: Mutex<Bytes>,
     /// The queue of received heartbeats for the handler.
     pub(super) heartbeats: mpsc::Sender<(DirectorId, u64, Bytes)>,
@@ -234,6 +237,7 @@ impl Network {
             incarnation: AtomicU64::new(config.incarnation),
             next_director_id: AtomicU32::new(0),
             removal_reported: AtomicBool::new(false),
+            defers: AtomicBool::new(false),
             payload: Mutex::default(),
             heartbeats,
             snapshots_out: Semaphore::new(limits.snapshots_out),
@@ -374,6 +378,29 @@ impl Network {
     /// Queues a message for a peer. Never blocks. A full queue drops its oldest message. The new message is dropped if
     /// it exceeds [`Limits::max_message`] or if the peer is unknown. All drops are counted.
     pub fn send(&self, to: DirectorId, class: TrafficClass, message: Bytes) {
+        self.enqueue(to, class, message, SendQueue::push);
+    }
+
+    /// Queues a periodic message for the control connection. If [`Network::allow_deferral`] permits it, the message
+    /// waits to share a packet with the next other message. That usually takes up to 50 ms, and at most 100 ms.
+    pub fn send_periodic(&self, to: DirectorId, message: Bytes) {
+        let may_wait = self.shared.defers.load(Ordering::Relaxed);
+        let push = if may_wait { SendQueue::push_deferred } else { SendQueue::push };
+        self.enqueue(to, TrafficClass::Control, message, push);
+    }
+
+    /// Sets whether periodic messages may wait.
+    pub fn allow_deferral(&self, allowed: bool) {
+        self.shared.defers.store(allowed, Ordering::Relaxed);
+    }
+
+    fn enqueue(
+        &self,
+        to: DirectorId,
+        class: TrafficClass,
+        message: Bytes,
+        push: fn(&SendQueue, Bytes) -> u64,
+    ) {
         let counters = self.shared.metrics.class(class.into());
         let peer = self.shared.peers.read().get(&to).cloned();
         let Some(peer) = peer.filter(|_| message.len() <= self.shared.limits.max_message) else {
@@ -381,7 +408,7 @@ impl Network {
             add(&counters.dropped_unsendable, 1);
             return;
         };
-        add(&counters.dropped_full, peer.link(class).queue.push(message));
+        add(&counters.dropped_full, push(&peer.link(class).queue, message));
     }
 
     /// Whether a peer's queue is so long that non-urgent messages should be held back.

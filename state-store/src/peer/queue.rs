@@ -20,6 +20,10 @@ pub struct QueueLimits {
 /// A queue is congested when it holds more than its limit divided by this value.
 const CONGESTION_DIVISOR: usize = 8;
 
+/// If a message was sent within this time, another message is expected soon. A running director sends a batch of
+/// registrations to every live director about every 50 ms.
+const ACTIVE_WITHIN: Duration = Duration::from_millis(60);
+
 #[derive(Debug)]
 pub(super) struct SendQueue {
     limits: QueueLimits,
@@ -31,6 +35,8 @@ pub(super) struct SendQueue {
 struct State {
     messages: VecDeque<(Instant, Bytes)>,
     bytes: usize,
+    /// The time of the last call to `push`.
+    pushed_at: Option<Instant>,
 }
 
 impl State {
@@ -48,8 +54,29 @@ impl SendQueue {
 
     /// Appends a message. Returns the number of older messages dropped to make room.
     pub(super) fn push(&self, message: Bytes) -> u64 {
+        self.append(message, Instant::now(), false)
+    }
+
+    /// Like `push`, but if the queue is in regular use, the message waits for the next `push` or `flush`. It then
+    /// shares a packet with other messages.
+    pub(super) fn push_deferred(&self, message: Bytes) -> u64 {
+        self.append(message, Instant::now(), true)
+    }
+
+    /// Sends the deferred messages.
+    pub(super) fn flush(&self) {
+        if !self.state.lock().messages.is_empty() {
+            self.not_empty.notify_one();
+        }
+    }
+
+    fn append(&self, message: Bytes, now: Instant, may_wait: bool) -> u64 {
         let mut dropped = 0;
         let mut state = self.state.lock();
+        let waits = may_wait && state.pushed_at.is_some_and(|at| now - at < ACTIVE_WITHIN);
+        if !may_wait {
+            state.pushed_at = Some(now);
+        }
         while !state.messages.is_empty()
             && (state.messages.len() >= self.limits.messages
                 || state.bytes + message.len() > self.limits.bytes)
@@ -58,9 +85,11 @@ impl SendQueue {
             dropped += 1;
         }
         state.bytes += message.len();
-        state.messages.push_back((Instant::now(), message));
+        state.messages.push_back((now, message));
         drop(state);
-        self.not_empty.notify_one();
+        if !waits {
+            self.not_empty.notify_one();
+        }
         dropped
     }
 
@@ -183,5 +212,26 @@ mod tests {
         tokio::task::yield_now().await;
         queue.push(message(1, 1));
         assert_eq!(first_bytes(&taker.await.unwrap()), [1]);
+    }
+
+    #[test]
+    fn deferred_message_waits_only_in_an_active_queue() {
+        use futures_util::FutureExt;
+        let queue = SendQueue::new(QueueLimits { messages: 10, bytes: 100 });
+        let is_woken = || queue.not_empty.notified().now_or_never().is_some();
+        let start = Instant::now();
+        let append = |n, ms, may_wait| {
+            queue.append(message(n, 1), start + Duration::from_millis(ms), may_wait);
+            is_woken()
+        };
+        assert!(append(1, 0, true), "no other message is expected");
+        assert!(append(2, 10, false));
+        assert!(!append(3, 20, true));
+        queue.flush();
+        assert!(is_woken());
+        assert!(append(4, 70, true), "the expected message is overdue");
+        assert_eq!(first_bytes(&queue.take_now(100)), [1, 2, 3, 4]);
+        queue.flush();
+        assert!(!is_woken());
     }
 }

@@ -39,6 +39,10 @@ const BATCH_DELAY: Duration = Duration::from_millis(2);
 pub trait Peers: Send + Sync {
     /// Sends a message, best effort. Messages on the same `TrafficClass` stay in order.
     fn send(&self, to: DirectorId, class: TrafficClass, message: Bytes);
+    /// Sends a batch of periodic heartbeats and their responses, which may be delayed by up to 100 ms.
+    fn send_periodic(&self, to: DirectorId, message: Bytes) {
+        self.send(to, TrafficClass::Control, message);
+    }
     /// Whether the send queue to a peer is congested, so that the driver should hold back messages that can wait.
     fn is_congested(&self, _to: DirectorId, _class: TrafficClass) -> bool {
         false

@@ -34,6 +34,10 @@ use crate::store::error::StoreError;
 /// election timeout.
 const LEADER_TIMEOUT_TICKS: usize = 2 * ELECTION_TICKS;
 
+/// Ticks for which a follower counts as active after a heartbeat response. They cover the interval between two
+/// heartbeats and the transport's delay.
+const ACTIVE_TICKS: usize = 2 * super::HEARTBEAT_TICKS + 1;
+
 /// The maximum total size, in bytes, of the entries that may wait in memory to be passed to the storage thread.
 const UNSTABLE_BYTES: usize = 32 << 20;
 
@@ -158,6 +162,8 @@ pub struct Group<M> {
     /// Whether the log still has to be checked for entries that were lost across a restart. The check needs a leader's
     /// heartbeat, which shows how much of the log this replica had acknowledged.
     log_unverified: bool,
+    /// The followers that have recently answered a heartbeat, each with the number of ticks since its response.
+    responders: BTreeMap<u64, usize>,
     halted: bool,
 }
 
@@ -218,6 +224,7 @@ impl<M: Machine> Group<M> {
             leader: 0,
             joint_since: None,
             log_unverified: replica_key.group == Address::CONTROL && meta.applied > 0,
+            responders: BTreeMap::new(),
             halted: false,
         };
         group.publish();
@@ -284,6 +291,8 @@ impl<M: Machine> Group<M> {
 
     /// Advances the replica's clock by one tick.
     pub(super) fn tick(&mut self) {
+        self.responders.values_mut().for_each(|ticks| *ticks += 1);
+        self.responders.retain(|_, ticks| *ticks <= ACTIVE_TICKS);
         if self.is_leader() || self.may_campaign() {
             // raft-rs draws its election timeout from the thread's random generator. Override the timeout with a value
             // derived from the seed, so that it is reproducible.
@@ -371,6 +380,9 @@ impl<M: Machine> Group<M> {
             self.state.set_lost_entries();
             self.halt(&reason);
             return;
+        }
+        if message.get_msg_type() == MessageType::MsgHeartbeatResponse && self.is_leader() {
+            self.responders.insert(message.from, 0);
         }
         let heartbeat = message.get_msg_type() == MessageType::MsgHeartbeat;
         self.log_unverified &= !(heartbeat && message.term >= self.raw.raft.term);
@@ -502,12 +514,19 @@ impl<M: Machine> Group<M> {
         Ok(())
     }
 
+    /// Whether a follower has responded recently. raft-rs clears its own flag once per election timeout, and the next
+    /// heartbeat response may be delayed, so the flag alone would often report all followers as inactive.
+    pub(super) fn is_active(&self, replica: u64) -> bool {
+        self.responders.contains_key(&replica)
+            || self.raw.raft.prs().get(replica).is_some_and(|p| p.recent_active)
+    }
+
     /// Whether a replica is active and at most `CAUGHT_UP_ENTRIES` entries behind. Valid only on the leader.
     pub(super) fn replica_caught_up(&self, replica: u64) -> bool {
         let last = self.raw.raft.raft_log.last_index();
         replica == self.replica_key.replica
             || self.raw.raft.prs().get(replica).is_some_and(|p| {
-                p.recent_active && p.matched > 0 && p.matched + CAUGHT_UP_ENTRIES >= last
+                self.is_active(replica) && p.matched > 0 && p.matched + CAUGHT_UP_ENTRIES >= last
             })
     }
 

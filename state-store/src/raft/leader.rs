@@ -285,8 +285,8 @@ impl<M: Machine> Driver<M> {
             let progress = group.raw.raft.prs();
             let successor = voters
                 .into_iter()
-                .filter(|v| *v != me)
-                .filter_map(|v| progress.get(v).filter(|p| p.recent_active).map(|p| (p.matched, v)))
+                .filter(|v| *v != me && group.is_active(*v))
+                .filter_map(|v| progress.get(v).map(|p| (p.matched, v)))
                 .max();
             if let Some((_, successor)) = successor {
                 group.raw.transfer_leader(successor);
@@ -342,7 +342,8 @@ fn keep_from<M: Machine>(group: &Group<M>, index: u64) -> u64 {
     }
     if group.is_leader() {
         let progress = group.raw.raft.prs().iter();
-        let slowest = progress.filter(|(_, p)| p.recent_active).map(|(_, p)| p.matched).min();
+        let slowest =
+            progress.filter(|(id, _)| group.is_active(**id)).map(|(_, p)| p.matched).min();
         keep = keep.min(slowest.unwrap_or(index));
     } else {
         // Keep the entries since the previous checkpoint. If this replica becomes the leader, followers that lag

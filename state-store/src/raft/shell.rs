@@ -190,6 +190,10 @@ impl Peers for Network {
         self.transport.send(to, class, message);
     }
 
+    fn send_periodic(&self, to: DirectorId, message: Bytes) {
+        self.transport.send_periodic(to, message);
+    }
+
     fn is_congested(&self, to: DirectorId, class: TrafficClass) -> bool {
         self.transport.is_congested(to, class)
     }

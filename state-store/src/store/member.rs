@@ -10,6 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use holdfast_schema::cluster::{ControlFormation, DirectorId, ReplicaId};
+use holdfast_schema::format::Format;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
@@ -357,6 +358,8 @@ impl Member {
         self.transport.set_members(&members);
         self.transport.set_next_director_id(DirectorId(view.cluster.next.director));
         drop(evicted);
+        // A leader of an older release considers a follower inactive until its delayed heartbeat response arrives.
+        self.transport.allow_deferral(view.cluster.format >= Format::SIXTH);
         self.young.set_membership(&view.cluster);
         self.control.handle.set_members(|| control_routes(&self.deps.published));
         if let Some(sessions) = self.sessions.get() {

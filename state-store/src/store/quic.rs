@@ -71,6 +71,14 @@ impl Transport for Network {
         Network::send(self, to, class, message);
     }
 
+    fn send_periodic(&self, to: DirectorId, message: Bytes) {
+        Network::send_periodic(self, to, message);
+    }
+
+    fn allow_deferral(&self, allowed: bool) {
+        Network::allow_deferral(self, allowed);
+    }
+
     fn is_congested(&self, to: DirectorId, class: TrafficClass) -> bool {
         Network::is_congested(self, to, class)
     }
