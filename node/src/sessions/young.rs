@@ -21,8 +21,8 @@ use crate::clock::mono_ms;
 use crate::forward::Forwarder;
 use crate::node::Node;
 
-/// The polling interval after a poll that found work. While there is no work, the interval doubles up to
-/// `IDLE_INTERVAL`.
+/// The polling interval while work accumulates. Otherwise the interval doubles up to `IDLE_INTERVAL`, which equals the
+/// interval between two batches of registrations.
 const BUSY_INTERVAL: Duration = Duration::from_micros(500);
 const IDLE_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -37,6 +37,10 @@ const DORMANT_INTERVAL: Duration = Duration::from_millis(HEARTBEAT_MS / 2 + 1);
 /// kind of work from starving the other.
 const MAX_QUERIES: usize = 256;
 const MAX_NEW_SESSIONS: usize = 512;
+
+/// A poll that finds this many new sessions shortens the polling interval, so that the next poll can take all new
+/// sessions. With fewer sessions, an earlier poll would only cost a wake-up, because no batch is due yet.
+const BUSY_SESSIONS: usize = MAX_NEW_SESSIONS / 16;
 
 /// The number of session table slots visited per poll during a full resync.
 const RESYNC_SLOTS: usize = 2_048;
@@ -54,7 +58,7 @@ pub fn run(node: &Arc<Node>, misses: &MissHandler) {
         }
         let handle_query = |worker, query| misses.handle(worker, query);
         more = forwarder.take_queries(MAX_QUERIES, handle_query);
-        let did_work = node
+        let is_busy = node
             .store
             .registrar()
             .is_some_and(|registrar| registration.poll(forwarder, &table, &registrar));
@@ -66,7 +70,7 @@ pub fn run(node: &Arc<Node>, misses: &MissHandler) {
         if dormant != was_dormant {
             forwarder.set_dormant(dormant);
         }
-        pause = if did_work || more {
+        pause = if is_busy || more {
             BUSY_INTERVAL
         } else if dormant && was_dormant && pause >= IDLE_INTERVAL {
             DORMANT_INTERVAL
@@ -87,7 +91,7 @@ struct Registration {
 }
 
 impl Registration {
-    /// Registers the queued sessions and advances a full resync. Returns whether there was any work.
+    /// Registers the queued sessions and advances a full resync. Returns whether the next poll should follow soon.
     fn poll(
         &mut self,
         forwarder: &Forwarder,
@@ -107,6 +111,7 @@ impl Registration {
             self.records.extend(table.young_record(slot, now_ms));
         }
         let any = !self.records.is_empty();
+        let many = self.records.len() >= BUSY_SESSIONS;
         self.has_new_sessions = any;
         if any {
             registrar.on_opened(&self.records);
@@ -122,7 +127,7 @@ impl Registration {
             self.walk = Some(YoungScan::default());
         }
         self.continue_resync(table, registrar, now_ms);
-        registrar.send(behind) || any || behind || self.walk.is_some()
+        registrar.send(behind) || many || behind || self.walk.is_some()
     }
 
     fn continue_resync(&mut self, table: &SessionTable, registrar: &RegistrarHandle, now_ms: u64) {
