@@ -123,7 +123,7 @@ impl Expiry {
         for session in sessions {
             let record = &session.record;
             let mut limit = u64::from(record.idle_limit_ms());
-            let seen = last_seen(session);
+            let seen = last_seen(&session);
             let mut idle_since = seen;
             if !record.flags.closing() {
                 let status = owner_status(record.owner);

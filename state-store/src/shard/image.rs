@@ -54,10 +54,10 @@ impl Shard {
     /// Returns the records that have changed since the last call of this method.
     pub fn take_dirty(&mut self) -> Dirty {
         let replaced = std::mem::take(&mut self.replaced);
-        let mut records: Vec<_> = std::mem::take(&mut self.dirty)
-            .into_iter()
-            .map(|key| (session_key(&key), self.table.get(&key).map(codec::encode)))
-            .collect();
+        let mut records = Vec::new();
+        self.table.take_changed(|key, session| {
+            records.push((session_key(key), session.map(codec::encode)))
+        });
         // Sort the records, because the iteration order of a hash set differs from run to run.
         records.sort_unstable_by(|a, b| a.0.cmp(&b.0));
         let seconds = std::mem::take(&mut self.dirty_tombstones).into_iter();
@@ -72,7 +72,7 @@ impl Shard {
 
     /// Returns the shard's whole state as records.
     pub fn image(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let sessions = self.table.iter().map(|s| (session_key(&s.record.key), codec::encode(s)));
+        let sessions = self.table.iter().map(|s| (session_key(&s.record.key), codec::encode(&s)));
         let tombstones =
             self.tombstones.iter().map(|(s, t)| (tombstones_key(s), tombstones_record(t)));
         sessions.chain(tombstones).chain(std::iter::once((META.to_vec(), self.meta()))).collect()
@@ -93,26 +93,25 @@ impl Shard {
                 let record = codec::decode::<disk::Tombs>(&value)?;
                 tombstones.insert(u64::from_be_bytes(second), record.tombstones);
             } else {
-                shard.table.insert(codec::decode::<StoredSession>(&value)?);
+                shard.table.insert(&codec::decode::<StoredSession>(&value)?);
             }
         }
         tombstones
             .into_iter()
             .for_each(|(second, tombstones)| shard.tombstones.load(second, tombstones));
+        shard.table.set_all_changed(false);
         Ok(shard)
     }
 
     /// Replaces the contents with those of a shard loaded from a snapshot. The next checkpoint rewrites all records.
     pub fn replace_with(&mut self, other: Shard) {
-        self.table.clear();
         *self = Shard {
             replaced: true,
             #[cfg(any(test, feature = "simulation"))]
             without_incarnations: self.without_incarnations,
             ..other
         };
-        let keys: Vec<FlowKey> = self.table.iter().map(|s| s.record.key).collect();
-        self.dirty.extend(keys);
+        self.table.set_all_changed(true);
         self.dirty_tombstones.extend(self.tombstones.iter().map(|(second, _)| second));
     }
 }

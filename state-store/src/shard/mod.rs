@@ -9,13 +9,14 @@
 
 mod expiry;
 mod image;
+mod packed;
 mod table;
 mod tombstones;
 
 #[cfg(test)]
 pub(crate) mod tests;
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::BTreeSet;
 
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::{
@@ -45,7 +46,6 @@ pub struct Shard {
     /// Tombstones mark closed sessions that expired recently, and are grouped by second. This set lists the seconds
     /// whose tombstones have changed since the state was last saved to disk.
     dirty_tombstones: BTreeSet<u64>,
-    dirty: HashSet<FlowKey, ahash::RandomState>,
     replaced: bool,
     max_sessions: usize,
     #[cfg(any(test, feature = "simulation"))]
@@ -75,7 +75,6 @@ impl Shard {
             table: Table::default(),
             tombstones: Tombstones::default(),
             dirty_tombstones: BTreeSet::new(),
-            dirty: HashSet::default(),
             replaced: false,
             max_sessions: MAX_SESSIONS,
             #[cfg(any(test, feature = "simulation"))]
@@ -116,12 +115,12 @@ impl Shard {
 
     /// Returns the session whose client-side addresses and ports match `key`.
     pub fn find(&self, key: &FlowKey) -> Option<SessionRecord> {
-        self.table.get(key).map(|s| to_record(s, self.clock_ms))
+        self.table.get(key).map(|s| to_record(&s, self.clock_ms))
     }
 
     /// Returns all sessions, with ages relative to the shard's current clock.
     pub fn records(&self) -> Vec<SessionRecord> {
-        self.table.iter().map(|s| to_record(s, self.clock_ms)).collect()
+        self.table.iter().map(|s| to_record(&s, self.clock_ms)).collect()
     }
 
     /// Applies one log entry and notifies the sink. An entry that cannot be decoded changes nothing and returns an
@@ -158,41 +157,37 @@ impl Shard {
     /// `SessionRecord::supersedes` decides which of the two is kept. Returns false if the shard is full.
     fn create(&mut self, record: SessionRecord, sink: Option<&dyn SessionSink>) -> bool {
         let (key, clock) = (record.key, self.clock_ms);
-        let full = self.table.len() >= self.max_sessions;
-        let existing = self.table.get(&key);
-        let same = existing
-            .is_some_and(|k| self.matches_incarnation(&record.incarnation, &k.record.incarnation));
-        match self.table.get_mut(&key) {
-            Some(existing) if same => {
-                merge_record(existing, &record, clock);
+        let stored = match self.table.get(&key) {
+            Some(mut existing)
+                if self.matches_incarnation(&record.incarnation, &existing.record.incarnation) =>
+            {
+                merge_record(&mut existing, &record, clock);
+                existing
             }
-            Some(existing) if !record.supersedes(&existing.record) => {}
-            Some(existing) => *existing = to_stored(record, clock),
+            Some(existing) if !record.supersedes(&existing.record) => existing,
+            Some(_) => to_stored(record, clock),
             None if self.tombstones.blocks_create(&record.incarnation, record.flags) => {
                 if let Some(sink) = sink {
                     sink.refused(&key, &record.incarnation);
                 }
                 return true;
             }
-            None if full => return false,
-            None => self.table.insert(to_stored(record, clock)),
-        }
-        self.dirty.insert(key);
-        if let (Some(sink), Some(existing)) = (sink, self.table.get(&key)) {
-            sink.created(&to_record(existing, clock));
+            None if self.table.len() >= self.max_sessions => return false,
+            None => to_stored(record, clock),
+        };
+        self.table.insert(&stored);
+        if let Some(sink) = sink {
+            sink.created(&to_record(&stored, clock));
         }
         true
     }
 
     fn update(&mut self, update: &SessionUpdate, sink: Option<&dyn SessionSink>) {
         let clock = self.clock_ms;
-        let existing = self.table.get(&update.key);
-        if !existing
-            .is_some_and(|k| self.matches_incarnation(&update.incarnation, &k.record.incarnation))
-        {
+        let Some(existing) = &mut self.table.get(&update.key) else { return };
+        if !self.matches_incarnation(&update.incarnation, &existing.record.incarnation) {
             return;
         }
-        let Some(existing) = self.table.get_mut(&update.key) else { return };
         let was_established = existing.record.flags.established();
         merge_flags(existing, update.flags, clock);
         existing.record.generation = existing.record.generation.wrapping_add(1);
@@ -210,7 +205,7 @@ impl Shard {
                 clock,
             );
         }
-        self.dirty.insert(update.key);
+        self.table.insert(existing);
         let Some(sink) = sink else { return };
         sink.updated(update);
         // A director may have freed its local copy of this session while the session was half-open, if the director had
@@ -231,7 +226,7 @@ impl Shard {
     ) {
         let due = self.table.get(key).is_some_and(|existing| {
             self.matches_incarnation(incarnation, &existing.record.incarnation)
-                && last_seen(existing) <= last_seen_ms
+                && last_seen(&existing) <= last_seen_ms
         });
         if due {
             if let Some(removed) = self.table.remove(key) {
@@ -242,7 +237,6 @@ impl Shard {
                     self.clock_ms,
                 ));
             }
-            self.dirty.insert(*key);
             if let Some(sink) = sink {
                 sink.expired(key, incarnation);
             }

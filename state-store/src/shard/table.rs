@@ -1,19 +1,51 @@
 //! Stores a shard's sessions by key. The sessions are kept in numbered slots, so that they can be scanned in small
 //! steps. A shard, or session group, is one of the Raft groups that replicate sessions.
 
-use std::collections::HashMap;
+use std::collections::HashSet;
 
+use hashbrown::HashTable;
 use holdfast_schema::flow::FlowKey;
 
+use super::packed::Packed;
 use crate::codec::disk::StoredSession;
+
+/// The number of slots that are allocated together. The table grows without copying its sessions, so it leaves no freed
+/// memory behind.
+const CHUNK_SLOTS: usize = u128::BITS as usize;
+
+struct Chunk {
+    slots: Vec<Option<Packed>>,
+    /// One bit for each slot whose session has changed since the last call to [`Table::take_changed`].
+    changed: u128,
+}
+
+/// An entry of the index. It holds the key's hash, so that the index can grow without reading the sessions.
+#[derive(Clone, Copy)]
+struct Indexed {
+    hash: u32,
+    slot: u32,
+}
 
 /// The sessions, indexed by key. Slots are reused, but a session never moves to another slot. A scan in slot order
 /// therefore visits every session that exists for the whole duration of the scan.
 #[derive(Default)]
 pub struct Table {
-    index: HashMap<FlowKey, u32, ahash::RandomState>,
-    slots: Vec<Option<StoredSession>>,
+    hasher: ahash::RandomState,
+    index: HashTable<Indexed>,
+    chunks: Vec<Chunk>,
     free: Vec<u32>,
+    /// The keys that were removed since the last call to [`Table::take_changed`], and have not been inserted again.
+    removed: HashSet<FlowKey, ahash::RandomState>,
+}
+
+/// Extends a hash to 64 bits, because the index uses both the lowest and the highest bits.
+fn widen(hash: u32) -> u64 {
+    (u64::from(hash) << 32) | u64::from(hash)
+}
+
+/// The number of a slot's chunk, and the slot's position in that chunk.
+fn locate(slot: u32) -> (usize, usize) {
+    (slot as usize / CHUNK_SLOTS, slot as usize % CHUNK_SLOTS)
 }
 
 impl Table {
@@ -22,46 +54,73 @@ impl Table {
         self.index.len()
     }
 
-    /// The session with this key.
-    pub fn get(&self, key: &FlowKey) -> Option<&StoredSession> {
-        self.slots.get(*self.index.get(key)? as usize)?.as_ref()
+    /// The number of slots that are or were in use.
+    fn slots(&self) -> usize {
+        self.index.len() + self.free.len()
     }
 
-    /// Returns a mutable reference to the session with this key.
-    pub fn get_mut(&mut self, key: &FlowKey) -> Option<&mut StoredSession> {
-        self.slots.get_mut(*self.index.get(key)? as usize)?.as_mut()
+    fn at(&self, slot: u32) -> Option<&Packed> {
+        let (chunk, position) = locate(slot);
+        self.chunks[chunk].slots[position].as_ref()
+    }
+
+    /// Returns a key's hash, and its slot if the key is in the table.
+    fn find(&self, key: &FlowKey) -> (u32, Option<u32>) {
+        let hash = self.hasher.hash_one(key) as u32;
+        let matches = |entry: &Indexed| {
+            entry.hash == hash && self.at(entry.slot).is_some_and(|s| s.keys()[0] == *key)
+        };
+        (hash, self.index.find(widen(hash), matches).map(|entry| entry.slot))
+    }
+
+    /// A copy of the session with this key.
+    pub fn get(&self, key: &FlowKey) -> Option<StoredSession> {
+        self.at(self.find(key).1?).map(Packed::unpack)
     }
 
     /// Inserts a session, replacing any session with the same key.
-    pub fn insert(&mut self, session: StoredSession) {
-        let key = session.record.key;
-        if let Some(slot) = self.index.get(&key) {
-            self.slots[*slot as usize] = Some(session);
-            return;
+    pub fn insert(&mut self, session: &StoredSession) {
+        let key = &session.record.key;
+        let (hash, existing) = self.find(key);
+        let slot = existing.unwrap_or_else(|| {
+            let slot = self.allocate();
+            self.index
+                .insert_unique(widen(hash), Indexed { hash, slot }, |entry| widen(entry.hash));
+            self.removed.remove(key);
+            slot
+        });
+        let (chunk, position) = locate(slot);
+        let chunk = &mut self.chunks[chunk];
+        chunk.slots[position] = Some(Packed::new(session));
+        chunk.changed |= 1 << position;
+    }
+
+    fn allocate(&mut self) -> u32 {
+        if let Some(slot) = self.free.pop() {
+            return slot;
         }
-        let slot = match self.free.pop() {
-            Some(slot) => {
-                self.slots[slot as usize] = Some(session);
-                slot
-            }
-            None => {
-                self.slots.push(Some(session));
-                (self.slots.len() - 1) as u32
-            }
-        };
-        self.index.insert(key, slot);
+        let slot = self.slots();
+        if slot.is_multiple_of(CHUNK_SLOTS) {
+            let slots = (0..CHUNK_SLOTS).map(|_| None).collect();
+            self.chunks.push(Chunk { slots, changed: 0 });
+        }
+        slot as u32
     }
 
     /// Removes and returns the session with this key.
     pub fn remove(&mut self, key: &FlowKey) -> Option<StoredSession> {
-        let slot = self.index.remove(key)?;
+        let (hash, slot) = self.find(key);
+        let slot = slot?;
+        self.index.find_entry(widen(hash), |entry| entry.slot == slot).ok()?.remove();
         self.free.push(slot);
-        self.slots[slot as usize].take()
+        self.removed.insert(*key);
+        let (chunk, position) = locate(slot);
+        self.chunks[chunk].slots[position].take().map(|session| session.unpack())
     }
 
     /// All sessions, in no particular order.
-    pub fn iter(&self) -> impl Iterator<Item = &StoredSession> {
-        self.slots.iter().flatten()
+    pub fn iter(&self) -> impl Iterator<Item = StoredSession> {
+        self.chunks.iter().flat_map(|chunk| &chunk.slots).flatten().map(Packed::unpack)
     }
 
     /// Scans `budget` slots, starting at slot `cursor`. Returns their sessions and the cursor for the next call. The
@@ -70,16 +129,71 @@ impl Table {
         &self,
         cursor: usize,
         budget: usize,
-    ) -> (impl Iterator<Item = &StoredSession>, usize) {
-        let from = cursor.min(self.slots.len());
-        let to = (from + budget).min(self.slots.len());
-        let next = if to >= self.slots.len() { 0 } else { to };
-        (self.slots[from..to].iter().flatten(), next)
+    ) -> (impl Iterator<Item = StoredSession>, usize) {
+        let from = cursor.min(self.slots());
+        let to = (from + budget).min(self.slots());
+        let next = if to >= self.slots() { 0 } else { to };
+        ((from..to).filter_map(|slot| self.at(slot as u32)).map(Packed::unpack), next)
     }
 
-    /// Removes all sessions.
-    pub fn clear(&mut self) {
-        *self =
-            Table { index: HashMap::with_hasher(self.index.hasher().clone()), ..Table::default() };
+    /// Reports each key that was inserted or removed since the last call, with its session if it has one.
+    pub fn take_changed(&mut self, mut report: impl FnMut(&FlowKey, Option<&StoredSession>)) {
+        std::mem::take(&mut self.removed).iter().for_each(|key| report(key, None));
+        for chunk in self.chunks.iter_mut().filter(|chunk| chunk.changed != 0) {
+            let changed = std::mem::take(&mut chunk.changed);
+            let slots = chunk.slots.iter().enumerate().filter(|(at, _)| changed & (1 << at) != 0);
+            for session in slots.filter_map(|(_, slot)| slot.as_ref()).map(Packed::unpack) {
+                report(&session.record.key, Some(&session));
+            }
+        }
+    }
+
+    /// Marks all sessions as changed, or as unchanged.
+    pub fn set_all_changed(&mut self, changed: bool) {
+        self.chunks
+            .iter_mut()
+            .for_each(|chunk| chunk.changed = if changed { u128::MAX } else { 0 });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::shard::tests::{key, record};
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(16))]
+
+        #[test]
+        fn table_and_its_reported_changes_match_a_map(
+            steps in prop::collection::vec((0..400u16, 0..100u8), 1..2_000),
+        ) {
+            let mut table = Table::default();
+            let (mut expected, mut saved) = (BTreeMap::new(), BTreeMap::new());
+            for (time, (n, action)) in (0..).zip(steps) {
+                if action == 0 {
+                    table.take_changed(|key, session| {
+                        saved.remove(key);
+                        saved.extend(session.map(|session| (*key, session.clone())));
+                    });
+                    prop_assert_eq!(&saved, &expected);
+                } else if action < 30 {
+                    prop_assert_eq!(table.remove(&key(n)), expected.remove(&key(n)));
+                } else {
+                    let record = record(n, 1, 0);
+                    let session = StoredSession { record, created_ms: 0, client_ms: time, backend_ms: 0 };
+                    table.insert(&session);
+                    expected.insert(key(n), session);
+                }
+                prop_assert_eq!(table.get(&key(n)), expected.get(&key(n)).cloned());
+            }
+            prop_assert_eq!(table.len(), expected.len());
+            let walked: BTreeMap<_, _> = table.walk(0, 400).0.map(|s| (s.record.key, s)).collect();
+            prop_assert_eq!(walked, expected);
+        }
     }
 }

@@ -1,0 +1,145 @@
+//! Stores a replicated session compactly. Every director holds every replicated session, so this size determines much of
+//! a daemon's memory.
+
+use holdfast_schema::cluster::{BackendId, DirectorId, ListenerId};
+use holdfast_schema::flow::{Addr, FlowKey, Protocol};
+use holdfast_schema::session::{
+    DirectionState, ForwardingMode, Incarnation, SessionFlags, SessionRecord,
+};
+
+use crate::codec::disk::StoredSession;
+
+/// The source and destination of a session's key, followed by those of its reply key.
+enum Addresses {
+    V4([[u8; 4]; 4]),
+    Other(Box<[Addr; 4]>),
+}
+
+impl Addresses {
+    fn new(all: [Addr; 4]) -> Addresses {
+        match all.map(|address| address.v4_octets()) {
+            [Some(a), Some(b), Some(c), Some(d)] => Addresses::V4([a, b, c, d]),
+            _ => Addresses::Other(Box::new(all)),
+        }
+    }
+
+    fn get(&self) -> [Addr; 4] {
+        match self {
+            Addresses::V4(all) => all.map(Addr::from_v4_octets),
+            Addresses::Other(all) => **all,
+        }
+    }
+}
+
+/// A [`StoredSession`] without unused address bytes, and without the record's ages. The shard computes the ages from
+/// the session's times.
+pub(super) struct Packed {
+    addresses: Addresses,
+    ports: [u16; 4],
+    protocols: [Protocol; 2],
+    incarnation: Incarnation,
+    generation: u32,
+    listener: ListenerId,
+    backend: BackendId,
+    mode: ForwardingMode,
+    owner: DirectorId,
+    flags: SessionFlags,
+    idle_timeout_ms: u32,
+    isn_delta: u32,
+    timestamp_delta: u32,
+    /// The last sequence and acknowledgement numbers of the client, and those of the backend.
+    sequences: [(u32, u32); 2],
+    created_ms: i64,
+    client_ms: i64,
+    backend_ms: i64,
+}
+
+// docs/sizing.md states this size.
+const _: () = assert!(size_of::<Option<Packed>>() <= 136);
+
+impl Packed {
+    pub(super) fn new(session: &StoredSession) -> Packed {
+        let StoredSession { record, created_ms, client_ms, backend_ms } = session;
+        let (key, reply) = (record.key, record.reply);
+        Packed {
+            addresses: Addresses::new([key.src, key.dst, reply.src, reply.dst]),
+            ports: [key.src_port, key.dst_port, reply.src_port, reply.dst_port],
+            protocols: [key.protocol, reply.protocol],
+            incarnation: record.incarnation,
+            generation: record.generation,
+            listener: record.listener,
+            backend: record.backend,
+            mode: record.mode,
+            owner: record.owner,
+            flags: record.flags,
+            idle_timeout_ms: record.idle_timeout_ms,
+            isn_delta: record.isn_delta,
+            timestamp_delta: record.timestamp_delta,
+            sequences: [record.client, record.backend_seen].map(|state| (state.seq, state.ack)),
+            created_ms: *created_ms,
+            client_ms: *client_ms,
+            backend_ms: *backend_ms,
+        }
+    }
+
+    /// The session's key and its reply key.
+    pub(super) fn keys(&self) -> [FlowKey; 2] {
+        let addresses = self.addresses.get();
+        [0, 1].map(|side| FlowKey {
+            src: addresses[2 * side],
+            dst: addresses[2 * side + 1],
+            src_port: self.ports[2 * side],
+            dst_port: self.ports[2 * side + 1],
+            protocol: self.protocols[side],
+        })
+    }
+
+    /// The session. The ages in its record are 0.
+    pub(super) fn unpack(&self) -> StoredSession {
+        let [key, reply] = self.keys();
+        let [client, backend_seen] =
+            self.sequences.map(|(seq, ack)| DirectionState { age_ms: 0, seq, ack });
+        let record = SessionRecord {
+            key,
+            reply,
+            incarnation: self.incarnation,
+            generation: self.generation,
+            listener: self.listener,
+            backend: self.backend,
+            mode: self.mode,
+            owner: self.owner,
+            flags: self.flags,
+            created_age_ms: 0,
+            idle_timeout_ms: self.idle_timeout_ms,
+            isn_delta: self.isn_delta,
+            timestamp_delta: self.timestamp_delta,
+            client,
+            backend_seen,
+        };
+        let Packed { created_ms, client_ms, backend_ms, .. } = *self;
+        StoredSession { record, created_ms, client_ms, backend_ms }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::tests::record;
+
+    #[test]
+    fn sessions_of_both_families_are_restored_exactly() {
+        for backend in ["10.0.0.7:8080", "[2001:db8::7]:8080"] {
+            let mut record = record(1, 2, 0);
+            record.reply = FlowKey::new(
+                Protocol::Tcp,
+                backend.parse().unwrap(),
+                "198.51.100.3:4000".parse().unwrap(),
+            );
+            (record.generation, record.isn_delta, record.timestamp_delta) = (3, 4, 5);
+            (record.client.seq, record.client.ack) = (6, 7);
+            (record.backend_seen.seq, record.backend_seen.ack) = (8, 9);
+            let session = StoredSession { record, created_ms: -10, client_ms: 11, backend_ms: 12 };
+            assert_eq!(Packed::new(&session).unpack(), session);
+        }
+    }
+}
