@@ -11,6 +11,12 @@ use super::batch::{Batch, Step};
 use super::{Backend, Rows, damaged, storage_error};
 use crate::store::error::StoreError;
 
+/// The size of a memtable, which holds recent writes until they are flushed to a file.
+const MEMTABLE_BYTES: usize = 8 << 20;
+
+/// The maximum number of memtables. More than two exist only while flushes lag behind the writes.
+const MAX_MEMTABLES: i32 = 12;
+
 /// An open database.
 pub struct Rocks {
     db: DB,
@@ -23,8 +29,13 @@ impl Rocks {
         let mut options = Options::default();
         options.create_if_missing(true);
         options.set_compression_type(DBCompressionType::Lz4);
-        options.set_write_buffer_size(64 << 20);
-        options.set_max_write_buffer_number(3);
+        // The database is hardly read while the daemon runs, so large memtables would only occupy memory. The limits
+        // of level 0 are raised to match, so that a compaction still merges 128 MiB at once.
+        options.set_write_buffer_size(MEMTABLE_BYTES);
+        options.set_max_write_buffer_number(MAX_MEMTABLES);
+        options.set_level_zero_file_num_compaction_trigger(16);
+        options.set_level_zero_slowdown_writes_trigger(96);
+        options.set_level_zero_stop_writes_trigger(128);
         options.set_max_background_jobs(2);
         options.set_max_total_wal_size(256 << 20);
         options.set_keep_log_file_num(2);
