@@ -194,6 +194,7 @@ impl<M: Machine> Driver<M> {
             }
             self.checkpoint(at)?;
             let group = &mut self.groups[at];
+            release_entries(group);
             let is_expired = group
                 .raw
                 .store()
@@ -352,6 +353,13 @@ fn keep_from<M: Machine>(group: &Group<M>, index: u64) -> u64 {
         keep = keep.min(before.unwrap_or(index));
     }
     keep.max(floor).min(index)
+}
+
+/// Frees the memory of the entries that this replica has applied and no longer has to send.
+fn release_entries<M: Machine>(group: &mut Group<M>) {
+    let slowest = group.raw.raft.prs().iter().map(|(_, progress)| progress.matched).min();
+    let needed = slowest.filter(|_| group.is_leader()).unwrap_or(u64::MAX);
+    group.raw.mut_store().release_before(needed);
 }
 
 /// Takes the next step in changing the group's voters to match the cluster's current membership.

@@ -143,6 +143,11 @@ impl Log {
         self.tail.mark_written(number);
     }
 
+    /// Frees the memory of the applied entries before `index`. They can still be read from the disk.
+    pub fn release_before(&mut self, index: u64) {
+        self.tail.release_before(index.min(self.applied));
+    }
+
     fn truncate_from(&mut self, batch: &mut Batch, index: u64) {
         for removed in index..=self.last.0 {
             batch.delete(storage::key(self.group, Tag::Entry, &removed.to_be_bytes()));

@@ -7,6 +7,9 @@ use raft::eraftpb::Entry;
 /// The total size of the entries that are kept in memory, in bytes. Older entries are read from the disk.
 pub const MAX_BYTES: usize = 2 << 20;
 
+/// The total size of the entries that stay in memory although no replica is expected to need them, in bytes.
+const SPARE_BYTES: usize = 64 << 10;
+
 /// The approximate number of bytes that an entry occupies in memory.
 pub fn size(entry: &Entry) -> usize {
     entry.data.len() + entry.context.len() + 64
@@ -90,9 +93,19 @@ impl Tail {
         self.entries.get(usize::try_from(at).ok()?)
     }
 
+    /// Frees the memory of entries before `index`, if they are on disk.
+    pub fn release_before(&mut self, index: u64) {
+        self.trim_to(SPARE_BYTES, self.written.min(index.saturating_sub(1)));
+    }
+
     fn trim(&mut self) {
-        let on_disk = |entry: &Entry| entry.index <= self.written;
-        while self.bytes > MAX_BYTES
+        self.trim_to(MAX_BYTES, self.written);
+    }
+
+    /// Removes entries up to index `last` until at most `bytes` remain.
+    fn trim_to(&mut self, bytes: usize, last: u64) {
+        let on_disk = |entry: &Entry| entry.index <= last;
+        while self.bytes > bytes
             && self.entries.len() > 1
             && self.entries.front().is_some_and(on_disk)
         {
@@ -150,5 +163,19 @@ mod tests {
         assert!(tail.get(4).is_none());
         (4..=8).for_each(|index| push(&mut tail, index, 2));
         assert_eq!(tail.first(), Some(4));
+    }
+
+    #[test]
+    fn release_keeps_needed_and_unwritten_entries() {
+        let mut tail = Tail::starting_after(0);
+        for index in 1..=8 {
+            tail.push(Entry { index, data: vec![7; SPARE_BYTES].into(), ..Entry::default() });
+            tail.appended(index);
+        }
+        tail.mark_written(5);
+        tail.release_before(3);
+        assert_eq!(tail.first(), Some(3));
+        tail.release_before(8);
+        assert_eq!(tail.first(), Some(6));
     }
 }
