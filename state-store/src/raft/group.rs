@@ -154,7 +154,8 @@ pub struct Group<M> {
     /// The index and proposal time of each entry that this replica proposed, for measuring commit latency.
     pub(super) proposed: VecDeque<(u64, Duration)>,
     pub(super) transfers: BTreeMap<u64, SnapshotTransfer>,
-    pub(super) checkpointing: bool,
+    /// The size of the checkpoint that is being written, if there is one.
+    pub(super) checkpoint_bytes: Option<usize>,
     /// For each recent checkpoint, the index of the last entry that the checkpoint covers.
     pub(super) checkpoints: VecDeque<u64>,
     pub(super) leader: u64,
@@ -219,7 +220,7 @@ impl<M: Machine> Group<M> {
             barriers: BTreeMap::new(),
             proposed: VecDeque::new(),
             transfers: BTreeMap::new(),
-            checkpointing: false,
+            checkpoint_bytes: None,
             checkpoints: VecDeque::new(),
             leader: 0,
             joint_since: None,

@@ -39,6 +39,8 @@ const MAX_STALLED_CHECKS: u32 = 5;
 /// The number of checkpoints for which older log entries may be kept. Slow followers and recipients of snapshots may
 /// still need those entries.
 const CHECKPOINTS_KEPT: usize = 4;
+/// While checkpoints of more than this many bytes are being written, further checkpoints are postponed.
+const CHECKPOINT_BYTES: usize = 2 << 20;
 
 impl<M: Machine> Driver<M> {
     /// Moves changes from the feed to the leaders of their shards.
@@ -210,9 +212,13 @@ impl<M: Machine> Driver<M> {
 
     /// Begins a checkpoint of a group if its log has grown enough since the last checkpoint.
     fn checkpoint(&mut self, at: usize) -> Result<(), String> {
+        // The groups' logs grow at the same rate, so their checkpoints are due together. A checkpoint is built in
+        // memory, so a large one makes the others wait, unless they are far overdue.
+        let outstanding: usize = self.groups.iter().filter_map(|g| g.checkpoint_bytes).sum();
+        let factor = if outstanding > CHECKPOINT_BYTES { 2 } else { 1 };
+        let limit = self.config.limits.log_bytes.saturating_mul(factor);
         let group = &mut self.groups[at];
-        let due = group.raw.store().bytes_since_checkpoint() > self.config.limits.log_bytes;
-        if !due || group.checkpointing {
+        if group.raw.store().bytes_since_checkpoint() <= limit || group.checkpoint_bytes.is_some() {
             return Ok(());
         }
         let mut batch = Batch::default();
@@ -222,7 +228,7 @@ impl<M: Machine> Driver<M> {
         }
         let index = group.raw.store().applied();
         let ReplicaKey { group: number, generation, .. } = group.replica_key;
-        group.checkpointing = true;
+        group.checkpoint_bytes = Some(batch.bytes());
         let items = vec![WriteItem::Checkpoint { group: number, generation, index }];
         // Sync the checkpoint if log entries are synced. After a power failure, an unsynced write between synced writes
         // would look like corruption.
@@ -240,7 +246,7 @@ impl<M: Machine> Driver<M> {
         else {
             return Ok(());
         };
-        group.checkpointing = false;
+        group.checkpoint_bytes = None;
         group.checkpoints.push_back(index);
         if group.checkpoints.len() > CHECKPOINTS_KEPT {
             group.checkpoints.pop_front();
