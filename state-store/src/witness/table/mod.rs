@@ -112,7 +112,8 @@ type HandoverKey = (u64, Position);
 /// The table of young sessions, indexed by client key and by reply key (the flow key of the backend's packets). Times
 /// are in milliseconds and may come from any monotonic clock.
 pub struct YoungTable {
-    entries: Map<Entry>,
+    /// The entries are boxed, because up to three quarters of a hash map's buckets are empty.
+    entries: Map<Box<Entry>>,
     /// Maps each session's reply key to its client key.
     replies: Map<FlowKey>,
     /// The keys of all entries, least recently registered first. A plain queue would accumulate stale entries, and
@@ -375,7 +376,7 @@ impl YoungTable {
             self.half_open.insert(position, key);
         }
         self.order.insert(position, key);
-        self.entries.insert(key, entry);
+        self.entries.insert(key, Box::new(entry));
         loser.unwrap_or(RegisterOutcome::Stored)
     }
 
@@ -402,7 +403,7 @@ impl YoungTable {
             self.queue_if_orphan(&record.key);
         }
         let refused = |e: &Entry| e.handover.is_some() && !e.record.supersedes(record);
-        if self.entries.get(&record.key).is_some_and(refused) {
+        if self.entries.get(&record.key).map(Box::as_ref).is_some_and(refused) {
             self.remove(&record.key);
         }
     }
@@ -499,7 +500,7 @@ impl YoungTable {
 
     /// The first entry in `order`.
     fn oldest(&self) -> Option<&Entry> {
-        self.entries.get(self.order.values().next()?)
+        self.entries.get(self.order.values().next()?).map(Box::as_ref)
     }
 
     /// Whether the director is down, removed or restarted. In each case it cannot repeat the registrations that it made
