@@ -21,6 +21,7 @@ use super::inflight::Inflight;
 use super::log::{Log, read_meta};
 use super::machine::{Machine, Records};
 use super::reads::Reads;
+use super::spread::Spread;
 use super::status::{GroupState, Progress};
 use super::{CAUGHT_UP_ENTRIES, ELECTION_TICKS, config, logger};
 use crate::codec;
@@ -160,6 +161,7 @@ pub struct Group<M> {
     pub(super) checkpoints: VecDeque<u64>,
     pub(super) leader: u64,
     pub(super) joint_since: Option<Duration>,
+    pub(super) spread: Spread,
     /// Whether the log still has to be checked for entries that were lost across a restart. The check needs a leader's
     /// heartbeat, which shows how much of the log this replica had acknowledged.
     log_unverified: bool,
@@ -224,6 +226,7 @@ impl<M: Machine> Group<M> {
             checkpoints: VecDeque::new(),
             leader: 0,
             joint_since: None,
+            spread: Spread::default(),
             log_unverified: replica_key.group == Address::CONTROL && meta.applied > 0,
             responders: BTreeMap::new(),
             halted: false,

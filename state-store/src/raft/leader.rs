@@ -16,9 +16,10 @@ use super::disk::{Job, WriteItem};
 use super::driver::Driver;
 use super::group::{Group, ReplicaKey, SnapshotTransfer};
 use super::machine::Machine;
+use super::spread::{Candidate, preferred_leader};
 use crate::codec;
 use crate::codec::wire::{Address, ChangeBatch, Forward, SnapshotHeader};
-use crate::membership::{self, Conf, Role, Step};
+use crate::membership::{self, Conf, MemberView, Role, Step};
 use crate::metrics::count;
 use crate::peer::TrafficClass;
 use crate::storage::Batch;
@@ -387,7 +388,7 @@ fn manage_members<M: Machine>(group: &mut Group<M>, now: Duration) {
     let me = group.replica_key.replica;
     let step = membership::plan(me, &members, &conf, &|r| group.replica_caught_up(r));
     match step {
-        None => {}
+        None => spread_leadership(group, &members, &conf.voters, now),
         Some(Step::Transfer(to)) => group.raw.transfer_leader(to),
         Some(Step::Leave) => {
             let since = *group.joint_since.get_or_insert(now);
@@ -410,6 +411,28 @@ fn manage_members<M: Machine>(group: &mut Group<M>, now: Duration) {
             }
             propose_change(group, &change);
         }
+    }
+}
+
+/// Transfers the leadership to the group's preferred leader, once that replica is ready for it.
+fn spread_leadership<M: Machine>(
+    group: &mut Group<M>,
+    members: &[MemberView],
+    voters: &[u64],
+    now: Duration,
+) {
+    let (raft, key) = (&group.raw.raft, group.replica_key);
+    let preferred = preferred_leader(key.group, members, voters)
+        .filter(|replica| *replica != key.replica && group.machine.may_spread());
+    let candidate = preferred.map(|replica| {
+        let progress = raft.prs().get(replica).filter(|_| group.is_active(replica));
+        Candidate { replica, stored: progress.map_or(0, |progress| progress.matched) }
+    });
+    let log_end = (raft.term, raft.raft_log.last_index());
+    // A transfer would make the recipient of a snapshot start again.
+    let candidate = candidate.filter(|_| group.transfers.is_empty());
+    if let Some(replica) = group.spread.poll(candidate, log_end, now) {
+        group.raw.transfer_leader(replica);
     }
 }
 

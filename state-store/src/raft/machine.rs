@@ -58,6 +58,11 @@ pub trait Machine: Send + 'static {
     /// Called with every tick.
     fn tick(&mut self) {}
 
+    /// Whether the leadership may now be moved to spread the groups' load over the directors.
+    fn may_spread(&self) -> bool {
+        false
+    }
+
     /// The cluster's members, each identified by its replica ID in this group.
     fn members(&self) -> Vec<MemberView>;
 }

@@ -26,6 +26,7 @@ mod ready;
 mod recover;
 mod shell;
 mod slow_work;
+mod spread;
 mod status;
 mod tail;
 #[cfg(test)]

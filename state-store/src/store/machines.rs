@@ -363,6 +363,11 @@ impl Machine for ShardMachine {
         }
     }
 
+    fn may_spread(&self) -> bool {
+        // A planned change waits for sessions to be replicated, and a transfer would delay some by a second.
+        self.context.published.view().is_some_and(|view| !view.cluster.change_planned())
+    }
+
     fn members(&self) -> Vec<MemberView> {
         self.context.published.view().map(|v| v.session_members()).unwrap_or_default()
     }
