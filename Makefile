@@ -143,9 +143,9 @@ soak: packages ## Run SEEDS seeds of the simulation, beginning with FROM, on all
 	    soak --seeds $(SEEDS) --from $(FROM) --marks
 
 .PHONY: bench
-bench: cargo ## Run the benchmarks: comparison with other balancers, HTTP, packet core, new sessions, forwarding rate, replication, takeover
+bench: cargo ## Run the benchmarks: other balancers, HTTP, packets, sessions, takeover (PARTS="packets sessions", ROUNDS=5-20)
 	@$(SUDO) deploy/packages.sh bench
-	@SUDO="$(SUDO)" tests/bench.sh
+	@SUDO="$(SUDO)" ROUNDS="$(ROUNDS)" tests/bench.sh $(PARTS)
 
 .PHONY: generate
 generate: ## Regenerate the CLI, configuration and metrics references in docs/

@@ -6,7 +6,7 @@
 #   deb      build the Debian packages from existing binaries
 #   watch    show a lab in dashboards
 #   test     run the tests (the default)
-#   bench    run the benchmarks; includes the packages of `test`
+#   bench    run the benchmarks; includes the packages of `test` and `kernels`
 #   kernels  test on real kernels; includes the packages of `lab` and `deb`
 #
 # Prints each missing package and why it is needed. Skips packages that are already installed, and neither starts
@@ -56,6 +56,7 @@ test|openssl|openssl|generates RSA keys in the tests
 test|chromium|chromium|opens the HTML report and an HTTPS site in the tests
 bench|wrk|wrk|opens connections and sends requests in the benchmarks
 bench|libnginx-mod-stream|/usr/lib/nginx/modules/ngx_stream_module.so|is a baseline in the benchmarks
+bench|ipvsadm|ipvsadm|configures IPVS, a baseline in the benchmarks
 kernels|qemu-system-x86|qemu-system-x86_64|boots the guests
 kernels|mmdebstrap|mmdebstrap|builds the disk images of the guests
 kernels|frr|/usr/lib/frr/bgpd|is the router of the quick start
@@ -67,7 +68,7 @@ case "${1:-test}" in
     deb) wanted=' deb ' ;;
     watch) wanted=' watch ' ;;
     test) wanted=' build lab deb test ' ;;
-    bench) wanted=' build lab deb test bench ' ;;
+    bench) wanted=' build lab deb test bench kernels ' ;;
     kernels) wanted=' build lab deb kernels ' ;;
     *) echo "usage: $0 [build | lab | deb | watch | test | bench | kernels]" >&2; exit 2 ;;
 esac

@@ -79,6 +79,18 @@ impl Lab {
         options: &[&str],
         guard: &Path,
     ) -> Result<Lab> {
+        let chaos = binary("holdfast-chaos");
+        let programs = chaos.parent().context("the binary's path has no parent")?;
+        Lab::up_from(programs, (directors, backends, clients), options, guard)
+    }
+
+    /// Like [`Lab::up_with_guard`], but the lab runs the programs in the directory `programs`.
+    pub fn up_from(
+        programs: &Path,
+        (directors, backends, clients): (u32, u32, u32),
+        options: &[&str],
+        guard: &Path,
+    ) -> Result<Lab> {
         let dir = temp_dir()?;
         let file = dir.path().join("lab.json");
         let lab = Lab { dir, file };
@@ -88,7 +100,7 @@ impl Lab {
                 .args(["--directors", &directors.to_string()])
                 .args(["--backends", &backends.to_string(), "--clients", &clients.to_string()])
                 .arg("--bin-dir")
-                .arg(binary("holdfast-chaos").parent().context("the binary's path has no parent")?)
+                .arg(programs)
                 .arg("--lab")
                 .arg(&lab.file)
                 .args(options)

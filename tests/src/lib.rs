@@ -19,6 +19,7 @@ pub mod numbered;
 pub mod proxies;
 pub mod quic;
 pub mod reply_routes;
+pub mod rounds;
 pub mod run;
 pub mod service;
 pub mod takeover;

@@ -1,11 +1,11 @@
 //! Sends packets of many flows into a veth pair through an ordinary packet socket. An XDP program, the sink, counts the
 //! packets that return.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use aya::maps::{MapData, PerCpuArray};
 use aya::programs::Xdp;
 use aya::programs::xdp::XdpMode;
@@ -16,9 +16,8 @@ use super::link::{DIRECTOR_MAC, Link, PEER_MAC};
 
 static PROGRAMS: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/sink.bpf.o"));
 
-/// The length of a frame without its frame check sequence. The frame has 64 bytes on the wire.
-const FRAME_BYTES: usize = 60;
-const PAYLOAD_BYTES: usize = FRAME_BYTES - 14 - 20 - 8;
+/// The payload with which an IPv4 frame has 64 bytes on the wire. An IPv6 frame has 84.
+const PAYLOAD_BYTES: usize = 64 - 4 - 14 - 20 - 8;
 
 /// Number of frames that are handed to the kernel at once.
 const BATCH_FRAMES: usize = 64;
@@ -30,12 +29,12 @@ const MAX_IN_FLIGHT: u64 = 192;
 const LOSS_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Source and destination of a flow's packets (UDP).
-pub type Flow = ((Ipv4Addr, u16), (Ipv4Addr, u16));
+pub type Flow = (SocketAddr, SocketAddr);
 
 /// A traffic source and a counting sink. Both run at the peer's end of the veth pair, opposite the director.
 pub struct Traffic {
     socket: OwnedFd,
-    frames: Vec<[u8; FRAME_BYTES]>,
+    frames: Vec<Vec<u8>>,
     next: usize,
     arrived: PerCpuArray<MapData, u64>,
     _sink: Ebpf,
@@ -70,12 +69,15 @@ impl Traffic {
     pub fn set_flows(&mut self, flows: &[Flow]) -> Result<()> {
         ensure!(!flows.is_empty(), "the list of flows is empty");
         self.frames.clear();
-        for ((source, source_port), (destination, destination_port)) in flows {
-            let packet = PacketBuilder::ethernet2(PEER_MAC, DIRECTOR_MAC)
-                .ipv4(source.octets(), destination.octets(), 64)
-                .udp(*source_port, *destination_port);
-            let mut frame = [0; FRAME_BYTES];
-            packet.write(&mut &mut frame[..], &[0; PAYLOAD_BYTES])?;
+        for (source, destination) in flows {
+            let ethernet = PacketBuilder::ethernet2(PEER_MAC, DIRECTOR_MAC);
+            let ip = match (source.ip(), destination.ip()) {
+                (IpAddr::V4(from), IpAddr::V4(to)) => ethernet.ipv4(from.octets(), to.octets(), 64),
+                (IpAddr::V6(from), IpAddr::V6(to)) => ethernet.ipv6(from.octets(), to.octets(), 64),
+                _ => bail!("{source} and {destination} have different address families"),
+            };
+            let mut frame = Vec::new();
+            ip.udp(source.port(), destination.port()).write(&mut frame, &[0; PAYLOAD_BYTES])?;
             self.frames.push(frame);
         }
         self.next = 0;
@@ -97,7 +99,8 @@ impl Traffic {
                     lost = sent - back;
                     break;
                 }
-                std::hint::spin_loop();
+                // The sink shares this CPU, and so does the forwarder on a machine with one CPU.
+                std::thread::yield_now();
             }
             sent += self.batch((packets - sent).min(BATCH_FRAMES as u64) as usize)?;
         }
@@ -111,12 +114,11 @@ impl Traffic {
     /// Sends up to `limit` frames with one system call, and returns the number of frames sent.
     fn batch(&mut self, limit: usize) -> Result<u64> {
         let count = limit.min(self.frames.len() - self.next);
-        let mut buffers: [libc::iovec; BATCH_FRAMES] = std::array::from_fn(|_| libc::iovec {
-            iov_base: std::ptr::null_mut(),
-            iov_len: FRAME_BYTES,
-        });
+        let mut buffers: [libc::iovec; BATCH_FRAMES] =
+            std::array::from_fn(|_| libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 });
         for (buffer, frame) in buffers.iter_mut().zip(&mut self.frames[self.next..]) {
             buffer.iov_base = frame.as_mut_ptr().cast();
+            buffer.iov_len = frame.len();
         }
         // SAFETY: `mmsghdr` is plain old data, for which all zeroes are valid.
         let mut messages: [libc::mmsghdr; BATCH_FRAMES] = unsafe { std::mem::zeroed() };

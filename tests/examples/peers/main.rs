@@ -3,7 +3,7 @@
 //! through two proxies.
 //!
 //! ```text
-//! peers [--rounds N] [--seconds N] [--only SETUP,SETUP...]      (as root)
+//! peers [--rounds MIN-MAX] [--seconds N] [--only SETUP,SETUP...]      (as root)
 //! ```
 //!
 //! Each setup is measured in three ways:
@@ -15,6 +15,8 @@
 //! Client, balancer and backend compete for the machine's processors, so only the ratios within one run are meaningful.
 //! The lab disables the links' offloads, and they stay disabled except during the `nat, offloads` measurement.
 //!
+//! The rounds continue until the ranges of Holdfast's ratios to the kernel's NAT are narrow.
+//!
 //! After an interrupted run, `holdfast-chaos lab down --stale` removes the lab.
 
 mod balancer;
@@ -23,25 +25,26 @@ mod setups;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use holdfast_tests::load::median;
+use holdfast_tests::rounds::{Rounds, Summary, print_row};
 use holdfast_tests::{load, run};
 use setups::{Bench, Setup};
 
 struct Options {
-    rounds: usize,
+    rounds: Rounds,
     seconds: u64,
     setups: Vec<Setup>,
 }
 
 fn options() -> Result<Options> {
-    let mut options = Options { rounds: 5, seconds: 3, setups: Setup::ALL.to_vec() };
+    let mut options =
+        Options { rounds: Rounds { min: 5, max: 20 }, seconds: 3, setups: Setup::ALL.to_vec() };
     let mut args = std::env::args().skip(1);
     while let Some(option) = args.next() {
         let value = args.next().with_context(|| format!("{option} needs a value"))?;
         let number =
             || value.parse::<u64>().with_context(|| format!("{option}: `{value}` is not a number"));
         match option.as_str() {
-            "--rounds" => options.rounds = number()? as usize,
+            "--rounds" => options.rounds = Rounds::parse(&value).map_err(anyhow::Error::msg)?,
             "--seconds" => options.seconds = number()?,
             "--only" => {
                 options.setups = value.split(',').map(Setup::parse).collect::<Result<_>>()?
@@ -49,7 +52,7 @@ fn options() -> Result<Options> {
             _ => bail!("unknown option {option}; known: --rounds, --seconds, --only"),
         }
     }
-    ensure!(options.rounds > 0 && options.seconds > 0, "--rounds and --seconds: at least 1");
+    ensure!(options.seconds > 0, "--seconds: at least 1");
     // NAT is the baseline for all ratios.
     if !options.setups.contains(&Setup::Nat) {
         options.setups.push(Setup::Nat);
@@ -91,7 +94,8 @@ fn main() -> Result<()> {
     let options = options()?;
     let bench = Bench::start()?;
     let mut measured: Vec<Vec<Results>> = Vec::new();
-    for round in 0..options.rounds {
+    while options.rounds.continues(measured.len(), || is_narrow(&options.setups, &measured)) {
+        let round = measured.len();
         // Rotate the order, so that each setup runs first in some round.
         let mut results = vec![None; options.setups.len()];
         for turn in 0..options.setups.len() {
@@ -103,37 +107,54 @@ fn main() -> Result<()> {
             );
         }
         measured.push(results.into_iter().flatten().collect());
-        eprintln!("round {} of {}", round + 1, options.rounds);
+        eprintln!("round {} of at most {}", round + 1, options.rounds.max);
     }
     print(&options.setups, &measured);
     bench.end()
 }
 
-/// Prints, for each setup, the median result over all rounds and the median ratio to the kernel's NAT in the same
-/// round.
+type Metric = fn(&Results) -> f64;
+
+/// The measured quantities, each with its heading and its number of decimal places.
+const METRICS: [(&str, Metric, usize); 3] = [
+    ("connections/s", |results| results.connections_per_s, 0),
+    ("bulk, Gbit/s", |results| results.gbits_per_s, 2),
+    ("request, us", |results| results.request_us, 0),
+];
+
+/// The ratios of a setup's results to those of the kernel's NAT in the same round. `None` if the setup was not measured.
+fn ratios(
+    setups: &[Setup],
+    measured: &[Vec<Results>],
+    setup: Setup,
+    metric: Metric,
+) -> Option<Summary> {
+    let position = |wanted| setups.iter().position(|setup| *setup == wanted);
+    let (at, nat) = (position(setup)?, position(Setup::Nat)?);
+    Some(Summary::of(measured.iter().map(|round| metric(&round[at]) / metric(&round[nat]))))
+}
+
+fn is_narrow(setups: &[Setup], measured: &[Vec<Results>]) -> bool {
+    let all = METRICS.map(|(_, metric, _)| ratios(setups, measured, Setup::Holdfast, metric));
+    all.iter().flatten().all(Summary::is_narrow)
+}
+
+/// Prints each setup's medians and ranges.
 fn print(setups: &[Setup], measured: &[Vec<Results>]) {
-    let nat = setups.iter().position(|setup| *setup == Setup::Nat).expect("NAT is always measured");
-    println!(
-        "{:<16} {:>13} {:>8}   {:>12} {:>8}   {:>10} {:>8}",
-        "", "connections/s", "of nat", "bulk, Gbit/s", "of nat", "request us", "of nat"
-    );
-    for (at, setup) in setups.iter().enumerate() {
-        let column = |metric: fn(&Results) -> f64| {
-            let values = median(measured.iter().map(|round| metric(&round[at])).collect());
-            let ratios = measured.iter().map(|round| metric(&round[at]) / metric(&round[nat]));
-            (values, median(ratios.collect()))
-        };
-        let (connections, bulk, request) =
-            (column(|f| f.connections_per_s), column(|f| f.gbits_per_s), column(|f| f.request_us));
-        println!(
-            "{:<16} {:>13.0} {:>8.2}   {:>12.2} {:>8.2}   {:>10.0} {:>8.2}",
-            setup.name(),
-            connections.0,
-            connections.1,
-            bulk.0,
-            bulk.1,
-            request.0,
-            request.1
+    for (heading, metric, digits) in METRICS {
+        println!("{:<16} {heading:<28} of nat", "");
+        for (at, setup) in setups.iter().enumerate() {
+            let values = Summary::of(measured.iter().map(|round| metric(&round[at])));
+            if let Some(ratios) = ratios(setups, measured, *setup, metric) {
+                println!("{:<16} {values:<28.digits$} {ratios}", setup.name());
+            }
+        }
+    }
+    if let Some(ratios) = ratios(setups, measured, Setup::Holdfast, METRICS[0].1) {
+        let what = format!(
+            "connections a second, against kernel NAT (lowest round: {:.2})",
+            ratios.lowest
         );
+        print_row(&what, "1.2 in every round", ratios, 2);
     }
 }

@@ -1,0 +1,38 @@
+#!/usr/bin/env bash
+# Compares Holdfast with IPVS in a guest, for machines whose kernel has no IPVS. Run as root.
+#
+#   bench-guest.sh LAB_RATE IMAGE     LAB_RATE is the benchmark's program, and IMAGE a folder of kernels/image.sh
+#
+# The guest is emulated, and its clock advances by one nanosecond for each instruction. The results are therefore
+# numbers of instructions. They ignore cache misses, and are not comparable with times on a real processor.
+set -euo pipefail
+program=$1 image=$2
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+
+ipvsadm=$(PATH=$PATH:/usr/sbin:/sbin command -v ipvsadm) || {
+    echo "error: ipvsadm is missing; run deploy/packages.sh bench" >&2
+    exit 1
+}
+mkdir -p "$work/payload"/{bin,lib,kernels/guest}
+strip --strip-debug -o "$work/payload/bin/lab_rate" "$program"
+cp "$ipvsadm" "$work/payload/bin"
+ldd "$ipvsadm" | awk '/libnl|libpopt/ { print $3 }' | xargs cp -t "$work/payload/lib"
+cat >"$work/payload/kernels/guest/run.sh" <<'END'
+#!/bin/sh
+export PATH=/test/bin:$PATH LD_LIBRARY_PATH=/test/lib
+exec >/dev/ttyS1 2>&1
+echo "Linux $(uname -r)"
+modprobe ip_vs && lab_rate --flows 1000 --rounds 5 --seconds 0.01 \
+    --only bare-xdp,kernel-nat,ipvs-nat,ipvs-direct,full-nat-4-4,dnat-4-4,dsr-l2-4-4 && echo passed
+END
+chmod +x "$work/payload/kernels/guest/run.sh"
+tar -cf "$work/payload.tar" -C "$work/payload" .
+
+code=0
+"$(dirname "$0")/kernels/boot.sh" "$image" virtio-net "$work/payload.tar" "$work" 3600 || code=$?
+tr -d '\r' <"$work/test.log" | sed '/^result /d; /^passed$/d; s/CPU ns per packet/instructions     /'
+if [ "$code" != 0 ] || ! grep -q '^passed' "$work/test.log"; then
+    echo "error: the benchmark in the guest did not finish" >&2
+    exit 1
+fi
