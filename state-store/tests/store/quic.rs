@@ -224,3 +224,23 @@ async fn a_certificate_that_could_not_be_written_is_renewed_later() {
         node.store.shutdown().await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stable_cluster_spreads_the_leaders_of_its_shards() {
+    let first = open("a").await;
+    first.store.init_cluster(4).await.unwrap();
+    let mut nodes = vec![first];
+    for name in ["b", "c"] {
+        let token = nodes[0].store.issue_token(name, Duration::from_secs(60)).await.unwrap();
+        let node = open(name).await;
+        node.store.join(&token).await.unwrap();
+        nodes.push(node);
+    }
+    let led = || nodes.iter().map(|node| node.store.shards_led().len());
+    until("every director leads its share", || settled(&nodes, 3) && led().eq([2, 1, 1])).await;
+    (0..60).for_each(|n| create(&nodes[usize::from(n) % 3], n));
+    until("the sessions are replicated", || nodes.iter().all(|node| node.sessions() == 60)).await;
+    for node in nodes {
+        node.store.shutdown().await;
+    }
+}
