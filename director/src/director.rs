@@ -29,8 +29,10 @@ use holdfast_schema::cluster::{DirectorId, ListenerId};
 use holdfast_schema::config::XdpMode;
 use parking_lot::Mutex;
 
+use crate::capture::{Capture, CaptureError};
 use crate::core::{CoreConfig, Count, Counters, MissAnswer, MissQuery, QueryLimits};
 use crate::fast_lane::{FastLane, FastLaneCounters};
+use crate::inspect::{Filter, Journal};
 use crate::reach::ReachCheck;
 use crate::session::{Probe, SessionTable, Slot};
 use crate::steering::{AttachedMode, SteerCounters};
@@ -358,6 +360,18 @@ impl Director {
         let accepted = shared.checks.push(check).is_ok();
         waker.wake();
         accepted
+    }
+
+    /// Starts a capture, which ends when the result is dropped. Blocks until the workers capture and the matching
+    /// sessions have left the fast lane.
+    pub fn capture(&self, filter: &Filter, snap_length: usize) -> Result<Capture, CaptureError> {
+        let slots = self.workers.iter().map(|(shared, _)| shared.tap.clone()).collect();
+        Capture::start(slots, filter, snap_length, &self.sessions, &self.tables())
+    }
+
+    /// Each worker's record of recent drops and new sessions.
+    pub fn journals(&self) -> impl Iterator<Item = &Journal> {
+        self.workers.iter().map(|(shared, _)| &*shared.journal)
     }
 
     /// The workers' heartbeats.

@@ -4,11 +4,13 @@
 
 #![deny(unsafe_code)]
 
+pub mod capture;
 pub mod core;
 pub mod counter_slots;
 pub mod director;
 mod drop_reason;
 pub mod fast_lane;
+pub mod inspect;
 pub mod load;
 mod memory_hints;
 pub mod persistence;

@@ -44,6 +44,7 @@ use holdfast_schema::flow::{Addr, FlowKey};
 use holdfast_schema::session::SessionFlags;
 
 pub use crate::drop_reason::DropReason;
+pub use admission::prediction::{Forecast, Inquiry};
 pub use config::{CoreConfig, QueryLimits};
 pub use counters::{Count, Counters, SharedCounters};
 pub use packet::frame::{Frame, HEADROOM, Verdict};
@@ -138,6 +139,7 @@ pub struct Core {
     /// The packet counts for each listener and backend.
     traffic: Arc<Traffic>,
     shared: Arc<SharedCounters>,
+    inspection: admission::inspection::Inspection,
 }
 
 impl Core {
@@ -193,6 +195,7 @@ impl Core {
             placed: None,
             replaced: 0,
             next_lip: 0,
+            inspection: Default::default(),
             hops: HopCache::new(),
             counters: Counters::default(),
             traffic: table.counter_slots().register_worker(),

@@ -49,6 +49,7 @@ mod fast_lane;
 mod flow_cache;
 mod fragment_table;
 mod handle;
+mod inspection;
 #[cfg(feature = "simulation")]
 mod leak_check;
 mod lifecycle;

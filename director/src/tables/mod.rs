@@ -13,6 +13,7 @@ mod dnat_sources;
 pub(crate) mod fixture;
 mod forwarding;
 mod hash;
+mod inspection;
 mod listener_index;
 mod maglev;
 mod next_hop_ids;

@@ -17,10 +17,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use arc_swap::{ArcSwap, Cache};
 use crossbeam_queue::ArrayQueue;
 
+use super::observer::Observer;
 use super::{PacketCore, SendPacket};
+use crate::capture::TapSlot;
 use crate::core::{
     BATCH, Core, CoreConfig, DropReason, Frame, MissAnswer, MissQuery, SharedCounters, Verdict,
 };
+use crate::inspect::Journal;
 use crate::reach::ReachCheck;
 use crate::session::{Probe, SessionTable, Slot};
 use crate::tables::ForwardingTables;
@@ -100,6 +103,8 @@ pub(crate) struct Shared {
     pub(crate) probes: ArrayQueue<Probe>,
     pub(crate) checks: ArrayQueue<ReachCheck>,
     pub(crate) counters: Arc<SharedCounters>,
+    pub(crate) journal: Arc<Journal>,
+    pub(crate) tap: Arc<TapSlot>,
     query_udp: AtomicBool,
 }
 
@@ -110,6 +115,8 @@ impl Shared {
             probes: ArrayQueue::new(PROBE_QUEUE_CAPACITY),
             checks: ArrayQueue::new(PROBE_QUEUE_CAPACITY),
             counters: Arc::default(),
+            journal: Arc::default(),
+            tap: Arc::default(),
             query_udp: AtomicBool::new(false),
         }
     }
@@ -123,6 +130,7 @@ impl Shared {
 /// The packet core of one worker.
 pub(crate) struct Forwarder {
     core: Core,
+    observer: Observer,
     tables: Cache<Arc<ArcSwap<ForwardingTables>>, Arc<ForwardingTables>>,
     shared: Arc<Shared>,
     queries: Vec<MissQuery>,
@@ -151,27 +159,16 @@ impl Forwarder {
         // The standard library's keys come from the operating system's random numbers.
         let seed = RandomState::new().build_hasher().finish();
         let handle = sessions.register_worker();
-        let core = Core::new(sessions.clone(), handle, config, seed, shared.counters.clone());
+        let mut core = Core::new(sessions.clone(), handle, config, seed, shared.counters.clone());
+        core.set_journal(shared.journal.clone());
         Forwarder {
             core,
+            observer: Observer::new(sessions.clone(), shared.journal.clone(), shared.tap.clone()),
             tables: Cache::new(tables),
             shared,
             queries,
             outgoing,
             clock_read_ns: now_ns,
-        }
-    }
-
-    fn send_released(
-        send: &mut SendPacket<'_>,
-        unsent: &mut [u32; DropReason::COUNT],
-        frame: &Frame<'_>,
-        verdict: Verdict,
-    ) {
-        if verdict == Verdict::Transmit
-            && let Err(reason) = send(frame.packet())
-        {
-            unsent[reason.index()] += 1;
         }
     }
 
@@ -186,51 +183,55 @@ impl Forwarder {
 
 impl PacketCore for Forwarder {
     fn process(&mut self, now_ns: u64, frames: &mut [Frame<'_>], verdicts: &mut [Verdict]) {
-        self.core.process(self.tables.load(), now_ns, frames, verdicts);
+        let tables = self.tables.load();
+        self.observer.before_batch(frames);
+        self.core.process(tables, now_ns, frames, verdicts);
+        self.observer.after_batch(tables, now_ns, frames, verdicts);
     }
 
     fn run_pending(&mut self, now_ns: u64, received: usize, send: &mut SendPacket<'_>) {
+        self.observer.follow_capture(&mut self.core);
+        let (tables, observer) = (&**self.tables.load(), &mut self.observer);
         let mut unsent = [0; DropReason::COUNT];
         let parked = self.core.parked();
+        let release = &mut |frame: &mut Frame<'_>, verdict: Verdict| {
+            observer.released(tables, now_ns, frame.packet(), verdict);
+            if verdict == Verdict::Transmit
+                && let Err(reason) = send(frame.packet())
+            {
+                unsent[reason.index()] += 1;
+            }
+        };
         // Answers must not delay received packets. If there were no packets, there is time for all answers.
         let max_answers = if received == 0 { ANSWER_QUEUE_CAPACITY } else { ANSWERS_PER_ITERATION };
         for _ in 0..self.shared.answers.len().min(max_answers) {
             let Some(answer) = self.shared.answers.pop() else { break };
-            let release = &mut |frame: &mut Frame<'_>, verdict| {
-                Self::send_released(send, &mut unsent, frame, verdict);
-            };
-            self.core.answer(self.tables.load(), now_ns, &answer, release);
+            self.core.answer(tables, now_ns, &answer, release);
         }
         // Freed sessions are reclaimed only after each worker has passed a point at which it references no session.
         // Processing a batch is such a point. If there was no batch, the `poll` below provides that point.
         if self.core.parked() > 0 || received == 0 {
-            let release = &mut |frame: &mut Frame<'_>, verdict| {
-                Self::send_released(send, &mut unsent, frame, verdict);
-            };
-            self.core.poll(self.tables.load(), now_ns, release);
+            self.core.poll(tables, now_ns, release);
         }
         let probes = self.shared.probes.len().min(BATCH);
         for _ in 0..probes {
             let Some(probe) = self.shared.probes.pop() else { break };
-            self.core.probe(self.tables.load(), now_ns, &probe, &mut |frame, verdict| {
-                Self::send_released(send, &mut unsent, frame, verdict);
-            });
+            self.core.probe(tables, now_ns, &probe, release);
         }
         let checks = self.shared.checks.len().min(BATCH);
         for _ in 0..checks {
             let Some(check) = self.shared.checks.pop() else { break };
-            self.core.check_reach(self.tables.load(), now_ns, &check, &mut |frame, verdict| {
-                Self::send_released(send, &mut unsent, frame, verdict);
-            });
+            self.core.check_reach(tables, now_ns, &check, release);
         }
-        // Only parked packets, probes and checks can have produced a frame above.
-        if parked > 0 || probes > 0 || checks > 0 {
-            self.count_unsent(&unsent);
-        }
-        self.core.reset_half_open(self.tables.load(), now_ns, &mut |frame, _| {
+        self.core.reset_half_open(tables, now_ns, &mut |frame, _| {
+            observer.released(tables, now_ns, frame.packet(), Verdict::Transmit);
             // If a reset cannot be sent, the backend's own timer cleans up the connection.
             let _ = send(frame.packet());
         });
+        // Only parked packets, probes and checks can have been counted as unsent above.
+        if parked > 0 || probes > 0 || checks > 0 {
+            self.count_unsent(&unsent);
+        }
         if self.core.parked() > 0 {
             self.core.take_queries(now_ns, &mut self.queries);
             // Queries always wake the consumer, because packets are waiting for the answers.

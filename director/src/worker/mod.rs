@@ -14,6 +14,7 @@ mod forwarder;
 mod heartbeat;
 mod moderation;
 mod monitor;
+mod observer;
 mod pool;
 pub(crate) mod queue_pair;
 mod run;

@@ -3,6 +3,8 @@
 mod choice;
 pub(super) mod dead_backend;
 mod handshake;
+pub(super) mod inspection;
 mod limits;
 pub(super) mod open_session;
 pub(super) mod placement;
+pub(super) mod prediction;

@@ -26,7 +26,7 @@ use crate::wire::Ip;
 use crate::wire::checksum::transport_ok;
 
 /// The maximum number of backends tried for one new session.
-const BACKEND_TRIES: usize = 3;
+pub(super) const BACKEND_TRIES: usize = 3;
 
 /// The maximum number of port classes searched exhaustively for one packet. Such searches are rare, because ports are
 /// tried in rotation, so the allocator reaches a given run of used ports only once per pass through the class.
@@ -232,6 +232,7 @@ impl Core {
             self.replaced = self.replaced.wrapping_add(1);
         }
         self.queue_registration(slot);
+        self.record_choice(ctx, request, slot);
         let reply = self.table.session(slot).reply();
         self.cache.insert(key, slot, Side::Client);
         self.cache.insert(&reply, slot, Side::Backend);

@@ -57,6 +57,9 @@ impl Core {
         if session.mode().is_direct() || !listener.is_none_or(allows) {
             return;
         }
+        if self.is_captured(ctx, &session) {
+            return;
+        }
         // The fast lane would forward a denied client's packets, because it precedes the check of the access lists.
         if ctx.tables.access().denying(&key).is_some() {
             return;

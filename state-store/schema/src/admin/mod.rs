@@ -39,6 +39,9 @@
 //! | `POST /v1/config/confirm` | [`ConfirmRequest`] | [`ChangeResponse`] |
 //! | `GET /v1/sessions?client=&vip=&backend=&state=&limit=` ([`SessionQuery`]) | | [`SessionList`], of all live directors |
 //! | `GET /v1/sessions/count?client=&vip=&backend=&state=` ([`SessionQuery`]) | | [`SessionCount`] |
+//! | `GET /v1/explain?client=&vip=&protocol=` ([`ExplainQuery`]) | | [`Explanation`] |
+//! | `POST /v1/captures` | [`CaptureRequest`] | [`CaptureStarted`] |
+//! | `POST /v1/captures/read` | [`CaptureRead`] | [`CaptureBatch`] |
 //! | `GET /v1/persistence?table=&client=&backend=&limit=` | | [`BindingList`](crate::persistence::BindingList) |
 //! | `DELETE /v1/persistence?table=&client=&backend=` | | [`BindingsCleared`](crate::persistence::BindingsCleared) |
 //!
@@ -52,9 +55,11 @@
 //! *shards* are the Raft groups that store sessions. A local IP (LIP) is an address that directors use as the source of
 //! their packets to backends. A format is a version of the data that directors store and exchange.
 
+mod capture;
 mod certificates;
 mod directors;
 mod discovery;
+mod explain;
 mod history;
 mod lan;
 mod outage;
@@ -64,12 +69,21 @@ mod recovery;
 
 use std::net::SocketAddr;
 
+pub use capture::{
+    CAPTURE_LEASE_MS, CaptureBatch, CaptureRead, CaptureRequest, CaptureSpec, CaptureStage,
+    CaptureStarted, CaptureStep, CapturedPacket, MAX_CAPTURE_MS, SNAP_LENGTHS,
+};
 pub use certificates::{
     AcmeStatus, CertificateAddRequest, CertificateChanged, CertificateList, CertificateSource,
     MAX_CERTIFICATE_FILE_BYTES, StoredCertificate,
 };
 pub use directors::{DirectorReports, Traffic, TrafficCounters};
 pub use discovery::{SourceList, SourceStatus};
+pub use explain::{
+    AccessDecision, Candidate, Choice, ChoiceMethod, ClientPersistence, DirectorView, Exclusion,
+    ExplainQuery, ExplainedConnection, ExplainedFlow, ExplainedListener, Explanation, LimitUse,
+    MissingDirector, Prediction, RecentDrop, ViewedHop, ViewedSession,
+};
 pub use history::{ChangeNote, ConfirmRequest, PendingStatus, RevisionList, RollbackRequest};
 pub use lan::{AddressKind, AddressState, LanAddress, LanStatus};
 pub use outage::{LeadingDrop, Outage, OutageKind};
