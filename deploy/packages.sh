@@ -59,6 +59,7 @@ bench|libnginx-mod-stream|/usr/lib/nginx/modules/ngx_stream_module.so|is a basel
 bench|ipvsadm|ipvsadm|configures IPVS, a baseline in the benchmarks
 kernels|qemu-system-x86|qemu-system-x86_64|boots the guests
 kernels|mmdebstrap|mmdebstrap|builds the disk images of the guests
+kernels|cpio|cpio|packs the initial RAM disk of the guests
 kernels|frr|/usr/lib/frr/bgpd|is the router of the quick start
 kernels|curl|curl|is the client of the quick start
 '

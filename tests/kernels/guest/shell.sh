@@ -13,8 +13,6 @@ cat >/run/systemd/system/holdfastd.service.d/emulation.conf <<'END'
 ExecStartPre=+/bin/sed -i -e '/^guard-timeout/d' -e '/^kind =/a guard-timeout = "5s"' /etc/holdfast/node.toml
 END
 
-# The gateway is the last thing that systemd-networkd configures.
-until ip route | grep -q '^default'; do sleep 0.5; done
 cd /test/packages || exit 1
 echo "== exit 0"
 while read -r command; do

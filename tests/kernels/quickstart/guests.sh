@@ -24,14 +24,13 @@ power_on() { # GUEST
     echo 0 >"$terminal.offset"
     local options=(
         root=/dev/vda console=ttyS0 quiet mitigations=off panic=-1 nowatchdog tsc=reliable cryptomgr.notests
-        init_on_alloc=0 net.ifnames=0 holdfast.test=shell "systemd.hostname=$guest"
-        "ip=$(address_of "$guest")::192.0.2.1:24::eth0:off"
-        systemd.wants=systemd-network-generator.service systemd.wants=systemd-networkd.service
+        init_on_alloc=0 audit=0 apparmor=0 holdfast.test=shell "systemd.hostname=$guest"
+        "address=$(address_of "$guest")/24" gateway=192.0.2.1
     )
     # AES and SHA instructions are slow to emulate, and so are wide vectors.
     ip netns exec "$net-router" qemu-system-x86_64 -nodefaults -no-user-config -display none -no-reboot \
         -machine q35,sata=off -accel tcg -cpu Nehalem -smp 1 -m 1500 \
-        -kernel "$image/vmlinuz" -initrd "$image/initrd.img" -append "${options[*]}" \
+        -kernel "$image/vmlinuz" -initrd "$work/initrd.img" -append "${options[*]}" \
         -drive "file=$work/$guest.img,format=raw,if=virtio,cache=unsafe" \
         -drive "file=$payload,format=raw,if=virtio,readonly=on" \
         -serial "file:$logs/$guest-console.log" -serial "pipe:$terminal" -serial "file:$logs/$guest-journal.log" \

@@ -132,6 +132,7 @@ carrier() { # PORT
 has_paths() { [ "$(inside router ip route show "$vip" | grep -c 'via ')" = "$1" ]; }
 
 step boot
+"$here/../minimal-initrd.sh" "$image" "$work/initrd.img"
 blocks "$section" toml >"$work/cluster.toml"
 vip=$(sed -n 's/^vip = "\([0-9.]*\)".*/\1/p' "$work/cluster.toml")
 mapfile -t backends < <(grep -o 'address = "[0-9.]*' "$work/cluster.toml" | cut -d'"' -f2)
