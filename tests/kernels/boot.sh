@@ -18,7 +18,7 @@ qemu=(
     -append "root=/dev/vda console=ttyS0 mitigations=off panic=-1 systemd.show_status=no systemd.hostname=guest \
         holdfast.layout=${layout#+} holdfast.test=$test"
     -drive "file=$image/root.img,format=raw,if=virtio,snapshot=on"
-    -drive "file=$payload,format=raw,if=virtio,readonly=on"
+    -drive "file=$payload,format=raw,if=virtio,snapshot=on"
     -serial "file:$logs/console.log" -serial "file:$logs/test.log" -serial "file:$logs/journal.log"
     -device virtio-rng-pci
 )

@@ -19,4 +19,8 @@ for package in "$1"/holdfast{,-director,-proxy,-backend}_*.deb; do
     dpkg-deb --root-owner-group -Znone --build "$work/tree" "$work/upgrade" >/dev/null
     rm -rf "$work/tree"
 done
-tar -cf "$2" -C "$root" deploy -C tests kernels/guest -C "$work" packages upgrade
+mkdir "$work/kernels"
+cp -r "$root/deploy" "$work"
+cp -r "$root/tests/kernels/guest" "$work/kernels"
+chmod 755 "$work"
+mkfs.ext4 -q -O ^has_journal -d "$work" "$2" "$(($(du -sm "$work" | cut -f1) + 200))M" >/dev/null

@@ -41,7 +41,7 @@ run() {
     return "$code"
 }
 
-./payload.sh "$packages" "$work/payload.tar" || exit 1
+./payload.sh "$packages" "$work/payload.img" || exit 1
 
 failed=0
 image() { # SUITE: builds the image if necessary, and sets `version` to its kernel's
@@ -66,16 +66,16 @@ for name in $RUNS; do
         for kernel in $KERNELS; do
             image "$kernel" || continue
             for card in $CARDS; do
-                check "$card" ./boot.sh "$cache/$kernel" "$card" cards "$work/payload.tar" "$LIMIT"
+                check "$card" ./boot.sh "$cache/$kernel" "$card" cards "$work/payload.img" "$LIMIT"
             done
         done
     elif ! image bookworm; then
         continue
     elif [ "$name" = packages ]; then
-        check packages ./boot.sh "$cache/bookworm" virtio-net packages "$work/payload.tar" "$LIMIT"
+        check packages ./boot.sh "$cache/bookworm" virtio-net packages "$work/payload.img" "$LIMIT"
     else
         check "quickstart-$name" timeout --kill-after=20 "$LIMIT" \
-            quickstart/run.sh "$name" "$cache/bookworm" "$work/payload.tar"
+            quickstart/run.sh "$name" "$cache/bookworm" "$work/payload.img"
     fi
 done
 exit "$failed"

@@ -32,7 +32,7 @@ power_on() { # GUEST
         -machine q35,sata=off -accel tcg -cpu Nehalem -smp 1 -m 1500 \
         -kernel "$image/vmlinuz" -initrd "$work/initrd.img" -append "${options[*]}" \
         -drive "file=$work/$guest.img,format=raw,if=virtio,cache=unsafe" \
-        -drive "file=$payload,format=raw,if=virtio,readonly=on" \
+        -drive "file=$payload,format=raw,if=virtio,snapshot=on" \
         -serial "file:$logs/$guest-console.log" -serial "pipe:$terminal" -serial "file:$logs/$guest-journal.log" \
         -device virtio-rng-pci -netdev "tap,id=lan,ifname=$guest,script=no,downscript=no" \
         -device "virtio-net-pci,netdev=lan,romfile=,mac=$(mac_of "$guest")" &
