@@ -30,7 +30,7 @@ chmod +x "$work/payload/kernels/guest/run.sh"
 tar -cf "$work/payload.tar" -C "$work/payload" .
 
 code=0
-"$(dirname "$0")/kernels/boot.sh" "$image" virtio-net "$work/payload.tar" "$work" 3600 || code=$?
+"$(dirname "$0")/kernels/boot.sh" "$image" virtio-net cards "$work/payload.tar" 3600 "$work" || code=$?
 tr -d '\r' <"$work/test.log" | sed '/^result /d; /^passed$/d; s/CPU ns per packet/instructions     /'
 if [ "$code" != 0 ] || ! grep -q '^passed' "$work/test.log"; then
     echo "error: the benchmark in the guest did not finish" >&2
