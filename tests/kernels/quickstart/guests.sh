@@ -54,7 +54,7 @@ type_at() { # GUEST COMMAND
 # Prints what the guest's terminal has shown since the last command was typed.
 output_of() { tail -c "+$(($(<"$work/$1.offset") + 1))" "$logs/$1.log" | tr -d '\r'; }
 
-# Waits until the guest's command has ended, and returns its exit code. Confirms every question.
+# Waits until the guest's command has ended, and returns its exit code. Answers questions as the page describes.
 await() { # GUEST
     local text answered=
     while :; do
@@ -62,6 +62,7 @@ await() { # GUEST
         case ${text##*$'\n'} in
             '== exit '[0-9]*) return "${text##* }" ;;
             *'['[yY]/[nN]']'*) [ "$answered" = "$text" ] || echo y >"$work/$1.in"; answered=$text ;;
+            *'nothing to create a new cluster: ') [ "$answered" = "$text" ] || echo >"$work/$1.in"; answered=$text ;;
         esac
         kill -0 "${qemu_pid[$1]}" || fail "$1 has stopped"
         sleep 0.5

@@ -24,6 +24,8 @@ work=$(mktemp -d "$logs/work.XXXXXX")
 exec 3>"$logs/test.log"
 cleanup() {
     trap '' INT TERM
+    # The shell would report every process that is killed here.
+    exec 2>/dev/null
     for namespace in "${namespaces[@]}"; do
         ip netns pids "$namespace" | xargs -r kill -9 || true
         ip netns del "$namespace"
