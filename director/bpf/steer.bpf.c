@@ -143,6 +143,7 @@ struct {
 #define TCP 6
 #define UDP 17
 #define ICMPV6 58
+#define NEIGHBOUR_SOLICITATION 135
 
 /* Minimal header definitions with only the fields in use, so that linux/bpf.h is the only include needed. */
 struct ethernet {
@@ -385,6 +386,7 @@ int steer(struct xdp_md *ctx)
 	} else if (type == hf_htons(ETHERTYPE_IPV6)) {
 		struct fragment fragment;
 		struct ipv6 ip;
+		__u8 icmp_type;
 
 		if (!read_at(ctx, at, &ip, sizeof(ip)) || ip.version_class >> 4 != 6)
 			return count(DROPPED_MALFORMED, XDP_DROP);
@@ -403,6 +405,10 @@ int steer(struct xdp_md *ctx)
 			offset = fragment.offset & hf_htons(0xfff8);
 			at += sizeof(fragment);
 		}
+		/* In LAN mode, hosts verify a VIP or LIP by unicast, and the daemon answers from a packet socket. */
+		if (ip.protocol == ICMPV6 && ip.hop_limit == 255 && read_at(ctx, at, &icmp_type, sizeof(icmp_type)) &&
+		    icmp_type == NEIGHBOUR_SOLICITATION)
+			return count(PASSED, XDP_PASS);
 	} else {
 		return count(PASSED, XDP_PASS);
 	}

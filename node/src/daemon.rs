@@ -129,14 +129,16 @@ async fn prepare(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Arc<Node
     let tun =
         spec.announce.as_ref().and_then(|a| nix::net::if_::if_nametoindex(a.device.as_str()).ok());
     let except: Vec<u32> = tun.into_iter().collect();
-    let connected = netlink.connected(&except).await?;
+    let mut connected = netlink.connected(&except).await?;
+    connected.extend(spec.is_lan().then(holdfast_schema::cluster::lan_marker));
     tracing::debug!(links = ?network.borrow().links, ?connected, "network");
     let guard = match &spec.announce {
         Some(announce) => {
             let guard =
                 Guard::new(&default_program(), &announce.device, u64::from(spec.guard_timeout_ms))
                     .context("cannot create the memory shared with the guard")?;
-            if let Some(device) = fd_store.take(StoredFd::Routes) {
+            let guard = if spec.is_lan() { guard.on_lan(&spec.interface) } else { guard };
+            if let Some(device) = fd_store.take(StoredFd::Routes).filter(|_| !spec.is_lan()) {
                 guard.inherit(device);
             }
             Some(Arc::new(guard))
@@ -167,7 +169,9 @@ async fn prepare(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Arc<Node
     let node = Arc::new(Node {
         confirmation: Default::default(),
         format_hold: FormatHold::read(&spec.data_dir),
-        bird: spec.announce.as_ref().map(|a| BirdWatch::start(a.bird_socket.clone())),
+        bird: (spec.announce.as_ref().filter(|_| !spec.is_lan()))
+            .map(|a| BirdWatch::start(a.bird_socket.clone())),
+        lan: spec.is_lan().then(crate::lan::Lan::new).transpose()?,
         spec,
         store,
         fd_store,
@@ -246,6 +250,9 @@ async fn start_services(
         .spawn(crate::site_certificates::keys::run(node.clone()));
     essential(node, "the ACME client", fail)
         .spawn(crate::site_certificates::acme::run(node.clone()));
+    if node.lan.is_some() {
+        start_lan(node, fail)?;
+    }
     tokio::spawn(saved_cluster::run(node.clone()));
     tokio::spawn(readiness::watch_rules(node.clone()));
     let watched = node.clone();
@@ -253,6 +260,19 @@ async fn start_services(
         .name("hf-outages".to_owned())
         .spawn(move || outages::watch::run(&watched))?;
     tokio::spawn(watch(node.clone(), fail.clone()));
+    Ok(())
+}
+
+/// Starts the task and the thread of LAN mode.
+fn start_lan(node: &Arc<Node>, fail: &mpsc::Sender<anyhow::Error>) -> anyhow::Result<()> {
+    let sockets =
+        crate::lan::responder::Sockets::open().context("opening packet sockets for LAN mode")?;
+    essential(node, "the LAN task", fail).spawn(crate::lan::service::run(node.clone()));
+    let (node, marker) = (node.clone(), essential(node, "the LAN thread", fail));
+    std::thread::Builder::new().name("hf-lan".to_owned()).spawn(move || {
+        let _essential = marker;
+        crate::lan::responder::run(&node, &sockets);
+    })?;
     Ok(())
 }
 

@@ -23,6 +23,7 @@ pub mod forward;
 pub mod guard;
 pub mod health;
 pub mod install;
+pub mod lan;
 pub mod load;
 pub mod metrics;
 pub mod netlink;

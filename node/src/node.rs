@@ -93,8 +93,10 @@ pub struct Node {
     pub netlink: Netlink,
     /// Next hops and gateways.
     pub network: watch::Receiver<Arc<Network>>,
-    /// BIRD's latest state. `None` if this director is not configured to announce routes.
+    /// BIRD's latest state. `None` unless this director announces routes with BGP.
     pub bird: Option<BirdWatch>,
+    /// The addresses on the LAN. `None` unless this director is in LAN mode.
+    pub lan: Option<crate::lan::Lan>,
     /// Health of backends.
     pub health: Health,
     /// An operator's request to keep the cluster at its current data format.

@@ -36,7 +36,12 @@ pub fn local_problems(node: &Node) -> Vec<String> {
     if node.forwarder.get().is_some_and(|forwarder| forwarder.tables().has_unknown_keys) {
         problems.extend(crate::admin::key_support::own_problem(&cluster.spec));
     }
-    problems.extend(node.network.borrow().problems(&cluster.vips()));
+    match node.lan {
+        // A LAN needs no router.
+        Some(_) => problems.extend(node.network.borrow().link_problems()),
+        None => problems.extend(node.network.borrow().problems(&cluster.vips())),
+    }
+    problems.extend(crate::lan::report::detachment(node));
     if crate::persistence::service::is_copying(node) {
         problems.push("the persistence entries of the other directors are being copied".to_owned());
     }

@@ -20,7 +20,10 @@ pub const SLOTS: usize = 1 + 64;
 
 /// Identifies the page's layout. Change this value when the layout or the meaning of a word changes, so that a daemon
 /// and a guard of different builds do not misread each other.
-const MAGIC: u64 = 0x686f_6c64_6661_0004;
+const MAGIC: u64 = 0x686f_6c64_6661_0005;
+
+/// The size of the frame that the guard sends in LAN mode when it releases. A shorter frame is padded.
+pub const FAREWELL_BYTES: usize = 104;
 
 /// A heartbeat in a cache line of its own, so that workers do not slow each other down.
 #[repr(C, align(64))]
@@ -49,6 +52,9 @@ pub struct SharedPage {
     pub alone: AtomicU64,
     /// The time of the guard's own last heartbeat, in nanoseconds of the monotonic clock.
     pub guard_heartbeat_ns: AtomicU64,
+    /// The number of releases by all guards of this daemon.
+    pub releases: AtomicU64,
+    farewell: [AtomicU64; FAREWELL_BYTES / 8],
     slots: [Slot; SLOTS],
 }
 
@@ -146,6 +152,25 @@ impl SharedPage {
     /// Returns the heartbeat in slot `index`. An index beyond the end selects the last slot.
     pub fn heartbeat(&self, index: usize) -> &AtomicU64 {
         &self.slots[index.min(SLOTS - 1)].heartbeat_ns
+    }
+
+    /// Stores the frame that the guard sends in LAN mode when it releases. If the daemon dies during the call, the frame
+    /// fails authentication, and the other directors take over when the heartbeats are missing.
+    pub fn set_farewell(&self, frame: &[u8]) {
+        let mut bytes = frame.iter().copied();
+        for word in &self.farewell {
+            let next = std::array::from_fn(|_| bytes.next().unwrap_or(0));
+            word.store(u64::from_ne_bytes(next), Ordering::Release);
+        }
+    }
+
+    /// The frame that was last stored, if any.
+    pub fn farewell(&self) -> Option<[u8; FAREWELL_BYTES]> {
+        let mut frame = [0; FAREWELL_BYTES];
+        for (bytes, word) in frame.as_chunks_mut::<8>().0.iter_mut().zip(&self.farewell) {
+            *bytes = word.load(Ordering::Acquire).to_ne_bytes();
+        }
+        (frame != [0; FAREWELL_BYTES]).then_some(frame)
     }
 
     /// The daemon's current command to the guard.

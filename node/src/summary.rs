@@ -30,6 +30,7 @@ pub fn build(node: &Node) -> Summary {
         not_ready: announced.not_ready.clone(),
         announcement: announced.announcement.clone(),
         announces: node.spec.announce.is_some(),
+        lan: node.lan.is_some(),
         owned: node.forwarder.get().map_or(0, |f| f.sessions().stats().pass.owned_open),
         healthy_vips: cluster
             .map_or_else(BTreeSet::new, |c| (*node.health.healthy_vips(&c)).clone()),

@@ -2,6 +2,8 @@
 //! version is a numbered, cluster-wide record of which backends are healthy.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -39,6 +41,8 @@ const LEADERLESS_REFRESHES: u32 = 6;
 struct Inputs {
     hops: Arc<Hops>,
     health: Arc<HealthVersion>,
+    /// The LIPs for which another host on the LAN answers.
+    conflicting_lips: BTreeSet<IpAddr>,
 }
 
 /// Builds the tables that the forwarder starts with. These tables cannot request neighbour resolution, so [`run`]
@@ -96,6 +100,17 @@ fn without_stopping_proxies<'c>(
     cluster
 }
 
+/// Marks LIPs as quarantined, so that they keep their sessions but get no new ones.
+fn without_lips<'c>(cluster: &'c ClusterState, lips: &BTreeSet<IpAddr>) -> Cow<'c, ClusterState> {
+    let mut cluster = Cow::Borrowed(cluster);
+    for lip in lips {
+        if let Some(assignment) = cluster.to_mut().lips.get_mut(lip) {
+            assignment.quarantined = true;
+        }
+    }
+    cluster
+}
+
 /// Rebuilds the tables whenever something they depend on changes. The forwarder must have started.
 pub async fn run(node: Arc<Node>) {
     let mut cluster_changed = node.store.cluster();
@@ -110,10 +125,16 @@ pub async fn run(node: Arc<Node>) {
         if let (Some(cluster), Some(me)) = (node.cluster(), node.me()) {
             let inputs = Inputs {
                 hops: Arc::new(network.borrow_and_update().hops.clone()),
-                health: node.health.view(without_leader >= LEADERLESS_REFRESHES),
+                health: node.health.view_for(&node, without_leader >= LEADERLESS_REFRESHES),
+                conflicting_lips: node
+                    .lan
+                    .iter()
+                    .flat_map(|l| l.view().conflicting_lips())
+                    .collect(),
             };
             let same = built.as_ref().is_some_and(|(c, i)| {
                 Arc::ptr_eq(c, &cluster)
+                    && i.conflicting_lips == inputs.conflicting_lips
                     && i.hops.table == inputs.hops.table
                     && (Arc::ptr_eq(&i.health, &inputs.health) || i.health == inputs.health)
             });
@@ -149,7 +170,8 @@ async fn install(
         let Some(forwarder) = node.forwarder.get() else { return false };
         let previous = forwarder.tables();
         let hops = NextHops::from_routes(inputs.hops.table.iter().copied(), Some(requests));
-        let tables = build_with(&cluster, (me, &node.spec), &inputs.health, hops, Some(&previous));
+        let usable = without_lips(&cluster, &inputs.conflicting_lips);
+        let tables = build_with(&usable, (me, &node.spec), &inputs.health, hops, Some(&previous));
         tracing::debug!(
             revision = tables.revision,
             health = tables.health_version,

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use holdfast_schema::admin::{
-    BackendStatus, CertificateStatus, ClusterStatus, FastLaneStatus, FormatStatus, LeadingDrop,
-    Outage, RaftGroupStatus, Status,
+    BackendStatus, CertificateStatus, ClusterStatus, FastLaneStatus, FormatStatus, LanStatus,
+    LeadingDrop, Outage, RaftGroupStatus, Status,
 };
 use holdfast_schema::cluster::MemberState;
 use holdfast_schema::cluster::source_of;
@@ -83,10 +83,15 @@ fn text(status: &Status, all_groups: bool) -> String {
         None => out += "cluster   none yet: `holdfast cluster init`, or join one with a token\n",
         Some(cluster) => {
             cluster_text(&mut out, cluster, director, all_groups);
+            if let Some(lan) = status.lan.as_ref().filter(|lan| !lan.addresses.is_empty()) {
+                let _ = write!(out, "\n{}", addresses(lan));
+            }
             problems.extend(problems::service_problems(cluster).unwrap_or_default());
             warnings.extend(proxy::warnings(&cluster.proxies));
             warnings.extend(problems::backup_warnings(cluster));
             warnings.extend(problems::backend_warnings(cluster));
+            // In LAN mode, a director without a leader follows its own health checks.
+            warnings.retain(|text| status.lan.is_none() || text != problems::STALE_HEALTH_MESSAGE);
         }
     }
     if !problems.is_empty() || !warnings.is_empty() {
@@ -214,6 +219,21 @@ fn groups_summary(groups: &[RaftGroupStatus]) -> String {
         let _ = write!(text, "; {} is {} entries behind here", worst.name, behind(worst));
     }
     text
+}
+
+/// Formats the holders of the addresses in LAN mode as a table.
+fn addresses(lan: &LanStatus) -> String {
+    let mut table = Table::new(&["ADDRESS", "KIND", "STATE", "HOLDER", "OTHER HOST"]);
+    for address in &lan.addresses {
+        table.row([
+            address.address.to_string(),
+            address.kind.label().to_uppercase(),
+            address.state.label().to_owned(),
+            address.holder.clone().unwrap_or_default(),
+            address.foreign_mac.clone().unwrap_or_default(),
+        ]);
+    }
+    table.print()
 }
 
 fn groups(groups: &[RaftGroupStatus]) -> String {

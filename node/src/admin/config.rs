@@ -155,6 +155,13 @@ async fn validate_change(
         let message = format!("as seen from {}: {}", api.node.spec.id, mtu_problems.join("; "));
         return Err(ApiError::new(ErrorCode::Invalid, message, "nothing was changed"));
     }
+    let mut lan_problems = crate::lan::report::config_problems(&api.node, cluster, &change.spec);
+    let before = crate::lan::report::config_problems(&api.node, cluster, &cluster.spec);
+    lan_problems.retain(|problem| !before.contains(problem));
+    if !lan_problems.is_empty() {
+        let message = lan_problems.join("; ");
+        return Err(ApiError::new(ErrorCode::Invalid, message, "nothing was changed"));
+    }
     key_support::require(&api.node, cluster, &change.spec)?;
     key_support::require_of_proxies(&api.node, cluster, &change.spec)?;
     let required = change.spec.required_format();

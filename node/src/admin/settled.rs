@@ -71,7 +71,8 @@ fn director_problem(node: &NodeStatus, summary: Option<&Summary>) -> Option<Stri
             if summary.is_none_or(|s| s.announces)
                 && node.announcement.as_deref() != Some("announced") =>
         {
-            let problem = announcement_problem(node.announcement.as_deref());
+            let problem =
+                announcement_problem(node.announcement.as_deref(), summary.is_some_and(|s| s.lan));
             return Some(format!("{name}: {problem}"));
         }
         MemberState::Active | MemberState::Drained => {}

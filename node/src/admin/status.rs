@@ -96,7 +96,7 @@ pub fn build_status(node: &Node) -> Status {
         xdp_mode: mode.map_or_else(|| "none".to_owned(), |(mode, _)| mode.to_owned()),
         fast_lane: node.forwarder.get().map(|forwarder| forwarder.fast_lane()),
         leading_drop: node.outages.leading_drop(),
-        lan: None,
+        lan: crate::lan::report::status(node),
         warnings,
     }
 }
@@ -200,6 +200,7 @@ fn cluster_status(node: &Node, cluster: &ClusterState, outages: Vec<Outage>) -> 
         }
     }
     reasons.extend(crate::proxies::status::unsettled(&proxies, cluster.revision));
+    reasons.extend(crate::lan::report::unsettled(node));
     reasons.extend(differing_tables(node, &nodes, &summaries));
     if raft.iter().any(|g| g.joint) {
         reasons.push("a change of voters is in progress".to_owned());
@@ -265,7 +266,7 @@ fn summaries(node: &Node, cluster: &ClusterState) -> BTreeMap<DirectorId, Arc<Su
 /// Builds the status of every backend. Without a Raft leader, no new health version is produced. A backend is then
 /// reported as healthy only if the forwarding tables still use it and this director's own health check has not failed.
 fn backends(node: &Node, cluster: &ClusterState, leaderless: bool) -> Vec<BackendStatus> {
-    let cluster_health = &node.health.view(leaderless).healthy;
+    let cluster_health = &node.health.view_for(node, leaderless).healthy;
     let local = node.health.runner.local();
     let mut rows = Vec::new();
     for (group, g) in &cluster.groups {

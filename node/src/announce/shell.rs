@@ -100,8 +100,8 @@ impl Announcer {
     pub fn new(node: Arc<Node>) -> Announcer {
         // Use a separate netlink socket, so that a route change does not wait for another task's netlink dump request.
         let open_netlink = || Netlink::open().unwrap_or_else(|_| node.netlink.clone());
-        let announcements =
-            node.spec.announce.as_ref().map(|a| Announcements::new(open_netlink(), a.table));
+        let announcements = (node.spec.announce.as_ref().filter(|_| node.lan.is_none()))
+            .map(|a| Announcements::new(open_netlink(), a.table));
         Announcer {
             sole_director: SoleDirector::new(&node),
             node,
@@ -219,7 +219,7 @@ impl Announcer {
                 }
                 Err(_) => None,
             },
-            // This director is not configured to announce routes, so the desired levels count as reached immediately.
+            // Without BIRD, the desired levels count as reached immediately.
             (None, ..) => Some(self.last_desired),
             _ => None,
         };
@@ -254,7 +254,7 @@ impl Announcer {
         let started = tokio::task::spawn_blocking(move || guard.start()).await;
         match started {
             Ok(Ok(ifindex)) => {
-                tracing::info!(ifindex, "the guard holds the TUN device");
+                tracing::info!(ifindex, "the guard is running");
                 self.guard_error = None;
             }
             // The guard released the routes after this iteration polled it. The next iteration handles the release and
@@ -270,6 +270,14 @@ impl Announcer {
     }
 
     async fn apply_routes(&mut self, desired: DesiredLevels, withheld: &BTreeSet<IpAddr>) {
+        if let Some(lan) = &self.node.lan {
+            let mut routes = DesiredRoutes::new();
+            if let (Some(cluster), Some(me)) = (self.node.cluster(), self.node.me()) {
+                routes = desired.routes(&cluster, me, withheld);
+                lan.demote_without_lips(&mut routes, &cluster, me);
+            }
+            return lan.offer(routes);
+        }
         let (Some(announcements), Some(guard)) = (&self.announcements, &self.node.guard) else {
             return;
         };
@@ -341,6 +349,23 @@ impl Announcer {
         Some(format!("BIRD does not announce {missing}{cause}"))
     }
 
+    /// Adjusts the status to LAN mode, in which a director that has lost the LAN announces nothing.
+    fn describe_lan(&self, status: &mut AnnouncerStatus) {
+        let mut level = self.last_desired.vips;
+        if let Some(cause) = crate::lan::report::detachment(&self.node) {
+            (status.ready, level) = (false, Level::Nothing);
+            if !status.not_ready.contains(&cause) {
+                status.not_ready.push(cause);
+            }
+        }
+        status.announcement = Some(level.name().to_owned());
+        let notes = status.drain.iter_mut().flat_map(|(_, notes)| notes);
+        for note in notes.filter(|note| *note == super::steps::PREFERENCE_IGNORED) {
+            *note =
+                "some hosts ignore the announcements and still send to this director".to_owned();
+        }
+    }
+
     fn publish(&self, inputs: &Inputs) {
         let stage = self.machine.stage();
         let drain = match stage {
@@ -353,7 +378,7 @@ impl Announcer {
         if matches!(stage, Stage::Lips(_) | Stage::Vips(_)) {
             not_ready.extend(self.describe_missing_route());
         }
-        let announced = AnnouncerStatus {
+        let mut announced = AnnouncerStatus {
             ready: self.machine.ready(),
             not_ready,
             local_problems: inputs.local_problems.clone(),
@@ -363,6 +388,9 @@ impl Announcer {
             quiet_ms: inputs.quiet_clients_ms,
             routes: self.applied.as_ref().map_or(0, |(_, routes)| routes.len()),
         };
+        if self.node.lan.is_some() {
+            self.describe_lan(&mut announced);
+        }
         *self.node.announced.lock() = Arc::new(announced);
     }
 }

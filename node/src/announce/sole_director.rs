@@ -58,7 +58,7 @@ impl SoleDirector {
         // disappears when the guard exits.
         let alone = is_only_member
             && node.fd_store.has_manager()
-            && (guard.has_device() || !guard.is_holding());
+            && (node.lan.is_some() || guard.has_device() || !guard.is_holding());
         if alone != guard.is_alone() || !alone && guard.has_device() {
             match alone {
                 true => tracing::info!(
@@ -79,12 +79,13 @@ impl SoleDirector {
             node.fd_store.remove(StoredFd::Routes);
             node.fd_store.remove(StoredFd::Program);
         }
-        if alone
-            && !self.routes_kept
-            && guard.is_holding()
-            && let Some(device) = guard.device()
-        {
-            node.fd_store.store(StoredFd::Routes, device);
+        if alone && !self.routes_kept && guard.is_holding() {
+            match guard.device() {
+                Some(device) => node.fd_store.store(StoredFd::Routes, device),
+                // On a LAN, the hosts' neighbour caches take the place of the routes.
+                None if node.lan.is_some() => {}
+                None => return,
+            }
             if let Some(link) = node.forwarder.get().and_then(|f| f.native_link()) {
                 node.fd_store.store(StoredFd::Program, link);
             }

@@ -26,6 +26,10 @@ const QUIET_MS: u64 = 300;
 /// The time limit for each of the steps `VipsWorse`, `LipsWorse` and `Quiet`.
 const STEP_TIMEOUT_MS: u64 = 8_000;
 
+/// The note for a drain in which client traffic continues although the VIPs have the lowest preference.
+pub const PREFERENCE_IGNORED: &str =
+    "the router ignores GRACEFUL_SHUTDOWN and prepending: VIPs were withdrawn instead";
+
 /// The current step of a drain. The names of the steps are part of the admin API.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DrainStep {
@@ -283,9 +287,7 @@ impl Drain {
         let traffic_continues = inputs.quiet_clients_ms < QUIET_MS;
         let signal_timed_out = exported_for_ms.is_some_and(|ms| ms >= ROUTER_REACTION_TIMEOUT_MS);
         if signal_timed_out && traffic_continues && replicated && !self.withdrawn {
-            self.note(
-                "the router ignores GRACEFUL_SHUTDOWN and prepending: VIPs were withdrawn instead",
-            );
+            self.note(PREFERENCE_IGNORED);
             self.withdrawn = true;
         }
         let idle = inputs.quiet_new_ms >= NO_NEW_SESSIONS_MS && !traffic_continues;

@@ -41,8 +41,8 @@ pub enum GuardError {
     },
     /// The guard exited before it had opened the TUN device.
     #[error(
-        "the guard exited immediately ({0}); its message is in the log above (CAP_NET_ADMIN and /dev/net/tun are \
-         needed)"
+        "the guard exited immediately ({0}); its message is in the log above (BGP mode needs CAP_NET_ADMIN and \
+         /dev/net/tun, and LAN mode needs CAP_NET_RAW)"
     )]
     Exited(std::process::ExitStatus),
     /// The previous guard released the routes, and `poll` has not reported that yet.
@@ -61,7 +61,9 @@ pub struct Guard {
     page: &'static SharedPage,
     page_fd: OwnedFd,
     program: PathBuf,
+    /// The name of the TUN device, or of the data interface in LAN mode.
     device_name: String,
+    lan: bool,
     timeout_ms: u64,
     pid: AtomicU32,
     link: OnceLock<OwnedFd>,
@@ -105,12 +107,19 @@ impl Guard {
             page_fd,
             program: program.to_owned(),
             device_name: device.to_owned(),
+            lan: false,
             timeout_ms,
             pid: AtomicU32::new(0),
             link: OnceLock::new(),
             device: Mutex::default(),
             state: Mutex::default(),
         })
+    }
+
+    /// Selects LAN mode, in which the guard holds no device and releases by sending a frame on `interface`.
+    pub fn on_lan(mut self, interface: &str) -> Guard {
+        (self.device_name, self.lan) = (interface.to_owned(), true);
+        self
     }
 
     /// Sets the BPF link descriptor that keeps the XDP program attached. Guards that are started later hold a copy of
@@ -194,13 +203,14 @@ impl Guard {
         let pid_fd = os::inheritable(os::pidfd_open(std::process::id())?)?;
         let link_fd = self.link.get().map(os::inheritable).transpose()?;
         let mut device = self.device.lock();
-        if device.is_none() && self.is_alone() {
+        if device.is_none() && self.is_alone() && !self.lan {
             *device = Some(Tun::create(&self.device_name)?);
         }
         let device_fd = device.as_ref().map(os::inheritable).transpose()?;
         drop(device);
         let args = Arguments {
             device: self.device_name.clone(),
+            lan: self.lan,
             timeout_ms: self.timeout_ms,
             page_fd: page_fd.as_raw_fd(),
             pid_fd: pid_fd.as_raw_fd(),

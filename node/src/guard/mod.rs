@@ -6,6 +6,8 @@
 //! process never closes them. The guard locks its memory and allocates nothing after startup. The guard watches a pidfd
 //! of the daemon, and the heartbeats that the daemon's threads write to shared memory.
 //!
+//! In [LAN mode](crate::lan) there is no device. The guard releases by broadcasting a frame that the daemon has prepared.
+//!
 //! [`watch`] decides when to release the routes, [`run`] is the guard process, [`tun`] creates the device, and
 //! [`child`] manages the guard from within the daemon.
 

@@ -5,18 +5,20 @@
 //! heartbeat slot for each monitored thread.
 
 use std::io::Write;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::mman::{MlockAllFlags, mlockall};
 use nix::sys::signal::{SigSet, SigmaskHow, Signal, sigprocmask};
+use socket2::Socket;
 
 use super::ReleaseReason;
 use super::tun::Tun;
 use super::watch::Watch;
 use crate::clock::mono_ns;
+use crate::lan::interface::{Interface, packet_socket};
 use crate::os;
 use crate::shm::{Command, GuardState, SharedPage};
 
@@ -26,14 +28,19 @@ const POLL_MS: u16 = 5;
 /// How long the XDP program keeps forwarding after the daemon has died.
 const LINGER: Duration = Duration::from_millis(500);
 
+/// The number of times that the farewell frame is sent.
+const FAREWELL_COPIES: usize = 2;
+
 /// The guard's real-time priority. It is higher than that of ordinary processes and lower than that of kernel threads.
 const PRIORITY: i32 = 5;
 
 /// The command-line arguments that the daemon passes to its guard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Arguments {
-    /// Name of the TUN device.
+    /// Name of the TUN device, or of the data interface in LAN mode.
     pub device: String,
+    /// Whether the director is in LAN mode.
+    pub lan: bool,
     /// The time in milliseconds for which a heartbeat may stop before the guard releases the routes.
     pub timeout_ms: u64,
     /// Descriptor of the shared page.
@@ -55,6 +62,7 @@ impl Arguments {
             format!("--page-fd={}", self.page_fd),
             format!("--pid-fd={}", self.pid_fd),
         ];
+        args.extend(self.lan.then(|| "--mode=lan".to_owned()));
         args.extend(self.link_fd.map(|fd| format!("--link-fd={fd}")));
         args.extend(self.device_fd.map(|fd| format!("--device-fd={fd}")));
         args
@@ -63,12 +71,13 @@ impl Arguments {
     /// Reads a command line.
     pub fn parse(args: impl Iterator<Item = String>) -> Result<Arguments, String> {
         let (mut device, mut timeout_ms, mut page_fd, mut pid_fd) = (None, None, None, None);
-        let (mut link_fd, mut device_fd) = (None, None);
+        let (mut link_fd, mut device_fd, mut lan) = (None, None, false);
         for arg in args {
             let (name, value) = arg.split_once('=').ok_or(format!("`{arg}` is not NAME=VALUE"))?;
             let number = || value.parse::<i32>().map_err(|_| format!("`{arg}` requires a number"));
             match name {
                 "--device" => device = Some(value.to_owned()),
+                "--mode" => lan = value == "lan",
                 "--timeout-ms" => timeout_ms = Some(number()?.max(1) as u64),
                 "--page-fd" => page_fd = Some(number()?),
                 "--pid-fd" => pid_fd = Some(number()?),
@@ -84,6 +93,7 @@ impl Arguments {
             timeout_ms: timeout_ms.ok_or_else(|| missing("--timeout-ms"))?,
             page_fd: page_fd.ok_or_else(|| missing("--page-fd"))?,
             pid_fd: pid_fd.ok_or_else(|| missing("--pid-fd"))?,
+            lan,
             link_fd,
             device_fd,
         })
@@ -100,6 +110,52 @@ macro_rules! log_line {
         let left = rest.len();
         let _ = std::io::stderr().write_all(&line[..line.len() - left]);
     }};
+}
+
+/// The means by which the guard withdraws the director.
+enum Hold {
+    /// Closing the device deletes the routes.
+    Routes(Tun),
+    /// A farewell frame on this interface makes the other directors take the addresses.
+    Lan(Interface, Socket),
+}
+
+impl Hold {
+    fn open(args: &Arguments, device: Option<OwnedFd>, page: &SharedPage) -> Result<Hold, String> {
+        if args.lan {
+            let opened = Interface::read(&args.device).and_then(|i| Ok((i, packet_socket(0)?)));
+            let (interface, socket) = opened.map_err(|e| {
+                format!("packet socket on `{}`: {e} (needs CAP_NET_RAW)", args.device)
+            })?;
+            return Ok(Hold::Lan(interface, socket));
+        }
+        let tun = match device {
+            Some(device) => Tun::adopt(device, &args.device),
+            None => Tun::create(&args.device),
+        };
+        tun.map(Hold::Routes).map_err(|e| {
+            page.detail.store(e.raw_os_error().unwrap_or(0) as u64, Ordering::Relaxed);
+            format!("TUN device `{}`: {e} (needs CAP_NET_ADMIN and /dev/net/tun)", args.device)
+        })
+    }
+
+    fn ifindex(&self) -> u32 {
+        match self {
+            Hold::Routes(tun) => tun.ifindex(),
+            Hold::Lan(interface, _) => interface.index(),
+        }
+    }
+
+    /// Withdraws the director. Returns the packet socket, because closing it takes milliseconds.
+    fn release(self, page: &SharedPage) -> Option<Socket> {
+        let Hold::Lan(interface, socket) = self else { return None };
+        let frame = page.farewell()?;
+        for _ in 0..FAREWELL_COPIES {
+            // If the frames are lost, the other directors take over when the heartbeats are missing.
+            let _ = interface.send(&socket, &frame);
+        }
+        Some(socket)
+    }
 }
 
 /// Runs the guard until it releases the routes. An error means that the guard never held the TUN device.
@@ -123,14 +179,7 @@ pub fn run(args: &Arguments) -> Result<ReleaseReason, String> {
     }
     sigprocmask(SigmaskHow::SIG_BLOCK, Some(&ignored), None)
         .map_err(|e| explain("sigprocmask", &e))?;
-    let tun = match device {
-        Some(device) => Tun::adopt(device, &args.device),
-        None => Tun::create(&args.device),
-    };
-    let tun = tun.map_err(|e| {
-        page.detail.store(e.raw_os_error().unwrap_or(0) as u64, Ordering::Relaxed);
-        format!("TUN device `{}`: {e} (needs CAP_NET_ADMIN and /dev/net/tun)", args.device)
-    })?;
+    let hold = Hold::open(args, device, page)?;
     if let Err(e) = mlockall(MlockAllFlags::MCL_CURRENT | MlockAllFlags::MCL_FUTURE) {
         log_line!("holdfast-guard: warning: memory is not locked ({e}); needs CAP_IPC_LOCK");
     }
@@ -140,19 +189,20 @@ pub fn run(args: &Arguments) -> Result<ReleaseReason, String> {
     // Exempt the guard from the OOM killer. This needs CAP_SYS_RESOURCE, and a failure is ignored.
     let _ = std::fs::write("/proc/self/oom_score_adj", "-1000");
 
-    page.ifindex.store(u64::from(tun.ifindex()), Ordering::Relaxed);
+    page.ifindex.store(u64::from(hold.ifindex()), Ordering::Relaxed);
     page.guard_heartbeat_ns.store(mono_ns(), Ordering::Relaxed);
     page.state.store(GuardState::Holding as u64, Ordering::Release);
 
     let (reason, slot) = watch(page, pid_fd.as_fd(), args.timeout_ms);
 
     // Release the routes first, then record the reason.
-    drop(tun);
+    let _socket = hold.release(page);
     let now = mono_ns();
     page.reason.store(reason as u64, Ordering::Relaxed);
     page.detail.store(slot as u64, Ordering::Relaxed);
     page.released_ns.store(now, Ordering::Relaxed);
     page.state.store(GuardState::Released as u64, Ordering::Release);
+    page.releases.fetch_add(1, Ordering::Release);
     match reason {
         ReleaseReason::Command => {}
         ReleaseReason::WorkerSilent => {
@@ -211,7 +261,15 @@ mod tests {
         for (link_fd, device_fd) in [(None, None), (Some(7), None), (None, Some(8))] {
             let device = "hf0".to_owned();
             let (page_fd, pid_fd) = (5, 6);
-            let args = Arguments { device, timeout_ms: 150, page_fd, pid_fd, link_fd, device_fd };
+            let args = Arguments {
+                device,
+                lan: link_fd.is_some(),
+                timeout_ms: 150,
+                page_fd,
+                pid_fd,
+                link_fd,
+                device_fd,
+            };
             assert_eq!(Arguments::parse(args.to_args().into_iter()), Ok(args));
         }
     }

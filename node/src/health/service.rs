@@ -133,6 +133,16 @@ impl Health {
         version
     }
 
+    /// Like [`Health::view`]. In LAN mode without a leader, this director's own results also replace those of the
+    /// version, because a cluster of two has no leader for as long as its voter is down.
+    pub fn view_for(&self, node: &Node, leaderless: bool) -> Arc<HealthVersion> {
+        let mut version = self.view(leaderless);
+        if leaderless && node.lan.as_ref().is_some_and(|lan| !lan.was_detached()) {
+            Arc::make_mut(&mut version).healthy.extend(&self.runner.report().healthy);
+        }
+        version
+    }
+
     /// The VIPs that have a healthy backend according to this director's own checks.
     pub fn healthy_vips(&self, cluster: &Arc<ClusterState>) -> Arc<BTreeSet<IpAddr>> {
         let generation = self.runner.generation();
@@ -231,8 +241,10 @@ pub async fn run(node: Arc<Node>) {
             if new_leader {
                 timers = Timers::default();
             }
-            // With thousands of backends, aggregation takes milliseconds, so skip it unless needed.
-            let aggregates = new_leader || health.aggregator.lock().due(mono_ms());
+            // With thousands of backends, aggregation takes milliseconds, so skip it unless needed. A leader that has
+            // lost the LAN keeps the current version, which the other directors receive when the LAN returns.
+            let detached = node.lan.as_ref().is_some_and(|lan| lan.was_detached());
+            let aggregates = new_leader || (!detached && health.aggregator.lock().due(mono_ms()));
             let stopping = node.proxies.stopping(&state, mono_ms());
             if !aggregates && !timers.is_running() && stopping == current.transitions.stopping {
                 if repeat {

@@ -44,6 +44,7 @@ pub fn scrape(node: &Node) -> Scrape {
     out.flag("holdfast_config_rollback_overdue", &[], pending.is_some_and(|p| p.problem.is_some()));
     super::scheduling::collect(node, &mut out);
     super::site_certificates::collect(node, &mut out);
+    super::lan::collect(node, &mut out);
     super::proxies::collect(node, &mut out);
     store(node, &mut out);
     out

@@ -6,6 +6,7 @@
 mod access_lists;
 pub mod collect;
 mod connections;
+mod lan;
 pub mod names;
 mod per_service;
 mod proxies;

@@ -62,7 +62,7 @@ const FIXED: &[(&str, Kind, &[&str], &str)] = &[
         "holdfast_announcement",
         Gauge,
         &["state"],
-        "1 for the state in which BIRD announces the VIPs: announced, worse (lowered preference) or withdrawn. All \
+        "1 for the state in which the director announces the VIPs: announced, worse (lowered preference) or withdrawn. All \
          are 0 if the state is unknown.",
     ),
     (
@@ -71,7 +71,12 @@ const FIXED: &[(&str, Kind, &[&str], &str)] = &[
         &[],
         "VIP and LIP routes that this director has currently installed for BIRD to announce.",
     ),
-    ("holdfast_route_changes_total", Counter, &[], "Routes added or deleted."),
+    (
+        "holdfast_route_changes_total",
+        Counter,
+        &[],
+        "Routes added or deleted. In LAN mode, addresses taken or released.",
+    ),
     (
         "holdfast_bgp_sessions",
         Gauge,
@@ -84,13 +89,45 @@ const FIXED: &[(&str, Kind, &[&str], &str)] = &[
         Gauge,
         &["kind"],
         "Outages that concern this director now: bgp_down, vip_undelivered, lip_undelivered, mtu, drops, \
-         listener_unanswered, bfd_down, source_filter, flood. `holdfast status` gives cause and remedy.",
+         listener_unanswered, bfd_down, source_filter, flood, lan, address_conflict. `holdfast status` gives cause \
+         and remedy.",
     ),
     (
         "holdfast_listener_unanswered",
         Gauge,
         &["listener"],
         "1 if connections through the listener get no answer from a healthy backend, on any director.",
+    ),
+    (
+        "holdfast_lan_attached",
+        Gauge,
+        &[],
+        "In LAN mode, 1 if the director receives from the LAN and may hold addresses.",
+    ),
+    (
+        "holdfast_lan_peers",
+        Gauge,
+        &[],
+        "Directors with which this director exchanges heartbeats on the LAN.",
+    ),
+    (
+        "holdfast_lan_address_held",
+        Gauge,
+        &["address", "kind"],
+        "1 if this director answers for the VIP or LIP on the LAN.",
+    ),
+    (
+        "holdfast_lan_address_conflict",
+        Gauge,
+        &["address", "kind"],
+        "1 if a host outside the cluster answers for the VIP or LIP.",
+    ),
+    (
+        "holdfast_lan_events_total",
+        Counter,
+        &["event"],
+        "Frames of LAN mode: heartbeat_sent, heartbeat_received, heartbeat_other_cluster, heartbeat_rejected (damaged, \
+         forged or repeated), answered, announced, probed, send_failed.",
     ),
     ("holdfast_interface_mtu_bytes", Gauge, &["interface"], "MTU of a data interface."),
     (
@@ -111,7 +148,7 @@ const FIXED: &[(&str, Kind, &[&str], &str)] = &[
          `registrations_queued_per_home` (new sessions queued per witness).",
     ),
     ("holdfast_admin_under_way", Gauge, &[], "Admin API requests in progress."),
-    ("holdfast_guard_holding", Gauge, &[], "Whether the guard holds the TUN device."),
+    ("holdfast_guard_holding", Gauge, &[], "Whether the guard is running and has not released."),
     (
         "holdfast_guard_releases_total",
         Counter,

@@ -20,6 +20,8 @@ pub struct Link {
     pub mtu: u32,
     /// Whether the interface is up.
     pub up: bool,
+    /// Whether the interface has a carrier.
+    pub carrier: bool,
 }
 
 /// A neighbour on a data interface.
@@ -262,7 +264,8 @@ fn through_gateways(
 mod tests {
     use super::*;
 
-    const LINK: Link = Link { index: 7, mac: [2, 0, 0, 0, 0, 1], mtu: 1500, up: true };
+    const LINK: Link =
+        Link { index: 7, mac: [2, 0, 0, 0, 0, 1], mtu: 1500, up: true, carrier: true };
     const ROUTER: [u8; 6] = [2, 0, 0, 0, 0, 9];
 
     fn route(prefix: &str, metric: u32, via: Vec<Via>) -> RouteEntry {
@@ -437,7 +440,7 @@ mod tests {
     /// the same link-local address.
     #[test]
     fn each_interface_has_its_own_next_hops() {
-        let inside = Link { index: 9, mac: [2, 0, 0, 0, 0, 2], mtu: 9000, up: true };
+        let inside = Link { index: 9, mac: [2, 0, 0, 0, 0, 2], mtu: 9000, up: true, carrier: true };
         let routes = [
             route("::/0", 0, via(7, Some("fe80::1"))),
             route("2001:db8::/64", 0, via(9, Some("fe80::1"))),

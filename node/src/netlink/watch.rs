@@ -83,13 +83,7 @@ impl Network {
     /// is needed for each address family that occurs in `vips`. If `vips` is empty, a router of either family is
     /// enough.
     pub fn problems(&self, vips: &[IpAddr]) -> Vec<String> {
-        let down = self.links.iter().filter(|(_, link)| !link.up);
-        let mut problems: Vec<String> = down
-            .map(|(name, link)| match link.index {
-                0 => format!("interface {name} does not exist any more"),
-                _ => format!("interface {name} is down: run `ip link set {name} up`"),
-            })
-            .collect();
+        let mut problems = self.link_problems();
         let [v4, v6] = [false, true].map(|v6| self.router_problem(v6));
         if vips.is_empty() {
             problems.extend(v4.filter(|_| v6.is_some()));
@@ -98,6 +92,16 @@ impl Network {
             problems.extend(v6.filter(|_| vips.iter().any(IpAddr::is_ipv6)));
         }
         problems
+    }
+
+    /// Describes the data interfaces that are down or missing.
+    pub fn link_problems(&self) -> Vec<String> {
+        let down = self.links.iter().filter(|(_, link)| !link.up);
+        down.map(|(name, link)| match link.index {
+            0 => format!("interface {name} does not exist any more"),
+            _ => format!("interface {name} is down: run `ip link set {name} up`"),
+        })
+        .collect()
     }
 
     fn router_problem(&self, v6: bool) -> Option<String> {
@@ -303,7 +307,7 @@ impl Watcher {
             links.push(match self.netlink.link(name).await {
                 // The interface has disappeared since the start. Mark it as missing and keep using any other interface.
                 Err(NetlinkError::NoInterface(_)) if !self.links.is_empty() => {
-                    Link { index: 0, mac: [0; 6], mtu: 0, up: false }
+                    Link { index: 0, mac: [0; 6], mtu: 0, up: false, carrier: false }
                 }
                 link => link?,
             });
@@ -331,7 +335,7 @@ mod tests {
     use super::*;
 
     fn link(index: u32) -> Link {
-        Link { index, mac: [2, 0, 0, 0, 0, index as u8], mtu: 1500, up: true }
+        Link { index, mac: [2, 0, 0, 0, 0, index as u8], mtu: 1500, up: true, carrier: true }
     }
 
     /// Builds a network of two interfaces, each with its own router. `routes` gives each prefix with the interfaces
@@ -382,7 +386,7 @@ mod tests {
     #[test]
     fn missing_interface_is_not_reported_as_down() {
         let mut network = network(&[("0.0.0.0/0", &[1])], &[1]);
-        network.links[1].1 = Link { index: 0, mac: [0; 6], mtu: 0, up: false };
+        network.links[1].1 = Link { index: 0, mac: [0; 6], mtu: 0, up: false, carrier: false };
         assert_eq!(network.problems(&[]), ["interface eth1 does not exist any more"]);
     }
 }

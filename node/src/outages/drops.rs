@@ -56,7 +56,7 @@ const HARMFUL: [(&[&str], &str); 5] = [
     ),
     (
         &["ask_budget", "waiting_room_full", "miss_timeout", "miss_unknown"],
-        "check the network between the directors, and look for a flood with `tcpdump` on the router",
+        "check the network between the directors, and look for a flood with `holdfast capture`",
     ),
     (
         &[
@@ -159,7 +159,7 @@ impl Drops {
                 OutageKind::Flood,
                 FLOOD_DROPS_PER_ROUND,
                 FLOOD_DROPS_PER_ROUND,
-                "find the sender with `tcpdump` on the router; docs/metrics.md explains each drop reason",
+                "find the sender with `holdfast capture`; docs/metrics.md explains each drop reason",
             ),
         };
         let rounds = self.0.iter().zip(self.0.iter().skip(1));
@@ -228,7 +228,7 @@ mod tests {
             drops_after("no_listener", &[(1_500, FLOOD_DROPS_PER_ROUND); MIN_ROUNDS_WITH_DROPS])
                 .finding()
                 .unwrap();
-        assert!(finding.kind == "flood" && finding.remedy.contains("tcpdump"));
+        assert!(finding.kind == "flood" && finding.remedy.contains("holdfast capture"));
     }
 
     #[test]

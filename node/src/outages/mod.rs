@@ -19,7 +19,7 @@ pub mod unanswered;
 pub mod watch;
 
 /// Formats the first three items as a comma-separated list, followed by the number of remaining items.
-fn list<T: ToString>(items: &[T]) -> String {
+pub(crate) fn list<T: ToString>(items: &[T]) -> String {
     let first: Vec<String> = items.iter().take(3).map(T::to_string).collect();
     match items.len() - first.len() {
         0 => first.join(", "),

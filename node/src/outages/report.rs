@@ -107,7 +107,7 @@ pub fn merge(cluster: &ClusterState, reports: &[(&str, &Report)]) -> Merged {
         let finding = Finding::new(
             OutageKind::Mtu,
             format!("directors differ in MTU ({})", each.collect::<Vec<_>>().join("; ")),
-            "give all data interfaces the MTU of the routers' links (`ip link set INTERFACE mtu N`); large transfers \
+            "give all data interfaces the MTU of their network (`ip link set INTERFACE mtu N`); large transfers \
              hang on a director whose MTU is smaller",
         );
         merged.outages.push(outage(finding, mtus.into_values().flatten()));
@@ -154,6 +154,9 @@ fn unanswered_finding(
     let silent = group.backends.iter().filter(|(_, backend)| silent.contains(&backend.id));
     let silent: Vec<String> = silent.map(|(name, _)| format!("{}/{name}", spec.group)).collect();
     let route = match spec.mode {
+        ForwardingMode::Dnat if cluster.members.values().all(|member| member.is_lan()) => {
+            "the backends send their answers through a LIP (the policy route of `dnat`)"
+        }
         ForwardingMode::Dnat => {
             "the routers send the backends' answers to the directors (the policy route of `dnat`)"
         }

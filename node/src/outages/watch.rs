@@ -98,6 +98,7 @@ struct Watch {
     drops: Drops,
     sessions: Sessions,
     tracker: Tracker,
+    lan: crate::lan::report::Outages,
     /// The other directors that reported in the last round.
     reporters: Vec<DirectorId>,
     logged: Vec<Outage>,
@@ -131,7 +132,11 @@ impl Watch {
         let context = RoundContext { node, cluster, me, others, serving, mixed_releases };
 
         let traffic = self.check_connections(&context, forwarder, &mut report);
-        self.check_delivery(&context, &traffic, &mut report);
+        report.findings.extend(self.lan.findings(node, cluster));
+        // On a LAN, no router stands between the hosts and the directors.
+        if node.lan.is_none() {
+            self.check_delivery(&context, &traffic, &mut report);
+        }
         if let Ok(counters) = forwarder.counters() {
             self.drops.record(Sample::from_counters(&counters));
         }

@@ -100,6 +100,9 @@ pub struct Summary {
     /// Whether the director lacks a key that encrypts secrets in the replicated state.
     #[serde(default)]
     pub lacks_storage_key: bool,
+    /// Whether the director is in LAN mode.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lan: bool,
 }
 
 impl Summary {
@@ -110,16 +113,20 @@ impl Summary {
         }
         match self.announcement.as_deref() {
             Some("announced") => None,
-            Some(other) => Some(announcement_problem(Some(other)).to_owned()),
-            None if self.announces => Some(announcement_problem(None).to_owned()),
+            Some(other) => Some(announcement_problem(Some(other), self.lan).to_owned()),
+            None if self.announces => Some(announcement_problem(None, self.lan).to_owned()),
             None => Some("it announces nothing (no `[announce]` in its node file)".to_owned()),
         }
     }
 }
 
 /// Explains, for the operator, a value of `Summary::announcement` other than `announced`.
-pub fn announcement_problem(announcement: Option<&str>) -> &'static str {
+pub fn announcement_problem(announcement: Option<&str>, lan: bool) -> &'static str {
     match announcement {
+        Some("worse") if lan => {
+            "it holds VIPs only as a last resort (it is draining or has lost contact with the cluster)"
+        }
+        _ if lan => "it does not offer to hold VIPs",
         Some("withdrawn") => "BIRD announces none of its VIPs",
         Some(_) => {
             "BIRD does not announce all its VIPs at normal preference (a VIP was just added, or the director is \

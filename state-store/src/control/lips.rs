@@ -5,24 +5,28 @@
 //! `lips-per-director` is reduced. The LIP is then quarantined, because sessions may still use it. It can be assigned
 //! again only after a `ReleaseLip` command has ended the quarantine.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use holdfast_schema::cluster::{ClusterState, DirectorId, LipAssignment, RefusalCode};
 use holdfast_schema::config::ClusterSpec;
 use holdfast_schema::format::Format;
 
-use super::{CommandResult, refuse};
+use super::{CommandResult, lan, refuse};
 
 /// The maximum number of pool addresses that are used. Any further addresses in the pool are ignored.
 pub(super) const MAX_POOL_ADDRESSES: u64 = 65_536;
 
-/// The addresses of the pool, in order.
-pub(super) fn pool(spec: &ClusterSpec) -> impl Iterator<Item = IpAddr> + '_ {
+/// The addresses of the pool, in order, except the `reserved` ones.
+fn pool<'s>(
+    spec: &'s ClusterSpec,
+    reserved: &'s BTreeSet<IpAddr>,
+) -> impl Iterator<Item = IpAddr> + 's {
     spec.lip_pool
         .iter()
         .flat_map(|p| p.addresses(MAX_POOL_ADDRESSES))
         .take(MAX_POOL_ADDRESSES as usize)
+        .filter(|ip| !reserved.contains(ip))
 }
 
 /// Returns one filter per address family. Each director gets its share of LIPs from each family. The first two versions
@@ -37,19 +41,19 @@ fn families(format: Format) -> &'static [fn(&IpAddr) -> bool] {
 /// Returns an error message if the pool has too few addresses for this number of directors. Quarantined addresses do
 /// not count as available.
 pub(super) fn shortage(
-    format: Format,
+    cluster: &ClusterState,
     spec: &ClusterSpec,
-    lips: &BTreeMap<IpAddr, LipAssignment>,
     directors: usize,
 ) -> Option<String> {
     if spec.lip_pool.is_empty() {
         return None;
     }
+    let (format, lips, reserved) = (cluster.format, &cluster.lips, lan::reserved(cluster));
     let needed = directors * usize::from(spec.lips_per_director);
     families(format).iter().find_map(|family| {
-        let size = pool(spec).filter(family).count();
+        let size = pool(spec, &reserved).filter(family).count();
         let taken = |ip: &IpAddr| lips.get(ip).is_some_and(|a| a.quarantined);
-        let quarantined = pool(spec).filter(family).filter(taken).count();
+        let quarantined = pool(spec, &reserved).filter(family).filter(taken).count();
         let has_any = size > 0 || format < Format::THIRD;
         (has_any && needed > size - quarantined).then(|| {
             format!(
@@ -63,6 +67,7 @@ pub(super) fn shortage(
 
 /// Updates the assignment of LIPs to match the current members and configuration.
 pub(super) fn assign(cluster: &mut ClusterState) {
+    let reserved = lan::reserved(cluster);
     let ClusterState { lips, spec, members, format, .. } = cluster;
     let in_pool = |ip: &IpAddr| spec.lip_pool.iter().any(|p| p.contains(*ip));
     // An address that was removed from the pool while assigned may still be used by sessions, so it is quarantined.
@@ -82,7 +87,7 @@ pub(super) fn assign(cluster: &mut ClusterState) {
             lips.insert(ip, LipAssignment { owner: None, quarantined: true });
         }
         let missing = per_director - owned_lips.len();
-        let free: Vec<IpAddr> = pool(spec)
+        let free: Vec<IpAddr> = pool(spec, &reserved)
             .filter(family)
             .filter(|ip| lips.get(ip).is_none_or(|a| a.owner.is_none() && !a.quarantined))
             .take(missing)

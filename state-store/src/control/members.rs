@@ -91,14 +91,13 @@ pub(super) fn join(cluster: &mut ClusterState, new: NewMember<'_>) -> CommandRes
     if cluster.format == Format::FIRST {
         // In the first version of the cluster's data format, every Raft replica validates the new director. With later
         // versions, only the leader validates it.
-        validate::check_director(&cluster.spec, new.name, new.connected)?;
+        validate::check_director(cluster, new.name, new.connected)?;
     }
     if cluster.members.len() >= MAX_MEMBERS {
         let message = format!("the cluster has {MAX_MEMBERS} directors already");
         return refuse(RefusalCode::Precondition, message, "remove one first");
     }
-    let shortage =
-        lips::shortage(cluster.format, &cluster.spec, &cluster.lips, cluster.members.len() + 1);
+    let shortage = lips::shortage(cluster, &cluster.spec, cluster.members.len() + 1);
     if let Some(message) = shortage {
         return refuse(
             RefusalCode::Precondition,

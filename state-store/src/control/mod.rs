@@ -14,6 +14,7 @@ mod certificates;
 mod configure;
 mod discovery;
 pub mod format;
+mod lan;
 mod lips;
 mod members;
 pub mod proxies;

@@ -12,7 +12,7 @@ use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
 use holdfast_schema::session::ForwardingMode;
 
-use super::{certificates, discovery, lips, proxies, revisions};
+use super::{certificates, discovery, lan, lips, proxies, revisions};
 
 /// Checks that a configuration is consistent and suits the cluster's members. All problems are reported at once.
 pub fn check(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), Refusal> {
@@ -28,9 +28,9 @@ pub fn check(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), Refusal> 
     // arbitrarily large.
     if invalid.is_empty() {
         invalid.extend(certificates::problems(&cluster.certificates, spec));
-        invalid.extend(lips::shortage(cluster.format, spec, &cluster.lips, cluster.members.len()));
+        invalid.extend(lips::shortage(cluster, spec, cluster.members.len()));
         for member in cluster.members.values() {
-            check_connected(spec, &member.name, &member.connected, &mut invalid);
+            check_connected(cluster.format, spec, &member.name, &member.connected, &mut invalid);
             if cluster.format >= Format::THIRD {
                 check_neighbours(spec, &member.name, &member.connected, &mut invalid);
             }
@@ -80,10 +80,14 @@ pub fn objection(cluster: &ClusterState, command: &ControlCommand) -> Option<Ref
         ControlCommand::Certificates(change) => certificates::objection(cluster, change)
             .or_else(|| revisions::certificate_objection(cluster, change)),
         ControlCommand::Join { name, connected, .. } if cluster.member_named(name).is_none() => {
+            if let Some((message, hint)) = lan::join_problem(cluster, name, connected) {
+                let hint = hint.to_owned();
+                return Some(Refusal { code: RefusalCode::Precondition, message, hint });
+            }
             let mut foreign = Vec::new();
             check_neighbours(&cluster.spec, name, connected, &mut foreign);
             check_local_backends(&cluster.spec, name, connected, &mut foreign);
-            let serves = check_director(&cluster.spec, name, connected);
+            let serves = check_director(cluster, name, connected);
             serves.and_then(|()| to_result(foreign, Vec::new())).err()
         }
         _ => None,
@@ -92,12 +96,12 @@ pub fn objection(cluster: &ClusterState, command: &ControlCommand) -> Option<Ref
 
 /// Checks that a director which is directly connected to the subnets in `connected` can serve this configuration.
 pub(super) fn check_director(
-    spec: &ClusterSpec,
+    cluster: &ClusterState,
     name: &str,
     connected: &[Prefix],
 ) -> Result<(), Refusal> {
     let mut invalid = Vec::new();
-    check_connected(spec, name, connected, &mut invalid);
+    check_connected(cluster.format, &cluster.spec, name, connected, &mut invalid);
     to_result(invalid, Vec::new())
 }
 
@@ -162,11 +166,16 @@ fn check_local_backends(
 }
 
 fn check_connected(
+    format: Format,
     spec: &ClusterSpec,
     director: &str,
     connected: &[Prefix],
     invalid: &mut Vec<String>,
 ) {
+    if lan::applies(format, connected) {
+        return lan::check_addresses(spec, director, connected, invalid);
+    }
+    let problems_before = invalid.len();
     // A VIP or LIP inside a directly connected subnet would be unreachable, because no host answers ARP requests for
     // that address.
     for prefix in connected {
@@ -182,5 +191,11 @@ fn check_connected(
                 "LIP pool {pool} overlaps {prefix}, which is directly connected to director {director}"
             ));
         }
+    }
+    // Replicas of older releases must produce the same refusal.
+    if format >= Format::SIXTH && invalid.len() > problems_before {
+        invalid.push(format!(
+            "to use addresses of that subnet, set `mode = \"lan\"` in `[announce]` of the node file of {director}"
+        ));
     }
 }

@@ -365,8 +365,7 @@ impl Machine {
             if inputs.guard {
                 self.enter(Stage::Lips(id), inputs.now_ms);
             } else {
-                self.not_ready_reasons =
-                    vec!["the guard does not hold the TUN device yet".to_owned()];
+                self.not_ready_reasons = vec!["the guard has not started yet".to_owned()];
             }
         }
         self.base
@@ -383,7 +382,7 @@ impl Machine {
             return self.base;
         }
         let desired = DesiredLevels { vips: self.base.vips, lips: Level::Normal };
-        self.not_ready_reasons = vec!["waiting for BIRD to announce the LIPs".to_owned()];
+        self.not_ready_reasons = vec!["waiting until the LIPs are announced".to_owned()];
         if state == MemberState::Joining {
             out.requests.push(ClusterRequest::Active);
         } else if inputs.exported.is_some_and(|s| s.lips == Level::Normal) {
@@ -399,7 +398,7 @@ impl Machine {
             return self.base;
         }
         let desired = DesiredLevels { vips: Level::Normal, lips: Level::Normal };
-        self.not_ready_reasons = vec!["waiting for BIRD to announce the VIPs".to_owned()];
+        self.not_ready_reasons = vec!["waiting until the VIPs are announced".to_owned()];
         if inputs.exported == Some(desired) {
             self.not_ready_reasons.clear();
             self.base = desired;

@@ -216,8 +216,30 @@ pub struct Member {
     pub unclean: bool,
     /// The SHA-256 hash of the director's public key (SubjectPublicKeyInfo), recorded when the director joined.
     pub key_fingerprint: [u8; 32],
-    /// The prefixes of the director's directly connected subnets, as the director reported them.
+    /// The prefixes of the director's directly connected subnets, as the director reported them. A director in LAN
+    /// mode adds [`lan_marker`].
     pub connected: Vec<Prefix>,
+}
+
+/// The maximum number of directors in LAN mode. A heartbeat lists all of them in one frame.
+pub const MAX_LAN_DIRECTORS: usize = 32;
+
+/// The limited broadcast address, which a director in LAN mode lists among its connected prefixes. No interface can have
+/// this address, and every format can encode it, so the mode can change with a restart of the daemon.
+pub fn lan_marker() -> Prefix {
+    Prefix::host(std::net::Ipv4Addr::BROADCAST.into())
+}
+
+/// Whether a connected prefix is [`lan_marker`].
+pub fn is_lan_marker(prefix: &Prefix) -> bool {
+    *prefix == lan_marker()
+}
+
+impl Member {
+    /// Whether the director was in LAN mode when it last started.
+    pub fn is_lan(&self) -> bool {
+        self.connected.iter().any(is_lan_marker)
+    }
 }
 
 /// The administrative state of a member.

@@ -1,0 +1,131 @@
+//! Tracks one address on one director: probes for other hosts that use the address (RFC 5227, RFC 4862), and repeats
+//! the announcement after the director has taken it. This module does no I/O.
+
+use super::frames::Mac;
+
+/// The number of unanswered probes after which an address is free.
+const PROBES: u8 = 3;
+
+/// The time for which a reply to a probe is awaited.
+const PROBE_WAIT_MS: u64 = 300;
+
+/// The pause between a foreign host's reply and the next probe.
+const CONFLICT_PAUSE_MS: u64 = 1_000;
+
+/// The pauses between the announcements after a takeover. The early repeats replace lost frames. The later repeats
+/// reach hosts that ignore updates for a second after a change (`locktime`).
+const ANNOUNCE_PAUSES_MS: [u64; 6] = [30, 70, 200, 800, 1_100, 3_000];
+
+/// The minimum time between two announcements that answer a foreign host's claim (RFC 5227, section 2.4).
+const DEFEND_INTERVAL_MS: u64 = 10_000;
+
+/// The state of one address.
+#[derive(Clone, Debug, Default)]
+pub struct Address {
+    held: bool,
+    foreign: Option<Mac>,
+    /// Whether the last probes went unanswered, or another director holds the address.
+    free: bool,
+    unanswered: u8,
+    probe_ms: u64,
+    announced: usize,
+    announce_ms: u64,
+    defend_ms: u64,
+    /// The number of other directors that hold the address.
+    rivals: usize,
+}
+
+impl Address {
+    /// Whether this director answers for the address.
+    pub fn is_held(&self) -> bool {
+        self.held
+    }
+
+    /// The host outside the cluster that answers for the address.
+    pub fn foreign(&self) -> Option<Mac> {
+        self.foreign
+    }
+
+    /// Whether this director may hold the address. It keeps an address that it held before a foreign host appeared.
+    pub fn is_usable(&self) -> bool {
+        self.held || self.free
+    }
+
+    /// Begins to answer for the address.
+    pub fn take(&mut self) {
+        self.held = true;
+        (self.announced, self.announce_ms) = (0, 0);
+    }
+
+    /// Stops answering for the address.
+    pub fn release(&mut self) {
+        self.held = false;
+    }
+
+    /// Records the number of other directors that hold the address.
+    pub fn set_rivals(&mut self, rivals: usize) {
+        // Hosts may still have the MAC address of the director that has just released the address.
+        if self.held && rivals < self.rivals {
+            self.take();
+        }
+        self.rivals = rivals;
+        // The holder watches for conflicts. This director can then take over without a delay.
+        if rivals > 0 && !self.held {
+            (self.free, self.foreign) = (true, None);
+        }
+    }
+
+    /// Records that a host outside the cluster uses the address.
+    pub fn on_foreign(&mut self, mac: Mac, now_ms: u64) {
+        if self.is_watched_by_rival() {
+            return;
+        }
+        // With several foreign hosts, the report keeps the first.
+        self.foreign.get_or_insert(mac);
+        (self.free, self.unanswered, self.probe_ms) = (false, 0, now_ms + CONFLICT_PAUSE_MS);
+        if self.held && now_ms >= self.defend_ms {
+            (self.announce_ms, self.defend_ms) = (0, now_ms + DEFEND_INTERVAL_MS);
+        }
+    }
+
+    /// Ends the conflict with a host that turned out to be a director.
+    pub fn forget_foreign(&mut self) {
+        (self.foreign, self.free) = (None, self.held);
+    }
+
+    fn is_watched_by_rival(&self) -> bool {
+        self.rivals > 0 && !self.held
+    }
+
+    /// Returns whether a probe must be sent now. A free address is probed again after `watch_ms`.
+    pub fn poll_probe(&mut self, now_ms: u64, watch_ms: u64) -> bool {
+        if self.is_watched_by_rival() || now_ms < self.probe_ms {
+            return false;
+        }
+        if !self.free && self.unanswered == PROBES {
+            if self.foreign.take().is_some() && self.held {
+                self.take();
+            }
+            self.free = true;
+        }
+        self.unanswered = PROBES.min(self.unanswered + 1);
+        self.probe_ms = now_ms + if self.free { watch_ms } else { PROBE_WAIT_MS };
+        true
+    }
+
+    /// Returns whether an announcement must be sent now. After the first few, it is repeated every `refresh_ms`.
+    pub fn poll_announcement(&mut self, now_ms: u64, refresh_ms: u64) -> bool {
+        if !self.held || now_ms < self.announce_ms {
+            return false;
+        }
+        self.announce_ms = now_ms + ANNOUNCE_PAUSES_MS.get(self.announced).unwrap_or(&refresh_ms);
+        self.announced = self.announced.saturating_add(1);
+        true
+    }
+
+    /// The time of the next probe or announcement.
+    pub fn due_ms(&self) -> u64 {
+        let probe_ms = if self.is_watched_by_rival() { u64::MAX } else { self.probe_ms };
+        if self.held { probe_ms.min(self.announce_ms) } else { probe_ms }
+    }
+}

@@ -1,0 +1,1 @@
+//! Runs several machines on a simulated LAN.

@@ -1,0 +1,158 @@
+//! Tracks the other directors by their heartbeats on the LAN. This module does no I/O.
+//!
+//! A heartbeat counts only if it lists this director's current boot count among the directors that its sender receives.
+//! A recording from before this director's start therefore has no effect, and a director that can send but not receive
+//! counts as dead.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use holdfast_schema::cluster::DirectorId;
+
+use super::assign::Table;
+use super::frames::Mac;
+use super::heartbeat::{Entry, Heartbeat, Stamp};
+
+/// After this silence a director is overdue, and is asked to reply.
+const OVERDUE_MS: u64 = 150;
+
+/// After this silence a director is dead.
+pub const DEAD_MS: u64 = 350;
+
+/// The time for which a silent director is still listed as received.
+const LISTED_MS: u64 = 700;
+
+/// Another director.
+#[derive(Debug, Default)]
+pub struct Peer {
+    stamp: Stamp,
+    macs: [Mac; 2],
+    received_ms: u64,
+    /// The time of the last heartbeat that counted.
+    confirmed_ms: u64,
+    /// The time since which the director has been alive.
+    pub alive_since_ms: Option<u64>,
+    /// The director's last complete table.
+    pub table: Option<Table>,
+    version: u32,
+    /// The pages of a newer table that is still incomplete.
+    pages: BTreeMap<u16, Vec<(IpAddr, Entry)>>,
+}
+
+impl Peer {
+    fn die(&mut self) {
+        (self.alive_since_ms, self.table) = (None, None);
+        self.pages.clear();
+    }
+
+    /// Stores a page. Returns whether it completes a new table.
+    fn store(&mut self, heartbeat: Heartbeat) -> bool {
+        if heartbeat.version != self.version {
+            self.version = heartbeat.version;
+            self.pages.clear();
+        } else if self.table.is_some() && self.pages.is_empty() {
+            return false;
+        }
+        self.pages.insert(heartbeat.page, heartbeat.entries);
+        let complete = self.pages.len() == usize::from(heartbeat.pages);
+        if complete {
+            self.table = Some(std::mem::take(&mut self.pages).into_values().flatten().collect());
+        }
+        complete
+    }
+}
+
+/// The effect of a heartbeat.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Effect {
+    /// The set of live directors, or a table, has changed.
+    pub changed: bool,
+    /// The sender needs this director's table.
+    pub needs_table: bool,
+}
+
+/// The other directors.
+#[derive(Debug, Default)]
+pub struct Peers(BTreeMap<DirectorId, Peer>);
+
+impl Peers {
+    /// Handles an authentic heartbeat. `me` is this director with its boot count. Returns `None` for a replay.
+    pub fn receive(
+        &mut self,
+        heartbeat: Heartbeat,
+        me: (DirectorId, u64),
+        now_ms: u64,
+    ) -> Option<Effect> {
+        let peer = self.0.entry(heartbeat.from).or_default();
+        if heartbeat.stamp <= peer.stamp {
+            return None;
+        }
+        let restarted = heartbeat.stamp.incarnation != peer.stamp.incarnation;
+        let is_new = restarted || now_ms >= peer.received_ms + LISTED_MS;
+        (peer.stamp, peer.macs, peer.received_ms) = (heartbeat.stamp, heartbeat.macs, now_ms);
+        let mut effect = Effect { changed: is_new, needs_table: is_new };
+        if restarted || heartbeat.is_farewell() {
+            peer.die();
+            effect.changed = true;
+        }
+        if heartbeat.receives.contains(&me) {
+            if peer.alive_since_ms.is_none() {
+                peer.alive_since_ms = Some(now_ms);
+                effect = Effect { changed: true, needs_table: true };
+            }
+            peer.confirmed_ms = now_ms;
+            effect.needs_table |= heartbeat.wants_reply;
+            effect.changed |= peer.store(heartbeat);
+        }
+        Some(effect)
+    }
+
+    /// Declares silent directors dead, and returns whether there were any. `lan_ms` is the last time at which anything
+    /// was received from the LAN. If the whole LAN fell silent with a director, the fault is probably local.
+    pub fn expire(&mut self, now_ms: u64, lan_ms: u64) -> bool {
+        let mut changed = false;
+        for peer in self.0.values_mut().filter(|peer| peer.alive_since_ms.is_some()) {
+            if now_ms >= peer.confirmed_ms + DEAD_MS && lan_ms > peer.confirmed_ms + OVERDUE_MS {
+                peer.die();
+                changed = true;
+            }
+        }
+        changed
+    }
+
+    /// Declares all directors dead.
+    pub fn expire_all(&mut self) {
+        self.0.values_mut().for_each(Peer::die);
+    }
+
+    /// Forgets the directors that are no longer members.
+    pub fn retain(&mut self, is_member: impl Fn(&DirectorId) -> bool) {
+        self.0.retain(|id, _| is_member(id));
+    }
+
+    /// The live directors.
+    pub fn alive(&self) -> impl Iterator<Item = (DirectorId, &Peer)> {
+        self.0.iter().filter(|(_, p)| p.alive_since_ms.is_some()).map(|(id, peer)| (*id, peer))
+    }
+
+    /// Whether a live director's heartbeat is late.
+    pub fn any_overdue(&self, now_ms: u64) -> bool {
+        self.alive().any(|(_, peer)| now_ms >= peer.confirmed_ms + OVERDUE_MS)
+    }
+
+    /// Whether pages of a live director's newest table are missing.
+    pub fn any_incomplete(&self) -> bool {
+        self.alive().any(|(_, peer)| !peer.pages.is_empty())
+    }
+
+    /// The directors whose heartbeats arrive, with their boot counts.
+    pub fn received(&self, now_ms: u64) -> Vec<(DirectorId, u64)> {
+        let recent = self.0.iter().filter(|(_, peer)| now_ms < peer.received_ms + LISTED_MS);
+        recent.map(|(id, peer)| (*id, peer.stamp.incarnation)).collect()
+    }
+
+    /// Whether a MAC address belongs to a director, dead or alive.
+    pub fn has_mac(&self, mac: Mac) -> bool {
+        self.0.values().any(|peer| peer.macs.contains(&mac))
+    }
+}

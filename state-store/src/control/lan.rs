@@ -1,0 +1,108 @@
+//! Validates the configuration and new members of a cluster in LAN mode, in which the VIPs and local IPs (LIPs) are
+//! free addresses of the directors' subnet. Releases before format 6 do not know this mode.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+
+use holdfast_schema::cluster::{ClusterState, MAX_LAN_DIRECTORS, is_lan_marker};
+use holdfast_schema::config::ClusterSpec;
+use holdfast_schema::format::Format;
+use holdfast_schema::prefix::Prefix;
+
+/// Whether the rules of LAN mode apply to a director with these connected prefixes.
+pub(super) fn applies(format: Format, connected: &[Prefix]) -> bool {
+    format >= Format::SIXTH && connected.iter().any(is_lan_marker)
+}
+
+fn subnets(connected: &[Prefix]) -> impl Iterator<Item = &Prefix> {
+    connected.iter().filter(|prefix| prefix.size() > 1)
+}
+
+/// The network and broadcast addresses of a subnet. The first address of an IPv6 subnet belongs to its routers.
+fn reserved_in(subnet: &Prefix) -> Vec<IpAddr> {
+    match subnet.address() {
+        _ if subnet.size() <= 2 => Vec::new(),
+        IpAddr::V4(network) => {
+            let broadcast = Ipv4Addr::from_bits(network.to_bits() | (u32::MAX >> subnet.length()));
+            vec![network.into(), broadcast.into()]
+        }
+        network => vec![network],
+    }
+}
+
+/// The addresses that are never assigned as LIPs, even if the pool contains them.
+pub(super) fn reserved(cluster: &ClusterState) -> BTreeSet<IpAddr> {
+    let members = cluster.members.values().filter(|m| applies(cluster.format, &m.connected));
+    members.flat_map(|member| subnets(&member.connected)).flat_map(reserved_in).collect()
+}
+
+/// Checks that a director in LAN mode can answer for all VIPs and LIPs.
+pub(super) fn check_addresses(
+    spec: &ClusterSpec,
+    director: &str,
+    connected: &[Prefix],
+    invalid: &mut Vec<String>,
+) {
+    let outside = || {
+        let subnets: Vec<String> = subnets(connected).map(Prefix::to_string).collect();
+        format!(
+            "is not in a subnet of director {director} ({}), as LAN mode requires",
+            subnets.join(", ")
+        )
+    };
+    for listener in &spec.listeners {
+        let (name, vip) = (&listener.name, listener.vip);
+        let problem = match subnets(connected).find(|subnet| subnet.contains(vip)) {
+            _ if connected.contains(&Prefix::host(vip)) => format!(
+                "is an address of director {director}: remove it from that machine and restart holdfastd there, or \
+                 choose a free address"
+            ),
+            None => outside(),
+            Some(subnet) if reserved_in(subnet).contains(&vip) => {
+                format!("is the network or broadcast address of {subnet}")
+            }
+            Some(_) => continue,
+        };
+        invalid.push(format!("listener {name}: VIP {vip} {problem}"));
+    }
+    for pool in &spec.lip_pool {
+        let covers = |subnet: &Prefix| subnet.overlaps(pool) && subnet.length() <= pool.length();
+        if !subnets(connected).any(covers) {
+            invalid.push(format!("LIP pool {pool} {}", outside()));
+        }
+        for own in connected.iter().filter(|own| own.size() == 1 && pool.contains(own.address())) {
+            invalid.push(format!(
+                "LIP pool {pool} contains {}, an address of director {director}",
+                own.address()
+            ));
+        }
+    }
+}
+
+/// Returns the reason why a director cannot join because of its mode, with the remedy.
+pub(super) fn join_problem(
+    cluster: &ClusterState,
+    director: &str,
+    connected: &[Prefix],
+) -> Option<(String, &'static str)> {
+    let is_lan = connected.iter().any(is_lan_marker);
+    if !cluster.members.values().any(|member| member.is_lan() == is_lan) {
+        let (message, hint) = match is_lan {
+            true => (
+                "is in LAN mode, but the cluster is not",
+                "remove `mode = \"lan\"` from its node file",
+            ),
+            false => (
+                "is not in LAN mode, but the cluster is",
+                "set `mode = \"lan\"` in `[announce]` of its node file",
+            ),
+        };
+        return Some((format!("director {director} {message}"), hint));
+    }
+    (is_lan && cluster.members.len() >= MAX_LAN_DIRECTORS).then(|| {
+        (
+            format!("a cluster in LAN mode has at most {MAX_LAN_DIRECTORS} directors"),
+            "remove one first",
+        )
+    })
+}
