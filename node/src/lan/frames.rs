@@ -77,7 +77,8 @@ pub fn parse(frame: &[u8]) -> Option<Message> {
 
 fn parse_arp(packet: &[u8]) -> Option<Message> {
     let operation = *packet.strip_prefix(&ARP_PREFIX)?.first()?;
-    let (sender, target) = (IpAddr::from(field::<4>(packet, 14)?), field::<4>(packet, 24)?.into());
+    let (sender, target) =
+        (IpAddr::from(field::<4>(packet, 14)?), IpAddr::from(field::<4>(packet, 24)?));
     matches!(operation, ARP_REQUEST | ARP_REPLY).then_some(Message {
         mac: field(packet, 8)?,
         sender: (!sender.is_unspecified()).then_some(sender),
@@ -89,7 +90,7 @@ fn parse_discovery(mac: Mac, packet: &[u8]) -> Option<Message> {
     let length = usize::from(u16::from_be_bytes(field(packet, 4)?));
     let (addresses, icmp) = (packet.get(8..40)?, packet.get(40..40 + length)?);
     // A hop limit of 255 proves that no router has forwarded the packet.
-    if field(packet, 6)? != [ICMP_V6, 255] || !checksum::verifies(icmp_sum(addresses, icmp)) {
+    if field::<2>(packet, 6)? != [ICMP_V6, 255] || !checksum::verifies(icmp_sum(addresses, icmp)) {
         return None;
     }
     let (source, target) = (IpAddr::from(field::<16>(packet, 8)?), field::<16>(icmp, 8)?.into());

@@ -191,7 +191,7 @@ impl Reader<'_> {
         let stamp = Stamp { incarnation: word()?, term: word()?, sequence: word()? };
         let version = u32::from_be_bytes(self.take()?);
         let (page, pages) = (u16::from_be_bytes(self.take()?), u16::from_be_bytes(self.take()?));
-        let [flags, receives, entries] = self.take()?;
+        let [flags, receives, entries] = self.take::<3>()?;
         let receives = (0..receives).map(|_| self.director()).collect::<Option<_>>()?;
         let entries = (0..entries).map(|_| self.entry()).collect::<Option<_>>()?;
         let wants_reply = flags & 1 != 0;
@@ -215,7 +215,7 @@ impl Reader<'_> {
 
     fn entry(&mut self) -> Option<(IpAddr, Entry)> {
         let address = Ipv6Addr::from(self.take::<16>()?).to_canonical();
-        let [flags] = self.take()?;
+        let [flags] = self.take::<1>()?;
         let entry = Entry {
             kind: if flags & IS_VIP != 0 { AddressKind::Vip } else { AddressKind::Lip },
             offer: Some(u16::from_be_bytes(self.take()?)).filter(|metric| *metric != 0),

@@ -69,19 +69,20 @@ impl Kernel {
         netlink: &Netlink,
         settings: &Settings,
         network: &Network,
-        held: impl Iterator<Item = IpAddr>,
+        held: Vec<IpAddr>,
     ) {
         let detour = |address| {
             let interface = settings.interface_of(address)?;
             Some(((interface.index(), address), gateway_mac(network, interface, address)?))
         };
-        let wanted: BTreeMap<NeighbourKey, Mac> = held.filter_map(detour).collect();
+        let wanted: BTreeMap<NeighbourKey, Mac> = held.into_iter().filter_map(detour).collect();
         if wanted == self.detours && mono_ms() < self.reconcile_ms {
             return;
         }
         self.reconcile_ms = mono_ms() + RECONCILE_MS;
-        let mut existing = BTreeMap::new();
-        for index in settings.interfaces.iter().map(Interface::index) {
+        let mut existing: BTreeMap<NeighbourKey, Mac> = BTreeMap::new();
+        for interface in &settings.interfaces {
+            let index = interface.index();
             let entries = netlink.neighbours(index).await.unwrap_or_default();
             let entries = entries.into_iter().filter(|(_, entry)| entry.is_static);
             existing.extend(entries.filter_map(|(ip, entry)| Some(((index, ip), entry.mac?))));
@@ -90,11 +91,13 @@ impl Kernel {
             settings.config.addresses.contains_key(&key.1) || self.detours.contains_key(key)
         });
         let mut result = Ok(());
-        for (index, address) in existing.keys().filter(|key| !wanted.contains_key(key)) {
-            result = result.and(netlink.remove_neighbour(*index, *address).await);
+        for (key, mac) in &wanted {
+            if existing.remove(key) != Some(*mac) {
+                result = result.and(netlink.add_static_neighbour(key.0, key.1, *mac).await);
+            }
         }
-        for (key, mac) in wanted.iter().filter(|(key, mac)| existing.get(key) != Some(mac)) {
-            result = result.and(netlink.add_static_neighbour(key.0, key.1, *mac).await);
+        for (index, address) in existing.into_keys() {
+            result = result.and(netlink.remove_neighbour(index, address).await);
         }
         if let Err(error) = result {
             tracing::warn!(%error, "cannot update the neighbour entries of the held addresses");

@@ -73,7 +73,11 @@ pub struct Effect {
 
 /// The other directors.
 #[derive(Debug, Default)]
-pub struct Peers(BTreeMap<DirectorId, Peer>);
+pub struct Peers {
+    all: BTreeMap<DirectorId, Peer>,
+    /// The time that is added to the timeouts.
+    pub slack_ms: u64,
+}
 
 impl Peers {
     /// Handles an authentic heartbeat. `me` is this director with its boot count. Returns `None` for a replay.
@@ -83,12 +87,12 @@ impl Peers {
         me: (DirectorId, u64),
         now_ms: u64,
     ) -> Option<Effect> {
-        let peer = self.0.entry(heartbeat.from).or_default();
+        let peer = self.all.entry(heartbeat.from).or_default();
         if heartbeat.stamp <= peer.stamp {
             return None;
         }
         let restarted = heartbeat.stamp.incarnation != peer.stamp.incarnation;
-        let is_new = restarted || now_ms >= peer.received_ms + LISTED_MS;
+        let is_new = restarted || now_ms >= peer.received_ms + LISTED_MS + self.slack_ms;
         (peer.stamp, peer.macs, peer.received_ms) = (heartbeat.stamp, heartbeat.macs, now_ms);
         let mut effect = Effect { changed: is_new, needs_table: is_new };
         if restarted || heartbeat.is_farewell() {
@@ -111,8 +115,10 @@ impl Peers {
     /// was received from the LAN. If the whole LAN fell silent with a director, the fault is probably local.
     pub fn expire(&mut self, now_ms: u64, lan_ms: u64) -> bool {
         let mut changed = false;
-        for peer in self.0.values_mut().filter(|peer| peer.alive_since_ms.is_some()) {
-            if now_ms >= peer.confirmed_ms + DEAD_MS && lan_ms > peer.confirmed_ms + OVERDUE_MS {
+        for peer in self.all.values_mut().filter(|peer| peer.alive_since_ms.is_some()) {
+            if now_ms >= peer.confirmed_ms + DEAD_MS + self.slack_ms
+                && lan_ms > peer.confirmed_ms + OVERDUE_MS
+            {
                 peer.die();
                 changed = true;
             }
@@ -122,17 +128,17 @@ impl Peers {
 
     /// Declares all directors dead.
     pub fn expire_all(&mut self) {
-        self.0.values_mut().for_each(Peer::die);
+        self.all.values_mut().for_each(Peer::die);
     }
 
     /// Forgets the directors that are no longer members.
     pub fn retain(&mut self, is_member: impl Fn(&DirectorId) -> bool) {
-        self.0.retain(|id, _| is_member(id));
+        self.all.retain(|id, _| is_member(id));
     }
 
     /// The live directors.
     pub fn alive(&self) -> impl Iterator<Item = (DirectorId, &Peer)> {
-        self.0.iter().filter(|(_, p)| p.alive_since_ms.is_some()).map(|(id, peer)| (*id, peer))
+        self.all.iter().filter(|(_, p)| p.alive_since_ms.is_some()).map(|(id, peer)| (*id, peer))
     }
 
     /// Whether a live director's heartbeat is late.
@@ -147,12 +153,15 @@ impl Peers {
 
     /// The directors whose heartbeats arrive, with their boot counts.
     pub fn received(&self, now_ms: u64) -> Vec<(DirectorId, u64)> {
-        let recent = self.0.iter().filter(|(_, peer)| now_ms < peer.received_ms + LISTED_MS);
+        let recent = self
+            .all
+            .iter()
+            .filter(|(_, peer)| now_ms < peer.received_ms + LISTED_MS + self.slack_ms);
         recent.map(|(id, peer)| (*id, peer.stamp.incarnation)).collect()
     }
 
     /// Whether a MAC address belongs to a director, dead or alive.
     pub fn has_mac(&self, mac: Mac) -> bool {
-        self.0.values().any(|peer| peer.macs.contains(&mac))
+        self.all.values().any(|peer| peer.macs.contains(&mac))
     }
 }

@@ -31,6 +31,9 @@ const REFRESH_MS: u64 = 2_000;
 /// partition, the two directors use this time to register and replicate the sessions that only one of them has.
 const LINKED_MS: u64 = 2_000;
 
+/// A longer `guard-timeout` shows that the machines pause, and extends the timeouts of the heartbeats by the difference.
+const USUAL_GUARD_TIMEOUT_MS: u32 = 150;
+
 /// The maximum number of backends that link checks use.
 const MAX_NEIGHBOURS: usize = 64;
 
@@ -38,6 +41,7 @@ const MAX_NEIGHBOURS: usize = 64;
 fn settings(
     cluster: &ClusterState,
     (me, incarnation): (DirectorId, u64),
+    guard_timeout_ms: u32,
     network: &Network,
     interfaces: Vec<Interface>,
     linked: BTreeSet<DirectorId>,
@@ -61,6 +65,7 @@ fn settings(
         incarnation,
         macs: [first.mac(), last.mac()],
         others: cluster.members.keys().copied().filter(|id| *id != me).collect(),
+        slack_ms: guard_timeout_ms.saturating_sub(USUAL_GUARD_TIMEOUT_MS).into(),
         linked,
         addresses,
         carrier: network.links.iter().all(|(_, link)| link.up && link.carrier),
@@ -96,7 +101,14 @@ pub async fn run(node: Arc<Node>) {
             let interfaces = node.spec.interfaces().map(Interface::read).collect::<Result<_, _>>();
             let interfaces = interfaces.ok().or_else(|| Some(old.as_ref()?.interfaces.clone()));
             let interfaces = interfaces.unwrap_or_default();
-            let new = settings(&cluster, (me, incarnation), &network, interfaces, linked);
+            let new = settings(
+                &cluster,
+                (me, incarnation),
+                node.spec.guard_timeout_ms,
+                &network,
+                interfaces,
+                linked,
+            );
             if let Some(new) = new.filter(|new| old.as_deref() != Some(new)) {
                 kernel.join_groups(&new);
                 lan.settings.store(Some(Arc::new(new)));
@@ -105,7 +117,8 @@ pub async fn run(node: Arc<Node>) {
         }
         if let Some(settings) = lan.settings() {
             let (view, me) = (lan.view(), settings.config.me);
-            kernel.set_detours(&node.netlink, &settings, &network, view.held_by(me)).await;
+            let held = view.held_by(me).collect();
+            kernel.set_detours(&node.netlink, &settings, &network, held).await;
             if !Arc::ptr_eq(&view, &logged) {
                 log_changes(&node, &logged, &view, me);
                 logged = view;
@@ -124,7 +137,7 @@ pub async fn run(node: Arc<Node>) {
     }
     if let Some(settings) = lan.settings() {
         let network = node.network.borrow().clone();
-        kernel.set_detours(&node.netlink, &settings, &network, std::iter::empty()).await;
+        kernel.set_detours(&node.netlink, &settings, &network, Vec::new()).await;
     }
 }
 

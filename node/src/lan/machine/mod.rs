@@ -58,6 +58,8 @@ pub struct Config {
     pub incarnation: u64,
     /// The MAC addresses of this director's data interfaces.
     pub macs: [Mac; 2],
+    /// The time that is added to every timeout, for machines that pause.
+    pub slack_ms: u64,
     /// The other members.
     pub others: BTreeSet<DirectorId>,
     /// The members with which this director has been able to exchange sessions for a while.
@@ -124,6 +126,7 @@ impl Machine {
         for address in config.addresses.keys() {
             self.addresses.entry(*address).or_default();
         }
+        self.peers.slack_ms = config.slack_ms;
         self.peers.retain(|id| config.others.contains(id));
         (self.config, self.dirty) = (config, true);
     }
@@ -225,14 +228,17 @@ impl Machine {
     }
 
     fn track_attachment(&mut self, now_ms: u64) {
-        let alone = self.config.others.is_empty();
+        let (alone, slack_ms) = (self.config.others.is_empty(), self.config.slack_ms);
         if alone || !self.config.has_neighbours {
             self.lan_ms = Some(now_ms);
         }
-        let stalled = now_ms > std::mem::replace(&mut self.stepped_ms, now_ms) + STALL_MS && !alone;
+        let paused_ms = now_ms - std::mem::replace(&mut self.stepped_ms, now_ms);
+        let stalled = paused_ms > STALL_MS + slack_ms && !alone;
         let attachment = match self.attachment {
             _ if !self.config.carrier => Attachment::NoCarrier,
-            _ if self.lan_ms.is_none_or(|at| now_ms >= at + DETACHED_MS) => Attachment::Silent,
+            _ if self.lan_ms.is_none_or(|at| now_ms >= at + DETACHED_MS + slack_ms) => {
+                Attachment::Silent
+            }
             Attachment::Listening | Attachment::Attached if !stalled => {
                 let listened = alone || now_ms >= self.attached_ms + LISTEN_MS;
                 if listened { Attachment::Attached } else { self.attachment }

@@ -1,1 +1,382 @@
-//! Runs several machines on a simulated LAN.
+//! Runs several machines on a simulated LAN with a gateway, one millisecond at a time.
+
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+use super::*;
+
+const GATEWAY: Mac = [2, 0, 0, 0, 9, 1];
+const FOREIGN: Mac = [2, 0, 0, 0, 9, 2];
+
+fn vip(n: u8) -> IpAddr {
+    IpAddr::from([10, 0, 0, n])
+}
+
+fn mac(director: usize) -> Mac {
+    [2, 0, 0, 0, 0, director as u8]
+}
+
+enum Frame {
+    Heartbeat(Heartbeat),
+    Message(Message),
+}
+
+#[derive(Default)]
+struct Director {
+    machine: Machine,
+    frozen: bool,
+    /// Directors exchange frames only within one segment. Segments 0 and 1 have a gateway.
+    segment: u8,
+    deaf: bool,
+    inbox: Vec<(u64, Frame)>,
+    due_ms: u64,
+    view: View,
+    last_heartbeat: Option<Heartbeat>,
+}
+
+struct Lan {
+    now_ms: u64,
+    vips: u8,
+    directors: Vec<Director>,
+    rng: SmallRng,
+    loss: f64,
+    /// The address for which a host outside the cluster answers.
+    foreign: Option<IpAddr>,
+    /// The director that last announced each address, which is where the hosts send.
+    caches: BTreeMap<IpAddr, usize>,
+    announcements: usize,
+}
+
+impl Lan {
+    fn new(directors: usize, vips: u8, seed: u64) -> Lan {
+        let mut lan = Lan {
+            now_ms: 10_000,
+            vips,
+            directors: std::iter::repeat_with(Director::default).take(directors).collect(),
+            rng: SmallRng::seed_from_u64(seed),
+            loss: 0.0,
+            foreign: None,
+            caches: BTreeMap::new(),
+            announcements: 0,
+        };
+        (0..directors).for_each(|n| lan.restart(n));
+        lan
+    }
+
+    fn settled(directors: usize, vips: u8) -> Lan {
+        let mut lan = Lan::new(directors, vips, 0);
+        lan.run(8_000);
+        lan.assert_settled("start");
+        lan
+    }
+
+    fn restart(&mut self, n: usize) {
+        let ids = (0..self.directors.len() as u32).filter(|id| *id != n as u32).map(DirectorId);
+        let others: BTreeSet<DirectorId> = ids.collect();
+        let config = Config {
+            me: DirectorId(n as u32),
+            incarnation: self.directors[n].machine.config.incarnation + 1,
+            macs: [mac(n); 2],
+            slack_ms: 0,
+            linked: others.clone(),
+            others,
+            addresses: (0..self.vips).map(|n| (vip(n), AddressKind::Vip)).collect(),
+            carrier: true,
+            has_neighbours: true,
+        };
+        self.directors[n] = Director { segment: self.directors[n].segment, ..Director::default() };
+        self.directors[n].machine.configure(config);
+        self.offer(n, 100);
+    }
+
+    fn offer(&mut self, n: usize, metric: u32) {
+        self.directors[n].machine.offer(0, &(0..self.vips).map(|n| (vip(n), metric)).collect());
+    }
+
+    fn reconfigure(&mut self, n: usize, change: impl Fn(&mut Config)) {
+        let mut config = self.directors[n].machine.config.clone();
+        change(&mut config);
+        self.directors[n].machine.configure(config);
+    }
+
+    fn deliver(&mut self, to: usize, frame: Frame) {
+        let director = &mut self.directors[to];
+        if !director.deaf && !director.frozen && !self.rng.random_bool(self.loss) {
+            let earliest_ms = director.inbox.last().map_or(0, |(at_ms, _)| *at_ms);
+            let at_ms = earliest_ms.max(self.now_ms + self.rng.random_range(1..4u64));
+            director.inbox.push((at_ms, frame));
+        }
+    }
+
+    fn broadcast(&mut self, from: usize, frame: impl Fn() -> Frame) {
+        for to in 0..self.directors.len() {
+            if to != from && self.directors[to].segment == self.directors[from].segment {
+                self.deliver(to, frame());
+            }
+        }
+    }
+
+    fn send(&mut self, from: usize, output: Output) {
+        let claim =
+            |mac, address| Frame::Message(Message { mac, sender: Some(address), target: None });
+        match output {
+            Output::Heartbeat(heartbeat) => {
+                self.broadcast(from, || Frame::Heartbeat(heartbeat.clone()));
+                self.directors[from].last_heartbeat = Some(heartbeat);
+            }
+            Output::Announce(address) => {
+                self.broadcast(from, || claim(mac(from), address));
+                self.announcements += 1;
+                if self.directors[from].segment == 0 {
+                    self.caches.insert(address, from);
+                }
+            }
+            Output::Probe(address) if self.foreign == Some(address) => {
+                self.deliver(from, claim(FOREIGN, address));
+            }
+            Output::CheckLink { .. } if self.directors[from].segment < 2 => {
+                self.deliver(from, claim(GATEWAY, vip(254)));
+            }
+            Output::Probe(_) | Output::CheckLink { .. } => {}
+        }
+    }
+
+    fn run(&mut self, ms: u64) {
+        for _ in 0..ms {
+            self.now_ms += 1;
+            for n in 0..self.directors.len() {
+                let (now_ms, director) = (self.now_ms, &mut self.directors[n]);
+                let arrived = director.inbox.partition_point(|(at_ms, _)| *at_ms <= now_ms);
+                if director.frozen || (arrived == 0 && now_ms < director.due_ms) {
+                    continue;
+                }
+                for (_, frame) in director.inbox.drain(..arrived) {
+                    match frame {
+                        Frame::Heartbeat(h) => _ = director.machine.on_heartbeat(h, now_ms),
+                        Frame::Message(m) => director.machine.on_message(&m, true, now_ms),
+                    }
+                }
+                let outputs = director.machine.step(now_ms);
+                director.due_ms = now_ms + director.machine.pause_ms(now_ms);
+                if let Some(view) = director.machine.take_view() {
+                    director.view = view;
+                }
+                outputs.into_iter().for_each(|output| self.send(n, output));
+            }
+        }
+    }
+
+    fn holders(&self, n: u8) -> Vec<usize> {
+        let holds =
+            |d: &usize| !self.directors[*d].frozen && self.directors[*d].machine.holds(vip(n));
+        (0..self.directors.len()).filter(holds).collect()
+    }
+
+    fn all_holders(&self) -> Vec<Vec<usize>> {
+        (0..self.vips).map(|n| self.holders(n)).collect()
+    }
+
+    fn assert_settled(&self, case: &str) {
+        let mut loads = vec![0usize; self.directors.len()];
+        for n in 0..self.vips {
+            let announcer = self.caches.get(&vip(n)).copied();
+            assert_eq!(self.holders(n), Vec::from_iter(announcer), "{case}: VIP {n}");
+            loads[announcer.unwrap()] += 1;
+        }
+        let spread = loads.iter().max().unwrap() - loads.iter().min().unwrap();
+        assert!(spread <= 1, "{case}: {loads:?}");
+    }
+}
+
+#[test]
+fn addresses_are_probed_before_their_first_use() {
+    let mut lan = Lan::new(2, 2, 0);
+    lan.run(1_200);
+    assert!(lan.caches.is_empty());
+    lan.run(400);
+    lan.assert_settled("after the probes");
+}
+
+#[test]
+fn silent_director_is_replaced_without_probing() {
+    let mut lan = Lan::settled(2, 2);
+    lan.directors[0].frozen = true;
+    lan.run(240);
+    assert_eq!(lan.all_holders().concat(), [1]);
+    lan.run(130);
+    assert_eq!(lan.all_holders(), [[1], [1]]);
+    lan.run(10_000);
+    assert_eq!(lan.all_holders(), [[1], [1]], "the gateway's replies keep the survivor attached");
+}
+
+#[test]
+fn slack_delays_the_takeover() {
+    let mut lan = Lan::settled(2, 2);
+    lan.reconfigure(1, |config| config.slack_ms = 2_000);
+    lan.directors[0].frozen = true;
+    lan.run(2_200);
+    assert_eq!(lan.all_holders().concat(), [1]);
+    lan.run(200);
+    assert_eq!(lan.all_holders(), [[1], [1]]);
+}
+
+#[test]
+fn farewell_moves_addresses_at_once_and_ends_replays() {
+    let mut lan = Lan::settled(2, 2);
+    let farewell = lan.directors[0].machine.farewell();
+    lan.directors[0].frozen = true;
+    lan.deliver(1, Frame::Heartbeat(farewell.clone()));
+    lan.run(5);
+    assert_eq!(lan.all_holders(), [[1], [1]]);
+    let recorded = lan.directors[0].last_heartbeat.clone().unwrap();
+    assert!(!lan.directors[1].machine.on_heartbeat(recorded, lan.now_ms));
+
+    lan.directors[0].frozen = false;
+    lan.directors[0].machine.offer(1, &[(vip(0), 100), (vip(1), 100)].into());
+    lan.run(2_000);
+    lan.assert_settled("the next term");
+    assert!(!lan.directors[1].machine.on_heartbeat(farewell, lan.now_ms));
+}
+
+#[test]
+fn recording_does_not_deceive_restarted_director() {
+    let mut lan = Lan::settled(2, 2);
+    let mut recorded = lan.directors[0].last_heartbeat.clone().unwrap();
+    lan.directors[0].frozen = true;
+    lan.restart(1);
+    for _ in 0..20 {
+        recorded.stamp.sequence += 1;
+        lan.deliver(1, Frame::Heartbeat(recorded.clone()));
+        lan.run(100);
+    }
+    assert_eq!(lan.all_holders(), [[1], [1]]);
+}
+
+#[test]
+fn resumed_director_drops_its_addresses_first() {
+    let mut lan = Lan::settled(2, 2);
+    lan.directors[0].frozen = true;
+    lan.run(600);
+    lan.directors[0].frozen = false;
+    lan.run(1);
+    assert_eq!(lan.all_holders(), [[1], [1]]);
+}
+
+#[test]
+fn planned_move_leaves_no_gap() {
+    let mut lan = Lan::settled(3, 70);
+    for metric in [900, 100] {
+        lan.offer(0, metric);
+        for _ in 0..300 {
+            lan.run(1);
+            assert!(lan.all_holders().iter().all(|holders| !holders.is_empty()));
+        }
+        assert_eq!(lan.all_holders().concat().contains(&0), metric == 100);
+    }
+    lan.assert_settled("undrained");
+}
+
+#[test]
+fn director_without_lan_takes_nothing_and_releases() {
+    let faults: [fn(&mut Lan); 3] = [
+        |lan| lan.directors[0].segment = 2,
+        |lan| lan.directors[0].deaf = true,
+        |lan| lan.reconfigure(0, |config| config.carrier = false),
+    ];
+    for fault in faults {
+        let mut lan = Lan::settled(2, 2);
+        let others = (0..2).find(|n| lan.holders(*n) == [1]).unwrap();
+        fault(&mut lan);
+        for _ in 0..1_500 {
+            lan.run(1);
+            assert_eq!(lan.holders(others), [1]);
+        }
+        assert_eq!(lan.all_holders(), [[1], [1]]);
+    }
+}
+
+#[test]
+fn survivor_on_lan_without_other_hosts_takes_over() {
+    let mut lan = Lan::settled(2, 2);
+    lan.reconfigure(1, |config| config.has_neighbours = false);
+    lan.directors[1].segment = 2;
+    lan.run(5_000);
+    assert!(lan.all_holders().iter().all(|holders| holders.contains(&1)));
+}
+
+#[test]
+fn healed_partition_keeps_both_holders_until_sessions_can_move() {
+    let mut lan = Lan::settled(2, 2);
+    lan.directors[1].segment = 1;
+    (0..2).for_each(|n| lan.reconfigure(n, |config| config.linked.clear()));
+    lan.run(8_000);
+    lan.directors[1].segment = 0;
+    lan.run(3_000);
+    assert_eq!(lan.all_holders(), [[0, 1], [0, 1]]);
+    (0..2).for_each(|n| lan.reconfigure(n, |config| config.linked = config.others.clone()));
+    lan.run(200);
+    lan.assert_settled("linked");
+}
+
+#[test]
+fn foreign_address_is_taken_only_after_its_host_has_gone() {
+    let mut lan = Lan::new(2, 2, 0);
+    lan.foreign = Some(vip(0));
+    lan.run(10_000);
+    assert_eq!((lan.caches.get(&vip(0)), lan.holders(1).len()), (None, 1));
+    assert!(lan.directors.iter().all(|d| d.view.addresses[&vip(0)].foreign == Some(FOREIGN)));
+    lan.foreign = None;
+    lan.run(2_200);
+    lan.assert_settled("the host has gone");
+}
+
+#[test]
+fn later_conflict_is_reported_and_address_kept() {
+    let mut lan = Lan::settled(2, 2);
+    let before = lan.all_holders();
+    lan.foreign = Some(vip(0));
+    lan.run(5_100);
+    assert!(lan.directors.iter().all(|d| d.view.addresses[&vip(0)].foreign == Some(FOREIGN)));
+    lan.foreign = None;
+    lan.run(2_200);
+    assert!(lan.directors.iter().all(|d| d.view.addresses[&vip(0)].foreign.is_none()));
+    assert_eq!(lan.all_holders(), before);
+}
+
+#[test]
+fn random_faults_end_with_one_announced_holder_each() {
+    for seed in 0..60 {
+        let directors = 2 + seed as usize % 3;
+        let mut lan = Lan::new(directors, [1, 2, 7, 40][seed as usize % 4], seed);
+        for _ in 0..12 {
+            let n = lan.rng.random_range(0..directors);
+            match lan.rng.random_range(0..6) {
+                0 => lan.directors[n].segment = lan.rng.random_range(0..3),
+                1 => lan.directors[n].frozen ^= true,
+                2 => lan.directors[n].deaf ^= true,
+                3 => lan.restart(n),
+                4 => lan.loss = lan.rng.random_range(0.0..0.6),
+                _ => {
+                    let metric = [100, 300, 900][lan.rng.random_range(0..3usize)];
+                    lan.offer(n, metric);
+                }
+            }
+            let ms = lan.rng.random_range(10..1_500);
+            lan.run(ms);
+        }
+        lan.loss = 0.0;
+        for n in 0..directors {
+            let director = &mut lan.directors[n];
+            (director.segment, director.frozen, director.deaf) = (0, false, false);
+            lan.offer(n, 100);
+        }
+        lan.run(8_500);
+        lan.assert_settled(&format!("seed {seed}"));
+        let announcements = lan.announcements;
+        lan.run(1_000);
+        assert!(
+            lan.announcements <= announcements + usize::from(lan.vips),
+            "seed {seed}: flapping"
+        );
+    }
+}

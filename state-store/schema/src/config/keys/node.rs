@@ -126,7 +126,8 @@ pub static NODE: Section = Section {
         Key::new(
             "guard-timeout",
             Kind::Millis(limits::GUARD_TIMEOUT_MS),
-            "How long the control loop or a worker may be unresponsive before the guard withdraws the routes.",
+            "How long the control loop or a worker may be unresponsive before the guard withdraws the routes. In \
+             LAN mode, any time above 150 ms is also added to the timeout of the directors' heartbeats.",
         ).default("\"50ms\""),
         Key::new(
             "udp-ask",
