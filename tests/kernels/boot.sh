@@ -9,12 +9,19 @@
 set -euo pipefail
 image=$1 card=${2%%+*} layout=${2#"${2%%+*}"} test=$3 payload=$4 limit=$5 logs=$6
 
+# The test of the packages needs no drivers from udev, and no instructions that are slow to emulate.
+initrd=$image/initrd.img cpu=max,la57=off
+if [ "$test" = packages ]; then
+    initrd=$logs/initrd.img cpu=Nehalem
+    "$(dirname "$0")/minimal-initrd.sh" "$image" "$initrd"
+fi
+
 qemu=(
     qemu-system-x86_64 -nodefaults -no-user-config -display none -no-reboot
     # The guest's clock counts instructions, so neither slow emulation nor other load on the host
     # affects it. Holdfast can therefore use the same timeouts as on real machines.
-    -machine q35,sata=off -accel "tcg,thread=single" -icount "shift=0" -cpu max,la57=off -smp 1 -m 1500
-    -kernel "$image/vmlinuz" -initrd "$image/initrd.img"
+    -machine q35,sata=off -accel "tcg,thread=single" -icount "shift=0" -cpu "$cpu" -smp 1 -m 1500
+    -kernel "$image/vmlinuz" -initrd "$initrd"
     -append "root=/dev/vda console=ttyS0 mitigations=off panic=-1 systemd.show_status=no systemd.hostname=guest \
         holdfast.layout=${layout#+} holdfast.test=$test"
     -drive "file=$image/root.img,format=raw,if=virtio,snapshot=on"

@@ -12,7 +12,7 @@ card() { # MAC: prints the name of the card with this address
     basename "$(dirname "$path")"
 }
 
-udevadm settle
+[ ! -d /run/udev ] || udevadm settle
 tested=$(card 52:54:00:00:00:01)
 peer=$(card 52:54:00:00:00:02)
 

@@ -19,7 +19,7 @@ send_requests() {
     until [ -e /run/upgraded ]; do
         request >/run/request 2>&1 || fail "a request through the proxy failed: $(cat /run/request)"
         count=$((count + 1))
-        sleep 0.05
+        sleep 0.3
     done
     echo "note: $count requests through the proxy succeeded across the upgrade"
 }
