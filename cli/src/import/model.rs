@@ -21,6 +21,15 @@ use super::{Class, values};
 pub struct Model {
     pub services: Vec<Service>,
     pub pools: Vec<Pool>,
+    /// Set if the other program moves its addresses between machines on a LAN.
+    pub lan: Option<Lan>,
+}
+
+/// The facts that matter for directors in LAN mode.
+#[derive(Clone, Default)]
+pub struct Lan {
+    /// The addresses through which servers route their replies, at most one of each address family.
+    pub gateways: Vec<IpAddr>,
 }
 
 /// An address as the file gives it.

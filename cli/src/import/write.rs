@@ -5,7 +5,7 @@
 use std::net::IpAddr;
 
 use holdfast_schema::config::keys::Presence;
-use holdfast_schema::config::{ListenerSpec, Settings};
+use holdfast_schema::config::{ClusterSpec, ListenerSpec, Settings};
 
 use super::Program;
 use super::build::Built;
@@ -50,6 +50,9 @@ pub fn cluster_file(program: Program, built: &Built) -> String {
     let pool: Vec<String> = spec.lip_pool.iter().map(|prefix| format!("\"{prefix}\"")).collect();
     out.extend(spec.lip_pool.last().map(|prefix| comment(prefix.address())));
     out += &format!("lip-pool = [{}]\n", pool.join(", "));
+    if spec.lips_per_director != ClusterSpec::default().lips_per_director {
+        out += &format!("lips-per-director = {}\n", spec.lips_per_director);
+    }
     for listener in &spec.listeners {
         // Some defaults depend on the protocol, but the protocol and the group must be written.
         let mut defaults = ListenerSpec::new("", listener.vip, 0, listener.protocol, "");

@@ -13,7 +13,7 @@ use holdfast_schema::session::ForwardingMode;
 
 use super::Origins;
 use crate::import::context::Context;
-use crate::import::model::{Front, Host, Model, Server};
+use crate::import::model::{Front, Host, Lan, Model, Server};
 use crate::import::statement::{Origin, Place};
 use crate::import::{Class, Error, Options};
 
@@ -160,12 +160,14 @@ impl Addresses {
         self.placeholder(context, &server.origin, (Role::Backend, server.host.clone()), instruction)
     }
 
-    /// The pool from the options, or else a placeholder for each address family that needs LIPs.
+    /// The pool from the options, or else a placeholder for each address family that needs LIPs. The servers' gateways
+    /// come first, because the first director receives the first addresses.
     pub fn lip_pool(
         &mut self,
         context: &mut Context<'_>,
         spec: &ClusterSpec,
         origins: &Origins,
+        lan: Option<&Lan>,
     ) -> Result<Vec<Prefix>, Error> {
         let mut pool = context.options.lip_pool.clone();
         if let Some(address) =
@@ -173,6 +175,20 @@ impl Addresses {
         {
             let message = format!("`--lip-pool` contains {address}, which is a VIP or a backend");
             return Err(context.error(Place::default(), &message, POOL_HINT));
+        }
+        let mut gateways = Vec::new();
+        for gateway in lan.iter().flat_map(|lan| &lan.gateways) {
+            let first = pool.iter().find(|prefix| prefix.address().is_ipv4() == gateway.is_ipv4());
+            if !pool.iter().any(|prefix| prefix.contains(*gateway)) {
+                gateways.push(Prefix::host(*gateway));
+            } else if first.is_some_and(|prefix| prefix.address() != *gateway) {
+                let message = format!(
+                    "`--lip-pool` contains the servers' gateway {gateway}, but does not begin with it"
+                );
+                let hint = "pass other addresses; the gateway is then added in front of them";
+                return Err(context.error(Place::default(), &message, hint));
+            }
+            self.used.insert(*gateway);
         }
         // For each group, whether it has IPv4 and IPv6 backends. A host name counts as IPv4.
         let mut families = HashMap::new();
@@ -210,13 +226,20 @@ impl Addresses {
                     POOL_HINT,
                 )
             })?;
-            let instruction =
-                "the directors' local IPs, which the routers must route to them; set `--lip-pool`";
+            let instruction = match lan {
+                Some(_) => {
+                    "the directors' local IPs, which are free addresses of the directors' subnet; set `--lip-pool`"
+                }
+                None => {
+                    "the directors' local IPs, which the routers must route to them; set `--lip-pool`"
+                }
+            };
             let reason = format!("`lip-pool` {prefix} stands for {instruction}");
             context.note(&origins.listeners[&user.name], Class::Placeholder, reason);
             self.placeholders.insert(prefix.address(), instruction);
             pool.push(prefix);
         }
+        let pool = [gateways, pool].concat();
         note_skipped_checks(context, spec, origins, &pool);
         Ok(pool)
     }

@@ -13,6 +13,7 @@ use std::ops::RangeInclusive;
 use holdfast_schema::config::{
     BackendSpec, ClusterSpec, HealthSpec, Location, format_millis, limits, validate,
 };
+use holdfast_schema::session::ForwardingMode;
 
 use super::context::{Context, SPLIT_HINT};
 use super::model::{Model, pool_label};
@@ -86,7 +87,11 @@ pub fn build(context: &mut Context<'_>, model: Model) -> Result<Built, Error> {
             *group = group_names.get(group).cloned().unwrap_or_default();
         }
     }
-    spec.lip_pool = addresses.lip_pool(context, &spec, &origins)?;
+    spec.lip_pool = addresses.lip_pool(context, &spec, &origins, model.lan.as_ref())?;
+    // Free addresses are scarce on a LAN, and only full NAT gains ports from further LIPs.
+    if model.lan.is_some() && spec.listeners.iter().all(|l| l.mode != ForwardingMode::FullNat) {
+        spec.lips_per_director = 1;
+    }
     for _ in 0..REPAIR_ROUNDS {
         if !remove_invalid(context, &mut spec, &origins)? {
             break;

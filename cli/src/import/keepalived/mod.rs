@@ -2,6 +2,7 @@
 
 mod checks;
 mod syntax;
+mod vrrp;
 
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -26,14 +27,11 @@ pub const KEYWORDS: &str = "virtual_server virtual_server_group real_server sorr
     UDP_CHECK PING_CHECK url path digest status_code connect_ip connect_port connect_timeout retry nb_get_retry \
     delay_before_retry misc_path misc_timeout global_defs vrrp_instance";
 
-const VRRP_REASON: &str =
-    "VRRP is not used: every director announces every VIP to the routers (docs/routers.md)";
-
 const TOP: &[Explanation] = &[
     (
         "vrrp_* garp_group bfd_instance track_* interface_up_down_delays",
         Class::Network,
-        VRRP_REASON,
+        vrrp::REASON,
     ),
     (
         "static_* net_namespace* linkbeat_*",
@@ -55,7 +53,7 @@ const TOP: &[Explanation] = &[
 ];
 
 const GLOBAL: &[Explanation] = &[
-    ("vrrp_* nftables* default_interface dynamic_interfaces bfd_*", Class::Network, VRRP_REASON),
+    ("vrrp_* nftables* default_interface dynamic_interfaces bfd_*", Class::Network, vrrp::REASON),
     ("lvs_sync_daemon*", Class::NotNeeded, "directors always share their sessions"),
     (
         "notification_email* smtp_* enable_snmp* snmp_* enable_traps enable_dbus no_checker_emails no_email_faults",
@@ -116,6 +114,7 @@ pub fn read(context: &mut Context<'_>, statements: &[Statement]) -> Result<Model
             service.finish(context, &mut model, timeouts);
         }
     }
+    vrrp::read(context, statements, &mut model);
     context.explain_known(statements, TOP);
     Ok(model)
 }

@@ -7,6 +7,7 @@ mod nginx_http;
 mod programs;
 mod properties;
 mod saved_files;
+mod vrrp;
 
 use holdfast_schema::config::{ClusterSpec, parse_cluster};
 
