@@ -25,6 +25,7 @@ mod import;
 mod install;
 mod ipv6;
 mod jumbo;
+mod lan;
 mod large_configuration;
 mod limits;
 mod long_upload;

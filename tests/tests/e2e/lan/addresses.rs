@@ -1,0 +1,103 @@
+//! Tests who holds an address after a partition, without a link, and if another host uses the address.
+
+use anyhow::{Context, Result, ensure};
+use holdfast_tests::cluster::{Cluster, TIMEOUT};
+use holdfast_tests::{Director, Lab, eventually};
+use serde_json::Value;
+
+use super::traffic::{Traffic, open_all};
+use super::{holders, lab, on_switch, sh, wait_for_holders, wait_until_steady};
+
+/// The addresses in a director's status.
+fn reported(lab: &Lab, director: &Director) -> Result<Vec<Value>> {
+    let status = lab.query(director, &["status"])?;
+    status["lan"]["addresses"].as_array().cloned().context("the status has no addresses")
+}
+
+/// Waits until a director reports that it holds all addresses, or none.
+fn wait_until_holding(lab: &Lab, director: &Director, all: bool) -> Result<()> {
+    eventually(
+        &format!("{} holds {}", director.id, if all { "all" } else { "nothing" }),
+        TIMEOUT,
+        || {
+            let addresses = reported(lab, director)?;
+            ensure!(!addresses.is_empty(), "no address is reported");
+            let wrong = addresses.iter().find(|a| (a["holder"] == *director.id) != all);
+            ensure!(wrong.is_none(), "{wrong:?}");
+            Ok(())
+        },
+    )
+}
+
+#[test]
+fn one_holder_remains_after_partition_link_loss_and_conflict() -> Result<()> {
+    let lab = lab(&[])?;
+    let cluster = Cluster::of(&lab)?;
+    let mut traffic = Traffic::start(open_all(&lab)?);
+    partition(&lab, &cluster, &mut traffic).context("partition")?;
+    link_loss(&lab, &cluster, &mut traffic).context("loss of the link")?;
+    conflict(&lab, &cluster).context("conflict")?;
+    traffic.verify()?;
+    lab.down()
+}
+
+/// Each side has a director, a client and a backend, so that hosts on both sides learn a different holder.
+fn partition(lab: &Lab, cluster: &Cluster, traffic: &mut Traffic) -> Result<()> {
+    wait_until_steady(lab, cluster)?;
+    let move_to = |bridge| {
+        ["d2", "c1", "b2"]
+            .iter()
+            .try_for_each(|port| on_switch(lab, &format!("link set {port} master {bridge}")))
+    };
+    move_to("split")?;
+    cluster.live().iter().try_for_each(|director| wait_until_holding(lab, director, true))?;
+    move_to("lan")?;
+    wait_until_steady(lab, cluster)?;
+    traffic.add(open_all(lab)?)
+}
+
+fn link_loss(lab: &Lab, cluster: &Cluster, traffic: &mut Traffic) -> Result<()> {
+    wait_until_steady(lab, cluster)?;
+    on_switch(lab, "link set d1 down")?;
+    wait_until_holding(lab, &cluster.live()[0], false)?;
+    wait_for_holders(lab, &[], &["d2"])?;
+    traffic.verify()?;
+    on_switch(lab, "link set d1 up")?;
+    wait_until_steady(lab, cluster)?;
+    traffic.verify()
+}
+
+fn conflict(lab: &Lab, cluster: &Cluster) -> Result<()> {
+    let (host, client) = (lab.text("/backends/0/netns")?, lab.text("/clients/1/netns")?);
+    let vips = [lab.text("/spare_vips/0")?, lab.text("/spare_vips6/0")?];
+    let vips = [vips[0].as_str(), vips[1].as_str()];
+    for (index, vip) in vips.iter().enumerate() {
+        // The host must not use the address as a source, because it is also a backend.
+        sh(&format!("ip -n {host} address add {vip} dev data0 preferred_lft 0"))?;
+        cluster
+            .holdfast(&format!("listener add taken{index} --vip {vip} --port 80 --group bulk"))?;
+    }
+    for director in cluster.live() {
+        eventually("the conflict is reported", TIMEOUT, || {
+            let addresses = reported(lab, director)?;
+            let warnings = lab.query(director, &["status"])?["warnings"].to_string();
+            for vip in vips {
+                let entry = addresses.iter().find(|a| a["address"] == vip).context("not listed")?;
+                ensure!(entry["state"] == "conflict", "{entry}");
+                ensure!(entry["foreign_mac"] == "02:00:0a:49:01:02", "{entry}");
+                ensure!(warnings.contains(vip), "{warnings}");
+            }
+            Ok(())
+        })?;
+    }
+    let holders = holders(lab, &vips)?;
+    ensure!(holders.values().all(|machines| machines == "b1"), "{holders:?}");
+    for vip in vips {
+        sh(&format!("ip -n {host} address del {vip} dev data0"))?;
+    }
+    for url in [format!("http://{}/bulk.bin", vips[0]), format!("http://[{}]/bulk.bin", vips[1])] {
+        let curl = format!("ip netns exec {client} curl --noproxy * -fsSI -m 2 {url}");
+        eventually("the directors serve the address", TIMEOUT, || sh(&curl))?;
+    }
+    Ok(())
+}
