@@ -12,7 +12,7 @@ CARGO=${CARGO:-cargo}
 SUDO=${SUDO-$([ "$(id -u)" = 0 ] || echo sudo)}
 TARGET_DIR=${CARGO_TARGET_DIR:-$PWD/target}
 EXAMPLES=$TARGET_DIR/release/examples
-PARTS=(balancers http core xdp packets ipvs sessions stall replication takeover)
+PARTS=(balancers http core xdp packets ipvs sessions stall replication takeover failover)
 
 in_lab() {
     $SUDO env HOLDFAST_BIN_DIR="${HOLDFAST_BIN_DIR:-$TARGET_DIR/release}" "$EXAMPLES/$1" ${ROUNDS:+--rounds "$ROUNDS"}
@@ -99,6 +99,12 @@ part_replication() {
 part_takeover() {
     echo "== takeover: through a new director, four daemons in the lab, compared with a bare forwarder"
     $SUDO "$EXAMPLES/takeover"
+}
+
+part_failover() {
+    echo "== failover on a LAN: Holdfast and keepalived with nftables NAT, two machines, three rounds of each fault"
+    # Exit code 1 stands for a missed limit, which the table shows.
+    $SUDO "${HOLDFAST_BIN_DIR:-$TARGET_DIR/release}/holdfast-chaos" failover || [ $? = 1 ]
 }
 
 [ $# -gt 0 ] || set -- "${PARTS[@]}"

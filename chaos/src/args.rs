@@ -9,10 +9,11 @@ use std::ffi::OsString;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{Args, FromArgMatches, Parser, Subcommand, ValueEnum};
 
 use crate::lab::relay::Impairment;
 use crate::lab::{Families, Topology};
+use crate::scenario::failover::{Balancer, Fault};
 use crate::scenario::steps::StepName;
 
 /// Runs Holdfast in network namespaces, injects faults under traffic, and reports which connections survived.
@@ -46,6 +47,10 @@ pub enum Action {
     ///
     /// The exit codes are the same as for `demo`.
     Chaos(Chaos),
+    /// Compare the failover of Holdfast in LAN mode with that of keepalived and nftables NAT
+    ///
+    /// Exit codes: 0 if Holdfast lost no connection and kept its limits, otherwise 1; 3 if a measurement failed.
+    Failover(Failover),
     /// Summarize the reports of several runs: total surviving connections and worst stalls
     Summary {
         /// Reports written by `demo --report`
@@ -204,6 +209,14 @@ pub struct LabOptions {
     pub mtu: u16,
 }
 
+impl Default for LabOptions {
+    /// The defaults of the command line.
+    fn default() -> LabOptions {
+        let matches = LabOptions::augment_args(clap::Command::new("lab")).get_matches_from(["lab"]);
+        LabOptions::from_arg_matches(&matches).expect("every option has a default")
+    }
+}
+
 impl LabOptions {
     /// The topology that the options select.
     pub fn topology(&self) -> Topology {
@@ -346,20 +359,42 @@ impl Chaos {
     /// topology.
     pub fn lab_options(&self) -> LabOptions {
         LabOptions {
-            directors: 3,
-            backends: 3,
-            clients: 1,
             bin_dir: self.bin_dir.clone(),
-            older_bin_dir: None,
-            guard_timeout: 150,
-            replicate_after: "3s".into(),
             no_fast_lane: self.no_fast_lane,
             families: self.families,
             modes: true,
             proxies: true,
-            bridge: false,
             lan: self.lan,
-            mtu: 1500,
+            ..LabOptions::default()
+        }
+    }
+}
+
+/// `failover`.
+#[derive(Args, Debug)]
+pub struct Failover {
+    /// The balancers to measure
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Balancer::value_variants().to_vec())]
+    pub balancers: Vec<Balancer>,
+    /// The faults to inject
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Fault::value_variants().to_vec())]
+    pub faults: Vec<Fault>,
+    /// The number of measurements of each balancer and fault
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub rounds: u32,
+    /// Directory of holdfastd, holdfast-guard and holdfast [default: the directory of this program]
+    #[arg(long)]
+    pub bin_dir: Option<PathBuf>,
+}
+
+impl Failover {
+    /// Returns the options for the lab of a measurement.
+    pub fn lab_options(&self) -> LabOptions {
+        LabOptions {
+            directors: 2,
+            bin_dir: self.bin_dir.clone(),
+            lan: true,
+            ..LabOptions::default()
         }
     }
 }

@@ -43,7 +43,9 @@ fn main() -> ExitCode {
         }
     };
     let failure = match arguments.action {
-        Action::Demo(_) | Action::Chaos(_) => ExitCode::from(EXIT_SETUP_FAILED),
+        Action::Demo(_) | Action::Chaos(_) | Action::Failover(_) => {
+            ExitCode::from(EXIT_SETUP_FAILED)
+        }
         _ => ExitCode::FAILURE,
     };
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
@@ -75,6 +77,7 @@ async fn dispatch(action: Action) -> Result<ExitCode> {
         Action::Lab(LabAction::List) => list(),
         Action::Demo(demo) => return scenario::demo(demo).await,
         Action::Chaos(chaos) => return scenario::matrix::chaos(chaos).await,
+        Action::Failover(failover) => return scenario::failover::compare(failover).await,
         Action::Summary { reports } => print!("{}", scenario::summary::summarize_files(&reports)?),
         Action::Html { report, output } => {
             let page = html::render_file(&report, output.as_deref())?;

@@ -13,6 +13,7 @@ pub mod dnat_return;
 pub mod down;
 pub mod families;
 pub mod fd_store;
+pub mod keepalived;
 pub mod lan;
 pub mod leftovers;
 pub mod links;

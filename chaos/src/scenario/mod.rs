@@ -10,6 +10,7 @@ pub mod crash_spacing;
 pub mod draws;
 pub mod environment;
 pub mod facts;
+pub mod failover;
 pub mod faults;
 pub mod inject;
 pub mod loss_totals;
