@@ -54,7 +54,7 @@ test|testssl.sh|testssl|scans an HTTPS listener in an optional test
 test|lintian|lintian|checks the Debian packages in the tests
 test|openssl|openssl|generates RSA keys in the tests
 test|chromium|chromium|opens the HTML report and an HTTPS site in the tests
-bench|keepalived|keepalived|is the baseline of the failover on a LAN
+test|keepalived|keepalived|is the baseline of the failover on a LAN
 bench|conntrackd|conntrackd|copies the connections of that baseline to its backup
 bench|wrk|wrk|opens connections and sends requests in the benchmarks
 bench|libnginx-mod-stream|/usr/lib/nginx/modules/ngx_stream_module.so|is a baseline in the benchmarks

@@ -1,8 +1,10 @@
 //! Tests who holds an address after a partition, without a link, and if another host uses the address.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context, Result, ensure};
 use holdfast_tests::cluster::{Cluster, TIMEOUT};
-use holdfast_tests::{Director, Lab, eventually};
+use holdfast_tests::{Director, Lab, eventually, proxies, run};
 use serde_json::Value;
 
 use super::traffic::{Traffic, open_all};
@@ -31,12 +33,15 @@ fn wait_until_holding(lab: &Lab, director: &Director, all: bool) -> Result<()> {
 
 #[test]
 fn one_holder_remains_after_partition_link_loss_and_conflict() -> Result<()> {
-    let lab = lab(&[])?;
+    let lab = lab(&["--proxies"])?;
     let cluster = Cluster::of(&lab)?;
     let mut traffic = Traffic::start(open_all(&lab)?);
     partition(&lab, &cluster, &mut traffic).context("partition")?;
-    link_loss(&lab, &cluster, &mut traffic).context("loss of the link")?;
+    loss_of_lan(&lab, &cluster, &mut traffic, ["down", "up"]).context("without a carrier")?;
+    loss_of_lan(&lab, &cluster, &mut traffic, ["master split", "master lan"])
+        .context("alone on a segment")?;
     conflict(&lab, &cluster).context("conflict")?;
+    https_through_both_proxies(&lab, &cluster).context("proxies")?;
     traffic.verify()?;
     lab.down()
 }
@@ -56,15 +61,39 @@ fn partition(lab: &Lab, cluster: &Cluster, traffic: &mut Traffic) -> Result<()> 
     traffic.add(open_all(lab)?)
 }
 
-fn link_loss(lab: &Lab, cluster: &Cluster, traffic: &mut Traffic) -> Result<()> {
+/// Applies the setting `lost` to the bridge port of d1, and later the setting `restored`.
+fn loss_of_lan(
+    lab: &Lab,
+    cluster: &Cluster,
+    traffic: &mut Traffic,
+    [lost, restored]: [&str; 2],
+) -> Result<()> {
     wait_until_steady(lab, cluster)?;
-    on_switch(lab, "link set d1 down")?;
+    on_switch(lab, &format!("link set d1 {lost}"))?;
     wait_until_holding(lab, &cluster.live()[0], false)?;
     wait_for_holders(lab, &[], &["d2"])?;
     traffic.verify()?;
-    on_switch(lab, "link set d1 up")?;
-    wait_until_steady(lab, cluster)?;
+    on_switch(lab, &format!("link set d1 {restored}"))?;
+    wait_for_holders(lab, &[], &["d1", "d2"])?;
     traffic.verify()
+}
+
+/// Proxies run on the directors' machines, so one of them replies to a LIP that its own machine holds.
+fn https_through_both_proxies(lab: &Lab, cluster: &Cluster) -> Result<()> {
+    let (vip, backend) = (lab.text("/spare_vips/1")?, lab.text("/backends/0/addr")?);
+    cluster.extend_configuration(&proxies::https_listener("site", &vip, &[&backend]))?;
+    let url = format!("https://{vip}/");
+    proxies::wait_until_served(lab, &url)?;
+    let mut peers = BTreeSet::new();
+    for _ in 0..30 {
+        let head =
+            run(proxies::curl(lab)?.args(["--noproxy", "*", "-fsSI", &url]), TIMEOUT)?.ok()?;
+        peers.extend(
+            head.to_lowercase().lines().filter(|line| line.starts_with("x-peer")).map(String::from),
+        );
+    }
+    ensure!(peers.len() == 2, "{peers:?}");
+    Ok(())
 }
 
 fn conflict(lab: &Lab, cluster: &Cluster) -> Result<()> {

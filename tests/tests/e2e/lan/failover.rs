@@ -1,8 +1,10 @@
 //! Fails each of two directors in every way, under traffic in every forwarding mode and both address families.
 
+use std::process::Command;
+
 use anyhow::{Context, Result, ensure};
 use holdfast_tests::cluster::{Cluster, TIMEOUT};
-use holdfast_tests::{Lab, eventually};
+use holdfast_tests::{Lab, binary, eventually, run};
 
 use super::traffic::{Traffic, open_all};
 use super::{lab, on_switch, sh, wait_for_holders, wait_until_steady};
@@ -23,6 +25,23 @@ fn connections_survive_faults_of_only_voter() -> Result<()> {
 #[test]
 fn connections_survive_faults_of_learner() -> Result<()> {
     survive_faults(false)
+}
+
+/// keepalived is the control: if it lost nothing, the comparison could not detect a loss.
+#[test]
+fn comparison_shows_losses_only_for_keepalived() -> Result<()> {
+    let arguments = "failover --faults drain --rounds 1 --balancers holdfast,keepalived";
+    let output =
+        run(Command::new(binary("holdfast-chaos")).args(arguments.split(' ')), 5 * TIMEOUT)?;
+    // A busy machine may exceed the limit on stalls, which results in exit code 1.
+    ensure!(matches!(output.code, 0 | 1), "{output:?}");
+    let survivors = |balancer: &str| -> Option<u32> {
+        let mut rows = output.stdout.lines().map(|line| Vec::from_iter(line.split_whitespace()));
+        rows.find(|row| row.starts_with(&["drain", balancer]))?[2].parse().ok()
+    };
+    ensure!(survivors("holdfast") == Some(280), "{}", output.stdout);
+    ensure!(matches!(survivors("keepalived"), Some(0..280)), "{}", output.stdout);
+    Ok(())
 }
 
 fn survive_faults(of_voter: bool) -> Result<()> {
