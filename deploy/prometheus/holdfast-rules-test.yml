@@ -247,6 +247,30 @@ tests:
           - { labels: '{alertname="HoldfastBfdDown", severity="warning", instance="d1"}', value: 1 }
       - { expr: *firing, eval_time: 4m }
 
+  - name: HoldfastAddressConflict
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_outages{job="holdfast", instance="d1", kind="address_conflict"}', values: '0x8 1x3 0x8' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 2m }
+      - expr: *firing
+        eval_time: 2m15s
+        exp_samples:
+          - { labels: '{alertname="HoldfastAddressConflict", severity="critical", instance="d1"}', value: 1 }
+      - { expr: *firing, eval_time: 4m }
+
+  - name: HoldfastLanFault
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_outages{job="holdfast", instance="d1", kind="lan"}', values: '0x8 1x3 0x8' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 2m }
+      - expr: *firing
+        eval_time: 2m15s
+        exp_samples:
+          - { labels: '{alertname="HoldfastLanFault", severity="critical", instance="d1"}', value: 1 }
+      - { expr: *firing, eval_time: 4m }
+
   - name: HoldfastSourceFilter
     interval: 15s
     input_series:

@@ -119,7 +119,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The guard of {{ $labels.instance }} withdrew the routes ({{ $labels.reason }}). If the reason is `stalled` or one of the `silent` reasons, the daemon got no CPU time; check the machine's load, CPU pinning and hypervisor."
+          summary: "The guard of {{ $labels.instance }} withdrew the VIPs and LIPs ({{ $labels.reason }}). If the reason is `stalled` or one of the `silent` reasons, the daemon got no CPU time; check the machine's load, CPU pinning and hypervisor."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastguardreleased
       - alert: HoldfastNoQuorum
         expr: holdfast_has_quorum == 0
@@ -286,7 +286,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Directors differ in MTU from each other or from their router, so large transfers may hang; give all links the same MTU. `holdfast status` lists the values."
+          summary: "Directors differ in MTU from each other or from their network, so large transfers may hang; give all links the same MTU. `holdfast status` lists the values."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastmtumismatch
       - alert: HoldfastMostPacketsDropped
         expr: holdfast_outages{kind="drops"} > 0
@@ -300,7 +300,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Most packets that reach {{ $labels.instance }} are a flood that it drops; `holdfast status` gives the drop reason. Find the sender on the router."
+          summary: "Most packets that reach {{ $labels.instance }} are a flood that it drops; `holdfast status` gives the drop reason. Find the sender with `holdfast capture`."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastflood
       - alert: HoldfastBfdDown
         expr: holdfast_outages{kind="bfd_down"} > 0
@@ -309,6 +309,20 @@ groups:
         annotations:
           summary: "BFD of {{ $labels.instance }} is configured but not up, so a failure would last until the BGP hold time expires; enable BFD on the router and allow UDP port 3784."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastbfddown
+      - alert: HoldfastAddressConflict
+        expr: holdfast_outages{kind="address_conflict"} > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} has found another host that answers for a VIP or LIP; `holdfast status` gives the address and the host's MAC address."
+          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastaddressconflict
+      - alert: HoldfastLanFault
+        expr: holdfast_outages{kind="lan"} > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} cannot use the LAN or an address on it, or exchanges no heartbeats with a running director; `holdfast status` gives the cause."
+          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastlanfault
       - alert: HoldfastSourceFilter
         expr: holdfast_outages{kind="source_filter"} > 0
         labels:

@@ -58,6 +58,7 @@ fn messages() -> Vec<Message> {
         holds_format: false,
         certificate_ends_s: None,
         lacks_storage_key: false,
+        lan: false,
     };
     vec![
         Message::HealthReport(HealthReport { healthy: healthy.clone() }),

@@ -36,7 +36,22 @@ pub fn check(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), Refusal> 
             }
         }
     }
-    to_result(invalid, unsupported)
+    to_result(invalid, unsupported).map_err(|refusal| suggest_lan_mode(cluster, spec, refusal))
+}
+
+/// Extends the hint if a director that is not in LAN mode has a VIP or LIP in its subnet. The hint is unchanged before
+/// format 6, because replicas of older releases must produce the same refusal.
+fn suggest_lan_mode(cluster: &ClusterState, spec: &ClusterSpec, mut refusal: Refusal) -> Refusal {
+    let routed = cluster.members.values().filter(|member| !member.is_lan());
+    let is_used = |subnet: &Prefix| {
+        spec.listeners.iter().any(|listener| subnet.contains(listener.vip))
+            || spec.lip_pool.iter().any(|pool| pool.overlaps(subnet))
+    };
+    if cluster.format >= Format::SIXTH && routed.flat_map(|m| &m.connected).any(is_used) {
+        refusal.hint += ", or set `mode = \"lan\"` in `[announce]` of every node file to use addresses of the \
+                         directors' subnet";
+    }
+    refusal
 }
 
 /// Returns the reason why the Raft leader refuses to propose this command, if there is one. The rules in this function
@@ -175,7 +190,6 @@ fn check_connected(
     if lan::applies(format, connected) {
         return lan::check_addresses(spec, director, connected, invalid);
     }
-    let problems_before = invalid.len();
     // A VIP or LIP inside a directly connected subnet would be unreachable, because no host answers ARP requests for
     // that address.
     for prefix in connected {
@@ -191,11 +205,5 @@ fn check_connected(
                 "LIP pool {pool} overlaps {prefix}, which is directly connected to director {director}"
             ));
         }
-    }
-    // Replicas of older releases must produce the same refusal.
-    if format >= Format::SIXTH && invalid.len() > problems_before {
-        invalid.push(format!(
-            "to use addresses of that subnet, set `mode = \"lan\"` in `[announce]` of the node file of {director}"
-        ));
     }
 }

@@ -6,6 +6,7 @@ mod config;
 mod discovery;
 mod format;
 mod history;
+mod lan;
 mod members;
 mod proxies;
 mod recovery;
