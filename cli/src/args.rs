@@ -89,6 +89,16 @@ pub enum Command {
     /// Sessions: list, show, count
     #[command(subcommand)]
     Session(SessionCommand),
+    /// Show where a client's connections went or would go, and why
+    ///
+    /// Shows the listener, its lists and limits, persistence, the eligible backends, the session on each director, next
+    /// hops and the client's recent drops. It also works after a connection has closed. See docs/explain.md.
+    Explain(crate::commands::explain::ExplainArgs),
+    /// Capture packets on the directors, before and after translation, in a file for Wireshark
+    ///
+    /// A filter that matches one side of a session captures both sides. Each packet has its session or its drop reason
+    /// as a comment. The file contains payload. See docs/capture.md.
+    Capture(crate::commands::capture::CaptureArgs),
     /// Persistence entries, which keep clients on their backends: list, clear
     #[command(subcommand)]
     Persistence(crate::commands::persistence::PersistenceCommand),

@@ -196,6 +196,11 @@ impl Failure {
         self.code
     }
 
+    /// The message, without the hint.
+    pub fn message(&self) -> &str {
+        &self.message
+    }
+
     /// Prefixes the message with `context`.
     pub fn with_context(mut self, context: &str) -> Failure {
         self.message = format!("{context}: {}", self.message);

@@ -191,6 +191,7 @@ async fn prepare(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Arc<Node
         persistence: Default::default(),
         flushes: Mutex::default(),
         rule_problems: Mutex::new(vec!["the kernel's rules have not been read yet".to_owned()]),
+        capture: Default::default(),
         outages: Default::default(),
         proxies: Default::default(),
         counters: NodeCounters::default(),

@@ -11,10 +11,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use holdfast_director::capture::{Capture, CaptureError};
 use holdfast_director::core::{Count, MissAnswer, MissQuery, QueryLimits};
 use holdfast_director::director::{
     CounterSnapshot, Director, DirectorConfig, DirectorError, WorkerId,
 };
+use holdfast_director::inspect::{Filter, Journal};
 use holdfast_director::reach::ReachCheck;
 use holdfast_director::session::{Probe, SessionTable, Slot};
 use holdfast_director::steering::AttachedMode;
@@ -93,6 +95,16 @@ impl Forwarder {
     /// The number of dropped packets for each listener with an `allow` or `deny` list.
     pub fn denied_packets(&self) -> Result<BTreeMap<ListenerId, u64>, DirectorError> {
         self.director.denied_packets()
+    }
+
+    /// Starts a packet capture. This call blocks briefly.
+    pub fn capture(&self, filter: &Filter, snap_length: usize) -> Result<Capture, CaptureError> {
+        self.director.capture(filter, snap_length)
+    }
+
+    /// Each worker's record of recent drops and new sessions.
+    pub fn journals(&self) -> impl Iterator<Item = &Journal> {
+        self.director.journals()
     }
 
     /// The session table.

@@ -22,6 +22,7 @@ pub mod format;
 pub mod forward;
 pub mod guard;
 pub mod health;
+pub mod inspect;
 pub mod install;
 pub mod lan;
 pub mod load;

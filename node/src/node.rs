@@ -117,6 +117,8 @@ pub struct Node {
     pub flushes: Mutex<Flushes>,
     /// Descriptions of the routing rules and blackhole routes that are missing.
     pub rule_problems: Mutex<Vec<String>>,
+    /// The running packet capture.
+    pub capture: crate::inspect::capture::CurrentCapture,
     /// The outage reports of all directors.
     pub outages: Reports,
     /// The reports of the proxies.

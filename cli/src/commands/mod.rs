@@ -3,11 +3,13 @@
 mod apply;
 mod backend;
 mod backend_drain;
+pub mod capture;
 pub mod certificate;
 mod cluster;
 mod config;
 pub mod discovery;
 mod drain;
+pub mod explain;
 mod group;
 pub mod history;
 pub mod import;
@@ -67,6 +69,8 @@ pub async fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Import(args) => import::run(&context, args),
         Command::Config(command) => config::run(&context, command).await,
         Command::Session(command) => session::run(&context, command).await,
+        Command::Explain(args) => explain::run(&context, args).await,
+        Command::Capture(args) => capture::run(&context, args).await,
         Command::Persistence(command) => persistence::run(&context, command).await,
         Command::Version => {
             let (version, commit) = (env!("CARGO_PKG_VERSION"), holdfast_version::commit!());

@@ -11,6 +11,7 @@ pub mod directors;
 mod discovery;
 pub mod error;
 mod history;
+mod inspect;
 pub mod key_support;
 mod omitted_keys;
 mod proxies;

@@ -175,6 +175,8 @@ pub enum Request {
     Status,
     /// Requests the director's traffic counters.
     Traffic,
+    /// A request of `holdfast explain` or `holdfast capture`. (Since format 6.)
+    Inspect(crate::inspect::Inspect),
     /// Queries the progress of the director's drain.
     Drain,
     /// Queries the director's state in the control group, which may have lost its majority.
@@ -244,6 +246,12 @@ pub enum Response {
     Status(Box<Status>),
     /// The director's traffic counters.
     Traffic(Box<Traffic>),
+    /// The director's view of a client's connections.
+    View(Box<holdfast_schema::admin::DirectorView>),
+    /// The capture is running.
+    CaptureStarted,
+    /// The next packets of a capture.
+    Captured(holdfast_schema::admin::CaptureBatch),
     /// The progress of the drain.
     Drain(DrainStatus),
     /// The director's state in the control group.
@@ -377,6 +385,7 @@ async fn handle_request(node: Arc<Node>, request: Request) -> Response {
         Request::Traffic => {
             Response::Traffic(Box::new(crate::admin::directors::own_traffic(&node)))
         }
+        Request::Inspect(request) => crate::inspect::respond(&node, request),
         Request::Drain => Response::Drain(node.drain_status()),
         Request::Standing { recovers } => {
             tokio::runtime::Handle::current().block_on(recovery::answer(&node, recovers))

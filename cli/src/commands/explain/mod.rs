@@ -1,0 +1,81 @@
+//! Implements `holdfast explain`, which shows where a client's connections go and why.
+
+mod details;
+mod verdict;
+
+use clap::Args;
+use holdfast_schema::admin::{Endpoint, ExplainQuery, Explanation};
+use holdfast_schema::cluster::PROXY_GROUP;
+use holdfast_schema::flow::Protocol;
+
+use super::Context;
+use super::session::compact_duration;
+use crate::failure::Failure;
+
+/// The width to which paragraphs are wrapped.
+const WIDTH: usize = 100;
+
+#[derive(Args, Debug)]
+pub struct ExplainArgs {
+    /// The client's address as the directors see it; without a port, all its recent connections are shown
+    #[arg(value_name = "CLIENT[:PORT]")]
+    client: Endpoint,
+    /// The address and port that the client connects to; may be omitted if only one listener fits
+    #[arg(value_name = "VIP:PORT")]
+    vip: Option<Endpoint>,
+    /// The transport protocol [default: tcp, unless only a UDP listener fits]
+    #[arg(long, value_parser = ["tcp", "udp"])]
+    protocol: Option<String>,
+}
+
+pub async fn run(context: &Context, args: ExplainArgs) -> Result<(), Failure> {
+    let protocol = args.protocol.map(|word| if word == "udp" { Protocol::Udp } else { Protocol::Tcp });
+    let query = ExplainQuery { client: args.client, vip: args.vip, protocol };
+    let path = format!("/v1/explain?{}", query.to_query_string());
+    let response = context.client.get::<Explanation>(&path).await?;
+    context.output.result(&response.json, || text(&response.value))
+}
+
+fn text(explanation: &Explanation) -> String {
+    let flow = &explanation.flow;
+    let mut parts = vec![format!("{} {} > {}\n", flow.protocol, flow.client, flow.vip)];
+    parts.extend(verdict::paragraphs(explanation).iter().map(|paragraph| wrap(paragraph)));
+    parts.extend(details::sections(explanation));
+    for missing in &explanation.missing {
+        let has_view = explanation.directors.iter().any(|view| view.name == missing.name);
+        let extent = if has_view { "reports only its sessions" } else { "is missing" };
+        parts.push(wrap(&format!("note: {} {extent}: {}", missing.name, missing.cause)));
+    }
+    parts.join("\n")
+}
+
+/// Breaks a paragraph into lines. A command in backticks stays on one line.
+fn wrap(paragraph: &str) -> String {
+    let (mut text, mut column, mut in_command) = (String::new(), 0, false);
+    let is_break = |c: char| {
+        in_command ^= c == '`';
+        c == ' ' && !in_command
+    };
+    for word in paragraph.split(is_break) {
+        if column > 0 {
+            let fits = column + 1 + word.len() <= WIDTH;
+            text.push(if fits { ' ' } else { '\n' });
+            column = if fits { column + 1 } else { 0 };
+        }
+        text += word;
+        column += word.len();
+    }
+    text + "\n"
+}
+
+/// A backend's name for people. A proxy is a backend of an internal group.
+fn shown(backend: &str) -> String {
+    match backend.split_once('/') {
+        Some((PROXY_GROUP, name)) => format!("proxy {name}"),
+        _ => backend.to_owned(),
+    }
+}
+
+fn age(millis: u64) -> String {
+    compact_duration(u32::try_from(millis).unwrap_or(u32::MAX))
+}

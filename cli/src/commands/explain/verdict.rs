@@ -1,0 +1,147 @@
+//! States in sentences where a client's last connection went, where a new one would go, and why.
+
+use holdfast_schema::admin::{
+    Choice, ChoiceMethod, ExplainedConnection, ExplainedListener, Explanation, Prediction,
+};
+
+use super::{age, shown};
+
+pub fn paragraphs(explanation: &Explanation) -> Vec<String> {
+    let Some(listener) = &explanation.listener else { return vec![no_listener(explanation)] };
+    let mut paragraphs = vec![match explanation.connections.first() {
+        Some(connection) => last_connection(connection, listener),
+        None => "No director has a session or a recent record of this client. If it has just connected, check its \
+                 address as the directors see it (`holdfast session list`)."
+            .to_owned(),
+    }];
+    paragraphs.extend(new_connection(explanation, listener));
+    if listener.protocol.is_proxied() {
+        let groups = match &listener.groups[..] {
+            [] => String::new(),
+            groups => format!(" (groups: {})", groups.join(", ")),
+        };
+        paragraphs.push(format!(
+            "Directors choose only the proxy. The proxy chooses the backend by the listener's rules{groups}, and its \
+             access log names that backend."
+        ));
+    }
+    paragraphs
+}
+
+fn no_listener(explanation: &Explanation) -> String {
+    let flow = &explanation.flow;
+    match explanation.other_listeners.is_empty() {
+        true => format!("{} is not a VIP of this cluster. `holdfast listener list` shows the VIPs.", flow.vip.ip()),
+        false => format!(
+            "No listener serves {} port {} of this VIP, so directors drop the packets. The VIP has: {}.",
+            flow.protocol,
+            flow.vip.port(),
+            explanation.other_listeners.join(", ")
+        ),
+    }
+}
+
+fn last_connection(connection: &ExplainedConnection, listener: &ExplainedListener) -> String {
+    let ExplainedConnection { client, backend, state, age_ms, opened_by, choice } = connection;
+    let address = listener.backends.iter().find(|candidate| candidate.name == *backend);
+    let address = address.map(|candidate| format!(" ({})", candidate.address)).unwrap_or_default();
+    let state = match state.as_str() {
+        "ended" | "closed" => "has ended".to_owned(),
+        "reset" => "was reset".to_owned(),
+        "half-open" => "has not been answered".to_owned(),
+        "answered" => "has not completed its handshake".to_owned(),
+        other => format!("is {other}"),
+    };
+    let why = match choice {
+        Some(choice) => format!("Director {opened_by} chose it because {}.", because(*choice, listener)),
+        None => format!("Director {opened_by} chose it, but its record of the reason is not available."),
+    };
+    format!(
+        "The last connection, from port {} {} ago, went to {}{address} and {state}. {why}",
+        client.port(),
+        age(*age_ms),
+        shown(backend)
+    )
+}
+
+/// The reason for a choice, as a clause that follows "because".
+fn because(choice: Choice, listener: &ExplainedListener) -> String {
+    let scheduler = listener.scheduler.word();
+    let mut reason = match choice.method {
+        ChoiceMethod::FlowHash => "the maglev scheduler's hash of the client's address and port points to it".to_owned(),
+        ChoiceMethod::ClientHash => "the hash of the client's address points to it".to_owned(),
+        ChoiceMethod::RoundRobin => "it was next in that director's round-robin rotation".to_owned(),
+        ChoiceMethod::LeastConnections => "it had the fewest open sessions for its weight".to_owned(),
+        ChoiceMethod::Persistence => "the client's persistence entry points to it".to_owned(),
+        ChoiceMethod::NewPersistence => {
+            format!("the client had no usable persistence entry, and the {scheduler} scheduler selected it for a new one")
+        }
+        ChoiceMethod::RepeatedSyn => "another director had already sent the same SYN to it".to_owned(),
+        ChoiceMethod::FallbackHash => {
+            format!("the other directors could not be queried, so a hash replaced the {scheduler} scheduler")
+        }
+    };
+    if choice.skipped {
+        reason = format!("the first choice ({}) was full, or had no route or no free port", method_name(choice));
+    }
+    if choice.retried {
+        reason = format!("another backend had refused the connection, and it was the next choice ({})", method_name(choice));
+    }
+    reason
+}
+
+/// A short name for the method of a choice.
+pub fn method_name(choice: Choice) -> &'static str {
+    match choice.method {
+        ChoiceMethod::FlowHash => "hash of address and port",
+        ChoiceMethod::ClientHash => "hash of address",
+        ChoiceMethod::RoundRobin => "round-robin",
+        ChoiceMethod::LeastConnections => "least-connections",
+        ChoiceMethod::Persistence => "persistence",
+        ChoiceMethod::NewPersistence => "scheduler, for a new persistence entry",
+        ChoiceMethod::RepeatedSyn => "repeated SYN",
+        ChoiceMethod::FallbackHash => "fallback hash",
+    }
+}
+
+fn new_connection(explanation: &Explanation, listener: &ExplainedListener) -> Option<String> {
+    let predictions = explanation.directors.iter().filter_map(|view| Some((&view.name, view.prediction.as_ref()?)));
+    let predictions: Vec<(&String, &Prediction)> = predictions.collect();
+    let (_, first) = *predictions.first()?;
+    let each = |(name, prediction): &(&String, &Prediction)| match prediction {
+        Prediction::Backend { backend, .. } => format!("{name} would choose {}", shown(backend)),
+        Prediction::NeedsPort => format!("{name} would choose by the client's port"),
+        Prediction::Refused { reason, .. } => format!("{name} would refuse it ({reason})"),
+    };
+    let each = predictions.iter().map(each).collect::<Vec<_>>().join(", ");
+    Some(match first {
+        Prediction::Backend { choice, certain: false, .. } => format!(
+            "A new connection cannot be predicted, because with {} it depends on the director that receives it and on \
+             other clients' connections. At this moment, {each}.",
+            method_name(*choice)
+        ),
+        _ if predictions.iter().any(|(_, other)| *other != first) => {
+            format!("The directors differ about a new connection: {each}.")
+        }
+        Prediction::Backend { backend, choice, .. } => {
+            let eligible = listener.backends.iter().filter(|candidate| candidate.excluded.is_none()).count();
+            let why = match choice.method {
+                ChoiceMethod::Persistence => because(*choice, listener),
+                _ if eligible == 1 => "no other is eligible".to_owned(),
+                _ => because(*choice, listener),
+            };
+            let from = explanation.flow.client.port.map(|port| format!(" from port {port}")).unwrap_or_default();
+            format!("A new connection{from} would go to {}, because {why}.", shown(backend))
+        }
+        Prediction::NeedsPort => "A new connection cannot be predicted without the client's port, because the maglev \
+                                  scheduler hashes the address and the port. Give CLIENT:PORT."
+            .to_owned(),
+        Prediction::Refused { reason, .. } if reason == "client_denied" => {
+            "The listener's lists deny this client, so directors drop all its packets.".to_owned()
+        }
+        Prediction::Refused { reason, description, rejected } => {
+            let action = if *rejected { "rejected" } else { "dropped" };
+            format!("A new connection would be {action} ({reason}). {description}")
+        }
+    })
+}
