@@ -49,6 +49,7 @@ test|openssh-client|ssh|keeps an SSH session open across a crash in the tests
 test|openssh-server|/usr/sbin/sshd|is the SSH server in the tests
 test|pebble|pebble|is the ACME CA in the tests
 test|prometheus|promtool|scrapes the directors and checks the alert rules in the tests
+test|tshark|tshark|reads captures in the tests
 test|valgrind|valgrind|counts instructions in the benchmarks
 test|testssl.sh|testssl|scans an HTTPS listener in an optional test
 test|lintian|lintian|checks the Debian packages in the tests

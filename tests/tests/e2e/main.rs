@@ -22,6 +22,7 @@ mod history;
 mod http_listeners;
 mod idle_timeout;
 mod import;
+mod inspection;
 mod install;
 mod ipv6;
 mod jumbo;

@@ -1,0 +1,147 @@
+//! Tests `holdfast explain` and `holdfast capture`. A lab is a test cluster, with its routers, clients and backends, in
+//! network namespaces on one machine.
+
+mod capture;
+mod explain;
+
+use std::fmt::Write;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use holdfast_tests::cluster::{Cluster, TIMEOUT};
+use holdfast_tests::exchange::{Echo, Exchange};
+use holdfast_tests::numbered::{Clients, Server};
+use holdfast_tests::{CommandOutput, Lab, binary, in_netns, older_release, proxies, run};
+
+/// The ports of the listeners. The backends of the first four reply with their numbers.
+const HASHED: u16 = 9001;
+const ROTATING: u16 = 9002;
+const STICKY: u16 = 9003;
+const LIMITED: u16 = 9004;
+const ECHO: u16 = 9005;
+/// A port without a listener.
+const UNSERVED: u16 = 9009;
+
+/// The clients that the listener on `LIMITED` denies.
+const DENIED: &str = "10.80.200.0/24";
+
+struct Setup<'l> {
+    lab: &'l Lab,
+    cluster: Cluster<'l>,
+    clients: Clients,
+    client_netns: String,
+    vip: IpAddr,
+    vip6: IpAddr,
+    _servers: [Server; 2],
+}
+
+impl Setup<'_> {
+    fn new(lab: &Lab) -> Result<Setup<'_>> {
+        let servers = [Server::start(lab, 1, HASHED)?, Server::start(lab, 2, HASHED)?];
+        let (first, second) = (servers[0].address, servers[1].address);
+        let echo = SocketAddr::new(first.ip(), ECHO);
+        Echo::start(&lab.text("/backends/0/netns")?, echo)?;
+        let (vip, vip6): (IpAddr, IpAddr) = (lab.text("/spare_vips/0")?.parse()?, lab.text("/spare_vips6/0")?.parse()?);
+        let mut text = proxies::https_listener("site", &vip.to_string(), &[&first.ip().to_string()]);
+        let backend = |name: &str, address: SocketAddr| format!("[[group.backend]]\nname = \"{name}\"\naddress = \"{address}\"\n");
+        let spare = backend("spare", SocketAddr::new(first.ip(), ECHO));
+        writeln!(text, "[[group]]\nname = \"pair\"\n{}{}{spare}backup = true", backend("b1", first), backend("b2", second))?;
+        writeln!(text, "[[group]]\nname = \"mirror\"\n{}", backend("b1", echo))?;
+        let limited = format!("max-connections-per-client = 1\ndeny = [\"{DENIED}\"]");
+        for (name, vip, port, group, keys) in [
+            ("hashed", vip, HASHED, "pair", ""),
+            ("rotating", vip, ROTATING, "pair", "scheduler = \"round-robin\""),
+            ("sticky", vip, STICKY, "pair", "scheduler = \"round-robin\"\npersistence = \"5m\""),
+            ("limited", vip, LIMITED, "pair", &limited),
+            ("mirror", vip, ECHO, "mirror", ""),
+            ("mirror6", vip6, ECHO, "mirror", "protocol = \"udp\""),
+        ] {
+            writeln!(text, "[[listener]]\nname = \"{name}\"\nvip = \"{vip}\"\nport = {port}\ngroup = \"{group}\"\n{keys}")?;
+        }
+        let cluster = Cluster::of(lab)?;
+        cluster.extend_configuration(&text)?;
+        cluster.wait_until_applied(&[])?;
+        cluster.wait_until_routed(&vip.to_string())?;
+        let (clients, client_netns) = (Clients::new(lab)?, lab.text("/clients/0/netns")?);
+        Ok(Setup { lab, cluster, clients, client_netns, vip, vip6, _servers: servers })
+    }
+
+    fn service(&self, port: u16) -> SocketAddr {
+        SocketAddr::new(self.vip, port)
+    }
+
+    /// Builds a `holdfast` command for the first director. `words` is split at white space.
+    fn command(&self, words: &str) -> Command {
+        let mut command = Command::new(binary("holdfast"));
+        command.env("HOLDFAST_SOCKET", &self.cluster.live()[0].admin_socket).args(words.split_whitespace());
+        command
+    }
+
+    fn holdfast(&self, words: &str) -> Result<CommandOutput> {
+        let output = run(&mut self.command(words), TIMEOUT)?;
+        println!("$ holdfast {words}\n{}{}", output.stderr, output.stdout);
+        Ok(output)
+    }
+
+    /// Sends a datagram that no listener accepts.
+    fn send_unserved(&self, from: IpAddr) -> Result<()> {
+        let to = self.service(UNSERVED);
+        in_netns(&self.client_netns, || Ok(UdpSocket::bind((from, 0))?.send_to(b"lost", to).map(drop)?))
+    }
+
+    fn exchange(&self) -> Result<Exchange> {
+        Exchange::tcp(&self.client_netns, self.service(ECHO))
+    }
+}
+
+/// Fails unless `text` contains all `parts`. Line breaks and runs of spaces count as one space.
+fn ensure_contains(text: &str, parts: &[&str]) -> Result<()> {
+    let joined = text.split_whitespace().collect::<Vec<_>>().join(" ");
+    for part in parts {
+        ensure!(joined.contains(part), "`{part}` is missing from:\n{text}");
+    }
+    Ok(())
+}
+
+#[test]
+fn explain_and_capture_show_real_connections() -> Result<()> {
+    let lab = Lab::up_with(2, 2, 1, &["--families", "both", "--proxies"])?;
+    let mut setup = Setup::new(&lab)?;
+    capture::both_sides_are_captured_from_fast_lane(&setup)?;
+    capture::bounds_and_pipe_end_capture(&setup)?;
+    capture::bad_input_changes_nothing(&setup)?;
+    let abandoned = capture::abandon(&setup)?;
+    explain::choices_match_backends(&setup)?;
+    explain::refusals_have_reasons(&setup)?;
+    explain::proxies_and_datagrams_are_shown(&setup)?;
+    capture::abandoned_capture_ends(&setup, abandoned)?;
+    capture::lost_director_is_reported(&mut setup)?;
+    ensure_contains(&setup.holdfast(&format!("explain 10.80.0.1 {}", setup.service(HASHED)))?.ok()?, &["note: d2 is missing"])?;
+    drop(setup);
+    lab.down()
+}
+
+#[test]
+fn director_of_older_release_is_reported() -> Result<()> {
+    let lab = Lab::up_with(2, 1, 1, &["--older-bin-dir", &older_release()?])?;
+    let mut cluster = Cluster::of(&lab)?;
+    let upgraded = cluster.kill("d2")?;
+    // This only waits for the daemon's exit. It fails if the process is already gone.
+    upgraded.stop_daemon(TIMEOUT).ok();
+    cluster.restart(upgraded.clone())?;
+    let listeners = lab.query(&upgraded, &["config", "show"])?;
+    let listener = &listeners["spec"]["listeners"][0];
+    let service = format!("{}:{}", listener["vip"], listener["port"]).replace('"', "");
+    let explanation = lab.query(&upgraded, &["explain", "10.72.1.2", &service])?;
+    ensure!(explanation["listener"]["name"] == listener["name"], "{explanation:#}");
+    ensure!(explanation["directors"].as_array().map(Vec::len) == Some(2), "{explanation:#}");
+    let file = lab.dir().join("mixed.pcapng").display().to_string();
+    let capture = lab.query(&upgraded, &["capture", "tcp", "--duration", "100ms", "-w", &file])?;
+    ensure!(capture["directors"] == serde_json::json!(["d2"]), "{capture:#}");
+    for missing in [&explanation["missing"], &capture["missing"]] {
+        ensure_contains(&missing.to_string(), &["\"d1\"", "release 0.3.0"])?;
+    }
+    drop(cluster);
+    lab.down()
+}
