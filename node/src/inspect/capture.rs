@@ -118,6 +118,8 @@ pub(super) fn read(node: &Node, id: u32, step: CaptureStep) -> Result<CaptureBat
     })?;
     if step != CaptureStep::Continue {
         running.stop(node, "the operator ended it");
+    } else if mono_ms() >= running.deadline_ms {
+        running.stop(node, "its time is up");
     }
     running.read_ms = mono_ms();
     let mut batch = match step {
