@@ -57,7 +57,8 @@ fn complete(cluster: &ClusterState, query: &ExplainQuery) -> Result<ExplainedFlo
         return Err(bad_request("a client cannot have port 0", "omit the port"));
     }
     if let Some(vip) = given.filter(|vip| vip.address.is_ipv4() != client.address.is_ipv4()) {
-        let message = format!("the client {client} and the VIP {vip} have different address families");
+        let message =
+            format!("the client {client} and the VIP {vip} have different address families");
         return Err(bad_request(message, "give the client's address as it arrives at the VIP"));
     }
     let port = given.and_then(|vip| vip.port);
@@ -75,7 +76,8 @@ fn complete(cluster: &ClusterState, query: &ExplainQuery) -> Result<ExplainedFlo
         (None, [Some(only)]) => *only,
         (None, _) => return Err(needs_vip(cluster, &fitting)),
     };
-    let only_udp = !fitting.is_empty() && fitting.iter().all(|l| l.spec.transport() == Protocol::Udp);
+    let only_udp =
+        !fitting.is_empty() && fitting.iter().all(|l| l.spec.transport() == Protocol::Udp);
     let protocol = query.protocol.unwrap_or(if only_udp { Protocol::Udp } else { Protocol::Tcp });
     Ok(ExplainedFlow { client, vip, protocol })
 }
@@ -85,11 +87,14 @@ fn needs_vip(cluster: &ClusterState, fitting: &[&Listener]) -> ApiError {
         [] => ("no listener fits the addresses", cluster.listeners.values().collect()),
         _ => ("the VIP and its port are needed", fitting.to_vec()),
     };
-    let labels: Vec<_> = listeners.iter().take(MAX_LISTED).map(|l| listener_label(cluster, l)).collect();
+    let labels: Vec<_> =
+        listeners.iter().take(MAX_LISTED).map(|l| listener_label(cluster, l)).collect();
     let more = if listeners.len() > MAX_LISTED { " and more" } else { "" };
     let hint = match labels.is_empty() {
         true => "no listener is configured".to_owned(),
-        false => format!("give VIP:PORT after the client; the listeners are {}{more}", labels.join(", ")),
+        false => {
+            format!("give VIP:PORT after the client; the listeners are {}{more}", labels.join(", "))
+        }
     };
     bad_request(message, hint)
 }
@@ -97,7 +102,11 @@ fn needs_vip(cluster: &ClusterState, fitting: &[&Listener]) -> ApiError {
 fn member<'c>(cluster: &'c ClusterState, name: &str) -> Result<&'c Member, ApiError> {
     cluster.members.values().find(|member| member.name == name).ok_or_else(|| {
         let names: Vec<&str> = cluster.members.values().map(|member| &*member.name).collect();
-        ApiError::new(ErrorCode::NotFound, format!("there is no director {name:?}"), list_existing(&names))
+        ApiError::new(
+            ErrorCode::NotFound,
+            format!("there is no director {name:?}"),
+            list_existing(&names),
+        )
     })
 }
 
@@ -106,10 +115,12 @@ pub async fn start_capture(
     State(api): State<Api>,
     request: Result<Json<CaptureRequest>, JsonRejection>,
 ) -> Result<Json<CaptureStarted>, ApiError> {
-    let Json(CaptureRequest { spec, directors }) = request.map_err(|e| bad_request(e.body_text(), ""))?;
+    let Json(CaptureRequest { spec, directors }) =
+        request.map_err(|e| bad_request(e.body_text(), ""))?;
     let (cluster, forwarder) = require_forwarding(&api)?;
     inspect::capture::check_bounds(&spec).map_err(|cause| bad_request(cause, ""))?;
-    Filter::parse(&spec.filter, &forwarder.tables()).map_err(|e| bad_request(e.to_string(), e.hint))?;
+    Filter::parse(&spec.filter, &forwarder.tables())
+        .map_err(|e| bad_request(e.to_string(), e.hint))?;
     directors.iter().try_for_each(|name| member(&cluster, name).map(drop))?;
     let is_selected = |member: &&Member| directors.is_empty() || directors.contains(&member.name);
     let selected: Vec<&Member> = cluster.members.values().filter(is_selected).collect();
@@ -123,11 +134,14 @@ pub async fn start_capture(
     for (member, response) in selected.iter().zip(futures_util::future::join_all(requests).await) {
         match response {
             Ok(_) => started.directors.push(member.name.clone()),
-            Err(cause) => started.missing.push(MissingDirector { name: member.name.clone(), cause }),
+            Err(cause) => {
+                started.missing.push(MissingDirector { name: member.name.clone(), cause })
+            }
         }
     }
     if started.directors.is_empty() {
-        let causes: Vec<_> = started.missing.iter().map(|m| format!("{}: {}", m.name, m.cause)).collect();
+        let causes: Vec<_> =
+            started.missing.iter().map(|m| format!("{}: {}", m.name, m.cause)).collect();
         let message = format!("no director can capture ({})", causes.join("; "));
         let hint = "a director must be up, and runs one capture at a time";
         return Err(ApiError::new(ErrorCode::Precondition, message, hint));
@@ -140,7 +154,8 @@ pub async fn read_capture(
     State(api): State<Api>,
     request: Result<Json<CaptureRead>, JsonRejection>,
 ) -> Result<Json<CaptureBatch>, ApiError> {
-    let Json(CaptureRead { id, director, step }) = request.map_err(|e| bad_request(e.body_text(), ""))?;
+    let Json(CaptureRead { id, director, step }) =
+        request.map_err(|e| bad_request(e.body_text(), ""))?;
     let (cluster, _) = require_forwarding(&api)?;
     let read = Inspect::ReadCapture { id, step };
     match inspect::request(&api.node, &cluster, member(&cluster, &director)?, read).await {
@@ -170,7 +185,11 @@ mod tests {
             (name.to_owned(), Listener { id: ListenerId(port.into()), spec })
         };
         cluster.listeners = listeners.map(listener).into();
-        let query = ExplainQuery { client: client.parse().unwrap(), vip: vip.map(|v| v.parse().unwrap()), protocol };
+        let query = ExplainQuery {
+            client: client.parse().unwrap(),
+            vip: vip.map(|v| v.parse().unwrap()),
+            protocol,
+        };
         match complete(&cluster, &query) {
             Ok(flow) => format!("{} {} {}", flow.protocol, flow.client, flow.vip),
             Err(ApiError(error)) => format!("{}: {}", error.message, error.hint),
@@ -184,7 +203,12 @@ mod tests {
             ("10.0.0.1:7", Some("203.0.113.1:81"), None, "tcp 10.0.0.1:7 203.0.113.1:81"),
             ("10.0.0.1", None, Some(Protocol::Tcp), "tcp 10.0.0.1 203.0.113.1:80"),
             ("fd00::7", None, None, "tcp fd00::7 [2001:db8::1]:53"),
-            ("10.0.0.1", Some("203.0.113.1"), None, "are syslog (udp 203.0.113.1:514), web (tcp 203.0.113.1:80)"),
+            (
+                "10.0.0.1",
+                Some("203.0.113.1"),
+                None,
+                "are syslog (udp 203.0.113.1:514), web (tcp 203.0.113.1:80)",
+            ),
             ("10.0.0.1", Some("203.0.113.2"), None, "no listener fits"),
             ("fd00::7", Some("203.0.113.1:80"), None, "different address families"),
             ("10.0.0.1:0", None, None, "omit the port"),

@@ -70,7 +70,8 @@ pub(super) fn start(node: &Arc<Node>, id: u32, spec: &CaptureSpec) -> Result<(),
         let left_s = other.deadline_ms.saturating_sub(mono_ms()).div_ceil(1_000);
         return Err(format!("another capture is running there for up to {left_s} s more"));
     }
-    let capture = forwarder.capture(&filter, spec.snap_length as usize).map_err(|e| e.to_string())?;
+    let capture =
+        forwarder.capture(&filter, spec.snap_length as usize).map_err(|e| e.to_string())?;
     let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     *current = Some(Running {
         id,
@@ -94,7 +95,9 @@ async fn watch(node: Arc<Node>, id: u32) {
         let node = node.clone();
         let remains = tokio::task::spawn_blocking(move || {
             let mut current = node.capture.0.lock();
-            let Some(running) = current.as_mut().filter(|running| running.id == id) else { return false };
+            let Some(running) = current.as_mut().filter(|running| running.id == id) else {
+                return false;
+            };
             if mono_ms() >= running.read_ms + CAPTURE_LEASE_MS {
                 running.stop(&node, "it is no longer read");
                 *current = None;
@@ -138,7 +141,8 @@ impl Running {
     fn stop(&mut self, node: &Node, cause: &str) {
         if !std::mem::replace(&mut self.stopped, true) {
             self.capture.stop();
-            self.xdp_drops = node.forwarder.get().map_or(0, xdp_drops).saturating_sub(self.xdp_drops);
+            self.xdp_drops =
+                node.forwarder.get().map_or(0, xdp_drops).saturating_sub(self.xdp_drops);
             tracing::info!(id = self.id, lost = self.capture.lost(), cause, "packet capture ended");
         }
     }
@@ -160,7 +164,12 @@ impl Running {
         batch
     }
 
-    fn comment(&mut self, record: &Record, cluster: &ClusterState, tables: &ForwardingTables) -> String {
+    fn comment(
+        &mut self,
+        record: &Record,
+        cluster: &ClusterState,
+        tables: &ForwardingTables,
+    ) -> String {
         let session = record.session.map(|session| self.describe(&session, cluster, tables));
         let event = match record.verdict {
             Verdict::Transmit => return session.unwrap_or_else(|| "no session".to_owned()),
@@ -170,15 +179,26 @@ impl Running {
         session.map_or(event.clone(), |session| format!("{session}; {event}"))
     }
 
-    fn describe(&mut self, session: &SessionFacts, cluster: &ClusterState, tables: &ForwardingTables) -> String {
+    fn describe(
+        &mut self,
+        session: &SessionFacts,
+        cluster: &ClusterState,
+        tables: &ForwardingTables,
+    ) -> String {
         let SessionFacts { key, reply, listener, backend, mode, flags } = *session;
-        let listener = tables.listener_by_id(listener).map_or("removed", |listener| &*listener.name);
-        let name = self.backend_names.entry(backend).or_insert_with(|| backend_name(cluster, backend));
+        let listener =
+            tables.listener_by_id(listener).map_or("removed", |listener| &*listener.name);
+        let name =
+            self.backend_names.entry(backend).or_insert_with(|| backend_name(cluster, backend));
         let mut text = format!("session {key}, listener {listener}, backend {name}");
         let _ = match mode {
-            ForwardingMode::FullNat => write!(text, " {} from {}", reply.source(), reply.destination()),
+            ForwardingMode::FullNat => {
+                write!(text, " {} from {}", reply.source(), reply.destination())
+            }
             ForwardingMode::Dnat => write!(text, " {}", reply.source()),
-            ForwardingMode::DsrL2 | ForwardingMode::DsrTunnel => write!(text, " by {}", mode.word()),
+            ForwardingMode::DsrL2 | ForwardingMode::DsrTunnel => {
+                write!(text, " by {}", mode.word())
+            }
         };
         text + ", " + flags.state_name()
     }

@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use holdfast_schema::admin::{
-    DirectorView, Endpoint, ExplainedConnection, ExplainedFlow, Explanation, MissingDirector, SessionQuery,
+    DirectorView, Endpoint, ExplainedConnection, ExplainedFlow, Explanation, MissingDirector,
+    SessionQuery,
 };
 use holdfast_schema::cluster::{ClusterState, Listener, Member};
 use holdfast_schema::format::Format;
@@ -38,12 +39,21 @@ pub async fn explain(node: &Arc<Node>, cluster: &ClusterState, flow: ExplainedFl
         listener::describe(cluster, &view::inquiry(forwarder, &tables, &flow)?)
     });
     let is_other = |other: &&Listener| {
-        other.spec.vip == flow.vip.ip() && listener.as_ref().is_none_or(|own| own.name != other.spec.name)
+        other.spec.vip == flow.vip.ip()
+            && listener.as_ref().is_none_or(|own| own.name != other.spec.name)
     };
     let others = cluster.listeners.values().filter(is_other);
     let other_listeners = others.map(|other| listener_label(cluster, other)).collect();
     let (connections, omitted_connections) = merge_connections(&directors);
-    Explanation { flow, listener, other_listeners, connections, omitted_connections, directors, missing }
+    Explanation {
+        flow,
+        listener,
+        other_listeners,
+        connections,
+        omitted_connections,
+        directors,
+        missing,
+    }
 }
 
 /// Returns a director's view, and the cause if the view is missing or incomplete.
@@ -75,29 +85,44 @@ async fn sessions_only(
     let response = node.request(member.id, &Request::Sessions(query), RESPONSE_TIMEOUT).await;
     let Ok(Response::Sessions(held)) = response else { return None };
     let seen = held.client_seen_ms.into_iter().flatten().chain(std::iter::repeat(None));
-    let matching = held.sessions.into_iter().zip(seen).filter(|((record, _), _)| view::includes(flow, &record.key));
+    let matching = held
+        .sessions
+        .into_iter()
+        .zip(seen)
+        .filter(|((record, _), _)| view::includes(flow, &record.key));
     let mut sessions: Vec<_> = matching
-        .map(|((record, replicated), seen_ms)| view::viewed_session(cluster, &(record, replicated, seen_ms)))
+        .map(|((record, replicated), seen_ms)| {
+            view::viewed_session(cluster, &(record, replicated, seen_ms))
+        })
         .collect();
     sessions.sort_by_key(|session| session.age_ms);
     let omitted_sessions = sessions.len().saturating_sub(MAX_CONNECTIONS);
     sessions.truncate(MAX_CONNECTIONS);
-    Some(DirectorView { name: member.name.clone(), sessions, omitted_sessions, ..Default::default() })
+    Some(DirectorView {
+        name: member.name.clone(),
+        sessions,
+        omitted_sessions,
+        ..Default::default()
+    })
 }
 
 /// Returns the newest connection from each of the client's ports, newest first, and the number of those left out.
 fn merge_connections(views: &[DirectorView]) -> (Vec<ExplainedConnection>, usize) {
-    let mut recorded: Vec<&ExplainedConnection> = views.iter().flat_map(|view| &view.opened).collect();
+    let mut recorded: Vec<&ExplainedConnection> =
+        views.iter().flat_map(|view| &view.opened).collect();
     recorded.sort_by_key(|opened| opened.age_ms);
     let mut sessions: Vec<_> = views.iter().flat_map(|view| &view.sessions).collect();
     // The director that received the client's latest packet has the most recent state.
     sessions.sort_by_key(|session| (session.client_seen_ms.unwrap_or(u32::MAX), session.age_ms));
     let mut merged: Vec<ExplainedConnection> = Vec::new();
-    let has = |merged: &[ExplainedConnection], client: SocketAddr| merged.iter().any(|c| c.client == client);
+    let has = |merged: &[ExplainedConnection], client: SocketAddr| {
+        merged.iter().any(|c| c.client == client)
+    };
     for session in sessions {
         let age_ms = u64::from(session.age_ms);
         let is_same = |opened: &&&ExplainedConnection| {
-            (opened.client, &opened.backend, &opened.opened_by) == (session.client, &session.backend, &session.opened_by)
+            (opened.client, &opened.backend, &opened.opened_by)
+                == (session.client, &session.backend, &session.opened_by)
                 && opened.age_ms < age_ms + SAME_AGE_MS
         };
         if !has(&merged, session.client) {
@@ -114,7 +139,8 @@ fn merge_connections(views: &[DirectorView]) -> (Vec<ExplainedConnection>, usize
     for opened in recorded {
         // A session that is older than a truncated view's sessions may still exist, so it is not reported as ended.
         let may_hide = |view: &DirectorView| {
-            view.omitted_sessions > 0 && view.sessions.iter().all(|s| u64::from(s.age_ms) <= opened.age_ms)
+            view.omitted_sessions > 0
+                && view.sessions.iter().all(|s| u64::from(s.age_ms) <= opened.age_ms)
         };
         if !has(&merged, opened.client) && !views.iter().any(may_hide) {
             merged.push(opened.clone());
@@ -134,7 +160,8 @@ mod tests {
 
     use super::*;
 
-    const CHOICE: Choice = Choice { method: ChoiceMethod::RoundRobin, skipped: false, retried: false };
+    const CHOICE: Choice =
+        Choice { method: ChoiceMethod::RoundRobin, skipped: false, retried: false };
 
     fn opened(port: u16, backend: &str, age_ms: u64) -> ExplainedConnection {
         let (backend, state, opened_by) = (backend.to_owned(), "ended".to_owned(), "d1".to_owned());
@@ -145,13 +172,26 @@ mod tests {
     fn session(port: u16, state: &str, age_ms: u32, client_seen_ms: Option<u32>) -> ViewedSession {
         let ExplainedConnection { client, backend, opened_by, .. } = opened(port, "web/a", 0);
         let (state, local, replicated, fast_lane) = (state.to_owned(), None, true, false);
-        ViewedSession { client, backend, local, state, opened_by, age_ms, client_seen_ms, replicated, fast_lane }
+        ViewedSession {
+            client,
+            backend,
+            local,
+            state,
+            opened_by,
+            age_ms,
+            client_seen_ms,
+            replicated,
+            fast_lane,
+        }
     }
 
     #[test]
     fn connections_combine_sessions_and_recorded_choices() {
         let first = DirectorView {
-            sessions: vec![session(1, "established", 500, None), session(3, "established", 100, Some(9))],
+            sessions: vec![
+                session(1, "established", 500, None),
+                session(3, "established", 100, Some(9)),
+            ],
             // Ports 2 and 3 were used twice, and the choice for the second use of port 3 is no longer recorded.
             opened: vec![
                 opened(1, "web/a", 501),
@@ -161,11 +201,18 @@ mod tests {
             ],
             ..Default::default()
         };
-        let second = DirectorView { sessions: vec![session(1, "closed", 500, Some(5))], ..Default::default() };
+        let second = DirectorView {
+            sessions: vec![session(1, "closed", 500, Some(5))],
+            ..Default::default()
+        };
         let (merged, omitted) = merge_connections(&[first, second]);
-        let merged: Vec<_> = merged.iter().map(|c| (c.client.port(), &*c.backend, &*c.state, c.choice)).collect();
-        let expected =
-            [(3, "web/a", "established", None), (1, "web/a", "closed", Some(CHOICE)), (2, "web/b", "ended", Some(CHOICE))];
+        let merged: Vec<_> =
+            merged.iter().map(|c| (c.client.port(), &*c.backend, &*c.state, c.choice)).collect();
+        let expected = [
+            (3, "web/a", "established", None),
+            (1, "web/a", "closed", Some(CHOICE)),
+            (2, "web/b", "ended", Some(CHOICE)),
+        ];
         assert_eq!((&merged[..], omitted), (&expected[..], 0));
     }
 

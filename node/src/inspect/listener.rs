@@ -39,7 +39,8 @@ fn persistence(cluster: &ClusterState, inquiry: &Inquiry<'_>) -> Option<ClientPe
 }
 
 fn candidates(group: &Group, inquiry: &Inquiry<'_>) -> Vec<Candidate> {
-    let eligible = inquiry.listener.schedule().map(|schedule| schedule.eligible()).unwrap_or_default();
+    let eligible =
+        inquiry.listener.schedule().map(|schedule| schedule.eligible()).unwrap_or_default();
     let total: f64 = eligible.iter().map(|(_, weight)| f64::from(*weight)).sum();
     let candidate = |(name, backend): (&String, &Backend)| {
         let entry = inquiry.tables.backend(backend.id)?;

@@ -80,9 +80,11 @@ pub async fn request(
             cluster.format
         ));
     }
-    node.request(to.id, &Request::Inspect(request), RESPONSE_TIMEOUT).await.map_err(|error| match error {
-        StoreError::Peer { cause, .. } => cause,
-        other => other.to_string(),
+    node.request(to.id, &Request::Inspect(request), RESPONSE_TIMEOUT).await.map_err(|error| {
+        match error {
+            StoreError::Peer { cause, .. } => cause,
+            other => other.to_string(),
+        }
     })
 }
 
@@ -98,7 +100,8 @@ fn director_name(cluster: &ClusterState, id: DirectorId) -> String {
 
 /// A backend's name as `GROUP/NAME`. This scans all backends.
 fn backend_name(cluster: &ClusterState, id: BackendId) -> String {
-    let mut all = cluster.groups.iter().flat_map(|(group, g)| g.backends.iter().map(move |b| (group, b)));
+    let mut all =
+        cluster.groups.iter().flat_map(|(group, g)| g.backends.iter().map(move |b| (group, b)));
     match all.find(|(_, (_, backend))| backend.id == id) {
         Some((group, (name, _))) => format!("{group}/{name}"),
         None => format!("removed backend {id}"),

@@ -9,7 +9,8 @@ use holdfast_director::core::{DropReason, Forecast, Inquiry};
 use holdfast_director::inspect::{Dropped, Opened};
 use holdfast_director::tables::{ForwardingTables, Route};
 use holdfast_schema::admin::{
-    DirectorView, ExplainedConnection, ExplainedFlow, Prediction, RecentDrop, ViewedHop, ViewedSession,
+    DirectorView, ExplainedConnection, ExplainedFlow, Prediction, RecentDrop, ViewedHop,
+    ViewedSession,
 };
 use holdfast_schema::cluster::{BackendId, ClusterState};
 use holdfast_schema::config::NoBackend;
@@ -34,7 +35,9 @@ fn key_of(flow: &ExplainedFlow) -> FlowKey {
 }
 
 pub(super) fn includes(flow: &ExplainedFlow, key: &FlowKey) -> bool {
-    key.protocol == flow.protocol && key.destination() == flow.vip && flow.client.matches(key.source())
+    key.protocol == flow.protocol
+        && key.destination() == flow.vip
+        && flow.client.matches(key.source())
 }
 
 /// The inquiry about a flow, or `None` if no listener serves the flow.
@@ -55,22 +58,29 @@ pub(super) fn of(node: &Node, flow: &ExplainedFlow) -> Result<DirectorView, Stri
     let inquiry = inquiry(forwarder, &tables, flow);
     let forecast = inquiry.as_ref().map(Inquiry::forecast);
     let (held, omitted_sessions) = newest_sessions(forwarder, flow);
-    let mut opened: Vec<Opened> = forwarder.journals().flat_map(|journal| journal.opened(client)).collect();
+    let mut opened: Vec<Opened> =
+        forwarder.journals().flat_map(|journal| journal.opened(client)).collect();
     opened.retain(|opened| includes(flow, &opened.key));
     opened.sort_by_key(|opened| Reverse((opened.time_ns, opened.choice.retried)));
     opened.truncate(MAX_CONNECTIONS);
 
-    let mut backends: BTreeSet<BackendId> = held.iter().map(|(record, ..)| record.backend).collect();
+    let mut backends: BTreeSet<BackendId> =
+        held.iter().map(|(record, ..)| record.backend).collect();
     backends.extend(opened.iter().map(|opened| opened.backend));
     if let Some(Forecast::Backend { backend, .. }) = forecast {
         backends.insert(backend);
     }
-    let to_backend = |id| Some(hop(&tables, backend_name(&cluster, id), tables.backend(id)?.addr.to_ip()));
+    let to_backend =
+        |id| Some(hop(&tables, backend_name(&cluster, id), tables.backend(id)?.addr.to_ip()));
     let to_client = hop(&tables, "client".to_owned(), flow.client.address);
 
     let listener = inquiry.as_ref().map(|inquiry| inquiry.listener);
     let rejects = listener.is_some_and(|listener| listener.options.no_backend == NoBackend::Reject);
-    let unserved = if tables.is_vip(&flow.vip.ip().into()) { DropReason::NoListener } else { DropReason::NotOurs };
+    let unserved = if tables.is_vip(&flow.vip.ip().into()) {
+        DropReason::NoListener
+    } else {
+        DropReason::NotOurs
+    };
     let session = |held: &Held| ViewedSession {
         fast_lane: forwarder.sessions().has_flow_entries(&held.0.key),
         ..viewed_session(&cluster, held)
@@ -86,11 +96,18 @@ pub(super) fn of(node: &Node, flow: &ExplainedFlow) -> Result<DirectorView, Stri
     Ok(DirectorView {
         name: node.spec.id.clone(),
         revision: Some(tables.revision),
-        prediction: Some(prediction(&cluster, forecast.unwrap_or(Forecast::Refused(unserved)), rejects)),
+        prediction: Some(prediction(
+            &cluster,
+            forecast.unwrap_or(Forecast::Refused(unserved)),
+            rejects,
+        )),
         sessions: held.iter().map(session).collect(),
         omitted_sessions,
         opened: opened.iter().map(connection).collect(),
-        next_hops: [to_client].into_iter().chain(backends.into_iter().filter_map(to_backend)).collect(),
+        next_hops: [to_client]
+            .into_iter()
+            .chain(backends.into_iter().filter_map(to_backend))
+            .collect(),
         drops: drops(forwarder.journals().flat_map(|journal| journal.dropped(client)), flow),
         denied_packets: listener.and_then(|l| forwarder.denied_packets().ok()?.get(&l.id).copied()),
     })
@@ -106,7 +123,8 @@ fn newest_sessions(forwarder: &Forwarder, flow: &ExplainedFlow) -> (Vec<Held>, u
     forwarder.sessions().for_each_seen(mono_ms(), |record, replicated, seen_ms| {
         if includes(flow, &record.key) {
             all += 1;
-            let place = newest.partition_point(|(other, ..)| other.created_age_ms <= record.created_age_ms);
+            let place =
+                newest.partition_point(|(other, ..)| other.created_age_ms <= record.created_age_ms);
             newest.insert(place, (record.clone(), replicated, seen_ms));
             newest.truncate(MAX_CONNECTIONS);
         }
@@ -115,7 +133,10 @@ fn newest_sessions(forwarder: &Forwarder, flow: &ExplainedFlow) -> (Vec<Held>, u
     (newest, omitted)
 }
 
-pub(super) fn viewed_session(cluster: &ClusterState, (record, replicated, seen_ms): &Held) -> ViewedSession {
+pub(super) fn viewed_session(
+    cluster: &ClusterState,
+    (record, replicated, seen_ms): &Held,
+) -> ViewedSession {
     ViewedSession {
         client: record.key.source(),
         backend: backend_name(cluster, record.backend),
@@ -166,7 +187,10 @@ fn drops(recorded: impl Iterator<Item = Dropped>, flow: &ExplainedFlow) -> Vec<R
     recorded.sort_by_key(|dropped| Reverse(dropped.time_ns));
     let mut sums: Vec<RecentDrop> = Vec::new();
     for Dropped { key, reason, from_backend, packets, time_ns } in recorded {
-        match sums.iter_mut().find(|sum| sum.reason == reason.label() && sum.from_backend == from_backend) {
+        match sums
+            .iter_mut()
+            .find(|sum| sum.reason == reason.label() && sum.from_backend == from_backend)
+        {
             Some(sum) => sum.packets = sum.packets.saturating_add(packets),
             None => sums.push(RecentDrop {
                 reason: reason.label().to_owned(),

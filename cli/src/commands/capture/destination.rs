@@ -16,7 +16,10 @@ pub enum Destination {
 }
 
 pub fn failure(path: &Path, error: &io::Error) -> Failure {
-    Failure::error(format!("cannot write {}: {error}", path.display()), "choose another file with -w")
+    Failure::error(
+        format!("cannot write {}: {error}", path.display()),
+        "choose another file with -w",
+    )
 }
 
 impl Destination {
@@ -25,7 +28,10 @@ impl Destination {
         if path.as_os_str() == "-" {
             let hint = "use `-w FILE`, or add `| tshark -r -` or `| wireshark -k -i -`";
             return match io::stdout().is_terminal() {
-                true => Err(Failure::usage("a capture is binary, and standard output is a terminal", hint)),
+                true => Err(Failure::usage(
+                    "a capture is binary, and standard output is a terminal",
+                    hint,
+                )),
                 false => Ok(Destination::Stdout),
             };
         }

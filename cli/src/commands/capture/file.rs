@@ -10,7 +10,9 @@ use pcap_file::pcapng::blocks::enhanced_packet::{EnhancedPacketBlock, EnhancedPa
 use pcap_file::pcapng::blocks::interface_description::{
     InterfaceDescriptionBlock, InterfaceDescriptionOption, InterfaceTsResolution,
 };
-use pcap_file::pcapng::blocks::interface_statistics::{InterfaceStatisticsBlock, InterfaceStatisticsOption};
+use pcap_file::pcapng::blocks::interface_statistics::{
+    InterfaceStatisticsBlock, InterfaceStatisticsOption,
+};
 use pcap_file::pcapng::blocks::opt_common::CommonOption;
 use pcap_file::pcapng::blocks::section_header::{SectionHeaderBlock, SectionHeaderOption};
 
@@ -42,21 +44,40 @@ impl CaptureFile {
         (max_bytes, max_packets): (u64, u64),
     ) -> io::Result<CaptureFile> {
         let options = vec![
-            SectionHeaderOption::UserApplication(concat!("holdfast ", env!("CARGO_PKG_VERSION")).into()),
-            SectionHeaderOption::Common(CommonOption::Comment(format!("filter: {}", spec.filter).into())),
+            SectionHeaderOption::UserApplication(
+                concat!("holdfast ", env!("CARGO_PKG_VERSION")).into(),
+            ),
+            SectionHeaderOption::Common(CommonOption::Comment(
+                format!("filter: {}", spec.filter).into(),
+            )),
         ];
         let section = SectionHeaderBlock { options, ..Default::default() };
-        let mut encoder = PcapNgWriter::with_section_header(Vec::new(), section).map_err(io::Error::other)?;
-        for name in directors.iter().flat_map(|director| STAGES.map(|stage| format!("{director}:{stage}"))) {
+        let mut encoder =
+            PcapNgWriter::with_section_header(Vec::new(), section).map_err(io::Error::other)?;
+        for name in
+            directors.iter().flat_map(|director| STAGES.map(|stage| format!("{director}:{stage}")))
+        {
             let options = vec![
                 InterfaceDescriptionOption::IfName(name.into()),
                 InterfaceDescriptionOption::IfTsResol(InterfaceTsResolution::NANO),
             ];
-            let interface = InterfaceDescriptionBlock { linktype: DataLink::ETHERNET, snaplen: spec.snap_length, options };
+            let interface = InterfaceDescriptionBlock {
+                linktype: DataLink::ETHERNET,
+                snaplen: spec.snap_length,
+                options,
+            };
             encoder.write_pcapng_block(interface).map_err(io::Error::other)?;
         }
         let max_bytes = max_bytes.saturating_sub(STATISTICS_BYTES * directors.len() as u64);
-        let mut file = CaptureFile { encoder, destination, bytes: 0, packets: 0, max_bytes, max_packets, is_full: false };
+        let mut file = CaptureFile {
+            encoder,
+            destination,
+            bytes: 0,
+            packets: 0,
+            max_bytes,
+            max_packets,
+            is_full: false,
+        };
         file.flush()?;
         Ok(file)
     }
@@ -75,7 +96,9 @@ impl CaptureFile {
                 data: packet.bytes.0.as_slice().into(),
                 options: vec![
                     EnhancedPacketOption::Flags(direction),
-                    EnhancedPacketOption::Common(CommonOption::Comment(packet.comment.as_str().into())),
+                    EnhancedPacketOption::Common(CommonOption::Comment(
+                        packet.comment.as_str().into(),
+                    )),
                 ],
             };
             let before = self.encoder.get_ref().len();
@@ -94,8 +117,10 @@ impl CaptureFile {
     pub fn finish(&mut self, lost: &[u64]) -> io::Result<()> {
         let timestamp = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         for (director, lost) in lost.iter().enumerate() {
-            let (interface_id, lost) = ((director * STAGES.len()) as u32, InterfaceStatisticsOption::IsbIfDrop(*lost));
-            let statistics = InterfaceStatisticsBlock { interface_id, timestamp, options: vec![lost] };
+            let (interface_id, lost) =
+                ((director * STAGES.len()) as u32, InterfaceStatisticsOption::IsbIfDrop(*lost));
+            let statistics =
+                InterfaceStatisticsBlock { interface_id, timestamp, options: vec![lost] };
             self.encoder.write_pcapng_block(statistics).map_err(io::Error::other)?;
         }
         self.flush()

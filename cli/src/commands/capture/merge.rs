@@ -22,8 +22,11 @@ impl Merger {
 
     pub fn add(&mut self, director: usize, batch: CaptureBatch) {
         self.waiting.extend(batch.packets.into_iter().map(|packet| (director, packet)));
-        self.complete_until_ns[director] =
-            if batch.ended { u64::MAX } else { batch.complete_until_ns.saturating_sub(HANDOVER_NS) };
+        self.complete_until_ns[director] = if batch.ended {
+            u64::MAX
+        } else {
+            batch.complete_until_ns.saturating_sub(HANDOVER_NS)
+        };
     }
 
     /// Stops waiting for a director.
@@ -53,7 +56,13 @@ mod tests {
 
     fn batch(times: impl IntoIterator<Item = u64>, until: u64) -> CaptureBatch {
         let (stage, bytes) = (CaptureStage::In, Blob(Vec::new()));
-        let packet = |time_ns| CapturedPacket { time_ns, stage, length: 0, bytes: bytes.clone(), comment: String::new() };
+        let packet = |time_ns| CapturedPacket {
+            time_ns,
+            stage,
+            length: 0,
+            bytes: bytes.clone(),
+            comment: String::new(),
+        };
         let packets = times.into_iter().map(packet).collect();
         CaptureBatch { packets, complete_until_ns: until + HANDOVER_NS, ..Default::default() }
     }

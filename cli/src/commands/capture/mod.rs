@@ -69,7 +69,8 @@ fn duration(text: &str) -> Result<u32, String> {
 }
 
 fn size(text: &str) -> Result<u64, String> {
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+    let (number, unit) =
+        text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
     let factor: Option<u64> = match unit.trim().to_ascii_lowercase().as_str() {
         "" | "b" => Some(1),
         "k" | "kb" => Some(1_000),
@@ -136,14 +137,21 @@ pub async fn run(context: &Context, args: CaptureArgs) -> Result<(), Failure> {
     let destination = Destination::check(&args.write)?;
     let (output, is_stdout) = (context.output, destination.is_stdout());
     let mut signals = progress::signals()?;
-    let spec =
-        CaptureSpec { filter: args.filter.join(" "), snap_length: args.snap_length, duration_ms: args.duration };
+    let spec = CaptureSpec {
+        filter: args.filter.join(" "),
+        snap_length: args.snap_length,
+        duration_ms: args.duration,
+    };
     let request = CaptureRequest { spec: spec.clone(), directors: args.director.clone() };
-    let started: CaptureStarted = context.client.send(Method::POST, "/v1/captures", &request).await?.value;
+    let started: CaptureStarted =
+        context.client.send(Method::POST, "/v1/captures", &request).await?.value;
     let cannot_write = |error: io::Error| destination::failure(&args.write, &error);
 
     let limits = (args.max_size, args.count.unwrap_or(u64::MAX));
-    let mut file = match destination.open().and_then(|to| CaptureFile::new(to, &spec, &started.directors, limits)) {
+    let mut file = match destination
+        .open()
+        .and_then(|to| CaptureFile::new(to, &spec, &started.directors, limits))
+    {
         Ok(file) => file,
         Err(error) => {
             abort(&context.client, &started).await;
@@ -175,7 +183,10 @@ pub async fn run(context: &Context, args: CaptureArgs) -> Result<(), Failure> {
     });
     if outcome.failed.len() == started.directors.len() {
         output.note(&text);
-        return Err(Failure::error("the capture failed on every director", "the file has the packets up to then"));
+        return Err(Failure::error(
+            "the capture failed on every director",
+            "the file has the packets up to then",
+        ));
     }
     if !is_stdout {
         return output.result(&json, || text);
@@ -187,7 +198,8 @@ pub async fn run(context: &Context, args: CaptureArgs) -> Result<(), Failure> {
 /// Ends a capture without reading it. A director that this request does not reach ends the capture by itself.
 async fn abort(client: &Client, started: &CaptureStarted) {
     for director in &started.directors {
-        let read = CaptureRead { id: started.id, director: director.clone(), step: CaptureStep::Abort };
+        let read =
+            CaptureRead { id: started.id, director: director.clone(), step: CaptureStep::Abort };
         let _ = client.send::<CaptureBatch>(Method::POST, "/v1/captures/read", &read).await;
     }
 }
@@ -204,13 +216,24 @@ async fn collect(
     let (step, steps) = watch::channel(CaptureStep::Continue);
     let (sender, mut deliveries) = mpsc::channel(count.max(1));
     for (index, director) in started.directors.iter().enumerate() {
-        let read = CaptureRead { id: started.id, director: director.clone(), step: CaptureStep::Continue };
-        tokio::spawn(read_director(context.client.clone(), read, steps.clone(), (index, sender.clone())));
+        let read =
+            CaptureRead { id: started.id, director: director.clone(), step: CaptureStep::Continue };
+        tokio::spawn(read_director(
+            context.client.clone(),
+            read,
+            steps.clone(),
+            (index, sender.clone()),
+        ));
     }
     drop(sender);
     let mut merger = Merger::new(count);
-    let mut outcome =
-        Outcome { end: "duration", lost: vec![0; count], dropped_in_xdp: 0, failed: Vec::new(), write_error: None };
+    let mut outcome = Outcome {
+        end: "duration",
+        lost: vec![0; count],
+        dropped_in_xdp: 0,
+        failed: Vec::new(),
+        write_error: None,
+    };
     while !merger.is_complete() {
         let delivery = tokio::select! {
             delivery = deliveries.recv() => delivery,
@@ -224,7 +247,8 @@ async fn collect(
                 merger.add(index, batch);
             }
             Some((index, Err(failure))) => {
-                let (name, cause) = (started.directors[index].clone(), failure.message().to_owned());
+                let (name, cause) =
+                    (started.directors[index].clone(), failure.message().to_owned());
                 context.output.note(&format!("note: the capture on {name} has ended: {cause}"));
                 outcome.failed.push(MissingDirector { name, cause });
                 merger.end(index);
@@ -249,13 +273,23 @@ async fn collect(
 
 fn summary(args: &CaptureArgs, file: &CaptureFile, outcome: &Outcome, lost: u64) -> String {
     let end = match outcome.end {
-        "duration" if outcome.failed.len() == outcome.lost.len() => "no director is left".to_owned(),
+        "duration" if outcome.failed.len() == outcome.lost.len() => {
+            "no director is left".to_owned()
+        }
         "duration" | "max-size" | "count" => format!("stopped by --{}", outcome.end),
         "closed" => "the reader closed the pipe".to_owned(),
         other => other.to_owned(),
     };
-    let to = if args.write.as_os_str() == "-" { "standard output".into() } else { args.write.to_string_lossy() };
-    let mut text = format!("wrote {} packets ({} bytes) to {to}, lost {lost}; {end}", file.packets(), file.bytes());
+    let to = if args.write.as_os_str() == "-" {
+        "standard output".into()
+    } else {
+        args.write.to_string_lossy()
+    };
+    let mut text = format!(
+        "wrote {} packets ({} bytes) to {to}, lost {lost}; {end}",
+        file.packets(),
+        file.bytes()
+    );
     if lost > 0 {
         text += "\nnote: packets arrived faster than they were read; narrow the filter or lower --snap-length";
     }
@@ -274,11 +308,20 @@ mod tests {
 
     #[test]
     fn bounds_are_parsed_and_limited() {
-        assert_eq!(["32kB", "20MB", "1g", "40000"].map(|text| size(text).unwrap()), [32_000, 20_000_000, 1_000_000_000, 40_000]);
+        assert_eq!(
+            ["32kB", "20MB", "1g", "40000"].map(|text| size(text).unwrap()),
+            [32_000, 20_000_000, 1_000_000_000, 40_000]
+        );
         for text in ["", "MB", "1.5MB", "31kB", "-1MB", "5 parsecs", "99999999999999999GB"] {
             assert!(size(text).is_err(), "{text}");
         }
-        assert_eq!(["0", "63", "64", "16385"].map(|text| snap_length(text).ok()), [Some(16_384), None, Some(64), None]);
-        assert_eq!(["0s", "1h", "61m"].map(|text| duration(text).ok()), [None, Some(3_600_000), None]);
+        assert_eq!(
+            ["0", "63", "64", "16385"].map(|text| snap_length(text).ok()),
+            [Some(16_384), None, Some(64), None]
+        );
+        assert_eq!(
+            ["0s", "1h", "61m"].map(|text| duration(text).ok()),
+            [None, Some(3_600_000), None]
+        );
     }
 }

@@ -33,7 +33,8 @@ fn facts(explanation: &Explanation, listener: &ExplainedListener) -> String {
     let mut line = |key: &str, value: String| {
         let _ = writeln!(out, "{key:<12} {value}");
     };
-    let (protocol, mode, scheduler) = (listener.protocol.word(), listener.mode.word(), listener.scheduler.word());
+    let (protocol, mode, scheduler) =
+        (listener.protocol.word(), listener.mode.word(), listener.scheduler.word());
     let forwarding = match listener.protocol.is_proxied() {
         true => "served by proxies".to_owned(),
         false => format!("{mode}, scheduler {scheduler}, group {}", listener.groups.join(", ")),
@@ -45,10 +46,12 @@ fn facts(explanation: &Explanation, listener: &ExplainedListener) -> String {
     }
     listener.limits.iter().for_each(|used| line("limit", limit(used)));
     line("persistence", listener.persistence.as_ref().map_or("none".to_owned(), persistence));
-    let revisions = explanation.directors.iter().filter_map(|view| Some((view.revision?, &view.name)));
+    let revisions =
+        explanation.directors.iter().filter_map(|view| Some((view.revision?, &view.name)));
     let revisions: Vec<_> = revisions.collect();
     if revisions.iter().any(|(revision, _)| *revision != revisions[0].0) {
-        let each: Vec<_> = revisions.iter().map(|(revision, name)| format!("{revision} on {name}")).collect();
+        let each: Vec<_> =
+            revisions.iter().map(|(revision, name)| format!("{revision} on {name}")).collect();
         line("revisions", format!("differ: {}", each.join(", ")));
     }
     out
@@ -68,7 +71,9 @@ fn limit(LimitUse { key, limit, used, reached }: &LimitUse) -> String {
     format!("{key}: {used}, {}", if *reached { "reached" } else { "not reached" })
 }
 
-fn persistence(ClientPersistence { clients, backend, ttl_ms, applies }: &ClientPersistence) -> String {
+fn persistence(
+    ClientPersistence { clients, backend, ttl_ms, applies }: &ClientPersistence,
+) -> String {
     let Some(backend) = backend else { return format!("{clients} has no entry") };
     let effect = if *applies { "" } else { "; the listener cannot use that backend" };
     format!("{clients} is bound to {backend} for {} more{effect}", age(ttl_ms.unwrap_or(0).into()))
@@ -111,7 +116,8 @@ fn backends(explanation: &Explanation, listener: &ExplainedListener) -> String {
 /// The table of connections, unless the first paragraph has described the only one.
 fn connections(explanation: &Explanation) -> Option<String> {
     explanation.connections.get(1)?;
-    let mut table = Table::new(&["CONNECTION", ">AGE", "STATE", "WENT TO", "CHOSEN ON", "CHOSEN BY"]);
+    let mut table =
+        Table::new(&["CONNECTION", ">AGE", "STATE", "WENT TO", "CHOSEN ON", "CHOSEN BY"]);
     for connection in &explanation.connections {
         let method = connection.choice.map(|choice| {
             let later = if choice.skipped || choice.retried { " (later choice)" } else { "" };
@@ -128,14 +134,26 @@ fn connections(explanation: &Explanation) -> Option<String> {
     }
     Some(match explanation.omitted_connections {
         0 => table.print(),
-        more => format!("{}and at least {more} older ones; give CLIENT:PORT to see one\n", table.print()),
+        more => format!(
+            "{}and at least {more} older ones; give CLIENT:PORT to see one\n",
+            table.print()
+        ),
     })
 }
 
 /// The last connection's session on each director, if any director has it.
 fn sessions(explanation: &Explanation) -> Option<String> {
-    let client = explanation.connections.first().filter(|connection| connection.state != "ended")?.client;
-    let mut table = Table::new(&["DIRECTOR", "SESSION", "GOES TO", "FROM LIP", "REPLICATED", "FAST LANE", "CLIENT SEEN"]);
+    let client =
+        explanation.connections.first().filter(|connection| connection.state != "ended")?.client;
+    let mut table = Table::new(&[
+        "DIRECTOR",
+        "SESSION",
+        "GOES TO",
+        "FROM LIP",
+        "REPLICATED",
+        "FAST LANE",
+        "CLIENT SEEN",
+    ]);
     for view in &explanation.directors {
         let Some(session) = view.sessions.iter().find(|session| session.client == client) else {
             let cells = [&*view.name, "none", "", "", "", "", ""];
@@ -150,7 +168,10 @@ fn sessions(explanation: &Explanation) -> Option<String> {
             yes_no(Some(session.replicated)),
             // A director that reports only its sessions has no revision, and does not report the fast lane either.
             view.revision.map(|_| yes_no(Some(session.fast_lane))).unwrap_or_default(),
-            session.client_seen_ms.map(|seen| format!("{} ago", age(seen.into()))).unwrap_or_default(),
+            session
+                .client_seen_ms
+                .map(|seen| format!("{} ago", age(seen.into())))
+                .unwrap_or_default(),
         ]);
     }
     Some(table.print())
@@ -193,7 +214,9 @@ fn drops(explanation: &Explanation) -> String {
         }
     }
     let mut out = if descriptions.is_empty() { String::new() } else { table.print() };
-    out.extend(descriptions.iter().map(|(reason, description)| wrap(&format!("{reason}: {description}"))));
+    out.extend(
+        descriptions.iter().map(|(reason, description)| wrap(&format!("{reason}: {description}"))),
+    );
     let access = explanation.listener.as_ref().and_then(|listener| listener.access);
     if access.is_some_and(|access| !access.admitted) {
         let denied: u64 = explanation.directors.iter().filter_map(|view| view.denied_packets).sum();

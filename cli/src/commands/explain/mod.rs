@@ -29,7 +29,8 @@ pub struct ExplainArgs {
 }
 
 pub async fn run(context: &Context, args: ExplainArgs) -> Result<(), Failure> {
-    let protocol = args.protocol.map(|word| if word == "udp" { Protocol::Udp } else { Protocol::Tcp });
+    let protocol =
+        args.protocol.map(|word| if word == "udp" { Protocol::Udp } else { Protocol::Tcp });
     let query = ExplainQuery { client: args.client, vip: args.vip, protocol };
     let path = format!("/v1/explain?{}", query.to_query_string());
     let response = context.client.get::<Explanation>(&path).await?;

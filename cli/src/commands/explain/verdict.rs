@@ -31,7 +31,10 @@ pub fn paragraphs(explanation: &Explanation) -> Vec<String> {
 fn no_listener(explanation: &Explanation) -> String {
     let flow = &explanation.flow;
     match explanation.other_listeners.is_empty() {
-        true => format!("{} is not a VIP of this cluster. `holdfast listener list` shows the VIPs.", flow.vip.ip()),
+        true => format!(
+            "{} is not a VIP of this cluster. `holdfast listener list` shows the VIPs.",
+            flow.vip.ip()
+        ),
         false => format!(
             "No listener serves {} port {} of this VIP, so directors drop the packets. The VIP has: {}.",
             flow.protocol,
@@ -53,8 +56,12 @@ fn last_connection(connection: &ExplainedConnection, listener: &ExplainedListene
         other => format!("is {other}"),
     };
     let why = match choice {
-        Some(choice) => format!("Director {opened_by} chose it because {}.", because(*choice, listener)),
-        None => format!("Director {opened_by} chose it, but its record of the reason is not available."),
+        Some(choice) => {
+            format!("Director {opened_by} chose it because {}.", because(*choice, listener))
+        }
+        None => {
+            format!("Director {opened_by} chose it, but its record of the reason is not available.")
+        }
     };
     format!(
         "The last connection, from port {} {} ago, went to {}{address} and {state}. {why}",
@@ -68,24 +75,42 @@ fn last_connection(connection: &ExplainedConnection, listener: &ExplainedListene
 fn because(choice: Choice, listener: &ExplainedListener) -> String {
     let scheduler = listener.scheduler.word();
     let mut reason = match choice.method {
-        ChoiceMethod::FlowHash => "the maglev scheduler's hash of the client's address and port points to it".to_owned(),
+        ChoiceMethod::FlowHash => {
+            "the maglev scheduler's hash of the client's address and port points to it".to_owned()
+        }
         ChoiceMethod::ClientHash => "the hash of the client's address points to it".to_owned(),
-        ChoiceMethod::RoundRobin => "it was next in that director's round-robin rotation".to_owned(),
-        ChoiceMethod::LeastConnections => "it had the fewest open sessions for its weight".to_owned(),
+        ChoiceMethod::RoundRobin => {
+            "it was next in that director's round-robin rotation".to_owned()
+        }
+        ChoiceMethod::LeastConnections => {
+            "it had the fewest open sessions for its weight".to_owned()
+        }
         ChoiceMethod::Persistence => "the client's persistence entry points to it".to_owned(),
         ChoiceMethod::NewPersistence => {
-            format!("the client had no usable persistence entry, and the {scheduler} scheduler selected it for a new one")
+            format!(
+                "the client had no usable persistence entry, and the {scheduler} scheduler selected it for a new one"
+            )
         }
-        ChoiceMethod::RepeatedSyn => "another director had already sent the same SYN to it".to_owned(),
+        ChoiceMethod::RepeatedSyn => {
+            "another director had already sent the same SYN to it".to_owned()
+        }
         ChoiceMethod::FallbackHash => {
-            format!("the other directors could not be queried, so a hash replaced the {scheduler} scheduler")
+            format!(
+                "the other directors could not be queried, so a hash replaced the {scheduler} scheduler"
+            )
         }
     };
     if choice.skipped {
-        reason = format!("the first choice ({}) was full, or had no route or no free port", method_name(choice));
+        reason = format!(
+            "the first choice ({}) was full, or had no route or no free port",
+            method_name(choice)
+        );
     }
     if choice.retried {
-        reason = format!("another backend had refused the connection, and it was the next choice ({})", method_name(choice));
+        reason = format!(
+            "another backend had refused the connection, and it was the next choice ({})",
+            method_name(choice)
+        );
     }
     reason
 }
@@ -105,7 +130,10 @@ pub fn method_name(choice: Choice) -> &'static str {
 }
 
 fn new_connection(explanation: &Explanation, listener: &ExplainedListener) -> Option<String> {
-    let predictions = explanation.directors.iter().filter_map(|view| Some((&view.name, view.prediction.as_ref()?)));
+    let predictions = explanation
+        .directors
+        .iter()
+        .filter_map(|view| Some((&view.name, view.prediction.as_ref()?)));
     let predictions: Vec<(&String, &Prediction)> = predictions.collect();
     let (_, first) = *predictions.first()?;
     let each = |(name, prediction): &(&String, &Prediction)| match prediction {
@@ -124,18 +152,26 @@ fn new_connection(explanation: &Explanation, listener: &ExplainedListener) -> Op
             format!("The directors differ about a new connection: {each}.")
         }
         Prediction::Backend { backend, choice, .. } => {
-            let eligible = listener.backends.iter().filter(|candidate| candidate.excluded.is_none()).count();
+            let eligible =
+                listener.backends.iter().filter(|candidate| candidate.excluded.is_none()).count();
             let why = match choice.method {
                 ChoiceMethod::Persistence => because(*choice, listener),
                 _ if eligible == 1 => "no other is eligible".to_owned(),
                 _ => because(*choice, listener),
             };
-            let from = explanation.flow.client.port.map(|port| format!(" from port {port}")).unwrap_or_default();
+            let from = explanation
+                .flow
+                .client
+                .port
+                .map(|port| format!(" from port {port}"))
+                .unwrap_or_default();
             format!("A new connection{from} would go to {}, because {why}.", shown(backend))
         }
-        Prediction::NeedsPort => "A new connection cannot be predicted without the client's port, because the maglev \
+        Prediction::NeedsPort => {
+            "A new connection cannot be predicted without the client's port, because the maglev \
                                   scheduler hashes the address and the port. Give CLIENT:PORT."
-            .to_owned(),
+                .to_owned()
+        }
         Prediction::Refused { reason, .. } if reason == "client_denied" => {
             "The listener's lists deny this client, so directors drop all its packets.".to_owned()
         }

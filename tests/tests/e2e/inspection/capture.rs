@@ -17,7 +17,14 @@ use super::{ECHO, HASHED, Setup, ensure_contains};
 /// Returns the given fields of each packet that matches a display filter. Fails if the file is damaged.
 fn tshark(file: &Path, filter: &str, fields: &str) -> Result<Vec<Vec<String>>> {
     let mut tshark = Command::new("tshark");
-    tshark.arg("-nr").arg(file).args(["-Y", filter, "-T", "fields", "-o", "tcp.check_checksum:TRUE"]);
+    tshark.arg("-nr").arg(file).args([
+        "-Y",
+        filter,
+        "-T",
+        "fields",
+        "-o",
+        "tcp.check_checksum:TRUE",
+    ]);
     tshark.args(fields.split(' ').flat_map(|field| ["-e", field]));
     let text = run(&mut tshark, TIMEOUT)?.ok()?;
     Ok(text.lines().map(|line| line.split('\t').map(str::to_owned).collect()).collect())
@@ -33,15 +40,19 @@ fn start(setup: &Setup<'_>, filter: &str, file: &Path) -> Result<Background> {
 /// Sends SIGINT, and returns the summary.
 fn interrupt(mut capture: Background) -> Result<String> {
     capture.signal("INT")?;
-    let summary = capture.wait_for_line(TIMEOUT, |line| line.starts_with("wrote").then(|| line.to_owned()))?;
+    let summary = capture
+        .wait_for_line(TIMEOUT, |line| line.starts_with("wrote").then(|| line.to_owned()))?;
     ensure!(capture.wait(TIMEOUT)? == 0, "{summary}");
     Ok(summary)
 }
 
 fn wait_for_fast_lane(setup: &Setup<'_>, client: SocketAddr, expected: bool) -> Result<()> {
     eventually(&format!("the fast lane has {client}: {expected}"), TIMEOUT, || {
-        let explanation = setup.cluster.holdfast(&format!("explain {client} {}", setup.service(ECHO)))?;
-        let has = |director: usize| explanation["directors"][director]["sessions"][0]["fast_lane"] == true;
+        let explanation =
+            setup.cluster.holdfast(&format!("explain {client} {}", setup.service(ECHO)))?;
+        let has = |director: usize| {
+            explanation["directors"][director]["sessions"][0]["fast_lane"] == true
+        };
         ensure!((has(0) || has(1)) == expected, "{explanation:#}");
         Ok(())
     })
@@ -61,7 +72,8 @@ pub fn both_sides_are_captured_from_fast_lane(setup: &Setup<'_>) -> Result<()> {
     let (short, port) = (setup.clients.new_address(), busy.client.port());
     let file = setup.lab.dir().join("both.pcapng");
     std::fs::write(&file, "an older file")?;
-    let capture = start(setup, &format!("host {short} or (port {port} and listener mirror)"), &file)?;
+    let capture =
+        start(setup, &format!("host {short} or (port {port} and listener mirror)"), &file)?;
     wait_for_rounds(&busy, 2)?;
     let backend = setup.clients.backend_of(short, Tcp(setup.service(HASHED)))?;
     setup.send_unserved(short)?;
@@ -77,14 +89,17 @@ pub fn both_sides_are_captured_from_fast_lane(setup: &Setup<'_>) -> Result<()> {
 
     let fields = "frame.interface_name frame.comment ip.src ip.dst tcp.flags tcp.seq_raw tcp.checksum.status";
     let packets = tshark(&file, "ip", fields)?;
-    let stage = |packet: &[String]| packet[0].split_once(':').map_or(String::new(), |(_, stage)| stage.to_owned());
+    let stage = |packet: &[String]| {
+        packet[0].split_once(':').map_or(String::new(), |(_, stage)| stage.to_owned())
+    };
     let of = |comment: String| packets.iter().filter(move |packet| packet[1].starts_with(&comment));
 
     // The SYN and the SYN-ACK of the short connection, each before and after translation.
     let handshake: Vec<_> = of(format!("session tcp {short}:")).take(4).collect();
     let lip = &handshake.get(1).context("the handshake is missing")?[2];
     let (vip, address) = (setup.vip, setup.lab.text(&format!("/backends/{}/addr", backend - 1))?);
-    let seen: Vec<_> = handshake.iter().map(|p| format!("{} {} > {} {}", stage(p), p[2], p[3], p[4])).collect();
+    let seen: Vec<_> =
+        handshake.iter().map(|p| format!("{} {} > {} {}", stage(p), p[2], p[3], p[4])).collect();
     let expected = [
         format!("in {short} > {vip} 0x0002"),
         format!("out {lip} > {address} 0x0002"),
@@ -92,42 +107,66 @@ pub fn both_sides_are_captured_from_fast_lane(setup: &Setup<'_>) -> Result<()> {
         format!("out {vip} > {short} 0x0012"),
     ];
     ensure!(seen == expected, "{seen:#?}");
-    ensure_contains(&handshake[2][1], &[&format!("listener hashed, backend pair/b{backend} {address}:{HASHED} from {lip}:")])?;
-    let dropped: Vec<_> = of("dropped no_listener".to_owned()).map(|p| (stage(p), p[2].clone())).collect();
+    ensure_contains(
+        &handshake[2][1],
+        &[&format!("listener hashed, backend pair/b{backend} {address}:{HASHED} from {lip}:")],
+    )?;
+    let dropped: Vec<_> =
+        of("dropped no_listener".to_owned()).map(|p| (stage(p), p[2].clone())).collect();
     ensure!(dropped == [("drop".to_owned(), short.to_string())], "{dropped:?}");
 
     // Each direction of the connection from the fast lane leaves in the order of its arrival.
     let (session, client) = (format!("session tcp {} ", busy.client), busy.client.ip().to_string());
     for from_client in [true, false] {
         let sequence = |at: &str| -> Vec<&String> {
-            let is_direction = |p: &&Vec<String>| if at == "in" { p[2] == client } else { p[3] != client };
-            let packets = of(session.clone()).filter(|p| stage(p) == at && is_direction(p) == from_client);
+            let is_direction =
+                |p: &&Vec<String>| if at == "in" { p[2] == client } else { p[3] != client };
+            let packets =
+                of(session.clone()).filter(|p| stage(p) == at && is_direction(p) == from_client);
             packets.map(|packet| &packet[5]).collect()
         };
-        ensure!(sequence("in").len() > 40 && sequence("in") == sequence("out"), "from the client: {from_client}");
+        ensure!(
+            sequence("in").len() > 40 && sequence("in") == sequence("out"),
+            "from the client: {from_client}"
+        );
     }
     let checksums: BTreeSet<_> = of(session).map(|packet| &*packet[6]).collect();
     ensure!(checksums == ["1"].into(), "{checksums:?}");
-    ensure!(of(format!("session tcp {} ", other.client)).count() == 0, "another connection was captured");
+    ensure!(
+        of(format!("session tcp {} ", other.client)).count() == 0,
+        "another connection was captured"
+    );
     busy.finish().and(other.finish())
 }
 
 pub fn bounds_and_pipe_end_capture(setup: &Setup<'_>) -> Result<()> {
     let exchange = setup.exchange()?;
     let file = setup.lab.dir().join("bounded.pcapng");
-    let capture = |options: &str| setup.cluster.holdfast(&format!("capture {options} -w {}", file.display()));
+    let capture =
+        |options: &str| setup.cluster.holdfast(&format!("capture {options} -w {}", file.display()));
     let full = capture("listener mirror --max-size 40kB")?;
     let size = std::fs::metadata(&file)?.len();
-    ensure!(full["end"] == "max-size" && full["bytes"] == size && (37_000..=40_000).contains(&size), "{full}");
+    ensure!(
+        full["end"] == "max-size" && full["bytes"] == size && (37_000..=40_000).contains(&size),
+        "{full}"
+    );
     let idle = capture("host 192.0.2.99 --duration 200ms --director d2")?;
-    ensure!(idle["end"] == "duration" && idle["packets"] == 0 && idle["directors"].to_string() == "[\"d2\"]", "{idle}");
+    ensure!(
+        idle["end"] == "duration"
+            && idle["packets"] == 0
+            && idle["directors"].to_string() == "[\"d2\"]",
+        "{idle}"
+    );
 
     let shell = |pipeline: &str| {
         let mut bash = Command::new("bash");
         bash.args(["-o", "pipefail", "-c", pipeline]).arg(binary("holdfast"));
         run(bash.env("HOLDFAST_SOCKET", &setup.cluster.live()[0].admin_socket), TIMEOUT)
     };
-    let lengths = shell("\"$0\" capture tcp port 9005 -c 7 -s 64 -w - | tshark -nr - -T fields -e frame.cap_len")?.ok()?;
+    let lengths = shell(
+        "\"$0\" capture tcp port 9005 -c 7 -s 64 -w - | tshark -nr - -T fields -e frame.cap_len",
+    )?
+    .ok()?;
     ensure!(lengths == "64\n".repeat(7), "{lengths}");
     let closed = shell("\"$0\" capture listener mirror -w - | head -c 1000 >/dev/null")?;
     ensure_contains(&closed.stderr, &["the reader closed the pipe"])?;
@@ -144,7 +183,8 @@ pub fn bad_input_changes_nothing(setup: &Setup<'_>) -> Result<()> {
         ("tcp --duration 2h -w FILE", 2, "at most 1h"),
         ("tcp -w FILE/below", 1, "cannot write"),
     ] {
-        let output = setup.holdfast(&format!("capture {}", words.replace("FILE", &file.to_string_lossy())))?;
+        let output = setup
+            .holdfast(&format!("capture {}", words.replace("FILE", &file.to_string_lossy())))?;
         ensure!(output.code == code && output.stderr.contains(message), "{output:?}");
     }
     ensure!(std::fs::read(&file)? == b"kept");
@@ -176,10 +216,14 @@ pub fn lost_director_is_reported(setup: &mut Setup<'_>) -> Result<()> {
     let (file, client) = (setup.lab.dir().join("failover.pcapng"), setup.clients.new_address());
     let mut capture = start(setup, &format!("host {client}"), &file)?;
     setup.cluster.kill("d2")?;
-    capture.wait_for_line(TIMEOUT, |line| line.contains("the capture on d2 has ended").then_some(()))?;
+    capture.wait_for_line(TIMEOUT, |line| {
+        line.contains("the capture on d2 has ended").then_some(())
+    })?;
     setup.cluster.wait_until_routed(&setup.vip.to_string())?;
     setup.clients.backend_of(client, Tcp(setup.service(HASHED)))?;
     interrupt(capture)?;
-    ensure!(tshark(&file, "tcp.flags == 2", "frame.interface_name")?.concat() == ["d1:in", "d1:out"]);
+    ensure!(
+        tshark(&file, "tcp.flags == 2", "frame.interface_name")?.concat() == ["d1:in", "d1:out"]
+    );
     Ok(())
 }

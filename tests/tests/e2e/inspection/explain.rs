@@ -21,10 +21,16 @@ fn text(setup: &Setup<'_>, client: IpAddr, port: u16) -> Result<String> {
 
 pub fn choices_match_backends(setup: &Setup<'_>) -> Result<()> {
     let connect = |client, port| {
-        setup.clients.backend_of(client, Tcp(setup.service(port))).map(|number| format!("pair/b{number}"))
+        setup
+            .clients
+            .backend_of(client, Tcp(setup.service(port)))
+            .map(|number| format!("pair/b{number}"))
     };
     let client = setup.clients.new_address();
-    ensure_contains(&text(setup, client, HASHED)?, &["No director has a session", "without the client's port"])?;
+    ensure_contains(
+        &text(setup, client, HASHED)?,
+        &["No director has a session", "without the client's port"],
+    )?;
     let mut backend = String::new();
     for _ in 0..6 {
         backend = connect(client, HASHED)?;
@@ -32,18 +38,29 @@ pub fn choices_match_backends(setup: &Setup<'_>) -> Result<()> {
         ensure!(last["backend"] == backend && last["choice"]["method"] == "flow-hash", "{last:#}");
         let by_port = explain(setup, last["client"].as_str().context("no client")?, HASHED)?;
         for director in [0, 1] {
-            ensure!(by_port["directors"][director]["prediction"]["backend"] == backend, "{by_port:#}");
+            ensure!(
+                by_port["directors"][director]["prediction"]["backend"] == backend,
+                "{by_port:#}"
+            );
         }
     }
 
     let rotated = connect(client, ROTATING)?;
-    let parts = [&*format!("went to {rotated}"), "round-robin rotation", "cannot be predicted", "d2 would choose"];
+    let parts = [
+        &*format!("went to {rotated}"),
+        "round-robin rotation",
+        "cannot be predicted",
+        "d2 would choose",
+    ];
     ensure_contains(&text(setup, client, ROTATING)?, &parts)?;
 
     let bound = connect(client, STICKY)?;
     eventually("both directors have the persistence entry", TIMEOUT, || {
         let would_go = format!("would go to {bound}, because the client's persistence entry");
-        ensure_contains(&text(setup, client, STICKY)?, &[&would_go, &format!("is bound to {bound}")])
+        ensure_contains(
+            &text(setup, client, STICKY)?,
+            &[&would_go, &format!("is bound to {bound}")],
+        )
     })?;
     connect(client, STICKY)?;
     let sticky = explain(setup, client, STICKY)?;
@@ -55,7 +72,13 @@ pub fn choices_match_backends(setup: &Setup<'_>) -> Result<()> {
         ensure!(last["state"] == "ended", "{last:#}");
         Ok(())
     })?;
-    let parts = [&*format!("went to {backend}"), "has ended", "hash of the client's address and port", "no: it is a backup", "gateway"];
+    let parts = [
+        &*format!("went to {backend}"),
+        "has ended",
+        "hash of the client's address and port",
+        "no: it is a backup",
+        "gateway",
+    ];
     ensure_contains(&text(setup, client, HASHED)?, &parts)
 }
 
@@ -63,7 +86,10 @@ pub fn refusals_have_reasons(setup: &Setup<'_>) -> Result<()> {
     let (client, limited) = (setup.clients.new_address(), Tcp(setup.service(LIMITED)));
     let _open = setup.clients.open(client, limited)?;
     eventually("both directors count the connection", TIMEOUT, || {
-        ensure_contains(&text(setup, client, LIMITED)?, &["would be dropped (client_connection_limit)", "1 of 1, reached"])
+        ensure_contains(
+            &text(setup, client, LIMITED)?,
+            &["would be dropped (client_connection_limit)", "1 of 1, reached"],
+        )
     })?;
     let denied: IpAddr = DENIED.replace("0/24", "7").parse()?;
     let _refused = setup.clients.begin(&[client, denied], limited)?;
@@ -71,13 +97,20 @@ pub fn refusals_have_reasons(setup: &Setup<'_>) -> Result<()> {
         ensure_contains(&text(setup, client, LIMITED)?, &["client_connection_limit client"])
     })?;
     let shown = text(setup, denied, LIMITED)?;
-    ensure_contains(&shown, &["lists deny this client", &format!("denied by {DENIED}"), "XDP program drops"])?;
+    ensure_contains(
+        &shown,
+        &["lists deny this client", &format!("denied by {DENIED}"), "XDP program drops"],
+    )?;
     ensure!(!shown.contains("dropped 0 packets"), "{shown}");
 
     setup.send_unserved(client)?;
     eventually("the datagram is recorded", TIMEOUT, || {
-        let shown = setup.holdfast(&format!("explain {client} {} --protocol udp", setup.service(UNSERVED)))?;
-        ensure_contains(&shown.ok()?, &["No listener serves udp port 9009", "hashed (tcp", "no_listener client 1"])
+        let shown = setup
+            .holdfast(&format!("explain {client} {} --protocol udp", setup.service(UNSERVED)))?;
+        ensure_contains(
+            &shown.ok()?,
+            &["No listener serves udp port 9009", "hashed (tcp", "no_listener client 1"],
+        )
     })?;
     let ambiguous = setup.holdfast(&format!("explain {client}"))?;
     ensure!(ambiguous.code == 2, "{ambiguous:?}");
@@ -93,10 +126,17 @@ pub fn proxies_and_datagrams_are_shown(setup: &Setup<'_>) -> Result<()> {
     let words = format!("explain {} {}", flow.client, setup.vip6);
     eventually("both directors have the session", TIMEOUT, || {
         let explanation = setup.cluster.holdfast(&words)?;
-        let states = [0, 1].map(|director| &explanation["directors"][director]["sessions"][0]["state"]);
-        ensure!(explanation["flow"]["protocol"] == "udp" && states == ["established"; 2], "{explanation:#}");
+        let states =
+            [0, 1].map(|director| &explanation["directors"][director]["sessions"][0]["state"]);
+        ensure!(
+            explanation["flow"]["protocol"] == "udp" && states == ["established"; 2],
+            "{explanation:#}"
+        );
         Ok(())
     })?;
-    ensure_contains(&setup.holdfast(&words)?.ok()?, &["went to mirror/b1", "d1 established", "d2 established"])?;
+    ensure_contains(
+        &setup.holdfast(&words)?.ok()?,
+        &["went to mirror/b1", "d1 established", "d2 established"],
+    )?;
     flow.finish()
 }

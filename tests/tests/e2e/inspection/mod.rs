@@ -42,11 +42,20 @@ impl Setup<'_> {
         let (first, second) = (servers[0].address, servers[1].address);
         let echo = SocketAddr::new(first.ip(), ECHO);
         Echo::start(&lab.text("/backends/0/netns")?, echo)?;
-        let (vip, vip6): (IpAddr, IpAddr) = (lab.text("/spare_vips/0")?.parse()?, lab.text("/spare_vips6/0")?.parse()?);
-        let mut text = proxies::https_listener("site", &vip.to_string(), &[&first.ip().to_string()]);
-        let backend = |name: &str, address: SocketAddr| format!("[[group.backend]]\nname = \"{name}\"\naddress = \"{address}\"\n");
+        let (vip, vip6): (IpAddr, IpAddr) =
+            (lab.text("/spare_vips/0")?.parse()?, lab.text("/spare_vips6/0")?.parse()?);
+        let mut text =
+            proxies::https_listener("site", &vip.to_string(), &[&first.ip().to_string()]);
+        let backend = |name: &str, address: SocketAddr| {
+            format!("[[group.backend]]\nname = \"{name}\"\naddress = \"{address}\"\n")
+        };
         let spare = backend("spare", SocketAddr::new(first.ip(), ECHO));
-        writeln!(text, "[[group]]\nname = \"pair\"\n{}{}{spare}backup = true", backend("b1", first), backend("b2", second))?;
+        writeln!(
+            text,
+            "[[group]]\nname = \"pair\"\n{}{}{spare}backup = true",
+            backend("b1", first),
+            backend("b2", second)
+        )?;
         writeln!(text, "[[group]]\nname = \"mirror\"\n{}", backend("b1", echo))?;
         let limited = format!("max-connections-per-client = 1\ndeny = [\"{DENIED}\"]");
         for (name, vip, port, group, keys) in [
@@ -57,7 +66,10 @@ impl Setup<'_> {
             ("mirror", vip, ECHO, "mirror", ""),
             ("mirror6", vip6, ECHO, "mirror", "protocol = \"udp\""),
         ] {
-            writeln!(text, "[[listener]]\nname = \"{name}\"\nvip = \"{vip}\"\nport = {port}\ngroup = \"{group}\"\n{keys}")?;
+            writeln!(
+                text,
+                "[[listener]]\nname = \"{name}\"\nvip = \"{vip}\"\nport = {port}\ngroup = \"{group}\"\n{keys}"
+            )?;
         }
         let cluster = Cluster::of(lab)?;
         cluster.extend_configuration(&text)?;
@@ -74,7 +86,9 @@ impl Setup<'_> {
     /// Builds a `holdfast` command for the first director. `words` is split at white space.
     fn command(&self, words: &str) -> Command {
         let mut command = Command::new(binary("holdfast"));
-        command.env("HOLDFAST_SOCKET", &self.cluster.live()[0].admin_socket).args(words.split_whitespace());
+        command
+            .env("HOLDFAST_SOCKET", &self.cluster.live()[0].admin_socket)
+            .args(words.split_whitespace());
         command
     }
 
@@ -87,7 +101,9 @@ impl Setup<'_> {
     /// Sends a datagram that no listener accepts.
     fn send_unserved(&self, from: IpAddr) -> Result<()> {
         let to = self.service(UNSERVED);
-        in_netns(&self.client_netns, || Ok(UdpSocket::bind((from, 0))?.send_to(b"lost", to).map(drop)?))
+        in_netns(&self.client_netns, || {
+            Ok(UdpSocket::bind((from, 0))?.send_to(b"lost", to).map(drop)?)
+        })
     }
 
     fn exchange(&self) -> Result<Exchange> {
@@ -117,7 +133,10 @@ fn explain_and_capture_show_real_connections() -> Result<()> {
     explain::proxies_and_datagrams_are_shown(&setup)?;
     capture::abandoned_capture_ends(&setup, abandoned)?;
     capture::lost_director_is_reported(&mut setup)?;
-    ensure_contains(&setup.holdfast(&format!("explain 10.80.0.1 {}", setup.service(HASHED)))?.ok()?, &["note: d2 is missing"])?;
+    ensure_contains(
+        &setup.holdfast(&format!("explain 10.80.0.1 {}", setup.service(HASHED)))?.ok()?,
+        &["note: d2 is missing"],
+    )?;
     drop(setup);
     lab.down()
 }
