@@ -11,6 +11,7 @@ use holdfast_tests::cluster::TIMEOUT;
 use holdfast_tests::exchange::Exchange;
 use holdfast_tests::numbered::Target::Tcp;
 use holdfast_tests::{Background, binary, eventually, run};
+use serde_json::json;
 
 use super::{ECHO, HASHED, Setup, ensure_contains};
 
@@ -152,9 +153,7 @@ pub fn bounds_and_pipe_end_capture(setup: &Setup<'_>) -> Result<()> {
     );
     let idle = capture("host 192.0.2.99 --duration 200ms --director d2")?;
     ensure!(
-        idle["end"] == "duration"
-            && idle["packets"] == 0
-            && idle["directors"].to_string() == "[\"d2\"]",
+        idle["end"] == "duration" && idle["packets"] == 0 && idle["directors"] == json!(["d2"]),
         "{idle}"
     );
 
@@ -207,7 +206,7 @@ pub fn abandoned_capture_ends(setup: &Setup<'_>, exchange: Exchange) -> Result<(
     exchange.finish()?;
     eventually("both directors accept a new capture", TIMEOUT, || {
         let summary = setup.cluster.holdfast("capture dropped --duration 1ms -w /dev/null")?;
-        ensure!(summary["missing"].to_string() == "[]", "{summary}");
+        ensure!(summary["missing"] == json!([]), "{summary}");
         Ok(())
     })
 }
