@@ -160,7 +160,7 @@ settled lb1
 
 step upgrade
 start_download 40001
-on lb1 "holdfast explain $client:40001 $vip:80 | grep -E 'web[12]'"
+on lb1 "holdfast explain $client:40001 $vip:80 | grep 'went to web/web[12]'"
 for guest in $guests; do
     on "$guest" 'apt install /test/upgrade/holdfast_*.deb /test/upgrade/holdfast-director_*.deb'
     # shellcheck disable=SC2016 # the guest expands this

@@ -26,7 +26,9 @@ impl Drop for LabFile<'_> {
 
 #[test]
 fn tutorial_commands_print_documented_output() -> Result<()> {
-    follow(&Page::read(&repository().join("docs/lab-tutorial.md"))?)
+    let page = Page::read(&repository().join("docs/lab-tutorial.md"))?;
+    ensure!(page.blocks.iter().any(|block| block.language != "sh"), "the page shows no output");
+    follow(&page).map(drop)
 }
 
 #[test]
@@ -34,10 +36,19 @@ fn readme_trial_explains_a_connection() -> Result<()> {
     let readme = std::fs::read_to_string(repository().join("README.md"))?;
     let section =
         readme.split("\n## ").find(|section| section.starts_with("Try it on one machine"));
-    follow(&Page::parse(section.context("the README has no trial")?))
+    let output = follow(&Page::parse(section.context("the README has no trial")?))?;
+    let backend = output.lines().find_map(|line| line.strip_prefix("X-Backend: b"));
+    let went_to = format!("went to site/web{}", backend.context("no backend responded")?.trim());
+    let text = output.split_whitespace().collect::<Vec<_>>().join(" ");
+    ensure!(
+        text.contains(&went_to) && text.contains("chose it because"),
+        "`{went_to}` is not explained in:\n{output}"
+    );
+    Ok(())
 }
 
-fn follow(page: &Page) -> Result<()> {
+/// Runs a page's commands, checks the output that the page shows, and returns all output.
+fn follow(page: &Page) -> Result<String> {
     let mut script = String::new();
     // For each block of commands, the lines that the page shows as its output.
     let mut expected: Vec<Vec<&str>> = Vec::new();
@@ -52,7 +63,6 @@ fn follow(page: &Page) -> Result<()> {
                 .extend(block.text.lines());
         }
     }
-    ensure!(expected.iter().any(|lines| !lines.is_empty()), "the page shows no output");
 
     // Imitate a checkout in which the binaries are already built.
     let checkout = temp_dir()?;
@@ -79,5 +89,5 @@ fn follow(page: &Page) -> Result<()> {
         }
     }
     ensure!(!lab_file.exists(), "the page's last step leaves the lab running");
-    Ok(())
+    Ok(output)
 }
