@@ -13,6 +13,7 @@ pub mod error;
 mod history;
 mod inspect;
 pub mod key_support;
+pub mod machines;
 mod omitted_keys;
 mod proxies;
 mod quorum;

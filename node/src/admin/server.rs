@@ -63,6 +63,7 @@ pub fn router(node: Arc<Node>) -> Router {
         .route("/v1/nodes/{name}/drain", post(cluster::drain).get(cluster::drain_status))
         .route("/v1/nodes/{name}/undrain", post(cluster::undrain))
         .route("/v1/nodes/{name}", delete(cluster::remove))
+        .route("/v1/machines", get(super::machines::list))
         .route("/v1/proxies", get(proxies::list).post(proxies::add))
         .route("/v1/proxies/{name}", get(proxies::show).delete(proxies::remove))
         .route("/v1/proxies/{name}/drain", post(proxies::drain))

@@ -177,6 +177,8 @@ pub enum Request {
     Traffic,
     /// A request of `holdfast explain` or `holdfast capture`. (Since format 6.)
     Inspect(crate::inspect::Inspect),
+    /// Requests a description of the director's machine. Only clusters of format 6 or later use this request.
+    Machine,
     /// Queries the progress of the director's drain.
     Drain,
     /// Queries the director's state in the control group, which may have lost its majority.
@@ -252,6 +254,8 @@ pub enum Response {
     CaptureStarted,
     /// The next packets of a capture.
     Captured(holdfast_schema::admin::CaptureBatch),
+    /// The description of the director's machine.
+    Machine(holdfast_schema::admin::Machine),
     /// The progress of the drain.
     Drain(DrainStatus),
     /// The director's state in the control group.
@@ -386,6 +390,7 @@ async fn handle_request(node: Arc<Node>, request: Request) -> Response {
             Response::Traffic(Box::new(crate::admin::directors::own_traffic(&node)))
         }
         Request::Inspect(request) => crate::inspect::respond(&node, request),
+        Request::Machine => Response::Machine(crate::admin::machines::describe(&node)),
         Request::Drain => Response::Drain(node.drain_status()),
         Request::Standing { recovers } => {
             tokio::runtime::Handle::current().block_on(recovery::answer(&node, recovers))

@@ -13,6 +13,7 @@ pub mod config;
 pub mod facts;
 pub mod flow;
 pub mod format;
+pub mod join_token;
 mod layout;
 pub mod persistence;
 pub mod prefix;

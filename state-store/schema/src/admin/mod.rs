@@ -19,6 +19,7 @@
 //! | `GET /v1/nodes/NAME/drain` | | [`DrainStatus`] |
 //! | `POST /v1/nodes/NAME/undrain` | | [`ChangeResponse`] |
 //! | `DELETE /v1/nodes/NAME` | [`ForceRequest`] | [`ChangeResponse`] |
+//! | `GET /v1/machines` | | [`MachineList`] |
 //! | `GET /v1/proxies` | | [`ProxyList`] |
 //! | `POST /v1/proxies` | [`NodeAddRequest`] | [`NodeAdded`] |
 //! | `GET /v1/proxies/NAME` | | [`ProxyStatus`] |
@@ -62,6 +63,7 @@ mod discovery;
 mod explain;
 mod history;
 mod lan;
+mod machines;
 mod outage;
 mod proxies;
 pub(crate) mod query;
@@ -86,6 +88,7 @@ pub use explain::{
 };
 pub use history::{ChangeNote, ConfirmRequest, PendingStatus, RevisionList, RollbackRequest};
 pub use lan::{AddressKind, AddressState, LanAddress, LanStatus};
+pub use machines::{DataInterface, Machine, MachineEntry, MachineList};
 pub use outage::{LeadingDrop, Outage, OutageKind};
 pub use proxies::{
     DEFAULT_DRAIN_DEADLINE_MS, DrainRequest, ProxyCondition, ProxyList, ProxyStatus,

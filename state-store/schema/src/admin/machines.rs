@@ -1,0 +1,51 @@
+//! Defines the admin API's description of the directors' machines, which `holdfast doctor` and `holdfast router-config`
+//! use.
+
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+/// The machines of the directors that responded. The responding director comes first.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct MachineList {
+    /// The machines.
+    pub machines: Vec<MachineEntry>,
+    /// The directors that did not respond. Before format 6, these are all other directors.
+    pub missing: Vec<String>,
+}
+
+/// A machine, and how its clock compares with the responding director's clock.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct MachineEntry {
+    /// The machine's description of itself.
+    #[serde(flatten)]
+    pub machine: Machine,
+    /// The number of milliseconds by which the machine's clock is ahead.
+    pub clock_offset_ms: i64,
+    /// The duration of the query. The offset is accurate to half of this time.
+    pub round_trip_ms: u64,
+}
+
+/// A director's description of its machine.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Machine {
+    /// The director's name.
+    pub director: String,
+    /// `interface`, followed by `second-interface` if the node file has that key.
+    pub interfaces: Vec<DataInterface>,
+    /// The number of workers for each interface.
+    pub workers: u16,
+    /// `bgp` or `lan`, or `None` if the director announces nothing.
+    pub announce: Option<crate::config::AnnounceMode>,
+    /// The machine's wall clock, in milliseconds since the Unix epoch.
+    pub unix_ms: u64,
+}
+
+/// An interface that carries VIP and LIP traffic.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DataInterface {
+    /// The interface's name.
+    pub name: String,
+    /// The interface's addresses, without IPv6 link-local addresses.
+    pub addresses: Vec<IpAddr>,
+}
