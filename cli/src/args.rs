@@ -41,6 +41,21 @@ pub enum Format {
 /// The commands.
 #[derive(Subcommand, Debug)]
 pub enum Command {
+    /// Set up this machine as a director, and create or join a cluster
+    ///
+    /// Detects the interface, its queues and its address, shows the changes, and asks for confirmation. Writes the node
+    /// file and BIRD's configuration, and starts the services. Running it again resumes after a failure, and otherwise
+    /// changes nothing. See docs/setup.md.
+    Setup(crate::setup::SetupArgs),
+    /// Print the configuration of a router in front of this cluster
+    ///
+    /// Run it on a director, and again whenever directors, VIPs or the LIP pool change. See docs/routers.md.
+    RouterConfig(crate::router_config::RouterConfigArgs),
+    /// Check this machine and its cluster, and give a remedy for each fault
+    ///
+    /// Also works before the machine is set up. Changes nothing. Exits with 5 if it finds a problem. See
+    /// docs/doctor.md.
+    Doctor(crate::doctor::Options),
     /// Create, back up, recover and maintain a cluster
     #[command(subcommand)]
     Cluster(ClusterCommand),

@@ -43,6 +43,11 @@ impl Client {
         Client { socket }
     }
 
+    /// The path of the admin socket.
+    pub fn socket(&self) -> &Path {
+        &self.socket
+    }
+
     /// Sends a `GET` request.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Response<T>, Failure> {
         self.request_json(Method::GET, path, Bytes::new()).await

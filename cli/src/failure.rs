@@ -17,7 +17,7 @@ pub const EXIT_CODES: [(u8, &str); 9] = [
     (4, "not allowed"),
     (
         5,
-        "unhealthy: no cluster yet, no majority, or `status --check` or `--check-services` found a problem",
+        "unhealthy: no cluster yet, no majority, or `doctor`, `status --check` or `--check-services` found a problem",
     ),
     (6, "a precondition failed, or the configuration was changed concurrently"),
     (7, "timed out before the operation finished"),
@@ -199,6 +199,11 @@ impl Failure {
     /// The message, without the hint.
     pub fn message(&self) -> &str {
         &self.message
+    }
+
+    /// The suggested remedy.
+    pub fn hint(&self) -> &str {
+        &self.hint
     }
 
     /// Prefixes the message with `context`.

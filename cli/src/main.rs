@@ -8,15 +8,19 @@ mod args;
 mod client;
 mod commands;
 mod diff;
+mod doctor;
 mod edit;
 mod failure;
 mod flags;
 mod import;
+mod machine;
 mod output;
 mod passphrase;
 mod private_file;
 #[cfg(test)]
 mod reference;
+mod router_config;
+mod setup;
 mod table;
 mod values;
 

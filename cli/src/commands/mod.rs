@@ -6,7 +6,7 @@ mod backend_drain;
 pub mod capture;
 pub mod certificate;
 mod cluster;
-mod config;
+pub mod config;
 pub mod discovery;
 mod drain;
 pub mod explain;
@@ -16,7 +16,7 @@ pub mod import;
 mod listener;
 mod node;
 pub mod persistence;
-mod problems;
+pub mod problems;
 mod progress;
 pub mod proxy;
 mod recovery;
@@ -54,6 +54,9 @@ pub async fn run(arguments: Arguments) -> Result<(), Failure> {
     let output = Output { format: arguments.output };
     let context = Context { output, client: Client::new(socket) };
     match arguments.command {
+        Command::Setup(args) => crate::setup::run(&context, args).await,
+        Command::RouterConfig(args) => crate::router_config::run(&context, args).await,
+        Command::Doctor(options) => crate::doctor::run(&context, &options).await,
         Command::Cluster(command) => cluster::run(&context, command).await,
         Command::Status(args) => status::run(&context, &args).await,
         Command::Top(args) => top::run(&context, args).await,

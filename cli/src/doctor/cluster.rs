@@ -1,0 +1,203 @@
+//! Turns the reports of a running daemon into findings. This module does no I/O.
+
+use holdfast_schema::admin::{AddressState, ClusterStatus, MachineList, Status};
+use holdfast_schema::config::AnnounceMode;
+
+use super::report::{Check, Report, Severity};
+use crate::commands::problems;
+use crate::machine::list;
+
+/// The difference between two clocks, in milliseconds, above which a warning is reported.
+const CLOCK_WARNING_MS: u64 = 1_000;
+/// Certificates are backdated by a day, so a director with a slower clock rejects a new certificate.
+const CLOCK_PROBLEM_MS: u64 = 86_400_000;
+
+/// For each part of a daemon's message: the check to which the message belongs, and the remedy.
+const MESSAGES: [(&str, Check, &str); 14] = [
+    (
+        "receive queues have no",
+        Check::Queues,
+        "run `holdfast setup`, which gives every queue a worker",
+    ),
+    ("SKB mode", Check::Driver, "for high packet rates, use a card with native XDP"),
+    ("rule that keeps the kernel", Check::Routes, "run `systemctl restart holdfast-rules`"),
+    (
+        "no blackhole",
+        Check::Routes,
+        "stop the program that removes the routes, such as systemd-networkd",
+    ),
+    ("leads through a gateway", Check::Routes, "add a route to the router on the data interface"),
+    ("the router (", Check::Routes, "check the gateway's address, the VLAN and the cabling"),
+    (
+        "ICMP redirects",
+        Check::Routes,
+        "apply `holdfast router-config linux`, or its equivalent, on the router",
+    ),
+    ("is not verified", Check::Routes, "allow ICMP echo from the directors to the VIPs and LIPs"),
+    (
+        "control socket",
+        Check::Bgp,
+        "run `systemctl restart bird`, and check `bird-socket` in the node file",
+    ),
+    (
+        "BIRD",
+        Check::Bgp,
+        "configure the router with `holdfast router-config`, and check `birdc show protocols`",
+    ),
+    ("interface ", Check::Interface, "bring the interface up, and check its cable"),
+    (" is down", Check::Cluster, "start that director, or remove it with `holdfast node remove`"),
+    (
+        "no leader",
+        Check::Cluster,
+        "start a majority of the directors; `holdfast cluster recover` shows which respond",
+    ),
+    (
+        "no majority",
+        Check::Cluster,
+        "start a majority of the directors; `holdfast cluster recover` shows which respond",
+    ),
+];
+
+/// The remedy for all other messages.
+const GENERAL_REMEDY: &str =
+    "if this persists, see `holdfast status`, `journalctl -u holdfastd` and docs/messages.md";
+
+fn add_message(report: &mut Report, severity: Severity, message: &str) {
+    let known = MESSAGES.iter().find(|(part, ..)| message.contains(part));
+    let (check, remedy) = known.map_or((Check::Cluster, GENERAL_REMEDY), |(_, c, r)| (*c, *r));
+    report.add(check, severity, message, remedy);
+}
+
+/// Adds the findings of the daemon's status.
+pub fn check(status: &Status, mode: Option<AnnounceMode>, report: &mut Report) {
+    let Status { director, version, .. } = status;
+    report.ok(Check::Daemon, format!("director {director} runs holdfastd {version}"));
+    let Some(cluster) = &status.cluster else {
+        let remedy = "run `holdfast setup`, with `--join TOKEN` if the cluster exists";
+        return report.problem(
+            Check::Cluster,
+            format!("{director} belongs to no cluster yet"),
+            remedy,
+        );
+    };
+    let names = list(cluster.nodes.iter().map(|node| &node.name));
+    report.ok(Check::Cluster, format!("settled, with {names}"));
+    let outages = cluster.outages.as_deref().unwrap_or_default();
+    for outage in outages {
+        let check = match outage.kind.as_str() {
+            "bgp_down" | "bfd_down" => Check::Bgp,
+            "vip_undelivered" | "lip_undelivered" => Check::Routes,
+            "mtu" => Check::Mtu,
+            "source_filter" => Check::ReversePath,
+            "lan" | "address_conflict" => Check::Lan,
+            _ if outage.message.contains("transport_checksum") => Check::Offloads,
+            _ => Check::Services,
+        };
+        report.problem(check, &outage.message, &outage.remedy);
+    }
+    for problem in problems::director_problems(status) {
+        match problem.starts_with("a planned change") {
+            true => report.warning(
+                Check::Cluster,
+                problem,
+                "wait; it ends 10 s after the announcements last change",
+            ),
+            false => add_message(report, Severity::Problem, &problem),
+        }
+    }
+    for warning in &status.warnings {
+        if outages.iter().all(|outage| outage.to_string() != *warning) {
+            add_message(report, Severity::Warning, warning);
+        }
+    }
+    if let Some(reason) = status.fast_lane.as_ref().and_then(|lane| lane.closed.as_ref()) {
+        let remedy =
+            "remove that cause and restart holdfastd; until then, workers forward every packet";
+        report.warning(Check::Driver, format!("the fast lane is closed: {reason}"), remedy);
+    }
+    announcements(status, mode, report);
+    services(cluster, report);
+}
+
+fn announcements(status: &Status, mode: Option<AnnounceMode>, report: &mut Report) {
+    if let Some(lan) = &status.lan {
+        let in_state = |state| lan.addresses.iter().filter(move |address| address.state == state);
+        let (held, all) = (in_state(AddressState::Held).count(), lan.addresses.len());
+        report.ok(Check::Lan, format!("directors answer for {held} of {all} VIPs and LIPs"));
+        if let Some(first) = in_state(AddressState::Unheld).next() {
+            let count = in_state(AddressState::Unheld).count();
+            let message = format!(
+                "no director answers for {count} of {all} addresses, such as {}",
+                first.address
+            );
+            report.warning(
+                Check::Lan,
+                message,
+                "a VIP needs a ready director and a healthy backend",
+            );
+        }
+    } else if mode == Some(AnnounceMode::Bgp) {
+        report.ok(Check::Bgp, "no director reports a fault of BGP or BFD");
+    }
+}
+
+fn services(cluster: &ClusterStatus, report: &mut Report) {
+    let remedy = "`holdfast backend list` shows why each backend fails its check";
+    match cluster.listeners.as_deref().map(<[_]>::len) {
+        None => {
+            report.skipped(Check::Services, "this holdfastd does not report the state of listeners")
+        }
+        Some(0) => report.skipped(Check::Services, "no listener is configured yet"),
+        Some(_) => report.ok(Check::Services, "every listener has a healthy backend"),
+    }
+    for problem in problems::service_problems(cluster).unwrap_or_default() {
+        match problem.starts_with("listener") {
+            true => report.problem(Check::Services, problem, remedy),
+            false => report.problem(
+                Check::Services,
+                problem,
+                "correct the other problems of this report",
+            ),
+        }
+    }
+    for warning in problems::backup_warnings(cluster).chain(problems::backend_warnings(cluster)) {
+        report.warning(Check::Services, warning, remedy);
+    }
+}
+
+/// Compares the other directors' clocks with this director's clock.
+pub fn clocks(machines: Option<&MachineList>, report: &mut Report) {
+    let Some(MachineList { machines, missing }) = machines else {
+        return report
+            .skipped(Check::Clocks, "this holdfastd does not report the directors' clocks");
+    };
+    if !missing.is_empty() {
+        let reason = "the director is down, or the cluster's format is older than 6";
+        report.skipped(Check::Clocks, format!("no time from {}: {reason}", list(missing)));
+    }
+    let others = machines.get(1..).unwrap_or_default();
+    if let Some(largest) = others.iter().map(|entry| entry.clock_offset_ms.unsigned_abs()).max() {
+        report.ok(
+            Check::Clocks,
+            format!("the other directors' clocks are within {largest} ms of this clock"),
+        );
+    } else if missing.is_empty() {
+        report.skipped(Check::Clocks, "the cluster has no other director");
+    }
+    for entry in others {
+        let offset_ms = entry.clock_offset_ms.unsigned_abs();
+        let severity = match offset_ms.saturating_sub(entry.round_trip_ms / 2) {
+            CLOCK_PROBLEM_MS.. => Severity::Problem,
+            CLOCK_WARNING_MS.. => Severity::Warning,
+            _ => continue,
+        };
+        let direction = if entry.clock_offset_ms > 0 { "ahead of" } else { "behind" };
+        let (name, seconds) = (&entry.machine.director, offset_ms.saturating_add(500) / 1_000);
+        report.add(
+            Check::Clocks,
+            severity,
+            &format!("the clock of {name} is {seconds} s {direction} this director's clock"),
+            "run chrony or systemd-timesyncd on all directors; tokens and certificates expire by their clocks",
+        );
+    }
+}

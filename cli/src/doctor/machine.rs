@@ -1,0 +1,432 @@
+//! Checks a machine's kernel, interfaces and routes. This module does no I/O.
+
+use std::net::IpAddr;
+
+use holdfast_schema::config::{AnnounceMode, limits};
+
+use super::Subject;
+use super::report::{Check, Report};
+use crate::machine::{Facts, Link, list};
+
+const OLDEST_KERNEL: (u32, u32) = (5, 9);
+/// The first kernel whose AF_XDP sockets receive frames of several buffers.
+const MULTI_BUFFER_KERNEL: (u32, u32) = (6, 6);
+/// The largest MTU whose frames fit into one buffer.
+const SINGLE_BUFFER_MTU: u32 = 3_822;
+const MAX_MTU: u32 = 9_216;
+/// The lowest source port of BFD packets (RFC 5881).
+const FIRST_BFD_PORT: u16 = 49_152;
+
+/// Drivers that support native XDP. The daemon does not use this list; it tries to attach its program.
+const NATIVE_DRIVERS: [&str; 22] = [
+    "atlantic",
+    "bnxt_en",
+    "ena",
+    "gve",
+    "hv_netvsc",
+    "i40e",
+    "ice",
+    "igb",
+    "igc",
+    "ixgbe",
+    "ixgbevf",
+    "mana",
+    "mlx4_en",
+    "mlx5_core",
+    "mvneta",
+    "mvpp2",
+    "nfp",
+    "qede",
+    "sfc",
+    "veth",
+    "virtio_net",
+    "vmxnet3",
+];
+
+/// Runs all checks of this module.
+pub fn check(facts: &Facts, subject: &Subject, report: &mut Report) {
+    kernel(facts, subject, report);
+    for name in &subject.interfaces {
+        let Some(link) = facts.link(name) else {
+            let remedy = "name an interface that `ip -br link` lists";
+            report.problem(Check::Interface, format!("interface {name} does not exist"), remedy);
+            continue;
+        };
+        if interface(link, subject, report) {
+            driver(link, subject, report);
+            queues(facts, link, subject, report);
+            offloads(facts, link, subject, report);
+            mtu(facts, link, report);
+            reverse_path(facts, link, report);
+        }
+    }
+    if subject.interfaces.iter().any(|name| facts.link(name).is_some()) {
+        routes(facts, subject, report);
+    }
+    match facts.clock_synchronised {
+        Some(true) => report.ok(Check::Clocks, "this machine's clock is synchronised"),
+        Some(false) => report.warning(
+            Check::Clocks,
+            "no time service has synchronised this machine's clock",
+            "install chrony or systemd-timesyncd; tokens and certificates expire by this clock",
+        ),
+        None if subject.xdp_mode.is_some() => {}
+        None => report.skipped(Check::Clocks, "timedatectl does not report the clock's state"),
+    }
+    bird(facts, subject, report);
+}
+
+fn kernel_version(facts: &Facts) -> (u32, u32) {
+    let mut numbers = facts.kernel.split(|c: char| !c.is_ascii_digit()).flat_map(str::parse);
+    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
+}
+
+fn kernel(facts: &Facts, subject: &Subject, report: &mut Report) {
+    let Facts { kernel, architecture, .. } = facts;
+    report.ok(Check::Kernel, format!("Linux {kernel} on {architecture}, with AF_XDP"));
+    if kernel_version(facts) < OLDEST_KERNEL {
+        report.problem(
+            Check::Kernel,
+            format!("Linux {kernel} is too old"),
+            "install Linux 5.9 or newer",
+        );
+    }
+    if !facts.has_af_xdp {
+        let remedy = "install a kernel with CONFIG_XDP_SOCKETS";
+        report.problem(Check::Kernel, "the kernel has no AF_XDP sockets", remedy);
+    }
+    if architecture != "x86_64" {
+        let message = format!(
+            "the fast lane is unavailable on {architecture}, so workers forward every packet"
+        );
+        report.warning(Check::Kernel, message, "use an x86-64 machine for high packet rates");
+    }
+    if subject.mode != Some(AnnounceMode::Bgp) {
+        return;
+    }
+    if !facts.has_tun {
+        let remedy = "run `modprobe tun`; in a container, pass the device in";
+        report.problem(
+            Check::Kernel,
+            "/dev/net/tun is missing, and the guard needs it for the routes",
+            remedy,
+        );
+    }
+    if subject.uses_ipv6 && facts.disables_ipv6 {
+        report.problem(
+            Check::Kernel,
+            "IPv6 is disabled on new interfaces, so the guard's TUN device cannot carry IPv6 routes",
+            "set net.ipv6.conf.default.disable_ipv6=0, and restart holdfastd",
+        );
+    }
+}
+
+/// Returns whether the interface is usable enough for the other checks.
+fn interface(link: &Link, subject: &Subject, report: &mut Report) -> bool {
+    let name = &link.name;
+    let fault = if let Some(master) = &link.master {
+        Some((format!("is a member of {master}"), format!("use {master} as the data interface")))
+    } else if !link.is_ethernet {
+        Some(("is not an Ethernet interface".into(), "use a network card, a VLAN or a bond".into()))
+    } else if !link.is_up {
+        Some(("is down".into(), format!("run `ip link set {name} up`")))
+    } else if !link.has_carrier {
+        Some(("has no carrier".into(), "check the cable and the switch port".into()))
+    } else if link.addresses.is_empty() {
+        Some(("has no address".into(), "give it a static address".into()))
+    } else if link.bond_mode.as_deref() == Some("balance-alb") {
+        Some(("is a bond in mode balance-alb".into(), "use any other bonding mode".into()))
+    } else {
+        None
+    };
+    if let Some((fault, remedy)) = fault {
+        report.problem(Check::Interface, format!("{name} {fault}"), remedy);
+        return false;
+    }
+    report.ok(Check::Interface, format!("{} is up", link.summary()));
+    if link.has_xdp_program && !subject.daemon_runs {
+        report.problem(
+            Check::Interface,
+            format!("{name} already has an XDP program"),
+            format!("stop the software that attached it; `ip -details link show {name}` shows the program"),
+        );
+    }
+    let used = subject.peer_address.map_or(link.addresses[0].ip, |address| address.ip());
+    if link.addresses.iter().any(|address| address.ip == used && address.is_dynamic) {
+        report.warning(
+            Check::Interface,
+            format!("{used} on {name} comes from DHCP or a router advertisement, and may change"),
+            "reserve the address for this machine or configure it statically; the other directors depend on it",
+        );
+    }
+    true
+}
+
+fn driver(link: &Link, subject: &Subject, report: &mut Report) {
+    let name = &link.name;
+    let driver = link.kind.as_deref().or(link.driver.as_deref()).unwrap_or("unknown driver");
+    let remedy = "for high packet rates, use a card with native XDP directly, without a VLAN, bond or bridge";
+    match subject.xdp_mode.as_deref() {
+        Some("native") => {
+            report.ok(Check::Driver, format!("{name} ({driver}) runs XDP in native mode"))
+        }
+        Some(_) => {
+            let message = format!("{name} ({driver}) runs XDP in SKB mode, which is slower");
+            report.warning(Check::Driver, message, remedy);
+        }
+        None if NATIVE_DRIVERS.contains(&driver) => {
+            report.ok(Check::Driver, format!("{name} ({driver}) supports native XDP"));
+        }
+        None => {
+            let message =
+                format!("{name} ({driver}) will probably run XDP in SKB mode, which is slower");
+            report.warning(Check::Driver, message, remedy);
+        }
+    }
+}
+
+fn queues(facts: &Facts, link: &Link, subject: &Subject, report: &mut Report) {
+    let (name, queues) = (&link.name, link.queues);
+    let recommended = link.recommended_queues(facts.cpus);
+    if queues > *limits::WORKERS.end() && link.channels.is_none() {
+        let message = format!(
+            "{name} has {queues} receive queues, and a director has at most {recommended} workers"
+        );
+        return report.problem(
+            Check::Queues,
+            message,
+            "reduce the queues with the driver's parameters",
+        );
+    }
+    let Some(workers) = subject.workers.map(u32::from) else {
+        let message =
+            format!("{name}: receive queues {queues}; `holdfast setup` would use {recommended}");
+        return report.ok(Check::Queues, message);
+    };
+    let counts = format!("{name}: receive queues {queues}, workers {workers}");
+    report.ok(Check::Queues, &counts);
+    if queues != workers {
+        let effect = match queues > workers {
+            true => "packets on a queue without a worker are dropped",
+            false => "holdfastd does not start with more workers than queues",
+        };
+        let remedy = match link.supports_queues(workers) {
+            true => format!(
+                "run `ethtool {}`; `holdfast setup` makes that permanent",
+                link.queue_arguments(workers)
+            ),
+            false => format!("run `holdfast setup --workers {recommended}`"),
+        };
+        report.problem(Check::Queues, format!("{counts}; {effect}"), remedy);
+    }
+}
+
+fn offloads(facts: &Facts, link: &Link, subject: &Subject, report: &mut Report) {
+    if !facts.has_ethtool {
+        let message = "ethtool is missing, so drivers and offloads are unknown";
+        return report.warning(Check::Offloads, message, "install the package ethtool");
+    }
+    let name = &link.name;
+    report.ok(
+        Check::Offloads,
+        format!("no offload of {name} alters the packets that holdfastd receives"),
+    );
+    // The daemon disables these offloads when it starts to forward.
+    let forwards = subject.xdp_mode.is_some();
+    let lro = link.offload("large-receive-offload");
+    if lro.on && (lro.fixed || forwards) {
+        let remedy = match lro.fixed {
+            true => "disable LRO in the driver's parameters or in the hypervisor".to_owned(),
+            false => format!("run `ethtool -K {name} lro off`"),
+        };
+        report.problem(
+            Check::Offloads,
+            format!("LRO is enabled on {name}, and merged packets are dropped"),
+            remedy,
+        );
+    }
+    if link.offload("generic-receive-offload").on && subject.xdp_mode.as_deref() == Some("skb") {
+        let message =
+            format!("GRO is enabled on {name}, and merged packets are dropped in SKB mode");
+        report.problem(Check::Offloads, message, format!("run `ethtool -K {name} gro off`"));
+    }
+    let stripping = link.offload("rx-vlan-offload");
+    if stripping.on && !stripping.fixed && forwards {
+        let message = format!(
+            "{name} strips VLAN tags, so packets from other VLANs are answered without their tag"
+        );
+        report.warning(Check::Offloads, message, format!("run `ethtool -K {name} rxvlan off`"));
+    }
+}
+
+fn mtu(facts: &Facts, link: &Link, report: &mut Report) {
+    let (name, mtu) = (&link.name, link.mtu);
+    let has = format!("{name} has MTU {mtu}");
+    let set = |mtu: u32| format!("run `ip link set {name} mtu {mtu}`");
+    report.ok(Check::Mtu, &has);
+    if mtu > MAX_MTU {
+        report.problem(Check::Mtu, format!("{has}, and the maximum is {MAX_MTU}"), set(MAX_MTU));
+    } else if mtu > SINGLE_BUFFER_MTU && kernel_version(facts) < MULTI_BUFFER_KERNEL {
+        let remedy = format!("upgrade the kernel, or {}", set(SINGLE_BUFFER_MTU));
+        report.problem(Check::Mtu, format!("{has}, which requires Linux 6.6"), remedy);
+    } else if mtu < 1_500 {
+        let message = format!("{has}; large transfers hang if its neighbours have a larger MTU");
+        report.warning(
+            Check::Mtu,
+            message,
+            format!("{}, unless the whole subnet uses {mtu}", set(1_500)),
+        );
+    }
+}
+
+fn reverse_path(facts: &Facts, link: &Link, report: &mut Report) {
+    let name = &link.name;
+    match facts.default_route(false).filter(|route| route.interface != *name) {
+        Some(route) if link.has_strict_rp_filter => report.warning(
+            Check::ReversePath,
+            format!(
+                "{name} has a strict reverse-path filter and the default route uses {}, so the kernel drops packets \
+                 from other networks to this machine on {name}",
+                route.interface
+            ),
+            format!("set net.ipv4.conf.{}.rp_filter=2", name.replace('.', "/")),
+        ),
+        _ => report.ok(Check::ReversePath, format!("no conflict between the filter on {name} and the routes")),
+    }
+}
+
+fn routes(facts: &Facts, subject: &Subject, report: &mut Report) {
+    let names = subject.interfaces.join(" or ");
+    let is_data = |interface: &String| subject.interfaces.contains(interface);
+    let gateways: Vec<IpAddr> =
+        subject.interfaces.iter().flat_map(|name| facts.gateways(name)).collect();
+    let add_route = |family: &str| {
+        format!("run `ip {family}route add default via ROUTER`, and make that permanent")
+    };
+    let missing = if gateways.is_empty() {
+        Some((format!("no route leads through a gateway on {names}"), add_route("")))
+    } else if subject.uses_ipv6 && !gateways.iter().any(IpAddr::is_ipv6) {
+        Some((format!("no IPv6 route leads through a gateway on {names}"), add_route("-6 ")))
+    } else {
+        None
+    };
+    match (missing, facts.default_route(false)) {
+        (Some((message, remedy)), _) if subject.mode == Some(AnnounceMode::Bgp) => {
+            report.problem(Check::Routes, message, remedy);
+        }
+        (Some((message, remedy)), _) => {
+            report.warning(
+                Check::Routes,
+                format!("{message}, so only clients in its subnet are served"),
+                remedy,
+            );
+        }
+        (None, Some(route)) if !is_data(&route.interface) => report.warning(
+            Check::Routes,
+            format!(
+                "the default route uses {}, so clients without a route on {names} get no reply",
+                route.interface
+            ),
+            format!("route the clients' networks through a gateway on {names}"),
+        ),
+        (None, _) => report.ok(Check::Routes, format!("gateway {} on {names}", list(&gateways))),
+    }
+    let is_unroutable = |ip: IpAddr| {
+        facts.owner_of(ip).is_none()
+            && facts.route_to(ip).is_none_or(|route| !is_data(&route.interface))
+    };
+    let mut unroutable = subject.backends.iter().filter(|(_, ip)| is_unroutable(*ip));
+    if let Some((backend, ip)) = unroutable.next() {
+        let others = match unroutable.count() {
+            0 => String::new(),
+            more => format!(" and {more} more"),
+        };
+        report.problem(
+            Check::Routes,
+            format!("no route on {names} leads to backend {backend} ({ip}){others}"),
+            "add a route, or set `second-interface` in the node file to the interface towards the backends",
+        );
+    }
+}
+
+fn bird(facts: &Facts, subject: &Subject, report: &mut Report) {
+    match (subject.mode, facts.has_bird) {
+        (Some(AnnounceMode::Lan), _) => {}
+        (None, false) => report.skipped(Check::Bgp, "BIRD is not installed; only LAN mode works without it"),
+        (Some(AnnounceMode::Bgp), false) => {
+            report.problem(Check::Bgp, "BIRD is not installed", "install BIRD 2 or 3 (Debian: `apt install bird2`)");
+        }
+        (_, true) if subject.xdp_mode.is_none() => report.ok(Check::Bgp, "BIRD is installed"),
+        (Some(AnnounceMode::Bgp), true) if facts.first_ephemeral_port < FIRST_BFD_PORT => report.warning(
+            Check::Bgp,
+            format!("BIRD may send BFD from a port below {FIRST_BFD_PORT}, which some routers reject"),
+            format!("set net.ipv4.ip_local_port_range to \"{FIRST_BFD_PORT} 65535\", and restart BIRD"),
+        ),
+        _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::report::Severity::{self, Problem, Warning};
+    use super::*;
+    use crate::machine::Offload;
+    use crate::machine::example::facts;
+
+    fn faults(change: impl FnOnce(&mut Facts, &mut Subject)) -> Vec<(Check, Severity)> {
+        let (mut facts, mut report) = (facts(), Report::default());
+        let mode = Some(AnnounceMode::Bgp);
+        let mut subject = Subject { interfaces: vec!["eth1".into()], mode, ..Subject::default() };
+        change(&mut facts, &mut subject);
+        check(&facts, &subject, &mut report);
+        assert!(report.faults().all(|finding| !finding.remedy.is_empty()));
+        report.faults().map(|finding| (finding.check, finding.severity)).collect()
+    }
+
+    /// The end-to-end tests cover the faults that a network namespace can have.
+    #[test]
+    fn kernel_and_card_faults_are_found() {
+        assert_eq!(faults(|_, _| {}), []);
+        assert_eq!(faults(|f, _| f.kernel = "5.10.0".into()), []);
+        assert_eq!(faults(|f, _| f.kernel = "5.4.0-9".into()), [(Check::Kernel, Problem)]);
+        assert_eq!(faults(|f, _| f.has_af_xdp = false), [(Check::Kernel, Problem)]);
+        assert_eq!(faults(|f, _| f.architecture = "aarch64".into()), [(Check::Kernel, Warning)]);
+        assert_eq!(faults(|f, _| f.links[0].mtu = 9_000), [(Check::Mtu, Problem)]);
+        assert_eq!(faults(|f, _| (f.links[0].mtu, f.kernel) = (9_000, "6.12".into())), []);
+        assert_eq!(faults(|f, _| f.links[0].queues = 128), [(Check::Queues, Problem)]);
+        assert_eq!(faults(|f, _| f.clock_synchronised = Some(false)), [(Check::Clocks, Warning)]);
+        let alb = Some("balance-alb".to_owned());
+        assert_eq!(faults(|f, _| f.links[0].bond_mode = alb), [(Check::Interface, Problem)]);
+    }
+
+    #[test]
+    fn merging_is_a_fault_only_if_the_daemon_cannot_disable_it() {
+        let with = |offload: &str, fixed, xdp_mode: Option<&str>| {
+            faults(|facts, subject| {
+                facts.links[0].offloads.insert(offload.to_owned(), Offload { on: true, fixed });
+                subject.xdp_mode = xdp_mode.map(str::to_owned);
+            })
+            .contains(&(Check::Offloads, Problem))
+        };
+        assert!(!with("large-receive-offload", false, None));
+        assert!(with("large-receive-offload", true, None));
+        assert!(with("large-receive-offload", false, Some("native")));
+        assert!(!with("generic-receive-offload", false, Some("native")));
+        assert!(with("generic-receive-offload", false, Some("skb")));
+    }
+
+    #[test]
+    fn lan_mode_needs_no_bird_tun_or_gateway() {
+        let bare = |mode| {
+            faults(|facts, subject| {
+                (facts.has_bird, facts.has_tun, subject.mode) = (false, false, Some(mode));
+                facts.routes.remove(0);
+            })
+        };
+        assert_eq!(bare(AnnounceMode::Lan), [(Check::Routes, Warning)]);
+        assert_eq!(
+            bare(AnnounceMode::Bgp),
+            [Check::Kernel, Check::Routes, Check::Bgp].map(|c| (c, Problem))
+        );
+    }
+}

@@ -1,0 +1,135 @@
+//! Reads the machine's properties from `/proc`, `/sys`, iproute2 and ethtool, and runs other programs.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::process::Command;
+
+use super::{Facts, Link, parse};
+use crate::failure::Failure;
+
+/// The time limit for a program that only reports something.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The directories that are searched after `PATH`, which lacks the `sbin` directories for ordinary users.
+const SYSTEM_PATH: [&str; 6] =
+    ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
+
+/// Whether `path` is an executable file.
+pub fn is_program(path: &Path) -> bool {
+    path.metadata().is_ok_and(|meta| meta.is_file() && meta.permissions().mode() & 0o111 != 0)
+}
+
+/// Finds an installed program.
+pub fn find_program(name: &str) -> Option<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let directories = std::env::split_paths(&path).filter(|directory| directory.is_absolute());
+    let directories = directories.chain(SYSTEM_PATH.map(PathBuf::from));
+    directories.map(|directory| directory.join(name)).find(|path| is_program(path))
+}
+
+/// Runs a program without a shell and returns its standard output. The error describes the failure.
+pub async fn run(program: &str, arguments: &[&str], limit: Duration) -> Result<String, String> {
+    let path = find_program(program).ok_or_else(|| format!("{program} is not installed"))?;
+    let mut command = Command::new(path);
+    command.args(arguments).env("LC_ALL", "C").stdin(Stdio::null()).kill_on_drop(true);
+    let line = format!("`{program} {}`", arguments.join(" "));
+    match tokio::time::timeout(limit, command.output()).await {
+        Err(_) => Err(format!("{line} did not finish within {} s", limit.as_secs())),
+        Ok(Err(error)) => Err(format!("cannot run {line}: {error}")),
+        Ok(Ok(output)) if output.status.success() => {
+            Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+        }
+        Ok(Ok(output)) => {
+            let errors = String::from_utf8_lossy(&output.stderr);
+            Err(format!("{line} failed: {}", errors.lines().next().unwrap_or("no message")))
+        }
+    }
+}
+
+/// Runs a program that only reports something. Returns `None` if it fails.
+pub async fn query(program: &str, arguments: &[&str]) -> Option<String> {
+    run(program, arguments, QUERY_TIMEOUT).await.ok()
+}
+
+/// Runs `ip -json`.
+pub async fn ip(arguments: &[&str]) -> Result<Value, String> {
+    let output = run("ip", &[&["-json"], arguments].concat(), QUERY_TIMEOUT).await?;
+    serde_json::from_str(&output).map_err(|e| format!("the output of `ip -json` is malformed: {e}"))
+}
+
+/// Whether systemd manages this machine's services.
+pub fn runs_systemd() -> bool {
+    Path::new("/run/systemd/system").is_dir()
+}
+
+fn file(path: &str) -> String {
+    std::fs::read_to_string(path).unwrap_or_default().trim().to_owned()
+}
+
+/// Reads the machine's properties.
+pub async fn facts() -> Result<Facts, Failure> {
+    let failed = |cause| Failure::error(cause, "install the package iproute2");
+    let mut links = parse::links(&ip(&["-details", "address", "show"]).await.map_err(failed)?);
+    // A machine with containers has hundreds of interfaces without addresses.
+    for link in links.iter_mut().filter(|link| link.is_ethernet && !link.addresses.is_empty()) {
+        inspect(link).await;
+    }
+    let mut routes =
+        parse::routes(&ip(&["-4", "route", "show"]).await.map_err(failed)?, "0.0.0.0/0");
+    // The kernel may lack IPv6.
+    routes.extend(parse::routes(&ip(&["-6", "route", "show"]).await.unwrap_or_default(), "::/0"));
+    let synchronised = match runs_systemd() {
+        true => query("timedatectl", &["show", "--property=NTPSynchronized", "--value"]).await,
+        false => None,
+    };
+    let ports = file("/proc/sys/net/ipv4/ip_local_port_range");
+    Ok(Facts {
+        kernel: file("/proc/sys/kernel/osrelease"),
+        architecture: std::env::consts::ARCH.to_owned(),
+        cpus: std::thread::available_parallelism().map_or(1, |cpus| cpus.get() as u32),
+        has_af_xdp: file("/proc/net/protocols").lines().any(|line| line.starts_with("XDP ")),
+        has_tun: Path::new("/dev/net/tun").exists(),
+        has_bird: find_program("bird").is_some(),
+        has_ethtool: find_program("ethtool").is_some(),
+        disables_ipv6: file("/proc/sys/net/ipv6/conf/default/disable_ipv6") != "0",
+        first_ephemeral_port: ports.split_whitespace().flat_map(str::parse).next().unwrap_or(0),
+        clock_synchronised: synchronised.map(|answer| answer.trim() == "yes"),
+        links,
+        routes,
+    })
+}
+
+/// Adds the properties of the interface's driver.
+async fn inspect(link: &mut Link) {
+    let name = link.name.clone();
+    let ethtool = async |option: &str| query("ethtool", &[option, &name]).await.unwrap_or_default();
+    link.driver = parse::field(&ethtool("-i").await, "driver").map(str::to_owned);
+    link.offloads = parse::offloads(&ethtool("-k").await);
+    let channels = parse::channels(&ethtool("-l").await);
+    link.channels = channels.map(|(_, channels)| channels);
+    link.queues = channels.map_or_else(|| listed_queues(&name), |(queues, _)| queues);
+    if link.bond_mode.is_some() {
+        // A packet keeps the index of the queue on which the bond's member received it.
+        let members = entries(&name).into_iter();
+        let queues = members.filter_map(|entry| entry.strip_prefix("lower_").map(listed_queues));
+        link.queues = link.queues.min(queues.max().unwrap_or(1));
+    }
+    // The kernel applies the larger of the two values.
+    let filter = |of: &str| file(&format!("/proc/sys/net/ipv4/conf/{of}/rp_filter"));
+    link.has_strict_rp_filter = filter("all").max(filter(&name)) == "1";
+}
+
+/// The names in a directory below `/sys/class/net`.
+fn entries(directory: &str) -> Vec<String> {
+    let entries = std::fs::read_dir(format!("/sys/class/net/{directory}")).into_iter().flatten();
+    entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect()
+}
+
+fn listed_queues(interface: &str) -> u32 {
+    let queues = entries(&format!("{interface}/queues"));
+    queues.iter().filter(|queue| queue.starts_with("rx-")).count().max(1) as u32
+}

@@ -1,0 +1,37 @@
+//! Reads a join token from the command line or from standard input.
+
+use std::io::Read;
+
+use holdfast_schema::join_token::TokenFields;
+
+use crate::failure::Failure;
+
+/// The most that is read from standard input. A token is much shorter.
+const MAX_INPUT_BYTES: u64 = 4_096;
+
+/// Parses the value of `--join`, in which `-` means standard input.
+pub fn from_argument(argument: &str) -> Result<TokenFields, Failure> {
+    if argument != "-" {
+        return parse(argument);
+    }
+    let mut bytes = Vec::new();
+    let read = std::io::stdin().take(MAX_INPUT_BYTES).read_to_end(&mut bytes);
+    read.map_err(|e| Failure::error(format!("standard input: {e}"), ""))?;
+    parse(&crate::commands::config::text(bytes, "standard input")?)
+}
+
+/// Parses a token. Ignores a byte order mark, and the white space that terminals and editors insert.
+pub fn parse(text: &str) -> Result<TokenFields, Failure> {
+    let text: String = text.trim_start_matches('\u{feff}').split_whitespace().collect();
+    let hint = "`holdfast setup --invite` on a director prints a complete command with a new token";
+    let token = text.parse::<TokenFields>().map_err(|e| Failure::usage(e.to_string(), hint))?;
+    match holdfast_schema::config::check_name(&token.name) {
+        Ok(()) => Ok(token),
+        Err(cause) => Err(Failure::usage(format!("the name in the join token {cause}"), hint)),
+    }
+}
+
+/// The ID of the token's cluster, as `holdfast status` shows it.
+pub fn cluster_id(token: &TokenFields) -> String {
+    format!("{:032x}", u128::from_be_bytes(token.cluster))
+}

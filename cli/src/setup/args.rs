@@ -1,0 +1,85 @@
+//! Defines the options of `holdfast setup`. The doc comments are the `--help` text.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+
+use clap::Args;
+use holdfast_schema::config::parse_socket;
+
+use crate::machine::{bird, interface_name, unicast_address};
+use crate::values;
+
+#[derive(Args, Clone, Debug, Default)]
+pub struct SetupArgs {
+    /// Answer ARP and neighbour solicitations on a plain LAN, without BGP
+    #[arg(long, conflicts_with_all = ["routers", "router_as", "local_as", "bird_config"])]
+    pub lan: bool,
+    /// Announce routes to this router with BGP; repeat the option for each router
+    #[arg(long = "router", value_name = "ADDRESS", value_parser = unicast_address)]
+    pub routers: Vec<IpAddr>,
+    /// The routers' AS number
+    #[arg(long, value_name = "N", value_parser = bird::as_number)]
+    pub router_as: Option<u32>,
+    /// The directors' AS number; the same on all directors
+    #[arg(long, value_name = "N", value_parser = bird::as_number)]
+    pub local_as: Option<u32>,
+    /// Join a cluster instead of creating one; `-` reads the token from standard input
+    #[arg(long, value_name = "TOKEN")]
+    pub join: Option<String>,
+    /// Create a cluster although this machine appears to belong to another one
+    #[arg(long, conflicts_with = "join")]
+    pub new_cluster: bool,
+    /// Print a command with a new token for a further director, even if this machine is already set up
+    #[arg(long, value_name = "NAME", value_parser = values::name, conflicts_with_all = ["no_start", "root", "dry_run"])]
+    pub invite: Option<Option<String>>,
+    /// Do not ask questions or ask for confirmation
+    #[arg(long, short = 'y')]
+    pub yes: bool,
+    /// Show the changes and the files in full, without changing anything
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Also replace files that were written or edited by hand; backups are kept
+    #[arg(long)]
+    pub overwrite: bool,
+    /// Only write the files; a later run without this option does the rest
+    #[arg(long)]
+    pub no_start: bool,
+    /// The director's name [default: the name in the token, else d1]
+    #[arg(long, value_name = "NAME", value_parser = values::name)]
+    pub name: Option<String>,
+    /// The interface for VIP and LIP traffic [default: detected]
+    #[arg(long, value_name = "NAME", value_parser = interface_name)]
+    pub interface: Option<String>,
+    /// The address at which other directors reach this machine [default: detected]
+    #[arg(long, value_name = "ADDRESS", value_parser = unicast_address)]
+    pub address: Option<IpAddr>,
+    /// The UDP port at which other directors reach this machine [default: the port in the token, else 7400]
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    pub port: Option<u16>,
+    /// The number of workers and of the interface's queues [default: depends on the card and the processors]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
+    pub workers: Option<u16>,
+    /// Serve Prometheus metrics, without authentication, on this address
+    #[arg(long, value_name = "ADDRESS:PORT", value_parser = socket)]
+    pub metrics_address: Option<SocketAddr>,
+    /// BIRD's configuration file [default: /etc/bird/bird.conf, or /etc/bird.conf if only that exists]
+    #[arg(long, value_name = "FILE")]
+    pub bird_config: Option<PathBuf>,
+    /// Read and write all files below this folder instead of `/`; implies --no-start
+    #[arg(long, value_name = "FOLDER")]
+    pub root: Option<PathBuf>,
+    /// How long to wait for the services and the cluster
+    #[arg(long, default_value = "2m", value_name = "DURATION", value_parser = values::time)]
+    pub timeout: u32,
+}
+
+impl SetupArgs {
+    /// Whether only files are written.
+    pub fn writes_only(&self) -> bool {
+        self.no_start || self.root.is_some()
+    }
+}
+
+fn socket(text: &str) -> Result<SocketAddr, String> {
+    parse_socket(text).map_err(|e| e.hint)
+}

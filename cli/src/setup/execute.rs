@@ -1,0 +1,288 @@
+//! Carries out a plan, and waits for the director.
+
+use std::fs::{self, File, OpenOptions, Permissions};
+use std::io::{self, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use holdfast_schema::admin::{ChangeResponse, InitRequest, NodeAddRequest, NodeAdded, Status};
+use holdfast_schema::cluster::MemberState;
+use hyper::Method;
+
+use super::files::{self, ENVIRONMENT};
+use super::host::{JOURNAL, PROGRAM_DIR, Root, file_failure};
+use super::plan::{Plan, Replaces, Step};
+use crate::client::Client;
+use crate::doctor::printable;
+use crate::failure::Failure;
+use crate::machine::read;
+
+/// The number of session groups, as in `holdfast cluster init`.
+const SHARDS: u16 = 16;
+/// The lifetime of the token for the next machine.
+const TOKEN_LIFETIME_S: u64 = 3_600;
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a director that is otherwise ready waits for BGP. The router may not be configured yet.
+const BGP_WAIT: Duration = Duration::from_secs(4);
+
+const RESUME_HINT: &str =
+    "correct that and run `holdfast setup` again, which resumes; `holdfast doctor` may help";
+
+/// Makes the changes on one machine.
+pub struct Executor {
+    pub root: Root,
+    pub client: Client,
+    pub deadline: Instant,
+    pub has_systemd: bool,
+    /// Whether the machine belonged to a cluster before this run.
+    pub was_member: bool,
+}
+
+impl Executor {
+    /// Saves the journal and carries out the steps. `progress` receives a line for each backup and each slow step.
+    pub async fn apply(&self, plan: &Plan, progress: impl Fn(&str)) -> Result<(), Failure> {
+        let journal = serde_json::to_string(&plan.journal).unwrap_or_default();
+        self.write(JOURNAL, journal.as_bytes(), None)?;
+        for step in &plan.steps {
+            match step {
+                Step::Write { path, text, replaces } => {
+                    if matches!(replaces, Replaces::Stock | Replaces::Edited) {
+                        let path = self.root.locate(path);
+                        let backup =
+                            back_up(&path).map_err(|e| file_failure("back up", &path, &e))?;
+                        progress(&format!("saved {}", backup.display()));
+                    }
+                    self.write(path, text.as_bytes(), None)?;
+                }
+                Step::Copy(from) => {
+                    let program = fs::read(from).map_err(|e| file_failure("read", from, &e))?;
+                    let to = Path::new(PROGRAM_DIR).join(from.file_name().unwrap_or_default());
+                    self.write(to, &program, Some(0o755))?;
+                }
+                Step::StoreToken(token) => self.store_token(token.as_deref())?,
+                Step::Systemctl(arguments) => {
+                    if arguments[0] == "restart" {
+                        progress(&format!("starting {}", arguments[1]));
+                    }
+                    self.systemctl(arguments).await?;
+                }
+                Step::CreateCluster => progress(&self.create_cluster().await?),
+                Step::JoinCluster(id) => {
+                    self.confirm_cluster(id).await?;
+                    progress(&format!("this machine is a member of cluster {id}"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the used token and the journal.
+    pub fn finish(&self) -> Result<(), Failure> {
+        self.store_token(None)?;
+        self.remove(JOURNAL)
+    }
+
+    fn write(
+        &self,
+        path: impl AsRef<Path>,
+        bytes: &[u8],
+        mode: Option<u32>,
+    ) -> Result<(), Failure> {
+        let path = self.root.locate(path);
+        replace_file(&path, bytes, mode).map_err(|e| file_failure("write", &path, &e))
+    }
+
+    fn remove(&self, path: &str) -> Result<(), Failure> {
+        let path = self.root.locate(path);
+        match fs::remove_file(&path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                Err(file_failure("remove", &path, &error))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn store_token(&self, token: Option<&str>) -> Result<(), Failure> {
+        let old = self.root.read(ENVIRONMENT)?.unwrap_or_default();
+        if token.is_none() && files::stored_token(&old).is_none() {
+            return Ok(());
+        }
+        match files::with_token(&old, token).as_str() {
+            "" => self.remove(ENVIRONMENT),
+            text => self.write(ENVIRONMENT, text.as_bytes(), Some(0o600)),
+        }
+    }
+
+    async fn systemctl(&self, arguments: &[&str]) -> Result<(), Failure> {
+        let limit = self.deadline.saturating_duration_since(Instant::now());
+        let Err(cause) = read::run("systemctl", arguments, limit).await else { return Ok(()) };
+        let unit = arguments.last().copied().unwrap_or_default();
+        let cause = self
+            .logged_error(unit)
+            .await
+            .map_or(cause, |error| format!("{unit} did not start: {error}"));
+        if arguments == ["restart", "holdfastd"] && !self.was_member {
+            // systemd would otherwise keep restarting a daemon that cannot join.
+            read::query("systemctl", &["stop", "holdfastd"]).await;
+        }
+        match Instant::now() >= self.deadline {
+            true => Err(Failure::deadline(printable(&cause), RESUME_HINT)),
+            false => Err(Failure::error(printable(&cause), RESUME_HINT)),
+        }
+    }
+
+    /// The error with which a unit's program has recently exited.
+    async fn logged_error(&self, unit: &str) -> Option<String> {
+        let prefix = match unit {
+            _ if !self.has_systemd => return None,
+            "bird" => "bird: ",
+            _ => "holdfastd: ",
+        };
+        let arguments =
+            ["--unit", unit, "--since=-2min", "--lines=200", "--output=cat", "--no-pager"];
+        let log = read::query("journalctl", &arguments).await?;
+        log.lines().rev().find_map(|line| line.strip_prefix(prefix)).map(printable)
+    }
+
+    /// Queries the daemon, which has started by now.
+    async fn status(&self) -> Result<Status, Failure> {
+        match self.client.get_parsed::<Status>("/v1/status").await {
+            Err(failure) if failure.code() == "unreachable" => {
+                let cause = self.logged_error("holdfastd").await;
+                let cause = cause.as_deref().unwrap_or(failure.message());
+                Err(Failure::error(format!("holdfastd has exited: {cause}"), RESUME_HINT))
+            }
+            other => other,
+        }
+    }
+
+    async fn pause(&self, awaited: &str) -> Result<(), Failure> {
+        if Instant::now() >= self.deadline {
+            return Err(Failure::deadline(
+                format!("timed out: {}", printable(awaited)),
+                RESUME_HINT,
+            ));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        Ok(())
+    }
+
+    async fn create_cluster(&self) -> Result<String, Failure> {
+        // Earlier releases leave no file that shows their membership while the daemon is stopped.
+        if self.status().await?.phase == "member" {
+            return Ok("this machine already belongs to a cluster".to_owned());
+        }
+        let request = InitRequest { shards: SHARDS };
+        Ok(self
+            .client
+            .send::<ChangeResponse>(Method::POST, "/v1/cluster/init", &request)
+            .await?
+            .value
+            .message)
+    }
+
+    async fn confirm_cluster(&self, id: &str) -> Result<(), Failure> {
+        loop {
+            match self.status().await?.cluster {
+                Some(cluster) if cluster.id == id => return Ok(()),
+                Some(cluster) => {
+                    return Err(Failure::precondition(
+                        format!(
+                            "this machine belongs to cluster {}, and the token is for another cluster",
+                            cluster.id
+                        ),
+                        "to leave that cluster, stop holdfastd and empty its data directory",
+                    ));
+                }
+                None => self.pause("the daemon has not joined the cluster").await?,
+            }
+        }
+    }
+
+    /// Waits until the director is ready, is drained, or lacks only its BGP sessions.
+    pub async fn wait_for_director(&self) -> Result<Status, Failure> {
+        let mut waits_for_bgp_since = None;
+        loop {
+            let status = self.status().await?;
+            let mut nodes = status.cluster.iter().flat_map(|cluster| &cluster.nodes);
+            let state = nodes.find(|node| node.name == status.director).map(|node| node.state);
+            let is_active = state == Some(MemberState::Active);
+            if is_active && status.not_ready.is_empty() || state == Some(MemberState::Drained) {
+                return Ok(status);
+            }
+            let reasons = status.not_ready.join("; ");
+            if reasons.contains("was removed") {
+                return Err(Failure::precondition(printable(&reasons), ""));
+            }
+            if is_active
+                && status.not_ready.iter().all(|reason| reason.starts_with("waiting for BIRD"))
+            {
+                if waits_for_bgp_since.get_or_insert_with(Instant::now).elapsed() >= BGP_WAIT {
+                    return Ok(status);
+                }
+            } else {
+                waits_for_bgp_since = None;
+            }
+            self.pause(&format!("{} is not ready: {reasons}", status.director)).await?;
+        }
+    }
+
+    /// Issues a token. A join changes the voters, so the cluster may briefly have no leader.
+    pub async fn invite(&self, name: String) -> Result<NodeAdded, Failure> {
+        let request = NodeAddRequest { name, expires_in_s: TOKEN_LIFETIME_S };
+        loop {
+            match self.client.send::<NodeAdded>(Method::POST, "/v1/nodes", &request).await {
+                Err(failure) if failure.code() == "unavailable" => {
+                    self.pause(failure.message()).await?
+                }
+                other => return other.map(|response| response.value),
+            }
+        }
+    }
+}
+
+/// Copies a file to the first free name of the form `FILE.before-setup[.N]`.
+fn back_up(path: &Path) -> io::Result<PathBuf> {
+    let name = |suffix: String| {
+        let mut name = path.as_os_str().to_owned();
+        name.push(format!(".before-setup{suffix}"));
+        PathBuf::from(name)
+    };
+    let mut names =
+        std::iter::once(String::new()).chain((2..).map(|n: u32| format!(".{n}"))).map(name);
+    let backup = names.find(|name| name.symlink_metadata().is_err()).unwrap_or_default();
+    fs::copy(path, &backup)?;
+    File::open(&backup)?.sync_all()?;
+    Ok(backup)
+}
+
+/// Replaces a file atomically, following a symbolic link. Without `mode`, the file keeps its owner and its
+/// permissions, and a new file is readable by all regardless of the umask, because BIRD does not run as root.
+fn replace_file(path: &Path, bytes: &[u8], mode: Option<u32>) -> io::Result<()> {
+    let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    let directory = path.parent().unwrap_or(Path::new("/"));
+    let missing: Vec<&Path> =
+        directory.ancestors().take_while(|ancestor| !ancestor.exists()).collect();
+    fs::create_dir_all(directory)?;
+    for created in missing {
+        fs::set_permissions(created, Permissions::from_mode(0o755))?;
+    }
+    let old = path.metadata().ok();
+    let temporary = directory.join(format!(".holdfast-setup.{}", std::process::id()));
+    let write_and_rename = || {
+        let mut file =
+            OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
+        file.write_all(bytes)?;
+        if let Some(old) = old.as_ref().filter(|_| mode.is_none()) {
+            fchown(&file, Some(old.uid()), Some(old.gid()))?;
+        }
+        let mode = mode.or(old.as_ref().map(|old| old.mode() & 0o777)).unwrap_or(0o644);
+        file.set_permissions(Permissions::from_mode(mode))?;
+        file.sync_all()?;
+        fs::rename(&temporary, &path)?;
+        File::open(directory)?.sync_all()
+    };
+    // The temporary file may never have been created, so a failure to remove it is ignored.
+    write_and_rename().inspect_err(|_| drop(fs::remove_file(&temporary)))
+}

@@ -1,0 +1,198 @@
+//! Generates the files that `holdfast setup` writes. This module does no I/O.
+//!
+//! Only addresses, numbers, validated names and [plain paths](is_plain_path) enter units and BIRD's configuration.
+
+use std::fmt::Write;
+use std::path::Path;
+
+use holdfast_schema::config::{AnnounceSpec, DEFAULT_ADMIN_SOCKET};
+use sha2::{Digest, Sha256};
+
+use super::host::Host;
+use super::settings::Settings;
+use crate::machine::bird::{self, Peering};
+
+/// The file from which the daemon's unit takes its environment, and thus the join token.
+pub const ENVIRONMENT: &str = "/etc/holdfast/environment";
+pub const DAEMON_DROP_IN: &str = "/etc/systemd/system/holdfastd.service.d/setup.conf";
+pub const BIRD_DROP_IN: &str = "/etc/systemd/system/bird.service.d/holdfast.conf";
+pub const NETWORKD_DROP_IN: &str = "/etc/systemd/networkd.conf.d/holdfast.conf";
+
+/// The units with their templates.
+pub const UNITS: [(&str, &str); 2] = [
+    (
+        "/etc/systemd/system/holdfastd.service",
+        include_str!("../../../deploy/systemd/holdfastd.service"),
+    ),
+    (
+        "/etc/systemd/system/holdfast-rules.service",
+        include_str!("../../../deploy/systemd/holdfast-rules.service"),
+    ),
+];
+
+const BIRD_TEMPLATE: &str = include_str!("../../../deploy/bird/director.conf");
+const BIRD_DROP_IN_TEMPLATE: &str =
+    include_str!("../../../deploy/systemd/bird.service.d/priority.conf");
+
+/// The routing table that the template of BIRD's configuration imports.
+const DEFAULT_TABLE: u32 = 4_242;
+
+const TOKEN_VARIABLE: &str = "HOLDFAST_JOIN_TOKEN=";
+
+fn header(body: &str) -> String {
+    let hash = Sha256::digest(body);
+    let checksum = u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]);
+    format!(
+        "# Written by `holdfast setup`, which asks before it replaces your edits. Checksum {checksum:08x}"
+    )
+}
+
+/// Prefixes a file with a checksum, by which a later run detects edits.
+fn sealed(body: &str) -> String {
+    format!("{}\n{body}", header(body))
+}
+
+/// Whether setup wrote this file and it has not been edited since.
+pub fn is_unedited(text: &str) -> bool {
+    text.split_once('\n').is_some_and(|(first, body)| first == header(body))
+}
+
+/// Whether a path needs no quoting in a unit or in a shell.
+pub fn is_plain_path(path: &Path) -> bool {
+    path.to_str()
+        .is_some_and(|text| text.chars().all(|c| c.is_ascii_alphanumeric() || "/._+-".contains(c)))
+}
+
+/// The node file.
+pub fn node(settings: &Settings, host: &Host) -> String {
+    let Settings { name, link, peer_address, workers, .. } = settings;
+    let mut text = format!(
+        "kind = \"node\"\nid = \"{name}\"\npeer-address = \"{peer_address}\"\ninterface = \"{}\"\nworkers = {workers}\n",
+        link.name
+    );
+    // Writing to a String cannot fail.
+    if let Some(address) = settings.metrics_address {
+        let _ = writeln!(text, "metrics-address = \"{address}\"");
+    }
+    // The data directory of a replaced file is kept, because it holds the director's identity.
+    let paths = [
+        ("admin-socket", &host.admin_socket, DEFAULT_ADMIN_SOCKET),
+        ("data-dir", &host.data_dir, super::host::DEFAULT_DATA_DIR),
+    ];
+    for (key, path, _) in paths.iter().filter(|(_, path, default)| *path != Path::new(default)) {
+        // A JSON string is also a TOML string.
+        let _ = writeln!(text, "{key} = {}", serde_json::Value::from(path.to_string_lossy()));
+    }
+    let mode = if settings.peering.is_some() { "bgp" } else { "lan" };
+    sealed(&format!("{text}\n[announce]\nmode = \"{mode}\"\n"))
+}
+
+/// The statement with which BIRD imports the director's routes.
+pub fn table_statement(announce: Option<&AnnounceSpec>) -> String {
+    format!("kernel table {};", announce.map_or(DEFAULT_TABLE, |announce| announce.table))
+}
+
+/// BIRD's configuration, with one session for each router. `announce` comes from the node file.
+pub fn bird(settings: &Settings, peering: &Peering, announce: Option<&AnnounceSpec>) -> String {
+    let link = &settings.link;
+    let values = [
+        ("ROUTER_ID", bird::router_id(link.addresses[0].ip).to_string()),
+        ("INTERFACE", link.name.clone()),
+        ("AS", peering.local_as.to_string()),
+        ("ROUTER_AS", peering.router_as.to_string()),
+    ];
+    let text = bird::fill(BIRD_TEMPLATE, &values)
+        .replace(&table_statement(None), &table_statement(announce));
+    let (common, session) = text.split_once("protocol bgp router1").unwrap_or((text.as_str(), ""));
+    let sessions = peering.routers.iter().zip(1..).map(|(router, number)| {
+        let local = link.address_towards(*router).unwrap_or(link.addresses[0].ip);
+        let session = session
+            .replace("@ADDRESS@", &local.to_string())
+            .replace("@ROUTER@", &router.to_string());
+        format!("protocol bgp router{number}{session}")
+    });
+    sealed(&format!("{common}{}", sessions.collect::<Vec<_>>().join("\n")))
+}
+
+/// Removes a shipped file's installation instructions.
+fn without_instructions(template: &str) -> impl Iterator<Item = &str> {
+    template.lines().filter(|line| !(line.starts_with('#') && line.contains("Install to ")))
+}
+
+/// A unit that starts `daemon`, which must be a plain path.
+pub fn unit(template: &str, daemon: &Path) -> String {
+    let adapt = |line: &str| match line
+        .strip_prefix("ExecStart=")
+        .and_then(|command| command.split_once(' '))
+    {
+        Some((_, arguments)) => format!("ExecStart={} {arguments}\n", daemon.display()),
+        None => format!("{line}\n"),
+    };
+    sealed(&without_instructions(template).map(adapt).collect::<String>())
+}
+
+pub fn bird_drop_in() -> String {
+    sealed(
+        &without_instructions(BIRD_DROP_IN_TEMPLATE)
+            .flat_map(|line| [line, "\n"])
+            .collect::<String>(),
+    )
+}
+
+pub fn networkd_drop_in() -> String {
+    sealed(
+        "# systemd-networkd would otherwise remove the director's routing rule and routes.\n\
+         [Network]\nManageForeignRoutingPolicyRules=no\nManageForeignRoutes=no\n",
+    )
+}
+
+/// The arguments of the ethtool commands that must run before the daemon starts. The daemon disables LRO, GRO and VLAN
+/// stripping itself. A command from an earlier run is kept, because the card is only in order as a result of it.
+pub fn card_commands(settings: &Settings, host: &Host) -> Vec<String> {
+    let (link, workers) = (&settings.link, u32::from(settings.workers));
+    let earlier = host.file(DAEMON_DROP_IN).unwrap_or_default();
+    let mut commands = Vec::new();
+    if link.channels.is_some()
+        && (link.queues != workers || earlier.contains(&format!(" -L {} ", link.name)))
+    {
+        commands.push(link.queue_arguments(workers));
+    }
+    // A virtual card with this offload receives unfinished checksums from guests of the same hypervisor.
+    let (checksums, disable) =
+        (link.offload("rx-checksumming"), format!("-K {} rx off", link.name));
+    if link.has_driver(&["virtio_net", "vmxnet3"])
+        && (checksums.on && !checksums.fixed || earlier.contains(&disable))
+    {
+        commands.push(disable);
+    }
+    commands
+}
+
+/// The drop-in for the daemon's unit, or `None` if the machine needs none.
+pub fn daemon_drop_in(settings: &Settings, host: &Host) -> Option<String> {
+    let mut lines = String::new();
+    if settings.peering.is_some() && host.has_bird_group {
+        lines += "SupplementaryGroups=bird\n";
+    }
+    if let Some(ethtool) = &host.ethtool {
+        for arguments in card_commands(settings, host) {
+            let _ = writeln!(lines, "ExecStartPre=-{} {arguments}", ethtool.display());
+        }
+    }
+    let is_needed = !lines.is_empty() || host.file(DAEMON_DROP_IN).is_some();
+    is_needed.then(|| sealed(&format!("[Service]\n{lines}")))
+}
+
+/// The token in an environment file.
+pub fn stored_token(environment: &str) -> Option<&str> {
+    let value = environment.lines().rev().find_map(|line| line.strip_prefix(TOKEN_VARIABLE))?;
+    Some(value.trim().trim_matches(['"', '\''])).filter(|token| !token.is_empty())
+}
+
+/// Sets or removes the token in an environment file, and keeps the other variables.
+pub fn with_token(environment: &str, token: Option<&str>) -> String {
+    let others = environment.lines().filter(|line| !line.starts_with(TOKEN_VARIABLE));
+    let mut text: String = others.flat_map(|line| [line, "\n"]).collect();
+    text.extend(token.map(|token| format!("{TOKEN_VARIABLE}{token}\n")));
+    text
+}

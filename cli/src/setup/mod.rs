@@ -1,0 +1,239 @@
+//! Implements `holdfast setup`, which turns a machine into a director.
+//!
+//! [`host`] reads the machine's state. The cores [`settings`] and [`plan`] decide what to change, with the files that
+//! [`files`] generates. [`execute`] makes the changes. Every run plans from the current state, so a second run changes
+//! nothing, and a run after a failure does only what remains.
+
+mod args;
+mod dialogue;
+mod execute;
+mod files;
+mod host;
+mod plan;
+mod settings;
+mod show;
+#[cfg(test)]
+mod tests;
+
+use std::io::IsTerminal;
+use std::time::{Duration, Instant};
+
+pub use args::SetupArgs;
+use execute::Executor;
+use holdfast_schema::join_token::TokenFields;
+use host::{Host, Root};
+use plan::Plan;
+use serde_json::{Value, json};
+use settings::Settings;
+
+use crate::client::Client;
+use crate::commands::Context;
+use crate::doctor::{self, Check, Report, Severity, Subject};
+use crate::failure::Failure;
+use crate::machine::{Facts, list, probe, read, token};
+use crate::output::Output;
+
+pub async fn run(context: &Context, mut args: SetupArgs) -> Result<(), Failure> {
+    let output = context.output;
+    let is_interactive =
+        !args.yes && args.join.as_deref() != Some("-") && std::io::stdin().is_terminal();
+    let given_token = args.join.as_deref().map(token::from_argument).transpose()?;
+    if args.root.is_none() && !nix::unistd::geteuid().is_root() {
+        return Err(Failure::not_allowed(
+            "setup reads and changes the system's files",
+            "run it as root",
+        ));
+    }
+    let root = Root(args.root.clone().unwrap_or_else(|| "/".into()));
+    let facts = read::facts().await?;
+    let mut host = Host::read(&args, &root, context.client.socket()).await?;
+    if args.invite.is_some() && !host.is_member && !args.lan && args.routers.is_empty() {
+        let hint = "run `holdfast setup --invite` on a director of the cluster";
+        return Err(Failure::precondition("this machine belongs to no cluster", hint));
+    }
+    let token = match given_token {
+        None if !host.is_member && !args.new_cluster => {
+            find_token(&mut args, &host, is_interactive)?
+        }
+        given => given,
+    };
+    let settings = loop {
+        match Settings::derive(&args, token.as_ref(), &facts, &host) {
+            Ok(settings) => break settings,
+            Err(missing) if is_interactive => dialogue::complete(missing, &mut args, &facts)?,
+            Err(missing) => return Err(missing.into_failure()),
+        }
+    };
+    if !host.is_member && token.is_none() && !args.new_cluster && args.root.is_none() {
+        // A machine that cannot listen lacks CAP_NET_RAW, and its daemon reports that.
+        host.lan_director = probe::lan_director(&settings.link).unwrap_or_default();
+    }
+    let plan = plan::plan(&args, token.as_ref(), &settings, &host)?;
+    let checks = check_machine(&args, token.as_ref(), &settings, &facts, &host).await;
+    let mut result = json!({
+        "director": settings.name,
+        "interface": settings.link.name,
+        "peer_address": settings.peer_address,
+        "dry_run": args.dry_run,
+        "findings": checks.findings,
+        "changes": show::plan_json(&plan),
+    });
+    let mut preview = vec![show::settings(&settings, &facts) + "\n", checks.text()];
+    preview.extend((!plan.steps.is_empty()).then(|| show::plan(&plan, &host, args.dry_run)));
+    preview.retain(|part| !part.is_empty());
+    match output.is_json() {
+        // Standard output is reserved for JSON, but the user must see the changes before confirming them.
+        true if is_interactive => output.note(&preview.join("\n")),
+        true => {}
+        false => output.text(&preview.join("\n"))?,
+    }
+    let first_problem = checks.faults().find(|finding| finding.severity == Severity::Problem);
+    if let Some(problem) = first_problem.filter(|_| !args.writes_only()) {
+        return Err(Failure::precondition(
+            format!("{}; nothing was changed", problem.message),
+            &problem.remedy,
+        ));
+    }
+    if args.dry_run {
+        return output.result(&result, || "\nnothing was changed".to_owned());
+    }
+    obtain_consent(&args, &plan, is_interactive)?;
+    let executor = Executor {
+        root,
+        client: Client::new(host.admin_socket.clone()),
+        deadline: Instant::now() + Duration::from_millis(args.timeout.into()),
+        has_systemd: host.has_systemd,
+        was_member: host.is_member,
+    };
+    let conclusion =
+        carry_out(output, &executor, &args, &settings, &plan, &host, &mut result).await?;
+    output.result(&result, || format!("\n{conclusion}"))
+}
+
+/// Takes the token of an unfinished join, or asks for one.
+fn find_token(
+    args: &mut SetupArgs,
+    host: &Host,
+    is_interactive: bool,
+) -> Result<Option<TokenFields>, Failure> {
+    if let Some(stored) = host.file(files::ENVIRONMENT).and_then(files::stored_token) {
+        return token::parse(stored)
+            .map(Some)
+            .map_err(|failure| failure.with_context(files::ENVIRONMENT));
+    }
+    if is_interactive && host.journal.is_none() {
+        args.join = dialogue::join_token()?;
+    }
+    args.join.as_deref().map(token::parse).transpose()
+}
+
+/// Returns the faults that `holdfast doctor` finds on a machine that is not a member yet.
+async fn check_machine(
+    args: &SetupArgs,
+    token: Option<&TokenFields>,
+    settings: &Settings,
+    facts: &Facts,
+    host: &Host,
+) -> Report {
+    if host.is_member || args.root.is_some() {
+        return Report::default();
+    }
+    let subject = Subject {
+        interfaces: vec![settings.link.name.clone()],
+        mode: Some(settings.mode()),
+        peer_address: Some(settings.peer_address),
+        daemon_runs: host.daemon_runs,
+        peers: token.map(doctor::token_peers).unwrap_or_default(),
+        ..Subject::default()
+    };
+    let mut report = doctor::examine_machine(facts, &subject).await;
+    if host.journal.is_none()
+        && host.daemon_runs
+        && host.has_systemd
+        && !host.active.contains("holdfastd")
+    {
+        report.problem(Check::Daemon, "holdfastd was started outside systemd", "stop that process");
+    }
+    Report { findings: report.faults().cloned().collect() }
+}
+
+fn obtain_consent(args: &SetupArgs, plan: &Plan, is_interactive: bool) -> Result<(), Failure> {
+    let edited = doctor::printable(&list(plan.edited_files().map(|path| path.display())));
+    if !edited.is_empty() && !args.overwrite {
+        if !is_interactive {
+            return Err(Failure::precondition(
+                format!(
+                    "setup would replace {edited}, which it did not write or which was edited; nothing was changed"
+                ),
+                "pass --overwrite to replace it and keep a backup, or make it agree with the output of --dry-run",
+            ));
+        }
+        dialogue::confirm(&format!("Replace {edited}?"))?;
+    }
+    match (plan.steps.is_empty() || args.yes, is_interactive) {
+        (true, _) => Ok(()),
+        (false, true) => dialogue::confirm("Make these changes?"),
+        (false, false) => Err(Failure::usage(
+            "there is no terminal for the confirmation; nothing was changed",
+            "pass --yes",
+        )),
+    }
+}
+
+/// Makes the changes and waits for the director. Adds the outcome to `result`, and returns it as text.
+async fn carry_out(
+    output: Output,
+    executor: &Executor,
+    args: &SetupArgs,
+    settings: &Settings,
+    plan: &Plan,
+    host: &Host,
+    result: &mut Value,
+) -> Result<String, Failure> {
+    if !plan.steps.is_empty() {
+        let progress = |line: &str| {
+            if !output.is_json() {
+                output.note(&doctor::printable(line));
+            }
+        };
+        progress("");
+        executor.apply(plan, progress).await?;
+    }
+    let is_unchanged = plan.steps.is_empty();
+    if !plan.daemon_runs {
+        let next = match args.writes_only() {
+            true if is_unchanged => "nothing to change".to_owned(),
+            true if args.root.is_some() => "the files were written".to_owned(),
+            true => "the files were written; `holdfast setup` without --no-start does the rest"
+                .to_owned(),
+            false => show::manual_start(settings, plan, host),
+        };
+        result["message"] = next.as_str().into();
+        return Ok(next);
+    }
+    if is_unchanged && host.journal.is_none() && args.invite.is_none() {
+        // A new token would invalidate the one that an earlier run printed.
+        return Ok("nothing to change; `holdfast doctor` checks this director, and `holdfast setup --invite` adds \
+                   another"
+            .to_owned());
+    }
+    let status = executor.wait_for_director().await?;
+    executor.finish()?;
+    let mut added = None;
+    if args.invite.is_some() || plan.journal.goal.is_some() {
+        let nodes = status.cluster.iter().flat_map(|cluster| &cluster.nodes);
+        let taken: Vec<String> = nodes.map(|node| node.name.clone()).collect();
+        let name = args
+            .invite
+            .clone()
+            .flatten()
+            .unwrap_or_else(|| settings::next_name(&settings.name, &taken));
+        let context = format!("{} is set up, but no token was issued for {name}", settings.name);
+        added =
+            Some(executor.invite(name).await.map_err(|failure| failure.with_context(&context))?);
+    }
+    result["cluster"] = status.cluster.as_ref().map(|cluster| cluster.id.as_str()).into();
+    result["ready"] = status.not_ready.is_empty().into();
+    result["next_command"] = added.as_ref().map(|added| show::join_command(settings, added)).into();
+    Ok(show::conclusion(settings, &status, added.as_ref()))
+}

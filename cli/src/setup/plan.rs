@@ -1,0 +1,310 @@
+//! Decides which changes turn a machine into a director with the given settings. This module does no I/O.
+
+use std::path::{Path, PathBuf};
+
+use holdfast_schema::config::{NodeSpec, parse_node};
+use holdfast_schema::join_token::TokenFields;
+
+use super::args::SetupArgs;
+use super::files::{self, BIRD_DROP_IN, DAEMON_DROP_IN, ENVIRONMENT, NETWORKD_DROP_IN, UNITS};
+use super::host::{Goal, Host, Journal};
+use super::settings::Settings;
+use crate::failure::Failure;
+use crate::machine::bird::{Peering, without_comments};
+use crate::machine::{NODE_FILE, token};
+
+/// The file that a new file replaces.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Replaces {
+    Nothing,
+    /// An unedited file from an earlier run.
+    Generated,
+    /// The distribution's unedited example. A backup is kept.
+    Stock,
+    /// A file that the operator wrote or edited. A backup is kept, and the operator must agree.
+    Edited,
+}
+
+/// One change.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Step {
+    Write {
+        path: PathBuf,
+        text: String,
+        replaces: Replaces,
+    },
+    /// Copies a program into the directory from which the units run it.
+    Copy(PathBuf),
+    /// Sets or removes the join token in the daemon's environment file.
+    StoreToken(Option<String>),
+    /// Runs systemctl with these arguments.
+    Systemctl(Vec<&'static str>),
+    CreateCluster,
+    /// Waits for the daemon to join the cluster with this ID.
+    JoinCluster(String),
+}
+
+/// The changes of one run, in order.
+#[derive(Clone, Debug)]
+pub struct Plan {
+    pub steps: Vec<Step>,
+    /// The record with which a later run resumes this one.
+    pub journal: Journal,
+    /// Whether the daemon runs after the steps.
+    pub daemon_runs: bool,
+}
+
+impl Plan {
+    /// The files that may be replaced only if the operator agrees.
+    pub fn edited_files(&self) -> impl Iterator<Item = &Path> {
+        self.steps.iter().filter_map(|step| match step {
+            Step::Write { path, replaces: Replaces::Edited, .. } => Some(path.as_path()),
+            _ => None,
+        })
+    }
+
+    fn writes(&self, wanted: impl AsRef<Path>) -> bool {
+        self.steps
+            .iter()
+            .any(|step| matches!(step, Step::Write { path, .. } if path == wanted.as_ref()))
+    }
+
+    /// Plans to write a file, unless it already has these contents.
+    fn write(&mut self, host: &Host, path: impl Into<PathBuf>, text: String) {
+        let path = path.into();
+        let replaces = match host.file(&path) {
+            Some(old) if old == text => return,
+            None => Replaces::Nothing,
+            Some(old) if files::is_unedited(old) => Replaces::Generated,
+            Some(_) if path == host.bird_path && host.bird_is_stock => Replaces::Stock,
+            Some(_) => Replaces::Edited,
+        };
+        self.steps.push(Step::Write { path, text, replaces });
+    }
+}
+
+/// Plans a run.
+pub fn plan(
+    args: &SetupArgs,
+    token: Option<&TokenFields>,
+    settings: &Settings,
+    host: &Host,
+) -> Result<Plan, Failure> {
+    let goal = match host.is_member {
+        true => check_member(args, token, settings, host).map(|()| None)?,
+        false => Some(goal(args, token, host)?),
+    };
+    let earlier = host.journal.clone().unwrap_or_default();
+    let journal = Journal { goal: goal.or(earlier.goal), stale: earlier.stale };
+    let mut plan = Plan { steps: Vec::new(), journal, daemon_runs: false };
+    configuration(&mut plan, settings, host)?;
+    system_files(&mut plan, settings, host)?;
+    let stored = host.file(ENVIRONMENT).and_then(files::stored_token);
+    let wanted = token.map(TokenFields::encode);
+    if goal.is_some() && stored != wanted.as_deref() {
+        plan.steps.push(Step::StoreToken(wanted));
+    }
+    mark_stale_units(&mut plan, settings, host);
+    if args.writes_only() {
+        return Ok(plan);
+    }
+    if host.has_systemd {
+        services(&mut plan, settings, host);
+    }
+    // Without systemd, the operator starts the daemon. It must have read the current files, and it reads a token only
+    // when it starts.
+    let is_current = plan.steps.is_empty() && goal != Some(Goal::Join);
+    plan.daemon_runs = host.has_systemd || host.daemon_runs && is_current;
+    match token {
+        _ if !plan.daemon_runs => {}
+        // The cluster of a stopped member is unknown until its daemon runs.
+        Some(token) if host.cluster_id.is_none() => {
+            plan.steps.push(Step::JoinCluster(token::cluster_id(token)))
+        }
+        _ if goal == Some(Goal::Create) => plan.steps.push(Step::CreateCluster),
+        _ => {}
+    }
+    Ok(plan)
+}
+
+/// Decides how a machine that is not a member becomes one. A cluster is created only if nothing suggests that the
+/// machine belongs to an existing cluster.
+fn goal(args: &SetupArgs, token: Option<&TokenFields>, host: &Host) -> Result<Goal, Failure> {
+    let earlier = host.journal.as_ref().and_then(|journal| journal.goal);
+    let evidence = match (earlier, &host.lan_director) {
+        _ if token.is_some() => return Ok(Goal::Join),
+        _ if args.new_cluster => None,
+        (Some(Goal::Create), _) => None,
+        (Some(Goal::Join), _) => {
+            Some("an earlier run on this machine began to join a cluster".to_owned())
+        }
+        (None, Some(mac)) => Some(format!("a director already runs on this LAN, at {mac}")),
+        (None, None) => host
+            .file(NODE_FILE)
+            .map(|_| format!("{NODE_FILE} exists, but this machine has no cluster data")),
+    };
+    match evidence {
+        None => Ok(Goal::Create),
+        Some(evidence) => Err(Failure::precondition(
+            format!("{evidence}, so no new cluster was created"),
+            "to join, run `holdfast setup --invite` on a director and use the command that it prints; to create a \
+             separate cluster, pass --new-cluster",
+        )),
+    }
+}
+
+/// Refuses the changes that would break a member's identity or its cluster.
+fn check_member(
+    args: &SetupArgs,
+    token: Option<&TokenFields>,
+    settings: &Settings,
+    host: &Host,
+) -> Result<(), Failure> {
+    let leave = format!(
+        "to start over, run `holdfast node remove` on another director if there is one, stop holdfastd, and empty {}",
+        host.data_dir.display()
+    );
+    if let (Some(token), Some(current)) = (token, &host.cluster_id)
+        && token::cluster_id(token) != *current
+    {
+        let message = format!(
+            "this machine belongs to cluster {current}, and the token is for another cluster"
+        );
+        return Err(Failure::precondition(message, leave));
+    }
+    let Some(node) = &host.node else {
+        return match args.name.is_some() || token.is_some() {
+            true => Ok(()),
+            false => Err(Failure::precondition(
+                format!("this machine belongs to a cluster, but {NODE_FILE} is missing or invalid"),
+                format!(
+                    "correct it (`holdfast config check {NODE_FILE}`), or pass the director's --name"
+                ),
+            )),
+        };
+    };
+    if node.id != settings.name {
+        let message =
+            format!("this machine is director {}, and cannot become {}", node.id, settings.name);
+        return Err(Failure::precondition(message, leave));
+    }
+    if !has_same_network(node, settings) && !args.overwrite {
+        return Err(Failure::precondition(
+            format!("this would change the mode, interface or address of director {}", node.id),
+            "if that is intended, drain the director and pass --overwrite; all directors need the same mode",
+        ));
+    }
+    Ok(())
+}
+
+fn has_same_network(node: &NodeSpec, settings: &Settings) -> bool {
+    node.interface == settings.link.name
+        && node.peer_address == settings.peer_address
+        && node.announce.as_ref().map(|announce| announce.mode) == Some(settings.mode())
+}
+
+/// Plans the node file and BIRD's configuration. An edited file is kept if it agrees with the settings.
+fn configuration(plan: &mut Plan, settings: &Settings, host: &Host) -> Result<(), Failure> {
+    let kept = host.node.as_ref().filter(|node| {
+        has_same_network(node, settings)
+            && (&node.id, node.workers) == (&settings.name, settings.workers)
+            && (node.metrics_address, &node.admin_socket)
+                == (settings.metrics_address, &host.admin_socket)
+    });
+    if kept.is_none() {
+        let text = files::node(settings, host);
+        parse_node(&text, NODE_FILE).map_err(|errors| Failure::config(&errors))?;
+        plan.write(host, NODE_FILE, text);
+    }
+    let Some(peering) = &settings.peering else { return Ok(()) };
+    let announce = kept.and_then(|node| node.announce.as_ref());
+    let agrees = |old: &str| {
+        Peering::parse(old).as_ref() == Some(peering)
+            && without_comments(old).contains(&files::table_statement(announce))
+    };
+    if !host.file(&host.bird_path).is_some_and(|old| !files::is_unedited(old) && agrees(old)) {
+        plan.write(host, &host.bird_path, files::bird(settings, peering, announce));
+    }
+    Ok(())
+}
+
+/// Plans the units and drop-ins. Those that the operator has edited are kept.
+fn system_files(plan: &mut Plan, settings: &Settings, host: &Host) -> Result<(), Failure> {
+    if host.daemon.is_none() && !host.has_foreign_units {
+        return Err(Failure::precondition(
+            "holdfastd and holdfast-guard are not installed",
+            "install the package holdfast-director, or put both programs beside holdfast or on PATH",
+        ));
+    }
+    if !host.has_systemd {
+        return Ok(());
+    }
+    plan.steps.extend(host.copies.iter().cloned().map(Step::Copy));
+    let mut wanted: Vec<(&str, String)> = Vec::new();
+    if let Some(daemon) = host.daemon.as_ref().filter(|_| !host.has_foreign_units) {
+        wanted.extend(UNITS.map(|(path, template)| (path, files::unit(template, daemon))));
+    }
+    wanted.extend(files::daemon_drop_in(settings, host).map(|text| (DAEMON_DROP_IN, text)));
+    if settings.peering.is_some() && !host.has_foreign_bird_drop_in {
+        wanted.push((BIRD_DROP_IN, files::bird_drop_in()));
+    }
+    if host.has_networkd {
+        wanted.push((NETWORKD_DROP_IN, files::networkd_drop_in()));
+    }
+    for (path, text) in wanted {
+        let has_all_settings = |old: &str| {
+            let mut lines = text.lines().filter(|line| !line.starts_with('#'));
+            lines.all(|line| old.lines().any(|old| old.trim() == line))
+        };
+        // The daemon's drop-in depends on the settings, so an edited one must still contain them.
+        let is_kept = |old: &str| {
+            !files::is_unedited(old) && (path != DAEMON_DROP_IN || has_all_settings(old))
+        };
+        if !host.file(path).is_some_and(is_kept) {
+            plan.write(host, path, text);
+        }
+    }
+    Ok(())
+}
+
+/// Records the units that must restart for the planned files to take effect.
+fn mark_stale_units(plan: &mut Plan, settings: &Settings, host: &Host) {
+    let node_changes = plan.writes(NODE_FILE);
+    let queues_differ = settings.link.queues != u32::from(settings.workers);
+    let stale = [
+        ("systemd-networkd", plan.writes(NETWORKD_DROP_IN)),
+        ("bird", plan.writes(&host.bird_path)),
+        ("holdfast-rules", node_changes),
+        ("holdfastd", node_changes || queues_differ || !host.copies.is_empty()),
+    ];
+    plan.journal
+        .stale
+        .extend(stale.iter().filter(|(_, is)| *is).map(|(unit, _)| (*unit).to_owned()));
+}
+
+fn services(plan: &mut Plan, settings: &Settings, host: &Host) {
+    let is_stale = |unit: &str| plan.journal.stale.contains(unit);
+    let mut commands = Vec::new();
+    if !plan.steps.is_empty() || host.journal.is_some() {
+        commands.push(vec!["daemon-reload"]);
+    }
+    if is_stale("systemd-networkd") {
+        commands.push(vec!["try-restart", "systemd-networkd"]);
+    }
+    let mut units = vec!["bird", "holdfast-rules", "holdfastd"];
+    units.retain(|unit| *unit != "bird" || settings.peering.is_some());
+    for &unit in &units {
+        let verb = match (host.is_member && host.active.contains(unit), is_stale(unit)) {
+            (true, false) => continue,
+            // A reload keeps the unchanged BGP sessions up.
+            (true, true) if unit == "bird" => "reload",
+            _ => "restart",
+        };
+        commands.push(vec![verb, unit]);
+    }
+    units.retain(|unit| !host.enabled.contains(*unit));
+    if !units.is_empty() {
+        commands.push([vec!["enable"], units].concat());
+    }
+    plan.steps.extend(commands.into_iter().map(Step::Systemctl));
+}

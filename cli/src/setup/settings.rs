@@ -1,0 +1,278 @@
+//! Derives a director's settings from the options, the existing files and the machine, in that order of precedence.
+//! This module does no I/O.
+
+use std::net::{IpAddr, SocketAddr};
+
+use holdfast_schema::config::AnnounceMode;
+use holdfast_schema::join_token::TokenFields;
+
+use super::args::SetupArgs;
+use super::host::Host;
+use crate::failure::Failure;
+use crate::machine::bird::Peering;
+use crate::machine::{Facts, Link, interface_name, list};
+
+const DEFAULT_PORT: u16 = 7_400;
+
+/// The settings of a director.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    pub name: String,
+    /// The data interface.
+    pub link: Link,
+    pub peer_address: SocketAddr,
+    pub workers: u16,
+    pub metrics_address: Option<SocketAddr>,
+    /// `None` in LAN mode.
+    pub peering: Option<Peering>,
+}
+
+/// The reason why the settings cannot be derived. The user can answer each reason except `Invalid`.
+#[derive(Debug)]
+pub enum Missing {
+    Mode,
+    Router,
+    RouterAs,
+    LocalAs,
+    /// The candidates' descriptions.
+    Interface(String),
+    Invalid(Failure),
+}
+
+fn invalid(message: impl Into<String>, hint: impl Into<String>) -> Missing {
+    Missing::Invalid(Failure::usage(message, hint))
+}
+
+impl Missing {
+    /// The failure of a run that cannot ask.
+    pub fn into_failure(self) -> Failure {
+        let (message, hint) = match self {
+            Missing::Invalid(failure) => return failure,
+            Missing::Mode => (
+                "the mode is missing".to_owned(),
+                "pass --lan for a plain LAN, or --router ADDRESS --router-as N --local-as N for BGP",
+            ),
+            Missing::Router => ("the router's address is missing".into(), "pass --router ADDRESS"),
+            Missing::RouterAs => ("the routers' AS number is missing".into(), "pass --router-as N"),
+            Missing::LocalAs => ("the directors' AS number is missing".into(), "pass --local-as N"),
+            Missing::Interface(candidates) => (
+                format!("the data interface could be any of {candidates}"),
+                "pass --interface NAME",
+            ),
+        };
+        Failure::usage(message, hint)
+    }
+}
+
+impl Settings {
+    pub fn derive(
+        args: &SetupArgs,
+        token: Option<&TokenFields>,
+        facts: &Facts,
+        host: &Host,
+    ) -> Result<Settings, Missing> {
+        let node = host.node.as_ref();
+        let peering = peering(args, host)?;
+        let routers = peering.as_ref().map_or(&[][..], |peering| &peering.routers);
+        let directors = token.map_or(&[][..], |token| &token.addresses);
+        let link = link(args, facts, host, routers, directors)?;
+        if let Some(router) = routers.iter().find(|ip| link.address_towards(**ip).is_none()) {
+            return Err(invalid(
+                format!("router {router} is not in a subnet of {}", link.summary()),
+                "pass the router's address on the data interface, or choose another --interface",
+            ));
+        }
+        if let Some(router) = routers.iter().find(|ip| facts.owner_of(**ip).is_some()) {
+            return Err(invalid(
+                format!("{router} is this machine's address"),
+                "pass the router's address",
+            ));
+        }
+        let port = args.port.or(node.map(|node| node.peer_address.port()));
+        let port = port.or(directors.first().map(SocketAddr::port)).unwrap_or(DEFAULT_PORT);
+        Ok(Settings {
+            name: name(args, token, host)?,
+            peer_address: SocketAddr::new(address(args, facts, host, link, directors)?, port),
+            workers: workers(args, facts, host, link)?,
+            metrics_address: args.metrics_address.or(node.and_then(|node| node.metrics_address)),
+            link: link.clone(),
+            peering,
+        })
+    }
+
+    pub fn mode(&self) -> AnnounceMode {
+        if self.peering.is_some() { AnnounceMode::Bgp } else { AnnounceMode::Lan }
+    }
+
+    /// The options that a further director of the same cluster needs besides its token.
+    pub fn shared_options(&self) -> String {
+        let mut options = match &self.peering {
+            None => "--lan".to_owned(),
+            Some(Peering { routers, router_as, local_as }) => {
+                let routers: String = routers.iter().map(|ip| format!("--router {ip} ")).collect();
+                format!("{routers}--router-as {router_as} --local-as {local_as}")
+            }
+        };
+        // Otherwise the next machine would take the interface towards this director for its data interface.
+        if self.peering.is_none() && self.link.address_towards(self.peer_address.ip()).is_none() {
+            options += &format!(" --interface {}", self.link.name);
+        }
+        options
+    }
+}
+
+fn peering(args: &SetupArgs, host: &Host) -> Result<Option<Peering>, Missing> {
+    let current = host.node.as_ref().and_then(|node| Some(node.announce.as_ref()?.mode));
+    let wants_bgp = !args.routers.is_empty() || args.router_as.or(args.local_as).is_some();
+    match current {
+        _ if args.lan => return Ok(None),
+        _ if wants_bgp => {}
+        Some(AnnounceMode::Lan) => return Ok(None),
+        Some(AnnounceMode::Bgp) => {}
+        None => return Err(Missing::Mode),
+    }
+    let existing =
+        host.file(&host.bird_path).filter(|_| current.is_some()).and_then(Peering::parse);
+    let mut routers = match (&existing, args.routers.is_empty()) {
+        (_, false) => args.routers.clone(),
+        (Some(existing), true) => existing.routers.clone(),
+        (None, true) => return Err(Missing::Router),
+    };
+    routers.sort();
+    routers.dedup();
+    let router_as =
+        args.router_as.or(existing.as_ref().map(|p| p.router_as)).ok_or(Missing::RouterAs)?;
+    let local_as = args.local_as.or(existing.map(|p| p.local_as)).ok_or(Missing::LocalAs)?;
+    if router_as == local_as {
+        return Err(invalid(
+            format!(
+                "the routers and the directors both have AS {local_as}, but directors need eBGP"
+            ),
+            "give the directors their own number with --local-as; 64512 to 65534 are for private use",
+        ));
+    }
+    Ok(Some(Peering { routers, router_as, local_as }))
+}
+
+fn link<'f>(
+    args: &SetupArgs,
+    facts: &'f Facts,
+    host: &Host,
+    routers: &[IpAddr],
+    directors: &[SocketAddr],
+) -> Result<&'f Link, Missing> {
+    let directors: Vec<IpAddr> = directors.iter().map(SocketAddr::ip).collect();
+    let link = match args.interface.as_ref().or(host.node.as_ref().map(|node| &node.interface)) {
+        Some(name) => facts.link(name).ok_or_else(|| {
+            invalid(
+                format!("interface {} does not exist", name.escape_debug()),
+                "pass --interface with a name that `ip -br link` lists",
+            )
+        })?,
+        None => match facts.candidates(routers, &directors).as_slice() {
+            [link] => *link,
+            [] => {
+                let hint = "configure the interface that is to carry the traffic";
+                return Err(invalid("no Ethernet interface is up and has an address", hint));
+            }
+            several => {
+                return Err(Missing::Interface(list(several.iter().map(|link| link.summary()))));
+            }
+        },
+    };
+    if let Err(cause) = interface_name(&link.name) {
+        let message = format!("interface \"{}\" cannot be used: {cause}", link.name.escape_debug());
+        return Err(invalid(message, "rename it, or choose another --interface"));
+    }
+    match &link.master {
+        Some(master) => Err(invalid(
+            format!("{} is a member of {}", link.name, master.escape_debug()),
+            "pass the bond or bridge as --interface",
+        )),
+        None => Ok(link),
+    }
+}
+
+fn name(args: &SetupArgs, token: Option<&TokenFields>, host: &Host) -> Result<String, Missing> {
+    match (&args.name, token.map(|token| &token.name)) {
+        (Some(given), Some(in_token)) if given != in_token => Err(invalid(
+            format!("the token is for director {in_token}, not {given}"),
+            format!(
+                "omit --name, or run `holdfast setup --invite {given}` on a director for another token"
+            ),
+        )),
+        (given, in_token) => {
+            let name = given.as_ref().or(in_token).or(host.node.as_ref().map(|node| &node.id));
+            Ok(name.map_or("d1", String::as_str).to_owned())
+        }
+    }
+}
+
+/// Selects the address at which the other directors reach this machine.
+fn address(
+    args: &SetupArgs,
+    facts: &Facts,
+    host: &Host,
+    link: &Link,
+    directors: &[SocketAddr],
+) -> Result<IpAddr, Missing> {
+    let has_family =
+        |ip: &IpAddr| directors.is_empty() || directors.iter().any(|d| d.is_ipv4() == ip.is_ipv4());
+    if let Some(given) = args.address {
+        return match (facts.owner_of(given), has_family(&given)) {
+            (None, _) => Err(invalid(
+                format!("{given} is not an address of this machine"),
+                "see `ip -br address`",
+            )),
+            (_, false) => Err(invalid(
+                format!("the directors at {} cannot reach {given}", list(directors)),
+                "pass an --address of their address family",
+            )),
+            _ => Ok(given),
+        };
+    }
+    // A member keeps its address. Another machine keeps it unless the data interface changes.
+    let node = host.node.as_ref().filter(|node| host.is_member || node.interface == link.name);
+    let current = node.map(|node| node.peer_address.ip());
+    let current =
+        current.filter(|ip| host.is_member || facts.owner_of(*ip).is_some() && has_family(ip));
+    let mut links = std::iter::once(link).chain(&facts.links);
+    let on_link =
+        links.find_map(|link| directors.iter().find_map(|d| link.address_towards(d.ip())));
+    let first = link.addresses.iter().map(|address| address.ip).find(has_family);
+    current.or(on_link).or(first).ok_or_else(|| {
+        let family = if directors.is_empty() { "" } else { " of the directors' address family" };
+        invalid(format!("{} has no address{family}", link.name), "give it a static address")
+    })
+}
+
+fn workers(args: &SetupArgs, facts: &Facts, host: &Host, link: &Link) -> Result<u16, Missing> {
+    let recommended = link.recommended_queues(facts.cpus) as u16;
+    let is_supported = |workers: &u16| link.supports_queues(u32::from(*workers));
+    match args.workers {
+        Some(workers) if !is_supported(&workers) => Err(invalid(
+            format!(
+                "{} cannot be set to {workers} queues, and each queue needs exactly one worker",
+                link.name
+            ),
+            format!("omit --workers, or pass --workers {recommended}"),
+        )),
+        Some(workers) => Ok(workers),
+        None => {
+            let node = host.node.as_ref().filter(|node| node.interface == link.name);
+            Ok(node.map(|node| node.workers).filter(is_supported).unwrap_or(recommended))
+        }
+    }
+}
+
+/// A name for a further director: the name of this director with the next free number.
+pub fn next_name(own: &str, taken: &[String]) -> String {
+    let stem = own.trim_end_matches(|c: char| c.is_ascii_digit());
+    let digits = &own[stem.len()..];
+    let (stem, width, last) = match digits.parse::<u16>() {
+        Ok(number) => (stem, digits.len(), usize::from(number)),
+        Err(_) => ("d", 1, taken.len()),
+    };
+    let mut names = (last + 1..).map(|number| format!("{stem}{number:0width$}"));
+    names.find(|name| !taken.contains(name)).unwrap_or_default()
+}

@@ -1,0 +1,175 @@
+//! Formats the settings, the plan and the next steps. This module does no I/O. A stored token is never shown.
+
+use std::fmt::Write;
+use std::path::Path;
+
+use holdfast_schema::admin::{NodeAdded, Status};
+use serde_json::{Value, json};
+
+use super::files::{self, DAEMON_DROP_IN, ENVIRONMENT};
+use super::host::{Goal, Host, PROGRAM_DIR};
+use super::plan::{Plan, Replaces, Step};
+use super::settings::Settings;
+use crate::doctor::printable;
+use crate::machine::bird::Peering;
+use crate::machine::{Facts, NODE_FILE, list};
+
+/// Describes the detected and chosen settings.
+pub fn settings(settings: &Settings, facts: &Facts) -> String {
+    let Settings { name, link, peer_address, workers, .. } = settings;
+    let driver =
+        printable(link.kind.as_deref().or(link.driver.as_deref()).unwrap_or("unknown driver"));
+    let gateways = Some(list(facts.gateways(&link.name))).filter(|text| !text.is_empty());
+    let mode = match &settings.peering {
+        None => "LAN".to_owned(),
+        Some(Peering { routers, router_as, local_as }) => {
+            format!("BGP from AS {local_as} to {} in AS {router_as}", list(routers))
+        }
+    };
+    format!(
+        "director   {name}, UDP {peer_address}\ninterface  {}, {driver}, MTU {}, {workers} {}\ngateway    {}\n\
+         mode       {mode}",
+        link.summary(),
+        link.mtu,
+        if *workers == 1 { "queue" } else { "queues" },
+        gateways.as_deref().unwrap_or("none"),
+    )
+}
+
+/// The action and the object of a step.
+fn describe(step: &Step) -> (&'static str, String) {
+    let (action, object) = match step {
+        Step::Write { path, replaces, .. } => {
+            let (action, remark) = match replaces {
+                Replaces::Nothing => ("create", ""),
+                Replaces::Generated => ("update", ""),
+                Replaces::Stock => {
+                    ("replace", " (the distribution's unedited example; a backup is kept)")
+                }
+                Replaces::Edited => ("replace", " (WRITTEN OR EDITED BY HAND; a backup is kept)"),
+            };
+            (action, format!("{}{remark}", path.display()))
+        }
+        Step::Copy(from) => ("copy", format!("{} to {PROGRAM_DIR}", from.display())),
+        Step::StoreToken(Some(_)) => {
+            ("store", format!("the token in {ENVIRONMENT}, until the join is complete"))
+        }
+        Step::StoreToken(None) => ("remove", format!("the token from {ENVIRONMENT}")),
+        Step::Systemctl(arguments) => ("run", format!("systemctl {}", arguments.join(" "))),
+        Step::CreateCluster => {
+            ("create", "a NEW cluster (to join an existing one, pass --join TOKEN)".to_owned())
+        }
+        Step::JoinCluster(id) => ("join", format!("cluster {id}")),
+    };
+    (action, printable(&object))
+}
+
+/// Lists the changes. Unless `in_full`, only the files that are specific to this machine are shown.
+pub fn plan(plan: &Plan, host: &Host, in_full: bool) -> String {
+    let mut out = "changes:\n".to_owned();
+    for step in &plan.steps {
+        let (action, object) = describe(step);
+        // Writing to a String cannot fail.
+        let _ = writeln!(out, "  {action:<8} {object}");
+        let Step::Write { path, text, .. } = step else { continue };
+        let is_node_file = path == Path::new(NODE_FILE);
+        if !(in_full || is_node_file || path == Path::new(DAEMON_DROP_IN)) {
+            continue;
+        }
+        // BIRD's old configuration is not shown, because it may contain passwords.
+        let old = host.file(path).filter(|_| *path != host.bird_path).unwrap_or_default();
+        let is_setting = |line: &&str| !line.trim().is_empty() && !line.starts_with('#');
+        for line in old.lines().filter(is_setting).filter(|old| text.lines().all(|new| new != *old))
+        {
+            let _ = writeln!(out, "           - {}", printable(line));
+        }
+        for line in text.lines().filter(|line| in_full || is_setting(line)) {
+            let _ = writeln!(out, "{}", format!("             {line}").trim_end());
+        }
+    }
+    out
+}
+
+/// The changes as JSON.
+pub fn plan_json(plan: &Plan) -> Value {
+    let entry = |step: &Step| {
+        let (action, object) = describe(step);
+        let mut entry = json!({ "action": action, "description": object });
+        if let Step::Write { path, text, .. } = step {
+            entry["path"] = path.to_string_lossy().into();
+            entry["contents"] = text.as_str().into();
+        }
+        entry
+    };
+    plan.steps.iter().map(entry).collect()
+}
+
+/// Explains how to start the director on a machine without systemd.
+pub fn manual_start(settings: &Settings, plan: &Plan, host: &Host) -> String {
+    let word = |path: &Path| match files::is_plain_path(path) {
+        true => path.display().to_string(),
+        false => format!("'{}'", printable(&path.to_string_lossy()).replace('\'', "'\\''")),
+    };
+    let daemon = format!(
+        "{} --config {NODE_FILE}",
+        word(host.daemon.as_deref().unwrap_or(Path::new("holdfastd")))
+    );
+    let mut commands: Vec<String> =
+        files::card_commands(settings, host).iter().map(|a| format!("ethtool {a}")).collect();
+    if settings.peering.is_some() {
+        commands.push("sysctl -w net.ipv4.ip_local_port_range='49152 65535'".to_owned());
+        commands.push(format!(
+            "mkdir -p /run/bird && bird -c {} -s /run/bird/bird.ctl",
+            word(&host.bird_path)
+        ));
+    }
+    commands.push(format!("{daemon} --install-rules"));
+    commands.push(match plan.journal.goal {
+        Some(Goal::Join) => format!("env $(grep ^HOLDFAST_JOIN_TOKEN= {ENVIRONMENT}) {daemon}"),
+        _ => daemon,
+    });
+    format!(
+        "This machine does not run systemd. Have its service manager run these commands now and at boot, in place of \
+         any running instances:\n\n  {}\n\nThen run `holdfast setup` again to finish.",
+        commands.join("\n  ")
+    )
+}
+
+/// The command that sets up the next machine.
+pub fn join_command(settings: &Settings, added: &NodeAdded) -> String {
+    format!("holdfast setup --join {} {}", added.token, settings.shared_options())
+}
+
+/// Reports the director's state and lists the next steps.
+pub fn conclusion(settings: &Settings, status: &Status, added: Option<&NodeAdded>) -> String {
+    let name = &settings.name;
+    let mut out = match status.not_ready.first() {
+        None => format!("{name} is ready\n"),
+        Some(reason) if reason.contains("BIRD") => {
+            format!("{name} is up, and waits for a BGP session with a router\n")
+        }
+        Some(reason) => format!("{name} is up, but not ready: {}\n", printable(reason)),
+    };
+    let mut listeners =
+        status.cluster.iter().flat_map(|cluster| cluster.listeners.iter().flatten());
+    let mut next = Vec::new();
+    if listeners.next().is_none() {
+        next.push("Configure the services:\n  holdfast apply -f cluster.toml".to_owned());
+    }
+    if let Some(added) = added {
+        next.push(format!(
+            "To add director {}, run this on its machine within an hour. The token is as secret as a password.\n  {}",
+            added.name,
+            join_command(settings, added)
+        ));
+    }
+    if settings.peering.is_some() {
+        next.push(
+            "When all directors have joined, print the router's configuration for FRR or BIRD:\n  holdfast \
+             router-config frr"
+                .to_owned(),
+        );
+    }
+    next.iter().for_each(|step| out += &format!("\n{step}\n"));
+    out
+}
