@@ -22,6 +22,7 @@ pub mod reply_routes;
 pub mod rounds;
 pub mod run;
 pub mod service;
+pub mod site;
 pub mod takeover;
 pub mod traces;
 pub mod web;

@@ -44,6 +44,7 @@ mod real_clients;
 mod recovery;
 mod scenario;
 mod schedulers;
+mod setup;
 mod shared_subnet;
 mod site_certificates;
 mod top_and_bundle;
