@@ -67,7 +67,10 @@ pub fn token_peers(token: &TokenFields) -> Vec<(String, SocketAddr)> {
 
 pub async fn run(context: &Context, options: &Options) -> Result<(), Failure> {
     let token = options.join.as_deref().map(token::from_argument).transpose()?;
-    let report = examine_with(&context.client, options, token.as_ref()).await;
+    let report = match &token {
+        Some(token) => examine_with(&context.client, options, Some(token)).await,
+        None => examine(&context.client, options).await,
+    };
     let (problems, warnings) = (report.count(Severity::Problem), report.count(Severity::Warning));
     let json = json!({ "problems": problems, "warnings": warnings, "findings": report.findings });
     context.output.result(&json, || report.text())?;
