@@ -1,5 +1,7 @@
 //! Handles the admin API requests that read the configuration's history, restore a revision and confirm a change.
 
+use std::time::Duration;
+
 use axum::Json;
 use axum::extract::rejection::JsonRejection;
 use axum::extract::{ConnectInfo, Path, State};
@@ -21,6 +23,9 @@ use super::server::Api;
 use super::{config, quorum};
 use crate::node::Node;
 use crate::{confirmation, format};
+
+/// The time to wait until this director has applied a confirmation that the leader has committed.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Fails if the cluster's format has no history. `feature` is the subject of the error message.
 pub fn require_format(node: &Node, cluster: &ClusterState, feature: &str) -> Result<(), ApiError> {
@@ -144,6 +149,12 @@ pub async fn confirm(
     quorum::require(&api.node).await?;
     let command = ControlCommand::Revision(RevisionCommand::Confirm { revision, author });
     into_revision(api.node.store.control(command, COMMAND_TIMEOUT).await?)?;
+    // The client's next change would be refused if this director had not applied the confirmation yet.
+    let mut changes = api.node.store.cluster();
+    let applied = changes.wait_for(|cluster| {
+        cluster.as_ref().and_then(|c| c.pending.as_ref()).is_none_or(|p| p.revision != revision)
+    });
+    tokio::time::timeout(APPLY_TIMEOUT, applied).await.ok();
     Ok(Json(ChangeResponse { revision, message: format!("revision {revision} is confirmed") }))
 }
 
