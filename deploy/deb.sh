@@ -13,18 +13,21 @@ root=$(realpath "$(dirname "$0")/..")
 programs=(holdfast holdfastd holdfast-guard holdfast-proxy holdfast-backend)
 fail() { echo "error: $*" >&2; exit 1; }
 
-build=
+build='' dirty=''
 for program in "${programs[@]}"; do
     [ -x "$bin/$program" ] || fail "$bin/$program is missing; \`make build' builds it"
     line=$("$bin/$program" --version) || fail "$bin/$program does not report its version"
+    # An uncommitted change marks only the programs that it affects.
+    [[ $line != *-dirty\) ]] || dirty=-dirty line=${line%-dirty)}\)
     build=${build:-${line#* }}
     [ "${line#* }" = "$build" ] ||
         fail "the programs come from different builds (holdfast $build, $line); run \`make build'"
 done
 [[ $build =~ ^([0-9.]+)\ \((.+)\)$ ]] || fail "\`holdfast $build' names no commit; package release 0.3.0 or newer"
-number=${BASH_REMATCH[1]} commit=${BASH_REMATCH[2]}
+number=${BASH_REMATCH[1]} commit=${BASH_REMATCH[2]}$dirty
 # A build with uncommitted changes, or from an archive, is dated by its files.
-time=${SOURCE_DATE_EPOCH:-$(git -C "$root" log -1 --format=%ct "$commit" -- 2>/dev/null || stat -Lc %Y "$bin/holdfastd")}
+time=${SOURCE_DATE_EPOCH:-$(git -C "$root" log -1 --format=%ct "$commit" -- 2>/dev/null ||
+    stat -Lc %Y "${programs[@]/#/$bin/}" | sort -n | tail -n 1)}
 version=$number-$(date -u -d "@$time" +%Y%m%d%H%M%S).${commit//[^A-Za-z0-9]/.}${DEB_SUFFIX:-}
 
 work=$(mktemp -d)
