@@ -48,13 +48,6 @@ pub struct Failure {
     details: (&'static str, Value),
 }
 
-impl std::fmt::Display for Failure {
-    /// Writes the message without the hint.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
 impl Failure {
     fn new(
         exit: u8,

@@ -73,6 +73,8 @@ fn director() -> FakeDirector {
         // Validation refuses a URL with a password, but the redaction must not rely on that.
         spec.groups[3].discovery[0].endpoints = vec!["http://root:PLANTED@127.0.0.1:2379".into()];
         let mut status = status();
+        // The doctor sends probes to the other directors, so the cluster must have none.
+        status.cluster.as_mut().unwrap().nodes.clear();
         status.cluster.as_mut().unwrap().backends[1].reason =
             Some("unexpected reply \"PLANTED\"".into());
         let entry = |revision| json!({ "revision": revision, "cause": { "kind": "change" }, "message": "password: PLANTED" });
@@ -159,6 +161,7 @@ fn bundle_keeps_structure_but_no_secret() {
         ("bird/bird.conf", "neighbor 192.0.2.254 as 65000"),
         ("node.toml", "interface = \"lo\""),
         ("metrics.txt", "holdfast_ready 1"),
+        ("doctor.txt", "unexpected reply [redacted]"),
     ] {
         assert!(files[name].contains(text), "{name}:\n{}", files[name]);
     }

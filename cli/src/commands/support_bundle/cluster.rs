@@ -1,5 +1,7 @@
 //! Collects the files of a support bundle that come from the director's admin API.
 
+use std::path::Path;
+
 use holdfast_schema::admin::{ConfigDocument, DirectorReports, RevisionList};
 use holdfast_schema::config::{NodeSpec, check_name};
 use serde::de::DeserializeOwned;
@@ -8,6 +10,7 @@ use serde_json::Value;
 use super::{Deadline, Item, machine, redact};
 use crate::client::Client;
 use crate::commands::history;
+use crate::doctor;
 
 #[derive(Clone, Copy)]
 struct Api<'c> {
@@ -18,7 +21,7 @@ struct Api<'c> {
 impl Api<'_> {
     async fn get<T: DeserializeOwned>(self, path: &str) -> Result<T, String> {
         self.deadline
-            .limit(async { self.client.get_parsed(path).await.map_err(|f| f.to_string()) })
+            .limit(async { self.client.get_parsed(path).await.map_err(|f| f.message().to_owned()) })
             .await
     }
 
@@ -80,15 +83,31 @@ impl Api<'_> {
 
     /// The metrics, whose labels contain only names and addresses.
     async fn metrics(self) -> Item {
-        let text = async { self.client.get_text("/v1/metrics").await.map_err(|f| f.to_string()) };
+        let text =
+            async { self.client.get_text("/v1/metrics").await.map_err(|f| f.message().to_owned()) };
         ("metrics.txt".to_owned(), self.deadline.limit(text).await)
+    }
+
+    async fn doctor(self, node_file: &Path) -> Item {
+        let options = doctor::Options { config: Some(node_file.to_owned()), ..Default::default() };
+        let report = async { Ok(doctor::examine(self.client, &options).await) };
+        (
+            "doctor.txt".to_owned(),
+            self.deadline.limit(report).await.map(|r| redact::text(&r.text())),
+        )
     }
 }
 
 /// Collects the files. The largest come last, so that the size limit affects them first.
-pub async fn collect(client: &Client, node: Option<&NodeSpec>, deadline: Deadline) -> Vec<Item> {
+pub async fn collect(
+    client: &Client,
+    node_file: &Path,
+    node: Option<&NodeSpec>,
+    deadline: Deadline,
+) -> Vec<Item> {
     let api = Api { client, deadline };
-    let (certificates, discovery, history, configuration, statuses, metrics) = tokio::join!(
+    let (doctor, certificates, discovery, history, configuration, statuses, metrics) = tokio::join!(
+        api.doctor(node_file),
         api.json("certificates.json", "/v1/certificates"),
         api.json("discovery.json", "/v1/discovery"),
         api.history(),
@@ -96,6 +115,6 @@ pub async fn collect(client: &Client, node: Option<&NodeSpec>, deadline: Deadlin
         api.statuses(),
         api.metrics(),
     );
-    let small = [certificates, discovery].into_iter();
+    let small = [doctor, certificates, discovery].into_iter();
     small.chain(history).chain(configuration).chain(statuses).chain([metrics]).collect()
 }

@@ -83,7 +83,7 @@ pub async fn run(context: &Context, args: BundleArgs) -> Result<(), Failure> {
     let (node_file, node) = machine::node_file(&args.node_file);
     let (local, remote) = tokio::join!(
         machine::collect(&args, node.as_ref(), deadline),
-        cluster::collect(&context.client, node.as_ref(), deadline),
+        cluster::collect(&context.client, &args.node_file, node.as_ref(), deadline),
     );
     let items = [node_file].into_iter().chain(local).chain(remote);
     let Contents { mut files, missing } =

@@ -149,7 +149,7 @@ async fn poll(client: &Client, every: Duration, updates: &mpsc::Sender<Update>) 
 
 async fn get<T: serde::de::DeserializeOwned>(client: &Client, path: &str) -> Result<T, String> {
     match timeout(RESPONSE_TIMEOUT, client.get_parsed(path)).await {
-        Ok(response) => response.map_err(|failure| failure.to_string()),
+        Ok(response) => response.map_err(|failure| failure.message().to_owned()),
         Err(_) => Err(format!("the director did not respond within {RESPONSE_TIMEOUT:?}")),
     }
 }
