@@ -144,13 +144,14 @@ fn rollback_survives_the_leader(lab: &Lab, cluster: &mut Cluster<'_>) -> Result<
     Echo::start(&lab.text("/backends/0/netns")?, SocketAddr::new(address.parse()?, 7070))?;
     let name = cluster.leader()?;
     let leader = cluster.live().iter().find(|d| d.id == name).context("no such leader")?.clone();
-    holdfast(&leader, "group add echo --health none")?.ok()?;
-    holdfast(&leader, &format!("backend add echo b {address}:7070"))?.ok()?;
+    holdfast(&leader, "group add mirror --health none")?.ok()?;
+    holdfast(&leader, &format!("backend add mirror b {address}:7070"))?.ok()?;
     // The VIP is announced beforehand, so that the client can connect at once.
-    holdfast(&leader, &format!("listener add first --vip {vip} --port 7071 --group echo"))?.ok()?;
+    holdfast(&leader, &format!("listener add first --vip {vip} --port 7071 --group mirror"))?
+        .ok()?;
     cluster.wait_until_routed(&vip)?;
     let listener = format!(
-        "[[listener]]\nname = \"tried\"\nvip = \"{vip}\"\nport = 7070\ngroup = \"echo\"\nreplicate-after = 0\n"
+        "[[listener]]\nname = \"tried\"\nvip = \"{vip}\"\nport = 7070\ngroup = \"mirror\"\nreplicate-after = 0\n"
     );
     let to = try_change(lab, &leader, SHORT, |text| text + &listener)?;
     let (client, front) = (lab.text("/clients/0/netns")?, SocketAddr::new(vip.parse()?, 7070));
@@ -179,8 +180,10 @@ fn rollback_survives_all_directors(lab: &Lab, cluster: &mut Cluster<'_>) -> Resu
     let pending = |director| -> Result<Value> {
         Ok(lab.query(director, &["status"])?["cluster"]["pending"].clone())
     };
-    eventually("both directors have the change", TIMEOUT, || {
-        ensure!(pending(&directors[1])?["rolls_back_to"] == to);
+    // A director's disk shows that an entry is committed only after a later entry, such as the countdown's next one.
+    eventually("the countdown has advanced", TIMEOUT, || {
+        let left = pending(&directors[0])?["remaining_ms"].as_u64();
+        ensure!(left.is_some_and(|left_ms| left_ms < 5_500), "{left:?}");
         Ok(())
     })?;
     for director in &directors {

@@ -75,8 +75,8 @@ fn has_traffic(screen: &str, start: &[&str]) -> bool {
 fn top_shows_traffic(lab: &Lab, director: &Director) -> Result<Top> {
     let top = Top::start(lab.dir().join("top"), director)?;
     top.wait_for("the session's traffic", |screen| {
-        has_traffic(screen, &["echo", "1", "up", "1"])
-            && has_traffic(screen, &["echo/b1", "healthy", "1"])
+        has_traffic(screen, &["mirror", "1", "up", "1"])
+            && has_traffic(screen, &["mirror/b1", "healthy", "1"])
             && screen.matches(" drops/s").count() == 2
             && screen.contains("warning: backend planted/")
     })?;
@@ -84,7 +84,7 @@ fn top_shows_traffic(lab: &Lab, director: &Director) -> Result<Top> {
     top.tmux(&["send-keys", "Right"])?;
     top.wait_for("one sorted pane", |screen| {
         let first = screen.lines().nth(2).unwrap_or_default();
-        first.starts_with("echo/b1") && !screen.contains("DIRECTORS") && screen.contains("q quit")
+        first.starts_with("mirror/b1") && !screen.contains("DIRECTORS") && screen.contains("q quit")
     })?;
     for signal in ["TERM", "INT", "HUP"] {
         let other = Top::start(lab.dir().join(signal), director)?;
@@ -181,7 +181,7 @@ fn top_and_bundle_work_with_and_without_daemon() -> Result<()> {
     let d1 = cluster.live()[0].clone();
     let (vip, address) = (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?);
     Echo::start(&lab.text("/backends/0/netns")?, SocketAddr::new(address.parse()?, 7070))?;
-    listen(&lab, "echo", &vip, "7070", &format!("{address}:7070"))?;
+    listen(&lab, "mirror", &vip, "7070", &format!("{address}:7070"))?;
     cluster.wait_until_applied(&[])?;
     cluster.wait_until_routed(&vip)?;
     plant_secrets(&lab, &cluster, &address)?;
