@@ -31,8 +31,7 @@ impl Addresses {
     }
 }
 
-/// A [`StoredSession`] without unused address bytes, and without the record's ages. The shard computes the ages from
-/// the session's times.
+/// A [`StoredSession`] without unused address bytes.
 pub(super) struct Packed {
     addresses: Addresses,
     ports: [u16; 4],
@@ -47,15 +46,16 @@ pub(super) struct Packed {
     idle_timeout_ms: u32,
     isn_delta: u32,
     timestamp_delta: u32,
-    /// The last sequence and acknowledgement numbers of the client, and those of the backend.
-    sequences: [(u32, u32); 2],
+    created_age_ms: u32,
+    client: DirectionState,
+    backend_seen: DirectionState,
     created_ms: i64,
     client_ms: i64,
     backend_ms: i64,
 }
 
 // docs/sizing.md states this size.
-const _: () = assert!(size_of::<Option<Packed>>() <= 136);
+const _: () = assert!(size_of::<Option<Packed>>() <= 144);
 
 impl Packed {
     pub(super) fn new(session: &StoredSession) -> Packed {
@@ -75,7 +75,9 @@ impl Packed {
             idle_timeout_ms: record.idle_timeout_ms,
             isn_delta: record.isn_delta,
             timestamp_delta: record.timestamp_delta,
-            sequences: [record.client, record.backend_seen].map(|state| (state.seq, state.ack)),
+            created_age_ms: record.created_age_ms,
+            client: record.client,
+            backend_seen: record.backend_seen,
             created_ms: *created_ms,
             client_ms: *client_ms,
             backend_ms: *backend_ms,
@@ -94,11 +96,9 @@ impl Packed {
         })
     }
 
-    /// The session. The ages in its record are 0.
+    /// The session, exactly as it was packed.
     pub(super) fn unpack(&self) -> StoredSession {
         let [key, reply] = self.keys();
-        let [client, backend_seen] =
-            self.sequences.map(|(seq, ack)| DirectionState { age_ms: 0, seq, ack });
         let record = SessionRecord {
             key,
             reply,
@@ -109,12 +109,12 @@ impl Packed {
             mode: self.mode,
             owner: self.owner,
             flags: self.flags,
-            created_age_ms: 0,
+            created_age_ms: self.created_age_ms,
             idle_timeout_ms: self.idle_timeout_ms,
             isn_delta: self.isn_delta,
             timestamp_delta: self.timestamp_delta,
-            client,
-            backend_seen,
+            client: self.client,
+            backend_seen: self.backend_seen,
         };
         let Packed { created_ms, client_ms, backend_ms, .. } = *self;
         StoredSession { record, created_ms, client_ms, backend_ms }
@@ -129,7 +129,7 @@ mod tests {
     #[test]
     fn sessions_of_both_families_are_restored_exactly() {
         for backend in ["10.0.0.7:8080", "[2001:db8::7]:8080"] {
-            let mut record = record(1, 2, 0);
+            let mut record = record(1, 2, 13);
             record.reply = FlowKey::new(
                 Protocol::Tcp,
                 backend.parse().unwrap(),
