@@ -134,6 +134,7 @@ impl Cluster {
         let families = [(false, "ip", "ipv4"), (true, "ipv6", "ipv6")];
         let families = families.iter().filter(|(ipv6, ..)| !self.accepted(*ipv6).is_empty());
         for (ipv6, ip, family) in families.clone() {
+            let _ = writeln!(out, "{ip} forwarding");
             for prefix in self.accepted(*ipv6) {
                 let hosts = if is_host(&prefix) {
                     String::new()
@@ -162,11 +163,10 @@ impl Cluster {
                 bird::router_id(self.router)
             );
         }
+        // FRR rejects `graceful-restart-disable` when it is repeated, and its global form affects other neighbours.
+        out += " ! Graceful restart is not negotiated, because the directors do not offer it.\n";
         for ip in &self.directors {
-            let _ = writeln!(
-                out,
-                " neighbor {ip} peer-group holdfast\n neighbor {ip} graceful-restart-disable"
-            );
+            let _ = writeln!(out, " neighbor {ip} peer-group holdfast");
         }
         for (_, _, family) in families {
             let _ = write!(

@@ -25,7 +25,8 @@ stop() {
 }
 start() {
     local file command
-    set -a
+    # As in systemd, a variable that is not set is empty.
+    set -a +u
     for file in $(values EnvironmentFile); do
         # shellcheck disable=SC1090
         [ ! -e "${file#-}" ] || . "${file#-}"

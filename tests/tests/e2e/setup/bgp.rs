@@ -62,8 +62,8 @@ fn directors_serve_behind_generated_frr_and_bird_routers() -> Result<()> {
     configure_frr()?;
     check_router(router, &client, "vtysh -c 'show bfd peers brief' | grep -cw up")?;
     assert_contains(
-        &router.ok("vtysh -c 'show bgp neighbors 192.0.2.11 graceful-restart'")?,
-        "Local GR Mode: Disable",
+        &router.ok("vtysh -c 'show bgp neighbors 192.0.2.11'")?,
+        "Remote GR Mode: Disable",
     );
 
     // The router rejects a new VIP until its configuration is applied again.
