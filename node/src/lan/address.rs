@@ -1,7 +1,10 @@
 //! Tracks one address on one director: probes for other hosts that use the address (RFC 5227, RFC 4862), and repeats
 //! the announcement after the director has taken it. This module does no I/O.
 
+use holdfast_schema::cluster::DirectorId;
+
 use super::frames::Mac;
+use super::heartbeat::TAKES;
 
 /// The number of unanswered probes after which an address is free.
 const PROBES: u8 = 3;
@@ -31,8 +34,19 @@ pub struct Address {
     announced: usize,
     announce_ms: u64,
     defend_ms: u64,
-    /// The number of other directors that hold the address.
-    rivals: usize,
+    takes: u8,
+    claims: Vec<Claim>,
+}
+
+/// Another live director's use of an address.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Claim {
+    /// The director.
+    pub director: DirectorId,
+    /// Whether the director holds the address.
+    pub held: bool,
+    /// The director's [count of takes](super::heartbeat::Entry::takes).
+    pub takes: u8,
 }
 
 impl Address {
@@ -51,9 +65,18 @@ impl Address {
         self.held || self.free
     }
 
+    /// This director's [count of takes](super::heartbeat::Entry::takes).
+    pub fn takes(&self) -> u8 {
+        self.takes
+    }
+
     /// Begins to answer for the address.
     pub fn take(&mut self) {
-        self.held = true;
+        (self.held, self.takes) = (true, (self.takes + 1) % TAKES);
+        self.restart_announcements();
+    }
+
+    fn restart_announcements(&mut self) {
         (self.announced, self.announce_ms) = (0, 0);
     }
 
@@ -62,15 +85,20 @@ impl Address {
         self.held = false;
     }
 
-    /// Records the number of other directors that hold the address.
-    pub fn set_rivals(&mut self, rivals: usize) {
-        // Hosts may still have the MAC address of the director that has just released the address.
-        if self.held && rivals < self.rivals {
-            self.take();
+    /// Releases the address, and requires new probes before it is used again.
+    pub fn reset(&mut self) {
+        *self = Address { takes: self.takes, ..Address::default() };
+    }
+
+    /// Records the other directors' use of the address.
+    pub fn set_claims(&mut self, claims: Vec<Claim>) {
+        // Hosts may have the MAC address of a director that held the address, or that was out of contact.
+        if claims != self.claims && !claims.iter().any(|claim| claim.held) {
+            self.restart_announcements();
         }
-        self.rivals = rivals;
+        self.claims = claims;
         // The holder watches for conflicts. This director can then take over without a delay.
-        if rivals > 0 && !self.held {
+        if self.is_watched_by_rival() {
             (self.free, self.foreign) = (true, None);
         }
     }
@@ -94,7 +122,7 @@ impl Address {
     }
 
     fn is_watched_by_rival(&self) -> bool {
-        self.rivals > 0 && !self.held
+        !self.held && self.claims.iter().any(|claim| claim.held)
     }
 
     /// Returns whether a probe must be sent now. A free address is probed again after `watch_ms`.
@@ -103,8 +131,8 @@ impl Address {
             return false;
         }
         if !self.free && self.unanswered == PROBES {
-            if self.foreign.take().is_some() && self.held {
-                self.take();
+            if self.foreign.take().is_some() {
+                self.restart_announcements();
             }
             self.free = true;
         }

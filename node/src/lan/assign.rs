@@ -96,7 +96,7 @@ mod tests {
     fn holders(count: u8, directors: &[(u16, &[u8])]) -> Vec<u32> {
         let table = |(metric, held): &(u16, &[u8])| -> Table {
             let (kind, offer) = (AddressKind::Vip, Some(*metric));
-            let entry = |n| Entry { kind, offer, held: held.contains(&n), foreign: None };
+            let entry = |n| Entry { kind, offer, held: held.contains(&n), takes: 0, foreign: None };
             (0..count).map(|n| (IpAddr::from([10, 0, 0, n]), entry(n))).collect()
         };
         let tables: Vec<Table> = directors.iter().map(table).collect();

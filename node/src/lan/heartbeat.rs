@@ -30,6 +30,9 @@ const TAG_LEN: usize = 32;
 const IS_VIP: u8 = 1;
 const IS_HELD: u8 = 2;
 
+/// The number of values of [`Entry::takes`], which is stored in the six bits above the flags.
+pub const TAKES: u8 = 64;
+
 /// Orders the heartbeats of one director. A receiver ignores a heartbeat that is not later than the previous one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Stamp {
@@ -50,6 +53,9 @@ pub struct Entry {
     pub offer: Option<u16>,
     /// Whether the director answers for the address.
     pub held: bool,
+    /// How often the director has taken the address, modulo [`TAKES`]. The count reveals a claim that began and ended
+    /// between two received heartbeats.
+    pub takes: u8,
     /// The host outside the cluster that answers for the address.
     pub foreign: Option<Mac>,
 }
@@ -151,7 +157,9 @@ impl Key {
                 IpAddr::V6(address) => address.octets(),
             });
             let is_vip = entry.kind == AddressKind::Vip;
-            frame.push(u8::from(is_vip) * IS_VIP + u8::from(entry.held) * IS_HELD);
+            frame.push(
+                u8::from(is_vip) * IS_VIP + u8::from(entry.held) * IS_HELD + (entry.takes << 2),
+            );
             frame.extend(entry.offer.unwrap_or(0).to_be_bytes());
             frame.extend(entry.foreign.unwrap_or_default());
         }
@@ -220,6 +228,7 @@ impl Reader<'_> {
             kind: if flags & IS_VIP != 0 { AddressKind::Vip } else { AddressKind::Lip },
             offer: Some(u16::from_be_bytes(self.take()?)).filter(|metric| *metric != 0),
             held: flags & IS_HELD != 0,
+            takes: flags >> 2,
             foreign: Some(self.take::<6>()?).filter(|mac| *mac != [0; 6]),
         };
         Some((address, entry))
@@ -240,6 +249,7 @@ mod tests {
                 kind: if n < 9 { AddressKind::Vip } else { AddressKind::Lip },
                 offer: (n > 3).then_some(900),
                 held: n > 20,
+                takes: 2 * n + 1,
                 foreign: (n == 5).then_some([2; 6]),
             };
             (if n < 16 { IpAddr::from([10, 0, 0, n]) } else { IpAddr::from([n; 16]) }, entry)

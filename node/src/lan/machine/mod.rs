@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use holdfast_schema::admin::AddressKind;
 use holdfast_schema::cluster::DirectorId;
 
-use super::address::Address;
+use super::address::{Address, Claim};
 use super::assign::{Table, assign};
 use super::frames::{Mac, Message};
 use super::heartbeat::{Entry, Heartbeat, MAX_PAGES, PAGE_ENTRIES, Stamp};
@@ -253,7 +253,7 @@ impl Machine {
         }
         if attachment != Attachment::Attached {
             // Other hosts may take the addresses while this director is away, so all are probed again.
-            self.addresses.values_mut().for_each(|address| *address = Address::default());
+            self.addresses.values_mut().for_each(Address::reset);
         }
         if matches!(attachment, Attachment::NoCarrier | Attachment::Silent) {
             self.peers.expire_all();
@@ -267,7 +267,7 @@ impl Machine {
             let offer = self.offers.get(ip).filter(|_| attached && address.is_usable());
             let offer = offer.map(|metric| u16::try_from(*metric).unwrap_or(u16::MAX));
             let (held, foreign) = (address.is_held(), address.foreign());
-            (*ip, Entry { kind: *kind, offer, held, foreign })
+            (*ip, Entry { kind: *kind, offer, held, takes: address.takes(), foreign })
         };
         self.config.addresses.iter().zip(self.addresses.values()).map(entry).collect()
     }
@@ -286,7 +286,11 @@ impl Machine {
             if address.foreign().is_some_and(|mac| peers.has_mac(mac)) {
                 address.forget_foreign();
             }
-            address.set_rivals(rivals(ip).len());
+            let claims = others.iter().filter_map(|(director, table)| {
+                let Entry { held, takes, .. } = *table.get(ip)?;
+                Some(Claim { director: *director, held, takes })
+            });
+            address.set_claims(claims.collect());
         }
         let own = self.own_table();
         let wanted = assign(&others.iter().copied().chain([(me, &own)]).collect::<Vec<_>>());

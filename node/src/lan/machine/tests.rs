@@ -348,6 +348,7 @@ fn random_faults_end_with_one_announced_holder_each() {
     for seed in 0..60 {
         let directors = 2 + seed as usize % 3;
         let mut lan = Lan::new(directors, [1, 2, 7, 40][seed as usize % 4], seed);
+        let mut all_were_away = false;
         for _ in 0..12 {
             let n = lan.rng.random_range(0..directors);
             match lan.rng.random_range(0..6) {
@@ -363,6 +364,7 @@ fn random_faults_end_with_one_announced_holder_each() {
             }
             let ms = lan.rng.random_range(10..1_500);
             lan.run(ms);
+            all_were_away |= lan.directors.iter().all(|director| director.segment != 0);
         }
         lan.loss = 0.0;
         for n in 0..directors {
@@ -370,7 +372,8 @@ fn random_faults_end_with_one_announced_holder_each() {
             (director.segment, director.frozen, director.deaf) = (0, false, false);
             lan.offer(n, 100);
         }
-        lan.run(8_500);
+        // Directors that were all cut off from the hosts cannot detect the repair, so only the refresh reaches the hosts.
+        lan.run(if all_were_away { 8_500 + 6 * WATCH_MS } else { 8_500 });
         lan.assert_settled(&format!("seed {seed}"));
         let announcements = lan.announcements;
         lan.run(1_000);
