@@ -25,6 +25,9 @@ use crate::node::Node;
 /// The maximum number of sessions, and of recent choices, in a view.
 pub const MAX_CONNECTIONS: usize = 10;
 
+/// The maximum number of eligible backends whose next hops a view has, apart from the backends that it names.
+const MAX_ELIGIBLE_HOPS: usize = 20;
+
 /// A session, whether it is replicated, and the time since this director received a packet from its client.
 pub(super) type Held = (SessionRecord, bool, Option<u32>);
 
@@ -70,6 +73,9 @@ pub(super) fn of(node: &Node, flow: &ExplainedFlow) -> Result<DirectorView, Stri
     if let Some(Forecast::Backend { backend, .. }) = forecast {
         backends.insert(backend);
     }
+    let schedule = inquiry.as_ref().and_then(|inquiry| inquiry.listener.schedule());
+    let eligible = schedule.into_iter().flat_map(|schedule| schedule.eligible());
+    backends.extend(eligible.take(MAX_ELIGIBLE_HOPS).map(|(id, _)| *id));
     let to_backend =
         |id| Some(hop(&tables, backend_name(&cluster, id), tables.backend(id)?.addr.to_ip()));
     let to_client = hop(&tables, "client".to_owned(), flow.client.address);

@@ -6,6 +6,7 @@ use std::fmt::Write;
 
 use holdfast_schema::admin::{
     AccessDecision, ClientPersistence, Exclusion, ExplainedListener, Explanation, LimitUse,
+    Prediction,
 };
 
 use super::verdict::method_name;
@@ -177,13 +178,19 @@ fn sessions(explanation: &Explanation) -> Option<String> {
     Some(table.print())
 }
 
-/// The next hops to the client and to the last connection's backend, or else to the predicted backends.
+/// The next hops to the client and to the last connection's backend, or else to the predicted backend. Any other
+/// backend is listed only if it has no next hop.
 fn next_hops(explanation: &Explanation) -> String {
     let last = explanation.connections.first();
     let mut table = Table::new(&["DIRECTOR", "NEXT HOP TO", "ADDRESS", "ROUTE", "MAC", ">MTU"]);
     for view in &explanation.directors {
+        let predicted = match &view.prediction {
+            Some(Prediction::Backend { backend, .. }) => Some(backend),
+            _ => None,
+        };
+        let backend = last.map(|last| &last.backend).or(predicted);
         for hop in &view.next_hops {
-            if hop.to == "client" || last.is_none_or(|last| last.backend == hop.to) {
+            if hop.to == "client" || backend == Some(&hop.to) || hop.mac.is_none() {
                 table.row([
                     view.name.clone(),
                     shown(&hop.to),
@@ -221,8 +228,8 @@ fn drops(explanation: &Explanation) -> String {
     if access.is_some_and(|access| !access.admitted) {
         let denied: u64 = explanation.directors.iter().filter_map(|view| view.denied_packets).sum();
         out += &wrap(&format!(
-            "The XDP program drops the packets of denied clients without recording their addresses. This listener's \
-             lists have dropped {denied} packets of all clients."
+            "The XDP program drops the packets of denied clients without recording their addresses. Packets of all \
+             clients that this listener's lists have dropped: {denied}."
         ));
     }
     if out.is_empty() { "No recent drops of this client are recorded.\n".to_owned() } else { out }

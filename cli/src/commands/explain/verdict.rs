@@ -8,12 +8,17 @@ use super::{age, shown};
 
 pub fn paragraphs(explanation: &Explanation) -> Vec<String> {
     let Some(listener) = &explanation.listener else { return vec![no_listener(explanation)] };
-    let mut paragraphs = vec![match explanation.connections.first() {
-        Some(connection) => last_connection(connection, listener),
-        None => "No director has a session or a recent record of this client. If it has just connected, check its \
-                 address as the directors see it (`holdfast session list`)."
-            .to_owned(),
-    }];
+    let is_denied = listener.access.is_some_and(|access| !access.admitted);
+    let has_drops = explanation.directors.iter().any(|view| !view.drops.is_empty());
+    let mut paragraphs = match explanation.connections.first() {
+        Some(connection) => vec![last_connection(connection, listener)],
+        None if is_denied || has_drops => Vec::new(),
+        None => vec![
+            "No director has a session or a recent record of this client. If it has just connected, check its \
+             address as the directors see it (`holdfast session list`)."
+                .to_owned(),
+        ],
+    };
     paragraphs.extend(new_connection(explanation, listener));
     if listener.protocol.is_proxied() {
         let groups = match &listener.groups[..] {
@@ -50,7 +55,7 @@ fn last_connection(connection: &ExplainedConnection, listener: &ExplainedListene
     let address = address.map(|candidate| format!(" ({})", candidate.address)).unwrap_or_default();
     let state = match state.as_str() {
         "ended" | "closed" => "has ended".to_owned(),
-        "reset" => "was reset".to_owned(),
+        "reset" => "has ended with a reset".to_owned(),
         "half-open" => "has not been answered".to_owned(),
         "answered" => "has not completed its handshake".to_owned(),
         other => format!("is {other}"),
@@ -64,7 +69,7 @@ fn last_connection(connection: &ExplainedConnection, listener: &ExplainedListene
         }
     };
     format!(
-        "The last connection, from port {} {} ago, went to {}{address} and {state}. {why}",
+        "The last connection (port {}, {} ago) went to {}{address} and {state}. {why}",
         client.port(),
         age(*age_ms),
         shown(backend)

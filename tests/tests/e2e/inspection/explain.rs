@@ -101,7 +101,7 @@ pub fn refusals_have_reasons(setup: &Setup<'_>) -> Result<()> {
         &shown,
         &["lists deny this client", &format!("denied by {DENIED}"), "XDP program drops"],
     )?;
-    ensure!(!shown.contains("dropped 0 packets"), "{shown}");
+    ensure!(!shown.contains("dropped: 0."), "{shown}");
 
     setup.send_unserved(client)?;
     eventually("the datagram is recorded", TIMEOUT, || {
