@@ -22,17 +22,26 @@ struct Candidates {
     holding: Vec<DirectorId>,
 }
 
-/// The number of VIPs and of LIPs that have been given to each director.
+/// An address's kind, and whether it is an IPv6 address.
+type Class = (AddressKind, bool);
+
+/// The number of addresses of each class that have been given to each director.
 #[derive(Default)]
-struct Loads(BTreeMap<(AddressKind, DirectorId), usize>);
+struct Loads(BTreeMap<(Class, DirectorId), usize>);
 
 impl Loads {
-    fn of(&mut self, kind: AddressKind, director: DirectorId) -> &mut usize {
-        self.0.entry((kind, director)).or_default()
+    fn of(&mut self, class: Class, director: DirectorId) -> &mut usize {
+        self.0.entry((class, director)).or_default()
     }
 
-    fn least(&mut self, kind: AddressKind, among: &[DirectorId]) -> Option<DirectorId> {
-        among.iter().copied().min_by_key(|director| (*self.of(kind, *director), *director))
+    /// The load by which directors are compared. Each address family is spread by itself, because one family often has
+    /// most of the traffic. The other family breaks ties.
+    fn rank(&mut self, (kind, v6): Class, director: DirectorId) -> [usize; 2] {
+        [v6, !v6].map(|v6| *self.of((kind, v6), director))
+    }
+
+    fn least(&mut self, class: Class, among: &[DirectorId]) -> Option<DirectorId> {
+        among.iter().copied().min_by_key(|director| (self.rank(class, *director), *director))
     }
 }
 
@@ -63,26 +72,29 @@ pub fn assign(tables: &[(DirectorId, &Table)]) -> BTreeMap<IpAddr, DirectorId> {
     // The addresses without a choice come first, so that the others can even out the load.
     for has_choice in [false, true] {
         for (address, Candidates { kind, all, holding, .. }) in &candidates {
+            let class = (*kind, address.is_ipv6());
             let among = if holding.is_empty() { all } else { holding };
             if (among.len() > 1) == has_choice
-                && let Some(director) = loads.least(*kind, among)
+                && let Some(director) = loads.least(class, among)
             {
-                *loads.of(*kind, director) += 1;
+                *loads.of(class, director) += 1;
                 holders.insert(*address, director);
             }
         }
     }
     // A director with a worse offer may lack sessions, so an even load is no reason to move an address to it.
     for (address, Candidates { kind, metric, all, .. }) in &candidates {
+        let class = (*kind, address.is_ipv6());
         if u32::from(*metric) == METRIC_BEST
-            && let (Some(holder), Some(least)) = (holders.get_mut(address), loads.least(*kind, all))
+            && let Some(holder) = holders.get_mut(address)
         {
-            let surplus = *loads.of(*kind, *holder) - 1;
-            if surplus > *loads.of(*kind, least) {
-                *loads.of(*kind, *holder) -= 1;
-                *loads.of(*kind, least) += 1;
+            *loads.of(class, *holder) -= 1;
+            if let Some(least) = loads.least(class, all)
+                && loads.rank(class, least) < loads.rank(class, *holder)
+            {
                 *holder = least;
             }
+            *loads.of(class, *holder) += 1;
         }
     }
     holders
@@ -111,6 +123,22 @@ mod tests {
     fn equal_directors_share_the_vips() {
         assert_eq!(holders(2, &[(100, &[]), (100, &[])]), [1, 2]);
         assert_eq!(holders(2, &[(100, &[0, 1]), (100, &[0, 1])]), [1, 2]);
+    }
+
+    #[test]
+    fn each_family_is_spread_by_itself() {
+        let spread = |addresses: &[(&str, u32)]| -> Vec<u32> {
+            let table = |id: u32| -> Table {
+                let (kind, offer) = (AddressKind::Vip, Some(100));
+                let entry = |held| Entry { kind, offer, held, takes: 0, foreign: None };
+                addresses.iter().map(|(ip, by)| (ip.parse().unwrap(), entry(*by == id))).collect()
+            };
+            let chosen = assign(&[(DirectorId(1), &table(1)), (DirectorId(2), &table(2))]);
+            chosen.values().map(|director| director.0).collect()
+        };
+        assert_eq!(spread(&[("10.0.0.1", 1), ("fd00::1", 1)]), [2, 1]);
+        let by_family = [("10.0.0.1", 1), ("10.0.0.2", 1), ("fd00::1", 2), ("fd00::2", 2)];
+        assert_eq!(spread(&by_family), [2, 1, 1, 2]);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 
 mod addresses;
 mod failover;
+mod survivor;
 mod traffic;
 
 use std::collections::{BTreeMap, BTreeSet};
