@@ -5,6 +5,7 @@ found=$(
     pgrep -l '^holdfast'
     { ip -4 rule; ip -6 rule; ip route show table all; } | grep -E '(lookup|table) 424[23]'
     ip -o link | grep -E 'xdp|POINTOPOINT'
+    ip neighbour show nud permanent
     ip -o address show lo | grep 'scope global'
     find /sys/fs/bpf /run -maxdepth 1 -name 'holdfast*'
     # dpkg's and apt's logs mention the packages, but no file is named after them.
