@@ -6,6 +6,7 @@ mod explain;
 
 use std::fmt::Write;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
@@ -143,7 +144,9 @@ fn explain_and_capture_show_real_connections() -> Result<()> {
 
 #[test]
 fn director_of_older_release_is_reported() -> Result<()> {
-    let lab = Lab::up_with(2, 1, 1, &["--older-bin-dir", &older_release()?])?;
+    let older = older_release()?;
+    let guard = Path::new(&older).join("holdfast-guard");
+    let lab = Lab::up_with_guard(2, 1, 1, &["--older-bin-dir", &older], &guard)?;
     let mut cluster = Cluster::of(&lab)?;
     let upgraded = cluster.kill("d2")?;
     // This only waits for the daemon's exit. It fails if the process is already gone.
