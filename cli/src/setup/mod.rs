@@ -110,7 +110,7 @@ pub async fn run(context: &Context, mut args: SetupArgs) -> Result<(), Failure> 
     output.result(&result, || format!("\n{conclusion}"))
 }
 
-/// Takes the token of an unfinished join, or asks for one.
+/// Takes the token of an unfinished join, or asks for one if the command line gives no mode either.
 fn find_token(
     args: &mut SetupArgs,
     host: &Host,
@@ -121,7 +121,7 @@ fn find_token(
             .map(Some)
             .map_err(|failure| failure.with_context(files::ENVIRONMENT));
     }
-    if is_interactive && host.journal.is_none() {
+    if is_interactive && host.journal.is_none() && !args.lan && args.routers.is_empty() {
         args.join = dialogue::join_token()?;
     }
     args.join.as_deref().map(token::parse).transpose()
