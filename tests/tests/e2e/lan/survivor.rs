@@ -12,11 +12,11 @@ use super::{lab, sh, wait_for_holders};
 /// Makes twenty requests from the client on the LAN, and returns the source addresses that the backends saw.
 fn sources(lab: &Lab, vip: &str) -> Result<BTreeSet<String>> {
     let client = lab.text("/clients/0/netns")?;
-    let urls = format!("http://{vip}/bulk.bin?[1-20]");
+    let urls = format!("http://{vip}/[1-20]");
     let options = "--noproxy * --fail-early -fsSI -m 2 -H Connection:close";
     let heads = sh(&format!("ip netns exec {client} curl {options} {urls}"))?.to_lowercase();
     let peers = heads.lines().filter_map(|line| line.strip_prefix("x-peer: "));
-    Ok(peers.filter_map(|peer| peer.trim().split(':').next()).map(String::from).collect())
+    Ok(peers.map(|peer| peer.trim().trim_start_matches("::ffff:").to_owned()).collect())
 }
 
 #[test]
@@ -28,12 +28,17 @@ fn learner_serves_alone_without_gateway() -> Result<()> {
         sh(&format!("ip -n {} -6 route del default", director.netns))?;
     }
     let (vip, backend) = (lab.text("/spare_vips/0")?, lab.text("/backends/0/netns")?);
-    cluster.holdfast(&format!("listener add web --vip {vip} --port 80 --group bulk"))?;
+    let (v4, v6) = (lab.text("/backends/0/addr")?, lab.text("/backends/1/addr6")?);
+    cluster.extend_configuration(&format!(
+        "\n[[listener]]\nname = \"site\"\nvip = \"{vip}\"\nport = 80\ngroup = \"site\"\n[[group]]\nname = \"site\"\n\
+         [[group.backend]]\nname = \"b1\"\naddress = \"{v4}:8081\"\n\
+         [[group.backend]]\nname = \"b2\"\naddress = \"[{v6}]:8081\"\n"
+    ))?;
     let served = |what: &str| eventually(what, TIMEOUT, || sources(&lab, &vip));
     let used = served("the listener serves")?;
 
     let local = lab.text("/directors/1/addr")?;
-    let refusal = cluster.holdfast(&format!("backend add bulk local {local}:8080")).err();
+    let refusal = cluster.holdfast(&format!("backend add site local {local}:8081")).err();
     ensure!(format!("{refusal:?}").contains("needs a gateway"), "{refusal:?}");
 
     // The second backend uses IPv6, so it can take an IPv4 LIP without any effect on its own connections.
@@ -61,7 +66,7 @@ fn learner_serves_alone_without_gateway() -> Result<()> {
     let nft = format!("ip netns exec {backend} nft add");
     sh(&format!("{nft} table inet closed"))?;
     sh(&format!("{nft} chain inet closed input {{ type filter hook input priority 0 ; }}"))?;
-    sh(&format!("{nft} rule inet closed input tcp dport 8080 reject with tcp reset"))?;
+    sh(&format!("{nft} rule inet closed input tcp dport 8081 reject with tcp reset"))?;
     served("the survivor avoids the failed backend")?;
 
     let survivor = cluster.kill("d2")?;
