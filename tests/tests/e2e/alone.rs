@@ -60,7 +60,17 @@ fn kill(daemon: Background) {
 /// If a service manager keeps the routes and the XDP program, connections continue while no daemon runs.
 #[test]
 fn connection_continues_while_no_daemon_runs() -> Result<()> {
-    let lab = Lab::up(1, 1, 1)?;
+    continues_while_no_daemon_runs(Lab::up(1, 1, 1)?, &["program", "routes", "sessions"])
+}
+
+/// On a LAN, the hosts' neighbour caches take the place of the routes.
+#[test]
+fn connection_continues_on_lan_while_no_daemon_runs() -> Result<()> {
+    continues_while_no_daemon_runs(Lab::up_with(1, 1, 1, &["--lan"])?, &["program", "sessions"])
+}
+
+/// `stored` names the descriptors that the service manager must keep.
+fn continues_while_no_daemon_runs(lab: Lab, stored: &[&str]) -> Result<()> {
     let director = lab.directors()?.remove(0);
     let (client, backend) = (lab.text("/clients/0/netns")?, lab.text("/backends/0/netns")?);
     let (vip, addr) = (lab.text("/spare_vips/0")?, lab.text("/backends/0/addr")?);
@@ -81,11 +91,7 @@ fn connection_continues_while_no_daemon_runs() -> Result<()> {
                 status["cluster"]["nodes"][0]["announcement"] == "announced",
                 "no routes are announced"
             );
-            ensure!(
-                manager.stored_names() == ["program", "routes", "sessions"],
-                "{:?}",
-                manager.stored_names()
-            );
+            ensure!(manager.stored_names() == stored, "{:?}", manager.stored_names());
             Ok(())
         })?;
         Ok(daemon)
