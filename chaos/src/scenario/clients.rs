@@ -337,8 +337,10 @@ impl Clients {
     /// Takes a snapshot of all connection records, and returns the snapshot's time and the records.
     pub async fn records(&mut self) -> Result<(u64, Vec<Record>)> {
         let (mut at, mut all) = (0, Vec::new());
-        for client in &mut self.all {
-            match client.request(Command::Records).await? {
+        // The snapshots must be simultaneous. In an earlier one, every connection would seem to have stalled since.
+        let requests = self.all.iter_mut().map(|client| client.request(Command::Records));
+        for reply in futures_util::future::join_all(requests).await {
+            match reply? {
                 Reply::Records { now_ms, records } => {
                     at = at.max(now_ms);
                     all.extend(records);
