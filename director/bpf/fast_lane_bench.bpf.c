@@ -10,36 +10,46 @@ char license_text[] SEC("license") = "Dual BSD/GPL";
 /* The number of sessions in the fast lane. Set before the program is loaded. */
 const volatile __u32 sessions = 1;
 
+/* The length of the header that the sessions' rewrite pushes. Such sessions have only the client's direction. */
+const volatile __u32 pushed = 0;
+
 static __u64 random = 0x1234567;
 
 /* Builds a packet whose key matches `packet_key` in director/src/fast_lane/tests/speed.rs. */
 static __always_inline int build_packet(struct xdp_md *ctx)
 {
-	struct frame_headers *f = (void *)(long)ctx->data;
+	struct link_fields *link = frame_data(ctx);
+	struct ipv4_fields *ip = (void *)(link + 1);
+	struct tcp_fields *tcp = (void *)(ip + 1);
 	__u32 n, side;
 
-	if ((void *)(f + 1) > (void *)(long)ctx->data_end)
+	if ((void *)(tcp + 1) > frame_end(ctx))
 		return 0;
 	random ^= random << 13;
 	random ^= random >> 7;
 	random ^= random << 17;
 	n = ((random & 0xffffffff) * sessions) >> 32;
-	side = random >> 63;
-	WORD32(f->source) = hf_htonl((side ? 0x0b000000 : 0x0a000000) + (n >> 14));
-	WORD32(f->destination) = hf_htonl(side ? 0xc6336401 : 0xcb00710a);
-	f->ports[0] = hf_htons(1024 + (n & 0x3fff));
-	f->ports[1] = hf_htons(443);
-	f->ttl = 64;
-	f->checksum = 0;
-	f->checksum = ~fold_checksum((__u64)*(__u32 *)&f->version_ihl + WORD32(&f->id) + WORD32(&f->ttl) +
-				     WORD32(f->source) + WORD32(f->destination));
+	side = pushed ? 0 : random >> 63;
+	link->type = hf_htons(ETHERTYPE_IPV4);
+	WORD32(ip->source) = hf_htonl((side ? 0x0b000000 : 0x0a000000) + (n >> 14));
+	WORD32(ip->destination) = hf_htonl(side ? 0xc6336401 : 0xcb00710a);
+	tcp->ports[0] = hf_htons(1024 + (n & 0x3fff));
+	tcp->ports[1] = hf_htons(443);
+	ip->ttl = 64;
+	ip->checksum = 0;
+	ip->checksum = ~header_sum(ip);
 	return 1;
 }
 
+/* All runs share one buffer, so `forwarded` removes the pushed header again. `made` pays for the same call. */
 SEC("xdp")
 int made(struct xdp_md *ctx)
 {
-	return build_packet(ctx) ? XDP_TX : XDP_ABORTED;
+	if (!build_packet(ctx))
+		return XDP_ABORTED;
+	if (pushed)
+		bpf_xdp_adjust_head(ctx, 0);
+	return XDP_TX;
 }
 
 SEC("xdp")
@@ -47,5 +57,9 @@ int forwarded(struct xdp_md *ctx)
 {
 	struct pass_info pass = {};
 
-	return build_packet(ctx) ? fast_lane(ctx, &pass) : XDP_ABORTED;
+	if (!build_packet(ctx) || fast_lane(ctx, &pass) != XDP_TX)
+		return XDP_ABORTED;
+	if (pushed)
+		bpf_xdp_adjust_head(ctx, pushed);
+	return XDP_TX;
 }

@@ -34,6 +34,29 @@ static long (*const bpf_xdp_load_bytes)(struct xdp_md *ctx, __u32 offset, void *
 #define XDP "xdp"
 #endif
 
+#define ONCE(value) (*(volatile typeof(value) *)&(value))
+#define barrier() asm volatile("" ::: "memory")
+
+/*
+ * The start and the end of a frame. The loads are in assembly, because the compiler may otherwise compute the field's
+ * address first, and the verifier rejects a load through such a pointer.
+ */
+static __always_inline void *frame_data(struct xdp_md *ctx)
+{
+	void *data;
+
+	asm volatile("%0 = *(u32 *)(%1 + 0)" : "=r"(data) : "r"(ctx) : "memory");
+	return data;
+}
+
+static __always_inline void *frame_end(struct xdp_md *ctx)
+{
+	void *end;
+
+	asm volatile("%0 = *(u32 *)(%1 + 4)" : "=r"(end) : "r"(ctx) : "memory");
+	return end;
+}
+
 #if __BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__
 #define hf_htons(x) ((__u16)__builtin_bswap16(x))
 #define hf_htonl(x) ((__u32)__builtin_bswap32(x))

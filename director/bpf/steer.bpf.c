@@ -135,13 +135,9 @@ struct {
 	__type(value, __u64);
 } counters SEC(".maps");
 
-#define ETHERTYPE_IPV4 0x0800
-#define ETHERTYPE_IPV6 0x86dd
 #define ETHERTYPE_CTAG 0x8100 /* IEEE 802.1Q */
 #define ETHERTYPE_STAG 0x88a8 /* IEEE 802.1ad */
 #define ICMP 1
-#define TCP 6
-#define UDP 17
 #define ICMPV6 58
 #define NEIGHBOUR_SOLICITATION 135
 
@@ -199,7 +195,7 @@ typedef __u32 position;
 #define read_at(ctx, at, to, length) (__builtin_memset(to, 0, length), !bpf_xdp_load_bytes(ctx, at, to, length))
 #else
 typedef void *position;
-#define frame_start(ctx) ((void *)(long)(ctx)->data)
+#define frame_start(ctx) frame_data(ctx)
 #define read_at(ctx, at, to, length) \
 	((at) + (length) <= (void *)(long)(ctx)->data_end && (__builtin_memcpy(to, at, length), 1))
 #endif

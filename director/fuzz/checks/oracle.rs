@@ -90,7 +90,8 @@ impl Oracle {
         match self.decapsulate(&packet) {
             Some(inner) => {
                 self.coverage.tunnelled = true;
-                self.check_checksums(&packet, true);
+                // GUE's checksum is derived from the inner checksum, so it is wrong if the inner packet was damaged.
+                self.check_checksums(&packet, was_valid);
                 self.check_checksums(&inner, was_valid);
             }
             None => self.check_checksums(&packet, was_valid),

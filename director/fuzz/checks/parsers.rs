@@ -1,6 +1,5 @@
 //! Implements the `wire` fuzz target, which runs every packet parser over the same bytes.
 
-use holdfast_director::wire::quote::Endpoints;
 use holdfast_director::wire::{Ethernet, Icmp, Ip, Ipv4, Ipv6, Quote, Tcp, Udp, checksum};
 
 use super::reference::{Packet, TCP, UDP};
@@ -54,33 +53,9 @@ fn agrees_with_reference(data: &[u8]) {
     }
 }
 
-/// Checks that rewriting the packet quoted in an ICMP error and then undoing the rewrite restores the original bytes,
-/// and that `rewrite` returns the correct checksum difference.
+/// Checks that a parsed quote contains the ports that it reports.
 fn quote(data: &[u8]) {
     let Ok(quote) = Quote::parse(data) else { return };
-    let v4 = |addr: holdfast_schema::flow::Addr| addr.v4_octets().expect("quotes are IPv4");
-    let before = Endpoints {
-        src: v4(quote.flow.src),
-        dst: v4(quote.flow.dst),
-        src_port: quote.flow.src_port,
-        dst_port: quote.flow.dst_port,
-    };
-    let other =
-        Endpoints { src: [10, 9, 0, 1], dst: [10, 1, 0, 2], src_port: 2048, dst_port: 8080 };
-    let mut bytes = data.to_vec();
-    let delta = quote.rewrite(&mut bytes, &other).expect("a parsed quote can be rewritten");
-    assert_eq!(
-        delta.apply(checksum::finish(checksum::sum(data) + 1)),
-        checksum::finish(checksum::sum(&bytes) + 1),
-        "`rewrite` returns the correct checksum difference"
-    );
-    let middle = Quote::parse(&bytes).expect("the rewritten quote is valid");
-    assert_eq!((middle.flow.src_port, middle.flow.dst_port), (2048, 8080));
-    let _ = middle.rewrite(&mut bytes, &before).expect("a parsed quote can be rewritten");
-    // Zero has two forms in ones' complement, so undoing the rewrite may leave a checksum in the other form.
-    let checksum_offsets = [10, quote.header_len + 6, quote.header_len + 16];
-    for (at, (left, right)) in data.iter().zip(&bytes).enumerate() {
-        let zero = checksum_offsets.iter().any(|offset| at == *offset || at == offset + 1);
-        assert!(left == right || zero && left ^ right == 0xff, "byte {at}");
-    }
+    let ports = [quote.flow.src_port, quote.flow.dst_port].map(u16::to_be_bytes);
+    assert_eq!(&data[quote.header_len..][..4], ports.as_flattened());
 }

@@ -37,14 +37,10 @@ impl HopCache {
         }
     }
 
-    /// The next hop towards the IPv4 address `addr`. `dst` is the same address as four bytes.
+    /// The next hop towards an address. Only those of IPv4 addresses are cached.
     #[inline]
-    pub(super) fn get(
-        &mut self,
-        ctx: &BatchContext<'_>,
-        addr: &Addr,
-        dst: [u8; 4],
-    ) -> Option<NextHop> {
+    pub(super) fn get(&mut self, ctx: &BatchContext<'_>, addr: &Addr) -> Option<NextHop> {
+        let Some(dst) = addr.v4_octets() else { return ctx.tables.next_hop(addr) };
         // Fibonacci hashing spreads adjacent addresses over different entries.
         let hash = u32::from_be_bytes(dst).wrapping_mul(0x9e37_79b9) >> 26;
         let entry = self.entries.get_mut(hash as usize % ENTRIES)?;

@@ -9,8 +9,8 @@
 //!    yield a flow key.
 //! 3. All keys are looked up together in the worker's own flow cache (L1), and those not found there in the session
 //!    index that all workers share (L2).
-//! 4. Packets of known sessions are rewritten and update the session's state (`forwarding`). The first packet of a flow
-//!    opens a session (`admission`). Any other packet waits while the other directors are queried for its session
+//! 4. Packets of known sessions are admitted, rewritten (`rewrite`) and tracked (`forwarding`). The first packet of a
+//!    flow opens a session (`admission`). Any other packet waits while the other directors are queried for its session
 //!    (`recovery`).
 //!
 //! Later fragments use the session of their first fragment. Packets that exceed the next hop's MTU are fragmented if
@@ -36,6 +36,7 @@ mod packet;
 mod probes;
 mod rate_limit;
 mod recovery;
+pub(crate) mod rewrite;
 
 use std::sync::Arc;
 
@@ -48,9 +49,9 @@ pub use admission::prediction::{Forecast, Inquiry};
 pub use config::{CoreConfig, QueryLimits};
 pub use counters::{Count, Counters, SharedCounters};
 pub use packet::frame::{Frame, HEADROOM, Verdict};
-pub use packet::tunnel::overhead as tunnel_bytes;
 pub use probes::delivery_probe::DELIVERY_PROBE_MAGIC;
 pub use recovery::miss::{MissAnswer, MissKind, MissQuery};
+pub use rewrite::tunnel::overhead as tunnel_bytes;
 
 use crate::counter_slots::traffic::Traffic;
 use crate::session::{FlowCache, Lookup, SessionTable, Side, Slot, WorkerHandle};

@@ -10,7 +10,7 @@ use super::{COUNTER_SLOTS, CounterSlot};
 use crate::xdp::SharedWords;
 
 /// The number of 64-bit words per slot. The words count packets from clients, bytes from clients, packets from backends
-/// and bytes from backends. This constant must match `bpf/fast_lane.h`.
+/// and bytes from backends. This constant must match `bpf/flow_table.h`.
 pub(crate) const SLOT_WORDS: usize = 4;
 
 /// One or more rows, each with the packet counters of all slots.

@@ -1,4 +1,4 @@
-//! Defines the layout of the memory that the workers share with the XDP program. The layout mirrors `bpf/fast_lane.h`,
+//! Defines the layout of the memory that the workers share with the XDP program. The layout mirrors `bpf/flow_table.h`,
 //! in 64-bit words.
 //!
 //! The *fast lane* is the XDP program's forwarding of established sessions inside the kernel, without a worker thread.
@@ -35,14 +35,13 @@ pub(super) const CONTROL_WORDS: usize = 8;
 
 /// Indexes of the words of a flow entry.
 pub(super) mod word {
-    /// Holds the entry's state (low byte), the generation of the next hops (32 bits), the PROXY header's length (one
-    /// byte) and a reuse counter.
+    /// Holds the fields that [`state`](super::state) defines.
     pub const STATE: usize = 0;
-    /// Source and destination address.
+    /// The last four bytes of the source and of the destination address.
     pub const ADDRESSES: usize = 1;
-    /// Holds the source and destination port, and the fields that [`route`](super::route) defines.
+    /// Holds the source and destination port, the next hop's index and the counter slot.
     pub const ROUTE: usize = 2;
-    /// Source and destination address after translation.
+    /// The last four bytes of both new addresses.
     pub const NEW_ADDRESSES: usize = 3;
     /// Ports after translation, and the checksum deltas.
     pub const NEW_PORTS: usize = 4;
@@ -54,18 +53,14 @@ pub(super) mod word {
     pub const ORDER: usize = 7;
 }
 
-/// The fields in the upper half of [`word::ROUTE`]: the next hop's index, three flags and the counter slot.
-pub(super) mod route {
-    /// The bit offset of the next hop's index.
-    pub const SHIFT: u32 = 32;
-    /// The packets are UDP.
-    pub const IS_UDP: u64 = 1 << (SHIFT + 12);
-    /// The packets come from the backend.
-    pub const FROM_BACKEND: u64 = 1 << (SHIFT + 13);
-    /// The backend has received a PROXY header before the client's data.
-    pub const HAS_PROXY_HEADER: u64 = 1 << (SHIFT + 14);
-    /// The bit offset of the counter slot.
-    pub const COUNTER_SLOT_SHIFT: u32 = 48;
+/// The layout of an *extension*, the second entry that a flow entry with IPv6 addresses takes from its group.
+pub(super) mod extension {
+    /// The bit offset of the flow label in the first word.
+    pub const FLOW_LABEL_SHIFT: u32 = 8;
+    /// The first of three words, each with four of the first twelve bytes of the source and of the destination address.
+    pub const ADDRESSES: usize = 1;
+    /// The first of three such words for the new addresses.
+    pub const NEW_ADDRESSES: usize = 4;
 }
 
 /// Indexes of the words of the control block.
@@ -78,9 +73,11 @@ pub(super) mod control {
     pub const LEASE: usize = 2;
     /// The second interface's MAC address.
     pub const SECOND_MAC: usize = 3;
+    /// The first of two words, each with an interface's index if frames may be redirected to that interface, or else 0.
+    pub const EGRESS: usize = 4;
 }
 
-/// States of a flow entry.
+/// The states of a flow entry, and the other fields of its first word.
 pub(super) mod state {
     /// The entry was never used. A lookup stops here.
     pub const NEVER_USED: u64 = 0;
@@ -90,12 +87,28 @@ pub(super) mod state {
     pub const WRITING: u64 = 2;
     /// The entry is in use.
     pub const LIVE: u64 = 3;
+    /// The entry is the extension of another entry.
+    pub const EXTENSION: u64 = 4;
     /// The mask that extracts the state from the entry's first word.
-    pub const MASK: u64 = 0xff;
+    pub const MASK: u64 = 0xf;
+    /// The packets are UDP.
+    pub const IS_UDP: u64 = 0x10;
+    /// The key has IPv6 addresses.
+    pub const IS_V6: u64 = 0x20;
+    /// The new addresses are IPv6 addresses.
+    pub const TO_V6: u64 = 0x40;
+    /// The packets come from the backend.
+    pub const FROM_BACKEND: u64 = 0x80;
     /// The bit offset of the generation.
     pub const GENERATION_SHIFT: u32 = 8;
+    /// The bits of a generation's number that are stored.
+    pub const GENERATION_MASK: u32 = 0xff_ffff;
     /// The bit offset of the byte that holds the PROXY header's length.
-    pub const PROXY_LEN_SHIFT: u32 = 40;
+    pub const PROXY_LEN_SHIFT: u32 = 32;
+    /// The bit offset of the four bits that hold the rewrite's action.
+    pub const ACTION_SHIFT: u32 = 40;
+    /// The bit offset of the four bits that hold the position of the extension in the group.
+    pub const EXTENSION_SHIFT: u32 = 44;
     /// The increment of the reuse counter.
     pub const REUSE_INCREMENT: u64 = 1 << 48;
 }
@@ -106,6 +119,17 @@ pub(super) const TICKETED: u64 = 1 << 32;
 
 /// A state of [`word::ORDER`]: the worker holds no packet of this direction.
 pub(super) const CLEAR: u64 = 2 << 32;
+
+/// The maximum distance of a segment's sequence and acknowledgement numbers from those of the previous segment in the
+/// same direction.
+pub(super) const MAX_SEQ_DISTANCE: u32 = 1 << 24;
+
+/// The same limit with direct server return. Only the client's own numbers protect such a session from a forged FIN, so
+/// the fast lane must not record a segment that the worker would not record (`continues_stream`).
+pub(crate) const DIRECT_TOLERANCE: u32 = 1 << 20;
+
+/// The distance by which an acknowledgement number may advance with direct server return.
+pub(crate) const DIRECT_WINDOW: u32 = 1 << 23;
 
 /// The XDP program's load-time parameters. They correspond to `struct setup` in the C source.
 pub(crate) type Setup = [u32; 8];
@@ -120,7 +144,8 @@ mod tests {
 
     #[test]
     fn constants_match_the_xdp_program() {
-        let source = include_str!("../../bpf/fast_lane.h");
+        let source =
+            concat!(include_str!("../../bpf/flow_table.h"), include_str!("../../bpf/fast_lane.h"));
         let defined = |name: &str| -> Option<u64> {
             let line = source.lines().find_map(|l| l.strip_prefix(&format!("#define {name} ")))?;
             let number = line.split_whitespace().next()?;
@@ -137,6 +162,17 @@ mod tests {
             ("FAST_LANE_QUEUES", QUEUES as u64),
             ("TICKET", u64::from(TICKET)),
             ("PROXY_LEN_SHIFT", u64::from(state::PROXY_LEN_SHIFT)),
+            ("STATE_MASK", state::MASK),
+            ("IS_UDP", state::IS_UDP),
+            ("IS_V6", state::IS_V6),
+            ("TO_V6", state::TO_V6),
+            ("FROM_BACKEND", state::FROM_BACKEND),
+            ("GENERATION_MASK", state::GENERATION_MASK.into()),
+            ("ACTION_SHIFT", state::ACTION_SHIFT.into()),
+            ("EXTENSION_SHIFT", state::EXTENSION_SHIFT.into()),
+            ("MAX_SEQ_DISTANCE", MAX_SEQ_DISTANCE.into()),
+            ("DIRECT_TOLERANCE", DIRECT_TOLERANCE.into()),
+            ("DIRECT_WINDOW", DIRECT_WINDOW.into()),
             ("COUNTER_SLOTS", crate::counter_slots::COUNTER_SLOTS as u64),
         ] {
             assert_eq!(defined(name), Some(value), "{name}");

@@ -9,9 +9,10 @@
 
 use std::sync::atomic::Ordering;
 
-use super::forward::ParsedHeaders;
-use super::layout::{CLEAR, DONE, MAX_IN_A_ROW, QUEUE_WORDS, control, word};
-use super::{FastLane, TICKETED};
+use super::layout::{CLEAR, DONE, MAX_IN_A_ROW, QUEUE_WORDS, QUEUES, TICKETED, control, word};
+use super::{FastLane, ParsedHeaders};
+use crate::core::{Frame, HEADROOM};
+use crate::wire::ethernet;
 
 /// The action that the XDP program takes for a packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -24,27 +25,38 @@ pub enum XdpOutcome {
 
 impl FastLane {
     /// Processes a frame for this director that arrived on `queue`, exactly as the XDP program would.
-    pub fn run_model(&self, queue: u32, frame: &mut [u8], now_ms: u64) -> XdpOutcome {
-        self.try_run_model(queue, frame, now_ms).unwrap_or(XdpOutcome::ToWorker(None))
+    pub fn run_model(&self, queue: u32, frame: &mut Vec<u8>, now_ms: u64) -> XdpOutcome {
+        let len = frame.len();
+        frame.splice(..0, [0; HEADROOM]);
+        let mut in_chunk = Frame::new(frame, HEADROOM, len);
+        let outcome = self.try_run_model(queue, &mut in_chunk, now_ms);
+        let start = in_chunk.offset();
+        frame.drain(..start);
+        outcome.unwrap_or(XdpOutcome::ToWorker(None))
     }
 
-    fn try_run_model(&self, queue: u32, frame: &mut [u8], now_ms: u64) -> Option<XdpOutcome> {
-        let mut headers = ParsedHeaders::parse(frame)?;
-        self.prefetch(&mut headers);
+    fn try_run_model(&self, queue: u32, frame: &mut Frame<'_>, now_ms: u64) -> Option<XdpOutcome> {
+        let headers = ParsedHeaders::parse(frame.packet())?;
         let read_control = |index: usize| self.memory.control.get()[index].load(Ordering::Acquire);
-        let mac = read_control(control::MAC).to_ne_bytes();
-        if mac != [0; 8] && frame.first_chunk::<6>()? != mac.first_chunk::<6>()? {
+        let has_second = self.setup[7] != 0;
+        let port = usize::from(has_second && queue as usize >= QUEUES / 2);
+        let mac = self.mac_address(port);
+        if mac != [0; 6] && *frame.packet().first_chunk()? != mac {
             return None;
         }
         let queue =
             self.memory.queues.get().get(queue as usize * QUEUE_WORDS..)?.get(..QUEUE_WORDS)?;
         let next_ticket = || (queue[0].fetch_add(1, Ordering::Relaxed) + 1) as u32;
-        let Some(entry) = self.find(&headers) else {
+        let Some(entry) = self.find(&headers.key, self.hash(&headers.key)) else {
             return Some(XdpOutcome::ToWorker(Some(next_ticket())));
         };
-        let open = u64::from(entry.generation()) == read_control(control::GENERATION)
+        let open = entry.has_generation(read_control(control::GENERATION) as u32)
             && read_control(control::LEASE) > now_ms;
-        let hop = self.eligible_hop(&headers, &entry, frame).filter(|_| open);
+        let from = entry.rewrite.hop.src_mac;
+        let can_redirect =
+            from == self.mac_address(1 - port) && read_control(control::EGRESS + 1 - port) != 0;
+        let can_send = !has_second || from == mac || can_redirect;
+        let eligible = open && can_send && self.is_eligible(&headers, &entry, frame);
         let order = &entry.words[word::ORDER];
         let before = order.load(Ordering::Acquire);
         let done = queue[DONE].load(Ordering::Acquire);
@@ -53,20 +65,21 @@ impl FastLane {
         let has_left = (done as u32).wrapping_sub(last as u32).cast_signed() >= 0;
         let may_be_parked = kind != TICKETED && done >> 32 != 0;
         let in_order = has_left && !may_be_parked || before >> 40 >= MAX_IN_A_ROW;
-        let Some(hop) = hop.filter(|_| kind == CLEAR || in_order) else {
+        if !eligible || kind != CLEAR && !in_order {
             let ticket = next_ticket();
             let in_a_row = if kind == TICKETED { (before >> 40) + 1 } else { 0 };
             order.store(in_a_row << 40 | TICKETED | u64::from(ticket), Ordering::Relaxed);
             return Some(XdpOutcome::ToWorker(Some(ticket)));
-        };
+        }
         order.store(CLEAR, Ordering::Relaxed);
-        let bytes = headers.bytes();
-        let (from_backend, counter_slot) = FastLane::apply(&headers, &entry, hop, frame, now_ms)?;
+        FastLane::forward_eligible(&headers, &entry, frame, now_ms)?;
+        let bytes = (ethernet::HEADER_LEN + entry.rewrite.new_len(&headers.packet())) as u64;
+        let from_backend = entry.rewrite.from_backend;
         let side = usize::from(from_backend);
         let cpu_stats = self.memory.cpu_stats.get();
         cpu_stats[side].fetch_add(1, Ordering::Relaxed);
         cpu_stats[2 + side].fetch_add(bytes, Ordering::Relaxed);
-        self.traffic().count(counter_slot, from_backend, bytes);
+        self.traffic().count(entry.counter_slot, from_backend, bytes);
         Some(XdpOutcome::Forwarded)
     }
 }

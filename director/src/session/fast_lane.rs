@@ -15,17 +15,15 @@
 use std::sync::Arc;
 
 use holdfast_schema::flow::{FlowKey, Protocol};
-use holdfast_schema::session::SessionFlags;
 
 use super::table::SessionTable;
 use super::{Lookup, Side, Slot};
-use crate::fast_lane::{FastLane, FlowEntrySpec, LastPacket};
+use crate::fast_lane::{FastLane, FlowEntrySpec, LastPacket, StoredRewrite};
 use crate::session::storage::record::{
     Record, TIME_BASE_MS, half, high, low, pack, side_offset, state, word,
 };
 use crate::session::storage::sync::{Ordering, fence};
 use crate::tables::ForwardingTables;
-use crate::wire::proxy;
 
 /// Both directions of a session, the client's first.
 const SIDES: [Side; 2] = [Side::Client, Side::Backend];
@@ -64,21 +62,22 @@ impl SessionTable {
         protocol == Protocol::Tcp || self.record(slot).note_eligible_packet()
     }
 
-    /// Adds a session to the fast lane. `hops` holds the next hop for each side. `silent` names a side that cannot have
-    /// sent anything yet. Only workers may call this method, because a slot is not reused while a worker is using it.
+    /// Adds a session to the fast lane. `rewrites` holds the rewrite for each side whose packets pass through the
+    /// director. `silent` names a side that cannot have sent anything yet. Only workers may call this method, because a
+    /// slot is not reused while a worker is using it.
     #[cold]
-    pub(crate) fn enter_fast_lane(&self, slot: Slot, hops: [(u16, u32); 2], silent: Option<Side>) {
+    pub(crate) fn enter_fast_lane(
+        &self,
+        slot: Slot,
+        rewrites: &[Option<StoredRewrite>; 2],
+        silent: Option<Side>,
+    ) {
         let (record, Some(fast_lane)) = (self.record(slot), self.fast_lane()) else { return };
         if !record.mark_in_fast_lane() {
             return;
         }
-        let keys = SIDES.map(|side| record.key(side).unpack());
-        let flags = record.flags();
-        let proxy_header_len = match flags.has(SessionFlags::PROXY_HEADER) {
-            true => proxy::header_len(&keys[0], flags),
-            false => 0,
-        };
         let enter = |at: usize| {
+            let Some(stored) = rewrites[at] else { return 0 };
             let first = side_offset(SIDES[at]);
             // Use the time of the last packet that this director saw. Packets that other directors reported must not
             // count as local traffic.
@@ -89,11 +88,8 @@ impl SessionTable {
                 seq_ack: (high(numbers), low(numbers)),
             };
             let direction = FlowEntrySpec {
-                key: keys[at],
-                other: keys[1 - at],
-                from_backend: at == 1,
-                proxy_header_len,
-                hop: hops[at],
+                key: record.key(SIDES[at]).unpack(),
+                stored,
                 counter_slot: record.counter_slot(),
                 last_packet: activity,
                 none_in_flight: silent == Some(SIDES[at]),

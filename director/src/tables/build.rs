@@ -108,9 +108,12 @@ impl ForwardingTables {
         let access = AccessLists::new(cluster, previous.map(|p| &p.access));
         // A new generation of next hops suspends all flow entries of the fast lane. The workers then add the sessions
         // again, except those of denied clients.
-        let same_clients = previous.filter(|p| !access.may_deny_more_than(&p.access));
-        let hop_ids =
-            NextHopIds::new(&next_hops, same_clients.map(|p| (&*p.next_hops, &p.hop_ids)));
+        let own_lips: Vec<Addr> = own.map(|(ip, _)| Addr::from(*ip)).collect();
+        let unchanged = previous.filter(|p| {
+            !access.may_deny_more_than(&p.access)
+                && !p.changes_rewrites(&listeners, &backends, &own_lips)
+        });
+        let hop_ids = NextHopIds::new(&next_hops, unchanged.map(|p| (&*p.next_hops, &p.hop_ids)));
         let table_groups: HashSet<_, RandomState> =
             listeners.iter().filter_map(|l| Some((l.affinity?.table, l.group?))).collect();
         let shortest_persistence_ms =
@@ -132,7 +135,7 @@ impl ForwardingTables {
             vips,
             lips: cluster.lips.keys().map(|ip| Addr::from(*ip)).collect(),
             configured: Arc::new(ConfiguredIds::from_cluster(cluster)),
-            own_lips: own.map(|(ip, _)| Addr::from(*ip)).collect(),
+            own_lips,
             by_address: ListenerIndex::new(&listeners),
             by_id: listeners.iter().enumerate().map(|(index, l)| (l.id, index)).collect(),
             dead: dead_backends(&backends),
@@ -158,6 +161,27 @@ impl ForwardingTables {
         };
         tables.hash = content_hash(&tables, cluster.format);
         tables
+    }
+
+    /// Whether a rewrite that was compiled from these tables may be wrong with the given parts of newer tables. Only
+    /// direct server return takes more than next hops from the tables: the backend's address, the kind of tunnel, and
+    /// the tunnel's source.
+    fn changes_rewrites(
+        &self,
+        listeners: &[ListenerEntry],
+        backends: &HashMap<BackendId, BackendEntry, RandomState>,
+        own_lips: &[Addr],
+    ) -> bool {
+        let source_changed = [true, false].into_iter().any(|is_v4| {
+            let first = |lips: &[Addr]| lips.iter().find(|lip| lip.is_v4() == is_v4).copied();
+            first(&self.own_lips).is_some_and(|old| first(own_lips) != Some(old))
+        });
+        let tunnel_changed = |new: &ListenerEntry| {
+            self.listener_by_id(new.id).is_some_and(|old| old.options.tunnel != new.options.tunnel)
+        };
+        let moved =
+            |new: &BackendEntry| self.backend(new.id).is_some_and(|old| old.addr != new.addr);
+        source_changed || listeners.iter().any(tunnel_changed) || backends.values().any(moved)
     }
 }
 

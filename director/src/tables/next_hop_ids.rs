@@ -2,7 +2,8 @@
 //!
 //! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread. A
 //! generation is one assignment of IDs. When an address's next hop changes, a new generation starts, and the IDs of the
-//! old generation become invalid. A change of a listener's `allow` or `deny` list also starts a new generation.
+//! old generation become invalid. A change of a listener's `allow` or `deny` list also starts a new generation,
+//! and so does any other change that makes a compiled rewrite invalid.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use ahash::RandomState;
 use super::next_hops::{NextHop, NextHops};
 
 /// The number of IDs in one generation.
-pub(crate) const MAX_NEXT_HOP_IDS: usize = 4_096;
+pub(crate) const MAX_NEXT_HOP_IDS: usize = 32_768;
 
 /// One generation of next-hop IDs. The IDs stay valid until the resolved next hop of some address changes.
 #[derive(Debug)]
@@ -83,6 +84,32 @@ mod tests {
 
     fn hops(routes: &[(&str, Option<u8>)]) -> NextHops {
         NextHops::new(routes.iter().map(|(to, n)| (to.parse().unwrap(), n.map(hop))).collect())
+    }
+
+    #[test]
+    fn changed_ipv6_router_starts_a_new_generation() {
+        let [before, after] = [1, 2].map(|n| hops(&[("2001:db8::/32", Some(n))]));
+        let hop_ids = NextHopIds::new(&before, None);
+        assert_ne!(
+            NextHopIds::new(&after, Some((&before, &hop_ids))).generation(),
+            hop_ids.generation()
+        );
+    }
+
+    #[test]
+    fn ten_thousand_backends_get_an_id_for_each_address_family() {
+        let route = |n: u32| {
+            let [_, _, high, low] = (n / 2).to_be_bytes();
+            let to = [format!("10.0.{high}.{low}/32"), format!("fd00::{n:x}/128")];
+            let hop = NextHop {
+                src_mac: [0; 6],
+                dst_mac: [2, 0, 0, 0, high, low],
+                mtu: 1_400 + n as u16 % 2,
+            };
+            (to[n as usize % 2].parse().unwrap(), Some(hop))
+        };
+        let hops = NextHops::new((0..20_000).map(route).collect());
+        assert_eq!(NextHopIds::new(&hops, None).hops().len(), 20_000);
     }
 
     #[test]

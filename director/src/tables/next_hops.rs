@@ -122,11 +122,11 @@ impl NextHops {
         lengths.find_map(|l| l.routes.get(&(addr & l.mask)))?.resolved()
     }
 
-    /// Whether every IPv4 address that had a resolved next hop in `before` still has the same next hop.
+    /// Whether every address that had a resolved next hop in `before` still has the same next hop.
     pub(super) fn preserves(&self, before: &NextHops) -> bool {
         let resolved_hops = self.lengths.iter().chain(&before.lengths);
-        let routes = resolved_hops.flat_map(|l| l.routes.keys().map(|addr| (*addr, l.mask)));
-        routes.filter(|(addr, _)| addr >> 32 == 0xffff).all(|(addr, mask)| {
+        let mut routes = resolved_hops.flat_map(|l| l.routes.keys().map(|addr| (*addr, l.mask)));
+        routes.all(|(addr, mask)| {
             let old = before.resolved_within(addr, mask);
             old.is_none() || old == self.resolved_within(addr, mask)
         })

@@ -1,9 +1,8 @@
-//! Parses and translates the packet that an ICMP error quotes (RFC 5508 section 4).
+//! Parses the packet that an ICMP error quotes (RFC 5508 section 4).
 
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 
-use super::checksum::Delta;
-use super::{Ipv4, WireError, ipv4};
+use super::{Ipv4, WireError};
 
 /// The number of transport header bytes that every quote includes (RFC 792).
 const QUOTED_L4: usize = 8;
@@ -16,19 +15,6 @@ pub struct Quote {
     pub flow: FlowKey,
     /// The length in bytes of the quoted IPv4 header.
     pub header_len: usize,
-}
-
-/// The addresses and ports of a quoted packet after translation.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Endpoints {
-    /// Source address.
-    pub src: [u8; 4],
-    /// Destination address.
-    pub dst: [u8; 4],
-    /// Source port.
-    pub src_port: u16,
-    /// Destination port.
-    pub dst_port: u16,
 }
 
 impl Quote {
@@ -54,37 +40,6 @@ impl Quote {
             },
             header_len: ip.header_len(),
         })
-    }
-
-    /// Rewrites the quoted packet, including its checksums, in the body of an ICMP error. Returns the resulting change
-    /// to the ICMP checksum, or `None` if `body` is not the body that was parsed.
-    pub fn rewrite(&self, body: &mut [u8], to: &Endpoints) -> Option<Delta> {
-        let (ip, l4) = body.split_at_mut_checked(self.header_len)?;
-        let ip: &mut [u8; ipv4::HEADER_LEN] = ip.first_chunk_mut()?;
-        let old_check = super::be16!(ip, 10);
-        let addresses = ipv4::rewrite(ip, to.src, to.dst, ip[8]);
-        let ports: &mut [u8; 4] = l4.first_chunk_mut()?;
-        let [s0, s1] = to.src_port.to_be_bytes();
-        let [d0, d1] = to.dst_port.to_be_bytes();
-        let new = [s0, s1, d0, d1];
-        let changed = addresses.and(Delta::NONE.quad(*ports, new));
-        *ports = new;
-        let mut message = changed.word(old_check, super::be16!(ip, 10));
-        // An 8-byte quote ends before the TCP checksum, so there may be no checksum to update.
-        let checksum_range = match self.flow.protocol {
-            Protocol::Tcp => 16..18,
-            Protocol::Udp => 6..8,
-        };
-        if let Some([high, low]) = l4.get_mut(checksum_range) {
-            let old = u16::from_be_bytes([*high, *low]);
-            let new = match self.flow.protocol {
-                Protocol::Tcp => changed.apply(old),
-                Protocol::Udp => changed.apply_udp(old),
-            };
-            [*high, *low] = new.to_be_bytes();
-            message = message.word(old, new);
-        }
-        Some(message)
     }
 }
 

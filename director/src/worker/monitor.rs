@@ -2,7 +2,8 @@
 //! held for seconds while a network card resets, so the queries run on a dedicated thread.
 //!
 //! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread.
-//! The monitor also closes (disables) the fast lane if the driver fails to send the fast lane's packets.
+//! The monitor also closes (disables) the fast lane if the driver fails to send the fast lane's packets. With
+//! two interfaces, it lets the fast lane redirect packets to an interface for as long as the interface sends them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -10,7 +11,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crate::fast_lane::FastLane;
-use crate::xdp::{Interface, Queues};
+use crate::xdp::{Interface, Queues, RedirectPath};
 
 /// The polling interval.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -24,6 +25,11 @@ const STARTUP_PERIOD: Duration = Duration::from_millis(10);
 /// test would lose some of those packets.
 const UNSENT_REASON: &str = "the driver does not send the packets that the XDP program forwards (the other end of a veth \
     device needs `ethtool -K ... gro on`); correct that, then restart holdfastd to reopen the fast lane";
+
+/// The warning for an interface to which the fast lane cannot redirect packets.
+const NO_REDIRECT: &str = "the interface is not known to support XDP_REDIRECT, so workers forward the packets that \
+    leave through it and arrive on the other interface (the other end of a veth device needs `ethtool -K ... gro on` \
+    and Linux 6.3)";
 
 /// Tracks how many of the fast lane's packets the driver did not send. The inputs are two counters, which cannot be
 /// read at the same instant.
@@ -69,9 +75,11 @@ pub(super) struct InterfaceMonitor {
 
 impl InterfaceMonitor {
     /// Starts monitoring from the current state. A driver that reports no queue count is assumed to have enough queues.
+    /// `redirect` is set if the director has two interfaces.
     pub(super) fn start(
         (port, interface): (usize, Interface),
         workers: u32,
+        redirect: Option<RedirectPath>,
         fast_lane: Arc<FastLane>,
     ) -> std::io::Result<InterfaceMonitor> {
         let assumed = Queues { receive: workers, send: workers };
@@ -86,6 +94,15 @@ impl InterfaceMonitor {
         });
         let shared = observations.clone();
         let mut mac = interface.mac_address().ok();
+        let mut redirects = None;
+        let mut check_redirect = move |interface: &Interface, fast_lane: &FastLane| {
+            let Some(works) = redirect.map(|path| path.works(interface)) else { return };
+            fast_lane.set_egress(port, works.then_some(interface.index()));
+            if redirects.replace(works) != Some(works) && !works {
+                tracing::warn!(interface = interface.name(), "{NO_REDIRECT}");
+            }
+        };
+        check_redirect(&interface, &fast_lane);
         let thread =
             std::thread::Builder::new().name("hf-interface".to_owned()).spawn(move || {
                 let sent = || fast_lane.sent_by(port);
@@ -112,6 +129,7 @@ impl InterfaceMonitor {
                         continue;
                     }
                     waited = Duration::ZERO;
+                    check_redirect(&interface, &fast_lane);
                     let now = interface.queues().unwrap_or(assumed);
                     shared.receive.store(now.receive, Ordering::Relaxed);
                     shared.send.store(now.send, Ordering::Relaxed);

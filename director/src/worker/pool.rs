@@ -26,8 +26,8 @@ use crate::fast_lane::FastLane;
 use crate::steering::{AttachedMode, SteerCounters, Steering};
 use crate::tables::{AccessLists, DnatSources};
 use crate::xdp::{
-    FrameLayout, Interface, KernelStatistics, MAX_QUEUES, Socket, SocketConfig, XdpError,
-    lift_memlock_limit,
+    FrameLayout, Interface, KernelStatistics, MAX_QUEUES, RedirectPath, Socket, SocketConfig,
+    XdpError, lift_memlock_limit,
 };
 
 /// Default number of packet memory chunks per worker.
@@ -203,7 +203,7 @@ impl Pool {
         let receive =
             |interface: &Interface| interface.queues().map_or(workers, |queues| queues.receive);
         let all_served = interfaces.iter().all(|interface| receive(interface) == workers);
-        let mode = attach(&mut steering, &interfaces, config.mode, previous_link)?;
+        let (mode, native) = attach(&mut steering, &interfaces, config.mode, previous_link)?;
         // Attaching makes virtio_net enable spare queues for the program, and the driver also receives on those queues.
         let queues = interfaces.iter().map(receive).min().filter(|_| all_served);
         for queue in workers..queues.unwrap_or(workers).min(max) {
@@ -215,8 +215,18 @@ impl Pool {
             }
         }
         // Start the monitors only now, because attaching may have changed the number of queues.
-        let monitor = |interface| {
-            InterfaceMonitor::start(interface, ready.len() as u32, steering.fast_lane().clone())
+        let monitor = |(port, interface): (usize, Interface)| {
+            let redirect = second.map(|_| RedirectPath {
+                from_native: native[1 - port],
+                to_native: native[port],
+                multi_buffer: layout.is_multi_buffer(),
+            });
+            InterfaceMonitor::start(
+                (port, interface),
+                ready.len() as u32,
+                redirect,
+                steering.fast_lane().clone(),
+            )
         };
         let monitors = interfaces.into_iter().enumerate().map(monitor).collect::<Result<_, _>>();
         let monitors = monitors.map_err(|source| XdpError::Thread { worker: 0, source })?;
@@ -356,15 +366,17 @@ impl Drop for Pool {
 }
 
 /// Attaches the program to all interfaces. Returns the slowest mode in use.
+/// Also returns, for each interface, whether the program runs in native mode.
 fn attach(
     steering: &mut Steering,
     interfaces: &[Interface],
     mode: XdpMode,
     mut previous_link: Option<OwnedFd>,
-) -> Result<AttachedMode, XdpError> {
-    let mut slowest = AttachedMode::Native;
+) -> Result<(AttachedMode, Vec<bool>), XdpError> {
+    let (mut slowest, mut native) = (AttachedMode::Native, Vec::new());
     for interface in interfaces {
         let attached = steering.attach(interface, mode, previous_link.take())?;
+        native.push(attached == AttachedMode::Native);
         if let (AttachedMode::Native, AttachedMode::Skb { reason }) = (&slowest, attached) {
             slowest = match interfaces {
                 [_] => AttachedMode::Skb { reason },
@@ -372,7 +384,7 @@ fn attach(
             };
         }
     }
-    Ok(slowest)
+    Ok((slowest, native))
 }
 
 /// Checks that there are queues for the workers.

@@ -134,11 +134,17 @@ impl Interface {
         }
     }
 
+    /// The name of the device's driver. Virtual interfaces have none.
+    pub(super) fn driver(&self) -> Option<String> {
+        let path =
+            std::fs::read_link(format!("/sys/class/net/{}/device/driver", self.name)).ok()?;
+        Some(path.file_name()?.to_str()?.to_owned())
+    }
+
     /// Whether `XDP_TX` would crash the kernel with this driver. The crash occurs with virtio_net if the device uses
     /// more queues than there are CPUs and does not have a spare queue for each CPU.
     pub(crate) fn crashes_on_xdp_tx(&self) -> bool {
-        let driver = std::fs::read_link(format!("/sys/class/net/{}/device/driver", self.name));
-        let is_virtio = driver.is_ok_and(|path| path.ends_with("virtio_net"));
+        let is_virtio = self.driver().is_some_and(|name| name == "virtio_net");
         let cpus = aya::util::nr_cpus().unwrap_or(1) as u32;
         let queues = self.query("counting its queues", Request::combined_queues);
         is_virtio && queues.is_ok_and(|(used, max)| lacks_spare_queues(used, max, cpus))

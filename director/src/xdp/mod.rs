@@ -9,6 +9,7 @@
 mod error;
 mod ethtool;
 mod interface;
+mod redirect;
 pub(crate) mod ring;
 mod shared_words;
 mod socket;
@@ -20,6 +21,7 @@ pub use error::XdpError;
 pub use ethtool::Queues;
 pub(crate) use interface::{DisabledFeatures, KERNEL_HEADROOM};
 pub use interface::{FrameLayout, Interface};
+pub(crate) use redirect::RedirectPath;
 pub(crate) use shared_words::SharedWords;
 pub(crate) use socket::Rings;
 pub use socket::{KernelStatistics, MAX_QUEUES, Socket, SocketConfig};

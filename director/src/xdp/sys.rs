@@ -358,6 +358,18 @@ pub(crate) fn own_addresses() -> io::Result<Vec<Addr>> {
     Ok(all)
 }
 
+/// Opens a generic netlink socket. The kernel replies while it receives a request, so the socket need not block.
+pub(super) fn generic_netlink_socket() -> io::Result<OwnedFd> {
+    let kind = libc::SOCK_RAW | libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK;
+    // SAFETY: the call accesses no memory.
+    let fd = unsafe { libc::socket(libc::AF_NETLINK, kind, libc::NETLINK_GENERIC) };
+    if fd < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    // SAFETY: the descriptor was just created and has no other owner.
+    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

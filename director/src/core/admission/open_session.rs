@@ -6,12 +6,11 @@
 
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::config::{ClientAddress, NoBackend};
-use holdfast_schema::flow::{FlowKey, Protocol};
+use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 use holdfast_schema::session::{ForwardingMode, SessionFlags};
 
 use super::choice::{Chooser, Method};
 use crate::core::counters::Count;
-use crate::core::forwarding::general_path::fixed_reply_key;
 use crate::core::packet::frame::{Frame, Verdict};
 use crate::core::packet::local_reply::{self, IcmpError};
 use crate::core::packet::packet_meta::{Meta, Segment};
@@ -85,6 +84,26 @@ impl OpenOutcome {
             }
             OpenError::Contended | OpenError::Removed => OpenOutcome::Contended,
         }
+    }
+}
+
+/// The flow key of the backend's replies in a new session. Returns `None` for full NAT, where the key also depends on
+/// the choice of a local port.
+fn fixed_reply_key(
+    mode: ForwardingMode,
+    key: &FlowKey,
+    (backend, port): (Addr, u16),
+) -> Option<FlowKey> {
+    match mode {
+        ForwardingMode::FullNat => None,
+        ForwardingMode::Dnat => Some(FlowKey {
+            src: backend,
+            dst: key.src,
+            src_port: port,
+            dst_port: key.src_port,
+            protocol: key.protocol,
+        }),
+        ForwardingMode::DsrL2 | ForwardingMode::DsrTunnel => Some(key.reversed()),
     }
 }
 
@@ -311,11 +330,7 @@ impl Core {
             };
             tried[attempt] = Some(backend.id);
             let backend_port = listener.backend_port(backend, key.dst_port);
-            let hop = match backend.addr.v4_octets() {
-                Some(dst) => self.hops.get(ctx, &backend.addr, dst),
-                None => tables.next_hop(&backend.addr),
-            };
-            if hop.is_none() {
+            if self.hops.get(ctx, &backend.addr).is_none() {
                 refused_by = refused_by.or(Some(backend.id));
                 continue;
             }

@@ -8,7 +8,10 @@ use holdfast_schema::config::ClientAddress;
 use holdfast_schema::flow::Protocol;
 
 use crate::core::packet::toa::handshake_may_be_open;
+use crate::core::rewrite::{Direction, Rewrite};
 use crate::core::{BatchContext, Core};
+use crate::drop_reason::DropReason;
+use crate::fast_lane::StoredRewrite;
 use crate::session::{Side, Slot};
 use crate::tables::ListenerEntry;
 
@@ -54,7 +57,7 @@ impl Core {
                 && !(uses_toa && (handshake_may_be_open(&session) || session.had_foreign_syn()))
         };
         let listener = ctx.tables.listener_by_id(session.listener());
-        if session.mode().is_direct() || !listener.is_none_or(allows) {
+        if !listener.is_none_or(allows) {
             return;
         }
         if self.is_captured(ctx, &session) {
@@ -77,11 +80,17 @@ impl Core {
         if waits || self.waited_since_ns.is_some() {
             return;
         }
-        let (client, backend) = (key.src, reply.src);
-        let hop_id = |to| ctx.tables.resolved_hop(to).and_then(|hop| hop_ids.id(&hop));
-        let (Some(to_backend), Some(to_client)) = (hop_id(&backend), hop_id(&client)) else {
-            return;
+        let stored = |side| {
+            let resolved = |to: &_| ctx.tables.resolved_hop(to);
+            let rewrite = Rewrite::compile(&Direction::of(&session, side), ctx.tables, resolved)?;
+            let hop = resolved(&rewrite.dst).and_then(|hop| hop_ids.id(&hop));
+            Ok(StoredRewrite { rewrite, hop: hop.ok_or(DropReason::NoRoute)? })
         };
-        self.table.enter_fast_lane(slot, [to_backend, to_client], idle_side);
+        let rewrites = match [Side::Client, Side::Backend].map(stored) {
+            [Ok(to_backend), Ok(to_client)] => [Some(to_backend), Some(to_client)],
+            [Ok(to_backend), Err(DropReason::DirectReply)] => [Some(to_backend), None],
+            _ => return,
+        };
+        self.table.enter_fast_lane(slot, &rewrites, idle_side);
     }
 }

@@ -30,29 +30,28 @@ impl Core {
         for (frames, first) in frames.chunks_mut(PREFETCH_BATCH).zip((0..).step_by(PREFETCH_BATCH))
         {
             let mut parsed = [None; PREFETCH_BATCH];
-            for (headers, frame) in parsed.iter_mut().zip(frames.iter()) {
-                *headers = ParsedHeaders::parse(frame.packet());
-                if let Some(headers) = headers {
-                    fast_lane.prefetch(headers);
-                }
+            for (parsed, frame) in parsed.iter_mut().zip(frames.iter()) {
+                *parsed = ParsedHeaders::parse(frame.packet()).map(|headers| {
+                    let hash = fast_lane.hash(&headers.key);
+                    fast_lane.prefetch(hash);
+                    (headers, hash)
+                });
             }
-            for ((headers, frame), index) in parsed.iter().zip(frames).zip(first..) {
-                let Some(headers) = headers else { continue };
+            for ((parsed, frame), index) in parsed.iter().zip(frames).zip(first..) {
+                let Some((headers, hash)) = parsed else { continue };
+                let flow_bit = 1u64 << (hash >> 26);
                 // Skip the packet if earlier packets of its flow are still waiting, because it must not overtake them.
-                if has_waiting && self.room.contains(&headers.key())
-                    || closing != 0 && closing & headers.flow_bit() != 0
-                {
+                if has_waiting && self.room.contains(&headers.key) || closing & flow_bit != 0 {
                     continue;
                 }
-                let result =
-                    fast_lane.translate(headers, frame.packet_mut(), generation, ctx.now_ms);
+                let result = fast_lane.forward((headers, *hash), frame, generation, ctx.now_ms);
                 if let Some((from_backend, counter_slot)) = result {
                     self.traffic.count(counter_slot, from_backend, frame.len() as u64);
                     forwarded |= 1u64 << index;
                     packets[usize::from(from_backend)] += 1;
                     bytes[usize::from(from_backend)] += frame.len() as u64;
-                } else {
-                    closing |= headers.closing_bit();
+                } else if headers.may_close() {
+                    closing |= flow_bit;
                 }
             }
         }

@@ -18,19 +18,18 @@ use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 use holdfast_schema::session::{ForwardingMode, SessionFlags};
 
 use super::forward::Obstacle;
-use super::{general_path, proxy_guard};
+use super::proxy_guard;
+use super::send::{is_fragmentable, send};
 use crate::core::counters::Count;
-use crate::core::packet::fragment_translation;
 use crate::core::packet::frame::{Frame, Verdict};
-use crate::core::packet::nat_ipv6::IpEndpoints;
 use crate::core::packet::packet_meta::{self, Content, Meta, Segment};
 use crate::core::packet::tcp_edit::MAX_OPTIONS;
 use crate::core::recovery::miss::MissKind;
 use crate::core::recovery::waiting_room::WaitFor;
+use crate::core::rewrite::{Action, Packet};
 use crate::core::{BatchContext, Core, PacketHistory};
 use crate::drop_reason::DropReason;
 use crate::session::{Lookup, Side, Slot};
-use crate::tables::NextHop;
 use crate::wire::ip::Fragment;
 use crate::wire::{Ip, ethernet, ipv4, ipv6, tcp};
 
@@ -119,35 +118,6 @@ fn rewrite_first_id(frame: &mut Frame<'_>, original: &ParsedFragment) -> Option<
     }
     let ports = *ip.payload().first_chunk()?;
     rewrite_id(frame, ports)
-}
-
-/// Rewrites a later fragment. It has no ports, so only the IP header changes.
-fn translate(
-    frame: &mut Frame<'_>,
-    parsed: &ParsedFragment,
-    protocol: Protocol,
-    to: &IpEndpoints,
-    hop: &NextHop,
-) -> Option<()> {
-    if to.dst.is_v4() == parsed.meta.is_v6 {
-        fragment_translation::translate(frame, &parsed.meta, protocol, to, hop)?;
-        return rewrite_id(frame, to.ports);
-    }
-    let ttl = parsed.meta.ttl.saturating_sub(1);
-    let (mac, rest) = frame.packet_mut().split_first_chunk_mut()?;
-    match (to.src.v4_octets(), to.dst.v4_octets()) {
-        (Some(src), Some(dst)) => {
-            let _ = ipv4::rewrite(rest.first_chunk_mut()?, src, dst, ttl);
-        }
-        _ => {
-            let header: &mut [u8; ipv6::HEADER_LEN] = rest.first_chunk_mut()?;
-            header[7] = ttl;
-            header[8..24].copy_from_slice(&to.src.0);
-            header[24..].copy_from_slice(&to.dst.0);
-        }
-    }
-    ethernet::set_addresses(mac, hop.dst_mac, hop.src_mac);
-    rewrite_id(frame, to.ports)
 }
 
 impl Core {
@@ -272,28 +242,15 @@ impl Core {
         {
             return Err(drop_for(DropReason::ProxyHeader));
         }
-        let other = match side {
-            Side::Client => session.reply(),
-            Side::Backend => session.key(),
-        };
-        if session.mode().is_direct() {
-            return self.deliver(ctx, frame, key, &parsed.meta, (slot, side), &other);
+        let rewrite = self.compile(ctx, (slot, side))?;
+        let packet = Packet { has_ports: false, ..parsed.meta.packet(key.protocol) };
+        send(&rewrite, frame, (&parsed.meta, &packet), rewrite.mtu(is_fragmentable(&parsed.meta)))?;
+        match rewrite.action {
+            Action::Translate => {
+                rewrite_id(frame, rewrite.ports).ok_or(drop_for(DropReason::Internal))
+            }
+            _ => Ok(()),
         }
-        let to = IpEndpoints::reverse_of(&other);
-        let hop = ctx.tables.next_hop(&to.dst).ok_or(drop_for(DropReason::NoRoute))?;
-        let hop = general_path::with_path_mtu(hop, &parsed.meta, &to.dst);
-        let grows = !parsed.meta.is_v6 && !to.dst.is_v4();
-        let out_len = to.new_len(&parsed.meta)
-            + if grows { fragment_translation::FRAGMENT_HEADER_LEN } else { 0 };
-        if out_len > usize::from(hop.mtu) {
-            return Err(general_path::too_big(
-                &parsed.meta,
-                &hop,
-                parsed.meta.total_len.into(),
-                out_len,
-            ));
-        }
-        translate(frame, parsed, key.protocol, &to, &hop).ok_or(drop_for(DropReason::Internal))
     }
 
     /// Puts a fragment into the waiting room and queries the other directors. The packet's first fragment is either

@@ -9,10 +9,11 @@ use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 
 use crate::core::counters::Count;
 use crate::core::packet::frame::{Frame, Verdict};
-use crate::core::packet::nat_ipv6;
 use crate::core::packet::packet_meta::{Meta, is_fragment};
+use crate::core::packet::tcp_edit::segment_of;
 use crate::core::recovery::miss::MissKind;
 use crate::core::recovery::waiting_room::WaitFor;
+use crate::core::rewrite::fill_udp_checksum;
 use crate::core::{BatchContext, Core, PacketHistory};
 use crate::drop_reason::DropReason;
 use crate::session::{Side, Slot};
@@ -99,16 +100,6 @@ impl Core {
         Ok(())
     }
 
-    /// Whether a session's packet is translated to the other address family.
-    fn changes_family(&self, meta: &Meta, (slot, side): (Slot, Side)) -> bool {
-        let session = self.table.session(slot);
-        let to = match side {
-            Side::Client => session.reply().src,
-            Side::Backend => session.key().src,
-        };
-        !session.mode().is_direct() && to.is_v4() == meta.is_v6
-    }
-
     /// Fragments and forwards a packet of a known session.
     #[cold]
     pub(in crate::core) fn fragment_and_forward(
@@ -122,12 +113,15 @@ impl Core {
     ) -> Verdict {
         let was_fragment = is_fragment(frame.packet());
         // IPv6 requires a UDP checksum, which can be computed only while the datagram is whole.
-        let lacks_checksum = key.protocol == Protocol::Udp && nat_ipv6::lacks_checksum(frame, meta);
-        if lacks_checksum && was_fragment && self.changes_family(meta, found) {
-            return self.drop(DropReason::FragmentGrows);
-        }
-        if lacks_checksum && !was_fragment && nat_ipv6::add_checksum(frame, key, meta).is_none() {
-            return self.drop(DropReason::UdpMalformed);
+        let l4 = segment_of(frame, meta).filter(|_| key.protocol == Protocol::Udp);
+        if let Some(l4) = l4.filter(|l4| l4.get(6..8) == Some(&[0, 0])) {
+            if !was_fragment && fill_udp_checksum(l4, &key.src, &key.dst).is_none() {
+                return self.drop(DropReason::UdpMalformed);
+            }
+            if was_fragment && self.compile(ctx, found).is_ok_and(|r| r.changes_family(meta.is_v6))
+            {
+                return self.drop(DropReason::FragmentGrows);
+            }
         }
         if let Err(reason) = self.split_packet(ctx, frame, max_len) {
             return self.drop(reason);

@@ -16,6 +16,7 @@ use crate::core::packet::local_reply::IcmpError;
 use crate::core::packet::packet_meta::{Meta, Segment, is_fragment};
 use crate::core::packet::tcp_edit::{self, NO_OPERATION, edit_options, segment_of};
 use crate::core::packet::{proxy_header, toa};
+use crate::core::rewrite::Shift;
 use crate::core::{BatchContext, Core};
 use crate::drop_reason::DropReason;
 use crate::session::{Session, Side, Slot};
@@ -44,7 +45,9 @@ fn address_method(session: &Session<'_>, options: Option<&ListenerOptions>) -> C
 /// The maximum number of bytes that a director adds to one client segment.
 fn overhead(session: &Session<'_>, method: ClientAddress) -> u16 {
     match method {
-        ClientAddress::ProxyV1 | ClientAddress::ProxyV2 => proxy_header::header_len(session) as u16,
+        ClientAddress::ProxyV1 | ClientAddress::ProxyV2 => {
+            Shift::from_session(session).header_len().into()
+        }
         ClientAddress::Toa => toa::option_len(&session.key()),
         ClientAddress::None => 0,
     }
@@ -109,9 +112,9 @@ impl Core {
         &mut self,
         ctx: &BatchContext<'_>,
         frame: &mut Frame<'_>,
-        meta: &Meta,
-        segment: &Segment,
+        (meta, segment): (&Meta, &Segment),
         (slot, side): (Slot, Side),
+        shift: Option<&Shift>,
     ) -> Result<Meta, Obstacle> {
         let session = self.table.session(slot);
         let options = options_of(ctx, &session);
@@ -124,12 +127,8 @@ impl Core {
             (Side::Backend, _) if syn => segment_of(frame, meta)
                 .and_then(|bytes| edit_syn(bytes, mss, overhead(&session, method), &[]))
                 .map(|()| *meta),
-            (Side::Client, ClientAddress::ProxyV1 | ClientAddress::ProxyV2) => {
-                proxy_header::edit_for_backend(frame, meta, segment, &session)
-            }
-            (Side::Backend, ClientAddress::ProxyV1 | ClientAddress::ProxyV2) => {
-                proxy_header::edit_for_client(frame, meta, &session)
-            }
+            (Side::Client, ClientAddress::ProxyV1 | ClientAddress::ProxyV2) => shift
+                .and_then(|shift| proxy_header::insert(frame, meta, segment, (&session, shift))),
             (Side::Client, ClientAddress::Toa) if toa::is_needed(&session, segment) => {
                 // TOA cannot be added to a fragment. The fragment is forwarded without the option if an earlier segment
                 // has completed the handshake.
@@ -161,15 +160,11 @@ impl Core {
     /// after the edit. `Ok` holds the metadata of a shortened segment, which the caller sends instead.
     #[cold]
     pub(in crate::core) fn handle_oversized(
-        &self,
         frame: &mut Frame<'_>,
         (original, edited): (&Meta, &Meta),
-        segment: &Segment,
-        (slot, side): (Slot, Side),
+        shift: Option<&Shift>,
         obstacle: Obstacle,
     ) -> Result<Meta, Obstacle> {
-        let session = self.table.session(slot);
-        let flags = session.flags();
         let added = edited.total_len.saturating_sub(original.total_len);
         let too_big = Obstacle::Drop(DropReason::TooBig);
         match obstacle {
@@ -177,14 +172,9 @@ impl Core {
                 let minimum = if original.is_v6 { ipv6::MIN_MTU } else { 0 };
                 Err(Obstacle::SendError(IcmpError::TooBig(mtu.saturating_sub(added).max(minimum))))
             }
-            // After fragmentation, the first fragment is processed again as a new packet. So undo the edit first.
-            Obstacle::Fragment(_) if flags.has(SessionFlags::PROXY_HEADER_ACKED) => {
-                proxy_header::revert(frame, edited, segment, (&session, side)).ok_or(too_big)?;
-                Err(obstacle)
-            }
             // Fragments cannot carry the client's address, so the segment is truncated instead. The sender retransmits
             // the missing data.
-            Obstacle::Fragment(max_len) if added > 0 || flags.has(SessionFlags::PROXY_HEADER) => {
+            Obstacle::Fragment(max_len) if added > 0 || shift.is_some_and(|s| !s.is_constant()) => {
                 tcp_edit::truncate(frame, edited, max_len).ok_or(too_big)
             }
             _ => Err(obstacle),
@@ -218,15 +208,15 @@ impl Core {
         let mtu = u16::from_be_bytes([header[6], header[7]]);
         // Old routers report an MTU of 0 (RFC 1191 section 5).
         if too_big && mtu != 0 {
-            let new = mtu.saturating_sub(overhead).max(MIN_MTU_V4);
+            let minimum = if meta.is_v6 { ipv6::MIN_MTU } else { MIN_MTU_V4 };
+            let new = mtu.saturating_sub(overhead).max(minimum);
             [header[6], header[7]] = new.to_be_bytes();
             change = change.word(mtu, new);
         }
         if session.flags().has(SessionFlags::PROXY_HEADER) {
             let offset = Ip::quoted(meta.is_v6, quote).ok()?.header_len() + tcp_edit::SEQUENCE;
             let field: &mut [u8; 4] = quote.get_mut(offset..)?.first_chunk_mut()?;
-            let new =
-                proxy_header::Shift::from_session(&session).for_client(u32::from_be_bytes(*field));
+            let new = Shift::from_session(&session).for_client(u32::from_be_bytes(*field));
             change = change.quad(std::mem::replace(field, new.to_be_bytes()), new.to_be_bytes());
         }
         let checksum = change.apply(u16::from_be_bytes([header[2], header[3]]));

@@ -2,9 +2,8 @@
 //! the frame of the packet that caused it.
 
 use super::frame::Frame;
-use super::icmp_errors::{self, ErrorReport};
-use super::nat_ipv6::IpEndpoints;
 use super::packet_meta::split_mut;
+use crate::core::rewrite::icmp_errors::{self, ErrorReport};
 use crate::tables::NextHop;
 use crate::wire::emit::{self, BareSegment};
 use crate::wire::{Delta, Ip, Ipv4, Tcp, TcpFlags, checksum, ethernet, icmp, ipv4, ipv6};
@@ -84,12 +83,12 @@ fn icmp_error_v6(frame: &mut Frame<'_>, error: IcmpError, hop: &NextHop) -> Opti
         IcmpError::PortUnreachable => ErrorReport::Unreachable(CODE_PORT_UNREACHABLE_V6),
     };
     let ip = Ip::in_frame(frame.packet()).ok()?;
-    let to = IpEndpoints { src: ip.dst(), dst: ip.src(), ports: [0; 4] };
-    let quoted = usize::from(ip.total_len()).min(icmp_errors::max_quote_len(&to.dst));
+    let (from, to) = (ip.dst(), ip.src());
+    let quoted = usize::from(ip.total_len()).min(icmp_errors::max_quote_len(&to));
     let mut quote = [0; ipv6::MIN_MTU as usize];
     let quote = quote.get_mut(..quoted)?;
     quote.copy_from_slice(frame.packet().get(IP_OFFSET..IP_OFFSET + quoted)?);
-    icmp_errors::write_error(frame, report, quote, &to, hop)
+    icmp_errors::write_error(frame, report, quote, (&from, &to), hop)
 }
 
 /// The sequence number, acknowledgement and flags of the reset for a segment that has no connection (RFC 9293 section

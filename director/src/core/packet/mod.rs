@@ -1,14 +1,9 @@
-//! Parses, rewrites and generates single packets. These functions do not depend on [`Core`](super::Core).
+//! Parses, edits and generates single packets. These functions do not depend on [`Core`](super::Core).
 
-pub(super) mod fragment_translation;
 pub(super) mod frame;
-pub(super) mod icmp_errors;
 pub(super) mod local_reply;
-pub(super) mod nat_ipv4;
-pub(super) mod nat_ipv6;
 pub(super) mod packet_meta;
 pub(super) mod proxy_header;
 pub(super) mod tcp_edit;
 pub(super) mod tcp_state;
 pub(super) mod toa;
-pub(super) mod tunnel;

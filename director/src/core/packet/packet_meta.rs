@@ -3,7 +3,7 @@
 
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 
-use super::tunnel;
+use crate::core::rewrite::{Packet, tunnel};
 use crate::drop_reason::DropReason;
 use crate::wire::ip::pseudo_header;
 use crate::wire::{
@@ -47,6 +47,18 @@ pub(in crate::core) struct Meta {
 }
 
 impl Meta {
+    /// Describes the packet for a rewrite. The packet must not be a later fragment.
+    #[inline]
+    pub(in crate::core) fn packet(&self, protocol: Protocol) -> Packet {
+        Packet {
+            is_v6: self.is_v6,
+            header_len: self.ip_header_len.into(),
+            total_len: self.total_len.into(),
+            protocol,
+            has_ports: matches!(self.content, Content::Transport(_)),
+        }
+    }
+
     /// Whether this is a SYN that begins a connection.
     #[inline]
     pub(in crate::core) fn opens(&self) -> bool {

@@ -5,12 +5,13 @@
 use holdfast_schema::flow::FlowKey;
 
 use crate::core::counters::Count;
-use crate::core::forwarding::general_path::own_lip;
 use crate::core::packet::frame::{Frame, HEADROOM, Verdict};
 use crate::core::packet::packet_meta::{self, Class, Segment};
+use crate::core::rewrite::{Direction, Rewrite, own_lip};
 use crate::core::{BatchContext, Core, Release};
 use crate::drop_reason::DropReason;
 use crate::reach::ReachCheck;
+use crate::session::Side;
 use crate::tables::ForwardingTables;
 use crate::wire::TcpFlags;
 use crate::wire::emit::{BARE_FRAME, BareSegment, bare_frame};
@@ -57,16 +58,23 @@ impl Core {
     ) -> Option<()> {
         let (vip, port) = &segment.dst;
         let protocol = holdfast_schema::flow::Protocol::Tcp;
-        let mode = ctx.tables.listener(vip, *port, protocol)?.mode;
+        let listener = ctx.tables.listener(vip, *port, protocol).filter(|l| l.mode.is_direct())?;
         let (bytes, len) = bare_frame(segment, [0; 6], [0; 6]);
         frame.resize(len).then_some(())?;
         frame.packet_mut().iter_mut().zip(bytes).for_each(|(to, from)| *to = from);
-        match packet_meta::classify(frame.packet()) {
-            Ok(Class::Flow(key, meta)) if mode.is_direct() => {
-                self.send_direct(ctx, frame, &key, &meta, (mode, backend)).ok()
-            }
-            _ => None,
-        }
+        let Ok(Class::Flow(key, meta)) = packet_meta::classify(frame.packet()) else { return None };
+        let direction = Direction {
+            key,
+            other: key.reversed(),
+            side: Side::Client,
+            mode: listener.mode,
+            listener: listener.id,
+            backend,
+            shift: None,
+        };
+        let rewrite =
+            Rewrite::compile(&direction, ctx.tables, |to| ctx.tables.next_hop(to)).ok()?;
+        rewrite.apply(frame, &meta.packet(protocol)).ok()
     }
 
     /// Handles a backend's reply to a health check. The reply's source is a VIP, and its destination is a LIP. The

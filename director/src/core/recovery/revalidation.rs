@@ -39,6 +39,7 @@ use crate::core::packet::frame::{Frame, Verdict};
 use crate::core::packet::packet_meta::{Content, Meta, Segment};
 use crate::core::{BatchContext, Core, Release};
 use crate::drop_reason::DropReason;
+use crate::fast_lane::layout::{DIRECT_TOLERANCE, DIRECT_WINDOW};
 use crate::session::{Lookup, Session, Side, Slot};
 use crate::wire::TcpFlags;
 use holdfast_schema::flow::FlowKey;
@@ -109,6 +110,9 @@ pub(in crate::core) fn resets_other_connection(
 /// The maximum distance by which a client's acknowledgement may advance in one step when the backend's sequence numbers
 /// are unknown. It is one window, because the network may have lost all but the last of the client's acknowledgements.
 const WINDOW: u32 = 1 << 23;
+
+// The fast lane applies the limits of `continues_stream` too.
+const _: () = assert!(WINDOW == DIRECT_WINDOW && REVERSE_TOLERANCE == DIRECT_TOLERANCE);
 
 /// Whether a client's segment continues from the client's previous segment, judging by the client's sequence and
 /// acknowledgement numbers alone. An attacker guesses both numbers once in a million tries.

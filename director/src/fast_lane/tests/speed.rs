@@ -1,10 +1,19 @@
 //! Measures the XDP program's time per packet. `tests/bench.sh` runs this measurement.
 
+use std::os::fd::AsFd;
+
 use aya::programs::Xdp;
 use aya::{Ebpf, EbpfLoader};
+use holdfast_schema::config::Tunnel;
+use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 
+use super::flows::MACS;
+use super::run::run;
 use super::*;
+use crate::core::rewrite::Rewrite;
+use crate::counter_slots::CounterSlot;
 use crate::steering::map_shared_array;
+use crate::xdp::monotonic_ns;
 
 static PROGRAM: &[u8] =
     aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/fast_lane_bench.bpf.o"));
@@ -41,13 +50,15 @@ fn ns_per_packet() {
     if !privileged() {
         return;
     }
-    let mut rng = SmallRng::seed_from_u64(1);
-    for sessions in [1_000u32, 100_000, 1_000_000] {
+    let sizes = [1_000u32, 100_000, 1_000_000].into_iter();
+    for (sessions, (mode, pushed)) in sizes.flat_map(|n| [(n, ("nat", 0u32)), (n, ("ipip", 20))]) {
+        let sides = if pushed == 0 { 2 } else { 1 };
         let setup = FastLane::setup(sessions, 2_048, KEY, true);
         let cpus = aya::util::nr_cpus().unwrap();
         let mut ebpf = EbpfLoader::new()
             .override_global("setup", &setup, true)
             .override_global("sessions", &sessions, true)
+            .override_global("pushed", &pushed, true)
             .map_max_entries("lines", setup[4] + 1)
             .map_max_entries("tallies", cpus as u32)
             .map_max_entries("accounts", (cpus * COUNTER_SLOTS) as u32)
@@ -56,19 +67,24 @@ fn ns_per_packet() {
         let memory =
             Memory::allocate(&setup, cpus, |name, words| map_shared_array(&ebpf, name, words));
         let fast_lane = FastLane::new(memory.unwrap(), setup);
-        let hop = NextHop { src_mac: MAC, dst_mac: [1; 6], mtu: 1_500 };
+        let hop = NextHop { src_mac: MACS[0], dst_mac: [1; 6], mtu: 1_500 };
         fast_lane.set_hops(1, [hop].iter());
         fast_lane.set_generation(1);
         fast_lane.renew_lease(monotonic_ns() / 1_000_000 + 3_600_000);
         let mut entered = 0;
         for n in 0..sessions {
-            for side in 0..2 {
+            for side in 0..sides as usize {
+                let (key, other) = (packet_key(n, side), packet_key(n, 1 - side));
+                let rewrite = match pushed {
+                    0 => Rewrite {
+                        from_backend: side == 1,
+                        ..Rewrite::translating(&key, &other, hop)
+                    },
+                    _ => Rewrite::encapsulating(&key, Tunnel::Ipip, (other.dst, other.src), hop),
+                };
                 let spec = FlowEntrySpec {
-                    key: packet_key(n, side),
-                    other: packet_key(n, 1 - side),
-                    proxy_header_len: 0,
-                    from_backend: side == 1,
-                    hop: (0, 1),
+                    key,
+                    stored: StoredRewrite { rewrite, hop: (0, 1) },
                     counter_slot: CounterSlot(1 + (n % 1_000) as u16),
                     last_packet: LastPacket { seen_ms: 0, seq_ack: (7, 9) },
                     none_in_flight: true,
@@ -77,11 +93,14 @@ fn ns_per_packet() {
             }
         }
         assert!(
-            entered > sessions / 100 * 199,
+            entered > sessions * sides / 200 * 199,
             "only {entered} flow entries were inserted for {sessions} sessions"
         );
         let (made, forwarded) = (load(&mut ebpf, "made"), load(&mut ebpf, "forwarded"));
-        let packet = frame(&packet_key(0, 0), &mut rng, (7, 9));
+        let mut packet = Vec::new();
+        let headers =
+            etherparse::PacketBuilder::ethernet2([1; 6], MACS[0]).ipv4([0; 4], [0; 4], 64);
+        headers.tcp(0, 0, 7, 512).ack(9).write(&mut packet, &[0; 10]).unwrap();
         let mut rounds: Vec<[u32; 2]> = (0..5)
             .map(|_| {
                 [&made, &forwarded].map(|program| run(program.as_fd(), &packet, REPETITIONS).ns)
@@ -93,7 +112,7 @@ fn ns_per_packet() {
         rounds.sort_by_key(|[made, forwarded]| forwarded.saturating_sub(*made));
         let [made, forwarded] = rounds[2];
         println!(
-            "sessions={sessions} ns_per_packet={} (of {forwarded}, {made} to build the packet)",
+            "mode={mode} sessions={sessions} ns_per_packet={} (of {forwarded}, {made} to build the packet)",
             forwarded.saturating_sub(made)
         );
     }

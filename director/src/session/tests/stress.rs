@@ -125,7 +125,7 @@ fn store(shared: &Shared, seed: u64) {
             assert_eq!(reported.idle_timeout_ms, idle(reported.incarnation.stamp));
             assert_eq!(
                 u32::from(reported.reply.dst_port - 1_024) % FLOWS,
-                reported.key.src.0[15].into()
+                u32::from(reported.key.src.0[15])
             );
         });
     }

@@ -1,16 +1,18 @@
-//! Translates ICMP errors for flows whose client or backend uses IPv6 (RFC 7915 sections 4.2 and 5.2, RFC 5508 section
-//! 4).
+//! Translates ICMP errors (RFC 5508 section 4, RFC 7915 sections 4.2 and 5.2).
 //!
-//! The error is rebuilt from scratch for the host that will receive it. The new error quotes the packet as that host
-//! sent it, and appears to come from the address to which that host sent the packet.
+//! A translated error quotes the packet as the error's receiver sent it, and appears to come from the address to which
+//! the receiver sent that packet. The original source is replaced (RFC 5508 REQ-5 d), because the path to a backend may
+//! filter other sources, and clients need not see internal addresses.
 
-use holdfast_schema::flow::{Addr, Protocol};
+use holdfast_schema::flow::Addr;
 
-use super::frame::Frame;
-use super::nat_ipv6::{IpEndpoints, change_ports};
+use super::apply::{set_addresses, set_ports};
+use super::{Action, Packet, Rewrite};
+use crate::core::packet::frame::Frame;
+use crate::drop_reason::DropReason;
 use crate::tables::NextHop;
-use crate::wire::ip::{address_sum, header_len_of, pseudo_header};
-use crate::wire::{Delta, Ip, checksum, emit, ethernet, icmp, ipv4, ipv6};
+use crate::wire::ip::{header_len_of, pseudo_header};
+use crate::wire::{Ip, checksum, emit, ethernet, icmp, ipv4, ipv6};
 
 /// The maximum length of an ICMPv6 error with all its headers. Every IPv6 link carries this size (RFC 4443 section
 /// 3.1).
@@ -92,34 +94,89 @@ impl ErrorReport {
     }
 }
 
-/// Rewrites an error for the receiver `to.dst`, so that it quotes a packet from `to.dst` to `to.src`.
-pub(in crate::core) fn translate(
-    frame: &mut Frame<'_>,
-    is_v6: bool,
-    to: &IpEndpoints,
-    hop: &NextHop,
-) -> Option<()> {
-    let ip = Ip::in_frame(frame.packet()).ok()?;
-    let (header, body) = ip.payload().split_first_chunk()?;
-    let report = ErrorReport::parse(is_v6, header)?;
-    let quoted = Ip::quoted(is_v6, body).ok()?;
-    let protocol = Protocol::from_number(quoted.protocol())?;
-    let payload_len = usize::from(quoted.total_len()).checked_sub(quoted.header_len())?;
-    let original = to.reversed();
-    let length = header_len_of(&original.dst);
-    let mut out = [0; MAX_LEN_V6];
-    // Build the quoted packet.
-    let quoted_len =
-        quoted.payload().len().min(payload_len).min(max_quote_len(&original.dst) - length);
-    let quote = out.get_mut(..length + quoted_len)?;
-    let (inner, l4) = quote.split_at_mut_checked(length)?;
-    l4.copy_from_slice(quoted.payload().get(..quoted_len)?);
-    let addresses = Delta::NONE
-        .sums(address_sum(&quoted.src(), &quoted.dst()), address_sum(&original.src, &original.dst));
-    change_ports(l4, protocol, original.ports, addresses)?;
-    emit::ip_header(inner, payload_len as u16, protocol.number(), &original.src, &original.dst);
-    let report = report.convert_family(is_v6, !to.dst.is_v4());
-    write_error(frame, report, quote, to, hop)
+/// Recomputes the checksum of an IPv4 header.
+fn finish_header(header: &mut [u8]) -> Option<()> {
+    header.get_mut(10..12)?.fill(0);
+    let check = checksum::finish(checksum::sum(header));
+    header.get_mut(10..12)?.copy_from_slice(&check.to_be_bytes());
+    Some(())
+}
+
+/// Recomputes the checksum of an ICMP message. Unlike the ICMPv4 checksum, the ICMPv6 checksum covers the addresses.
+fn finish_message(message: &mut [u8], src: &Addr, dst: &Addr) -> Option<()> {
+    message.get_mut(2..4)?.fill(0);
+    let pseudo = if dst.is_v4() { 0 } else { pseudo_header(src, dst, ipv6::ICMP, message.len()) };
+    let check = checksum::finish(pseudo + checksum::sum(message));
+    message.get_mut(2..4)?.copy_from_slice(&check.to_be_bytes());
+    Some(())
+}
+
+impl Rewrite {
+    /// Rewrites an ICMP error, with a verified checksum, that travels in this rewrite's direction. The packet that it
+    /// quotes has travelled in the other direction.
+    pub(in crate::core) fn translate_error(
+        &self,
+        frame: &mut Frame<'_>,
+        packet: &Packet,
+    ) -> Result<(), DropReason> {
+        if self.changes_family(packet.is_v6) {
+            // Some errors have no equivalent in the other address family.
+            return self.rebuild_error(frame, packet).ok_or(DropReason::IcmpType);
+        }
+        if self.new_len(packet) > self.mtu(false) {
+            return Err(DropReason::TooBig);
+        }
+        self.apply(frame, packet)?;
+        match self.action {
+            Action::Translate => self.edit_error(frame, packet).ok_or(DropReason::Internal),
+            _ => Ok(()),
+        }
+    }
+
+    /// Gives the quoted packet the addresses and ports with which the error's receiver sent it. `header` is already in
+    /// the receiver's address family.
+    fn translate_quote(&self, header: &mut [u8], l4: &mut [u8], packet: &Packet) -> Option<()> {
+        let [a, b, c, d] = self.ports;
+        // Swapping source and destination does not change a checksum, so the delta holds for both directions.
+        set_ports(l4, packet.protocol, [c, d, a, b], self.l4_delta)?;
+        set_addresses(header, &self.dst, &self.src)?;
+        if self.dst.is_v4() { finish_header(header) } else { Some(()) }
+    }
+
+    /// Translates an error in place.
+    fn edit_error(&self, frame: &mut Frame<'_>, packet: &Packet) -> Option<()> {
+        let ip = frame.packet_mut().get_mut(ethernet::HEADER_LEN..)?.get_mut(..packet.total_len)?;
+        let (header, message) = ip.split_at_mut_checked(packet.header_len)?;
+        // The rewrite's delta assumes the flow's own source address, but an error comes from a router.
+        if !packet.is_v6 {
+            finish_header(header)?;
+        }
+        let quote = message.get_mut(icmp::HEADER_LEN..)?;
+        let quoted_header_len = Ip::quoted(packet.is_v6, quote).ok()?.header_len();
+        let (quoted_header, l4) = quote.split_at_mut_checked(quoted_header_len)?;
+        self.translate_quote(quoted_header, l4, packet)?;
+        finish_message(message, &self.src, &self.dst)
+    }
+
+    /// Replaces an error by its equivalent in the other address family.
+    fn rebuild_error(&self, frame: &mut Frame<'_>, packet: &Packet) -> Option<()> {
+        let ip = Ip::in_frame(frame.packet()).ok()?;
+        let (head, body) = ip.payload().split_first_chunk()?;
+        let report = ErrorReport::parse(packet.is_v6, head)?;
+        let quoted = Ip::quoted(packet.is_v6, body).ok()?;
+        let payload_len = usize::from(quoted.total_len()).checked_sub(quoted.header_len())?;
+        let header_len = header_len_of(&self.dst);
+        let quoted_len =
+            quoted.payload().len().min(payload_len).min(max_quote_len(&self.dst) - header_len);
+        let mut out = [0; MAX_LEN_V6];
+        let quote = out.get_mut(..header_len + quoted_len)?;
+        let (header, l4) = quote.split_at_mut_checked(header_len)?;
+        l4.copy_from_slice(quoted.payload().get(..quoted_len)?);
+        emit::ip_header(header, payload_len as u16, packet.protocol.number(), &self.dst, &self.src);
+        self.translate_quote(header, l4, packet)?;
+        let report = report.convert_family(packet.is_v6, !packet.is_v6);
+        write_error(frame, report, quote, (&self.src, &self.dst), &self.hop)
+    }
 }
 
 /// The maximum number of bytes that an ICMP error sent to `to` may quote.
@@ -128,16 +185,16 @@ pub(in crate::core) fn max_quote_len(to: &Addr) -> usize {
     max_len - header_len_of(to) - icmp::HEADER_LEN
 }
 
-/// Replaces a frame by an ICMP error with this quote, from `to.src` to `to.dst`.
+/// Replaces a frame by an ICMP error with this quote, from `src` to `dst`.
 pub(in crate::core) fn write_error(
     frame: &mut Frame<'_>,
     report: ErrorReport,
     quote: &[u8],
-    to: &IpEndpoints,
+    (src, dst): (&Addr, &Addr),
     hop: &NextHop,
 ) -> Option<()> {
-    let is_v6 = !to.dst.is_v4();
-    let header = header_len_of(&to.dst);
+    let is_v6 = !dst.is_v4();
+    let header = header_len_of(dst);
     let total = icmp::HEADER_LEN + quote.len();
     frame.resize(ethernet::HEADER_LEN + header + total).then_some(())?;
     let (mac, rest) = frame.packet_mut().split_first_chunk_mut()?;
@@ -147,14 +204,8 @@ pub(in crate::core) fn write_error(
     let (kind, code, mtu) = report.header_fields(is_v6);
     emit::icmp_error_header(head, kind, code, mtu, quote);
     let protocol = if is_v6 { ipv6::ICMP } else { ipv4::PROTOCOL_ICMP };
-    if is_v6 {
-        // Unlike the ICMPv4 checksum, the ICMPv6 checksum also covers the addresses.
-        head[2..4].fill(0);
-        let sum = pseudo_header(&to.src, &to.dst, protocol, total);
-        let check = checksum::finish(sum + checksum::sum(head) + checksum::sum(quote));
-        head[2..4].copy_from_slice(&check.to_be_bytes());
-    }
-    emit::ip_header(ip, total as u16, protocol, &to.src, &to.dst);
+    finish_message(message, src, dst)?;
+    emit::ip_header(ip, total as u16, protocol, src, dst);
     ethernet::write(mac, hop.dst_mac, hop.src_mac, !is_v6);
     Some(())
 }

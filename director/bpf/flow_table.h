@@ -1,0 +1,198 @@
+/* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
+/* The memory that the fast lane shares with the daemon, and the lookup of flow entries. */
+#ifndef HOLDFAST_FLOW_TABLE_H
+#define HOLDFAST_FLOW_TABLE_H
+
+#include "headers.h"
+
+/* All of this is mirrored by director/src/fast_lane/layout.rs. */
+#define GROUP 16                    /* flow entries per hash group; a lookup probes linearly and wraps within it */
+#define HOPS 32768                  /* next hops per generation */
+#define GENERATIONS 4               /* generations of next hops that are kept */
+#define FAST_LANE_QUEUES 256
+#define COUNTER_SLOTS 16384         /* number of slots for counting packets by listener and backend */
+#define TICKET 0x544b4801           /* marks a ticket; as a frame's first bytes it would be a multicast address */
+
+enum entry_state { NEVER_USED, TOMBSTONE, WRITING, LIVE, EXTENSION };
+
+/* Addresses and ports are in the packet's byte order. Of an IPv6 address, the entry holds the last word. */
+struct flow_entry {
+	__u64 word; /* the fields defined below, and a reuse counter */
+	__u32 source, destination;
+	__u32 ports;
+	__u16 hop; /* index of the next hop */
+	__u16 counter_slot;
+	__u32 new_source, new_destination;
+	__u32 new_ports;
+	__u16 ip_delta, l4_delta;
+	__u64 seq_ack;    /* the last segment's end sequence number and acknowledgement (high half) */
+	__u64 seen_ms;    /* time of the last packet: ms, CLOCK_MONOTONIC */
+	__u64 order;      /* ticket, enum order (one byte), and the number of packets passed to the worker in a row */
+};
+
+/* The fields of an entry's first word. */
+#define STATE_MASK 0xf
+#define IS_UDP 0x10           /* clear for TCP */
+#define IS_V6 0x20            /* the key has IPv6 addresses */
+#define TO_V6 0x40            /* the new addresses are IPv6 addresses */
+#define FROM_BACKEND 0x80
+#define GENERATION_SHIFT 8
+#define GENERATION_MASK 0xffffff
+#define PROXY_LEN_SHIFT 32    /* 8 bits: the length of the PROXY header, or 0 */
+#define ACTION_SHIFT 40       /* 4 bits: enum action */
+#define EXTENSION_SHIFT 44    /* 4 bits: with IS_V6 or TO_V6, the position of the extension in the group */
+
+/* An entry with IPv6 addresses has a second entry of its group as an extension. The first entry's word guards both. */
+struct extension {
+	__u64 word;            /* the state, and the flow label at FLOW_LABEL_SHIFT */
+	__u32 addresses[3][2]; /* the first three words of the source and the destination */
+	__u32 new_addresses[3][2];
+	__u64 unused;
+};
+
+#define FLOW_LABEL_SHIFT 8
+
+#define MAX_IN_A_ROW 1024 /* after this many packets in a row went to the worker, the fast lane may overtake them */
+
+enum order {
+	UNKNOWN,  /* any packet in flight on the queue may belong to this direction */
+	TICKETED, /* the last packet passed to the worker has this ticket */
+	CLEAR,    /* no packet of this direction is in flight through the worker */
+};
+
+struct group {
+	struct flow_entry entries[GROUP];
+};
+
+/* A next hop, as the first twelve bytes of a frame. */
+struct hop {
+	__u64 head;
+	__u32 tail;
+	__u32 mtu; /* 0: no route */
+};
+
+/* The control block, written by the daemon. */
+struct control {
+	__u64 mac;        /* the first interface's MAC address in the first six bytes; 0: accept any address */
+	__u64 generation; /* current version of the next hops; changes when a next hop changes */
+	__u64 lease;      /* time (ms) until which packets may be forwarded here; a hung daemon stops renewing it */
+	__u64 second;     /* the second interface's MAC address */
+	__u64 egress[2];  /* the index of each interface if it sends frames redirected to it, or else 0 */
+	__u64 unused[2];
+};
+
+struct queue {
+	__u64 sent; /* the last ticket */
+	__u64 unused[7];
+	/* Written by the worker. Low half: the last finished ticket. High half: set while packets are parked. */
+	__u64 done;
+	__u64 padding[7];
+};
+
+/* The counters of one CPU. */
+struct cpu_stats {
+	__u64 packets[2], bytes[2]; /* from clients, from backends; with Ethernet headers */
+	__u64 jiffies, now;         /* the clock is read once per tick */
+	__u64 second;               /* how many of the packets the second interface has sent with XDP_TX */
+	__u64 redirected;           /* how many of the packets have left through the other interface */
+	__u64 unused[8];
+};
+
+/* A counter slot: one CPU's counters for one pair of listener and backend. */
+struct counter_slot {
+	struct {
+		__u64 packets, bytes;
+	} from[2]; /* from clients, from backends */
+};
+
+/* The parameters that the daemon sets when the program is loaded. */
+struct setup {
+	__u32 key[4];           /* hash key; needed because clients choose the hashed values */
+	__u32 mask;             /* number of groups minus one */
+	__u32 max_ticket_frame; /* length of the longest frame that has room for a ticket */
+	__u32 enabled;          /* 0: the fast lane is disabled, and needs no kernel features */
+	__u32 second;           /* index of the second interface; 0: there is none */
+};
+const volatile struct setup setup = {};
+
+#define SHARED(name, entries, of)                         \
+	struct {                                          \
+		__uint(type, BPF_MAP_TYPE_ARRAY);         \
+		__uint(map_flags, BPF_F_MMAPABLE);        \
+		__uint(max_entries, entries);             \
+		__type(key, __u32);                       \
+		__type(value, of);                        \
+	} name SEC(".maps")
+
+SHARED(lines, 1, struct group); /* the flow entries; resized to setup.mask + 1 groups */
+SHARED(hops, HOPS * GENERATIONS, struct hop);
+SHARED(control, 1, struct control);
+SHARED(queues, FAST_LANE_QUEUES, struct queue);
+SHARED(tallies, 1, struct cpu_stats); /* resized to one per CPU */
+SHARED(accounts, COUNTER_SLOTS, struct counter_slot); /* resized to COUNTER_SLOTS per CPU */
+
+/* Adds two words to a keyed hash. */
+static __always_inline __u64 hash_pair(__u64 hash, __u32 one, __u32 other, const int key)
+{
+	return hash + (__u64)(one + setup.key[key]) * (other + setup.key[key + 1]);
+}
+
+static __always_inline __u64 mix_hash(__u64 hash)
+{
+	return (hash ^ hash >> 32) * 0x9e3779b97f4a7c15ULL;
+}
+
+/* The hash of the first three words of both addresses. */
+static __always_inline __u64 hash_prefixes(struct ipv6_fields *ip)
+{
+	__u64 hash = 0;
+
+#pragma unroll
+	for (int i = 0; i < 3; i++)
+		hash = mix_hash(hash_pair(hash, WORD32(ip->source + 2 * i), WORD32(ip->destination + 2 * i), 0));
+	return hash;
+}
+
+/* The part of a flow's key that is in the flow entry itself. */
+struct flow_key {
+	__u32 source, destination, ports;
+	__u32 kind; /* LIVE, with IS_UDP and IS_V6 */
+};
+
+static __always_inline __u32 flow_hash(__u64 prefixes, const struct flow_key *key, __u8 protocol)
+{
+	__u64 hash = mix_hash(hash_pair(hash_pair(prefixes, key->source, key->destination, 0), key->ports, protocol, 2));
+
+	return hash ^ hash >> 29;
+}
+
+static __always_inline int has_key(struct flow_entry *entry, __u64 word, const struct flow_key *key)
+{
+	return !(((word & (STATE_MASK | IS_UDP | IS_V6)) ^ key->kind) | (entry->ports ^ key->ports) |
+		 (entry->source ^ key->source) | (entry->destination ^ key->destination));
+}
+
+/* Returns the position of a key's entry in its group, or GROUP. The caller compares the extension. */
+static __always_inline __u32 find_entry(struct group *group, __u32 hash, const struct flow_key *key)
+{
+	for (__u32 i = 0; i < GROUP; i++) {
+		__u32 position = (hash + i) & (GROUP - 1);
+		struct flow_entry *entry = &group->entries[position];
+		__u64 word = ONCE(entry->word);
+
+		if ((word & STATE_MASK) == NEVER_USED)
+			break; /* the key cannot be in a later entry */
+		if (has_key(entry, word, key))
+			return position;
+	}
+	return GROUP;
+}
+
+/* The entry at a position. The mask is in assembly, so that the compiler keeps it for the verifier. */
+static __always_inline void *entry_at(struct group *group, __u64 position)
+{
+	asm volatile("%0 &= 15" : "+r"(position));
+	return &group->entries[position];
+}
+
+#endif

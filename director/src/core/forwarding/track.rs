@@ -1,0 +1,207 @@
+//! The last stage of forwarding: records a rewritten packet's time, sequence numbers and TCP state in its session.
+//!
+//! A probe is a bare ACK that makes an endpoint reply with its current sequence numbers. A takeover occurs when a
+//! director starts to forward a session that another director created. A witness is a director that keeps a copy of
+//! another director's session until the session is replicated.
+
+use holdfast_schema::flow::{FlowKey, Protocol};
+use holdfast_schema::session::{ForwardingMode, SessionFlags};
+
+use super::admit::{Admitted, HALF_CLOSED_MS};
+use super::forward::Obstacle;
+use super::proxy_guard;
+use crate::core::counters::Count;
+use crate::core::packet::packet_meta::Segment;
+use crate::core::packet::tcp_state;
+use crate::core::recovery::duplicate_session;
+use crate::core::recovery::revalidation::{
+    continues_stream, contradicts_record, resets_other_connection,
+};
+use crate::core::{BatchContext, Core};
+use crate::counter_slots::Failure;
+use crate::drop_reason::DropReason;
+use crate::session::{Side, Slot};
+use crate::wire::TcpFlags;
+
+impl Core {
+    /// Updates a session from a segment or datagram, unless the segment may be forged. Only a reset can still meet an
+    /// obstacle at this stage.
+    #[inline]
+    pub(super) fn track(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        key: &FlowKey,
+        segment: &Segment,
+        (slot, side): (Slot, Side),
+        admitted: &Admitted,
+    ) -> Result<(), Obstacle> {
+        let Admitted { flags, mode, isn, foreign, needs_edit, .. } = *admitted;
+        let tcp = key.protocol == Protocol::Tcp;
+        let half_open = tcp && !flags.established();
+        let proxied = flags.has(SessionFlags::PROXY_HEADER);
+        let session = self.table.session(slot);
+        if tcp
+            && segment.flags.has(TcpFlags::RST)
+            && !tcp_state::is_plausible_reset(flags, side, segment, isn, |sender| {
+                session.seq_numbers(sender)
+            })
+        {
+            return self.handle_implausible_reset(ctx, segment, (slot, side), admitted);
+        }
+        let completes = || duplicate_session::completes_handshake(&session, segment.ack);
+        if foreign {
+            // Only the backend's reply shows whether a new connection begins. This segment may be forged, so its
+            // sequence numbers are not recorded.
+            if side == Side::Client {
+                session.note_foreign_syn(ctx.now_ms);
+                if needs_edit {
+                    self.table.pause_fast_lane(slot);
+                }
+            }
+            return Ok(());
+        }
+        let mut after = tcp_state::flags_after(flags, key.protocol, side, segment, isn, completes);
+        let direct = mode.is_direct();
+        if direct && tcp && flags.established() && !continues_stream(&session, segment) {
+            // The segment does not match the recorded sequence numbers, so it is either forged or follows a takeover.
+            // If this director saw the recorded numbers itself recently, it keeps them. A FIN that does not match never
+            // closes the session and is never recorded, because the network may duplicate that FIN.
+            if segment.flags.has(TcpFlags::FIN)
+                || !self.is_remotely_learned(ctx.now_ms, (slot, side))
+            {
+                self.counters.add(Count::SegmentsUnbelieved, 1);
+                return Ok(());
+            }
+            after = flags;
+        } else if direct {
+            after = tcp_state::flags_after_direct(
+                flags,
+                key.protocol,
+                segment,
+                session.age_ms(ctx.now_ms),
+            );
+        }
+        // The next check is skipped for direct server return. In that mode the backend's sequence numbers are unknown,
+        // and after a takeover most of the client's numbers are unknown too.
+        if tcp && flags.established() && !direct && contradicts_record(&session, side, segment) {
+            // There are two possible causes. An attacker who knows only the addresses and ports may have forged the
+            // segment. Or the backend may have sent a lot of data through another director. In the second case, the new
+            // sequence numbers are recorded, so that the next segments from both sides match the session again.
+            if side == Side::Client || !self.is_remotely_learned(ctx.now_ms, (slot, side)) {
+                self.counters.add(Count::SegmentsUnbelieved, 1);
+                return Ok(());
+            }
+            after = flags;
+        }
+        let reset = segment.flags.has(TcpFlags::RST);
+        if half_open
+            && side == Side::Backend
+            && !reset
+            && !duplicate_session::belongs_to_handshake(after, isn, segment)
+        {
+            return Ok(()); // The sequence numbers belong to an earlier connection and must not be recorded.
+        }
+        let (mut end, mut seen_ms) = (segment.seq.wrapping_add(segment.len), ctx.now_ms);
+        if flags.has(SessionFlags::CLIENT_FIN) {
+            if proxied {
+                (end, after) =
+                    proxy_guard::after_client_fin((&session, side), segment, (end, after));
+            } else if direct && !reset {
+                // Keep the time of the FIN as the client's last activity, because `is_half_closed` measures from it.
+                let since_ms = session.cluster_idle_ms(side, ctx.now_ms).min(HALF_CLOSED_MS);
+                seen_ms = seen_ms.saturating_sub(since_ms);
+            }
+        }
+        session.touch(side, seen_ms, end, segment.ack);
+        if after != flags {
+            session.set_flags(after);
+            if after.ending() {
+                // `set_flags` has removed the session from the fast lane. That can overwrite the sequence numbers with
+                // those of an earlier segment from the same millisecond, so record this segment again.
+                session.touch(side, seen_ms, end, segment.ack);
+            }
+            self.report_new_flags(ctx, tcp, (slot, side), admitted, after);
+        }
+        Ok(())
+    }
+
+    /// Decides whether to forward a reset that does not end its session.
+    #[cold]
+    fn handle_implausible_reset(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        segment: &Segment,
+        (slot, side): (Slot, Side),
+        &Admitted { flags, mode, .. }: &Admitted,
+    ) -> Result<(), Obstacle> {
+        let session = self.table.session(slot);
+        if tcp_state::denies_handshake(flags, side, segment) {
+            if !flags.has(SessionFlags::DENIED) {
+                // Only this director has seen the reset. Register the session with its witnesses again, so that the
+                // directors that forward the client's packets can learn of the reset.
+                session.set_flags(SessionFlags::DENIED);
+                self.queue_registration(slot);
+            }
+            return Err(Obstacle::Drop(DropReason::OtherBackend));
+        }
+        if side == Side::Backend
+            && mode == ForwardingMode::FullNat
+            && flags.established()
+            && resets_other_connection(&session, ctx.now_ms, segment)
+        {
+            return Err(Obstacle::Drop(DropReason::OtherBackend));
+        }
+        // Do not record an implausible reset, or its sequence number would make the next reset look valid.
+        if side == Side::Client
+            && flags.has(SessionFlags::PROXY_HEADER_ACKED)
+            && !flags.has(SessionFlags::RESET)
+            && proxy_guard::sees_backend(ctx, &session)
+        {
+            // If the reset were forwarded, the backend might accept it, and the session would then outlive its
+            // connection. So the backend is probed instead. If the client has really closed, the client answers the
+            // backend's reply with another reset, which has the expected sequence number.
+            return Err(Obstacle::Probe);
+        }
+        self.counters.add(Count::ResetsUnbelieved, 1);
+        Ok(())
+    }
+
+    /// Informs the witnesses, the counters and the fast lane that a session's flags have changed to `after`.
+    fn report_new_flags(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        tcp: bool,
+        (slot, side): (Slot, Side),
+        &Admitted { flags, mode, undecided, .. }: &Admitted,
+        after: SessionFlags,
+    ) {
+        let (half_open, direct) = (tcp && !flags.established(), mode.is_direct());
+        let newly_set = |flag| after.has(flag) && !flags.has(flag);
+        if tcp && newly_set(SessionFlags::BACKEND_ANSWERED) && !after.established() {
+            // The backend's sequence number lets other directors distinguish this session from a duplicate.
+            self.queue_registration(slot);
+        }
+        if half_open && side == Side::Backend && newly_set(SessionFlags::RESET) {
+            self.table
+                .counter_slots()
+                .count_failure(self.table.counter_slot(slot), Failure::Refused);
+        }
+        let has_ended = |flags: SessionFlags| if direct { flags.ending() } else { flags.closing() };
+        if flags.established() && has_ended(after) && !has_ended(flags) {
+            // If this director fails, the witnesses would otherwise replicate the session as an open one.
+            self.queue_registration(slot);
+        }
+        if newly_set(SessionFlags::ESTABLISHED) {
+            // Update the witnesses, because a director that takes the session over will not see the handshake.
+            self.queue_registration(slot);
+            if tcp && ctx.tables.bindings().is_some() {
+                self.confirm_binding(ctx, slot);
+            }
+            if undecided {
+                self.table.note_won_over_duplicate(slot);
+            } else if tcp && side == Side::Client {
+                self.enter_after_handshake(ctx, slot);
+            }
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! Compiles one direction of a session into a [`Rewrite`].
+//!
+//! A local IP (LIP) is an address that directors use as the source of full-NAT and tunnel packets.
+
+use holdfast_schema::cluster::{BackendId, ListenerId};
+use holdfast_schema::config::Tunnel;
+use holdfast_schema::flow::{Addr, FlowKey};
+use holdfast_schema::session::{ForwardingMode, SessionFlags};
+
+use super::apply::TTL_DELTA;
+use super::{Action, Rewrite, Shift, tunnel};
+use crate::drop_reason::DropReason;
+use crate::session::{Session, Side};
+use crate::tables::{ForwardingTables, NextHop};
+use crate::wire::checksum::{fold, sum};
+use crate::wire::ip::address_sum;
+use crate::wire::{ethernet, ipv4};
+
+/// One direction of a session.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::core) struct Direction {
+    /// The key of this direction's packets.
+    pub(in crate::core) key: FlowKey,
+    /// The key of the other direction's packets.
+    pub(in crate::core) other: FlowKey,
+    /// The sender of this direction's packets.
+    pub(in crate::core) side: Side,
+    pub(in crate::core) mode: ForwardingMode,
+    pub(in crate::core) listener: ListenerId,
+    pub(in crate::core) backend: BackendId,
+    pub(in crate::core) shift: Option<Shift>,
+}
+
+impl Direction {
+    /// The direction in which `side` sends.
+    #[inline]
+    pub(in crate::core) fn of(session: &Session<'_>, side: Side) -> Direction {
+        let (key, other) = match side {
+            Side::Client => (session.key(), session.reply()),
+            Side::Backend => (session.reply(), session.key()),
+        };
+        let proxied = session.flags().has(SessionFlags::PROXY_HEADER);
+        Direction {
+            key,
+            other,
+            side,
+            mode: session.mode(),
+            listener: session.listener(),
+            backend: session.backend(),
+            shift: proxied.then(|| Shift::from_session(session)),
+        }
+    }
+}
+
+/// One of this director's LIPs in the same address family as `to`.
+pub(in crate::core) fn own_lip(tables: &ForwardingTables, to: &Addr) -> Option<Addr> {
+    tables.own_lips().iter().find(|lip| lip.is_v4() == to.is_v4()).copied()
+}
+
+fn port_bytes(src: u16, dst: u16) -> [u8; 4] {
+    (u32::from(src) << 16 | u32::from(dst)).to_be_bytes()
+}
+
+/// The checksum delta that replaces words with the sum `old` by words with the sum `new` (RFC 1624).
+fn delta(old: u64, new: u64) -> u16 {
+    fold(u64::from(!fold(old)) + new)
+}
+
+/// The sum of those fields of a new IPv4 header that are equal in all packets of a flow.
+fn constant_header_sum(addresses: u64, protocol: u8) -> u16 {
+    fold(0x4500 + u64::from(protocol) + addresses)
+}
+
+impl Rewrite {
+    /// Compiles a direction. `route` returns the next hop towards an address. The error is the reason why the
+    /// direction's packets must be dropped.
+    ///
+    /// The fast lane stores the result. If this function starts to read another value from `tables`, then
+    /// `ForwardingTables::changes_rewrites` must compare that value.
+    #[inline]
+    pub(in crate::core) fn compile(
+        direction: &Direction,
+        tables: &ForwardingTables,
+        route: impl FnOnce(&Addr) -> Option<NextHop>,
+    ) -> Result<Rewrite, DropReason> {
+        let Direction { key, other, side, mode, shift, .. } = direction;
+        let backend = || tables.backend(direction.backend).ok_or(DropReason::NoBackend);
+        // The listener is found by its ID, because the session's port may now belong to another listener.
+        let listener = || tables.listener_by_id(direction.listener).ok_or(DropReason::NoListener);
+        match (mode, side) {
+            (ForwardingMode::FullNat | ForwardingMode::Dnat, _) => {
+                let hop = route(&other.src).ok_or(DropReason::NoRoute)?;
+                let (shift, from_backend) = (*shift, *side == Side::Backend);
+                Ok(Rewrite { shift, from_backend, ..Rewrite::translating(key, other, hop) })
+            }
+            // Replies bypass the directors. A reply that arrives here anyway cannot be forwarded.
+            (ForwardingMode::DsrL2 | ForwardingMode::DsrTunnel, Side::Backend) => {
+                Err(DropReason::DirectReply)
+            }
+            (ForwardingMode::DsrL2, Side::Client) => {
+                // The backend must be a direct neighbour. The packet is still addressed to the VIP, so a router would
+                // send it back to a director.
+                let to = backend()?.addr;
+                let hop = tables.neighbour(&to).ok_or(DropReason::NoRoute)?;
+                listener()?;
+                Ok(Rewrite::keeping(to, hop))
+            }
+            (ForwardingMode::DsrTunnel, Side::Client) => {
+                let to = backend()?.addr;
+                let hop = route(&to).ok_or(DropReason::NoRoute)?;
+                let kind = listener()?.options.tunnel;
+                let from = own_lip(tables, &to).ok_or(DropReason::NoLip)?;
+                Ok(Rewrite::encapsulating(key, kind, (from, to), hop))
+            }
+        }
+    }
+
+    /// The rewrite that passes packets to the neighbour `to` with their own addresses.
+    #[inline]
+    pub(crate) fn keeping(to: Addr, hop: NextHop) -> Rewrite {
+        Rewrite {
+            action: Action::Keep,
+            src: to,
+            dst: to,
+            ports: [0; 4],
+            ip_delta: 0,
+            l4_delta: 0,
+            flow_label: 0,
+            shift: None,
+            from_backend: false,
+            hop,
+        }
+    }
+
+    /// The rewrite that gives packets with the key `key` the reverse of the key `other`.
+    #[inline]
+    pub(crate) fn translating(key: &FlowKey, other: &FlowKey, hop: NextHop) -> Rewrite {
+        let (old, new) = (address_sum(&key.src, &key.dst), address_sum(&other.dst, &other.src));
+        let old_ports = u64::from(key.src_port) + u64::from(key.dst_port);
+        let new_ports = u64::from(other.src_port) + u64::from(other.dst_port);
+        Rewrite {
+            action: Action::Translate,
+            src: other.dst,
+            ports: port_bytes(other.dst_port, other.src_port),
+            ip_delta: match key.src.is_v4() {
+                true => delta(old, new + u64::from(TTL_DELTA)),
+                false => constant_header_sum(new, key.protocol.number()),
+            },
+            l4_delta: delta(old + old_ports, new + new_ports),
+            ..Rewrite::keeping(other.src, hop)
+        }
+    }
+
+    /// The rewrite that puts packets with the key `key` into a tunnel from `src` to `dst`.
+    pub(crate) fn encapsulating(
+        key: &FlowKey,
+        kind: Tunnel,
+        (src, dst): (Addr, Addr),
+        hop: NextHop,
+    ) -> Rewrite {
+        let (action, is_v6) = (Action::from(kind), !key.src.is_v4());
+        let ports = match kind {
+            Tunnel::Ipip => [0; 4],
+            Tunnel::Gre if is_v6 => port_bytes(0, ethernet::TYPE_IPV6),
+            Tunnel::Gre => port_bytes(0, ethernet::TYPE_IPV4),
+            Tunnel::Gue => port_bytes(tunnel::source_port(key), tunnel::GUE_PORT),
+        };
+        let addresses = address_sum(&src, &dst);
+        // A valid segment or datagram sums to the negative of its pseudo header, and a valid IPv4 header sums to zero.
+        // The addresses in an IPv6 header cancel those in the pseudo header.
+        let inner_addresses = if is_v6 { 0 } else { address_sum(&key.src, &key.dst) };
+        let inner = inner_addresses + u64::from(key.protocol.number());
+        Rewrite {
+            action,
+            src,
+            ports,
+            ip_delta: constant_header_sum(addresses, tunnel::protocol(action, is_v6)),
+            l4_delta: delta(inner, addresses + u64::from(ipv4::PROTOCOL_UDP) + sum(&ports)),
+            flow_label: if dst.is_v4() { 0 } else { tunnel::flow_label(key) },
+            ..Rewrite::keeping(dst, hop)
+        }
+    }
+}

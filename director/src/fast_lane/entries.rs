@@ -1,0 +1,380 @@
+//! Stores compiled rewrites in flow entries, and finds them again. `bpf/flow_table.h` reads the same entries.
+//!
+//! A *flow entry* holds the key to match and the rewrite to apply for one direction of a session. It has room for the
+//! last four bytes of each address. An entry with IPv6 addresses keeps the other bytes in a second entry of its group,
+//! its *extension*. The first entry's state word guards both.
+#![forbid(unsafe_code)]
+
+use std::sync::atomic::{AtomicU64, Ordering, fence};
+
+use holdfast_schema::flow::{Addr, FlowKey, Protocol};
+
+use super::layout::{
+    CLEAR, ENTRY_WORDS, GENERATIONS, GROUP, HOP_WORDS, HOPS, extension, state, word,
+};
+use super::{FastLane, LastPacket};
+use crate::core::rewrite::{Action, Rewrite, Shift};
+use crate::counter_slots::CounterSlot;
+use crate::memory_hints::prefetch;
+use crate::tables::NextHop;
+
+/// A rewrite, with the position of its next hop in the fast lane's array of next hops.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StoredRewrite {
+    pub(crate) rewrite: Rewrite,
+    /// The index and generation of the rewrite's next hop.
+    pub(crate) hop: (u16, u32),
+}
+
+/// The parameters of a new flow entry, for one direction of a session.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FlowEntrySpec {
+    /// The flow key of this direction's packets.
+    pub(crate) key: FlowKey,
+    /// The rewrite. Its shift of sequence numbers must be constant.
+    pub(crate) stored: StoredRewrite,
+    /// The counter slot for this direction's packets.
+    pub(crate) counter_slot: CounterSlot,
+    /// The time and sequence numbers of this direction's last packet.
+    pub(crate) last_packet: LastPacket,
+    /// Set if no packet of this direction can be on its way to a worker. If this flag is clear, the next packet is
+    /// passed to the worker to preserve packet order, unless the worker's queue is empty.
+    pub(crate) none_in_flight: bool,
+}
+
+/// A snapshot of a flow entry.
+pub(super) struct FlowEntry<'l> {
+    pub(super) words: &'l [AtomicU64; ENTRY_WORDS],
+    pub(super) rewrite: Rewrite,
+    pub(super) counter_slot: CounterSlot,
+    state: u64,
+}
+
+impl FlowEntry<'_> {
+    /// Whether the entry uses the next hops of this generation.
+    pub(super) fn has_generation(&self, generation: u32) -> bool {
+        is_of_generation(self.state, generation)
+    }
+}
+
+fn is_of_generation(state_word: u64, generation: u32) -> bool {
+    ((state_word >> state::GENERATION_SHIFT) as u32 ^ generation) & state::GENERATION_MASK == 0
+}
+
+/// Packs the `nth` four bytes of two addresses into a word, in the packet's byte order.
+#[inline]
+fn pair(src: &Addr, dst: &Addr, nth: usize) -> u64 {
+    let half = |addr: &Addr| u64::from(u32::from_ne_bytes(addr.0.as_chunks().0[nth]));
+    half(src) | half(dst) << 32
+}
+
+/// Reverses [`pair`].
+#[inline]
+fn set_pair(src: &mut Addr, dst: &mut Addr, nth: usize, both: u64) {
+    src.0.as_chunks_mut().0[nth] = (both as u32).to_ne_bytes();
+    dst.0.as_chunks_mut().0[nth] = ((both >> 32) as u32).to_ne_bytes();
+}
+
+/// A key's ports, in the packet's byte order.
+#[inline]
+fn ports(key: &FlowKey) -> u32 {
+    (u32::from(key.src_port) << 16 | u32::from(key.dst_port)).to_be()
+}
+
+#[inline]
+fn flag(is_set: bool, bit: u64) -> u64 {
+    if is_set { bit } else { 0 }
+}
+
+/// The state of a live entry for `key`, and the flags that belong to the key.
+#[inline]
+fn kind(key: &FlowKey) -> u64 {
+    state::LIVE
+        | flag(key.protocol == Protocol::Udp, state::IS_UDP)
+        | flag(!key.src.is_v4(), state::IS_V6)
+}
+
+/// The index of an entry's extension, if it has one.
+#[inline]
+fn extension_index(index: u32, state_word: u64) -> Option<u32> {
+    let position = (state_word >> state::EXTENSION_SHIFT) as u32 % GROUP as u32;
+    (state_word & (state::IS_V6 | state::TO_V6) != 0)
+        .then_some(index & !(GROUP as u32 - 1) | position)
+}
+
+impl FastLane {
+    /// The hash that locates a flow entry.
+    #[inline]
+    pub(crate) fn hash(&self, key: &FlowKey) -> u32 {
+        let add = |hash: u64, both: u64, first: usize| {
+            let one = (both as u32).wrapping_add(self.setup[first]);
+            let other = ((both >> 32) as u32).wrapping_add(self.setup[first + 1]);
+            hash.wrapping_add(u64::from(one) * u64::from(other))
+        };
+        let mix = |hash: u64| (hash ^ hash >> 32).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let prefixes = match key.src.is_v4() {
+            true => 0,
+            false => (0..3).fold(0, |hash, nth| mix(add(hash, pair(&key.src, &key.dst, nth), 0))),
+        };
+        let rest = u64::from(ports(key)) | u64::from(key.protocol.number()) << 32;
+        let hash = mix(add(add(prefixes, pair(&key.src, &key.dst, 3), 0), rest, 2));
+        (hash ^ hash >> 29) as u32
+    }
+
+    #[inline]
+    pub(super) fn entry(&self, index: u32) -> Option<&[AtomicU64; ENTRY_WORDS]> {
+        self.memory.entries.get().get(index as usize * ENTRY_WORDS..)?.first_chunk()
+    }
+
+    /// The indexes of the flow entries that may hold a key, in lookup order.
+    #[inline]
+    fn probe_sequence(&self, hash: u32) -> impl Iterator<Item = u32> + use<> {
+        let group = (hash >> 4 & self.setup[4]) * GROUP as u32;
+        (0..GROUP as u32).map(move |i| group + (hash.wrapping_add(i) & (GROUP as u32 - 1)))
+    }
+
+    /// Prefetches the first two entries for a hash, because the second one is needed in a third of the lookups.
+    #[inline]
+    pub(crate) fn prefetch(&self, hash: u32) {
+        for entry in self.probe_sequence(hash).take(2).filter_map(|index| self.entry(index)) {
+            prefetch(entry);
+        }
+    }
+
+    /// Makes this thread the owner of the first free entry for a hash. Returns the entry's index and reuse counter.
+    fn claim(&self, hash: u32) -> Option<(u32, u64)> {
+        self.probe_sequence(hash).find_map(|index| {
+            let cell = &self.entry(index)?[word::STATE];
+            let before = cell.load(Ordering::Relaxed);
+            let free = matches!(before & state::MASK, state::NEVER_USED | state::TOMBSTONE);
+            let uses =
+                (before & !(state::REUSE_INCREMENT - 1)).wrapping_add(state::REUSE_INCREMENT);
+            let take = || {
+                cell.compare_exchange(
+                    before,
+                    uses | state::WRITING,
+                    Ordering::AcqRel,
+                    Ordering::Relaxed,
+                )
+                .is_ok()
+            };
+            (free && take()).then_some((index, uses))
+        })
+    }
+
+    /// Adds a flow entry for one direction. Returns its index, or `None` if its group has no room.
+    pub(crate) fn insert(&self, spec: &FlowEntrySpec) -> Option<u32> {
+        let FlowEntrySpec {
+            key, stored: StoredRewrite { rewrite, hop: (hop, generation) }, ..
+        } = spec;
+        let hash = self.hash(key);
+        let (index, uses) = self.claim(hash)?;
+        fence(Ordering::Release);
+        let mut live = uses
+            | kind(key)
+            | flag(rewrite.action != Action::Keep && !rewrite.dst.is_v4(), state::TO_V6)
+            | flag(rewrite.from_backend, state::FROM_BACKEND)
+            | u64::from(generation & state::GENERATION_MASK) << state::GENERATION_SHIFT
+            | u64::from(rewrite.shift.map_or(0, |shift| shift.header_len()))
+                << state::PROXY_LEN_SHIFT
+            | (rewrite.action as u64) << state::ACTION_SHIFT;
+        if live & (state::IS_V6 | state::TO_V6) != 0 {
+            let Some(extension) = self.insert_extension(hash, key, rewrite) else {
+                self.release(index);
+                return None;
+            };
+            live |= u64::from(extension % GROUP as u32) << state::EXTENSION_SHIFT;
+        }
+        let entry = self.entry(index)?;
+        let put = |at: usize, value: u64| entry[at].store(value, Ordering::Relaxed);
+        let fields = |first: u32, second: u16, third: u16| {
+            u64::from(first) | u64::from(second) << 32 | u64::from(third) << 48
+        };
+        put(word::ADDRESSES, pair(&key.src, &key.dst, 3));
+        put(word::ROUTE, fields(ports(key), *hop, spec.counter_slot.0));
+        put(word::NEW_ADDRESSES, pair(&rewrite.src, &rewrite.dst, 3));
+        let new_ports = u32::from_ne_bytes(rewrite.ports);
+        put(word::NEW_PORTS, fields(new_ports, rewrite.ip_delta.to_be(), rewrite.l4_delta.to_be()));
+        self.set_last_packet(index, &spec.last_packet);
+        put(word::ORDER, flag(spec.none_in_flight, CLEAR));
+        entry[word::STATE].store(live, Ordering::Release);
+        Some(index)
+    }
+
+    fn insert_extension(&self, hash: u32, key: &FlowKey, rewrite: &Rewrite) -> Option<u32> {
+        let (index, uses) = self.claim(hash)?;
+        fence(Ordering::Release);
+        let entry = self.entry(index)?;
+        let put = |at: usize, value: u64| entry[at].store(value, Ordering::Relaxed);
+        for nth in 0..3 {
+            put(extension::ADDRESSES + nth, pair(&key.src, &key.dst, nth));
+            put(extension::NEW_ADDRESSES + nth, pair(&rewrite.src, &rewrite.dst, nth));
+        }
+        let label = u64::from(rewrite.flow_label) << extension::FLOW_LABEL_SHIFT;
+        put(word::STATE, uses | label | state::EXTENSION);
+        Some(index)
+    }
+
+    /// Looks up a flow entry. If two IPv6 keys in a group differ only in their extensions, only the first is found.
+    #[inline]
+    pub(super) fn find(&self, key: &FlowKey, hash: u32) -> Option<FlowEntry<'_>> {
+        let (addresses, ports, kind) = (pair(&key.src, &key.dst, 3), ports(key), kind(key));
+        for index in self.probe_sequence(hash) {
+            let words = self.entry(index)?;
+            let before = words[word::STATE].load(Ordering::Acquire);
+            if before & state::MASK == state::NEVER_USED {
+                return None;
+            }
+            if before & (state::MASK | state::IS_UDP | state::IS_V6) == kind
+                && words[word::ADDRESSES].load(Ordering::Relaxed) == addresses
+                && words[word::ROUTE].load(Ordering::Relaxed) as u32 == ports
+            {
+                return self.read(index, before, key);
+            }
+        }
+        None
+    }
+
+    /// Reads the entry whose state word was `before`. Returns `None` if the entry's extension is that of another key,
+    /// or if the entry changed meanwhile.
+    #[inline]
+    fn read(&self, index: u32, before: u64, key: &FlowKey) -> Option<FlowEntry<'_>> {
+        let words = self.entry(index)?;
+        let get = |word: usize| words[word].load(Ordering::Relaxed);
+        let (route, new_ports) = (get(word::ROUTE), get(word::NEW_PORTS));
+        let [mut src, mut dst] = [Addr::from_v4_octets([0; 4]); 2];
+        let mut flow_label = 0;
+        set_pair(&mut src, &mut dst, 3, get(word::NEW_ADDRESSES));
+        if let Some(index) = extension_index(index, before) {
+            let words = self.entry(index)?;
+            let get = |word: usize| words[word].load(Ordering::Relaxed);
+            for nth in 0..3 {
+                if get(extension::ADDRESSES + nth) != pair(&key.src, &key.dst, nth) {
+                    return None;
+                }
+                set_pair(&mut src, &mut dst, nth, get(extension::NEW_ADDRESSES + nth));
+            }
+            flow_label = (get(word::STATE) >> extension::FLOW_LABEL_SHIFT) as u32 & 0xf_ffff;
+        }
+        // If the state word changed during the reads above, the entry may now belong to another session.
+        fence(Ordering::Acquire);
+        if get(word::STATE) != before {
+            return None;
+        }
+        const ACTIONS: [Action; 5] =
+            [Action::Translate, Action::Keep, Action::Ipip, Action::Gre, Action::Gue];
+        let proxy_header_len = (before >> state::PROXY_LEN_SHIFT) as u8;
+        let rewrite = Rewrite {
+            action: *ACTIONS.get((before >> state::ACTION_SHIFT) as usize & 0xf)?,
+            src,
+            dst,
+            ports: (new_ports as u32).to_ne_bytes(),
+            ip_delta: u16::from_be((new_ports >> 32) as u16),
+            l4_delta: u16::from_be((new_ports >> 48) as u16),
+            flow_label,
+            shift: (proxy_header_len != 0).then(|| Shift::constant(proxy_header_len)),
+            from_backend: before & state::FROM_BACKEND != 0,
+            hop: self.hop((before >> state::GENERATION_SHIFT) as usize, (route >> 32) as usize)?,
+        };
+        Some(FlowEntry {
+            words,
+            rewrite,
+            counter_slot: CounterSlot((route >> 48) as u16),
+            state: before,
+        })
+    }
+
+    #[inline]
+    fn hop(&self, generation: usize, index: usize) -> Option<NextHop> {
+        let first = (generation % GENERATIONS * HOPS + index % HOPS) * HOP_WORDS;
+        let words = self.memory.hops.get().get(first..)?.first_chunk::<HOP_WORDS>()?;
+        let [a, b, c, d, e, f, g, h] = words[0].load(Ordering::Relaxed).to_ne_bytes();
+        let tail = words[1].load(Ordering::Relaxed);
+        let [i, j, k, l] = (tail as u32).to_ne_bytes();
+        Some(NextHop {
+            dst_mac: [a, b, c, d, e, f],
+            src_mac: [g, h, i, j, k, l],
+            mtu: (tail >> 32) as u16,
+        })
+    }
+
+    /// Removes a flow entry and returns the data of its last packet. Only the entry's owner may remove it, and only
+    /// once.
+    pub(crate) fn remove(&self, index: u32) -> LastPacket {
+        let Some(entry) = self.entry(index) else { return LastPacket::default() };
+        let before = entry[word::STATE].load(Ordering::Relaxed);
+        // After the release below, lookups no longer find the entry. A thread that has already found the entry may still
+        // update it.
+        let last_packet = self.last_packet(index);
+        self.release(index);
+        if let Some(extension) = extension_index(index, before) {
+            self.release(extension);
+        }
+        last_packet
+    }
+
+    /// Frees an entry that this thread owns.
+    fn release(&self, index: u32) {
+        let Some(cell) = self.entry(index).map(|entry| &entry[word::STATE]) else { return };
+        cell.store(
+            cell.load(Ordering::Relaxed) & !state::MASK | state::TOMBSTONE,
+            Ordering::Release,
+        );
+        self.clear_tombstones(index);
+    }
+
+    /// Turns tombstones (removed entries) at the end of a lookup chain back into never-used entries, so that lookups
+    /// stop earlier. As a result, lookups may miss an entry that another thread claims at the same moment. The worker
+    /// then forwards the packets of that entry.
+    fn clear_tombstones(&self, mut index: u32) {
+        let neighbour = |index: u32, by: u32| {
+            index & !(GROUP as u32 - 1) | index.wrapping_add(by) & (GROUP as u32 - 1)
+        };
+        let state_of = |index| self.entry(index).map(|entry| &entry[word::STATE]);
+        let has_state =
+            |cell: &AtomicU64, expected| cell.load(Ordering::Relaxed) & state::MASK == expected;
+        let is = |by, expected| {
+            state_of(neighbour(index, by)).is_some_and(|cell| has_state(cell, expected))
+        };
+        // A group that was once full has no never-used entry, so its chains end only when the group is empty again.
+        if !is(1, state::NEVER_USED) && !(1..GROUP as u32).all(|by| is(by, state::TOMBSTONE)) {
+            return;
+        }
+        for _ in 0..GROUP {
+            let Some(cell) = state_of(index) else { return };
+            let before = cell.load(Ordering::Relaxed);
+            let new = before & !state::MASK | state::NEVER_USED;
+            if before & state::MASK != state::TOMBSTONE
+                || cell.compare_exchange(before, new, Ordering::AcqRel, Ordering::Relaxed).is_err()
+            {
+                return;
+            }
+            index = neighbour(index, GROUP as u32 - 1);
+        }
+    }
+
+    /// Whether a flow entry uses the next hops of this generation.
+    pub(crate) fn has_generation(&self, index: u32, generation: u32) -> bool {
+        self.entry(index).is_some_and(|entry| {
+            is_of_generation(entry[word::STATE].load(Ordering::Relaxed), generation)
+        })
+    }
+
+    /// The time and sequence numbers of a flow entry's last packet.
+    pub(crate) fn last_packet(&self, index: u32) -> LastPacket {
+        let Some(entry) = self.entry(index) else { return LastPacket::default() };
+        let seq_ack = entry[word::SEQ_ACK].load(Ordering::Relaxed);
+        LastPacket {
+            seen_ms: entry[word::SEEN].load(Ordering::Relaxed),
+            seq_ack: (seq_ack as u32, (seq_ack >> 32) as u32),
+        }
+    }
+
+    /// Stores the time and sequence numbers of a packet that a worker forwarded.
+    pub(crate) fn set_last_packet(&self, index: u32, last_packet: &LastPacket) {
+        let Some(entry) = self.entry(index) else { return };
+        let (end, ack) = last_packet.seq_ack;
+        entry[word::SEQ_ACK].store(u64::from(end) | u64::from(ack) << 32, Ordering::Relaxed);
+        entry[word::SEEN].store(last_packet.seen_ms, Ordering::Relaxed);
+    }
+}

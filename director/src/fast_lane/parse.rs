@@ -1,0 +1,105 @@
+//! Parses the packets that the fast lane can forward: unfragmented TCP and UDP without IP options or extension headers.
+//! This is the counterpart of `parse` in `bpf/fast_lane.h`.
+#![forbid(unsafe_code)]
+
+use holdfast_schema::flow::{Addr, FlowKey, Protocol};
+
+use crate::core::rewrite::Packet;
+use crate::wire::{be16, be32, checksum, ethernet, ipv4, ipv6, tcp, udp};
+
+/// The parsed header fields that the fast lane needs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ParsedHeaders {
+    pub(crate) key: FlowKey,
+    pub(super) seq: u32,
+    pub(super) ack: u32,
+    /// The sequence number that follows the segment.
+    pub(super) end: u32,
+    /// The length of the IP packet.
+    length: u16,
+    is_v6: bool,
+    /// Whether this is an IPv4 packet with DF clear.
+    pub(super) is_fragmentable: bool,
+    /// Whether the packet's TTL, IP checksum and TCP flags permit forwarding in the fast lane.
+    pub(super) eligible: bool,
+}
+
+impl ParsedHeaders {
+    /// Parses a frame. Returns `None` for packets that never use the fast lane.
+    #[inline]
+    pub(crate) fn parse(frame: &[u8]) -> Option<ParsedHeaders> {
+        let (link, bytes) = frame.split_first_chunk::<{ ethernet::HEADER_LEN }>()?;
+        let is_v6 = be16!(link, 12) == ethernet::TYPE_IPV6;
+        let (src, dst, protocol, length, eligible, is_fragmentable);
+        if is_v6 {
+            let ip: &[u8; ipv6::HEADER_LEN] = bytes.first_chunk().filter(|ip| ip[0] >> 4 == 6)?;
+            (src, dst) = (Addr(*ip[8..].first_chunk()?), Addr(*ip.last_chunk()?));
+            // IPv4-mapped addresses are invalid on the wire, and must not match the entries of IPv4 sessions.
+            if src.is_v4() || dst.is_v4() {
+                return None;
+            }
+            (protocol, length) = (ip[6], be16!(ip, 4).checked_add(ipv6::HEADER_LEN as u16)?);
+            (eligible, is_fragmentable) = (ip[7] > 1, false);
+        } else {
+            let ip: &[u8; ipv4::HEADER_LEN] = bytes.first_chunk()?;
+            if be16!(link, 12) != ethernet::TYPE_IPV4 || ip[0] != 0x45 || be16!(ip, 6) & 0x3fff != 0
+            {
+                return None;
+            }
+            src = Addr::from_v4_octets(*ip[12..].first_chunk()?);
+            dst = Addr::from_v4_octets(*ip.last_chunk()?);
+            (protocol, length) = (ip[9], be16!(ip, 2));
+            eligible = ip[8] > 1 && checksum::verifies(checksum::sum(ip));
+            is_fragmentable = ip[6] & 0x40 == 0;
+        }
+        let l4 = bytes.get(ip_header_len(is_v6)..length.into())?;
+        let start: &[u8; udp::HEADER_LEN] = l4.first_chunk()?;
+        let protocol = Protocol::from_number(protocol)?;
+        let key =
+            FlowKey { src, dst, src_port: be16!(start, 0), dst_port: be16!(start, 2), protocol };
+        let mut headers =
+            ParsedHeaders { key, seq: 0, ack: 0, end: 0, length, is_v6, is_fragmentable, eligible };
+        if protocol == Protocol::Udp {
+            return (udp::HEADER_LEN..=l4.len())
+                .contains(&be16!(start, 4).into())
+                .then_some(headers);
+        }
+        let segment: &[u8; tcp::HEADER_LEN] = l4.first_chunk()?;
+        let (header_len, flags) = (usize::from(segment[12] >> 4) * 4, segment[13]);
+        if flags & SYN != 0 || header_len < tcp::HEADER_LEN {
+            return None;
+        }
+        headers.eligible &= flags & (FIN | RST | ACK | URG) == ACK;
+        (headers.seq, headers.ack) = (be32!(segment, 4), be32!(segment, 8));
+        headers.end = headers.seq.wrapping_add(l4.len().checked_sub(header_len)? as u32);
+        Some(headers)
+    }
+
+    /// Describes the packet for a rewrite.
+    #[inline]
+    pub(super) fn packet(&self) -> Packet {
+        Packet {
+            is_v6: self.is_v6,
+            header_len: ip_header_len(self.is_v6),
+            total_len: self.length.into(),
+            protocol: self.key.protocol,
+            has_ports: true,
+        }
+    }
+
+    /// Whether the packet is a TCP segment that may end its connection.
+    #[inline]
+    pub(crate) fn may_close(&self) -> bool {
+        self.key.protocol == Protocol::Tcp && !self.eligible
+    }
+}
+
+const FIN: u8 = 0x01;
+const SYN: u8 = 0x02;
+const RST: u8 = 0x04;
+const ACK: u8 = 0x10;
+const URG: u8 = 0x20;
+
+fn ip_header_len(is_v6: bool) -> usize {
+    if is_v6 { ipv6::HEADER_LEN } else { ipv4::HEADER_LEN }
+}

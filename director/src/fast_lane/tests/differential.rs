@@ -1,0 +1,188 @@
+//! Compares the XDP program with its model: both must give each packet the same verdict and the same bytes.
+//!
+//! The *model* implements the program's logic in Rust, with the same `Rewrite::apply` as the workers. A *ticket* is a
+//! serial number that the program prepends to a packet that it passes to the worker. Tickets keep later packets from
+//! overtaking that packet.
+
+use std::collections::BTreeMap;
+use std::os::fd::AsFd;
+
+use holdfast_schema::flow::Addr;
+
+use super::flows::{COUNT, MACS, corrupt, frame, hops};
+use super::run::{RunResult, run};
+use super::*;
+use crate::steering::Steering;
+use crate::xdp::{FrameLayout, monotonic_ns};
+
+const XDP_DROP: u32 = 1;
+const XDP_PASS: u32 = 2;
+const XDP_TX: u32 = 3;
+const XDP_REDIRECT: u32 = 4;
+
+/// The index of an interface on which no test packet arrives. A test run does not perform the redirection.
+const SECOND_INTERFACE: u32 = 9_999;
+
+const GENERATION: u32 = 7;
+
+/// The XDP program's fast lane and its model, with the indexes of each inserted session's entries.
+struct Pair<'l> {
+    both: [&'l FastLane; 2],
+    entries: BTreeMap<u32, Vec<u32>>,
+}
+
+impl Pair<'_> {
+    /// Removes a session if it is in the fast lane, and inserts it otherwise.
+    fn toggle(&mut self, number: u32, flow: &Flow, rng: &mut SmallRng) {
+        if let Some(indexes) = self.entries.remove(&number) {
+            for index in indexes {
+                let [real, model] = self.both.map(|fast_lane| fast_lane.remove(index));
+                assert_eq!((real.seq_ack, real.seen_ms == 0), (model.seq_ack, model.seen_ms == 0));
+                let earliest = real.seen_ms.min(model.seen_ms);
+                assert!(
+                    earliest >= flow.last_packet().seen_ms,
+                    "the last-packet time went backwards"
+                );
+            }
+            return;
+        }
+        let generation = GENERATION - u32::from(rng.random_ratio(1, 8));
+        let none_in_flight = rng.random();
+        let insert = |side| {
+            let spec = FlowEntrySpec { none_in_flight, ..flow.spec(side, generation)? };
+            let [real, model] = self.both.map(|fast_lane| fast_lane.insert(&spec));
+            assert_eq!(real, model);
+            real
+        };
+        let indexes = (0..2).filter_map(insert).collect();
+        self.entries.insert(number, indexes);
+    }
+}
+
+fn compare(packets: u32, frame_bytes: u32, second: Option<u32>) {
+    let flows: Vec<Flow> = (0..COUNT).map(Flow::new).collect();
+    let layout = FrameLayout { chunk_bytes: 4_096, frame_bytes };
+    let mut steering = Steering::load(COUNT, layout, second).unwrap();
+    // Only packets that are redirected to a socket get a ticket.
+    let _socket = steering.add_idle_socket();
+    let steered: Vec<Addr> =
+        flows[..4].iter().flat_map(|flow| flow.keys.map(|key| key.dst)).collect();
+    steering.set_addresses([], steered.clone()).unwrap();
+    let program = steering.program_fd().unwrap();
+    let real = steering.fast_lane().clone();
+    assert_eq!(real.closed_reason(), None);
+    let model = FastLane::simulated_as(&real);
+    let mut pair = Pair { both: [&real, &model], entries: BTreeMap::new() };
+    let now_ms = monotonic_ns() / 1_000_000;
+    for fast_lane in pair.both {
+        fast_lane.set_hops(GENERATION, hops().iter());
+        fast_lane.set_generation(GENERATION);
+        (0..2).for_each(|port| fast_lane.set_mac_address(port, MACS[port]));
+        fast_lane.renew_lease(now_ms + 36_000_000);
+    }
+    let mut rng = SmallRng::seed_from_u64(1);
+    let (mut forwarded, mut redirected, mut ticketed) = (0, 0, 0);
+    for round in 0..packets {
+        let number = rng.random_range(0..COUNT);
+        let flow = &flows[number as usize];
+        if round % 16 == 0 {
+            pair.toggle(number, flow, &mut rng);
+        }
+        if round % 1_024 == 0 {
+            let egress = second.filter(|_| rng.random_ratio(3, 4));
+            pair.both.iter().for_each(|fast_lane| fast_lane.set_egress(1, egress));
+        }
+        // Some numbers lie just inside or outside of each limit on the distance from the last segment.
+        let mut near = |number: u32| {
+            let far = if rng.random_ratio(1, 16) { 1 << rng.random_range(19..26) } else { 0 };
+            number.wrapping_add(rng.random_range(0..2_000) + far)
+        };
+        let (seq, ack) = flow.last_packet().seq_ack;
+        let numbers = (near(seq), near(ack));
+        let side = rng.random_range(0..flow.sides());
+        let mut sent = frame(&flow.keys[side], &mut rng, numbers);
+        let is_valid = rng.random_ratio(3, 4);
+        if !is_valid {
+            corrupt(&mut sent, &mut rng);
+        }
+        // The kernel may refuse to run a program on a frame that ends within the IP header.
+        sent.resize(sent.len().max(if sent[12] == 0x86 { 54 } else { 34 }), 0);
+        let RunResult { verdict, frame: output, .. } = run(program.as_fd(), &sent, 1);
+        let mut expected = sent.clone();
+        let outcome =
+            match ParsedHeaders::parse(&sent).is_some_and(|h| !steered.contains(&h.key.dst)) {
+                true => XdpOutcome::ToWorker(None),
+                false => model.run_model(0, &mut expected, now_ms),
+            };
+        match outcome {
+            XdpOutcome::Forwarded => {
+                let crosses = second.is_some() && expected[6..12] == MACS[1];
+                let action = if crosses { XDP_REDIRECT } else { XDP_TX };
+                assert_eq!((verdict, &output), (action, &expected), "{flow:?} {sent:02x?}");
+                if is_valid {
+                    flow.check(side, &sent, &output);
+                }
+                forwarded += 1;
+                redirected += u64::from(crosses);
+            }
+            XdpOutcome::ToWorker(ticket) => {
+                let passed = matches!(verdict, XDP_DROP | XDP_PASS | XDP_REDIRECT);
+                assert!(passed, "{verdict} for {flow:?} {sent:02x?}");
+                assert!(output.ends_with(&sent), "{flow:?} {sent:02x?} became {output:02x?}");
+                let before = &output[..output.len() - sent.len()];
+                assert_eq!(
+                    crate::fast_lane::ticket(before).map(|(ticket, _)| ticket),
+                    ticket,
+                    "{sent:02x?}"
+                );
+                ticketed += u32::from(ticket.is_some());
+                if let Some(ticket) = ticket.filter(|_| rng.random()) {
+                    let parked = rng.random();
+                    pair.both.iter().for_each(|fast_lane| fast_lane.report_done(0, ticket, parked));
+                }
+            }
+        }
+    }
+    assert_eq!(real.forwarded(), model.forwarded());
+    assert_eq!((real.sent_by(0), real.sent_by(1)), (u64::from(forwarded) - redirected, 0));
+    let mut sum = [0; SLOT_WORDS];
+    for flow in &flows {
+        let [real, model] =
+            pair.both.map(|fast_lane| fast_lane.traffic().totals(flow.counter_slot()));
+        assert_eq!(real, model, "{flow:?}");
+        assert!(real[..2 * flow.sides()].iter().all(|n| *n > 0), "no packet of {flow:?}: {real:?}");
+        sum.iter_mut().zip(real).for_each(|(sum, n)| *sum += n);
+    }
+    let all = real.forwarded();
+    assert_eq!(
+        sum,
+        [all.to_backend_packets, all.to_backend_bytes, all.to_client_packets, all.to_client_bytes]
+    );
+    assert!(
+        forwarded > packets / 10 && ticketed > packets / 10 && (redirected > 0) == second.is_some(),
+        "{forwarded} packets were forwarded, {redirected} were redirected and {ticketed} got a ticket"
+    );
+}
+
+#[test]
+fn xdp_program_matches_its_model() {
+    if privileged() {
+        compare(1_000_000, 4_096, None);
+    }
+}
+
+#[test]
+fn xdp_program_for_two_interfaces_matches_its_model() {
+    if privileged() {
+        compare(100_000, 4_096, Some(SECOND_INTERFACE));
+    }
+}
+
+#[test]
+fn jumbo_program_matches_its_model() {
+    let layout = FrameLayout { chunk_bytes: 4_096, frame_bytes: 9_000 };
+    // Kernels before 5.18 cannot load any program for multi-buffer frames.
+    if privileged() && Steering::load(0, layout, None).is_ok() {
+        compare(100_000, layout.frame_bytes, Some(SECOND_INTERFACE));
+    }
+}
