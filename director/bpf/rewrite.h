@@ -1,7 +1,7 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
 /*
  * Performs a compiled rewrite on an unfragmented packet without IP options or extension headers. This is the
- * counterpart of director/src/core/rewrite/apply.rs, and a test compares the two.
+ * counterpart of director/src/rewrite/apply.rs, and a test compares the two.
  *
  * The parameters `is_v6`, `to_v6` and `action` of these functions are constants at each call. Every header is then at a
  * constant offset, which the verifiers of all supported kernels can follow.
@@ -28,7 +28,7 @@ enum action {
 #define NO_HEADROOM -1 /* the frame is unchanged */
 #define DAMAGED -2     /* the frame must be dropped */
 
-/* Addresses, ports and deltas are in the packet's byte order. director/src/core/rewrite/mod.rs describes the fields. */
+/* Addresses, ports and deltas are in the packet's byte order. director/src/rewrite/mod.rs describes the fields. */
 struct rewrite {
 	__u32 source[4], destination[4]; /* an IPv4 address is in the last word */
 	__u32 ports;

@@ -15,6 +15,7 @@ pub mod load;
 mod memory_hints;
 pub mod persistence;
 pub mod reach;
+mod rewrite;
 pub mod session;
 pub mod steering;
 pub mod tables;

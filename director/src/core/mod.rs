@@ -9,7 +9,7 @@
 //!    yield a flow key.
 //! 3. All keys are looked up together in the worker's own flow cache (L1), and those not found there in the session
 //!    index that all workers share (L2).
-//! 4. Packets of known sessions are admitted, rewritten (`rewrite`) and tracked (`forwarding`). The first packet of a
+//! 4. Packets of known sessions are admitted, rewritten (`crate::rewrite`) and tracked (`forwarding`). The first packet of a
 //!    flow opens a session (`admission`). Any other packet waits while the other directors are queried for its session
 //!    (`recovery`).
 //!
@@ -36,7 +36,6 @@ mod packet;
 mod probes;
 mod rate_limit;
 mod recovery;
-pub(crate) mod rewrite;
 
 use std::sync::Arc;
 
@@ -45,13 +44,13 @@ use holdfast_schema::flow::{Addr, FlowKey};
 use holdfast_schema::session::SessionFlags;
 
 pub use crate::drop_reason::DropReason;
+pub use crate::rewrite::tunnel::overhead as tunnel_bytes;
 pub use admission::prediction::{Forecast, Inquiry};
 pub use config::{CoreConfig, QueryLimits};
 pub use counters::{Count, Counters, SharedCounters};
 pub use packet::frame::{Frame, HEADROOM, Verdict};
 pub use probes::delivery_probe::DELIVERY_PROBE_MAGIC;
 pub use recovery::miss::{MissAnswer, MissKind, MissQuery};
-pub use rewrite::tunnel::overhead as tunnel_bytes;
 
 use crate::counter_slots::traffic::Traffic;
 use crate::session::{FlowCache, Lookup, SessionTable, Side, Slot, WorkerHandle};

@@ -13,9 +13,9 @@ use super::layout::{
     CLEAR, ENTRY_WORDS, GENERATIONS, GROUP, HOP_WORDS, HOPS, extension, state, word,
 };
 use super::{FastLane, LastPacket};
-use crate::core::rewrite::{Action, Rewrite, Shift};
 use crate::counter_slots::CounterSlot;
 use crate::memory_hints::prefetch;
+use crate::rewrite::{Action, Rewrite, Shift};
 use crate::tables::NextHop;
 
 /// A rewrite, with the position of its next hop in the fast lane's array of next hops.

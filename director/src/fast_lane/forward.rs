@@ -15,10 +15,10 @@ use holdfast_schema::flow::Protocol;
 use super::entries::FlowEntry;
 use super::layout::{DIRECT_TOLERANCE, DIRECT_WINDOW, MAX_SEQ_DISTANCE, word};
 use super::{FastLane, ParsedHeaders};
-use crate::core::Frame;
-use crate::core::rewrite::{Action, Packet, Rewrite, has_checksum};
 use crate::counter_slots::CounterSlot;
+use crate::rewrite::{Action, Packet, Rewrite, has_checksum};
 use crate::wire::ethernet;
+use crate::wire::frame::Frame;
 use crate::wire::tcp::has_usual_options;
 
 /// The length to which a sender may have padded a short frame.

@@ -11,8 +11,8 @@ use std::sync::atomic::Ordering;
 
 use super::layout::{CLEAR, DONE, MAX_IN_A_ROW, QUEUE_WORDS, QUEUES, TICKETED, control, word};
 use super::{FastLane, ParsedHeaders};
-use crate::core::{Frame, HEADROOM};
 use crate::wire::ethernet;
+use crate::wire::frame::{Frame, HEADROOM};
 
 /// The action that the XDP program takes for a packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -4,7 +4,7 @@
 
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 
-use crate::core::rewrite::Packet;
+use crate::rewrite::Packet;
 use crate::wire::{be16, be32, checksum, ethernet, ipv4, ipv6, tcp, udp};
 
 /// The parsed header fields that the fast lane needs.

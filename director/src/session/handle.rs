@@ -15,6 +15,7 @@ use holdfast_schema::session::{ForwardingMode, Incarnation, SessionFlags, Sessio
 use super::table::SessionTable;
 use super::transition::{Transition, probe_age_ms};
 use super::{Side, Slot};
+use crate::rewrite::{Direction, Shift};
 use crate::session::storage::record::{
     Record, TIME_BASE_MS, half, high, low, pack, side_offset, state, word,
 };
@@ -69,6 +70,29 @@ impl Session<'_> {
     #[inline]
     pub fn mode(&self) -> ForwardingMode {
         self.record.mode()
+    }
+
+    /// The input for compiling the rewrite of the packets that `side` sends.
+    #[inline]
+    pub(crate) fn direction(&self, side: Side) -> Direction {
+        let (key, other) = match side {
+            Side::Client => (self.key(), self.reply()),
+            Side::Backend => (self.reply(), self.key()),
+        };
+        Direction {
+            key,
+            other,
+            from_backend: side == Side::Backend,
+            mode: self.mode(),
+            listener: self.listener(),
+            backend: self.backend(),
+            shift: self.flags().has(SessionFlags::PROXY_HEADER).then(|| self.shift()),
+        }
+    }
+
+    /// The shift of the sequence numbers in a session with a PROXY header.
+    pub(crate) fn shift(&self) -> Shift {
+        Shift::new(&self.key(), self.flags(), self.incarnation().isn)
     }
 
     /// The session's bucket: a hash of the client's address, port and protocol.

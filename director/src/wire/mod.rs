@@ -9,6 +9,7 @@
 pub mod checksum;
 pub mod emit;
 pub mod ethernet;
+pub mod frame;
 pub mod icmp;
 pub mod ip;
 pub mod ipv4;
@@ -16,6 +17,7 @@ pub mod ipv6;
 pub mod proxy;
 pub mod quote;
 pub mod tcp;
+pub(crate) mod tcp_fields;
 pub mod udp;
 
 pub use checksum::Delta;

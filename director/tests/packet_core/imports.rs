@@ -15,6 +15,7 @@ const LAYERS: [(&str, &[&str]); 3] = [
             "reach",
             "persistence",
             "tables",
+            "rewrite",
             "load",
             "counter_slots",
             "fast_lane",

@@ -8,10 +8,10 @@ use holdfast_schema::config::ClientAddress;
 use holdfast_schema::flow::Protocol;
 
 use crate::core::packet::toa::handshake_may_be_open;
-use crate::core::rewrite::{Direction, Rewrite};
 use crate::core::{BatchContext, Core};
 use crate::drop_reason::DropReason;
 use crate::fast_lane::StoredRewrite;
+use crate::rewrite::Rewrite;
 use crate::session::{Side, Slot};
 use crate::tables::ListenerEntry;
 
@@ -82,7 +82,7 @@ impl Core {
         }
         let stored = |side| {
             let resolved = |to: &_| ctx.tables.resolved_hop(to);
-            let rewrite = Rewrite::compile(&Direction::of(&session, side), ctx.tables, resolved)?;
+            let rewrite = Rewrite::compile(&session.direction(side), ctx.tables, resolved)?;
             let hop = resolved(&rewrite.dst).and_then(|hop| hop_ids.id(&hop));
             Ok(StoredRewrite { rewrite, hop: hop.ok_or(DropReason::NoRoute)? })
         };

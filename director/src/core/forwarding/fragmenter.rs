@@ -13,9 +13,9 @@ use crate::core::packet::packet_meta::{Meta, is_fragment};
 use crate::core::packet::tcp_edit::segment_of;
 use crate::core::recovery::miss::MissKind;
 use crate::core::recovery::waiting_room::WaitFor;
-use crate::core::rewrite::fill_udp_checksum;
 use crate::core::{BatchContext, Core, PacketHistory};
 use crate::drop_reason::DropReason;
+use crate::rewrite::fill_udp_checksum;
 use crate::session::{Side, Slot};
 use crate::wire::{Ip, checksum, ethernet, ipv4};
 

@@ -16,9 +16,9 @@ use crate::core::packet::local_reply::IcmpError;
 use crate::core::packet::packet_meta::{Meta, Segment, is_fragment};
 use crate::core::packet::tcp_edit::{self, NO_OPERATION, edit_options, segment_of};
 use crate::core::packet::{proxy_header, toa};
-use crate::core::rewrite::Shift;
 use crate::core::{BatchContext, Core};
 use crate::drop_reason::DropReason;
+use crate::rewrite::Shift;
 use crate::session::{Session, Side, Slot};
 use crate::wire::{Delta, Ip, TcpFlags, icmp, ipv6};
 
@@ -45,9 +45,7 @@ fn address_method(session: &Session<'_>, options: Option<&ListenerOptions>) -> C
 /// The maximum number of bytes that a director adds to one client segment.
 fn overhead(session: &Session<'_>, method: ClientAddress) -> u16 {
     match method {
-        ClientAddress::ProxyV1 | ClientAddress::ProxyV2 => {
-            Shift::from_session(session).header_len().into()
-        }
+        ClientAddress::ProxyV1 | ClientAddress::ProxyV2 => session.shift().header_len().into(),
         ClientAddress::Toa => toa::option_len(&session.key()),
         ClientAddress::None => 0,
     }
@@ -216,7 +214,7 @@ impl Core {
         if session.flags().has(SessionFlags::PROXY_HEADER) {
             let offset = Ip::quoted(meta.is_v6, quote).ok()?.header_len() + tcp_edit::SEQUENCE;
             let field: &mut [u8; 4] = quote.get_mut(offset..)?.first_chunk_mut()?;
-            let new = Shift::from_session(&session).for_client(u32::from_be_bytes(*field));
+            let new = session.shift().for_client(u32::from_be_bytes(*field));
             change = change.quad(std::mem::replace(field, new.to_be_bytes()), new.to_be_bytes());
         }
         let checksum = change.apply(u16::from_be_bytes([header[2], header[3]]));

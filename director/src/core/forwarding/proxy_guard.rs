@@ -26,7 +26,6 @@ use crate::core::packet::frame::{Frame, Verdict};
 use crate::core::packet::local_reply;
 use crate::core::packet::packet_meta::{Segment, is_fragment};
 use crate::core::recovery::revalidation;
-use crate::core::rewrite::Shift;
 use crate::core::{BatchContext, Core};
 use crate::drop_reason::DropReason;
 use crate::session::{Session, Side};
@@ -111,7 +110,7 @@ pub(in crate::core) fn check_segment(
     if is_fragment(frame.packet()) {
         return Err(Obstacle::Drop(DropReason::FragmentGrows));
     }
-    let shift = Shift::from_session(session);
+    let shift = session.shift();
     if shift.precedes_stream(segment.seq) {
         // The segment may be a keep-alive from a connection in which the ACK of the header was lost. A keep-alive needs
         // a reply, so the backend is probed.

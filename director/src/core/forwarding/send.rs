@@ -11,9 +11,9 @@ use crate::core::packet::frame::Frame;
 use crate::core::packet::local_reply::IcmpError;
 use crate::core::packet::packet_meta::{Meta, Segment, is_fragment};
 use crate::core::packet::toa;
-use crate::core::rewrite::{Direction, FRAGMENT_HEADER_LEN, Packet, Rewrite};
 use crate::core::{BatchContext, Core};
 use crate::drop_reason::DropReason;
+use crate::rewrite::{FRAGMENT_HEADER_LEN, Packet, Rewrite};
 use crate::session::{Session, Side, Slot};
 use crate::tables::ForwardingTables;
 use crate::wire::{ethernet, ipv4, ipv6};
@@ -71,7 +71,7 @@ impl Core {
         ctx: &BatchContext<'_>,
         (slot, side): (Slot, Side),
     ) -> Result<Rewrite, Obstacle> {
-        let direction = Direction::of(&self.table.session(slot), side);
+        let direction = self.table.session(slot).direction(side);
         Rewrite::compile(&direction, ctx.tables, |to| self.hops.get(ctx, to))
             .map_err(Obstacle::Drop)
     }

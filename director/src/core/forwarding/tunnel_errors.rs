@@ -6,10 +6,10 @@ use holdfast_schema::flow::{FlowKey, Protocol};
 
 use crate::core::counters::Count;
 use crate::core::packet::frame::{Frame, Verdict};
-use crate::core::rewrite::icmp_errors::{self, ErrorReport};
-use crate::core::rewrite::tunnel;
 use crate::core::{BatchContext, Core};
 use crate::drop_reason::DropReason;
+use crate::rewrite::icmp_errors::{self, ErrorReport};
+use crate::rewrite::tunnel;
 use crate::session::Lookup;
 use crate::wire::{Ip, ipv6};
 

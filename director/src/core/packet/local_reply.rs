@@ -3,7 +3,7 @@
 
 use super::frame::Frame;
 use super::packet_meta::split_mut;
-use crate::core::rewrite::icmp_errors::{self, ErrorReport};
+use crate::rewrite::icmp_errors::{self, ErrorReport};
 use crate::tables::NextHop;
 use crate::wire::emit::{self, BareSegment};
 use crate::wire::{Delta, Ip, Ipv4, Tcp, TcpFlags, checksum, ethernet, icmp, ipv4, ipv6};

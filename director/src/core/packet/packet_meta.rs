@@ -3,8 +3,8 @@
 
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 
-use crate::core::rewrite::{Packet, tunnel};
 use crate::drop_reason::DropReason;
+use crate::rewrite::{Packet, tunnel};
 use crate::wire::ip::pseudo_header;
 use crate::wire::{
     EtherType, Ethernet, Icmp, IcmpKind, Ip, Ipv4, Ipv6, Quote, Tcp, TcpFlags, Udp, checksum,

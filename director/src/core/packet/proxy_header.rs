@@ -10,7 +10,7 @@ use holdfast_schema::session::SessionFlags;
 use super::frame::Frame;
 use super::packet_meta::{Content, Meta, Segment};
 use super::tcp_edit::prepend_payload;
-use crate::core::rewrite::{MAX_SEQ_DISTANCE, Shift};
+use crate::rewrite::{MAX_SEQ_DISTANCE, Shift};
 use crate::session::{Session, Side};
 use crate::wire::{TcpFlags, proxy};
 
@@ -37,7 +37,7 @@ pub(in crate::core) fn in_client_numbering(meta: &Meta, session: &Session<'_>) -
     if !segment.flags.has(TcpFlags::ACK) || segment.flags.has(TcpFlags::SYN) {
         return *meta;
     }
-    let shift = Shift::from_session(session);
+    let shift = session.shift();
     let ack = shift.for_client(segment.ack);
     let sent = session.seq_numbers(Side::Client).map_or(ack, |(end, _)| end);
     let plausible = ack.wrapping_sub(sent).wrapping_add(MAX_SEQ_DISTANCE) <= 2 * MAX_SEQ_DISTANCE;

@@ -3,23 +3,19 @@
 
 use super::frame::Frame;
 use super::packet_meta::{Meta, is_fragment};
+use crate::wire::tcp_fields::{
+    DATA_OFFSET, copy_options, each_option, header_len, overwrite, update_checksum,
+};
+pub(in crate::core) use crate::wire::tcp_fields::{
+    MAX_OPTIONS, NO_OPERATION, SEQUENCE, edit_options,
+};
 use crate::wire::{Delta, TcpFlags, checksum, ethernet, ipv4, ipv6, tcp};
 
-/// Offsets in the TCP header.
-pub(in crate::core) const SEQUENCE: usize = 4;
-pub(in crate::core) const ACKNOWLEDGEMENT: usize = 8;
-const DATA_OFFSET: usize = 12;
-const CHECKSUM: usize = 16;
+/// The offset of the urgent pointer in the TCP header.
 const URGENT_POINTER: usize = 18;
 
 /// The URG flag.
 const URGENT: u8 = 0x20;
-
-/// The largest size of a segment's options, in bytes.
-pub(in crate::core) const MAX_OPTIONS: usize = 40;
-
-/// The no-operation option, which serves as padding and replaces removed options.
-pub(in crate::core) const NO_OPERATION: u8 = 1;
 
 /// The TCP header and payload of a frame.
 #[inline]
@@ -31,63 +27,9 @@ pub(in crate::core) fn segment_of<'f>(
     frame.packet_mut().get_mut(start..ethernet::HEADER_LEN + usize::from(meta.total_len))
 }
 
-/// The length of a segment's header, options included.
-fn header_len(segment: &[u8]) -> Option<usize> {
-    Some(usize::from(*segment.get(DATA_OFFSET)? >> 4) * 4)
-}
-
-fn update_checksum(segment: &mut [u8], change: Delta) -> Option<()> {
-    let field: &mut [u8; 2] = segment.get_mut(CHECKSUM..)?.first_chunk_mut()?;
-    *field = change.apply(u16::from_be_bytes(*field)).to_be_bytes();
-    Some(())
-}
-
-/// Overwrites bytes of a segment. `position` must be even.
-pub(in crate::core) fn overwrite(segment: &mut [u8], position: usize, new: &[u8]) -> Option<()> {
-    let old = segment.get_mut(position..position + new.len())?;
-    let change = Delta::NONE.sums(checksum::sum(old), checksum::sum(new));
-    old.copy_from_slice(new);
-    update_checksum(segment, change)
-}
-
 fn clear_flag(segment: &mut [u8], flag: u8) -> Option<()> {
     let &[offset, flags] = segment.get(DATA_OFFSET..)?.first_chunk()?;
     overwrite(segment, DATA_OFFSET, &[offset, flags & !flag])
-}
-
-/// Calls `visit` with the bytes of each option, including its kind and length. Returns `None` if the list is malformed.
-fn each_option(mut rest: &mut [u8], mut visit: impl FnMut(&mut [u8])) -> Option<()> {
-    while let [kind, ..] = rest {
-        let len = match (*kind, rest.get(1)) {
-            (0, _) => break,
-            (NO_OPERATION, _) => 1,
-            (_, Some(len @ 2..)) => usize::from(*len),
-            _ => return None,
-        };
-        let (option, tail) = rest.split_at_mut_checked(len)?;
-        visit(option);
-        rest = tail;
-    }
-    Some(())
-}
-
-/// A copy of a segment's options, and their length.
-fn copy_options(segment: &[u8]) -> Option<([u8; MAX_OPTIONS], usize)> {
-    let bytes = segment.get(tcp::HEADER_LEN..header_len(segment)?)?;
-    let mut copy = [0; MAX_OPTIONS];
-    copy.get_mut(..bytes.len())?.copy_from_slice(bytes);
-    Some((copy, bytes.len()))
-}
-
-/// Lets `change` edit each option in place. A malformed list is left unchanged and yields `None`.
-pub(in crate::core) fn edit_options(
-    segment: &mut [u8],
-    change: impl FnMut(&mut [u8]),
-) -> Option<()> {
-    let (mut new, len) = copy_options(segment)?;
-    let new = new.get_mut(..len)?;
-    each_option(new, change)?;
-    overwrite(segment, tcp::HEADER_LEN, new)
 }
 
 /// Writes a packet's new length and updates its checksums. `removed` and `added` are the ones' complement sums of the

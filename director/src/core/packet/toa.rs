@@ -10,7 +10,7 @@ use holdfast_schema::flow::FlowKey;
 use super::frame::Frame;
 use super::packet_meta::{Meta, Segment};
 use super::tcp_edit::{NO_OPERATION, edit_options, prepend_option, segment_of};
-use crate::core::rewrite::is_just_before;
+use crate::rewrite::is_just_before;
 use crate::session::{Session, Side};
 use crate::wire::proxy::address_bytes;
 use crate::wire::tcp;

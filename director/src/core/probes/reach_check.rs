@@ -7,11 +7,10 @@ use holdfast_schema::flow::FlowKey;
 use crate::core::counters::Count;
 use crate::core::packet::frame::{Frame, HEADROOM, Verdict};
 use crate::core::packet::packet_meta::{self, Class, Segment};
-use crate::core::rewrite::{Direction, Rewrite, own_lip};
 use crate::core::{BatchContext, Core, Release};
 use crate::drop_reason::DropReason;
 use crate::reach::ReachCheck;
-use crate::session::Side;
+use crate::rewrite::{Direction, Rewrite, own_lip};
 use crate::tables::ForwardingTables;
 use crate::wire::TcpFlags;
 use crate::wire::emit::{BARE_FRAME, BareSegment, bare_frame};
@@ -66,7 +65,7 @@ impl Core {
         let direction = Direction {
             key,
             other: key.reversed(),
-            side: Side::Client,
+            from_backend: false,
             mode: listener.mode,
             listener: listener.id,
             backend,

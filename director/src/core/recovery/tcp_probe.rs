@@ -24,7 +24,6 @@ use crate::core::counters::Count;
 use crate::core::packet::frame::{Frame, Verdict};
 use crate::core::packet::local_reply;
 use crate::core::packet::packet_meta::{Meta, Segment};
-use crate::core::rewrite::Shift;
 use crate::core::{BatchContext, Core, Release};
 use crate::counter_slots::Sender;
 use crate::drop_reason::DropReason;
@@ -118,10 +117,7 @@ fn build_probe(session: &Session<'_>, side: Side, ack: Option<u32>) -> Option<Ba
             // Prefer the number that the backend has acknowledged. If client data were lost, the client's last sequence
             // number lies inside the backend's window, so a probe with that number would get no reply.
             let [sent, acknowledged] = idle.expected;
-            acknowledged
-                .or(sent)?
-                .wrapping_add(Shift::from_session(session).header_len().into())
-                .wrapping_sub(1)
+            acknowledged.or(sent)?.wrapping_add(session.shift().header_len().into()).wrapping_sub(1)
         }
         // Use the SYN's sequence number. If the backend uses SYN cookies, a probe with a later number could open a
         // connection whose stream starts after the PROXY header.

@@ -9,9 +9,9 @@ use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use crate::core::rewrite::{Rewrite, Shift};
 use crate::counter_slots::{COUNTER_SLOTS, CounterSlot};
 use crate::fast_lane::{FlowEntrySpec, LastPacket, StoredRewrite};
+use crate::rewrite::{Rewrite, Shift};
 use crate::tables::NextHop;
 
 /// The MAC addresses of the director's two interfaces.

@@ -10,8 +10,8 @@ use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 use super::flows::MACS;
 use super::run::run;
 use super::*;
-use crate::core::rewrite::Rewrite;
 use crate::counter_slots::CounterSlot;
+use crate::rewrite::Rewrite;
 use crate::steering::map_shared_array;
 use crate::xdp::monotonic_ns;
 
@@ -110,10 +110,8 @@ fn ns_per_packet() {
             fast_lane.forwarded().to_backend_packets + fast_lane.forwarded().to_client_packets;
         assert!(before > u64::from(REPETITIONS) * 5 / 100 * 99, "{before} packets were forwarded");
         rounds.sort_by_key(|[made, forwarded]| forwarded.saturating_sub(*made));
-        let [made, forwarded] = rounds[2];
-        println!(
-            "mode={mode} sessions={sessions} ns_per_packet={} (of {forwarded}, {made} to build the packet)",
-            forwarded.saturating_sub(made)
-        );
+        let [least, _, median, _, most] =
+            [0, 1, 2, 3, 4].map(|n| rounds[n][1].saturating_sub(rounds[n][0]));
+        println!("mode={mode} sessions={sessions} ns_per_packet={median} ({least} to {most})");
     }
 }

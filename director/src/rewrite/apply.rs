@@ -6,9 +6,9 @@
 use holdfast_schema::flow::{Addr, Protocol};
 
 use super::{Action, FRAGMENT_HEADER_LEN, Packet, Rewrite, tunnel};
-use crate::core::packet::frame::Frame;
 use crate::drop_reason::DropReason;
 use crate::wire::checksum::{finish, finish_udp, sum};
+use crate::wire::frame::Frame;
 use crate::wire::ip::{header_len_of, pseudo_header};
 use crate::wire::{Ip, emit, ethernet, ipv4, ipv6, udp};
 
@@ -65,7 +65,7 @@ pub(super) fn set_ports(l4: &mut [u8], protocol: Protocol, new: [u8; 4], delta: 
 }
 
 /// Computes the checksum of a whole datagram whose checksum field is zero.
-pub(in crate::core) fn fill_udp_checksum(l4: &mut [u8], src: &Addr, dst: &Addr) -> Option<()> {
+pub(crate) fn fill_udp_checksum(l4: &mut [u8], src: &Addr, dst: &Addr) -> Option<()> {
     // The datagram may be shorter than the IP payload.
     let length = usize::from(u16::from_be_bytes(*l4.get(4..)?.first_chunk()?));
     let total = pseudo_header(src, dst, ipv4::PROTOCOL_UDP, length) + sum(l4.get(..length)?);

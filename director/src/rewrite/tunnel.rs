@@ -76,7 +76,7 @@ pub(crate) fn has_checksum(protocol: Protocol, l4: &[u8]) -> bool {
 
 /// Finds the inner packet in the tunnel packet that an ICMP error quotes. Returns its offset and whether it is IPv6, or
 /// `None` if the quote is not a director's tunnel packet.
-pub(in crate::core) fn find_quoted_inner(is_v6: bool, quote: &[u8]) -> Option<(usize, bool)> {
+pub(crate) fn find_quoted_inner(is_v6: bool, quote: &[u8]) -> Option<(usize, bool)> {
     let outer = Ip::quoted(is_v6, quote).ok()?;
     let payload = outer.payload();
     let (shim_bytes, is_v6) = match (outer.protocol(), payload) {

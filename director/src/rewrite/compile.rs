@@ -5,12 +5,11 @@
 use holdfast_schema::cluster::{BackendId, ListenerId};
 use holdfast_schema::config::Tunnel;
 use holdfast_schema::flow::{Addr, FlowKey};
-use holdfast_schema::session::{ForwardingMode, SessionFlags};
+use holdfast_schema::session::ForwardingMode;
 
 use super::apply::TTL_DELTA;
 use super::{Action, Rewrite, Shift, tunnel};
 use crate::drop_reason::DropReason;
-use crate::session::{Session, Side};
 use crate::tables::{ForwardingTables, NextHop};
 use crate::wire::checksum::{fold, sum};
 use crate::wire::ip::address_sum;
@@ -18,42 +17,21 @@ use crate::wire::{ethernet, ipv4};
 
 /// One direction of a session.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::core) struct Direction {
+pub(crate) struct Direction {
     /// The key of this direction's packets.
-    pub(in crate::core) key: FlowKey,
+    pub(crate) key: FlowKey,
     /// The key of the other direction's packets.
-    pub(in crate::core) other: FlowKey,
-    /// The sender of this direction's packets.
-    pub(in crate::core) side: Side,
-    pub(in crate::core) mode: ForwardingMode,
-    pub(in crate::core) listener: ListenerId,
-    pub(in crate::core) backend: BackendId,
-    pub(in crate::core) shift: Option<Shift>,
-}
-
-impl Direction {
-    /// The direction in which `side` sends.
-    #[inline]
-    pub(in crate::core) fn of(session: &Session<'_>, side: Side) -> Direction {
-        let (key, other) = match side {
-            Side::Client => (session.key(), session.reply()),
-            Side::Backend => (session.reply(), session.key()),
-        };
-        let proxied = session.flags().has(SessionFlags::PROXY_HEADER);
-        Direction {
-            key,
-            other,
-            side,
-            mode: session.mode(),
-            listener: session.listener(),
-            backend: session.backend(),
-            shift: proxied.then(|| Shift::from_session(session)),
-        }
-    }
+    pub(crate) other: FlowKey,
+    /// Whether this direction's packets come from the backend.
+    pub(crate) from_backend: bool,
+    pub(crate) mode: ForwardingMode,
+    pub(crate) listener: ListenerId,
+    pub(crate) backend: BackendId,
+    pub(crate) shift: Option<Shift>,
 }
 
 /// One of this director's LIPs in the same address family as `to`.
-pub(in crate::core) fn own_lip(tables: &ForwardingTables, to: &Addr) -> Option<Addr> {
+pub(crate) fn own_lip(tables: &ForwardingTables, to: &Addr) -> Option<Addr> {
     tables.own_lips().iter().find(|lip| lip.is_v4() == to.is_v4()).copied()
 }
 
@@ -78,26 +56,25 @@ impl Rewrite {
     /// The fast lane stores the result. If this function starts to read another value from `tables`, then
     /// `ForwardingTables::changes_rewrites` must compare that value.
     #[inline]
-    pub(in crate::core) fn compile(
+    pub(crate) fn compile(
         direction: &Direction,
         tables: &ForwardingTables,
         route: impl FnOnce(&Addr) -> Option<NextHop>,
     ) -> Result<Rewrite, DropReason> {
-        let Direction { key, other, side, mode, shift, .. } = direction;
+        let Direction { ref key, ref other, from_backend, mode, shift, .. } = *direction;
         let backend = || tables.backend(direction.backend).ok_or(DropReason::NoBackend);
         // The listener is found by its ID, because the session's port may now belong to another listener.
         let listener = || tables.listener_by_id(direction.listener).ok_or(DropReason::NoListener);
-        match (mode, side) {
+        match (mode, from_backend) {
             (ForwardingMode::FullNat | ForwardingMode::Dnat, _) => {
                 let hop = route(&other.src).ok_or(DropReason::NoRoute)?;
-                let (shift, from_backend) = (*shift, *side == Side::Backend);
                 Ok(Rewrite { shift, from_backend, ..Rewrite::translating(key, other, hop) })
             }
             // Replies bypass the directors. A reply that arrives here anyway cannot be forwarded.
-            (ForwardingMode::DsrL2 | ForwardingMode::DsrTunnel, Side::Backend) => {
+            (ForwardingMode::DsrL2 | ForwardingMode::DsrTunnel, true) => {
                 Err(DropReason::DirectReply)
             }
-            (ForwardingMode::DsrL2, Side::Client) => {
+            (ForwardingMode::DsrL2, false) => {
                 // The backend must be a direct neighbour. The packet is still addressed to the VIP, so a router would
                 // send it back to a director.
                 let to = backend()?.addr;
@@ -105,7 +82,7 @@ impl Rewrite {
                 listener()?;
                 Ok(Rewrite::keeping(to, hop))
             }
-            (ForwardingMode::DsrTunnel, Side::Client) => {
+            (ForwardingMode::DsrTunnel, false) => {
                 let to = backend()?.addr;
                 let hop = route(&to).ok_or(DropReason::NoRoute)?;
                 let kind = listener()?.options.tunnel;

@@ -8,9 +8,9 @@ use holdfast_schema::flow::Addr;
 
 use super::apply::{set_addresses, set_ports};
 use super::{Action, Packet, Rewrite};
-use crate::core::packet::frame::Frame;
 use crate::drop_reason::DropReason;
 use crate::tables::NextHop;
+use crate::wire::frame::Frame;
 use crate::wire::ip::{header_len_of, pseudo_header};
 use crate::wire::{Ip, checksum, emit, ethernet, icmp, ipv4, ipv6};
 
@@ -23,7 +23,7 @@ const MAX_LEN_V4: usize = 576;
 
 /// The meaning of an ICMP error, expressed in ICMPv6 types and codes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::core) enum ErrorReport {
+pub(crate) enum ErrorReport {
     /// Destination unreachable (type 1), with its code.
     Unreachable(u8),
     /// The packet exceeds this path MTU.
@@ -37,10 +37,7 @@ const HEADER_LEN_DIFFERENCE: u16 = (ipv6::HEADER_LEN - ipv4::HEADER_LEN) as u16;
 
 impl ErrorReport {
     /// Parses an error's header. Returns `None` if the other address family has no equivalent.
-    pub(in crate::core) fn parse(
-        is_v6: bool,
-        header: &[u8; icmp::HEADER_LEN],
-    ) -> Option<ErrorReport> {
+    pub(crate) fn parse(is_v6: bool, header: &[u8; icmp::HEADER_LEN]) -> Option<ErrorReport> {
         let [kind, code, _, _, a, b, c, d] = *header;
         match (is_v6, kind, code) {
             (true, 1, code) => Some(ErrorReport::Unreachable(code)),
@@ -114,7 +111,7 @@ fn finish_message(message: &mut [u8], src: &Addr, dst: &Addr) -> Option<()> {
 impl Rewrite {
     /// Rewrites an ICMP error, with a verified checksum, that travels in this rewrite's direction. The packet that it
     /// quotes has travelled in the other direction.
-    pub(in crate::core) fn translate_error(
+    pub(crate) fn translate_error(
         &self,
         frame: &mut Frame<'_>,
         packet: &Packet,
@@ -180,13 +177,13 @@ impl Rewrite {
 }
 
 /// The maximum number of bytes that an ICMP error sent to `to` may quote.
-pub(in crate::core) fn max_quote_len(to: &Addr) -> usize {
+pub(crate) fn max_quote_len(to: &Addr) -> usize {
     let max_len = if to.is_v4() { MAX_LEN_V4 } else { MAX_LEN_V6 };
     max_len - header_len_of(to) - icmp::HEADER_LEN
 }
 
 /// Replaces a frame by an ICMP error with this quote, from `src` to `dst`.
-pub(in crate::core) fn write_error(
+pub(crate) fn write_error(
     frame: &mut Frame<'_>,
     report: ErrorReport,
     quote: &[u8],

@@ -4,19 +4,20 @@
 //! the forwarding modes. [`Rewrite::apply`] performs a rewrite on whole packets and on fragments, and
 //! [`Rewrite::translate_error`] on ICMP errors. A flow entry of the fast lane is a stored `Rewrite`, which
 //! `bpf/rewrite.h` performs in the XDP program.
+#![forbid(unsafe_code)]
 
 mod apply;
 mod compile;
-pub(super) mod icmp_errors;
+pub(crate) mod icmp_errors;
 mod shift;
-pub(super) mod tunnel;
+pub(crate) mod tunnel;
 
 use holdfast_schema::flow::{Addr, Protocol};
 
-pub(super) use apply::fill_udp_checksum;
-pub(super) use compile::{Direction, own_lip};
+pub(crate) use apply::fill_udp_checksum;
+pub(crate) use compile::{Direction, own_lip};
 pub(crate) use shift::Shift;
-pub(super) use shift::{MAX_SEQ_DISTANCE, is_just_before};
+pub(crate) use shift::{MAX_SEQ_DISTANCE, is_just_before};
 pub(crate) use tunnel::has_checksum;
 
 use crate::tables::NextHop;
@@ -24,7 +25,7 @@ use crate::wire::ip::header_len_of;
 use crate::wire::{ipv6, udp};
 
 /// The length of the IPv6 Fragment header, in bytes.
-pub(super) const FRAGMENT_HEADER_LEN: usize = 8;
+pub(crate) const FRAGMENT_HEADER_LEN: usize = 8;
 
 /// What a rewrite does with a packet's IP header. The values are those of `enum action` in `bpf/rewrite.h`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -6,21 +6,21 @@
 //! [`SessionFlags::PROXY_V1`] and [`SessionFlags::PROXY_HEADER_ACKED`]), so any director can take over the session.
 //! Session records always hold sequence numbers as the client sees them.
 
+use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::SessionFlags;
 
-use crate::core::packet::tcp_edit::{ACKNOWLEDGEMENT, SEQUENCE, edit_options, overwrite};
-use crate::session::Session;
+use crate::wire::tcp_fields::{ACKNOWLEDGEMENT, SEQUENCE, edit_options, overwrite};
 use crate::wire::{TcpFlags, proxy};
 
 /// The kind of the selective acknowledgement option (RFC 2018).
 const SACK: u8 = 5;
 
 /// The largest distance between two sequence numbers that are in use at the same time.
-pub(in crate::core) const MAX_SEQ_DISTANCE: u32 = 1 << 24;
+pub(crate) const MAX_SEQ_DISTANCE: u32 = 1 << 24;
 
 /// Whether `number` is at most `MAX_SEQ_DISTANCE` before `other`. A number that is farther back counts as being after
 /// `other`, because sequence numbers wrap every 4 GiB.
-pub(in crate::core) fn is_just_before(number: u32, other: u32) -> bool {
+pub(crate) fn is_just_before(number: u32, other: u32) -> bool {
     (1..=MAX_SEQ_DISTANCE).contains(&other.wrapping_sub(number))
 }
 
@@ -37,11 +37,11 @@ pub(crate) struct Shift {
 }
 
 impl Shift {
-    pub(in crate::core) fn from_session(session: &Session<'_>) -> Shift {
-        let flags = session.flags();
+    /// The shift of a session with the client's key `key` and the client's initial sequence number `isn`.
+    pub(crate) fn new(key: &FlowKey, flags: SessionFlags, isn: u32) -> Shift {
         Shift {
-            first: session.incarnation().isn.wrapping_add(1),
-            len: proxy::header_len(&session.key(), flags),
+            first: isn.wrapping_add(1),
+            len: proxy::header_len(key, flags),
             established: flags.established(),
             acknowledged: flags.has(SessionFlags::PROXY_HEADER_ACKED),
         }
@@ -59,19 +59,19 @@ impl Shift {
     }
 
     /// Whether the backend has acknowledged the header, so that all numbers are shifted by its length.
-    pub(in crate::core) fn is_constant(&self) -> bool {
+    pub(crate) fn is_constant(&self) -> bool {
         self.acknowledged
     }
 
     /// Whether a client segment with this sequence number carries the header.
-    pub(in crate::core) fn carries_header(&self, seq: u32) -> bool {
+    pub(crate) fn carries_header(&self, seq: u32) -> bool {
         !self.acknowledged && seq == self.first
     }
 
     /// Whether a sequence number precedes the connection's first byte. Such a number is forged or belongs to an earlier
     /// connection on the same ports. Once the header is acknowledged the result is always false, because a long
     /// connection wraps around and reaches these numbers legitimately.
-    pub(in crate::core) fn precedes_stream(&self, number: u32) -> bool {
+    pub(crate) fn precedes_stream(&self, number: u32) -> bool {
         match (self.acknowledged, self.established) {
             (true, _) => false,
             (false, true) => is_just_before(number, self.first),
@@ -80,7 +80,7 @@ impl Shift {
     }
 
     /// Whether a backend's acknowledgement covers the whole header.
-    pub(in crate::core) fn covers_header(&self, ack: u32) -> bool {
+    pub(crate) fn covers_header(&self, ack: u32) -> bool {
         self.acknowledged
             || !self.precedes_stream(ack) && ack.wrapping_sub(self.first) >= self.len.into()
     }
