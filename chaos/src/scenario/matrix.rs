@@ -407,6 +407,7 @@ fn render(report: &MatrixReport) -> String {
     let mut text = String::from(AGE_INTRO);
     text += &aligned(&rows);
     text += &by_mode(report.faults.iter().map(|f| (f.name.name(), f.modes.as_slice())));
+    text += &super::fast_lane::render(report.runs.iter().map(|run| &run.fast_lane));
     text += &super::table::queries(report.runs.iter().flat_map(|run| &run.steps));
     text += &super::table::web(report.runs.iter().flat_map(|run| &run.steps));
     let permitted = report.faults.iter().flat_map(|fault| {

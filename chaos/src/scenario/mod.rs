@@ -11,6 +11,7 @@ pub mod draws;
 pub mod environment;
 pub mod facts;
 pub mod failover;
+pub mod fast_lane;
 pub mod faults;
 pub mod inject;
 pub mod loss_totals;
@@ -215,11 +216,13 @@ async fn run_scenario(
 }
 
 fn build_report(ended: RunResults) -> Report {
-    let RunResults { records, queries, web, facts, params, baseline, histories, busy } = ended;
+    let RunResults { records, queries, web, facts, params, baseline, histories, busy, fast_lane } =
+        ended;
     let series = series::timeline(&records, &facts, &params, &baseline);
     let timeline = Timeline { directors: histories, busy, ..series };
     let stalls = series::stalls(&records, &facts, &params, &baseline);
-    let mut report = Report { timeline, stalls, ..verdict::evaluate(&records, &facts, &params) };
+    let mut report =
+        Report { timeline, stalls, fast_lane, ..verdict::evaluate(&records, &facts, &params) };
     if let Some(log) = queries {
         queries::evaluate(&mut report, &log, &facts);
     }

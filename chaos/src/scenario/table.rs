@@ -54,6 +54,7 @@ pub fn render(report: &Report) -> String {
     text += AGE_INTRO;
     text += &aligned(&rows);
     text += &by_mode(report.steps.iter().map(|s| (s.name.name(), s.modes.as_slice())));
+    text += &super::fast_lane::render(std::iter::once(&report.fast_lane));
     text += &queries(&report.steps);
     text += &web(&report.steps);
     for step in &report.steps {

@@ -52,6 +52,7 @@ pub use packet::frame::{Frame, HEADROOM, Verdict};
 pub use probes::delivery_probe::DELIVERY_PROBE_MAGIC;
 pub use recovery::miss::{MissAnswer, MissKind, MissQuery};
 
+use crate::counter_slots::Path;
 use crate::counter_slots::traffic::Traffic;
 use crate::session::{FlowCache, Lookup, SessionTable, Side, Slot, WorkerHandle};
 use crate::tables::ForwardingTables;
@@ -136,8 +137,10 @@ pub struct Core {
     next_lip: usize,
     hops: HopCache,
     counters: Counters,
-    /// The packet counts for each listener and backend.
+    /// The packet counts for each listener and backend, without the packets of established sessions.
     traffic: Arc<Traffic>,
+    /// The same counts for the packets of established sessions.
+    established_traffic: Arc<Traffic>,
     shared: Arc<SharedCounters>,
     inspection: admission::inspection::Inspection,
 }
@@ -198,7 +201,8 @@ impl Core {
             inspection: Default::default(),
             hops: HopCache::new(),
             counters: Counters::default(),
-            traffic: table.counter_slots().register_worker(),
+            traffic: table.counter_slots().register_worker(None),
+            established_traffic: table.counter_slots().register_worker(Some(Path::Worker)),
             table,
             worker,
             config,

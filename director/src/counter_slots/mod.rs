@@ -29,7 +29,7 @@ use zerocopy::FromZeros;
 
 use crate::tables::ConfiguredIds;
 use totals::{EVENTS, OPENED, REPLICATED, SESSIONS, UNREPLICATED};
-pub use totals::{Failure, Sender, Totals};
+pub use totals::{Failure, Path, Sender, Totals};
 use traffic::Traffic;
 
 /// The number of counter slots. It must match `bpf/fast_lane.h`.
@@ -67,7 +67,8 @@ pub struct PairTotals {
 /// The state that is needed only to read and close slots.
 #[derive(Default)]
 struct Registry {
-    traffic: Vec<Arc<Traffic>>,
+    /// The packet counters. Those with a path count only packets of established sessions.
+    traffic: Vec<(Option<Path>, Arc<Traffic>)>,
     /// Totals carried over from closed slots, keyed by the listener or backend that remains.
     carried_over: BTreeMap<(u32, u32), Totals>,
     closed: Vec<u16>,
@@ -179,16 +180,17 @@ impl CounterSlots {
         self.count(counter_slot, reason.event());
     }
 
-    /// Creates and registers the packet counters for one worker thread.
-    pub(crate) fn register_worker(&self) -> Arc<Traffic> {
+    /// Creates and registers packet counters for one worker thread.
+    pub(crate) fn register_worker(&self, path: Option<Path>) -> Arc<Traffic> {
         let traffic = Arc::new(Traffic::single_row());
-        self.add(traffic.clone());
+        self.add(path, traffic.clone());
         traffic
     }
 
-    /// Registers packet counters so that they are included in the totals.
-    pub(crate) fn add(&self, traffic: Arc<Traffic>) {
-        self.registry.lock().traffic.push(traffic);
+    /// Registers packet counters so that they are included in the totals. `path` is set if they count the packets of
+    /// established sessions.
+    pub(crate) fn add(&self, path: Option<Path>, traffic: Arc<Traffic>) {
+        self.registry.lock().traffic.push((path, traffic));
     }
 
     fn slot_totals(&self, registry: &Registry, counter_slot: CounterSlot) -> Totals {
@@ -196,7 +198,14 @@ impl CounterSlots {
         for (event, sum) in sums.events.iter_mut().enumerate() {
             *sum = self.event(counter_slot, event).map_or(0, |cell| cell.load(Ordering::Relaxed));
         }
-        registry.traffic.iter().for_each(|traffic| traffic.add_to(counter_slot, &mut sums.traffic));
+        let packets = |sums: &Totals| sums.forwarded(false).0 + sums.forwarded(true).0;
+        for (path, traffic) in &registry.traffic {
+            let before = packets(&sums);
+            traffic.add_to(counter_slot, &mut sums.traffic);
+            if let Some(path) = path {
+                sums.established[*path as usize] += packets(&sums) - before;
+            }
+        }
         sums
     }
 
@@ -261,7 +270,7 @@ impl CounterSlots {
                 cell.store(0, Ordering::Relaxed);
             }
         }
-        registry.traffic.iter().for_each(|traffic| traffic.clear(counter_slot));
+        registry.traffic.iter().for_each(|(_, traffic)| traffic.clear(counter_slot));
         cell.store(0, Ordering::Release);
     }
 }

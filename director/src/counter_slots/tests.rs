@@ -64,7 +64,7 @@ fn pairs_without_a_slot_share_the_overflow_slot() {
 #[test]
 fn closing_a_slot_preserves_totals_and_zeroes_the_slot() {
     let counter_slots = CounterSlots::new();
-    let worker = counter_slots.register_worker();
+    let worker = counter_slots.register_worker(None);
     let closing = counter_slots.slot_for(WEB, backend(2));
     counter_slots.count_opened(closing);
     counter_slots.count_reset(closing, Sender::Backend);

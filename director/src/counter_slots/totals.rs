@@ -139,10 +139,33 @@ impl Failure {
     }
 }
 
+/// The part of a director that has forwarded a packet of an established session.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Path {
+    /// The XDP program.
+    FastLane,
+    /// A worker thread.
+    Worker,
+}
+
+impl Path {
+    /// Both paths.
+    pub const ALL: [Path; 2] = [Path::FastLane, Path::Worker];
+
+    /// The metric label.
+    pub const fn label(self) -> &'static str {
+        match self {
+            Path::FastLane => "fast_lane",
+            Path::Worker => "worker",
+        }
+    }
+}
+
 /// The totals of one or more counter slots.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Totals {
     pub(super) traffic: [u64; SLOT_WORDS],
+    pub(super) established: [u64; 2],
     pub(super) events: [u64; EVENTS],
 }
 
@@ -179,6 +202,11 @@ impl Totals {
         (self.traffic[first], self.traffic[first + 1])
     }
 
+    /// Returns the number of packets of established sessions that were forwarded on `path`.
+    pub fn established(&self, path: Path) -> u64 {
+        self.established[path as usize]
+    }
+
     /// Returns the number of TCP resets from the given sender.
     pub fn resets(&self, sender: Sender) -> u64 {
         self.events[sender.event()]
@@ -193,6 +221,9 @@ impl Totals {
 impl AddAssign<&Totals> for Totals {
     fn add_assign(&mut self, other: &Totals) {
         for (sum, addend) in self.traffic.iter_mut().zip(&other.traffic) {
+            *sum += addend;
+        }
+        for (sum, addend) in self.established.iter_mut().zip(&other.established) {
             *sum += addend;
         }
         for (sum, addend) in self.events.iter_mut().zip(&other.events) {

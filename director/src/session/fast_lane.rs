@@ -18,6 +18,7 @@ use holdfast_schema::flow::{FlowKey, Protocol};
 
 use super::table::SessionTable;
 use super::{Lookup, Side, Slot};
+use crate::counter_slots::Path;
 use crate::fast_lane::{FastLane, FlowEntrySpec, LastPacket, StoredRewrite};
 use crate::session::storage::record::{
     Record, TIME_BASE_MS, half, high, low, pack, side_offset, state, word,
@@ -31,7 +32,7 @@ const SIDES: [Side; 2] = [Side::Client, Side::Backend];
 impl SessionTable {
     /// Attaches the fast lane to the session table. Call this method only once.
     pub fn set_fast_lane(&self, fast_lane: Arc<FastLane>) {
-        self.counter_slots.add(fast_lane.traffic().clone());
+        self.counter_slots.add(Some(Path::FastLane), fast_lane.traffic().clone());
         let _ = self.fast_lane.set(fast_lane);
     }
 

@@ -259,6 +259,17 @@ fn validate(
     };
     let inner;
     let after = match tunnel {
+        // Over IPv6, GUE's checksum is derived from the inner checksum. A damaged packet makes both wrong.
+        Some(Tunnel::Gue)
+            if to == case.server.ip()
+                && to.is_ipv6()
+                && has_valid_checksum(before) == Some(false) =>
+        {
+            let ether_type = if case.vip.is_ipv6() { [0x86, 0xdd] } else { [8, 0] };
+            inner = [&[0; 12], &ether_type[..], &after[14 + 40 + 8..]].concat();
+            prop_assert!(SlicedPacket::from_ethernet(&inner).is_ok());
+            &inner[..]
+        }
         Some(tunnel) if to == case.server.ip() => {
             inner = decapsulate(after, tunnel, case.vip.is_ipv6(), after[15]).2;
             prop_assert!(SlicedPacket::from_ethernet(&inner).is_ok());

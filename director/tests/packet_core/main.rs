@@ -18,6 +18,7 @@ mod dual_stack;
 mod duplicates;
 mod expiry;
 mod fast_lane;
+mod fast_lane_modes;
 mod floods;
 mod forged_address;
 mod forged_segments;

@@ -327,7 +327,10 @@ impl Lab {
         if !self.check_counter_slots {
             return;
         }
-        let forwarded = [false, true].map(|from_backend| self.sums().forwarded(from_backend));
+        let sums = self.sums();
+        let forwarded = [false, true].map(|from_backend| sums.forwarded(from_backend));
+        let by_worker = sums.established(holdfast_director::counter_slots::Path::Worker);
+        assert_eq!(by_worker, counters.count(Count::EstablishedByWorker));
         let count = |packets, bytes| (counters.count(packets), counters.count(bytes));
         assert_eq!(forwarded[0], count(Count::ToBackendPackets, Count::ToBackendBytes));
         assert_eq!(forwarded[1], count(Count::ToClientPackets, Count::ToClientBytes));

@@ -1,17 +1,22 @@
 //! Tests a director with two interfaces, one towards clients and one towards backends, on two veth pairs.
 
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
 use etherparse::PacketBuilder;
 use holdfast_director::core::{DropReason, Frame, Verdict};
+use holdfast_director::director::{Director, DirectorConfig};
+use holdfast_director::tables::{ForwardingTables, NextHop, NextHops};
 use holdfast_director::worker::{PacketCore, Pool, PoolConfig, SendPacket};
 use holdfast_director::xdp::XdpError;
+use holdfast_schema::config::XdpMode;
 use holdfast_schema::flow::Addr;
 
 use crate::common;
 use crate::common::{
     DIRECTOR_MAC, ETHTOOL_SGRO, ETHTOOL_STXCSUM, Link, Namespace, PEER_MAC, RawSocket,
 };
+use crate::testcluster::{ME, cluster};
 
 const VIP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 10);
 const LIP: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
@@ -106,6 +111,69 @@ fn packets_are_forwarded_between_interfaces() {
     assert_eq!((counters.steer.redirected, counters.queues[0].io.received), (5, 5));
     assert_eq!(counters.queues[0].io.transmitted, 5);
     pool.stop();
+}
+
+/// Whether the kernel reports which interfaces send redirected frames.
+fn reports_xdp_features() -> bool {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    let version: Vec<u32> = release.split('.').take(2).map(|n| n.parse().unwrap()).collect();
+    version[..] >= [6, 3][..]
+}
+
+/// A veth device drops redirected frames unless its peer has GRO, so the worker must forward them until then.
+#[test]
+fn fast_lane_redirects_only_to_interfaces_that_send() {
+    if !common::privileged() {
+        return;
+    }
+    for mode in [XdpMode::Native, XdpMode::Skb] {
+        let link = Link::new(1);
+        let peer = backend_side(&link, "02:00:00:00:00:d1");
+        link.peer.ethtool("p0", ETHTOOL_SGRO, 0);
+        peer.ethtool("p1", ETHTOOL_SGRO, 0);
+        let backend = Ipv4Addr::new(10, 0, 0, 2);
+        let hop = |src_mac, dst_mac| Some(NextHop { src_mac, dst_mac, mtu: 1_500 });
+        let hops = NextHops::new(vec![
+            ("0.0.0.0/0".parse().unwrap(), hop(DIRECTOR_MAC, PEER_MAC)),
+            ("10.0.0.0/8".parse().unwrap(), hop(SECOND_MAC, INSIDE_MAC)),
+        ]);
+        let state = cluster((VIP, 9).into(), &[LIP.into()], &[(backend, 9).into()]);
+        let tables = Arc::new(ForwardingTables::build(&state, ME, &|_| true, Arc::new(hops), None));
+        let config = DirectorConfig {
+            second_interface: Some("d1".to_owned()),
+            mode,
+            ..DirectorConfig::new("d0", ME, 1).with_max_sessions(1_024)
+        };
+        let director = link.director.run(|| Director::start(config, tables)).unwrap();
+        let (clients, backends) = (link.raw(), peer.run(|| RawSocket::open("p1")));
+        // Returns whether the fast lane has forwarded packets in each direction. No packet may be lost.
+        let exchange = || {
+            clients.send(&datagram(VIP, [PEER_MAC, DIRECTOR_MAC], 20));
+            let is_to = |to: [u8; 4]| move |frame: &[u8]| frame.get(30..34) == Some(&to[..]);
+            let request = backends.receive_matching("the request", is_to(backend.octets()));
+            let mut answer = Vec::new();
+            PacketBuilder::ethernet2(INSIDE_MAC, SECOND_MAC)
+                .ipv4(backend.octets(), LIP.octets(), 64)
+                .udp(9, u16::from_be_bytes([request[34], request[35]]))
+                .write(&mut answer, b"answer")
+                .unwrap();
+            backends.send(&answer);
+            clients.receive_matching("the answer", is_to([192, 0, 2, 9]));
+            let forwarded = director.fast_lane().0;
+            [forwarded.to_backend_packets > 0, forwarded.to_client_packets > 0]
+        };
+        if mode == XdpMode::Native {
+            (0..20).for_each(|_| assert_eq!(exchange(), [false; 2]));
+            if !reports_xdp_features() {
+                continue;
+            }
+            peer.ethtool("p1", ETHTOOL_SGRO, 1);
+            common::wait_for("redirected requests", || exchange() == [true, false]);
+            link.peer.ethtool("p0", ETHTOOL_SGRO, 1);
+        }
+        common::wait_for("redirected packets in both directions", || exchange() == [true; 2]);
+        assert_eq!(director.fast_lane().1, None);
+    }
 }
 
 #[test]

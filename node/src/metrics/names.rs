@@ -498,6 +498,12 @@ const FIXED: &[(&str, Kind, &[&str], &str)] = &[
         "Bytes of the packets in holdfast_listener_packets_total, including Ethernet headers.",
     ),
     (
+        "holdfast_listener_established_packets_total",
+        Counter,
+        &["listener", "path"],
+        "Packets of this listener's established sessions that this director forwarded, by path: fast_lane, worker.",
+    ),
+    (
         "holdfast_listener_resets_total",
         Counter,
         &["listener", "from"],

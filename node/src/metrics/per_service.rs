@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::hash::Hash;
 
-use holdfast_director::counter_slots::{Failure, PairTotals, Sender, Totals};
+use holdfast_director::counter_slots::{Failure, PairTotals, Path, Sender, Totals};
 use holdfast_schema::cluster::ClusterState;
 
 use super::scrape::Scrape;
@@ -60,6 +60,7 @@ pub fn collect(
         let labels = [name, vip.as_str(), &port, &protocol, &spec.group];
         scrape.flag("holdfast_listener_info", &labels, true);
         collect_one(&LISTENER, &[name], listeners.get(&listener.id), scrape);
+        collect_paths(name, listeners.get(&listener.id), scrape);
     }
     let backends = sums(counted, |counted| counted.backend);
     for (group, g) in &cluster.groups {
@@ -82,6 +83,17 @@ fn sums<K: Eq + Hash>(
         }
     }
     all
+}
+
+fn collect_paths(listener: &str, sums: Option<&Totals>, scrape: &mut Scrape) {
+    for path in Path::ALL {
+        let packets = sums.map_or(0, |sums| sums.established(path));
+        scrape.count(
+            "holdfast_listener_established_packets_total",
+            &[listener, path.label()],
+            packets,
+        );
+    }
 }
 
 fn collect_one(names: &Names, owner: &[&str], sums: Option<&Totals>, scrape: &mut Scrape) {
@@ -113,6 +125,7 @@ mod tests {
     fn all_listener_and_backend_metrics_are_exported() {
         let mut scrape = Scrape::new(names::all());
         collect_one(&LISTENER, &["web"], None, &mut scrape);
+        collect_paths("web", None, &mut scrape);
         collect_one(&BACKEND, &["pages", "b1"], None, &mut scrape);
         let text = scrape.text(Vec::new()).unwrap();
         let elsewhere = [

@@ -43,6 +43,10 @@ fn connections_survive_router_rehash() -> Result<()> {
         assert_eq!((&result["mode"], &result["lost"]), (&(*mode).into(), &0.into()), "{fault:#}");
         assert!(result["taken_over"].as_u64() >= Some(1), "{fault:#}");
     }
+    let shares = &report["runs"][0]["fast_lane"];
+    for listener in &modes[1..] {
+        assert!(shares[listener]["fast_lane"].as_u64() > Some(0), "{listener}: {shares:#}");
+    }
     Ok(())
 }
 

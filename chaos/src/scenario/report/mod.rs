@@ -89,6 +89,9 @@ pub struct Report {
     /// The stalls of connections, both in the phase without faults and around each step.
     #[serde(default)]
     pub stalls: StallPhases,
+    /// The packets of each listener's established sessions that the fast lane and the workers forwarded.
+    #[serde(default)]
+    pub fast_lane: super::fast_lane::Shares,
 }
 
 impl Report {

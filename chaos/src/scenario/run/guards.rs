@@ -32,6 +32,7 @@ impl Run {
         let argv = in_netns(&self.plan.router(), &[&exe, "fetch", &address, "/metrics"]);
         let text = tool(&argv).await?;
         std::fs::write(self.plan.file(&machine.name(), &format!("{moment}.prom")), &text)?;
+        self.fast_lane.borrow_mut().record(machine.name(), &text);
         let sum = sum_metric(&text, "holdfast_guard_releases_total", Some("reason=\"command\""));
         Ok(sum.context("no such metric")? as u64)
     }

@@ -21,6 +21,7 @@ use super::clients::Clients;
 use super::crash_spacing;
 use super::draws::Draw;
 use super::facts::StepFacts;
+use super::fast_lane::{ShareTracker, Shares};
 use super::faults::description;
 use super::inject::follower::FrozenFollower;
 use super::inject::{self, Effect, OngoingFault, Victims, names};
@@ -107,6 +108,7 @@ pub struct Run {
     /// The current limit on the time for which a connection's data may be overdue before the connection counts as lost.
     silence_limit_ms: u64,
     sampler: Sampler,
+    fast_lane: std::cell::RefCell<ShareTracker>,
     baseline: Baseline,
     sends_queries: bool,
     /// The time at which the traffic through proxies was established, if the run has any.
@@ -115,6 +117,8 @@ pub struct Run {
 
 /// The data collected by a finished run.
 pub struct RunResults {
+    /// The fast lane's share of each listener's packets.
+    pub fast_lane: Shares,
     /// The records of all connections.
     pub records: Vec<Record>,
     /// The DNS-like queries, if the run sent any.
@@ -166,6 +170,7 @@ impl Run {
             releases_before: 0,
             silence_limit_ms: LOST_AFTER_MS,
             sampler,
+            fast_lane: Default::default(),
             baseline: Baseline::default(),
             sends_queries: false,
             web_since_ms: None,
@@ -485,6 +490,7 @@ impl Run {
             baseline,
             histories,
             busy,
+            fast_lane: self.fast_lane.into_inner().totals(),
         })
     }
 

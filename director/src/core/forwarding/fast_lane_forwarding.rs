@@ -46,7 +46,7 @@ impl Core {
                 }
                 let result = fast_lane.forward((headers, *hash), frame, generation, ctx.now_ms);
                 if let Some((from_backend, counter_slot)) = result {
-                    self.traffic.count(counter_slot, from_backend, frame.len() as u64);
+                    self.established_traffic.count(counter_slot, from_backend, frame.len() as u64);
                     forwarded |= 1u64 << index;
                     packets[usize::from(from_backend)] += 1;
                     bytes[usize::from(from_backend)] += frame.len() as u64;

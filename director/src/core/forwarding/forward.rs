@@ -67,15 +67,14 @@ impl Core {
         };
         match outcome {
             Ok(()) => {
-                let counter_slot = self.count_forwarded((slot, side), frame.len() as u64);
+                let (may_enter, in_fast_lane) = self.table.fast_lane_status(slot);
+                let eligible = was_eligible && (may_enter || in_fast_lane);
+                let counter_slot = self.count_forwarded((slot, side), frame.len() as u64, eligible);
                 if meta.is_reset() {
                     let sender =
                         if side == Side::Client { Sender::Client } else { Sender::Backend };
                     self.table.counter_slots().count_reset(counter_slot, sender);
                 }
-                let (may_enter, in_fast_lane) = self.table.fast_lane_status(slot);
-                let eligible = was_eligible && (may_enter || in_fast_lane);
-                self.counters.add(Count::EstablishedByWorker, u64::from(eligible));
                 if in_fast_lane
                     || may_enter && self.table.should_enter_fast_lane(slot, key.protocol)
                 {
@@ -94,6 +93,7 @@ impl Core {
         &mut self,
         (slot, side): (Slot, Side),
         len: u64,
+        established: bool,
     ) -> CounterSlot {
         let (packets, bytes) = match side {
             Side::Client => (Count::ToBackendPackets, Count::ToBackendBytes),
@@ -102,7 +102,9 @@ impl Core {
         self.counters.add(packets, 1);
         self.counters.add(bytes, len);
         let counter_slot = self.table.counter_slot(slot);
-        self.traffic.count(counter_slot, side == Side::Backend, len);
+        self.counters.add(Count::EstablishedByWorker, u64::from(established));
+        let traffic = if established { &self.established_traffic } else { &self.traffic };
+        traffic.count(counter_slot, side == Side::Backend, len);
         counter_slot
     }
 

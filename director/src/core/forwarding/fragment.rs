@@ -208,7 +208,7 @@ impl Core {
             Err(_) => return self.drop(DropReason::TooBig),
         }
         self.counters.add(Count::FragmentsForwarded, 1);
-        self.count_forwarded((slot, side), frame.len() as u64);
+        self.count_forwarded((slot, side), frame.len() as u64, false);
         Verdict::Transmit
     }
 
