@@ -203,8 +203,11 @@ impl Machine {
         if self.attachment == Attachment::Attached && now_ms >= self.addresses_due_ms {
             self.poll_addresses(now_ms, &mut out);
         }
-        if self.config.carrier && !self.config.others.is_empty() {
+        if self.config.carrier {
+            // A sole director sends heartbeats too, so that `holdfast setup` does not create a second cluster beside it.
             self.send_heartbeats(now_ms, &mut out);
+        }
+        if self.config.carrier && !self.config.others.is_empty() {
             self.check_link(now_ms, &mut out);
         }
         out
@@ -221,7 +224,7 @@ impl Machine {
         if self.attachment == Attachment::Attached {
             due_ms = due_ms.min(self.addresses_due_ms);
         }
-        if self.config.carrier && !self.config.others.is_empty() {
+        if self.config.carrier {
             due_ms = due_ms.min(self.heartbeat_ms + HEARTBEAT_MS);
         }
         due_ms.saturating_sub(now_ms).max(1)
