@@ -215,9 +215,7 @@ impl Executor {
             if reasons.contains("was removed") {
                 return Err(Failure::precondition(printable(&reasons), ""));
             }
-            if is_active
-                && status.not_ready.iter().all(|reason| reason.starts_with("waiting for BIRD"))
-            {
+            if is_active && lacks_only_bgp(&status) {
                 if waits_for_bgp_since.get_or_insert_with(Instant::now).elapsed() >= BGP_WAIT {
                     return Ok(status);
                 }
@@ -240,6 +238,12 @@ impl Executor {
             }
         }
     }
+}
+
+/// Whether a director that is not ready has installed its routes, and has no BGP session to announce them on.
+pub fn lacks_only_bgp(status: &Status) -> bool {
+    status.not_ready.iter().any(|reason| reason.starts_with("BIRD does not announce"))
+        && status.not_ready.iter().all(|reason| reason.contains(" announce"))
 }
 
 /// Copies a file to the first free name of the form `FILE.before-setup[.N]`.

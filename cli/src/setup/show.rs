@@ -145,7 +145,7 @@ pub fn conclusion(settings: &Settings, status: &Status, added: Option<&NodeAdded
     let name = &settings.name;
     let mut out = match status.not_ready.first() {
         None => format!("{name} is ready\n"),
-        Some(reason) if reason.contains("BIRD") => {
+        Some(_) if super::execute::lacks_only_bgp(status) => {
             format!("{name} is up, and waits for a BGP session with a router\n")
         }
         Some(reason) => format!("{name} is up, but not ready: {}\n", printable(reason)),
