@@ -207,6 +207,11 @@ impl StepName {
         )
     }
 
+    /// Whether the step makes a whole machine unreachable, including its proxy.
+    pub fn isolates_machine(self) -> bool {
+        matches!(self, StepName::LoseMachine | StepName::Partition)
+    }
+
     /// Whether the step restarts the daemons of its targets.
     pub fn restarts(self) -> bool {
         matches!(
@@ -233,6 +238,8 @@ impl StepName {
     pub fn requires_takeovers(self, is_lan: bool) -> bool {
         match self {
             StepName::EndDaemon => true,
+            // The target is chosen by its Raft role, and may hold no busy VIP.
+            StepName::FreezeFollower => !is_lan,
             StepName::CutOff | StepName::Reshuffle | StepName::BadLinks | StepName::DiskStall => {
                 !is_lan
             }

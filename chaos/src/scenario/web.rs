@@ -54,7 +54,7 @@ impl WebTraffic {
             return Class::AtDeadline;
         }
         // A connection without a response may have been sent to the lost proxy before its failure was detected.
-        let lost_with_machine = facts.name == StepName::LoseMachine
+        let lost_with_machine = facts.name.isolates_machine()
             && (on_target || failure.proxy.is_none())
             && failure.opened_ms <= facts.repaired_ms;
         // Directors may lose some connections that are not replicated yet. The scenario's other traffic measures how
@@ -137,7 +137,7 @@ impl WebTraffic {
             for web in step.web.iter().filter(|web| web.succeeded == 0) {
                 gaps.push(format!("in {name} no {} exchange succeeded", web.kind.name()));
             }
-            let hits_proxies = step.name.drains_proxies() || step.name == StepName::LoseMachine;
+            let hits_proxies = step.name.drains_proxies() || step.name.isolates_machine();
             if hits_proxies && !self.targets_had_traffic(facts) {
                 gaps.push(format!("before {name} the proxy of {} had no traffic", step.director));
             }

@@ -390,7 +390,9 @@ fn verdict(before: &EarlyProblems, steps: &[StepReport], params: &RunParams) -> 
                 step.eligible_taken_over
             ));
         }
-        evaluate_ages(step, params.young_needed, &mut failures, &mut inconclusive);
+        let may_move_none = params.is_lan && !step.name.requires_takeovers(true);
+        let young_needed = if may_move_none { 0 } else { params.young_needed };
+        evaluate_ages(step, young_needed, &mut failures, &mut inconclusive);
         if eligible == 0 {
             inconclusive.push(format!("in {name} no connection was eligible"));
         }
