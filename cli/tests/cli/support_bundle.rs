@@ -75,7 +75,7 @@ fn director() -> FakeDirector {
         let mut status = status();
         // The doctor sends probes to the other directors, so the cluster must have none.
         status.cluster.as_mut().unwrap().nodes.clear();
-        status.cluster.as_mut().unwrap().backends[1].reason =
+        status.cluster.as_mut().unwrap().backends[0].reason =
             Some("unexpected reply \"PLANTED\"".into());
         let entry = |revision| json!({ "revision": revision, "cause": { "kind": "change" }, "message": "password: PLANTED" });
         match request.path.as_str() {
