@@ -186,7 +186,8 @@ fn check_member(
     if node.id != settings.name {
         let message =
             format!("this machine is director {}, and cannot become {}", node.id, settings.name);
-        return Err(Failure::precondition(message, leave));
+        let hint = format!("run the command on the new machine instead; or, {leave}");
+        return Err(Failure::precondition(message, hint));
     }
     if !has_same_network(node, settings) && !args.overwrite {
         return Err(Failure::precondition(
