@@ -21,7 +21,8 @@ fn sources(lab: &Lab, vip: &str) -> Result<BTreeSet<String>> {
 
 #[test]
 fn learner_serves_alone_without_gateway() -> Result<()> {
-    let lab = lab(&[])?;
+    // Only a lab with proxies runs the backends' service that reports the source address.
+    let lab = lab(&["--proxies"])?;
     let mut cluster = Cluster::of(&lab)?;
     for director in cluster.live() {
         sh(&format!("ip -n {} route del default", director.netns))?;
