@@ -167,11 +167,43 @@ pub fn pending_text(pending: &PendingStatus) -> String {
     format!("revision {revision} awaits `holdfast config confirm`; rollback to {to} in {left}")
 }
 
+/// Fails if the current revision awaits confirmation. A file that equals such a revision is not yet in effect for good.
+pub async fn require_confirmed(context: &Context, current: &ConfigDocument) -> Result<(), Failure> {
+    if !current.keeps_history {
+        return Ok(());
+    }
+    let list: RevisionList = context.client.get_parsed("/v1/config/history").await?;
+    match &list.pending {
+        None => Ok(()),
+        Some(pending) => Err(Failure::precondition(
+            format!("nothing to change, but {}", pending_text(pending)),
+            "run `holdfast config confirm` to keep this configuration",
+        )),
+    }
+}
+
+/// The revision that a rollback restores by default. After an automatic rollback there is no default, because the
+/// previous revision is the change that was not confirmed.
+async fn previous_revision(context: &Context, current: &ConfigDocument) -> Result<u64, Failure> {
+    let previous = current.revision.saturating_sub(1).max(1);
+    let list: RevisionList = context.client.get_parsed("/v1/config/history").await?;
+    match list.revisions.iter().find(|info| info.revision == current.revision).map(|i| &i.cause) {
+        Some(Cause::AutomaticRollback { .. }) => Err(Failure::precondition(
+            format!("revision {previous} was not confirmed, and has already been rolled back"),
+            format!("`holdfast config rollback {previous}` restores it"),
+        )),
+        _ => Ok(previous),
+    }
+}
+
 /// Implements `holdfast config rollback`.
 pub async fn roll_back(context: &Context, args: RollbackArgs) -> Result<(), Failure> {
     let Context { output, client } = context;
     let current = edit::current(client).await?.value;
-    let to = args.revision.unwrap_or(current.revision.saturating_sub(1).max(1));
+    let to = match args.revision {
+        Some(revision) => revision,
+        None => previous_revision(context, &current).await?,
+    };
     let changes = diff::changes(&current.spec, &fetch(context, to).await?.value.spec);
     let mut report = json!({
         "revision": current.revision,

@@ -8,8 +8,14 @@ use crate::fake::{FakeDirector, command_output, done, example, ok, run_with_inpu
 
 /// A director at revision 7 whose listener had port N in revision N.
 fn with_history() -> FakeDirector {
-    FakeDirector::start(|request| {
+    with_list(json!({ "revisions": [] }))
+}
+
+/// Like [`with_history`], with the given response to a request for the list of revisions.
+fn with_list(list: serde_json::Value) -> FakeDirector {
+    FakeDirector::start(move |request| {
         let revision = match request.line().as_str() {
+            "GET /v1/config/history" => return ok(&list),
             "GET /v1/config" => 7,
             line => match line.strip_prefix("GET /v1/config/history/") {
                 Some(revision) => revision.parse().unwrap(),
@@ -51,6 +57,27 @@ fn every_changing_command_sends_message_and_sudo_user() {
         let note = &fake.requests().pop().unwrap().body["note"];
         assert_eq!(*note, json!({ "message": "ticket 12", "sudo_user": "ada" }), "{line}");
     }
+}
+
+#[test]
+fn applying_the_pending_configuration_again_fails() {
+    let pending = json!({ "revision": 7, "rolls_back_to": 6, "remaining_ms": 60_000 });
+    let fake = with_list(json!({ "revisions": [], "pending": pending }));
+    let file = fake.run(&["config", "show"]).ok().to_owned();
+    let applied = run_with_input(&fake.socket(), &["apply", "-"], &file);
+    assert!(applied.code == 6 && applied.err.contains("rollback to 6 in 1m"), "{applied:?}");
+    let confirmed = with_history();
+    assert_eq!(run_with_input(&confirmed.socket(), &["apply", "-"], &file).code, 0);
+}
+
+#[test]
+fn rollback_needs_a_revision_after_an_automatic_rollback() {
+    let cause = holdfast_schema::cluster::Cause::AutomaticRollback { to: 5 };
+    let fake =
+        with_list(json!({ "revisions": [{ "revision": 7, "cause": cause, "message": "" }] }));
+    assert!(fake.run(&["config", "rollback"]).failed(6).contains("already been rolled back"));
+    assert!(fake.request_lines().iter().all(|line| line.starts_with("GET")));
+    fake.run(&["config", "rollback", "6"]).ok();
 }
 
 #[test]
