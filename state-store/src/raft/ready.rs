@@ -137,6 +137,10 @@ impl<M: Machine> Driver<M> {
             let (group, generation, number) =
                 (replica_key.group, replica_key.generation, ready.number());
             job.items.push(WriteItem::Ready { group, generation, number });
+        } else if self.config.sync_entries && ready.hs().is_some() {
+            // The control group is the exception: a director that restarts without a leader must serve the last
+            // committed configuration. Nothing waits for this write.
+            log.put_hard_state(&mut job.batch);
         }
         Ok(())
     }
