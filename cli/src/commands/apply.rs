@@ -48,9 +48,7 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     }
     let no_change_message = || format!("nothing to change (revision {})", document.revision);
     if changes.is_empty() {
-        if args.confirm_within.is_none() {
-            super::history::require_confirmed(context, &document).await?;
-        }
+        super::history::require_confirmed(context, &document).await?;
         return output.result(&report, no_change_message);
     }
     if stale {

@@ -66,6 +66,8 @@ fn applying_the_pending_configuration_again_fails() {
     let file = fake.run(&["config", "show"]).ok().to_owned();
     let applied = run_with_input(&fake.socket(), &["apply", "-"], &file);
     assert!(applied.code == 6 && applied.err.contains("rollback to 6 in 1m"), "{applied:?}");
+    let timed = run_with_input(&fake.socket(), &["apply", "-", "--confirm-within", "10m"], &file);
+    assert!(timed.code == 6 && timed.err.contains("rollback to 6 in 1m"), "{timed:?}");
     let confirmed = with_history();
     assert_eq!(run_with_input(&confirmed.socket(), &["apply", "-"], &file).code, 0);
 }
