@@ -194,9 +194,13 @@ fn hanging_sources_and_invalid_node_file_are_listed() {
 }
 
 #[test]
-fn only_a_regular_file_is_replaced() {
+fn existing_file_is_refused() {
     let (fake, dir) = (director(), tempfile::tempdir().unwrap());
     std::fs::create_dir(dir.path().join("folder")).unwrap();
-    let error = collect(&fake.socket(), dir.path(), "true", &["folder"]).failed(1);
-    assert!(error.contains("is not a regular file") && fake.requests().is_empty(), "{error}");
+    std::fs::write(dir.path().join("cluster.toml"), CLUSTER).unwrap();
+    for name in ["folder", "cluster.toml"] {
+        let error = collect(&fake.socket(), dir.path(), "true", &[name]).failed(1);
+        assert!(error.contains("already exists") && fake.requests().is_empty(), "{error}");
+    }
+    assert_eq!(std::fs::read_to_string(dir.path().join("cluster.toml")).unwrap(), CLUSTER);
 }

@@ -33,7 +33,7 @@ const MAX_TOTAL_BYTES: usize = 128 << 20;
 
 #[derive(Args, Debug)]
 pub struct BundleArgs {
-    /// The file to write; an existing file is replaced [default: holdfast-support-TIME.tar.gz]
+    /// The file to write, which must not exist [default: holdfast-support-TIME.tar.gz]
     file: Option<PathBuf>,
     /// The director's node file
     #[arg(long, default_value = "/etc/holdfast/node.toml", value_name = "FILE")]
@@ -74,9 +74,9 @@ pub async fn run(context: &Context, args: BundleArgs) -> Result<(), Failure> {
     let unwritable = |error: io::Error| {
         Failure::error(format!("cannot write {}: {error}", path.display()), "give another FILE")
     };
-    // The file is replaced by renaming, which would destroy a device such as /dev/stdout.
-    if path.symlink_metadata().is_ok_and(|found| !found.is_file()) {
-        return Err(unwritable(io::Error::other("it exists and is not a regular file")));
+    // FILE is easily mistaken for an input, such as the cluster file.
+    if path.symlink_metadata().is_ok() {
+        return Err(unwritable(io::Error::other("it already exists")));
     }
     let at = Instant::now() + Duration::from_millis(args.timeout.into());
     let deadline = Deadline { at, timeout_ms: args.timeout };
