@@ -425,7 +425,7 @@ pub enum BackendCommand {
 #[derive(Args, Debug)]
 pub struct BackendId {
     /// The backend's group
-    #[arg(value_parser = values::name)]
+    #[arg(value_parser = values::backend_group)]
     pub group: String,
     /// The backend's name
     #[arg(value_parser = values::declared_backend)]

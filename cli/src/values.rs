@@ -10,6 +10,17 @@ pub fn name(text: &str) -> Result<String, String> {
     check_name(text).map(|()| text.to_owned())
 }
 
+/// Parses the group of a backend. Output names backends as `GROUP/NAME`, so that form gets a hint.
+pub fn backend_group(text: &str) -> Result<String, String> {
+    match text.split_once('/') {
+        Some((group, backend)) if check_name(group).is_ok() => {
+            declared_backend(backend)?;
+            Err(format!("give the group and the backend as two arguments: `{group} {backend}`"))
+        }
+        _ => name(text),
+    }
+}
+
 /// Parses the name of a backend that a command changes. A discovered backend can be changed only through its source.
 pub fn declared_backend(text: &str) -> Result<String, String> {
     match source_of(text).filter(|source| check_name(source).is_ok()) {

@@ -173,3 +173,10 @@ fn concurrent_undrain_or_removal_ends_the_wait() {
     let result = director(&[BUSY, |cluster, _| cluster.backends.clear()]).run(&DRAIN);
     assert!(result.code == 1 && result.err.contains("was removed"), "{result:?}");
 }
+
+#[test]
+fn backend_name_with_a_slash_gets_a_hint() {
+    let fake = director(&[DRAINED]);
+    let error = fake.run(&["backend", "drain", "shop/s1"]).failed(2);
+    assert!(error.contains("two arguments: `shop s1`") && fake.requests().is_empty(), "{error}");
+}
