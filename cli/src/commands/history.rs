@@ -104,7 +104,7 @@ pub async fn list(context: &Context, limit: Option<u16>) -> Result<(), Failure> 
 
 /// Formats the history as a table.
 pub fn text(list: &RevisionList) -> String {
-    let mut table = Table::new(&[">REVISION", "TIME (UTC)", "USER", "DIRECTOR", "MESSAGE"]);
+    let mut table = Table::new(&[">REVISION", "TIME (UTC)", "USER", "DIRECTOR", "NOTES", "MESSAGE"]);
     for info in &list.revisions {
         let author = info.author.as_ref();
         let cells = [
@@ -112,6 +112,7 @@ pub fn text(list: &RevisionList) -> String {
             author.and_then(|author| time_text(author.time_s)).unwrap_or_default(),
             author.map(user_text).unwrap_or_default(),
             author.map(|author| author.director.clone()).unwrap_or_default(),
+            notes_text(info),
             message_text(info),
         ];
         table.row(cells.map(|cell| printable(&cell)));
@@ -134,22 +135,28 @@ fn user_text(author: &Author) -> String {
     }
 }
 
-fn message_text(info: &RevisionInfo) -> String {
-    let message = &info.message;
-    let mut text = match info.cause {
-        Cause::Initial => "the history begins with this configuration".to_owned(),
-        Cause::Change => message.clone(),
-        Cause::Rollback { to } | Cause::AutomaticRollback { to } => {
-            format!("rollback to {to}: {message}")
-        }
-    };
-    if let Some(reason) = &info.force {
-        text += &format!(" [forced: {reason}]");
+/// The facts that the cluster recorded. They have a column of their own, so that a message cannot imitate them.
+fn notes_text(info: &RevisionInfo) -> String {
+    let mut notes = Vec::new();
+    if let Cause::Rollback { to } | Cause::AutomaticRollback { to } = info.cause {
+        notes.push(format!("rollback to {to}"));
+    }
+    if info.force.is_some() {
+        notes.push("forced".to_owned());
     }
     match (&info.confirmed_by, info.confirm_within_ms) {
-        (Some(author), _) => text + &format!(" [confirmed by {}]", user_text(author)),
-        (None, Some(_)) => text + " [not confirmed]",
-        (None, None) => text,
+        (Some(author), _) => notes.push(format!("confirmed by {}", user_text(author))),
+        (None, Some(_)) => notes.push("not confirmed".to_owned()),
+        (None, None) => {}
+    }
+    notes.join(", ")
+}
+
+fn message_text(info: &RevisionInfo) -> String {
+    match (&info.cause, &info.force) {
+        (Cause::Initial, _) => "the history begins with this configuration".to_owned(),
+        (_, Some(reason)) => format!("{} (--force: {reason})", info.message),
+        (_, None) => info.message.clone(),
     }
 }
 

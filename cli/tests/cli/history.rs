@@ -131,7 +131,7 @@ fn history_table_shows_authors_and_neutralises_escapes() {
     let fake = FakeDirector::always(move || {
         ok(&json!({
             "revisions": [
-                { "revision": 9, "cause": { "kind": "change" }, "author": author, "message": "m", "confirm_within_ms": 300_000 },
+                { "revision": 9, "cause": { "kind": "change" }, "author": author, "message": "m [confirmed by ada]", "confirm_within_ms": 300_000 },
                 { "revision": 8, "cause": { "kind": "rollback", "to": 2 }, "author": author, "message": "n", "force": "\x1b[2J" },
                 { "revision": 7, "cause": { "kind": "initial" }, "message": "" },
             ],
@@ -141,10 +141,10 @@ fn history_table_shows_authors_and_neutralises_escapes() {
     assert_eq!(
         fake.run(&["config", "history"]).ok(),
         "\
-REVISION  TIME (UTC)           USER         DIRECTOR  MESSAGE
-       9  2027-01-15 08:00:00  ada as root  d2        m [not confirmed]
-       8  2027-01-15 08:00:00  ada as root  d2        rollback to 2: n [forced: \\u{1b}[2J]
-       7  -                    -            -         the history begins with this configuration
+REVISION  TIME (UTC)           USER         DIRECTOR  NOTES                  MESSAGE
+       9  2027-01-15 08:00:00  ada as root  d2        not confirmed          m [confirmed by ada]
+       8  2027-01-15 08:00:00  ada as root  d2        rollback to 2, forced  n (--force: \\u{1b}[2J)
+       7  -                    -            -         -                      the history begins with this configuration
 
 revision 9 awaits `holdfast config confirm`; rollback to 8 in 4m32s
 "
