@@ -87,6 +87,13 @@ fn panes_show_rates_summed_over_directors() {
 }
 
 #[test]
+fn standard_terminal_omits_numbers_to_show_details() {
+    let (_, mut screen) = running(&status(3, ""));
+    let lines = drawn(&mut screen, 80, 24);
+    assert_eq!(words(&lines, "www"), "www 2 up 6 20 0 160k tcp 203.0.113.1:80");
+}
+
+#[test]
 fn restarted_director_adds_no_false_rate() {
     let status = status(3, "");
     let (mut model, mut screen) = running(&status);

@@ -15,6 +15,12 @@ const ALL_PANES_LINES: u16 = 14;
 const STATE_WIDTH: usize = 11;
 const NAME_WIDTHS: std::ops::RangeInclusive<usize> = 11..=48;
 
+/// The width that is reserved for the details at the end of a row. It fits a typical IPv4 listener.
+const DETAIL_WIDTH: usize = 22;
+
+/// The width up to which the name, the state and the numbers take precedence over the details.
+const ESSENTIAL_WIDTH: usize = 58;
+
 const KEYS: &str = "q quit  Tab pane  Up/Down scroll  Left/Right sort  r reverse";
 
 pub fn draw(frame: &mut Frame<'_>, screen: &mut Screen) {
@@ -86,9 +92,10 @@ impl Columns {
         let names = screen.snapshot.panes.iter().flatten().map(|row| row.name.len() + 1);
         let longest = names.max().unwrap_or(0).min(width / 3);
         let name_width = longest.clamp(*NAME_WIDTHS.start(), *NAME_WIDTHS.end());
+        let room = width.saturating_sub(DETAIL_WIDTH).max(width.min(ESSENTIAL_WIDTH));
         let mut numbers: Vec<usize> = (0..NUMBERS.len()).collect();
         while name_width + STATE_WIDTH + numbers.iter().map(|n| number_width(*n)).sum::<usize>()
-            > width
+            > room
         {
             let Some(at) = numbers.iter().rposition(|n| n + 2 != screen.sort) else { break };
             numbers.remove(at);
