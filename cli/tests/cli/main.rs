@@ -9,6 +9,7 @@ mod fake;
 mod flags;
 mod history;
 mod import;
+mod lan;
 mod persistence;
 mod proxy;
 mod recovery;

@@ -3,8 +3,10 @@
 mod details;
 mod verdict;
 
+use std::net::IpAddr;
+
 use clap::Args;
-use holdfast_schema::admin::{Endpoint, ExplainQuery, Explanation};
+use holdfast_schema::admin::{Endpoint, ExplainQuery, Explanation, LanAddress, Status};
 use holdfast_schema::cluster::PROXY_GROUP;
 use holdfast_schema::flow::Protocol;
 
@@ -34,13 +36,23 @@ pub async fn run(context: &Context, args: ExplainArgs) -> Result<(), Failure> {
     let query = ExplainQuery { client: args.client, vip: args.vip, protocol };
     let path = format!("/v1/explain?{}", query.to_query_string());
     let response = context.client.get::<Explanation>(&path).await?;
-    context.output.result(&response.json, || text(&response.value))
+    let vip = match context.output.is_json() {
+        true => None,
+        false => lan_address(context, response.value.flow.vip.ip()).await,
+    };
+    context.output.result(&response.json, || text(&response.value, vip.as_ref()))
 }
 
-fn text(explanation: &Explanation) -> String {
+/// The state of a VIP in LAN mode. A failed request is ignored, because the explanation is useful without the state.
+async fn lan_address(context: &Context, vip: IpAddr) -> Option<LanAddress> {
+    let status = context.client.get_parsed::<Status>("/v1/status").await.ok()?;
+    status.lan?.addresses.into_iter().find(|entry| entry.address == vip)
+}
+
+fn text(explanation: &Explanation, vip: Option<&LanAddress>) -> String {
     let flow = &explanation.flow;
     let mut parts = vec![format!("{} {} > {}\n", flow.protocol, flow.client, flow.vip)];
-    parts.extend(verdict::paragraphs(explanation).iter().map(|paragraph| wrap(paragraph)));
+    parts.extend(verdict::paragraphs(explanation, vip).iter().map(|paragraph| wrap(paragraph)));
     parts.extend(details::sections(explanation));
     for missing in &explanation.missing {
         let has_view = explanation.directors.iter().any(|view| view.name == missing.name);

@@ -1,12 +1,49 @@
 //! States in sentences where a client's last connection went, where a new one would go, and why.
 
 use holdfast_schema::admin::{
-    Choice, ChoiceMethod, ExplainedConnection, ExplainedListener, Explanation, Prediction,
+    AddressState, Choice, ChoiceMethod, ExplainedConnection, ExplainedListener, Explanation,
+    LanAddress, Prediction,
 };
 
 use super::{age, shown};
 
-pub fn paragraphs(explanation: &Explanation) -> Vec<String> {
+/// `vip` is the state of the VIP in LAN mode.
+pub fn paragraphs(explanation: &Explanation, vip: Option<&LanAddress>) -> Vec<String> {
+    let mut paragraphs: Vec<String> = vip.map(holder).into_iter().collect();
+    match &explanation.listener {
+        // Without a holder, no packet reaches a director, so a prediction would mislead.
+        Some(listener) if vip.is_some_and(|vip| vip.holder.is_none()) => {
+            let last = explanation.connections.first();
+            paragraphs.extend(last.map(|connection| last_connection(connection, listener)));
+        }
+        _ => paragraphs.extend(forwarding(explanation)),
+    }
+    paragraphs
+}
+
+fn holder(vip: &LanAddress) -> String {
+    let mac = vip.foreign_mac.as_ref().map(|mac| format!(" ({mac})")).unwrap_or_default();
+    let remedy = "Remove the address from that host, or choose another VIP.";
+    match (&vip.holder, vip.state) {
+        (Some(holder), AddressState::Conflict) => format!(
+            "Director {holder} holds the VIP, but another host{mac} also answers for it, so connections may go to \
+             that host. {remedy}"
+        ),
+        (Some(holder), _) => format!("Director {holder} holds the VIP."),
+        (None, AddressState::Conflict) => format!(
+            "No director holds the VIP, because another host{mac} answers for it. Connections go to that host. {remedy}"
+        ),
+        (None, AddressState::Probing) => {
+            "No director holds the VIP yet, because the directors are checking that no other host uses it.".to_owned()
+        }
+        (None, _) => {
+            "No director holds the VIP, so connections to it fail. `holdfast status` shows the directors' problems."
+                .to_owned()
+        }
+    }
+}
+
+fn forwarding(explanation: &Explanation) -> Vec<String> {
     let Some(listener) = &explanation.listener else { return vec![no_listener(explanation)] };
     let is_denied = listener.access.is_some_and(|access| !access.admitted);
     let has_drops = explanation.directors.iter().any(|view| !view.drops.is_empty());
