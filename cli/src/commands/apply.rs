@@ -1,10 +1,11 @@
 //! Implements `holdfast apply`, which replaces the cluster's configuration with the contents of a configuration file.
 
+use std::collections::BTreeSet;
 use std::io::{IsTerminal, Read, Write};
 use std::path::Path;
 
-use holdfast_schema::admin::ConfigDocument;
-use holdfast_schema::config::{CheckedCluster, check_cluster, format_millis};
+use holdfast_schema::admin::{ConfigDocument, Status};
+use holdfast_schema::config::{CheckedCluster, ClusterSpec, check_cluster, format_millis};
 use serde_json::json;
 
 use super::Context;
@@ -74,6 +75,7 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
         confirm()?;
     }
     options.warn_if_unrecorded(*output, &document);
+    let has_new_addresses = adds_addresses(&document.spec, &checked.spec);
     let response = edit::put(client, &document, checked.spec, options).await;
     let response = response.map_err(|failure| match failure.code() {
         "revision-conflict" => failure.with_hint(
@@ -95,7 +97,27 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
             "note: the file still has `revision = {file_revision}`; change it to {revision} before you apply the file again"
         ));
     }
+    if has_new_addresses && !output.is_json() && is_lan(context).await {
+        output.note(
+            "note: the directors probe new addresses before they use them; `holdfast status` reports a conflict if \
+             another host answers for one",
+        );
+    }
     Ok(())
+}
+
+/// Whether the change adds a VIP, or may bring new LIPs into use.
+fn adds_addresses(old: &ClusterSpec, new: &ClusterSpec) -> bool {
+    let vips: BTreeSet<_> = old.listeners.iter().map(|listener| listener.vip).collect();
+    new.listeners.iter().any(|listener| !vips.contains(&listener.vip))
+        || new.lip_pool.iter().any(|prefix| !old.lip_pool.contains(prefix))
+        || new.lips_per_director > old.lips_per_director
+}
+
+/// Whether the director is in LAN mode. A failed request is ignored, because the change has already been applied.
+async fn is_lan(context: &Context) -> bool {
+    let status = context.client.get_parsed::<Status>("/v1/status").await;
+    status.is_ok_and(|status| status.lan.is_some())
 }
 
 /// Implements `holdfast config diff`, which compares a file with the current configuration without applying the file.

@@ -104,7 +104,8 @@ pub async fn list(context: &Context, limit: Option<u16>) -> Result<(), Failure> 
 
 /// Formats the history as a table.
 pub fn text(list: &RevisionList) -> String {
-    let mut table = Table::new(&[">REVISION", "TIME (UTC)", "USER", "DIRECTOR", "NOTES", "MESSAGE"]);
+    let mut table =
+        Table::new(&[">REVISION", "TIME (UTC)", "USER", "DIRECTOR", "NOTES", "MESSAGE"]);
     for info in &list.revisions {
         let author = info.author.as_ref();
         let cells = [

@@ -1,8 +1,11 @@
 //! Tests the output that depends on the holders of addresses in LAN mode.
 
+use holdfast_schema::config::ClusterSpec;
+use holdfast_schema::config::keys::KEY_LEVEL;
+use holdfast_schema::config::reference::EXAMPLE_CLUSTER;
 use serde_json::{Value, json};
 
-use crate::fake::{FakeDirector, Reply, ok, status};
+use crate::fake::{FakeDirector, Reply, done, example, ok, run_with_input, status};
 
 /// The status of a director in LAN mode.
 fn lan_status(addresses: Value) -> Reply {
@@ -45,4 +48,29 @@ fn explain_reports_the_holder_of_the_vip() {
     }
     let text = explain(None, None);
     assert!(text.contains(usual) && !text.contains("holds the VIP"), "{text}");
+}
+
+/// Applies the example to a cluster whose configuration differs by `change`. Returns whether probes are mentioned.
+fn apply_mentions_probes(is_lan: bool, change: fn(&mut ClusterSpec)) -> bool {
+    let fake = FakeDirector::start(move |request| match request.line().as_str() {
+        "GET /v1/status" if is_lan => lan_status(json!([])),
+        "GET /v1/status" => ok(&status()),
+        "GET /v1/config" => {
+            let mut spec = example();
+            change(&mut spec);
+            ok(&json!({ "revision": 7, "spec": spec, "key_level": KEY_LEVEL }))
+        }
+        _ => done(8, "done"),
+    });
+    let applied = run_with_input(&fake.socket(), &["apply", "-"], EXAMPLE_CLUSTER);
+    assert!(applied.code == 0 && applied.out.contains("applied (revision 8)"), "{applied:?}");
+    applied.err.contains("probe new addresses")
+}
+
+#[test]
+fn apply_mentions_probes_only_for_new_addresses_on_a_lan() {
+    assert!(apply_mentions_probes(true, |spec| spec.listeners.clear()));
+    assert!(apply_mentions_probes(true, |spec| spec.lip_pool.clear()));
+    assert!(!apply_mentions_probes(true, |spec| spec.listeners[0].port = 1));
+    assert!(!apply_mentions_probes(false, |spec| spec.listeners.clear()));
 }
