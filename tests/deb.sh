@@ -38,6 +38,8 @@ check holdfast-proxy sbin/holdfast-proxy "$units/holdfast-proxy.service" usr/lib
 check holdfast-backend sbin/holdfast-backend "$units/holdfast-backend.service"
 ! dpkg-deb --field holdfast-director_*.deb Depends Recommends | grep bird || fail "a director on a LAN would get BIRD"
 
+"$root/tests/deb-functions.sh"
+
 # The guests follow the quick start, so the README must show the same file and the same commands.
 # shellcheck source=tests/kernels/quickstart/page.sh
 . "$root/tests/kernels/quickstart/page.sh"

@@ -10,18 +10,24 @@ control() {
     deb-systemd-invoke "$@" >/dev/null || echo "warning: \`systemctl $*' failed; see \`journalctl -u $2'" >&2
 }
 
-# Prints a unit's settings without the directory of its program, and without the settings that only older releases had.
+# Prints a unit's settings, without the directory of its program and without the lines in which releases differ.
 settings() {
-    sed -E -e '/^(#|$|Description=|SupplementaryGroups=bird$|Requires=holdfast-rules.service$)/d' \
-        -e 's|^ExecStart=[^ ]*/|ExecStart=|' "$1" | tr ' ' '\n' | sed 's/^\(After\|Wants\)=//'
+    sed -E -e '/^(#|$|Description=|Documentation=|SupplementaryGroups=bird$|(Requires|Wants)=holdfast-rules.service$)/d' \
+        -e '/^(RestartPreventExitStatus=3|FileDescriptorStoreMax=4|CapabilityBoundingSet=CAP_SETUID CAP_SETGID CAP_KILL)$/d' \
+        -e 's|^ExecStart=[^ ]*/|ExecStart=|' "$1" | sort
 }
 
 # adopt UNIT: renames a unit that was installed in /etc without a package, because it would override the package's
-# unit. Fails if there is no such unit, or if it has a setting that would be lost.
+# unit. Fails if there is no such unit, or if a setting was added, changed or removed in it.
 adopt() {
     old=${DPKG_ROOT:-}/etc/systemd/system/$1 new=${DPKG_ROOT:-}/lib/systemd/system/$1
+    if [ -f "${DPKG_ROOT:-}/usr/local/lib/systemd/system/$1" ]; then
+        echo "warning: /usr/local/lib/systemd/system/$1 overrides the package's unit. Delete the file, and run" \
+            "\`systemctl reenable $1' and \`systemctl restart $1'." >&2
+        return 1
+    fi
     [ -f "$old" ] && [ ! -L "$old" ] || return 1
-    if settings "$old" | grep -qvxF -e "$(settings "$new")"; then
+    if [ "$(settings "$old")" != "$(settings "$new")" ]; then
         echo "warning: $old has local changes, and overrides the package's unit. Move the changes to a drop-in" \
             "(\`systemctl edit $1'), delete the file, and run \`systemctl reenable $1' and \`systemctl restart $1'." >&2
         return 1
@@ -40,5 +46,19 @@ erase() {
     rmdir "${DPKG_ROOT:-}$1" 2>/dev/null || true
 }
 
-# Whether a UNIT in /etc runs a program that is not the package's. That installation uses the same state directory.
-installed_otherwise() { grep -s '^ExecStart=' "${DPKG_ROOT:-}/etc/systemd/system/$1" | grep -qv '^ExecStart=/usr/sbin/'; }
+# Whether a UNIT outside the package starts a program that is not the package's.
+installed_otherwise() {
+    grep -hs '^ExecStart=' "${DPKG_ROOT:-}/etc/systemd/system/$1" "${DPKG_ROOT:-}/usr/local/lib/systemd/system/$1" |
+        grep -qv '^ExecStart=/usr/sbin/'
+}
+
+# may_purge PROGRAM: fails with a warning if another installation of the program may use the same files.
+may_purge() {
+    # The kernel truncates a process's name to 15 characters.
+    if installed_otherwise "$1.service" || [ -e "${DPKG_ROOT:-}/usr/local/sbin/$1" ] ||
+        [ -e "${DPKG_ROOT:-}/usr/local/bin/$1" ] ||
+        grep -qsx "$(printf %.15s "$1")" "${DPKG_ROOT:-}"/proc/[0-9]*/comm; then
+        echo "warning: $1 is running or is also installed without the package, so its configuration and data remain" >&2
+        return 1
+    fi
+}

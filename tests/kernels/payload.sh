@@ -15,8 +15,8 @@ for package in "$1"/holdfast{,-director,-proxy,-backend}_*.deb; do
     version=$(dpkg-deb --field "$package" Version)
     dpkg-deb --raw-extract "$package" "$work/tree"
     sed -i "s/$version/&+upgrade/" "$work/tree/DEBIAN/control"
-    # Decompression is slow on an emulated processor.
-    dpkg-deb --root-owner-group -Znone --build "$work/tree" "$work/upgrade" >/dev/null
+    # On an emulated processor, gzip is slow, and so are apt's checksums of an uncompressed package.
+    dpkg-deb --root-owner-group -Zzstd -z1 --build "$work/tree" "$work/upgrade" >/dev/null
     rm -rf "$work/tree"
 done
 mkdir "$work/kernels"

@@ -1,0 +1,26 @@
+#!/usr/bin/env bash
+# Checks the maintainer scripts' decisions to replace a unit and to delete data, in a temporary directory.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+DPKG_ROOT=$(mktemp -d)
+trap 'rm -rf "$DPKG_ROOT"' EXIT
+. deploy/debian/functions.sh
+fail() { echo "error: $*" >&2; exit 1; }
+
+unit=holdfastd.service source=deploy/systemd/holdfastd.service
+mkdir -p "$DPKG_ROOT"/{etc,lib,usr/local/lib}/systemd/system "$DPKG_ROOT"/{usr/local/sbin,proc/1}
+sed 's|/usr/local/sbin|/usr/sbin|' "$source" >"$DPKG_ROOT/lib/systemd/system/$unit"
+
+for edit in '/^ProtectHome/d' 's/^Type=.*/&\nCPUAffinity=1/' 's/node.toml/other.toml/'; do
+    sed "$edit" "$source" >"$DPKG_ROOT/etc/systemd/system/$unit"
+    ! adopt "$unit" 2>/dev/null || fail "a unit with the change $edit was replaced"
+done
+sed -e 's/^Type=.*/&\nSupplementaryGroups=bird/' -e '/^FileDescriptorStoreMax/d' "$source" >"$DPKG_ROOT/etc/systemd/system/$unit"
+adopt "$unit" >/dev/null || fail "the unit of an older release was not replaced"
+
+may_purge holdfastd || fail "a purge would keep data that nothing uses"
+for file in {etc,usr/local/lib}/systemd/system/$unit usr/local/sbin/holdfastd proc/1/comm; do
+    { cat "$source"; echo holdfastd; } >"$DPKG_ROOT/$file"
+    ! may_purge holdfastd 2>/dev/null || fail "a purge would delete the data despite /$file"
+    rm "$DPKG_ROOT/$file"
+done
