@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Checks the maintainer scripts' decisions to replace a unit and to delete data, in a temporary directory.
-set -euo pipefail
+# The maintainer scripts run without pipefail.
+set -eu
 cd "$(dirname "$0")/.."
 DPKG_ROOT=$(mktemp -d)
 trap 'rm -rf "$DPKG_ROOT"' EXIT
