@@ -4,8 +4,9 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 host=$("${CARGO:-cargo}" -vV | sed -n 's/^host: //p')
-mapfile -t crates < <("${CARGO:-cargo}" metadata --locked --format-version 1 --filter-platform "$host" |
-    grep -o '"manifest_path":"[^"]*"' | cut -d'"' -f4 | xargs -r -d '\n' dirname | grep -vF "$(pwd -P)/" | sort)
+metadata=$("${CARGO:-cargo}" metadata --locked --format-version 1 --filter-platform "$host")
+mapfile -t crates < <(grep -o '"manifest_path":"[^"]*"' <<<"$metadata" | cut -d'"' -f4 | grep -vF "$(pwd -P)/" |
+    sed 's|/Cargo.toml$||' | sort)
 [ ${#crates[@]} -gt 0 ] || { echo "error: cargo metadata lists no dependencies" >&2; exit 1; }
 
 echo "Holdfast's programs contain code from these components. Some are used only to build or to test Holdfast."
