@@ -92,11 +92,24 @@ pub struct KilledDirector<'a> {
 impl KilledDirector<'_> {
     /// Waits until another director forwards the session of `client`.
     pub fn wait_until_moved(&self, client: SocketAddr) -> Result<()> {
+        self.repeat_until_moved(client, || Ok(()))
+    }
+
+    /// Repeats a request until another director forwards its session, and fails at the first failed request. A single
+    /// request may not move the session, because the killed director's fast lane forwards until the routes are gone.
+    pub fn repeat_until_moved(
+        &self,
+        client: SocketAddr,
+        mut request: impl FnMut() -> Result<()>,
+    ) -> Result<()> {
         eventually("the session continues on another director", TIMEOUT, || {
+            if let Err(error) = request() {
+                return Ok(Err(error));
+            }
             let director = owner_name(self.lab, &self.survivor, client)?;
             ensure!(director != self.victim, "{client} is still at {director}");
-            Ok(())
-        })
+            Ok(Ok(()))
+        })?
     }
 
     /// Waits until an exchange has continued for a while on another director, and then stops the exchange.

@@ -75,8 +75,7 @@ fn tunnel_and_toa_ranges_survive_takeover_and_drain() -> Result<()> {
     }
     let killed = takeover.kill()?;
     for stream in &streams {
-        check_request(stream)?;
-        killed.wait_until_moved(stream.local_addr()?)?;
+        killed.repeat_until_moved(stream.local_addr()?, || check_request(stream))?;
     }
 
     let survivor = (0..directors.len()).find(|at| holdfast(*at, "status").is_ok());
