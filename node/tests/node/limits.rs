@@ -6,12 +6,13 @@ use holdfast_director::tables::CLASS_PORTS;
 use holdfast_node::admin::MAX_TOKEN_LIFETIME_S;
 use holdfast_node::admin::server::{DEADLINE, MAX_CONCURRENT_REQUESTS};
 use holdfast_schema::bucket::BUCKETS;
+use holdfast_schema::cluster::MAX_LAN_DIRECTORS;
 use holdfast_schema::config::{limits, parse_node};
 use holdfast_state_store::control::proxies::MAX_PROXIES;
 use holdfast_state_store::control::{
     MAX_CERTIFICATE_BYTES, MAX_CERTIFICATES, MAX_MEMBERS, MAX_SLOTS, MAX_VOTERS,
 };
-use holdfast_state_store::{Limits, shard};
+use holdfast_state_store::{Limits, history, shard};
 
 /// A node file with only the required keys, so that all other keys have their defaults.
 const NODE: &str = r#"
@@ -32,14 +33,14 @@ fn numbers(cell: &str) -> Vec<u64> {
 fn documented_limits_match_the_code() {
     let node = parse_node(NODE, "node.toml").expect("the smallest node file is valid");
     let core = CoreConfig::for_workers(node.max_sessions, 1);
-    let rows: [(&str, Vec<u64>); 23] = [
+    let rows: [(&str, Vec<u64>); 25] = [
         (
             "sessions of a director",
             vec![node.max_sessions.into(), (*limits::MAX_SESSIONS.end()).into()],
         ),
         ("replicated sessions", vec![shard::MAX_SESSIONS as u64]),
         ("sessions of one LIP to one backend", vec![u64::from(CLASS_PORTS) * BUCKETS as u64]),
-        ("directors", vec![MAX_MEMBERS as u64, MAX_VOTERS as u64]),
+        ("directors", vec![MAX_MEMBERS as u64, MAX_LAN_DIRECTORS as u64, MAX_VOTERS as u64]),
         ("listeners", vec![limits::LISTENERS as u64]),
         (
             "[rules](http.md)",
@@ -83,6 +84,11 @@ fn documented_limits_match_the_code() {
             vec![Limits::default().registrations_per_witness as u64],
         ),
         ("requests to the admin API", vec![MAX_CONCURRENT_REQUESTS as u64, DEADLINE.as_secs()]),
+        ("[captures](capture.md#limits)", vec![]),
+        (
+            "[revisions in the history](history.md#size)",
+            vec![history::MAX_REVISIONS as u64, history::MAX_DELTA_BYTES as u64 >> 20],
+        ),
         ("certificates and CAs", vec![MAX_CERTIFICATES as u64, MAX_CERTIFICATE_BYTES as u64 >> 20]),
         ("proxies", vec![MAX_PROXIES as u64; 2]),
         ("HTTP headers, streams and requests", vec![]),

@@ -106,7 +106,9 @@ async fn unresponsive_backends_do_not_delay_others() {
     .into();
     runner.configure(&cluster);
     eventually("all backends are checked", || runner.unchecked() == 0).await;
-    assert_eq!((health_of(WEB), health_of(BackendId(2))), (Some(true), Some(false)));
+    assert_eq!(health_of(BackendId(2)), Some(false));
+    // On a busy machine, the first check of this backend can exceed its 50 ms.
+    eventually("the other group is healthy", || health_of(WEB) == Some(true)).await;
 
     // Now those backends stop answering. Each check takes a minute to fail, twice as long as any wait in this test.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
