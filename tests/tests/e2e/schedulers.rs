@@ -121,7 +121,10 @@ fn check_new_backends_fill_up_first(
 ) -> Result<Held> {
     let mut held = Held::default();
     for Service { name, target, backends } in services {
-        held.0.extend(clients.hold(*target, 30)?.0);
+        let first = clients.hold(*target, 30)?;
+        // With direct server return, a UDP flow expires after 30 s unless it sends a second datagram.
+        first.ensure_unmoved()?;
+        held.0.extend(first.0);
         cluster.holdfast(&format!("backend add {name} b2 {}", backends[1]))?;
         cluster.holdfast(&format!("backend add {name} b3 {}", backends[2]))?;
     }
@@ -134,6 +137,7 @@ fn check_new_backends_fill_up_first(
             "{name}: {:?}",
             next.counts()
         );
+        next.ensure_unmoved()?;
         held.0.extend(next.0);
     }
     Ok(held)
