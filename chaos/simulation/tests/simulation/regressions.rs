@@ -64,8 +64,14 @@ impl Passed {
 /// Runs a schedule with seeds 1 to 4. A killed daemon loses its session table.
 #[track_caller]
 fn schedule(plan: impl Fn(u64) -> Plan) -> Passed {
+    schedule_seeds(4, plan)
+}
+
+/// Like [`schedule`], with seeds 1 to `seeds`.
+#[track_caller]
+fn schedule_seeds(seeds: u64, plan: impl Fn(u64) -> Plan) -> Passed {
     Passed::run_all(
-        (1..=4).map(|seed| Plan { keeps_memory: false, ..plan(seed) }),
+        (1..=seeds).map(|seed| Plan { keeps_memory: false, ..plan(seed) }),
         run::until_clients_leave,
     )
 }
@@ -108,8 +114,9 @@ fn stale_record_does_not_capture_new_connection_on_same_port() {
                 .rehashing(13_000..17_000, 250)
         }
     };
-    let mut passed = schedule(plan(2));
-    passed.0.extend(schedule(plan(3)).0);
+    // Only a few runs reach `RecentlyClosedRecord`.
+    let mut passed = schedule_seeds(6, plan(2));
+    passed.0.extend(schedule_seeds(6, plan(3)).0);
     passed.reach(&[
         CoveragePoint::StaleOpenRecord,
         CoveragePoint::StaleRecordRejected,
