@@ -11,7 +11,7 @@ target=$(realpath "${1:?usage: tests/older-release.sh TARGET_DIR}")
 commit=$(sed -n 's/^| 1 | `\([0-9a-f]*\)`.*/\1/p' docs/compatibility.md)
 out=$target/older/$commit
 bin=$out/target/release
-if [ ! -x "$bin/holdfastd" ] || [ ! -x "$bin/holdfast-guard" ]; then
+if [ ! -x "$bin/holdfastd" ] || [ ! -x "$bin/holdfast-guard" ] || [ ! -x "$bin/holdfast" ]; then
     if ! git cat-file -e "$commit^{commit}" 2>/dev/null; then
         echo "error: this clone has no commit $commit: fetch the whole history, or set HOLDFAST_OLD_BIN to a" \
             "folder with the programs of an older release" >&2
@@ -30,7 +30,9 @@ if [ ! -x "$bin/holdfastd" ] || [ ! -x "$bin/holdfast-guard" ]; then
     (cd "$out/source" && CARGO_TARGET_DIR=$out/target "${CARGO:-cargo}" build --release --locked --quiet \
         --config profile.release.debug=false --config profile.release.codegen-units=1 \
         --config profile.release.package.holdfast-node.opt-level=0 \
-        --config profile.release.package.holdfast-state-store.opt-level=1 -p holdfast-node --bins >&2)
+        --config profile.release.package.holdfast-cli.opt-level=0 \
+        --config profile.release.package.holdfast-state-store.opt-level=1 \
+        -p holdfast-node -p holdfast-cli --bins >&2)
     rm -rf "$bin"/{.fingerprint,build,deps,incremental}
 fi
 echo "$bin"
