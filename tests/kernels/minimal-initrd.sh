@@ -22,6 +22,8 @@ chroot /root /bin/sh -ec '
     rm -f /etc/systemd/system/multi-user.target.wants/e2scrub_reap.service
     find sysinit.target.wants sockets.target.wants multi-user.target.wants timers.target.wants -type l \
         ! -name systemd-journald.service ! -name systemd-journald.socket ! -name systemd-journald-dev-log.socket -delete
+    # systemd-tmpfiles, which was disabled above, would remove these remains of a power-off.
+    rm -rf /tmp/systemd-private-* /var/tmp/systemd-private-*
     printf "[Journal]\nReadKMsg=no\n" >/etc/systemd/journald.conf
     # The kernel passes its unknown parameters to this script as variables.
     [ -z "$address" ] || printf "link set eth0 up\naddress add %s dev eth0\nroute add default via %s\n" \
