@@ -29,7 +29,12 @@ pub fn check(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), Refusal> 
     if invalid.is_empty() {
         invalid.extend(certificates::problems(&cluster.certificates, spec));
         invalid.extend(lips::shortage(cluster, spec, cluster.members.len()));
+        let before = invalid.len();
         for member in cluster.members.values() {
+            // Directors on one LAN would all report the same problems.
+            if invalid.len() > before && member.is_lan() {
+                break;
+            }
             check_connected(cluster.format, spec, &member.name, &member.connected, &mut invalid);
             if cluster.format >= Format::THIRD {
                 check_neighbours(spec, &member.name, &member.connected, &mut invalid);

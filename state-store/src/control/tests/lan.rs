@@ -48,6 +48,16 @@ fn only_free_addresses_of_the_subnet_are_accepted() {
 }
 
 #[test]
+fn problem_of_all_directors_is_reported_once() {
+    let mut cluster = cluster();
+    cluster.configure(lan_spec("10.0.0.99", "10.0.0.64/28")).unwrap();
+    cluster.issue(2);
+    cluster.propose(join_on_lan(2)).unwrap();
+    let message = cluster.configure(lan_spec("10.0.1.9", "10.0.0.64/28")).unwrap_err().message;
+    assert_eq!(message.matches("VIP 10.0.1.9").count(), 1, "{message}");
+}
+
+#[test]
 fn broadcast_address_is_never_a_lip() {
     let mut cluster = cluster();
     cluster.configure(lan_spec("10.0.0.99", "10.0.0.252/30")).unwrap();
