@@ -210,6 +210,29 @@ fn syn_on_closing_session_opens_new_session() {
     }
 }
 
+/// A director with a stale record forwards a new SYN from the old session's local port. The SYN's retransmission opens
+/// a new session on this director before the backend's reply to the first copy arrives.
+#[test]
+fn replaced_session_drops_syn_ack_of_new_connection() {
+    let mut lab = Lab::new();
+    let (client, vip) = (at(CLIENT, 43_012), at(VIP, WEB));
+    let (local, backend) = open(&mut lab, &Packet::tcp(client, vip, SYN, 100, 0));
+    lab.sent(&Packet::tcp(backend, local, SYN | ACK, 500, 101).bytes());
+    lab.sent(&Packet::tcp(client, vip, ACK, 101, 501).bytes());
+    let fin = Packet::tcp(backend, local, FIN | ACK, 501, 101);
+    lab.sent(&fin.bytes());
+    lab.sent(&Packet::tcp(client, vip, FIN | ACK, 101, 502).bytes());
+    let (new_local, new_backend) = open(&mut lab, &Packet::tcp(client, vip, SYN, 7_000, 0));
+    assert_ne!(new_local, local);
+
+    let stray = Packet::tcp(backend, local, SYN | ACK, 90_000, 7_001);
+    assert_eq!(lab.process_one(&stray.bytes()).0, Verdict::Drop(DropReason::OtherBackend));
+    // The old connection's segments and the new session's SYN-ACK still reach the client.
+    for packet in [fin, Packet::tcp(new_backend, new_local, SYN | ACK, 1, 7_001)] {
+        assert_eq!(lab.sent(&packet.bytes()), packet.forwarded(vip, client).bytes());
+    }
+}
+
 /// With TCP Fast Open, a data segment can directly follow the SYN that opens the session.
 #[test]
 fn data_after_a_reopening_syn_uses_the_new_session() {

@@ -82,21 +82,13 @@ fn without_ack_in_query_a_handshake_across_three_directors_times_out() {
 }
 
 /// A tenth of all packets is lost for 30 s, and the router redistributes flows among the directors twice a second.
-///
-/// Seed 52 is a known failure (docs/internals/split-syn.md, "Limits"). Two half-open sessions of one connection have
-/// been answered, and the queries of the director that receives the client's ACK never yield the one that the client
-/// chose. That director drops the client's segments as `other_backend` until the client times out.
 #[test]
-fn lossy_network_with_frequent_rehashing_has_only_the_known_failure() {
-    let failed = failures(100, |seed| {
+fn lossy_network_with_frequent_rehashing_loses_no_connection() {
+    assert_none_fails(100, |seed| {
         Plan::fault_free(seed)
             .during(5_000..35_000, Fault::Loss(100_000))
             .rehashing(5_000..35_000, 500)
     });
-    let seeds: Vec<u64> = failed.iter().map(|outcome| outcome.seed).collect();
-    let reports: Vec<String> = failed.iter().map(Outcome::report).collect();
-    assert_eq!(seeds, [52], "{}", reports.join("\n"));
-    assert!(reports[0].contains("drops (OtherBackend)"), "{}", reports[0]);
 }
 
 /// An incarnation number distinguishes successive sessions with the same addresses and ports. Without these numbers,

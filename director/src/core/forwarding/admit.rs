@@ -141,6 +141,11 @@ impl Core {
             if self.may_be_port_reuse(ctx.now_ms, (slot, side)) {
                 return Err(Obstacle::PortReuse);
             }
+            // A director with a stale record has forwarded a new SYN, but a newer session has the client's key by now.
+            // No session would lead the client's segments to this connection, so the client must not accept it.
+            if session.is_detached() {
+                return Err(Obstacle::Drop(DropReason::OtherBackend));
+            }
             foreign = true;
         }
         let half_open = tcp && !flags.established();
