@@ -96,11 +96,10 @@ stage_generate() { HOLDFAST_WRITE_DOCS=1 HOLDFAST_TESTS=unit checked test --work
 stage_models() { HOLDFAST_SUDO='' checked test "${LOOM[@]}" --quiet -- models_; }
 
 # The simulation's tests, and 300 seeds that must reach all but the rarest coverage points. `make soak` runs more.
-# docs/simulation.md describes the known failure.
 stage_simulation() {
     HOLDFAST_TESTS=simulation checked test --workspace --tests --quiet
     HOLDFAST_COMMIT=$(git describe --always --dirty --abbrev=12 --exclude='*' 2>/dev/null || echo unknown) \
-        "$TARGET_DIR/checked/release/holdfast-simulate" soak --seeds 300 --marks --known-failure 137
+        "$TARGET_DIR/checked/release/holdfast-simulate" soak --seeds 300 --marks
 }
 
 # These modules look for leftovers on the whole machine, or depend on a burst of load, so no other lab may run.

@@ -59,9 +59,6 @@ enum Command {
         /// Fail if the seeds together miss a coverage point that is required for this number of seeds.
         #[arg(long)]
         marks: bool,
-        /// A seed that is known to fail. It is still run and reported, and the command fails if the seed passes
-        #[arg(long, value_name = "SEED")]
-        known_failure: Vec<u64>,
         /// List the seeds that reach this coverage point, and how often each does.
         #[arg(long, value_name = "POINT", value_parser = parse_coverage_point)]
         reaching: Vec<CoveragePoint>,
@@ -126,17 +123,7 @@ fn main() -> ExitCode {
             print_line(&outcome.coverage.reached());
             outcome.violation.is_none()
         }
-        Command::Soak {
-            seeds,
-            from,
-            jobs,
-            without,
-            mild,
-            stop,
-            marks,
-            known_failure,
-            reaching,
-        } => {
+        Command::Soak { seeds, from, jobs, without, mild, stop, marks, reaching } => {
             let jobs = jobs.unwrap_or_else(|| {
                 std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
             });
@@ -147,7 +134,7 @@ fn main() -> ExitCode {
                 true => Duration::from_millis(200),
                 false => Duration::from_secs(10),
             };
-            let mut tally = soak.run(|tally, elapsed| {
+            let tally = soak.run(|tally, elapsed| {
                 let Ok(mut last_printed) = last_printed.lock() else { return };
                 if elapsed < *last_printed + interval && tally.ran < seeds {
                     return;
@@ -166,15 +153,7 @@ fn main() -> ExitCode {
             print_line(&format!("\n{}", tally.report()));
             let missed = tally.coverage.missed(tally.ran);
             print_line(&tally.coverage.verdict(tally.ran));
-            let mut as_known = true;
-            for seed in known_failure {
-                let fails = tally.failed.iter().any(|outcome| outcome.seed == seed);
-                let result = if fails { "fails" } else { "did not fail; remove the option" };
-                print_line(&format!("known failure: seed {seed} {result}"));
-                tally.failed.retain(|outcome| outcome.seed != seed);
-                as_known &= fails;
-            }
-            as_known && tally.passed() && (!marks || missed.is_empty())
+            tally.passed() && (!marks || missed.is_empty())
         }
     };
     if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }

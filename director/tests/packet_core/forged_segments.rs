@@ -7,7 +7,7 @@ use std::net::SocketAddrV4;
 
 use holdfast_director::core::Verdict;
 use holdfast_director::session::{SweepPolicy, Sweeper};
-use holdfast_schema::session::{SessionFlags, SessionSink};
+use holdfast_schema::session::{DirectionState, SessionFlags, SessionSink};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -126,10 +126,9 @@ fn forged_segments_do_not_end_connections() {
     }
 }
 
-/// The client's next sequence number is 0, which a record also uses for an unknown number.
-#[test]
-fn forged_fin_is_recognized_at_sequence_number_zero() {
-    let (mut lab, client, vip) = (Lab::new(), at(CLIENT, 20_000), at(VIP, WEB));
+/// Opens a connection whose client's next sequence number is 0, which a record also uses for an unknown number.
+fn open_at_sequence_number_zero(lab: &mut Lab) -> Connection {
+    let (client, vip) = (at(CLIENT, 20_000), at(VIP, WEB));
     let syn = Packet::tcp(client, vip, SYN, u32::MAX, 0);
     let (local, backend) = verified_endpoints(&lab.sent(&syn.bytes()));
     lab.sent(&Packet::tcp(backend, local, SYN | ACK, 900, 0).bytes());
@@ -139,8 +138,31 @@ fn forged_fin_is_recognized_at_sequence_number_zero() {
     lab.table.created(&record);
     assert!(lab.table.session_of(client, vip).flags.established());
     lab.advance_ms(1_000);
-    let forged = Packet::tcp(client, vip, FIN | ACK, 3 << 30, 1 << 29);
-    process_without_answer(&mut lab, &forged);
-    let flags = lab.table.session_of(client, vip).flags;
-    assert!(!flags.ending(), "{flags:?}");
+    Connection { client, local, backend, numbers: (0, 901) }
+}
+
+#[test]
+fn forged_segments_are_recognized_at_sequence_number_zero() {
+    for (flags, data) in [(FIN | ACK, &b""[..]), (ACK, &b"forged"[..])] {
+        let mut lab = Lab::new();
+        let connection = open_at_sequence_number_zero(&mut lab);
+        process_without_answer(&mut lab, &connection.forged(true, flags, (3 << 30, 1 << 29), data));
+        let record = lab.table.session_of(connection.client, at(VIP, WEB));
+        assert!(!record.flags.ending(), "{:?}", record.flags);
+        assert_eq!(record.client.seq, 0, "the forged segment is not recorded");
+        connection.assert_alive(&mut lab);
+    }
+}
+
+/// Another director has reported forged sequence numbers for the client. The backend's acknowledgement shows the real
+/// number.
+#[test]
+fn acknowledgement_of_zero_outweighs_forged_client_numbers() {
+    let mut lab = Lab::new();
+    let connection = open_at_sequence_number_zero(&mut lab);
+    let mut record = lab.table.session_of(connection.client, at(VIP, WEB));
+    record.client = DirectionState { age_ms: 0, seq: 3 << 30, ack: 1 << 29 };
+    lab.table.created(&record);
+    lab.advance_ms(1_000);
+    connection.assert_alive(&mut lab);
 }

@@ -88,7 +88,7 @@ pub(in crate::core) fn contradicts_record(
     let ((far_seq, far_ack), (seq, ack)) = (apart(MAX_SEQ_DISTANCE), apart(REVERSE_TOLERANCE));
     let [_, acked] = known.expected;
     let ack_decreased = acked.is_some_and(|acked| segment.ack.wrapping_sub(acked) > 1 << 31);
-    // A next sequence number of 0 looks like an unknown one. For a FIN, the acknowledgement alone then decides.
+    // A next sequence number of 0 can look like an unknown one. For a FIN, the acknowledgement alone then decides.
     let seq = seq || known.next == [None, None] && segment.flags.has(TcpFlags::FIN);
     far_seq && (ack || ack_decreased) || far_ack && seq
 }

@@ -92,9 +92,17 @@ fn later([one, two]: [Option<u32>; 2]) -> Option<u32> {
 /// The recorded sequence numbers of one endpoint.
 pub(in crate::core) fn idle_numbers(session: &Session<'_>, side: Side) -> IdleNumbers {
     let (client, backend) = (session.seq_numbers(Side::Client), session.seq_numbers(Side::Backend));
+    let IdleNumbers { next: [sent, acknowledged], expected: of_backend } =
+        IdleNumbers::from_last_packets(client, backend);
+    // If the client's initial sequence number is 2^32 - 1, its SYN ends at 0 and the backend acknowledges 0. These
+    // zeros are real numbers, although they look like unknown ones.
+    let zero = || (session.incarnation().isn == u32::MAX).then_some(0);
+    let [backend_sent, _] = of_backend;
+    let of_client =
+        [sent.or_else(zero), acknowledged.or_else(|| backend_sent.and_then(|_| zero()))];
     match side {
-        Side::Client => IdleNumbers::from_last_packets(client, backend),
-        Side::Backend => IdleNumbers::from_last_packets(backend, client),
+        Side::Client => IdleNumbers { next: of_client, expected: of_backend },
+        Side::Backend => IdleNumbers { next: of_backend, expected: of_client },
     }
 }
 
