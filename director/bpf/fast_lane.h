@@ -16,6 +16,7 @@
 #ifndef HOLDFAST_FAST_LANE_H
 #define HOLDFAST_FAST_LANE_H
 
+#include "fin_notices.h"
 #include "flow_table.h"
 #include "rewrite.h"
 
@@ -117,7 +118,7 @@ static __always_inline void give_ticket(struct xdp_md *ctx, struct flow_entry *e
 struct packet {
 	__u32 length;   /* of the IP packet */
 	__u32 seq, ack; /* in the client's numbering */
-	__u32 data_len;
+	__u32 seq_len;  /* the data and a FIN */
 	__u32 protocol;
 	__u32 flags;
 };
@@ -127,6 +128,7 @@ struct packet {
 #define SACK_POSSIBLE 4    /* see has_only_timestamps */
 #define NO_CHECKSUM 8      /* a datagram without a checksum over the whole IP payload */
 #define FRAGMENTABLE 16    /* IPv4 with DF clear */
+#define CLOSES 32          /* a FIN */
 
 /* Validates the headers of a packet. Returns 0 for packets that never use the fast lane. */
 static __always_inline int parse(struct xdp_md *ctx, void *ip, void *end, struct packet *p, const int is_v6)
@@ -166,13 +168,14 @@ static __always_inline int parse(struct xdp_md *ctx, void *ip, void *end, struct
 	header = (tcp->offset >> 4) * 4 + IP_LEN(is_v6);
 	if (header < IP_LEN(is_v6) + 20 || header > p->length)
 		return 0;
-	if ((tcp->flags & (FIN | RST | ACK | URG)) != ACK)
+	if ((tcp->flags & (RST | ACK | URG)) != ACK)
 		p->flags |= NEEDS_WORKER;
+	p->flags |= (tcp->flags & FIN) * (CLOSES / FIN);
 	if (!has_only_timestamps(tcp, end))
 		p->flags |= has_usual_options(tcp, end) ? SACK_POSSIBLE : SACK_POSSIBLE | UNUSUAL_OPTIONS;
 	p->seq = hf_htonl(WORD32(tcp->seq));
 	p->ack = hf_htonl(WORD32(tcp->ack));
-	p->data_len = p->length - header;
+	p->seq_len = p->length - header + (tcp->flags & FIN);
 	return 1;
 }
 
@@ -181,7 +184,7 @@ static __always_inline int parse(struct xdp_md *ctx, void *ip, void *end, struct
  * first word.
  */
 static __always_inline int read_rewrite(struct group *group, struct flow_entry *entry, __u64 word,
-					struct ipv6_fields *ip, struct rewrite *r, const int is_v6)
+					struct ipv6_fields *ip, struct rewrite *r, const int is_v6, const int is_nat)
 {
 	__u32 difference = 0;
 
@@ -190,8 +193,8 @@ static __always_inline int read_rewrite(struct group *group, struct flow_entry *
 	r->ports = entry->new_ports;
 	r->ip_delta = entry->ip_delta;
 	r->l4_delta = entry->l4_delta;
-	r->action = word >> ACTION_SHIFT & 0xf;
-	r->to_v6 = (word & TO_V6) / TO_V6;
+	r->action = is_nat ? TRANSLATE : word >> ACTION_SHIFT & 0xf;
+	r->to_v6 = is_nat ? is_v6 : (word & TO_V6) / TO_V6;
 	r->from_backend = (word & FROM_BACKEND) / FROM_BACKEND;
 	r->shift = (__u8)(word >> PROXY_LEN_SHIFT);
 	if (is_v6 || r->to_v6) {
@@ -299,22 +302,92 @@ static __always_inline void count_packet(struct cpu_stats *cpu_stats, __u32 slot
 	}
 }
 
+/*
+ * Forwards a packet by its flow entry, whose first word was `word`, or returns -1. `is_nat` is set if the entry
+ * translates within one family. It is a constant, so that the compiler omits the other cases from that common path.
+ */
+static __always_inline int forward_by(struct xdp_md *ctx, struct pass_info *pass, struct group *group,
+				      struct flow_entry *entry, __u64 word, struct link_fields *link,
+				      struct packet *p, const struct flow_key *key, const int is_v6, const int is_nat)
+{
+	__u32 cpu = bpf_get_smp_processor_id(), index, slot_index, new_length, zero = 0;
+	struct control *control_block;
+	struct cpu_stats *cpu_stats;
+	__u64 now, mac = 0, own_mac;
+	struct rewrite r = {};
+	void *ip = link + 1;
+	struct hop *hop;
+	int egress, result;
+
+	slot_index = cpu * COUNTER_SLOTS + entry->counter_slot;
+	index = (word >> GENERATION_SHIFT & (GENERATIONS - 1)) * HOPS + (entry->hop & (HOPS - 1));
+	if (!has_key(entry, word, key) || !read_rewrite(group, entry, word, ip, &r, is_v6, is_nat))
+		return -1;
+	hop = bpf_map_lookup_elem(&hops, &index);
+	control_block = bpf_map_lookup_elem(&control, &zero);
+	cpu_stats = bpf_map_lookup_elem(&tallies, &cpu);
+	if (!hop || !control_block || !cpu_stats)
+		return -1;
+	__builtin_memcpy(&mac, link->macs, 6);
+	own_mac = interface_mac(ctx, control_block);
+	if (own_mac && own_mac != mac)
+		return -1;
+
+	pass->entry = entry;
+	now = cached_now_ms(cpu_stats);
+	if (p->flags & NEEDS_WORKER || ONCE(control_block->lease) <= now ||
+	    (word >> GENERATION_SHIFT & GENERATION_MASK) != ONCE(control_block->generation))
+		return -1;
+	/* Sessions record sequence numbers in the client's numbering. */
+	p->ack -= r.shift & -r.from_backend;
+	if (p->protocol == TCP && !is_plain_segment(p, &r, ONCE(entry->seq_ack)))
+		return -1;
+	new_length = p->length + growth(r.action, is_v6, r.to_v6);
+	if (new_length > hop->mtu || (new_length != p->length && !can_push(ctx, p, &r, new_length)))
+		return -1;
+	egress = choose_egress(ctx, control_block, hop);
+	if (egress < 0 || !is_in_order(ctx, entry))
+		return -1;
+	/* With a PROXY header, the worker must see every FIN (director/src/core/forwarding/proxy_guard.rs). */
+	if (p->flags & CLOSES && (r.shift || !report_fin(queue_index(ctx), now, ip, p->ack, is_v6)))
+		return -1;
+
+	result = apply(ctx, &r, p->length, p->protocol, is_v6);
+	if (result == NO_HEADROOM)
+		return -1;
+	link = frame_data(ctx);
+	if (result != APPLIED || (void *)(link + 1) > frame_end(ctx))
+		return XDP_ABORTED;
+	WORD32(link->macs) = hop->head;
+	WORD32(link->macs + 2) = hop->head >> 32;
+	WORD32(link->macs + 4) = hop->tail;
+
+	if (p->protocol == TCP)
+		ONCE(entry->seq_ack) = (__u64)p->ack << 32 | (p->seq + p->seq_len);
+	/* This clock may be a tick behind the worker's. Setting the time back would make newer numbers look older. */
+	if (ONCE(entry->seen_ms) < now)
+		ONCE(entry->seen_ms) = now;
+	count_packet(cpu_stats, slot_index, r.from_backend, new_length + LINK_LEN);
+	if (egress) {
+		cpu_stats->redirected++;
+		return bpf_redirect(egress, 0);
+	}
+	if (is_second_interface(ctx))
+		cpu_stats->second++;
+	return XDP_TX;
+}
+
 /* Forwards a packet of one address family, or returns -1 and fills in `pass`. */
 static __always_inline int forward(struct xdp_md *ctx, struct pass_info *pass, const int is_v6)
 {
 	struct link_fields *link = frame_data(ctx);
 	void *ip = link + 1, *l4 = ip + IP_LEN(is_v6), *end = frame_end(ctx);
-	__u32 cpu, hash, index, slot_index, new_length, zero = 0;
-	struct control *control_block;
-	struct cpu_stats *cpu_stats;
-	__u64 word, now, mac = 0, own_mac;
 	struct flow_entry *entry;
 	struct packet p = {};
-	struct rewrite r = {};
 	struct flow_key key;
 	struct group *group;
-	struct hop *hop;
-	int egress, result;
+	__u32 hash, index;
+	__u64 word;
 
 	if (l4 + 8 > end || !parse(ctx, ip, end, &p, is_v6))
 		return -1;
@@ -333,62 +406,11 @@ static __always_inline int forward(struct xdp_md *ctx, struct pass_info *pass, c
 		return -1;
 	entry = entry_at(group, index);
 
-	cpu = bpf_get_smp_processor_id();
 	word = ONCE(entry->word);
 	barrier();
-	slot_index = cpu * COUNTER_SLOTS + entry->counter_slot;
-	index = (word >> GENERATION_SHIFT & (GENERATIONS - 1)) * HOPS + (entry->hop & (HOPS - 1));
-	if (!has_key(entry, word, &key) || !read_rewrite(group, entry, word, ip, &r, is_v6))
-		return -1;
-	hop = bpf_map_lookup_elem(&hops, &index);
-	control_block = bpf_map_lookup_elem(&control, &zero);
-	cpu_stats = bpf_map_lookup_elem(&tallies, &cpu);
-	if (!hop || !control_block || !cpu_stats)
-		return -1;
-	__builtin_memcpy(&mac, link->macs, 6);
-	own_mac = interface_mac(ctx, control_block);
-	if (own_mac && own_mac != mac)
-		return -1;
-
-	pass->entry = entry;
-	now = cached_now_ms(cpu_stats);
-	if (p.flags & NEEDS_WORKER || ONCE(control_block->lease) <= now ||
-	    (word >> GENERATION_SHIFT & GENERATION_MASK) != ONCE(control_block->generation))
-		return -1;
-	/* Sessions record sequence numbers in the client's numbering. */
-	p.ack -= r.shift & -r.from_backend;
-	if (p.protocol == TCP && !is_plain_segment(&p, &r, ONCE(entry->seq_ack)))
-		return -1;
-	new_length = p.length + growth(r.action, is_v6, r.to_v6);
-	if (new_length > hop->mtu || (new_length != p.length && !can_push(ctx, &p, &r, new_length)))
-		return -1;
-	egress = choose_egress(ctx, control_block, hop);
-	if (egress < 0 || !is_in_order(ctx, entry))
-		return -1;
-
-	result = apply(ctx, &r, p.length, p.protocol, is_v6);
-	if (result == NO_HEADROOM)
-		return -1;
-	link = frame_data(ctx);
-	if (result != APPLIED || (void *)(link + 1) > frame_end(ctx))
-		return XDP_ABORTED;
-	WORD32(link->macs) = hop->head;
-	WORD32(link->macs + 2) = hop->head >> 32;
-	WORD32(link->macs + 4) = hop->tail;
-
-	if (p.protocol == TCP)
-		ONCE(entry->seq_ack) = (__u64)p.ack << 32 | (p.seq + p.data_len);
-	/* This clock may be a tick behind the worker's. Setting the time back would make newer numbers look older. */
-	if (ONCE(entry->seen_ms) < now)
-		ONCE(entry->seen_ms) = now;
-	count_packet(cpu_stats, slot_index, r.from_backend, new_length + LINK_LEN);
-	if (egress) {
-		cpu_stats->redirected++;
-		return bpf_redirect(egress, 0);
-	}
-	if (is_second_interface(ctx))
-		cpu_stats->second++;
-	return XDP_TX;
+	if ((word & (0xfULL << ACTION_SHIFT | TO_V6)) == (is_v6 ? TO_V6 : 0))
+		return forward_by(ctx, pass, group, entry, word, link, &p, &key, is_v6, 1);
+	return forward_by(ctx, pass, group, entry, word, link, &p, &key, is_v6, 0);
 }
 
 /* Forwards a packet, or returns -1 and fills in `pass`. */

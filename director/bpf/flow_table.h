@@ -42,11 +42,15 @@ struct flow_entry {
 #define ACTION_SHIFT 40       /* 4 bits: enum action */
 #define EXTENSION_SHIFT 44    /* 4 bits: with IS_V6 or TO_V6, the position of the extension in the group */
 
-/* An entry with IPv6 addresses has a second entry of its group as an extension. The first entry's word guards both. */
+/*
+ * An entry with IPv6 addresses has a second entry of its group as an extension. The first entry's word guards both.
+ * A processor may still record a packet in an entry that has just become an extension. That overwrites only the key,
+ * so the packets then go to the worker.
+ */
 struct extension {
-	__u64 word;            /* the state, and the flow label at FLOW_LABEL_SHIFT */
-	__u32 addresses[3][2]; /* the first three words of the source and the destination */
-	__u32 new_addresses[3][2];
+	__u64 word;                /* the state, and the flow label at FLOW_LABEL_SHIFT */
+	__u32 new_addresses[3][2]; /* the first three words of the source and the destination */
+	__u32 addresses[3][2];
 	__u64 unused;
 };
 

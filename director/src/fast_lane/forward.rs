@@ -130,7 +130,10 @@ impl FastLane {
         now_ms: u64,
     ) -> Option<(bool, CounterSlot)> {
         let entry = self.find(&headers.key, hash)?;
-        if !entry.has_generation(generation) || !self.is_eligible(headers, &entry, frame) {
+        if headers.is_fin
+            || !entry.has_generation(generation)
+            || !self.is_eligible(headers, &entry, frame)
+        {
             return None;
         }
         FastLane::forward_eligible(headers, &entry, frame, now_ms)?;

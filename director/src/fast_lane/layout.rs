@@ -58,9 +58,12 @@ pub(super) mod extension {
     /// The bit offset of the flow label in the first word.
     pub const FLOW_LABEL_SHIFT: u32 = 8;
     /// The first of three words, each with four of the first twelve bytes of the source and of the destination address.
-    pub const ADDRESSES: usize = 1;
-    /// The first of three such words for the new addresses.
-    pub const NEW_ADDRESSES: usize = 4;
+    pub const ADDRESSES: usize = 4;
+    /// The first of three such words for the new addresses. A thread may still record a packet in an entry that has just
+    /// become an extension, so these words must not overlap those that change with each packet.
+    pub const NEW_ADDRESSES: usize = 1;
+
+    const _: () = assert!(NEW_ADDRESSES + 3 <= super::word::SEQ_ACK);
 }
 
 /// Indexes of the words of the control block.
@@ -144,8 +147,11 @@ mod tests {
 
     #[test]
     fn constants_match_the_xdp_program() {
-        let source =
-            concat!(include_str!("../../bpf/flow_table.h"), include_str!("../../bpf/fast_lane.h"));
+        let source = concat!(
+            include_str!("../../bpf/flow_table.h"),
+            include_str!("../../bpf/fast_lane.h"),
+            include_str!("../../bpf/fin_notices.h")
+        );
         let defined = |name: &str| -> Option<u64> {
             let line = source.lines().find_map(|l| l.strip_prefix(&format!("#define {name} ")))?;
             let number = line.split_whitespace().next()?;
@@ -157,6 +163,7 @@ mod tests {
         for (name, value) in [
             ("GROUP", GROUP as u64),
             ("MAX_IN_A_ROW", MAX_IN_A_ROW),
+            ("FIN_NOTICES", crate::fast_lane::FIN_NOTICES as u64),
             ("HOPS", HOPS as u64),
             ("GENERATIONS", GENERATIONS as u64),
             ("FAST_LANE_QUEUES", QUEUES as u64),

@@ -12,6 +12,7 @@
 //!   generation changes. A session's packets are then passed to the worker until the worker adds the session again.
 //! - Packet order is preserved. A packet that is passed to the worker carries a serial number, its *ticket*. Later
 //!   packets of the same direction also go to the worker, until the worker reports that it has finished that ticket.
+//! - The XDP program also forwards FINs, and reports them to the worker in a ring.
 //! - The XDP program forwards only while its *lease*, a deadline in the shared memory, has not expired. The workers
 //!   renew the lease.
 //!
@@ -19,6 +20,7 @@
 #![deny(unsafe_code)]
 
 mod entries;
+mod fin_notices;
 mod forward;
 pub(crate) mod layout;
 mod model;
@@ -34,6 +36,7 @@ use crate::counter_slots::traffic::{SLOT_WORDS, Traffic};
 use crate::tables::{ForwardingTables, NextHop};
 use crate::xdp::SharedWords;
 pub(crate) use entries::{FlowEntrySpec, StoredRewrite};
+pub(crate) use fin_notices::{FIN_NOTICES, FinNotice};
 use layout::{
     CONTROL_WORDS, CPU_STATS_WORDS, DONE, ENTRY_WORDS, GROUP, HOP_WORDS, HOPS, QUEUE_WORDS,
     control, state,
@@ -67,6 +70,7 @@ pub(crate) struct Memory {
     pub(crate) hops: SharedWords,
     pub(crate) control: SharedWords,
     pub(crate) queues: SharedWords,
+    pub(crate) fin_rings: SharedWords,
     pub(crate) cpu_stats: SharedWords,
     pub(crate) counter_slots: Arc<Traffic>,
 }
@@ -294,6 +298,7 @@ impl Memory {
             hops: share("hops", HOPS * layout::GENERATIONS * HOP_WORDS)?,
             control: share("control", CONTROL_WORDS)?,
             queues: share("queues", layout::QUEUES * QUEUE_WORDS)?,
+            fin_rings: share("fin_rings", layout::QUEUES * fin_notices::RING_WORDS)?,
             cpu_stats: share("tallies", cpus * CPU_STATS_WORDS)?,
             counter_slots: Arc::new(Traffic::new(share(
                 "accounts",

@@ -10,7 +10,7 @@
 use std::sync::atomic::Ordering;
 
 use super::layout::{CLEAR, DONE, MAX_IN_A_ROW, QUEUE_WORDS, QUEUES, TICKETED, control, word};
-use super::{FastLane, ParsedHeaders};
+use super::{FastLane, FinNotice, ParsedHeaders};
 use crate::wire::ethernet;
 use crate::wire::frame::{Frame, HEADROOM};
 
@@ -44,6 +44,7 @@ impl FastLane {
         if mac != [0; 6] && *frame.packet().first_chunk()? != mac {
             return None;
         }
+        let fin_ring = self.fin_ring(queue)?;
         let queue =
             self.memory.queues.get().get(queue as usize * QUEUE_WORDS..)?.get(..QUEUE_WORDS)?;
         let next_ticket = || (queue[0].fetch_add(1, Ordering::Relaxed) + 1) as u32;
@@ -72,6 +73,12 @@ impl FastLane {
             return Some(XdpOutcome::ToWorker(Some(ticket)));
         }
         order.store(CLEAR, Ordering::Relaxed);
+        let notice = FinNotice { key: headers.key, ack: headers.ack };
+        if headers.is_fin && (entry.rewrite.shift.is_some() || !fin_ring.push(&notice, now_ms)) {
+            let ticket = next_ticket();
+            order.store(TICKETED | u64::from(ticket), Ordering::Relaxed);
+            return Some(XdpOutcome::ToWorker(Some(ticket)));
+        }
         FastLane::forward_eligible(&headers, &entry, frame, now_ms)?;
         let bytes = (ethernet::HEADER_LEN + entry.rewrite.new_len(&headers.packet())) as u64;
         let from_backend = entry.rewrite.from_backend;

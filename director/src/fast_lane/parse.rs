@@ -22,6 +22,8 @@ pub(crate) struct ParsedHeaders {
     pub(super) is_fragmentable: bool,
     /// Whether the packet's TTL, IP checksum and TCP flags permit forwarding in the fast lane.
     pub(super) eligible: bool,
+    /// Whether the segment has a FIN. The XDP program forwards it, but a worker sends it through all stages.
+    pub(super) is_fin: bool,
 }
 
 impl ParsedHeaders {
@@ -57,8 +59,17 @@ impl ParsedHeaders {
         let protocol = Protocol::from_number(protocol)?;
         let key =
             FlowKey { src, dst, src_port: be16!(start, 0), dst_port: be16!(start, 2), protocol };
-        let mut headers =
-            ParsedHeaders { key, seq: 0, ack: 0, end: 0, length, is_v6, is_fragmentable, eligible };
+        let mut headers = ParsedHeaders {
+            key,
+            seq: 0,
+            ack: 0,
+            end: 0,
+            length,
+            is_v6,
+            is_fragmentable,
+            eligible,
+            is_fin: false,
+        };
         if protocol == Protocol::Udp {
             return (udp::HEADER_LEN..=l4.len())
                 .contains(&be16!(start, 4).into())
@@ -69,9 +80,11 @@ impl ParsedHeaders {
         if flags & SYN != 0 || header_len < tcp::HEADER_LEN {
             return None;
         }
-        headers.eligible &= flags & (FIN | RST | ACK | URG) == ACK;
+        headers.eligible &= flags & (RST | ACK | URG) == ACK;
+        headers.is_fin = flags & FIN != 0;
         (headers.seq, headers.ack) = (be32!(segment, 4), be32!(segment, 8));
-        headers.end = headers.seq.wrapping_add(l4.len().checked_sub(header_len)? as u32);
+        let data_len = l4.len().checked_sub(header_len)? as u32;
+        headers.end = headers.seq.wrapping_add(data_len + u32::from(headers.is_fin));
         Some(headers)
     }
 
@@ -90,7 +103,7 @@ impl ParsedHeaders {
     /// Whether the packet is a TCP segment that may end its connection.
     #[inline]
     pub(crate) fn may_close(&self) -> bool {
-        self.key.protocol == Protocol::Tcp && !self.eligible
+        self.key.protocol == Protocol::Tcp && (self.is_fin || !self.eligible)
     }
 }
 

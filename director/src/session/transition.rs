@@ -171,7 +171,9 @@ fn derive(bits: u64) -> u64 {
     // Until the backend has acknowledged the PROXY header, a worker must add the header to the client's first data.
     let header_acked =
         !flags.has(SessionFlags::PROXY_HEADER) || flags.has(SessionFlags::PROXY_HEADER_ACKED);
-    let open = flags.established() && !flags.ending() && header_acked;
+    // With a PROXY header, a worker must also check every segment after the first FIN.
+    let closed = flags.closing() || flags.ending() && flags.has(SessionFlags::PROXY_HEADER);
+    let open = flags.established() && !closed && header_acked;
     if open && bits & ineligible == 0 {
         bits |= state::FAST_LANE_ELIGIBLE;
     } else {
@@ -284,8 +286,13 @@ mod tests {
             |transitions: &[Transition]| after(OPEN, transitions) & state::FAST_LANE_ELIGIBLE != 0;
         assert!(eligible(&[]));
         assert_eq!(after(state::HALF_OPEN, &[]) & state::FAST_LANE_ELIGIBLE, 0);
+        let half_closed = SessionFlags::CLIENT_FIN;
+        assert!(eligible(&[Transition::FlagsSet(half_closed)]));
+        let proxied = SessionFlags::PROXY_HEADER.with(SessionFlags::PROXY_HEADER_ACKED);
         for transition in [
-            Transition::FlagsSet(SessionFlags::CLIENT_FIN),
+            Transition::FlagsSet(half_closed.with(SessionFlags::BACKEND_FIN)),
+            Transition::FlagsSet(half_closed.with(proxied)),
+            Transition::FlagsSet(SessionFlags::RESET),
             Transition::DuplicateFound,
             Transition::Expired,
             Transition::Superseded,

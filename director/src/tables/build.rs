@@ -165,7 +165,7 @@ impl ForwardingTables {
 
     /// Whether a rewrite that was compiled from these tables may be wrong with the given parts of newer tables. Only
     /// direct server return takes more than next hops from the tables: the backend's address, the kind of tunnel, and
-    /// the tunnel's source.
+    /// the tunnel's source. The stored rewrites of a listener that has disabled the fast lane must not be used either.
     fn changes_rewrites(
         &self,
         listeners: &[ListenerEntry],
@@ -176,12 +176,15 @@ impl ForwardingTables {
             let first = |lips: &[Addr]| lips.iter().find(|lip| lip.is_v4() == is_v4).copied();
             first(&self.own_lips).is_some_and(|old| first(own_lips) != Some(old))
         });
-        let tunnel_changed = |new: &ListenerEntry| {
-            self.listener_by_id(new.id).is_some_and(|old| old.options.tunnel != new.options.tunnel)
+        let listener_changed = |new: &ListenerEntry| {
+            self.listener_by_id(new.id).is_some_and(|old| {
+                old.options.tunnel != new.options.tunnel
+                    || old.options.fast_lane && !new.options.fast_lane
+            })
         };
         let moved =
             |new: &BackendEntry| self.backend(new.id).is_some_and(|old| old.addr != new.addr);
-        source_changed || listeners.iter().any(tunnel_changed) || backends.values().any(moved)
+        source_changed || listeners.iter().any(listener_changed) || backends.values().any(moved)
     }
 }
 

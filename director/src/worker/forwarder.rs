@@ -189,6 +189,10 @@ impl PacketCore for Forwarder {
         self.observer.after_batch(tables, now_ns, frames, verdicts);
     }
 
+    fn collect_fins(&mut self, now_ns: u64, queue: u32) {
+        self.core.collect_fins(self.tables.load(), now_ns, queue);
+    }
+
     fn run_pending(&mut self, now_ns: u64, received: usize, send: &mut SendPacket<'_>) {
         self.observer.follow_capture(&mut self.core);
         let (tables, observer) = (&**self.tables.load(), &mut self.observer);

@@ -36,6 +36,10 @@ pub trait PacketCore: Send {
     /// Sets a verdict for each of at most [`BATCH`](crate::core::BATCH) frames. Both slices have the same length.
     fn process(&mut self, now_ns: u64, frames: &mut [Frame<'_>], verdicts: &mut [Verdict]);
 
+    /// Handles the FINs that the XDP program has forwarded on a queue. The worker calls this method once per loop
+    /// iteration, before it receives packets. If the method does nothing, the program passes FINs to the worker.
+    fn collect_fins(&mut self, _now_ns: u64, _queue: u32) {}
+
     /// Handles everything other than received packets: queries to other directors about unknown sessions, the answers
     /// to those queries, and timeouts. The worker calls this method once per loop iteration, after processing that
     /// iteration's `received` packets. `send` sends a packet.

@@ -18,7 +18,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 
 /// The polling interval until the fast lane starts to forward. The interval is short so that a driver which fails to
 /// send is detected early, because the unsent packets are lost.
-const STARTUP_PERIOD: Duration = Duration::from_millis(10);
+const STARTUP_PERIOD: Duration = Duration::from_millis(50);
 
 /// The reason that is reported when the fast lane is closed because the driver does not send its packets. The fast lane
 /// does not reopen by itself: the only way to test the driver is to forward clients' packets again, and each failed

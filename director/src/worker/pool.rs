@@ -185,6 +185,7 @@ impl Pool {
                 let port = |(socket, rings)| Port {
                     queue_pair: QueuePair::new(rings, control.counters.clone()),
                     socket,
+                    is_native: false,
                 };
                 Ok(Worker {
                     queue,
@@ -232,7 +233,10 @@ impl Pool {
         let monitors = monitors.map_err(|source| XdpError::Thread { worker: 0, source })?;
         let steering = Mutex::new(steering);
         let mut pool = Pool { workers: Vec::new(), heartbeats, monitors, steering, mode };
-        for (worker, queue) in ready.into_iter().zip(0..) {
+        for (mut worker, queue) in ready.into_iter().zip(0..) {
+            for (port, is_native) in worker.ports.iter_mut().zip(&native) {
+                port.is_native = *is_native;
+            }
             let control = worker.control.clone();
             let sockets = worker.ports.iter().map(|port| port.socket.clone()).collect();
             let thread = std::thread::Builder::new()

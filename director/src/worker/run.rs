@@ -84,6 +84,9 @@ impl Control {
 pub(crate) struct Port {
     pub(crate) queue_pair: QueuePair,
     pub(crate) socket: Arc<Socket>,
+    /// Whether the XDP program runs in the driver. In SKB mode, several processors may run the program for one queue at
+    /// once, so the program cannot write FIN notices.
+    pub(crate) is_native: bool,
 }
 
 /// A worker: a packet core and one receive queue on each interface. The queue index equals the worker's index.
@@ -161,7 +164,12 @@ impl<C: PacketCore> Worker<C> {
     /// Runs one loop iteration. An error is fatal.
     fn run_iteration(&mut self, now_ns: u64) -> io::Result<()> {
         add(&self.control.counters.rounds, 1);
-        self.ports.iter_mut().for_each(|port| port.queue_pair.recycle());
+        for port in &mut self.ports {
+            port.queue_pair.recycle();
+            if port.is_native {
+                self.core.collect_fins(now_ns, port.socket.global_queue_index());
+            }
+        }
         let received = self.forward(now_ns);
         let (ports, fast_lane) = (&mut self.ports, &self.fast_lane);
         self.core.run_pending(now_ns, received, &mut |packet| {
@@ -170,12 +178,12 @@ impl<C: PacketCore> Worker<C> {
             ports.get_mut(index).map_or(Ok(()), |port| port.queue_pair.send_copy(packet))
         });
         let mut tx_pending = false;
-        for Port { queue_pair, socket } in &mut self.ports {
+        for Port { queue_pair, socket, .. } in &mut self.ports {
             tx_pending |= queue_pair.flush(|| socket.kick());
         }
         // Check all transmit rings, because a packet may leave through a different interface than it arrived on.
         if self.ports.iter_mut().all(|port| port.queue_pair.is_empty()) {
-            for Port { queue_pair, socket } in &mut self.ports {
+            for Port { queue_pair, socket, .. } in &mut self.ports {
                 if let Some(ticket) = queue_pair.take_ticket() {
                     self.fast_lane.report_done(
                         socket.global_queue_index(),

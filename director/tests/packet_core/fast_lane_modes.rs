@@ -11,6 +11,7 @@ use holdfast_schema::config::{ListenerOptions, Tunnel};
 use holdfast_schema::flow::Protocol::{self, Tcp, Udp};
 use holdfast_schema::prefix::Prefix;
 use holdfast_schema::session::ForwardingMode::{self, Dnat, DsrL2, DsrTunnel, FullNat};
+use holdfast_schema::session::{SessionFlags, SessionSink};
 
 use super::dual_stack::*;
 use super::support::packet::{ACK, FIN, SYN};
@@ -108,6 +109,113 @@ fn dsr_session_records_fast_lane_packets_but_not_forged_ones() {
     case.lab.sent(&segment(&case, (FIN | ACK, 108, 5_000_000)));
     assert!(case.session(Tcp).unwrap().flags.closing());
     assert_eq!(xdp(&mut case, &genuine), None);
+}
+
+fn collect_fins(case: &mut Case, queue: u32) {
+    case.lab.core.collect_fins(&case.lab.tables, case.lab.now_ns, queue);
+}
+
+/// Repeats a packet of `establish` with other flags and numbers.
+fn like(packet: &[u8], tcp: (u8, u32, u32)) -> Vec<u8> {
+    let seen = read(packet);
+    write(&PacketSpec { src: seen.src, dst: seen.dst, protocol: Tcp, tcp, payload: b"" })
+}
+
+#[test]
+fn closing_handshake_in_fast_lane_has_same_result_as_in_worker() {
+    let client_first = [(0, FIN, 108, 901), (1, 0, 901, 109), (1, FIN, 901, 109)];
+    let backend_first = [(1, FIN, 901, 108), (0, 0, 108, 902), (0, FIN, 108, 902)];
+    for (mode, ipv6) in [FullNat, Dnat, DsrL2].into_iter().flat_map(|m| [(m, false), (m, true)]) {
+        for steps in [client_first, backend_first] {
+            let [fast, slow] = [true, false].map(|in_fast_lane| {
+                let mut case = Case::new(mode, (ipv6, ipv6), ListenerOptions::default());
+                let packets = establish(&mut case, mode, Tcp);
+                let mut frames = Vec::new();
+                collect_fins(&mut case, 0);
+                for (side, fin, seq, ack) in steps {
+                    let Some(packet) = packets.get(side) else { continue };
+                    let packet = like(packet, (ACK | fin, seq, ack));
+                    frames.push(match in_fast_lane {
+                        true => xdp(&mut case, &packet).expect("passed to the worker"),
+                        false => case.lab.sent(&packet),
+                    });
+                    collect_fins(&mut case, 0);
+                }
+                let session = case.session(Tcp).unwrap();
+                assert!(session.flags.closing() && !case.lab.table.is_in_fast_lane(&session.key));
+                let mut registrations = 0;
+                case.lab.core.take_young(|_| {
+                    registrations += 1;
+                    true
+                });
+                (frames, session, registrations)
+            });
+            assert_eq!(fast, slow, "{mode:?} {steps:?}");
+        }
+    }
+}
+
+#[test]
+fn fin_goes_to_worker_unless_worker_reads_the_notices() {
+    let mut case = Case::new(FullNat, (false, false), ListenerOptions::default());
+    let fin = like(&establish(&mut case, FullNat, Tcp)[0], (FIN | ACK, 108, 901));
+    assert_eq!(xdp(&mut case, &fin), None);
+    collect_fins(&mut case, 0);
+    let accepted = (0..1_000).take_while(|_| xdp(&mut case, &fin).is_some()).count();
+    assert_eq!(accepted, 256);
+    collect_fins(&mut case, 0);
+    assert!(xdp(&mut case, &fin).is_some());
+    case.lab.advance_ms(100);
+    assert_eq!(xdp(&mut case, &fin), None);
+}
+
+#[test]
+fn order_of_fins_does_not_depend_on_order_of_their_notices() {
+    for backend_first in [true, false] {
+        let mut case = Case::new(FullNat, (false, false), ListenerOptions::default());
+        let packets = establish(&mut case, FullNat, Tcp);
+        let backend_fin = like(&packets[1], (FIN | ACK, 901, 109 - u32::from(backend_first)));
+        collect_fins(&mut case, 0);
+        assert!(xdp(&mut case, &backend_fin).is_some());
+        // The worker of another queue handles the client's FIN before the notice is read.
+        case.lab.sent(&like(&packets[0], (FIN | ACK, 108, 901 + u32::from(backend_first))));
+        collect_fins(&mut case, 0);
+        let flags = case.session(Tcp).unwrap().flags;
+        assert!(flags.closing());
+        assert_eq!(flags.has(SessionFlags::BACKEND_CLOSED_FIRST), backend_first);
+    }
+}
+
+#[test]
+fn late_fin_notice_does_not_close_next_connection_from_same_port() {
+    let mut case = Case::new(FullNat, (false, false), ListenerOptions::default());
+    let fin = like(&establish(&mut case, FullNat, Tcp)[0], (FIN | ACK, 108, 901));
+    let mut next = case.session(Tcp).unwrap();
+    collect_fins(&mut case, 0);
+    assert!(xdp(&mut case, &fin).is_some());
+    case.lab.advance_ms(5_000);
+    case.lab.poll();
+    next.incarnation.isn += 1_000_000;
+    next.incarnation.stamp += 4_000;
+    next.reply.dst_port += 64;
+    case.lab.table.created(&next);
+    collect_fins(&mut case, 0);
+    let session = case.session(Tcp).unwrap();
+    assert_eq!((session.incarnation, session.flags.ending()), (next.incarnation, false));
+}
+
+#[test]
+fn disabling_fast_lane_of_listener_affects_open_sessions() {
+    let mut case = Case::new(FullNat, (false, false), ListenerOptions::default());
+    let packet = establish(&mut case, FullNat, Tcp).remove(0);
+    assert!(xdp(&mut case, &packet).is_some());
+    reconfigure(&mut case, |cluster| {
+        cluster.listeners.values_mut().for_each(|listener| listener.spec.options.fast_lane = false);
+    });
+    for _ in 0..2 {
+        assert_eq!(xdp(&mut case, &packet), None);
+        case.lab.sent(&packet);
+    }
 }
 
 #[test]

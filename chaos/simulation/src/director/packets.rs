@@ -183,6 +183,7 @@ impl PacketPath {
     ) {
         let table = &self.table;
         for (number, worker) in (0..).zip(&mut self.workers) {
+            worker.core.collect_fins(tables, now_ns, number);
             if worker.queue.is_empty() {
                 continue;
             }
@@ -256,6 +257,7 @@ impl PacketPath {
     ) {
         let table = &self.table;
         for (n, worker) in self.workers.iter_mut().enumerate() {
+            worker.core.collect_fins(tables, now_ns, n as u32);
             let on_frame = &mut |frame: &mut Frame<'_>, verdict| {
                 on_outcome(outcome(table, None, frame, verdict))
             };

@@ -3,6 +3,7 @@
 mod admit;
 pub(super) mod fast_lane_admission;
 pub(super) mod fast_lane_forwarding;
+mod fins;
 pub(super) mod forward;
 pub(super) mod fragment;
 pub(super) mod fragmenter;

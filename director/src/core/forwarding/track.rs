@@ -116,7 +116,7 @@ impl Core {
         if after != flags {
             session.set_flags(after);
             if after.ending() {
-                // `set_flags` has removed the session from the fast lane. That can overwrite the sequence numbers with
+                // `set_flags` may have removed the session from the fast lane. That can overwrite the sequence numbers with
                 // those of an earlier segment from the same millisecond, so record this segment again.
                 session.touch(side, seen_ms, end, segment.ack);
             }
@@ -167,7 +167,7 @@ impl Core {
     }
 
     /// Informs the witnesses, the counters and the fast lane that a session's flags have changed to `after`.
-    fn report_new_flags(
+    pub(super) fn report_new_flags(
         &mut self,
         ctx: &BatchContext<'_>,
         tcp: bool,

@@ -82,6 +82,7 @@ fn compare(packets: u32, frame_bytes: u32, second: Option<u32>) {
     }
     let mut rng = SmallRng::seed_from_u64(1);
     let (mut forwarded, mut redirected, mut ticketed) = (0, 0, 0);
+    let mut most_notices = 0;
     for round in 0..packets {
         let number = rng.random_range(0..COUNT);
         let flow = &flows[number as usize];
@@ -91,6 +92,16 @@ fn compare(packets: u32, frame_bytes: u32, second: Option<u32>) {
         if round % 1_024 == 0 {
             let egress = second.filter(|_| rng.random_ratio(3, 4));
             pair.both.iter().for_each(|fast_lane| fast_lane.set_egress(1, egress));
+        }
+        // The rings of FIN notices are read so rarely that they are sometimes full. In the beginning they are closed.
+        if round % 32_768 == 1_000 {
+            let rings = pair.both.map(|fast_lane| fast_lane.fin_ring(0).unwrap());
+            let [real, model] = rings.map(|ring| {
+                ring.accept(now_ms + 36_000_000);
+                std::iter::from_fn(|| ring.peek().inspect(|_| ring.pop())).collect::<Vec<_>>()
+            });
+            assert_eq!(real, model);
+            most_notices = most_notices.max(real.len());
         }
         // Some numbers lie just inside or outside of each limit on the distance from the last segment.
         let mut near = |number: u32| {
@@ -143,6 +154,7 @@ fn compare(packets: u32, frame_bytes: u32, second: Option<u32>) {
             }
         }
     }
+    assert_eq!(most_notices, crate::fast_lane::FIN_NOTICES);
     assert_eq!(real.forwarded(), model.forwarded());
     assert_eq!((real.sent_by(0), real.sent_by(1)), (u64::from(forwarded) - redirected, 0));
     let mut sum = [0; SLOT_WORDS];

@@ -269,12 +269,11 @@ pub(super) fn frame(key: &FlowKey, rng: &mut SmallRng, (seq, ack): (u32, u32)) -
         _ => Vec::new(),
     };
     match key.protocol {
-        Protocol::Tcp => packet
-            .tcp(key.src_port, key.dst_port, seq, 512)
-            .ack(ack)
-            .options_raw(&options)
-            .unwrap()
-            .write(&mut bytes, &payload),
+        Protocol::Tcp => {
+            let segment = packet.tcp(key.src_port, key.dst_port, seq, 512).ack(ack);
+            let segment = if rng.random_ratio(1, 8) { segment.fin() } else { segment };
+            segment.options_raw(&options).unwrap().write(&mut bytes, &payload)
+        }
         Protocol::Udp => packet.udp(key.src_port, key.dst_port).write(&mut bytes, &payload),
     }
     .unwrap();

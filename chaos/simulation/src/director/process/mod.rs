@@ -420,6 +420,7 @@ impl Process {
         }
         self.last_turn_us = now_us;
         self.poll(now_us, out);
+        self.take_opened(now_us);
         self.store.turn(now_us, &mut out.messages);
         self.young.turn(now_ms, &mut out.messages);
         if now_us >= self.due.sweep_us {
