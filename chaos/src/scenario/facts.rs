@@ -131,7 +131,7 @@ impl StepFacts {
     pub fn may_be_affected(&self, record: &Record) -> bool {
         let hit = |director: &String| match self.name {
             // An isolated director is still running, but its peers cannot ask it for its sessions.
-            StepName::CutOff => self.directors.contains(director),
+            StepName::CutOff | StepName::CutOffHolder => self.directors.contains(director),
             _ => self.failed.contains(director),
         };
         record.connected_ms.is_none_or(|at| at <= self.done_ms + MARGIN_MS)

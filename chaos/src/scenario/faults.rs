@@ -94,7 +94,7 @@ pub fn description(step: StepName) -> &'static str {
                  down, and its groups elect new leaders"
         }
         StepName::OneWay => "for 12 s packets between two directors are dropped in one direction",
-        StepName::CutOff => {
+        StepName::CutOff | StepName::CutOffHolder => {
             "for 12 s a director is partitioned from all its peers; clients and backends still reach it"
         }
         StepName::Partition => {
@@ -158,6 +158,13 @@ pub fn rule(step: StepName, age: Age) -> LossRule {
             all: false,
             reset: false,
             one_in: 3,
+        }),
+        // A director behind ECMP accepts a third of the new connections, but a holder may accept all of them.
+        (StepName::CutOffHolder, Age::Later) => LossRule::Unavoidable(PermittedLoss {
+            reason: "only the isolated holder has the sessions that it opened before its VIPs moved",
+            all: false,
+            reset: false,
+            one_in: 1,
         }),
         // The rule applies to all connections, because the test cannot tell which ones moved. It observes only the
         // routes of the clients' packets, but the routes of the backends' replies to the directors also change.

@@ -34,7 +34,8 @@ fn outage(facts: &StepFacts) -> Range<u64> {
 /// The limit on unanswered queries in a step. Network partitions have no limit, because a reply that the router
 /// delivers to another director is lost for as long as that director cannot look up the session.
 fn limit(step: StepName) -> Option<u64> {
-    (!matches!(step, StepName::CutOff | StepName::BlockedLinks)).then_some(LIMIT)
+    (!matches!(step, StepName::CutOff | StepName::CutOffHolder | StepName::BlockedLinks))
+        .then_some(LIMIT)
 }
 
 fn count(times: &[u64], within: &Range<u64>) -> u64 {

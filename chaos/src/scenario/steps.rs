@@ -46,6 +46,8 @@ pub enum StepName {
     OneWay,
     /// A director is partitioned from its peers, but still reaches clients and backends.
     CutOff,
+    /// The holder of a VIP on a LAN is partitioned from its peers, but still reaches clients and backends.
+    CutOffHolder,
     /// The LAN is partitioned, so that a director is alone on its segment, and then healed.
     Partition,
     /// The router's ECMP is reshuffled while one backend is drained and another one removed.
@@ -144,6 +146,7 @@ impl StepName {
             StepName::FreezeFollower => "freeze-follower",
             StepName::OneWay => "one-way",
             StepName::CutOff => "cut-off",
+            StepName::CutOffHolder => "cut-off-holder",
             StepName::Partition => "partition",
             StepName::Reshuffle => "reshuffle",
             StepName::BadLinks => "bad-links",
@@ -237,12 +240,10 @@ impl StepName {
     /// connections move only if their director stops answering for its addresses.
     pub fn requires_takeovers(self, is_lan: bool) -> bool {
         match self {
-            StepName::EndDaemon => true,
+            StepName::EndDaemon | StepName::CutOff | StepName::CutOffHolder => true,
             // The target is chosen by its Raft role, and may hold no busy VIP.
             StepName::FreezeFollower => !is_lan,
-            StepName::CutOff | StepName::Reshuffle | StepName::BadLinks | StepName::DiskStall => {
-                !is_lan
-            }
+            StepName::Reshuffle | StepName::BadLinks | StepName::DiskStall => !is_lan,
             _ => self.is_crash(),
         }
     }
@@ -252,6 +253,16 @@ impl StepName {
         match self {
             StepName::Partition if !is_lan => {
                 bail!("{option}: partition splits a plain LAN: add --lan")
+            }
+            StepName::CutOffHolder if !is_lan => {
+                bail!(
+                    "{option}: cut-off-holder isolates the holder of a VIP on a plain LAN: add --lan"
+                )
+            }
+            StepName::CutOff if is_lan => {
+                bail!(
+                    "{option}: cut-off expects ECMP, which a LAN does not have: use cut-off-holder"
+                )
             }
             StepName::Reshuffle if is_lan => {
                 bail!(
@@ -285,6 +296,7 @@ impl StepName {
             StepName::DrainTwo => 3,
             StepName::OneWay
             | StepName::CutOff
+            | StepName::CutOffHolder
             | StepName::Partition
             | StepName::Reshuffle
             | StepName::RollingRestart

@@ -44,7 +44,7 @@ fn settings(
     guard_timeout_ms: u32,
     network: &Network,
     interfaces: Vec<Interface>,
-    linked: BTreeSet<DirectorId>,
+    (linked, has_quorum): (BTreeSet<DirectorId>, bool),
 ) -> Option<Settings> {
     let (first, last) = (interfaces.first()?, interfaces.last()?);
     let vips = cluster.vips().into_iter().map(|vip| (vip, AddressKind::Vip));
@@ -67,6 +67,7 @@ fn settings(
         others: cluster.members.keys().copied().filter(|id| *id != me).collect(),
         slack_ms: guard_timeout_ms.saturating_sub(USUAL_GUARD_TIMEOUT_MS).into(),
         linked,
+        has_quorum,
         addresses,
         carrier: network.links.iter().all(|(_, link)| link.up && link.carrier),
         has_neighbours: !neighbours.is_empty(),
@@ -81,7 +82,7 @@ pub async fn run(node: Arc<Node>) {
     let (mut cluster_changed, mut network_changed) = (node.store.cluster(), node.network.clone());
     let (mut kernel, mut logged) = (Kernel::default(), lan.view());
     let mut up_since_ms: BTreeMap<DirectorId, u64> = BTreeMap::new();
-    let (mut refresh_ms, mut was_linked) = (0, BTreeSet::new());
+    let (mut refresh_ms, mut last_contact) = (0, (BTreeSet::new(), false));
     while !node.withdrawing.load(Ordering::Relaxed) {
         let now_ms = mono_ms();
         let up = node.store.peers().into_iter().filter(|peer| peer.up);
@@ -90,12 +91,13 @@ pub async fn run(node: Arc<Node>) {
             .collect();
         let linked = up_since_ms.iter().filter(|(_, since)| now_ms >= **since + LINKED_MS);
         let linked: BTreeSet<DirectorId> = linked.map(|(id, _)| *id).collect();
+        let contact = (linked, node.store.has_quorum());
         let network = network_changed.borrow_and_update().clone();
-        if (now_ms >= refresh_ms || linked != was_linked)
+        if (now_ms >= refresh_ms || contact != last_contact)
             && let (Some(cluster), Some(me), incarnation @ 1..) =
                 (node.cluster(), node.me(), node.store.incarnation())
         {
-            (refresh_ms, was_linked) = (now_ms + REFRESH_MS, linked.clone());
+            (refresh_ms, last_contact) = (now_ms + REFRESH_MS, contact.clone());
             // An interface that has disappeared keeps its last state. The network watcher reports it as down.
             let old = lan.settings();
             let interfaces = node.spec.interfaces().map(Interface::read).collect::<Result<_, _>>();
@@ -107,7 +109,7 @@ pub async fn run(node: Arc<Node>) {
                 node.spec.guard_timeout_ms,
                 &network,
                 interfaces,
-                linked,
+                contact,
             );
             if let Some(new) = new.filter(|new| old.as_deref() != Some(new)) {
                 kernel.join_groups(&new);

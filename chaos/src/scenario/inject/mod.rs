@@ -118,6 +118,8 @@ pub async fn choose(run: &Run, step: StepName) -> Result<Vec<Machine>> {
             return Ok(serving);
         }
         StepName::UpgradeProxies => return Ok(serving),
+        // The first of two directors is the only voter, and keeps its quorum.
+        StepName::CutOffHolder if serving.len() == 2 => return Ok(serving[1..].to_vec()),
         StepName::Reshuffle
         | StepName::BadLinks
         | StepName::BlockedLinks
@@ -157,6 +159,7 @@ pub async fn inject(run: &mut Run, step: StepName, targets: &[Machine]) -> Resul
         StepName::LoseMachine => crash::lose_machine(run, first(targets)?).await,
         StepName::OneWay => network::one_way(run, targets).await,
         StepName::CutOff => network::cut_off(run, first(targets)?).await,
+        StepName::CutOffHolder => network::cut_off_holder(run, first(targets)?).await,
         StepName::Partition => lan::partition(run, first(targets)?).await,
         StepName::Reshuffle => backend::reshuffle(run).await,
         StepName::BadLinks => network::bad_links(run).await,

@@ -37,16 +37,33 @@ pub async fn one_way(run: &mut Run, targets: &[Machine]) -> Result<Effect> {
 
 /// Drops all traffic between the director and its peers.
 pub async fn cut_off(run: &mut Run, target: Machine) -> Result<Effect> {
+    let mut effect = isolate(run, target).await?;
+    wait_for_router(run, &[target], false, DEPREFERENCE_TIMEOUT, &mut effect).await;
+    effect.routes_moved_ms = moved_after(&run.monitor.history(), &[target], effect.begin_ms);
+    Ok(effect)
+}
+
+/// Like [`cut_off`], but on a LAN, where the director keeps its LIPs.
+pub async fn cut_off_holder(run: &mut Run, target: Machine) -> Result<Effect> {
+    let mut effect = isolate(run, target).await?;
+    let vips: Vec<String> = run.plan.vips().iter().map(ToString::to_string).collect();
+    let moved = until("the gateway uses other directors", DEPREFERENCE_TIMEOUT, async || {
+        ensure!(!run.monitor.history().serves(&target.name(), &vips), "a VIP has not moved");
+        Ok(())
+    });
+    if moved.await.is_err() {
+        effect.problems.push(format!("the gateway still sends VIPs to {}", target.name()));
+    }
+    effect.done_ms = now_ms();
+    effect.routes_moved_ms = moved_after(&run.monitor.history(), &[target], effect.begin_ms);
+    Ok(effect)
+}
+
+async fn isolate(run: &mut Run, target: Machine) -> Result<Effect> {
     let addr = target.addr();
     let rules = ["saddr", "daddr"].map(|side| format!("ip {side} {addr} udp dport {PEER_PORT}"));
     let mut effect = start_dropping(run, &rules).await?;
     verify_drops(run, &mut effect).await;
-    // On a LAN the director still answers for its addresses, so they need not move.
-    if run.plan.topology.is_lan() {
-        return Ok(effect);
-    }
-    wait_for_router(run, &[target], false, DEPREFERENCE_TIMEOUT, &mut effect).await;
-    effect.routes_moved_ms = moved_after(&run.monitor.history(), &[target], effect.begin_ms);
     Ok(effect)
 }
 

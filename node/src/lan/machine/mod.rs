@@ -64,6 +64,8 @@ pub struct Config {
     pub others: BTreeSet<DirectorId>,
     /// The members with which this director has been able to exchange sessions for a while.
     pub linked: BTreeSet<DirectorId>,
+    /// Whether this director reaches a majority of the voters.
+    pub has_quorum: bool,
     /// The VIPs and LIPs that are on the LAN.
     pub addresses: BTreeMap<IpAddr, AddressKind>,
     /// Whether all data interfaces have a carrier.
@@ -303,7 +305,14 @@ impl Machine {
             if entry.offer.is_none() {
                 address.release();
             } else if wanted == Some(me) {
-                if !entry.held && informed && rivals.iter().all(|id| self.movable.contains(id)) {
+                // A holder's newest sessions are lost if its VIP moves to a director that cannot query it. That is
+                // justified only if the new holder is still part of the cluster.
+                let may_move_from = |id| {
+                    let Config { linked, has_quorum, .. } = &self.config;
+                    self.movable.contains(id)
+                        && (linked.contains(id) || *has_quorum || entry.kind == AddressKind::Lip)
+                };
+                if !entry.held && informed && rivals.iter().all(may_move_from) {
                     address.take();
                 }
             } else if wanted.is_some_and(|id| rivals.contains(&id) && self.movable.contains(&id)) {

@@ -79,6 +79,7 @@ impl Lan {
             macs: [mac(n); 2],
             slack_ms: 0,
             linked: others.clone(),
+            has_quorum: true,
             others,
             addresses: (0..self.vips).map(|n| (vip(n), AddressKind::Vip)).collect(),
             carrier: true,
@@ -316,6 +317,21 @@ fn healed_partition_keeps_both_holders_until_sessions_can_move() {
     (0..2).for_each(|n| lan.reconfigure(n, |config| config.linked = config.others.clone()));
     lan.run(200);
     lan.assert_settled("linked");
+}
+
+#[test]
+fn vip_leaves_isolated_holder_only_for_director_with_quorum() {
+    let mut lan = Lan::settled(2, 2);
+    lan.run(8_000);
+    let before = lan.all_holders();
+    (0..2).for_each(|n| lan.reconfigure(n, |config| config.linked.clear()));
+    (0..2).for_each(|n| lan.reconfigure(n, |config| config.has_quorum = false));
+    lan.offer(1, 300);
+    lan.run(2_000);
+    assert_eq!(lan.all_holders(), before);
+    lan.reconfigure(0, |config| config.has_quorum = true);
+    lan.run(200);
+    assert_eq!(lan.all_holders(), [[0], [0]]);
 }
 
 #[test]
