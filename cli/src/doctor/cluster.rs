@@ -161,7 +161,10 @@ fn services(cluster: &ClusterStatus, report: &mut Report) {
         }
     }
     for warning in problems::backup_warnings(cluster).chain(problems::backend_warnings(cluster)) {
-        report.warning(Check::Services, warning, remedy);
+        match warning == problems::STALE_HEALTH_MESSAGE {
+            true => add_message(report, Severity::Warning, &warning),
+            false => report.warning(Check::Services, warning, remedy),
+        }
     }
 }
 

@@ -51,7 +51,11 @@ fn describe_planned_changes(nodes: &[NodeStatus], planned: &[PlannedStatus]) -> 
         by_director.entry(&change.director).or_default().push(kind);
     }
     let describe = |(name, kinds): (&str, Vec<&str>)| {
-        format!("a planned change of {name} is in progress ({})", kinds.join(", "))
+        let is_drained = nodes.iter().any(|n| n.name == name && n.state == MemberState::Drained);
+        match is_drained && kinds == ["drain"] {
+            true => format!("a planned change of {name} ends within 10 s (the drain is complete)"),
+            false => format!("a planned change of {name} is in progress ({})", kinds.join(", ")),
+        }
     };
     by_director.into_iter().map(describe).collect()
 }
@@ -241,6 +245,9 @@ mod tests {
             messages.len() == 2 && messages[0].ends_with("of b is in progress (drain, undrain)"),
             "{messages:?}"
         );
+        nodes[1].state = MemberState::Drained;
+        let messages = describe_planned_changes(&nodes, &planned[..1]);
+        assert!(messages[0].ends_with("(the drain is complete)"), "{messages:?}");
         nodes[1].up = false;
         nodes[2].up = false;
         assert!(describe_planned_changes(&nodes, &planned).is_empty());

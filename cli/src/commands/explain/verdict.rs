@@ -4,6 +4,7 @@ use holdfast_schema::admin::{
     AddressState, Choice, ChoiceMethod, ExplainedConnection, ExplainedListener, Explanation,
     LanAddress, Prediction,
 };
+use holdfast_schema::session::ForwardingMode;
 
 use super::{age, shown};
 
@@ -105,12 +106,26 @@ fn last_connection(connection: &ExplainedConnection, listener: &ExplainedListene
             format!("Director {opened_by} chose it, but its record of the reason is not available.")
         }
     };
+    let hint = if connection.state == "half-open" { unanswered_hint(listener.mode) } else { "" };
     format!(
-        "The last connection (port {}, {} ago) went to {}{address} and {state}. {why}",
+        "The last connection (port {}, {} ago) went to {}{address} and {state}. {why}{hint}",
         client.port(),
         age(*age_ms),
         shown(backend)
     )
+}
+
+/// The usual reason why a healthy backend seems not to answer. Health checks do not use these paths.
+fn unanswered_hint(mode: ForwardingMode) -> &'static str {
+    match mode {
+        ForwardingMode::FullNat => "",
+        ForwardingMode::Dnat => {
+            " With dnat, the backend must route its replies through a LIP; check its routes (docs/dnat.md)."
+        }
+        ForwardingMode::DsrL2 | ForwardingMode::DsrTunnel => {
+            " With direct server return, the backend must accept packets for the VIP (docs/dsr.md)."
+        }
+    }
 }
 
 /// The reason for a choice, as a clause that follows "because".
@@ -176,7 +191,15 @@ fn new_connection(explanation: &Explanation, listener: &ExplainedListener) -> Op
         .directors
         .iter()
         .filter_map(|view| Some((&view.name, view.prediction.as_ref()?)));
-    let predictions: Vec<(&String, &Prediction)> = predictions.collect();
+    let mut predictions: Vec<(&String, &Prediction)> = predictions.collect();
+    // A director that lacks a new persistence entry would request it from the others instead of scheduling.
+    let is_bound = |prediction: &Prediction| match prediction {
+        Prediction::Backend { choice, .. } => Some(choice.method == ChoiceMethod::Persistence),
+        _ => None,
+    };
+    if predictions.iter().any(|(_, prediction)| is_bound(prediction) == Some(true)) {
+        predictions.retain(|(_, prediction)| is_bound(prediction) != Some(false));
+    }
     let (_, first) = *predictions.first()?;
     let each = |(name, prediction): &(&String, &Prediction)| match prediction {
         Prediction::Backend { backend, .. } => format!("{name} would choose {}", shown(backend)),
@@ -222,4 +245,41 @@ fn new_connection(explanation: &Explanation, listener: &ExplainedListener) -> Op
             format!("A new connection would be {action} ({reason}). {description}")
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn unanswered_dnat_connection_has_a_hint_and_its_persistence_entry_decides() {
+        let director = |name: &str, backend: &str, method: &str| -> Value {
+            let choice = json!({ "method": method, "skipped": false, "retried": false });
+            let prediction = json!({ "outcome": "backend", "backend": backend, "choice": choice, "certain": true });
+            json!({ "name": name, "prediction": prediction })
+        };
+        let explanation = json!({
+            "flow": { "client": "192.0.2.50", "vip": "192.0.2.100:80", "protocol": "tcp" },
+            "listener": {
+                "name": "web", "protocol": "tcp", "mode": "dnat", "scheduler": "maglev",
+                "groups": ["web"], "limits": [], "backends": [],
+            },
+            "other_listeners": [],
+            "connections": [{
+                "client": "192.0.2.50:40000", "backend": "web/b", "state": "half-open", "age_ms": 2000,
+                "opened_by": "d2",
+            }],
+            "omitted_connections": 0,
+            "directors": [director("d1", "web/a", "client-hash"), director("d2", "web/b", "persistence")],
+            "missing": [],
+        });
+        let text = paragraphs(&serde_json::from_value(explanation).unwrap(), None).join("\n");
+        assert!(text.contains("must route its replies through a LIP"), "{text}");
+        assert!(
+            text.contains("would go to web/b, because the client's persistence entry"),
+            "{text}"
+        );
+    }
 }

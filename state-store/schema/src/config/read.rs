@@ -76,6 +76,9 @@ fn kind_in(document: &DeTable<'_>) -> Option<FileKind> {
     }
 }
 
+/// A file with this many syntax errors and few assignments has another format, and gets a single error.
+const FOREIGN_ERRORS: usize = 5;
+
 /// Parses a file of the given kind by passing its top-level table to `body`. `body` returns `None` if it reported an
 /// error.
 pub(super) fn read_file<T>(
@@ -95,6 +98,14 @@ pub(super) fn read_file<T>(
         return Err(report.finish());
     }
     let (document, syntax) = DeTable::parse_recoverable(text);
+    let assignments = text.lines().filter(|line| line.contains('=')).count();
+    if syntax.len() >= FOREIGN_ERRORS.max(2 * assignments)
+        && document.get_ref().get("kind").is_none()
+    {
+        let hint = "if it configures keepalived, IPVS, haproxy or nginx, `holdfast import FILE` converts it";
+        report.add(&(0..0), Class::Syntax, "this is not a TOML file".to_owned(), hint);
+        return Err(report.finish());
+    }
     let mut lookalikes = HashMap::new();
     for error in &syntax {
         report.syntax(&error.span().unwrap_or(0..0), error.message(), &mut lookalikes);

@@ -278,6 +278,15 @@ fn revision_is_returned_separately_from_configuration() {
 }
 
 #[test]
+fn file_of_other_balancer_gets_one_error() {
+    let errors = cluster_errors(
+        "vrrp_instance web {\n interface eth0\n authentication {\n auth_pass secret\n }\n}\n",
+    );
+    assert!(errors.starts_with("c.toml:1:1: this is not a TOML file"), "{errors}");
+    assert!(errors.contains("`holdfast import FILE`") && !errors.contains("secret"), "{errors}");
+}
+
+#[test]
 fn node_and_cluster_files_are_distinguished() {
     assert_eq!(kind_of(reference::EXAMPLE_NODE), Some(FileKind::Node));
     assert_eq!(kind_of(reference::EXAMPLE_CLUSTER), Some(FileKind::Cluster));
