@@ -10,6 +10,6 @@ found=$(
     find /sys/fs/bpf /run -maxdepth 1 -name 'holdfast*'
     # dpkg's and apt's logs mention the packages, but no file is named after them.
     [ "$1" != all ] || find /etc /var /usr/bin /usr/sbin /usr/local /usr/share /usr/lib/systemd /usr/lib/sysusers.d \
-        -name '*holdfast*' -prune
+        -path '*holdfast*' | head -n 20
 )
 [ -z "$found" ] || { echo "left behind: $(paste -sd ' ' <<<"$found")"; exit 1; }
