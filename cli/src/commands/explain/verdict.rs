@@ -149,7 +149,7 @@ fn because(choice: Choice, listener: &ExplainedListener) -> String {
             )
         }
         ChoiceMethod::RepeatedSyn => {
-            "another director had already sent the same SYN to it".to_owned()
+            "an earlier SYN from the same client port had been sent to it".to_owned()
         }
         ChoiceMethod::FallbackHash => {
             format!(

@@ -9,6 +9,9 @@
 //!   *claim* to the one director that arbitrates for this client, and the first claim wins.
 //!
 //! If no query is possible or no answer arrives, a hash decides, so that directors in that state still agree.
+//!
+//! With direct server return, a SYN that replaces a replicated session keeps that session's backend after the query,
+//! because other directors may still forward the client's segments by the old record.
 
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::flow::{FlowKey, Protocol};
@@ -22,6 +25,7 @@ use crate::core::packet::packet_meta::{Meta, Segment};
 use crate::core::recovery::miss::{MissAnswer, MissKind};
 use crate::core::recovery::waiting_room::WaitFor;
 use crate::core::{BatchContext, Core, Release};
+use crate::load::Counted;
 use crate::persistence::{Claim, Locked, Use};
 use crate::session::Slot;
 use crate::tables::{Affinity, Bound, ListenerEntry};
@@ -62,20 +66,49 @@ impl Core {
         }
         // A change of the scheduler or of a weight also changes the result of a hash.
         let may_differ = listener.choice_varies || ctx.now_ms < self.reconfigured_until_ms;
-        if !(must_agree && may_differ) || self.placed == Some(Placed::Answered) {
+        if !(must_agree && may_differ) {
             return Ok(Method::of(ctx.tables, listener, key));
+        }
+        let kept = replaces
+            .and_then(|old| self.backend_to_keep(ctx, listener, old))
+            .map(|backend| Method::Bound(backend, hash(ctx.tables, listener, key)));
+        if self.placed == Some(Placed::Answered) {
+            return Ok(kept.unwrap_or_else(|| Method::of(ctx.tables, listener, key)));
         }
         if self.placed.is_some()
             || !self.may_query(ctx, key)
             || !self.wait_for_placement(ctx, frame, key, MissKind::Syn(segment.seq))
         {
             self.counters.add(Count::PlacedUnqueried, 1);
-            return Ok(Method::hashed(ctx.tables, listener, key));
+            return Ok(kept.unwrap_or_else(|| Method::hashed(ctx.tables, listener, key)));
         }
         if let Some(old) = replaces {
             self.room.set_replaced(key, self.table.session(old).incarnation());
         }
         Err(Verdict::Parked)
+    }
+
+    /// The backend of the replaced session `old`, if the new session should use that backend too.
+    ///
+    /// A partitioned director may still have the old session as an open one. With direct server return, that director
+    /// cannot probe the backend, so it forwards the new connection's segments by the old record. Any backend other than
+    /// the new connection's would reset the client.
+    #[cold]
+    fn backend_to_keep(
+        &self,
+        ctx: &BatchContext<'_>,
+        listener: &ListenerEntry,
+        old: Slot,
+    ) -> Option<BackendId> {
+        let session = self.table.session(old);
+        if !session.mode().is_direct() || !session.replicated() {
+            return None;
+        }
+        let id = session.backend();
+        let eligible = listener.schedule()?.eligible();
+        let is_eligible = eligible.binary_search_by_key(&id, |(backend, _)| *backend).is_ok();
+        let has_room = |limit: u32| self.table.load().backend_sessions(id, Counted::Open) < limit;
+        (is_eligible && ctx.tables.backend(id)?.max_connections.is_none_or(has_room)).then_some(id)
     }
 
     /// Returns `None` if the packet waits for the answer to a claim.

@@ -4,6 +4,7 @@ mod director;
 mod groups;
 mod limits;
 mod persistence;
+mod port_reuse;
 mod ports;
 mod retries;
 mod schedulers;

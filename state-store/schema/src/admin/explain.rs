@@ -188,7 +188,8 @@ pub enum ChoiceMethod {
     Persistence,
     /// The client had no usable persistence entry, so the scheduler chose a backend for a new entry.
     NewPersistence,
-    /// Another director had already sent the same SYN to the backend.
+    /// Another director had already sent the same SYN to the backend. With direct server return, the earlier SYN may
+    /// instead be that of the previous connection from the same client port.
     RepeatedSyn,
     /// The other directors could not be queried, so a hash replaced the scheduler.
     FallbackHash,
