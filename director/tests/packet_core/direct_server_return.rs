@@ -120,6 +120,24 @@ fn dsr_port_reuse_gets_a_new_session() {
     case.lab.check_counters();
 }
 
+/// A new SYN overtakes the last ACK and a reset of the previous connection from the same client port.
+#[test]
+fn late_segments_of_previous_connection_leave_dsr_session_intact() {
+    const ISN: u32 = 59_000_000;
+    for old_seq in [12_418, ISN - 5_000] {
+        let options = ListenerOptions::default();
+        let mut case = Case::new(ForwardingMode::DsrL2, (false, false), options);
+        for tcp in [(SYN, ISN, 0), (ACK, old_seq, 4_000_000_000), (RST, old_seq, 0)] {
+            case.lab.sent(&write(&case.to_vip(Protocol::Tcp, tcp, b"")));
+            let flags = case.session(Protocol::Tcp).unwrap().flags;
+            assert!(!flags.established() && !flags.closing(), "{tcp:?}: {flags:?}");
+        }
+        case.lab.sent(&write(&case.to_vip(Protocol::Tcp, (ACK, ISN + 1, 901), b"")));
+        let flags = case.session(Protocol::Tcp).unwrap().flags;
+        assert!(flags.established() && !flags.closing(), "{flags:?}");
+    }
+}
+
 /// An attacker can forge a SYN and the segments that follow it.
 #[test]
 fn active_dsr_session_is_not_replaced_by_forged_handshake() {

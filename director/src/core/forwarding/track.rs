@@ -15,7 +15,7 @@ use crate::core::packet::packet_meta::Segment;
 use crate::core::packet::tcp_state;
 use crate::core::recovery::duplicate_session;
 use crate::core::recovery::revalidation::{
-    continues_stream, contradicts_record, resets_other_connection,
+    continues_stream, contradicts_record, follows_syn, resets_other_connection,
 };
 use crate::core::{BatchContext, Core};
 use crate::counter_slots::Failure;
@@ -62,6 +62,17 @@ impl Core {
         }
         let mut after = tcp_state::flags_after(flags, key.protocol, side, segment, isn, completes);
         let direct = mode.is_direct();
+        if direct
+            && half_open
+            && !follows_syn(isn, segment)
+            && !session.had_foreign_syn()
+            && !self.is_remotely_learned(ctx.now_ms, (slot, side))
+        {
+            // The SYN has overtaken a segment of the previous connection from this port. If that segment established
+            // the session, a late reset of the previous connection would match the recorded numbers and end it.
+            self.counters.add(Count::SegmentsUnbelieved, 1);
+            return Ok(());
+        }
         if direct && tcp && flags.established() && !continues_stream(&session, segment) {
             // The segment does not match the recorded sequence numbers, so it is either forged or follows a takeover.
             // If this director saw the recorded numbers itself recently, it keeps them. A FIN that does not match never

@@ -125,6 +125,11 @@ pub(in crate::core) fn continues_stream(session: &Session<'_>, segment: &Segment
     })
 }
 
+/// Whether a client's segment starts at or shortly after the initial sequence number `isn`.
+pub(in crate::core) fn follows_syn(isn: u32, segment: &Segment) -> bool {
+    segment.seq.wrapping_sub(isn) <= REVERSE_TOLERANCE
+}
+
 /// The maximum length in sequence space of a SYN with data (RFC 7413), which is one jumbo frame.
 const MAX_SYN_LEN: u32 = 9_000;
 
