@@ -204,6 +204,9 @@ impl SessionTable {
         if never {
             bits |= state::NEVER_REPLICATE;
         }
+        if new.replaces.is_some_and(|old| self.record(old).key(Side::Backend) == *reply) {
+            bits |= state::REOPENED;
+        }
         self.init_state(record, bits);
         record.publish()
     }

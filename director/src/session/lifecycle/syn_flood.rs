@@ -136,6 +136,7 @@ impl SessionTable {
         let record = self.record(slot);
         let (reply, isn) = (record.key(Side::Backend).unpack(), record.incarnation().isn);
         let (counter_slot, mode) = (record.counter_slot(), record.mode());
+        let reopened = record.get(word::STATE) & state::REOPENED != 0;
         if !self.free(slot, version, Wait::No) {
             return false;
         }
@@ -144,7 +145,10 @@ impl SessionTable {
         // Send the reset only with full NAT. In other modes the backend sees the client's address and port, so another
         // session may share the backend's connection.
         let exclusive_port = mode == ForwardingMode::FullNat;
-        if exclusive_port && reply.protocol == Protocol::Tcp && self.has_room_for_optional_reset() {
+        // A reopened session was created from the backend's SYN-ACK. The client's segments may pass through another
+        // director, so the connection may be established although the session is half-open here.
+        let may_reset = exclusive_port && !reopened;
+        if may_reset && reply.protocol == Protocol::Tcp && self.has_room_for_optional_reset() {
             self.reset_backend(HalfOpenReset { reply, seq: isn.wrapping_add(1), counter_slot });
         }
         true

@@ -130,6 +130,8 @@ pub(in crate::session) mod state {
     pub const IN_FAST_LANE: u64 = 1 << 33;
     /// A worker has forwarded one of the session's packets while the session was eligible for the fast lane.
     pub const FORWARDED_ELIGIBLE: u64 = 1 << 34;
+    /// The session replaced an earlier session with the same keys, because the client reused its port.
+    pub const REOPENED: u64 = 1 << 35;
     /// All bits that describe an expiry in progress.
     pub const EXPIRY_BITS: u64 =
         EXPIRING | CLIENT_RESET | BACKEND_RESET | 3 << PROBES_SHIFT | ORPHANED;

@@ -3,6 +3,8 @@
 //!
 //! A port class is the set of local ports for one local IP, backend and hash bucket.
 
+use holdfast_schema::session::SessionSink;
+
 use super::*;
 
 /// The number of sessions that are opened during one client's handshake, which lasts 100 ms in a flood of 10,000 SYNs
@@ -63,6 +65,22 @@ fn full_port_class_evicts_half_open_sessions() {
     assert_eq!((table.stats().half_open, table.stats().half_open_evicted), (252, 900 - 252));
     let reset = table.next_reset().expect("a reset is queued for the evicted session's backend");
     assert_eq!(reset.seq, 8);
+}
+
+/// The client may have completed the handshake of a reopened session through another director.
+#[test]
+fn evicting_reopened_session_does_not_reset_backend() {
+    let table = SessionTable::new(64, 1, ME, 1);
+    let _worker = table.slab.epochs.register();
+    let remote = record(1, 1, 5_000, established());
+    table.created(&remote);
+    let (old, _) = lookup_slot(&table, &key(1)).unwrap();
+    table.reopen(old, (remote.backend, remote.mode), 0x8000_0000, 1_000, 60).unwrap();
+    table.open(new_session(2, 2, OPENED), 70).unwrap();
+    assert_eq!(lookup_slot(&table, &key(1)), None);
+    assert!(table.next_reset().is_none());
+    table.open(new_session(3, 3, OPENED), 80).unwrap();
+    assert_eq!(table.next_reset().map(|reset| reset.reply), Some(reply(2)));
 }
 
 /// With DNAT and direct server return, all clients behind one shared address fall into a few port classes.
