@@ -15,7 +15,9 @@
 //! A lost session does not count as a loss if its client has already ended the connection.
 
 use holdfast_schema::cluster::DirectorId;
-use holdfast_schema::session::{SessionFlags, SessionLookup, SessionRecord, SessionSink};
+use holdfast_schema::session::{
+    ForwardingMode, SessionFlags, SessionLookup, SessionRecord, SessionSink,
+};
 
 use super::World;
 use super::coverage::CoveragePoint;
@@ -79,8 +81,12 @@ impl World {
         let (cut_ms, contact_ms) = self.cut_for_ms(id);
         let reachable = self.witnesses_are_reachable(id);
         let used = self.hosts.sockets();
+        let established = self.hosts.established();
         for (record, acknowledged) in known {
-            let answered = may_be_connected(&record);
+            // With `dnat`, the SYN-ACK may have passed through another director, so the record may not show it.
+            let answered = may_be_connected(&record)
+                || record.mode == ForwardingMode::Dnat
+                    && established.iter().any(|(_, socket)| *socket == record.key.source());
             // A session that has been idle for too long may have expired.
             let unexpired = record.idle_ms() < record.idle_limit_ms();
             if !answered || !unexpired || self.held_elsewhere(id, &record) {
@@ -244,6 +250,34 @@ mod tests {
         }
         assert!(world.violations.is_empty());
         flows.iter().filter(|flow| world.losses.is_permitted(**flow)).count()
+    }
+
+    #[test]
+    fn last_dnat_record_without_syn_ack_counts_as_orphaned() {
+        let (mut world, _) = world_with_replicated_sessions();
+        let processes: Vec<_> =
+            world.directors.iter_mut().filter_map(|d| d.process.take()).collect();
+        let established = world.hosts.established();
+        let mut connected = None;
+        processes[0].table.for_each(0, |record, _| {
+            let socket = record.key.source();
+            if established.iter().any(|(_, other)| *other == socket)
+                && world.oracle.is_latest_connection(forwarding::encode_socket(socket), record)
+            {
+                connected = Some(record.clone());
+            }
+        });
+        let mut record = connected.expect("some client is connected");
+        let flow = forwarding::encode_socket(record.key.source());
+        // No disk has this incarnation.
+        record.incarnation.counter += 1_000_000;
+        record.flags = SessionFlags::CLIENT_OPENED;
+        (record.client.age_ms, record.backend_seen.age_ms) = (0, 0);
+        for (mode, permitted) in [(ForwardingMode::FullNat, false), (ForwardingMode::Dnat, true)] {
+            record.mode = mode;
+            world.check_death(1, Death::Process, vec![(record.clone(), false)], &processes[0]);
+            assert_eq!(world.losses.is_permitted(flow), permitted, "{mode:?}");
+        }
     }
 
     #[test]
