@@ -198,7 +198,7 @@ mod tests {
         });
         assert_eq!(
             (LAYOUT & 0xffff, sum),
-            (3, 9_698_332_626_403_897_004),
+            (3, 11_030_467_393_071_104_088),
             "record the new checksum, and increment LAYOUT if the layout or meaning of a word changed"
         );
     }
