@@ -27,10 +27,10 @@ modprobe ip_vs && lab_rate --flows 1000 --rounds 5 --seconds 0.01 \
     --only bare-xdp,kernel-nat,ipvs-nat,ipvs-direct,full-nat-4-4,dnat-4-4,dsr-l2-4-4 && echo passed
 END
 chmod +x "$work/payload/kernels/guest/run.sh"
-tar -cf "$work/payload.tar" -C "$work/payload" .
+PATH=$PATH:/usr/sbin:/sbin mkfs.ext4 -q -d "$work/payload" "$work/payload.img" 128M >/dev/null
 
 code=0
-"$(dirname "$0")/kernels/boot.sh" "$image" virtio-net cards "$work/payload.tar" 3600 "$work" || code=$?
+"$(dirname "$0")/kernels/boot.sh" "$image" virtio-net cards "$work/payload.img" 3600 "$work" || code=$?
 tr -d '\r' <"$work/test.log" | sed '/^result /d; /^passed$/d; s/CPU ns per packet/instructions     /'
 if [ "$code" != 0 ] || ! grep -q '^passed' "$work/test.log"; then
     echo "error: the benchmark in the guest did not finish" >&2
