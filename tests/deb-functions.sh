@@ -20,8 +20,15 @@ sed -e 's/^Type=.*/&\nSupplementaryGroups=bird/' -e '/^FileDescriptorStoreMax/d'
 adopt "$unit" >/dev/null || fail "the unit of an older release was not replaced"
 
 may_purge holdfastd || fail "a purge would keep data that nothing uses"
-for file in {etc,usr/local/lib}/systemd/system/$unit usr/local/sbin/holdfastd proc/1/comm; do
-    { cat "$source"; echo holdfastd; } >"$DPKG_ROOT/$file"
+for file in {etc,usr/local/lib}/systemd/system/$unit usr/local/sbin/holdfastd; do
+    cp "$source" "$DPKG_ROOT/$file"
     ! may_purge holdfastd 2>/dev/null || fail "a purge would delete the data despite /$file"
     rm "$DPKG_ROOT/$file"
 done
+for program in /opt/holdfastd '/usr/sbin/holdfastd (deleted)'; do
+    ln -sfn "$program" "$DPKG_ROOT/proc/1/exe"
+    ! may_purge holdfastd 2>/dev/null || fail "a purge would delete the data although $program runs"
+done
+ln -sfn /usr/bin/dash "$DPKG_ROOT/proc/1/exe"
+echo holdfast-backen >"$DPKG_ROOT/proc/1/comm"
+may_purge holdfast-backend || fail "the maintainer script counts as a running backend agent"

@@ -54,10 +54,10 @@ installed_otherwise() {
 
 # may_purge PROGRAM: fails with a warning if another installation of the program may use the same files.
 may_purge() {
-    # The kernel truncates a process's name to 15 characters.
+    # A process's name would not do: it has 15 characters at most, so the backend's postrm would find itself.
     if installed_otherwise "$1.service" || [ -e "${DPKG_ROOT:-}/usr/local/sbin/$1" ] ||
         [ -e "${DPKG_ROOT:-}/usr/local/bin/$1" ] ||
-        grep -qsx "$(printf %.15s "$1")" "${DPKG_ROOT:-}"/proc/[0-9]*/comm; then
+        readlink "${DPKG_ROOT:-}"/proc/[0-9]*/exe | grep -qE "/$1( \(deleted\))?\$"; then
         echo "warning: $1 is running or is also installed without the package, so its configuration and data remain" >&2
         return 1
     fi
