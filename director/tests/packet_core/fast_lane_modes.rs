@@ -205,6 +205,18 @@ fn late_fin_notice_does_not_close_next_connection_from_same_port() {
 }
 
 #[test]
+fn dsr_connection_works_if_its_syn_overtakes_previous_fin_notice() {
+    let mut case = Case::new(DsrL2, (false, false), ListenerOptions::default());
+    let packet = establish(&mut case, DsrL2, Tcp).remove(0);
+    collect_fins(&mut case, 0);
+    assert!(xdp(&mut case, &like(&packet, (FIN | ACK, 108, 901))).is_some());
+    case.lab.sent(&like(&packet, (SYN, 0x4000_0000, 0)));
+    collect_fins(&mut case, 0);
+    let ack = (ACK, 0x4000_0001, 0x7000_0001);
+    assert_eq!(read(&case.lab.sent(&like(&packet, ack))).tcp, ack);
+}
+
+#[test]
 fn disabling_fast_lane_of_listener_affects_open_sessions() {
     let mut case = Case::new(FullNat, (false, false), ListenerOptions::default());
     let packet = establish(&mut case, FullNat, Tcp).remove(0);

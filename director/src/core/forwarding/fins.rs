@@ -16,6 +16,9 @@ use crate::session::{Lookup, Side, Slot};
 use crate::tables::ForwardingTables;
 use crate::wire::TcpFlags;
 
+/// A FIN notice may be older than a SYN that was forwarded less than this many milliseconds ago.
+const OVERTAKEN_MS: u64 = 1_000;
+
 impl Core {
     /// Applies the FIN notices of a receive queue. The XDP program forwards a queue's FINs only while this method is
     /// called every few milliseconds. Call it before each batch of the queue, so that a SYN finds the previous
@@ -60,6 +63,12 @@ impl Core {
         let (flags, mode) = (session.flags(), session.mode());
         // The record of a later connection from the same port may have replaced the FIN's session.
         if !flags.established() || session.local_idle_ms(side, ctx.now_ms) == u64::MAX {
+            return;
+        }
+        // The next connection's SYN may have overtaken this notice. With direct server return, no SYN-ACK reopens the
+        // session, and a closed session would drop that connection's segments.
+        let syn_age_ms = session.foreign_syn_age_ms(ctx.now_ms);
+        if mode.is_direct() && syn_age_ms.is_some_and(|age| age < OVERTAKEN_MS) {
             return;
         }
         let fin = Segment { flags: TcpFlags::FIN, ..Segment::default() };
