@@ -15,7 +15,6 @@
 
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::flow::{FlowKey, Protocol};
-use holdfast_schema::persistence::Evidence;
 use holdfast_schema::session::ForwardingMode;
 
 use super::choice::{Chooser, Method, hash};
@@ -26,7 +25,7 @@ use crate::core::recovery::miss::{MissAnswer, MissKind};
 use crate::core::recovery::waiting_room::WaitFor;
 use crate::core::{BatchContext, Core, Release};
 use crate::load::Counted;
-use crate::persistence::{Claim, Locked, Use};
+use crate::persistence::{Claim, Locked};
 use crate::session::Slot;
 use crate::tables::{Affinity, Bound, ListenerEntry};
 
@@ -232,15 +231,8 @@ impl Core {
     /// Reports that a session confirms its client's binding, if the listener has persistence.
     #[cold]
     pub(in crate::core) fn confirm_binding(&mut self, ctx: &BatchContext<'_>, slot: Slot) {
-        let session = self.table.session(slot);
-        let affinity =
-            ctx.tables.listener_by_id(session.listener()).and_then(|listener| listener.affinity);
-        let Some((affinity, bindings)) = affinity.zip(ctx.tables.bindings()) else { return };
-        let (key, stamp) = (session.key(), self.config.unix_ms_at_zero.wrapping_add(ctx.now_ms));
-        let saw_syn_ack = key.protocol == Protocol::Tcp && !session.mode().is_direct();
-        let evidence = if saw_syn_ack { Evidence::Verified } else { Evidence::Unverified };
-        let claim = Claim { key: affinity.key(&key.src), backend: session.backend(), stamp };
-        if !bindings.queue_use(Use { claim, evidence, timeout_ms: affinity.timeout_ms }) {
+        let stamp = self.config.unix_ms_at_zero.wrapping_add(ctx.now_ms);
+        if !self.table.session(slot).queue_confirmation(ctx.tables, stamp) {
             self.counters.add(Count::PersistenceUsesDropped, 1);
         }
     }

@@ -22,6 +22,7 @@ use holdfast_schema::session::{DirectionState, SessionChange, SessionFlags, Sess
 
 use super::idle_expiry::{Probe, ProbeBudget};
 use super::linger::Linger;
+use super::split_handshake;
 use crate::session::Slot;
 use crate::session::stats::{PassCounts, count};
 use crate::session::storage::index::Wait;
@@ -311,6 +312,12 @@ impl Step<'_> {
         if bits & state::EXPIRING != 0 {
             return self.advance_expiry(slot, record, version, bits, due);
         }
+        let session = self.table.session(slot);
+        if split_handshake::may_be_split(&session) && split_handshake::is_complete(&session) {
+            session.set_flags(SessionFlags::ESTABLISHED);
+            session.queue_confirmation(self.forwarding, session.incarnation().stamp);
+            return 0;
+        }
         let mut due = due;
         if bits & (state::OWNED | state::DETACHED) == 0 && self.adopt(slot, record, due) {
             due = self.now + self.adoption_delay(slot, record);
@@ -341,7 +348,7 @@ impl Step<'_> {
         if bits & state::ACKED != 0 {
             self.refresh(slot, record, due)
         } else if self.now < expires {
-            self.promote(record, bits, due, expires).min(expires)
+            self.promote(slot, record, bits, due, expires).min(expires)
         } else {
             expires + UNCONFIRMED_MS
         }
@@ -513,7 +520,14 @@ impl Step<'_> {
     }
 
     /// Proposes a session that the store is not known to have, once the session is old enough.
-    fn promote(&mut self, record: Record<'_>, bits: u64, due: u64, expires: u64) -> u64 {
+    fn promote(
+        &mut self,
+        slot: Slot,
+        record: Record<'_>,
+        bits: u64,
+        due: u64,
+        expires: u64,
+    ) -> u64 {
         if bits & state::UNREPLICATED == 0 {
             return expires;
         }
@@ -525,6 +539,13 @@ impl Step<'_> {
             self.now
         } else if flags.established() {
             record.get(word::CREATED) + self.replicate_after_ms(record)
+        } else if split_handshake::may_be_split(&self.table.session(slot)) {
+            let share_at = record.get(word::CREATED) + split_handshake::SHARE_AFTER_MS;
+            if self.flooded || !split_handshake::awaits_syn_ack(&self.table.session(slot)) {
+                // The client's ACK changes no flag, so it does not make the session due.
+                return share_at.max(self.now + REPEAT_MS);
+            }
+            share_at
         } else {
             // The session becomes due when it is established.
             return expires;

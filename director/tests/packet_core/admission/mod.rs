@@ -8,4 +8,5 @@ mod port_reuse;
 mod ports;
 mod retries;
 mod schedulers;
+mod split_handshake;
 mod split_syn;

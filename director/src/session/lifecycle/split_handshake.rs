@@ -1,0 +1,33 @@
+//! Completes a `dnat` handshake whose two directions passed through different directors.
+//!
+//! One director then knows the backend's sequence number, and another knows what the client has acknowledged. Neither
+//! can establish the session alone. The first data do that, but a silent connection would expire as half-open. The
+//! client's director therefore replicates the session, and the other director compares the two numbers.
+#![forbid(unsafe_code)]
+
+use holdfast_schema::session::{ForwardingMode, SessionFlags};
+
+use crate::session::{Session, Side};
+
+/// The age at which a half-open session is replicated if its client has acknowledged a SYN-ACK.
+pub(super) const SHARE_AFTER_MS: u64 = 3_000;
+
+/// Whether the session is half-open, and the backend's packets may pass through another director.
+pub(super) fn may_be_split(session: &Session<'_>) -> bool {
+    let flags = session.flags();
+    session.mode() == ForwardingMode::Dnat && !flags.established() && !flags.ending()
+}
+
+/// Whether the client has acknowledged a SYN-ACK that this director has not seen, and has sent nothing else.
+pub(super) fn awaits_syn_ack(session: &Session<'_>) -> bool {
+    let after_syn = session.incarnation().isn.wrapping_add(1);
+    !session.flags().has(SessionFlags::BACKEND_ANSWERED)
+        && session.seq_numbers(Side::Client).is_some_and(|(end, ack)| end == after_syn && ack != 0)
+}
+
+/// Whether the client has acknowledged exactly the backend's SYN-ACK, which the sender of a forged SYN cannot do.
+pub(super) fn is_complete(session: &Session<'_>) -> bool {
+    let numbers = session.seq_numbers(Side::Client).zip(session.seq_numbers(Side::Backend));
+    session.flags().has(SessionFlags::BACKEND_ANSWERED)
+        && numbers.is_some_and(|((_, ack), (end, _))| ack != 0 && ack == end)
+}

@@ -1,0 +1,79 @@
+//! Tests `dnat` connections whose SYN-ACK passes through another director than the client's segments.
+
+use std::net::SocketAddrV4;
+
+use holdfast_director::session::{SweepPolicy, Sweeper};
+use holdfast_schema::flow::FlowKey;
+use holdfast_schema::session::SessionChange;
+
+use super::director::*;
+
+/// Returns the client's director and the backend's director after the SYN-ACK.
+fn after_syn_ack(from: SocketAddrV4) -> [Director; 2] {
+    let mut one = Director::new((Dnat, Tcp), &[1], |o| o.persistence_ms = Some(60_000));
+    let mut other = one.peer();
+    one.open(from).unwrap();
+    assert_eq!(other.send_asking(&one, &one.reply(from, SYN | ACK)).0, Verdict::Transmit);
+    [one, other]
+}
+
+/// Sweeps both tables once a second, and applies every change to both. Returns the number of changes.
+fn replicate(directors: &mut [Director; 2], seconds: u32) -> usize {
+    let mut applied = 0;
+    for _ in 0..seconds {
+        let mut changes = Vec::new();
+        for director in directors.iter_mut() {
+            director.lab.advance_ms(1_000);
+            let (table, tables, now_ms) =
+                (&director.lab.table, &director.lab.tables, director.now_ms());
+            let policy = &SweepPolicy::STEADY;
+            Sweeper::new(table).step(table, tables, now_ms, policy, 10_000, &mut changes);
+        }
+        for table in directors.iter().map(|director| &director.lab.table) {
+            for (_, change) in &changes {
+                match change {
+                    SessionChange::Create(record) => table.created(record),
+                    SessionChange::Update(update) => table.updated(update),
+                    SessionChange::Expire { .. } => panic!("only a leader proposes an expiry"),
+                }
+            }
+        }
+        applied += changes.len();
+    }
+    applied
+}
+
+fn is_established(director: &Director, from: SocketAddrV4) -> bool {
+    let key = FlowKey::new(Tcp, from.into(), director.vip.into());
+    director.lab.table.find(&key).session().is_some_and(|session| session.flags.established())
+}
+
+#[test]
+fn silent_connection_outlives_half_open_timeout() {
+    let from = client(1, 2_000);
+    let mut directors = after_syn_ack(from);
+    assert_eq!(directors[0].resume(from), Ok(1));
+    replicate(&mut directors, 45);
+    assert_eq!(directors.each_ref().map(|director| is_established(director, from)), [true; 2]);
+    assert_eq!(directors[0].resume(from), Ok(1));
+
+    let mut confirmed = Vec::new();
+    let now_ms = directors[1].now_ms();
+    directors[1].lab.tables.confirm_bindings(now_ms, usize::MAX, |b| confirmed.push(b.backend));
+    assert_eq!(confirmed, [backend_id(1)]);
+}
+
+#[test]
+fn blind_ack_does_not_establish_session() {
+    let from = client(1, 2_000);
+    let mut directors = after_syn_ack(from);
+    let blind = directors[0].packet(from, ACK, ISN + 1, BACKEND_ISN + 2);
+    directors[0].send(&blind);
+    replicate(&mut directors, 20);
+    assert_eq!(directors.each_ref().map(|director| is_established(director, from)), [false; 2]);
+}
+
+#[test]
+fn session_without_ack_is_not_replicated() {
+    assert_eq!(replicate(&mut after_syn_ack(client(1, 2_000)), 45), 0);
+}
