@@ -405,6 +405,10 @@ pub trait SessionSink: Send + Sync {
     /// Reports that `records` were registered with this director as their witness. If the sink remembers earlier
     /// answers that these sessions do not exist, it may discard those answers.
     fn registered(&self, _records: &[SessionRecord]) {}
+    /// Whether the session's listener or backend was removed from the configuration.
+    fn is_removed(&self, _record: &SessionRecord) -> bool {
+        false
+    }
     /// Finds the session for a packet with this key, in either direction. `NotFound` is a guarantee: any session with
     /// this key that the store delivered to the sink has since been reported as ended. Sessions whose listener or
     /// backend was removed from the configuration always count as ended.

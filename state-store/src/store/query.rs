@@ -176,7 +176,8 @@ impl Store {
     /// Looks up a key in the local witness store and session table.
     fn lookup_local(&self, member: &Member, key: &FlowKey) -> Answer {
         let Some(view) = self.shared.published.view() else { return Answer::Unknown };
-        let witnessed = member.young.find(bucket_of(&view.cluster, key), key);
+        let sink = self.shared.sink.read().clone();
+        let witnessed = member.young.find((bucket_of(&view.cluster, key), key), sink.as_deref());
         local_answer(witnessed, self.lookup_table(key))
     }
 

@@ -76,8 +76,13 @@ impl YoungSessions {
     }
 
     /// Looks up a key in the witness store.
-    pub(super) fn find(&self, bucket: Bucket, key: &FlowKey) -> WitnessLookup {
-        self.roles.find(self.now_ms(), bucket, key)
+    pub(super) fn find(
+        &self,
+        flow: (Bucket, &FlowKey),
+        sink: Option<&dyn SessionSink>,
+    ) -> WitnessLookup {
+        self.roles
+            .find(self.now_ms(), flow, |record| sink.is_some_and(|sink| sink.is_removed(record)))
     }
 
     /// See [`Roles::find_by_ack`].
@@ -267,6 +272,10 @@ impl SessionSink for WitnessSink {
         self.sink.registered(records);
     }
 
+    fn is_removed(&self, record: &SessionRecord) -> bool {
+        self.sink.is_removed(record)
+    }
+
     fn find(&self, key: &FlowKey) -> SessionLookup {
         self.sink.find(key)
     }
@@ -317,6 +326,21 @@ mod tests {
         assert_eq!(hand_over(&witness, &mut shard, 5_000), 0);
         assert_eq!(witness.witness_store.lock().stats(5_000).records, 0);
         assert!(shard.find(&key).is_none());
+    }
+
+    #[test]
+    fn witness_forgets_sessions_of_removed_backend() {
+        let store = Arc::into_inner(witness().witness_store).unwrap().into_inner();
+        let roles = Roles::new(Registrar::new(DirectorId(1), 1, 100), store, None);
+        let session = record(1, 5, 0);
+        let bucket = session.bucket(&Cluster::of(3).record.cluster.bucket_key);
+        let finds = |is_removed| {
+            matches!(
+                roles.find(0, (bucket, &session.key), |_| is_removed),
+                WitnessLookup::Session(_)
+            )
+        };
+        assert_eq!([false, true, false].map(finds), [true, false, false]);
     }
 
     #[test]

@@ -87,9 +87,23 @@ impl Roles {
         })
     }
 
-    /// Looks up a key in this director's witness store.
-    pub fn find(&self, now_ms: u64, bucket: Bucket, key: &FlowKey) -> WitnessLookup {
-        self.witness_store.lock().find(now_ms, bucket, key)
+    /// Looks up a key in this director's witness store. A session whose listener or backend was removed has ended,
+    /// although no registration reports that, so the witness forgets it.
+    pub fn find(
+        &self,
+        now_ms: u64,
+        (bucket, key): (Bucket, &FlowKey),
+        is_removed: impl Fn(&SessionRecord) -> bool,
+    ) -> WitnessLookup {
+        let found = self.witness_store.lock().find(now_ms, bucket, key);
+        match found {
+            WitnessLookup::Session(record) if is_removed(&record) => {
+                let mut witness_store = self.witness_store.lock();
+                witness_store.forget(&record.key, &record.incarnation);
+                witness_store.find(now_ms, bucket, key)
+            }
+            found => found,
+        }
     }
 
     /// Answers another director's query for the duplicate session that a client's ACK belongs to. Duplicates are

@@ -118,6 +118,10 @@ impl SessionSink for CountingSink {
         self.table.registered(records);
     }
 
+    fn is_removed(&self, record: &SessionRecord) -> bool {
+        self.table.is_removed(record)
+    }
+
     fn find(&self, key: &FlowKey) -> SessionLookup {
         self.table.find(key)
     }

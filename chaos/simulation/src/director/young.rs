@@ -164,7 +164,8 @@ impl YoungSessions {
 
     /// Looks a key up in the session table and the witness store.
     pub fn lookup(&self, now_ms: u64, cluster: &ClusterState, key: &FlowKey) -> Answer {
-        let stored = self.state.witness_store().lock().find(now_ms, bucket_of(cluster, key), key);
+        let flow = (bucket_of(cluster, key), key);
+        let stored = self.state.find(now_ms, flow, |record| self.table.is_removed(record));
         self.table.tick(now_ms);
         witness::local_answer(stored, self.table.find(key))
     }

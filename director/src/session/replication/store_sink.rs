@@ -129,6 +129,10 @@ impl SessionSink for SessionTable {
         }
     }
 
+    fn is_removed(&self, record: &SessionRecord) -> bool {
+        self.check_configured(record.listener, record.backend, Wait::Yes).is_err()
+    }
+
     fn find(&self, key: &FlowKey) -> SessionLookup {
         if key.is_fragment() {
             return self.find_fragment(key);

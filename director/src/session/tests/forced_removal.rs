@@ -88,6 +88,7 @@ fn remote_records_of_removed_backend_are_rejected() {
     );
     // A session of a backend that is newer than this director's configuration is accepted.
     let newer = SessionRecord { backend: BackendId(4), ..record(2, 2, 1_000, established()) };
+    assert_eq!((table.is_removed(&remote), table.is_removed(&newer)), (true, false));
     assert!(table.install(&newer, 0).is_ok());
     assert_eq!(table.stats().sessions, 1);
 }
