@@ -162,11 +162,17 @@ impl Core {
         {
             return Err(Obstacle::PortReuse);
         }
-        // Duplicate sessions arise only with full NAT. In other modes the backend sees the client's address and port,
-        // so both copies of a SYN open the same connection.
+        // Only full NAT needs a search for duplicates. In other modes the backend sees the client's address and port,
+        // so both copies of a SYN open the same connection. With `dnat`, they can still get different backends if a
+        // flood evicted the first session, so a duplicate that a witness has reported is checked.
+        let reported_duplicate_matches = || {
+            mode == ForwardingMode::Dnat
+                && session.has_duplicate()
+                && self.table.duplicate_expects_ack(slot, segment.ack)
+        };
         if half_open
             && side == Side::Client
-            && mode == ForwardingMode::FullNat
+            && (mode == ForwardingMode::FullNat || reported_duplicate_matches())
             && self.table.checks_duplicates()
             && duplicate_session::may_belong_to_duplicate(&session, ctx.now_ms, segment)
         {

@@ -77,3 +77,19 @@ fn blind_ack_does_not_establish_session() {
 fn session_without_ack_is_not_replicated() {
     assert_eq!(replicate(&mut after_syn_ack(client(1, 2_000)), 45), 0);
 }
+
+#[test]
+fn ack_follows_reported_duplicate_whose_backend_answered() {
+    let from = client(1, 2_000);
+    let mut one = Director::new((Dnat, Tcp), &[1, 1], |_| {});
+    let mut other = one.peer();
+    let first = one.open(from).unwrap();
+    other.set_unhealthy(&[first]);
+    other.lab.advance_ms(5);
+    let second = other.open(from).unwrap();
+    assert_ne!(first, second);
+    other.send(&other.reply(from, SYN | ACK));
+    one.lab.table.duplicate_found(&other.session(from));
+    assert_eq!(one.resume(from), Ok(second));
+    assert!(is_established(&one, from));
+}
