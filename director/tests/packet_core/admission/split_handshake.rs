@@ -93,3 +93,25 @@ fn ack_follows_reported_duplicate_whose_backend_answered() {
     assert_eq!(one.resume(from), Ok(second));
     assert!(is_established(&one, from));
 }
+
+#[test]
+fn nearly_full_table_accepts_half_open_session_only_with_its_exact_ack() {
+    let from = client(1, 2_000);
+    let [_, answering] = after_syn_ack(from);
+    let mut crowded = answering.peer();
+    for n in 0..3_500 {
+        let mut other = answering.session(from);
+        (other.key.src_port, other.reply.dst_port) = (10_000 + n, 10_000 + n);
+        crowded.lab.table.created(&other);
+    }
+    assert_eq!(crowded.lab.table.stats().sessions, 3_500);
+    let record = answering.session(from);
+    for (ack, expected) in [(BACKEND_ISN + 2, vec![]), (BACKEND_ISN + 1, vec![Ok(1)])] {
+        assert_eq!(crowded.receive(&crowded.packet(from, ACK, ISN + 1, ack)).0, Verdict::Parked);
+        let id = crowded.query().id;
+        let released = crowded.answer(MissAnswer::Found { id, record: record.clone() });
+        assert_eq!(released.iter().map(destination).collect::<Vec<_>>(), expected);
+        crowded.lab.advance_ms(100);
+        crowded.lab.poll();
+    }
+}

@@ -427,6 +427,12 @@ impl WaitingRoom {
         Some(chain)
     }
 
+    /// The frame that has waited longest among those with this key.
+    pub(in crate::core) fn first_packet(&self, key: &FlowKey) -> Option<&[u8]> {
+        let packet = self.packets.get(self.flow(self.position(key)?)?.first as usize)?;
+        packet.data.get(HEADROOM..HEADROOM + packet.len as usize)
+    }
+
     /// Takes the next packet of a chain.
     pub(in crate::core) fn take(&mut self, chain: &mut Chain) -> Option<TakenPacket> {
         let index = chain.first;
