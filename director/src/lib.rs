@@ -14,6 +14,7 @@ pub mod inspect;
 pub mod load;
 mod memory_hints;
 pub mod persistence;
+mod rate_limit;
 pub mod reach;
 mod rewrite;
 pub mod session;

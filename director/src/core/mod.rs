@@ -34,7 +34,6 @@ mod forwarding;
 mod hop_cache;
 mod packet;
 mod probes;
-mod rate_limit;
 mod recovery;
 
 use std::sync::Arc;
@@ -54,12 +53,12 @@ pub use recovery::miss::{MissAnswer, MissKind, MissQuery};
 
 use crate::counter_slots::Path;
 use crate::counter_slots::traffic::Traffic;
+use crate::rate_limit::{PrefixBudget, Rate, TokenBucket, UdpQueryBudget};
 use crate::session::{FlowCache, Lookup, SessionTable, Side, Slot, WorkerHandle};
 use crate::tables::ForwardingTables;
 use admission::placement::Placed;
 use hop_cache::HopCache;
 use packet::packet_meta::{Class, Meta};
-use rate_limit::{PrefixBudget, Rate, TokenBucket, UdpQueryBudget};
 use recovery::miss::DenialCache;
 use recovery::waiting_room::{RoomSize, WaitFor, WaitingRoom};
 

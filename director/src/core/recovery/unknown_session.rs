@@ -14,10 +14,10 @@ use crate::core::counters::Count;
 use crate::core::packet::frame::{Frame, Verdict};
 use crate::core::packet::local_reply;
 use crate::core::packet::packet_meta::{Content, Meta, Segment};
-use crate::core::rate_limit::BudgetError;
 use crate::core::{BatchContext, Core, PacketHistory};
 use crate::counter_slots::Sender;
 use crate::drop_reason::DropReason;
+use crate::rate_limit::BudgetError;
 use crate::tables::{ForwardingTables, ListenerEntry};
 use crate::wire::TcpFlags;
 

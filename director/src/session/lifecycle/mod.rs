@@ -1,11 +1,13 @@
 //! Implements the life cycle of a session on one director: opening, port reuse, expiry and removal.
 
+mod adoption;
 mod binding;
 pub(super) mod forced_removal;
 pub(super) mod idle_expiry;
 pub(super) mod linger;
 pub(super) mod open;
 pub(super) mod port_reuse;
+mod proposals;
 mod split_handshake;
 pub(super) mod sweep;
 pub(super) mod syn_flood;

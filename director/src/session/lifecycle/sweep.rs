@@ -17,8 +17,7 @@ use std::sync::atomic::Ordering;
 
 use holdfast_schema::bucket::{BUCKETS, Bucket, ShardId, ShardSet};
 use holdfast_schema::cluster::DirectorId;
-use holdfast_schema::config::ReplicateAfter;
-use holdfast_schema::session::{DirectionState, SessionChange, SessionFlags, SessionUpdate};
+use holdfast_schema::session::{SessionChange, SessionFlags};
 
 use super::idle_expiry::{Probe, ProbeBudget};
 use super::linger::Linger;
@@ -27,20 +26,13 @@ use crate::session::Slot;
 use crate::session::stats::{PassCounts, count};
 use crate::session::storage::index::Wait;
 use crate::session::storage::quiescence::WorkerHandle;
-use crate::session::storage::record::{
-    LISTENER_REPLICATE_AFTER, Record, SENT_SHIFT, TIME_BASE_MS, age, half, high, low, state, word,
-};
+use crate::session::storage::record::{Record, TIME_BASE_MS, high, state, word};
 use crate::session::storage::sync::fence;
 use crate::session::table::SessionTable;
-use crate::session::transition::Transition;
 use crate::tables::ForwardingTables;
 
 /// If the store has not confirmed the creation or closing of a session after this time, the change is proposed again.
-const REPEAT_MS: u64 = 1_000;
-
-/// This director adopts a session whose owner is still serving only if the owner has reported no client packet for this
-/// long.
-const OWNER_SILENT_MS: u64 = 10_000;
+pub(super) const REPEAT_MS: u64 = 1_000;
 
 /// The time for which a session is kept beyond its expiry if the store has not yet confirmed its creation.
 const UNCONFIRMED_MS: u64 = 5_000;
@@ -49,12 +41,6 @@ const UNCONFIRMED_MS: u64 = 5_000;
 /// After this time the store is assumed to have lost the session (for example because a shard was re-formed). The
 /// session is then freed locally so that it does not leak.
 const LOST_BY_STORE_MS: u64 = 600_000;
-
-/// The maximum number of adoptions that are proposed per second after an owner has stopped serving.
-const ADOPTIONS_PER_S: u64 = 20_000;
-
-/// The `replicate-after` value for a session whose listener no longer exists.
-const DEFAULT_REPLICATE_AFTER_MS: u32 = 3_000;
 
 /// The state bits that other threads change and on which the sweep's decisions depend.
 const CONCURRENT_BITS: u64 = state::FLAGS | state::ACKED | state::DETACHED | state::EXPIRING;
@@ -132,9 +118,9 @@ pub(in crate::session) struct Step<'s> {
     pub(in crate::session) probes: &'s mut Vec<Probe>,
     pub(in crate::session) probe_budget: &'s mut ProbeBudget,
     probe_dead_backends: bool,
-    out: &'s mut Vec<(ShardId, SessionChange)>,
-    progress: SweepProgress,
-    flooded: bool,
+    pub(super) out: &'s mut Vec<(ShardId, SessionChange)>,
+    pub(super) progress: SweepProgress,
+    pub(super) flooded: bool,
 }
 
 impl Sweeper {
@@ -234,18 +220,6 @@ impl Sweeper {
     }
 }
 
-/// Returns a session's refresh interval, which is a quarter of its idle timeout. The interval is shortened by up to an
-/// eighth, depending on the slot, so that sessions that were opened together are not refreshed together.
-fn refresh_ms(record: Record<'_>, slot: Slot) -> u64 {
-    let quarter = u64::from(high(record.get(word::TIMES))) / 4;
-    quarter - quarter / 8 * u64::from(spread(slot)) / 256
-}
-
-/// Derives a pseudo-random number below 256 from the slot (Fibonacci hashing).
-fn spread(slot: Slot) -> u32 {
-    slot.0.wrapping_mul(0x9e37_79b9) >> 24
-}
-
 impl Step<'_> {
     fn visit(&mut self, slot: Slot, pass: &mut PassCounts) {
         let record = self.table.record(slot);
@@ -295,7 +269,7 @@ impl Step<'_> {
     }
 
     /// Whether a session is proposed regardless of its age. Half-open sessions are excluded during a flood.
-    fn should_flush(&self, bits: u64) -> bool {
+    pub(super) fn should_flush(&self, bits: u64) -> bool {
         self.policy.flush && !(self.flooded && bits & state::HALF_OPEN != 0)
     }
 
@@ -354,38 +328,6 @@ impl Step<'_> {
         }
     }
 
-    /// Makes this director the owner if it receives the client's packets and the current owner does not. Returns true
-    /// if the previous owner had departed. The adoption should then be proposed without waiting for the next refresh.
-    fn adopt(&mut self, slot: Slot, record: Record<'_>, due: u64) -> bool {
-        let seen_locally = record.get(word::CLIENT + half::LOCAL);
-        let seen_remotely = record.get(word::CLIENT + half::REMOTE);
-        let me = self.table.me;
-        if seen_locally == 0
-            || seen_locally <= seen_remotely
-            || record.owner() == me
-            || self.has_departed(me)
-        {
-            return false;
-        }
-        let departed = self.has_departed(record.owner());
-        // If the owner is still serving, adopt only when a refresh is due, and only after the owner has had time to
-        // report a packet. Two routers that hash differently can send one client's packets to both directors, and the
-        // ownership must not flap in that case.
-        let refreshed = record.get(word::REFRESHED) + refresh_ms(record, slot);
-        let report_deadline =
-            seen_remotely + u64::from(high(record.get(word::TIMES))) / 4 + OWNER_SILENT_MS;
-        let silent = self.now >= due.max(refreshed).max(report_deadline)
-            && seen_locally >= seen_remotely + OWNER_SILENT_MS;
-        if !departed && !silent {
-            return false;
-        }
-        let generation = low(record.get(word::OWNER)).wrapping_add(1);
-        self.table.apply_transition(record, Transition::Adopted);
-        self.table.set_owner(record, self.table.me, generation);
-        count(&self.table.counts.adopted);
-        departed
-    }
-
     /// Whether this director can be sure that a session has expired on all directors. It can if the session's shard has
     /// a quorum, or if the session is never replicated.
     fn can_confirm_expiry(&self, record: Record<'_>, bits: u64) -> bool {
@@ -398,15 +340,8 @@ impl Step<'_> {
         self.quorum_since.get(usize::from(shard.0)).copied().flatten()
     }
 
-    fn has_quorum(&self, record: Record<'_>) -> bool {
+    pub(super) fn has_quorum(&self, record: Record<'_>) -> bool {
         self.quorum_everywhere || self.quorum_since(record).is_some()
-    }
-
-    /// Whether the session's shard accepts proposals now.
-    fn accepts_proposals(&self, record: Record<'_>) -> bool {
-        let full = self.policy.full;
-        let has_room = || !full.contains(self.forwarding.shard(record.bucket()));
-        self.has_quorum(record) && (full == ShardSet::NONE || has_room())
     }
 
     /// Frees a session.
@@ -419,13 +354,6 @@ impl Step<'_> {
 
     pub(in crate::session) fn has_departed(&self, director: DirectorId) -> bool {
         self.policy.departed.binary_search(&director).is_ok()
-    }
-
-    /// Returns the delay before an adoption is proposed. The delay spreads out the proposals when millions of sessions
-    /// are adopted.
-    fn adoption_delay(&self, slot: Slot, record: Record<'_>) -> u64 {
-        let window = u64::from(self.table.sessions()) * 1_000 / ADOPTIONS_PER_S;
-        window.min(refresh_ms(record, slot)) * u64::from(spread(slot)) / 256
     }
 
     /// Whether a session past its idle limit should be ended locally now.
@@ -455,134 +383,6 @@ impl Step<'_> {
             // expiring the session, and this director must not end the session first.
             bits & state::PROPOSED == 0 || self.now >= expires + UNCONFIRMED_MS
         }
-    }
-
-    /// For a session that is in the store, proposes an update if the store lacks a change or a refresh is due.
-    fn refresh(&mut self, slot: Slot, record: Record<'_>, due: u64) -> u64 {
-        let bits = record.get(word::STATE);
-        let flags = SessionFlags((bits & state::FLAGS) as u16);
-        let reported = record.get(word::REPORTED);
-        let (stored, sent) =
-            (SessionFlags(reported as u16), SessionFlags((reported >> SENT_SHIFT) as u16));
-        if !stored.has(flags) {
-            if !self.accepts_proposals(record) {
-                return self.now + REPEAT_MS;
-            }
-            if sent == flags && self.now < due {
-                return due;
-            }
-            return self.update(record, flags);
-        }
-        let interval = refresh_ms(record, slot);
-        let last = record.get(word::REFRESHED);
-        let forced = bits & (state::ADOPTED | state::SEQ_DRIFTED) != 0;
-        let is_due = self.now >= last + interval || forced && self.now >= due;
-        if !is_due {
-            return if forced { due } else { last + interval };
-        }
-        if !forced && (record.last_local_packet() <= last || flags.closing()) {
-            return self.now + interval;
-        }
-        if !self.accepts_proposals(record) {
-            return self.now + REPEAT_MS;
-        }
-        self.update(record, flags);
-        self.now + interval
-    }
-
-    /// Proposes an update. Returns the time at which to repeat the update if the store has not confirmed it.
-    fn update(&mut self, record: Record<'_>, flags: SessionFlags) -> u64 {
-        // Clear the pending bits first, so that later changes cause another update.
-        self.table.apply_transition(record, Transition::Updated);
-        // Report only packets that this director saw. If directors repeated each other's reports, a packet would appear
-        // slightly more recent with each repetition.
-        let half = |first: usize| {
-            let (seen_at, numbers) =
-                (record.get(first + half::LOCAL), record.get(first + half::LOCAL_SEQ_ACK));
-            (seen_at != 0).then(|| DirectionState {
-                age_ms: age(self.now, seen_at),
-                seq: high(numbers),
-                ack: low(numbers),
-            })
-        };
-        let update = SessionUpdate {
-            key: record.key(crate::session::Side::Client).unpack(),
-            incarnation: record.incarnation(),
-            from: self.table.me,
-            owner: record.owner(),
-            flags,
-            client: half(word::CLIENT),
-            backend_seen: half(word::BACKEND),
-        };
-        self.propose(record, flags, SessionChange::Update(update));
-        self.progress.updated += 1;
-        self.now + REPEAT_MS
-    }
-
-    /// Proposes a session that the store is not known to have, once the session is old enough.
-    fn promote(
-        &mut self,
-        slot: Slot,
-        record: Record<'_>,
-        bits: u64,
-        due: u64,
-        expires: u64,
-    ) -> u64 {
-        if bits & state::UNREPLICATED == 0 {
-            return expires;
-        }
-        let flags = SessionFlags((bits & state::FLAGS) as u16);
-        let proposed = bits & state::PROPOSED != 0;
-        let propose_at = if proposed {
-            due
-        } else if self.should_flush(bits) {
-            self.now
-        } else if flags.established() {
-            record.get(word::CREATED) + self.replicate_after_ms(record)
-        } else if split_handshake::may_be_split(&self.table.session(slot)) {
-            let share_at = record.get(word::CREATED) + split_handshake::SHARE_AFTER_MS;
-            if self.flooded || !split_handshake::awaits_syn_ack(&self.table.session(slot)) {
-                // The client's ACK changes no flag, so it does not make the session due.
-                return share_at.max(self.now + REPEAT_MS);
-            }
-            share_at
-        } else {
-            // The session becomes due when it is established.
-            return expires;
-        };
-        if self.now < propose_at {
-            return propose_at;
-        }
-        if self.accepts_proposals(record) {
-            self.table.apply_transition(record, Transition::Proposed);
-            let description = record.describe(self.now);
-            self.propose(record, description.flags, SessionChange::Create(description));
-            self.progress.created += 1;
-        }
-        self.now + REPEAT_MS
-    }
-
-    fn replicate_after_ms(&self, record: Record<'_>) -> u64 {
-        let session_delay = low(record.get(word::TIMES));
-        if session_delay != LISTENER_REPLICATE_AFTER {
-            return u64::from(session_delay);
-        }
-        let listener = holdfast_schema::cluster::ListenerId(high(record.get(word::TARGET)));
-        let after = self.forwarding.listener_by_id(listener).map(|entry| entry.replicate_after);
-        u64::from(match after {
-            Some(ReplicateAfter::Millis(ms)) => ms,
-            Some(ReplicateAfter::Never) | None => DEFAULT_REPLICATE_AFTER_MS,
-        })
-    }
-
-    fn propose(&mut self, record: Record<'_>, flags: SessionFlags, change: SessionChange) {
-        // The store's threads write the low 16 bits of this word, so replace only the higher bits, atomically.
-        let cell = &record.0[word::REPORTED];
-        let sent = u64::from(flags.0) << SENT_SHIFT;
-        let set = |reported: u64| Some(reported & u64::from(u16::MAX) | sent);
-        let _ = cell.fetch_update(Ordering::Relaxed, Ordering::Relaxed, set);
-        record.put(word::REFRESHED, self.now);
-        self.out.push((self.forwarding.shard(record.bucket()), change));
     }
 }
 

@@ -1,0 +1,169 @@
+//! Decides when the sweep proposes a session's creation, or an update of it, to the store. A *refresh* is the periodic
+//! update that keeps an active session from expiring in the store.
+#![forbid(unsafe_code)]
+
+use std::sync::atomic::Ordering;
+
+use holdfast_schema::bucket::ShardSet;
+use holdfast_schema::config::ReplicateAfter;
+use holdfast_schema::session::{DirectionState, SessionChange, SessionFlags, SessionUpdate};
+
+use super::split_handshake;
+use super::sweep::{REPEAT_MS, Step};
+use crate::session::Slot;
+use crate::session::storage::record::{
+    LISTENER_REPLICATE_AFTER, Record, SENT_SHIFT, age, half, high, low, state, word,
+};
+use crate::session::transition::Transition;
+
+/// The `replicate-after` value for a session whose listener no longer exists.
+const DEFAULT_REPLICATE_AFTER_MS: u32 = 3_000;
+
+/// Returns a session's refresh interval, which is a quarter of its idle timeout. The interval is shortened by up to an
+/// eighth, depending on the slot, so that sessions that were opened together are not refreshed together.
+pub(super) fn refresh_ms(record: Record<'_>, slot: Slot) -> u64 {
+    let quarter = u64::from(high(record.get(word::TIMES))) / 4;
+    quarter - quarter / 8 * u64::from(spread(slot)) / 256
+}
+
+/// Derives a pseudo-random number below 256 from the slot (Fibonacci hashing).
+pub(super) fn spread(slot: Slot) -> u32 {
+    slot.0.wrapping_mul(0x9e37_79b9) >> 24
+}
+
+impl Step<'_> {
+    /// Whether the session's shard accepts proposals now.
+    fn accepts_proposals(&self, record: Record<'_>) -> bool {
+        let full = self.policy.full;
+        let has_room = || !full.contains(self.forwarding.shard(record.bucket()));
+        self.has_quorum(record) && (full == ShardSet::NONE || has_room())
+    }
+
+    /// For a session that is in the store, proposes an update if the store lacks a change or a refresh is due.
+    pub(super) fn refresh(&mut self, slot: Slot, record: Record<'_>, due: u64) -> u64 {
+        let bits = record.get(word::STATE);
+        let flags = SessionFlags((bits & state::FLAGS) as u16);
+        let reported = record.get(word::REPORTED);
+        let (stored, sent) =
+            (SessionFlags(reported as u16), SessionFlags((reported >> SENT_SHIFT) as u16));
+        if !stored.has(flags) {
+            if !self.accepts_proposals(record) {
+                return self.now + REPEAT_MS;
+            }
+            if sent == flags && self.now < due {
+                return due;
+            }
+            return self.update(record, flags);
+        }
+        let interval = refresh_ms(record, slot);
+        let last = record.get(word::REFRESHED);
+        let forced = bits & (state::ADOPTED | state::SEQ_DRIFTED) != 0;
+        let is_due = self.now >= last + interval || forced && self.now >= due;
+        if !is_due {
+            return if forced { due } else { last + interval };
+        }
+        if !forced && (record.last_local_packet() <= last || flags.closing()) {
+            return self.now + interval;
+        }
+        if !self.accepts_proposals(record) {
+            return self.now + REPEAT_MS;
+        }
+        self.update(record, flags);
+        self.now + interval
+    }
+
+    /// Proposes an update. Returns the time at which to repeat the update if the store has not confirmed it.
+    fn update(&mut self, record: Record<'_>, flags: SessionFlags) -> u64 {
+        // Clear the pending bits first, so that later changes cause another update.
+        self.table.apply_transition(record, Transition::Updated);
+        // Report only packets that this director saw. If directors repeated each other's reports, a packet would appear
+        // slightly more recent with each repetition.
+        let half = |first: usize| {
+            let (seen_at, numbers) =
+                (record.get(first + half::LOCAL), record.get(first + half::LOCAL_SEQ_ACK));
+            (seen_at != 0).then(|| DirectionState {
+                age_ms: age(self.now, seen_at),
+                seq: high(numbers),
+                ack: low(numbers),
+            })
+        };
+        let update = SessionUpdate {
+            key: record.key(crate::session::Side::Client).unpack(),
+            incarnation: record.incarnation(),
+            from: self.table.me,
+            owner: record.owner(),
+            flags,
+            client: half(word::CLIENT),
+            backend_seen: half(word::BACKEND),
+        };
+        self.propose(record, flags, SessionChange::Update(update));
+        self.progress.updated += 1;
+        self.now + REPEAT_MS
+    }
+
+    /// Proposes a session that the store is not known to have, once the session is old enough.
+    pub(super) fn promote(
+        &mut self,
+        slot: Slot,
+        record: Record<'_>,
+        bits: u64,
+        due: u64,
+        expires: u64,
+    ) -> u64 {
+        if bits & state::UNREPLICATED == 0 {
+            return expires;
+        }
+        let flags = SessionFlags((bits & state::FLAGS) as u16);
+        let proposed = bits & state::PROPOSED != 0;
+        let propose_at = if proposed {
+            due
+        } else if self.should_flush(bits) {
+            self.now
+        } else if flags.established() {
+            record.get(word::CREATED) + self.replicate_after_ms(record)
+        } else if split_handshake::may_be_split(&self.table.session(slot)) {
+            let share_at = record.get(word::CREATED) + split_handshake::SHARE_AFTER_MS;
+            if self.flooded || !split_handshake::awaits_syn_ack(&self.table.session(slot)) {
+                // The client's ACK changes no flag, so it does not make the session due.
+                return share_at.max(self.now + REPEAT_MS);
+            }
+            share_at
+        } else {
+            // The session becomes due when it is established.
+            return expires;
+        };
+        if self.now < propose_at {
+            return propose_at;
+        }
+        if self.accepts_proposals(record) {
+            self.table.apply_transition(record, Transition::Proposed);
+            let description = record.describe(self.now);
+            self.propose(record, description.flags, SessionChange::Create(description));
+            self.progress.created += 1;
+        }
+        self.now + REPEAT_MS
+    }
+
+    fn replicate_after_ms(&self, record: Record<'_>) -> u64 {
+        let session_delay = low(record.get(word::TIMES));
+        if session_delay != LISTENER_REPLICATE_AFTER {
+            return u64::from(session_delay);
+        }
+        let listener = holdfast_schema::cluster::ListenerId(high(record.get(word::TARGET)));
+        let after = self.forwarding.listener_by_id(listener).map(|entry| entry.replicate_after);
+        u64::from(match after {
+            Some(ReplicateAfter::Millis(ms)) => ms,
+            Some(ReplicateAfter::Never) | None => DEFAULT_REPLICATE_AFTER_MS,
+        })
+    }
+
+    fn propose(&mut self, record: Record<'_>, flags: SessionFlags, change: SessionChange) {
+        // The store's threads write the low 16 bits of this word, so replace only the higher bits, atomically.
+        let cell = &record.0[word::REPORTED];
+        let sent = u64::from(flags.0) << SENT_SHIFT;
+        let set = |reported: u64| Some(reported & u64::from(u16::MAX) | sent);
+        let _ = cell.fetch_update(Ordering::Relaxed, Ordering::Relaxed, set);
+        record.put(word::REFRESHED, self.now);
+        self.out.push((self.forwarding.shard(record.bucket()), change));
+    }
+}
