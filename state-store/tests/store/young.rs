@@ -80,6 +80,24 @@ async fn witnesses_replicate_established_sessions_of_dead_director() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn witnesses_stop_answering_with_session_of_removed_backend() {
+    let lab = Lab::new(4).await;
+    let owners = Owner::all(&lab);
+    lab.until("witnesses are in sync", || owners.iter().all(has_authority)).await;
+    let session = opened(1, &owners[0]);
+    owners[0].open(session.clone());
+    let held = || -> u64 { owners.iter().map(|o| o.store.young_stats().unwrap().1.records).sum() };
+    lab.until("registered", || held() == 2).await;
+    for node in &lab.nodes {
+        *node.table.removed_backend.lock() = Some(session.backend);
+        node.table.sessions.lock().clear();
+    }
+    for owner in &owners {
+        assert!(!found(&owner.store, key(1)).await);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn duplicate_registration_adopts_the_first_session() {
     let lab = Lab::new(3).await;
     let owners = Owner::all(&lab);

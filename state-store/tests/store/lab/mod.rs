@@ -30,6 +30,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Table {
     pub sessions: Mutex<HashMap<FlowKey, SessionRecord>>,
     pub installs: Mutex<Vec<(ShardId, usize)>>,
+    pub removed_backend: Mutex<Option<BackendId>>,
     cluster: OnceLock<watch::Receiver<Option<Arc<ClusterState>>>>,
 }
 
@@ -84,6 +85,9 @@ impl SessionSink for Table {
         {
             *own = first.clone();
         }
+    }
+    fn is_removed(&self, record: &SessionRecord) -> bool {
+        *self.removed_backend.lock() == Some(record.backend)
     }
     fn find(&self, key: &FlowKey) -> SessionLookup {
         let sessions = self.sessions.lock();
