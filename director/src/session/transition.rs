@@ -146,12 +146,14 @@ fn with_probe_time(bits: u64, now_ms: u64) -> u64 {
     bits & !state::PROBED_AT | (now_ms / PROBED_UNIT_MS) << state::PROBED_AT_SHIFT
 }
 
-/// The number of milliseconds since the last probe that counted.
+/// The time by which another worker's clock may be ahead, in units of [`PROBED_UNIT_MS`].
+const MAX_CLOCK_LEAD: u64 = 256;
+
+/// The number of milliseconds since the last probe that counted. The age wraps around after 70 minutes.
 pub(super) fn probe_age_ms(bits: u64, now_ms: u64) -> u64 {
     let probed_at = bits >> state::PROBED_AT_SHIFT;
     let since = (now_ms / PROBED_UNIT_MS).wrapping_sub(probed_at) & 0xffff;
-    // Another worker's clock may be a little ahead.
-    let since = if since < 0x8000 { since } else { 0 };
+    let since = if since + MAX_CLOCK_LEAD <= 0xffff { since } else { 0 };
     since * PROBED_UNIT_MS
 }
 

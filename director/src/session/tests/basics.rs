@@ -302,6 +302,11 @@ fn probe_age_merges_close_probes_and_tolerates_clock_skew() {
     session.note_probed(12_800);
     session.note_probed(13_200);
     assert_eq!(since(13_312), [Some(512); 2], "the age is measured from the second probe");
+    assert_eq!(
+        since(12_800 + 3_200_000),
+        [Some(3_200_000); 2],
+        "an old probe does not look recent"
+    );
     session.set_flags(SessionFlags::DENIED);
     assert_eq!(since(20_000), [None, None]);
 }
