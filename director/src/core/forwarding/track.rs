@@ -123,13 +123,15 @@ impl Core {
                 seen_ms = seen_ms.saturating_sub(since_ms);
             }
         }
-        session.touch(side, seen_ms, end, segment.ack);
+        // During the handshake, a recorded acknowledgement number shows that the sender has acknowledged something.
+        let ack = if half_open && !segment.flags.has(TcpFlags::ACK) { 0 } else { segment.ack };
+        session.touch(side, seen_ms, end, ack);
         if after != flags {
             session.set_flags(after);
             if after.ending() {
                 // `set_flags` may have removed the session from the fast lane. That can overwrite the sequence numbers with
                 // those of an earlier segment from the same millisecond, so record this segment again.
-                session.touch(side, seen_ms, end, segment.ack);
+                session.touch(side, seen_ms, end, ack);
             }
             self.report_new_flags(ctx, tcp, (slot, side), admitted, after);
         }

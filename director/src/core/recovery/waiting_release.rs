@@ -96,8 +96,9 @@ impl Core {
                 // Install the session even if no packet waits any more, because the sender will retransmit. Installing
                 // fails if a local session takes precedence or the table is full. If a packet still finds no session,
                 // its query is repeated until the packet times out.
-                let installed =
-                    self.table.learn(record, ctx.now_ms) || self.learn_as_established(&ctx, record);
+                let installed = self.table.learn(record, ctx.now_ms)
+                    || self.is_acknowledged(record)
+                        && self.table.learn_acknowledged(record, ctx.now_ms);
                 if let Some(fragment) = queried.filter(FlowKey::is_fragment) {
                     self.table.learn_fragment(&fragment, record);
                 }
@@ -166,18 +167,15 @@ impl Core {
         self.end_batch();
     }
 
-    /// Installs a half-open session as an established one, if the client's waiting segment completes the handshake. A
-    /// table that a flood has nearly filled accepts only established sessions from other directors.
-    fn learn_as_established(&self, ctx: &BatchContext<'_>, record: &SessionRecord) -> bool {
+    /// Whether the client's waiting segment completes the handshake of a half-open session.
+    fn is_acknowledged(&self, record: &SessionRecord) -> bool {
         let waiting = self.room.first_packet(&record.key).map(packet_meta::classify);
         let Some(Ok(Class::Flow(_, meta))) = waiting else { return false };
         let Content::Transport(segment) = &meta.content else { return false };
-        let completes = meta.is_midstream()
+        meta.is_midstream()
             && !record.flags.established()
             && record.flags.has(SessionFlags::BACKEND_ANSWERED)
-            && segment.ack == record.backend_seen.seq;
-        let flags = record.flags.with(SessionFlags::ESTABLISHED);
-        completes && self.table.learn(&SessionRecord { flags, ..record.clone() }, ctx.now_ms)
+            && segment.ack == record.backend_seen.seq
     }
 
     /// Handles the answer to a query about a client's UDP flow. If no session is found, the flow is treated as new and

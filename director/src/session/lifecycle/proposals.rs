@@ -10,6 +10,7 @@ use holdfast_schema::session::{DirectionState, SessionChange, SessionFlags, Sess
 
 use super::split_handshake;
 use super::sweep::{REPEAT_MS, Step};
+use crate::rate_limit::Rate;
 use crate::session::Slot;
 use crate::session::storage::record::{
     LISTENER_REPLICATE_AFTER, Record, SENT_SHIFT, age, half, high, low, state, word,
@@ -123,9 +124,12 @@ impl Step<'_> {
             record.get(word::CREATED) + self.replicate_after_ms(record)
         } else if split_handshake::may_be_split(&self.table.session(slot)) {
             let share_at = record.get(word::CREATED) + split_handshake::SHARE_AFTER_MS;
-            if self.flooded || !split_handshake::awaits_syn_ack(&self.table.session(slot)) {
+            if !split_handshake::awaits_syn_ack(&self.table.session(slot)) {
                 // The client's ACK changes no flag, so it does not make the session due.
                 return share_at.max(self.now + REPEAT_MS);
+            }
+            if self.flooded && self.now >= share_at && !self.may_share_in_flood() {
+                return self.now + REPEAT_MS;
             }
             share_at
         } else {
@@ -142,6 +146,12 @@ impl Step<'_> {
             self.progress.created += 1;
         }
         self.now + REPEAT_MS
+    }
+
+    /// Takes a token for the replication of a half-open session, if one is available.
+    fn may_share_in_flood(&mut self) -> bool {
+        let per_second = split_handshake::SHARED_PER_SECOND_IN_FLOOD;
+        self.share_budget.take(&Rate::new(per_second, per_second), self.now * 1_000_000)
     }
 
     fn replicate_after_ms(&self, record: Record<'_>) -> u64 {

@@ -12,6 +12,10 @@ use crate::session::{Session, Side};
 /// The age at which a half-open session is replicated if its client has acknowledged a SYN-ACK.
 pub(super) const SHARE_AFTER_MS: u64 = 3_000;
 
+/// The number of such sessions that a director replicates per second while many sessions are half-open. A forged SYN
+/// and a blind ACK also produce such a session.
+pub(super) const SHARED_PER_SECOND_IN_FLOOD: u32 = 200;
+
 /// Whether the session is half-open, and the backend's packets may pass through another director.
 pub(super) fn may_be_split(session: &Session<'_>) -> bool {
     let flags = session.flags();

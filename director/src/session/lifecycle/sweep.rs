@@ -22,6 +22,7 @@ use holdfast_schema::session::{SessionChange, SessionFlags};
 use super::idle_expiry::{Probe, ProbeBudget};
 use super::linger::Linger;
 use super::split_handshake;
+use crate::rate_limit::TokenBucket;
 use crate::session::Slot;
 use crate::session::stats::{PassCounts, count};
 use crate::session::storage::index::Wait;
@@ -101,6 +102,8 @@ pub struct Sweeper {
     quorum_since: [Option<u64>; BUCKETS],
     probes: Vec<Probe>,
     probe_budget: ProbeBudget,
+    /// Limits the replication of half-open sessions during a flood.
+    share_budget: TokenBucket,
     /// The time of the last pass that probed the clients of dead backends. Only one pass per second probes them.
     last_dead_backend_pass: u64,
     probe_dead_backends: bool,
@@ -117,6 +120,7 @@ pub(in crate::session) struct Step<'s> {
     quorum_everywhere: bool,
     pub(in crate::session) probes: &'s mut Vec<Probe>,
     pub(in crate::session) probe_budget: &'s mut ProbeBudget,
+    pub(super) share_budget: &'s mut TokenBucket,
     probe_dead_backends: bool,
     pub(super) out: &'s mut Vec<(ShardId, SessionChange)>,
     pub(super) progress: SweepProgress,
@@ -135,6 +139,7 @@ impl Sweeper {
             quorum_since: [None; BUCKETS],
             probes: Vec::new(),
             probe_budget: ProbeBudget::default(),
+            share_budget: TokenBucket::default(),
             last_dead_backend_pass: 0,
             probe_dead_backends: false,
         }
@@ -191,6 +196,7 @@ impl Sweeper {
             quorum_everywhere,
             probes,
             probe_budget,
+            share_budget: &mut self.share_budget,
             probe_dead_backends: self.probe_dead_backends,
             out,
             progress,

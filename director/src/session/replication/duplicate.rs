@@ -82,12 +82,22 @@ impl SessionTable {
     /// Installs the record that another director returned for a query, unless a local session takes precedence. Called
     /// by workers. Returns false if there was no room or another thread held a lock.
     pub fn learn(&self, remote: &SessionRecord, now_ms: u64) -> bool {
+        self.learn_from(Source::Peer, remote, now_ms + TIME_BASE_MS)
+    }
+
+    /// Like [`Self::learn`], for a half-open session whose SYN-ACK the client has acknowledged. A nearly full table
+    /// accepts no other half-open session.
+    pub fn learn_acknowledged(&self, remote: &SessionRecord, now_ms: u64) -> bool {
+        self.learn_from(Source::AcknowledgedPeer, remote, now_ms + TIME_BASE_MS)
+    }
+
+    fn learn_from(&self, source: Source, remote: &SessionRecord, now: u64) -> bool {
         let _guest = self.slab.epochs.guest();
         match self.find_local_duplicate(remote, Wait::No) {
             Ok(Some(local)) if remote.incarnation.is_duplicate_of(&local.incarnation) => {
-                self.decide_duplicate(&local, remote, now_ms + TIME_BASE_MS, Wait::No)
+                self.decide_duplicate(&local, remote, now, Wait::No)
             }
-            Ok(_) => matches!(self.install(remote, now_ms), Ok(_) | Err(OpenError::Exists(_))),
+            Ok(_) => matches!(self.accept(remote, now, source), Ok(_) | Err(OpenError::Exists(_))),
             Err(_) => false,
         }
     }

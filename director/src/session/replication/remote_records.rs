@@ -58,13 +58,15 @@ pub(in crate::session) enum Source {
     Store,
     /// Another director sent the record in its answer to a query.
     Peer,
+    /// Like `Peer`, for a half-open session whose SYN-ACK the client has acknowledged.
+    AcknowledgedPeer,
 }
 
 impl Source {
     fn wait(self) -> Wait {
         match self {
             Source::Store => Wait::Yes,
-            Source::Peer => Wait::No,
+            Source::Peer | Source::AcknowledgedPeer => Wait::No,
         }
     }
 }
@@ -113,7 +115,7 @@ impl SessionTable {
     ) -> Result<Slot, OpenError> {
         let attempts = match source {
             Source::Store => STORE_ATTEMPTS,
-            Source::Peer => WORKER_ATTEMPTS,
+            Source::Peer | Source::AcknowledgedPeer => WORKER_ATTEMPTS,
         };
         let accepted = self.accept_with_attempts(attempts, remote, now, source);
         if accepted.is_err() {
@@ -291,10 +293,11 @@ impl SessionTable {
     ) -> Result<Slot, OpenError> {
         // The local limit on half-open sessions does not cover those of other directors. Refuse such sessions when the
         // table is nearly full, so that they do not take the room that established sessions need.
-        if !remote.flags.established() && self.is_nearly_full() {
+        let may_be_forged = !remote.flags.established() && source != Source::AcknowledgedPeer;
+        if may_be_forged && self.is_nearly_full() {
             return Err(OpenError::HalfOpenFull);
         }
-        let expiring = source == Source::Peer && is_expiring(remote);
+        let expiring = source != Source::Store && is_expiring(remote);
         if expiring && self.is_nearly_full() {
             return Err(OpenError::Full);
         }

@@ -79,6 +79,42 @@ fn session_without_ack_is_not_replicated() {
 }
 
 #[test]
+fn ack_field_of_syn_does_not_cause_replication() {
+    let one = Director::new((Dnat, Tcp), &[1], |_| {});
+    let other = one.peer();
+    let mut directors = [one, other];
+    let syn = directors[0].packet(client(1, 2_000), SYN, ISN, 77);
+    assert_eq!(destination(&directors[0].send(&syn)), Ok(1));
+    assert_eq!(replicate(&mut directors, 10), 0);
+}
+
+#[test]
+fn silent_connection_survives_among_many_half_open_sessions() {
+    let from = client(1, 2_000);
+    let mut directors = after_syn_ack(from);
+    assert_eq!(directors[0].resume(from), Ok(1));
+    directors[0].set_options(|o| o.persistence_ms = None);
+    for host in 2..1_100 {
+        directors[0].open(client(host, 2_000)).unwrap();
+    }
+    assert!(directors[0].lab.table.is_flooded());
+    replicate(&mut directors, 45);
+    assert_eq!(directors.each_ref().map(|director| is_established(director, from)), [true; 2]);
+}
+
+#[test]
+fn flood_with_blind_acks_is_replicated_at_limited_rate() {
+    let one = Director::new((Dnat, Tcp), &[1], |_| {});
+    let other = one.peer();
+    let mut directors = [one, other];
+    for host in 1..1_100 {
+        directors[0].open(client(host, 2_000)).unwrap();
+        directors[0].resume(client(host, 2_000)).unwrap();
+    }
+    assert_eq!([2, 1, 1].map(|seconds| replicate(&mut directors, seconds)), [0, 200, 200]);
+}
+
+#[test]
 fn ack_follows_reported_duplicate_whose_backend_answered() {
     let from = client(1, 2_000);
     let mut one = Director::new((Dnat, Tcp), &[1, 1], |_| {});
@@ -114,4 +150,11 @@ fn nearly_full_table_accepts_half_open_session_only_with_its_exact_ack() {
         crowded.lab.advance_ms(100);
         crowded.lab.poll();
     }
+    assert!(is_established(&crowded, from));
+    let mut confirmed = Vec::new();
+    crowded
+        .lab
+        .tables
+        .confirm_bindings(crowded.now_ms(), usize::MAX, |b| confirmed.push(b.backend));
+    assert_eq!(confirmed, [backend_id(1)]);
 }
