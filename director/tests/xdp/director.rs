@@ -130,14 +130,19 @@ fn assert_serves_traffic(workers: u16) {
     assert_eq!(counters.packets.count(Count::SessionsOpenedTcp), 8);
     assert_eq!(counters.packets.count(Count::SessionsOpenedUdp), 1);
     assert_eq!(counters.packets.dropped_packets(), 0, "{:?}", counters.packets);
-    // Each session was queued for its witnesses. A TCP session is queued three times: when it opens, when its backend
-    // answers and when it is established. A UDP flow is queued twice, because the backend's answer establishes it.
-    let mut opened = 0;
-    assert!(!director.take_young(1_000, |slot| {
-        opened += 1;
-        assert!(slot.index() < 9);
-    }));
-    assert_eq!(opened, 8 * 4 + 2);
+    // Each session is queued for its witnesses. A TCP session is queued four times: when it opens, when its backend
+    // answers, when it is established and when it closes. A UDP flow is queued twice, because the backend's answer
+    // establishes it. The last close may still be pending, because a FIN in the fast lane does not wake the worker.
+    const REGISTRATIONS: usize = 8 * 4 + 2;
+    let mut queued = 0;
+    wait_for("every registration", || {
+        assert!(!director.take_young(1_000, |slot| {
+            queued += 1;
+            assert!(slot.index() < 9);
+        }));
+        queued >= REGISTRATIONS
+    });
+    assert_eq!(queued, REGISTRATIONS);
     assert_eq!(counters.by_worker.len(), usize::from(workers));
     if workers > 1 {
         let all = |w: &holdfast_director::core::Counters| w.count(Count::ReceivedPackets) > 0;
