@@ -82,6 +82,10 @@ impl SessionSink for CountingSink {
         self.table.created(record);
     }
 
+    fn refused(&self, key: &FlowKey, incarnation: &Incarnation) {
+        self.table.refused(key, incarnation);
+    }
+
     fn updated(&self, update: &SessionUpdate) {
         self.table.updated(update);
     }

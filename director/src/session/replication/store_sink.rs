@@ -48,6 +48,17 @@ impl SessionSink for SessionTable {
         }
     }
 
+    fn refused(&self, key: &FlowKey, incarnation: &Incarnation) {
+        // The session closed while this director was restarting. A recovered copy would delay every flush until the
+        // store forgets the close, and would then be stored as an open session.
+        self.end_lost_session(&PackedKey::new(key), false, |record| {
+            self.collect_activity(record);
+            self.applies_to(incarnation, record)
+                && record.get(word::STATE) & state::UNREPLICATED != 0
+                && record.last_local_packet() == 0
+        });
+    }
+
     fn updated(&self, update: &SessionUpdate) {
         let now = self.now();
         self.refused.update(update, now);

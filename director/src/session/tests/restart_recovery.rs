@@ -66,6 +66,32 @@ fn unreplicated_sessions_are_recovered_after_restart() {
 }
 
 #[test]
+fn recovered_session_is_freed_if_the_store_reports_that_it_has_ended() {
+    let table = start_process(ME, 1_000);
+    for n in 1..=4 {
+        table.open(new_session(n, n, established()), 1_000).unwrap();
+    }
+    let next = restart(&table, 20_000).0;
+    let session = |n| match next.lookup(&key(n)) {
+        Lookup::Found(slot, _) => Some(next.session(slot)),
+        _ => None,
+    };
+    let incarnation = |n| session(n).unwrap().incarnation();
+    next.refused(&key(1), &incarnation(1));
+    assert!(session(1).is_none());
+    assert_eq!(next.unreplicated_before(20_000), 3, "a flush does not wait for the ended session");
+
+    session(2).unwrap().touch(Side::Client, 20_000, 8, 500);
+    next.refused(&key(2), &incarnation(2));
+    assert!(session(2).is_some(), "this director forwards the session's packets");
+    next.refused(&key(3), &incarnation(4));
+    assert!(session(3).is_some(), "the refusal is for another session from the same port");
+    session(4).unwrap().set_flags(SessionFlags::RESET);
+    next.refused(&key(4), &incarnation(4));
+    assert!(session(4).is_some(), "a closed session keeps its local port while it lingers");
+}
+
+#[test]
 fn ended_or_half_written_sessions_are_skipped() {
     let table = start_process(ME, 1_000);
     let [half, idle, freed] =
