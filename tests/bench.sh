@@ -50,7 +50,6 @@ part_core() {
     echo "$pairs"
     echo "median $(sed 's/.* //' <<<"$pairs" | sort | sed -n 3p)"
 
-
     echo
     echo "== new sessions: with and without registration with their witnesses, ns per session (medians of one run)"
     "$EXAMPLES/new_session_bench"
@@ -62,7 +61,7 @@ part_xdp() {
         export CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER="$SUDO --preserve-env"
     fi
     $CARGO test --release --locked --quiet -p holdfast-director --lib ns_per_packet -- --ignored --nocapture |
-        sed -n 's/^\(.*\) ns_per_packet=\(.*\)/result | XDP program, ns, \1 | \2 | IPIP within 1.3 times of NAT |/p'
+        grep -E '^(sessions=|result )'
 }
 
 part_packets() {

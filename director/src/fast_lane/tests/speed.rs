@@ -1,12 +1,17 @@
 //! Measures the XDP program's time per packet. `tests/bench.sh` runs this measurement.
 
-use std::os::fd::AsFd;
+#[path = "../../../../tests/src/rounds.rs"]
+#[allow(dead_code, reason = "other benchmarks use the rest")]
+mod rounds;
+
+use std::os::fd::{AsFd, OwnedFd};
 
 use aya::programs::Xdp;
 use aya::{Ebpf, EbpfLoader};
 use holdfast_schema::config::Tunnel;
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 
+use self::rounds::Summary;
 use super::flows::MACS;
 use super::run::run;
 use super::*;
@@ -19,7 +24,10 @@ static PROGRAM: &[u8] =
     aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/fast_lane_bench.bpf.o"));
 
 /// The number of repetitions averaged for one measurement.
-const REPETITIONS: u32 = 2_000_000;
+const REPETITIONS: u32 = 500_000;
+
+/// The number of alternating measurements of each mode.
+const ROUNDS: usize = 41;
 
 /// An arbitrary hash key.
 const KEY: [u32; 4] = [0x9e37_79b9, 0x7f4a_7c15, 0x85eb_ca6b, 0xc2b2_ae35];
@@ -38,20 +46,25 @@ fn packet_key(n: u32, side: usize) -> FlowKey {
     }
 }
 
-fn load(ebpf: &mut Ebpf, name: &str) -> std::os::fd::OwnedFd {
+fn load(ebpf: &mut Ebpf, name: &str) -> OwnedFd {
     let program: &mut Xdp = ebpf.program_mut(name).unwrap().try_into().unwrap();
     program.load().unwrap();
     program.fd().unwrap().as_fd().try_clone_to_owned().unwrap()
 }
 
-#[test]
-#[ignore = "a benchmark"]
-fn ns_per_packet() {
-    if !privileged() {
-        return;
-    }
-    let sizes = [1_000u32, 100_000, 1_000_000].into_iter();
-    for (sessions, (mode, pushed)) in sizes.flat_map(|n| [(n, ("nat", 0u32)), (n, ("ipip", 20))]) {
+/// A loaded program with the flow entries of its sessions.
+struct Bench {
+    fast_lane: FastLane,
+    /// The program that only generates packets.
+    made: OwnedFd,
+    /// The program that generates packets and forwards them.
+    forwarded: OwnedFd,
+    packet: Vec<u8>,
+}
+
+impl Bench {
+    /// `pushed` is the length of the tunnel header, or 0 for NAT.
+    fn new(sessions: u32, pushed: u32) -> Bench {
         let sides = if pushed == 0 { 2 } else { 1 };
         let setup = FastLane::setup(sessions, 2_048, KEY, true);
         let cpus = aya::util::nr_cpus().unwrap();
@@ -101,17 +114,39 @@ fn ns_per_packet() {
         let headers =
             etherparse::PacketBuilder::ethernet2([1; 6], MACS[0]).ipv4([0; 4], [0; 4], 64);
         headers.tcp(0, 0, 7, 512).ack(9).write(&mut packet, &[0; 10]).unwrap();
-        let mut rounds: Vec<[u32; 2]> = (0..5)
-            .map(|_| {
-                [&made, &forwarded].map(|program| run(program.as_fd(), &packet, REPETITIONS).ns)
-            })
-            .collect();
-        let before =
-            fast_lane.forwarded().to_backend_packets + fast_lane.forwarded().to_client_packets;
-        assert!(before > u64::from(REPETITIONS) * 5 / 100 * 99, "{before} packets were forwarded");
-        rounds.sort_by_key(|[made, forwarded]| forwarded.saturating_sub(*made));
-        let [least, _, median, _, most] =
-            [0, 1, 2, 3, 4].map(|n| rounds[n][1].saturating_sub(rounds[n][0]));
-        println!("mode={mode} sessions={sessions} ns_per_packet={median} ({least} to {most})");
+        Bench { fast_lane, made, forwarded, packet }
+    }
+
+    /// The time for forwarding a packet, in nanoseconds.
+    fn measure(&self) -> f64 {
+        let packets = || {
+            let counts = self.fast_lane.forwarded();
+            counts.to_backend_packets + counts.to_client_packets
+        };
+        let before = packets();
+        let [made, forwarded] = [&self.made, &self.forwarded]
+            .map(|program| f64::from(run(program.as_fd(), &self.packet, REPETITIONS).ns));
+        let count = packets() - before;
+        assert!(count > u64::from(REPETITIONS) / 100 * 99, "{count} packets were forwarded");
+        forwarded - made
+    }
+}
+
+#[test]
+#[ignore = "a benchmark"]
+fn ns_per_packet() {
+    if !privileged() {
+        return;
+    }
+    for sessions in [1_000, 100_000, 1_000_000] {
+        let benches = [Bench::new(sessions, 0), Bench::new(sessions, 20)];
+        let rounds = [(); ROUNDS].map(|()| benches.each_ref().map(Bench::measure));
+        let nat = Summary::of(rounds.map(|[nat, _]| nat));
+        let ipip = Summary::of(rounds.map(|[_, ipip]| ipip));
+        let ratio = Summary::of(rounds.map(|[nat, ipip]| ipip / nat));
+        println!("sessions={sessions} ns_per_packet: NAT {nat:.0}, IPIP {ipip:.0}");
+        println!(
+            "result | XDP program, IPIP against NAT, {sessions} sessions | {ratio} | 1.3 | {ROUNDS}"
+        );
     }
 }
