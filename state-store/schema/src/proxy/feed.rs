@@ -38,6 +38,8 @@ pub const SILENCE_LIMIT: Duration = Duration::from_secs(5);
 pub const MAX_PROXY_MESSAGE_BYTES: usize = 256 << 10;
 /// The maximum length of a line from a director.
 pub const MAX_DIRECTOR_MESSAGE_BYTES: usize = 64 << 20;
+/// The maximum number of entries in [`ProxyReport::unusable`].
+pub const MAX_UNUSABLE_BACKENDS: usize = 500;
 
 /// The address and the identity of a director.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
@@ -111,6 +113,10 @@ pub struct ProxyReport {
     pub requests: BTreeMap<BackendId, u64>,
     /// The parts of the configuration that the proxy could not apply, one sentence each.
     pub errors: Vec<String>,
+    /// The backends for which all of the proxy's latest attempts have failed, in TCP, TLS or the protocol, each with
+    /// the cause as a short phrase. It has at most [`MAX_UNUSABLE_BACKENDS`] entries.
+    #[serde(with = "pairs")]
+    pub unusable: BTreeMap<BackendId, String>,
 }
 
 /// What a proxy's process is doing.
@@ -215,17 +221,17 @@ mod pairs {
 
     use super::*;
 
-    pub fn serialize<S: Serializer>(
-        map: &BTreeMap<BackendId, u64>,
+    pub fn serialize<V: Serialize, S: Serializer>(
+        map: &BTreeMap<BackendId, V>,
         to: S,
     ) -> Result<S::Ok, S::Error> {
         to.collect_seq(map)
     }
 
-    pub fn deserialize<'de, D: Deserializer<'de>>(
+    pub fn deserialize<'de, V: Deserialize<'de>, D: Deserializer<'de>>(
         from: D,
-    ) -> Result<BTreeMap<BackendId, u64>, D::Error> {
-        Ok(Vec::<(BackendId, u64)>::deserialize(from)?.into_iter().collect())
+    ) -> Result<BTreeMap<BackendId, V>, D::Error> {
+        Ok(Vec::<(BackendId, V)>::deserialize(from)?.into_iter().collect())
     }
 }
 
@@ -237,7 +243,8 @@ mod tests {
     #[test]
     fn messages_round_trip_and_unknown_ones_are_recognized() {
         let requests = [(BackendId(7), 3)].into();
-        let report = ProxyMessage::Report(ProxyReport { requests, ..Default::default() });
+        let unusable = [(BackendId(8), "it refuses connections".to_owned())].into();
+        let report = ProxyMessage::Report(ProxyReport { requests, unusable, ..Default::default() });
         let text = serde_json::to_string(&report).unwrap();
         assert_eq!(serde_json::from_str::<ProxyMessage>(&text).unwrap(), report);
 

@@ -254,6 +254,7 @@ impl Supervisor {
             connections: load.connections as u64,
             requests: load.backends.into_iter().map(|(id, count)| (id, count.into())).collect(),
             errors: self.problems.clone(),
+            unusable: Default::default(),
         };
         self.feed.report(report);
     }
