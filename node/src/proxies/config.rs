@@ -55,6 +55,8 @@ pub fn unsupported_key(spec: &ClusterSpec, level: u16) -> Option<UsedKey> {
         backend_tls: group.backend_tls,
         backend_ca: group.backend_ca.clone(),
         backend_server_name: group.backend_server_name.clone(),
+        backend_sni: group.backend_sni,
+        backend_keep_alive_ms: group.backend_keep_alive_ms,
         ..GroupSpec::new(&group.name)
     };
     let groups = spec.groups.iter().filter(|group| names.contains(group.name.as_str()));
@@ -101,6 +103,8 @@ fn group(group: &Group, health: &HealthVersion, proxies: u32) -> ProxyGroup {
         tls: group.spec.backend_tls,
         ca: group.spec.backend_ca.clone(),
         server_name: group.spec.backend_server_name.clone(),
+        sends_host: group.spec.sends_host_as_server_name(),
+        keep_alive_ms: group.spec.backend_keep_alive_ms,
         backends: group.backends.iter().map(backend).collect(),
     }
 }

@@ -153,11 +153,15 @@ impl ListenerSpec {
             http: Default::default(),
             ..self.options.clone()
         };
+        // The directors must not end a silent connection that a rule still permits.
+        let rules = self.options.http.rules.iter();
+        let of_rules = rules.flat_map(|rule| rule.idle_timeout_ms.max(rule.response_timeout_ms));
+        let longest_pause_ms = of_rules.fold(self.idle_timeout_ms, u32::max);
         ListenerSpec {
             protocol: ListenerProtocol::Tcp,
             group: PROXY_GROUP.to_owned(),
             mode: ForwardingMode::FullNat,
-            idle_timeout_ms: self.idle_timeout_ms.saturating_add(IDLE_MARGIN_MS),
+            idle_timeout_ms: longest_pause_ms.saturating_add(IDLE_MARGIN_MS),
             options,
             ..self.clone()
         }

@@ -7,7 +7,8 @@ use super::settings::{section, settings};
 use super::value::keywords;
 use super::values::{ValueError, problem};
 use super::{
-    BackendProtocol, BackendSpec, DiscoverySpec, Fields, HealthSpec, Settings, http_syntax, limits,
+    BackendProtocol, BackendSni, BackendSpec, DiscoverySpec, Fields, HealthSpec, Settings,
+    http_syntax, limits,
 };
 
 /// The keys of a `[[group]]` in a cluster file.
@@ -51,7 +52,18 @@ settings! {
         "backend-ca" backend_ca: Option<String> => Kind::Name, absent("the certificates are not verified");
         /// The server name that proxies send to the backends, and for which `backend-ca` must have signed. Only with
         /// `backend-tls`.
-        "backend-server-name" backend_server_name: Option<String> => Kind::Text, absent("the backend's address");
+        "backend-server-name" backend_server_name: Option<String> => Kind::Text, absent("see `backend-sni`");
+    }
+    since 6 {
+        /// The server name of a group without `backend-server-name`. `host`: proxies send the request's host, and
+        /// `backend-ca` must have signed for that host. `none`: proxies send no name, and `backend-ca` must have signed
+        /// for the backend's address. Only with `backend-tls`.
+        "backend-sni" backend_sni: Option<BackendSni> => Kind::OneOf(BackendSni::WORDS),
+            absent("`\"none\"` with `backend-ca`, and otherwise `\"host\"`");
+        /// How long proxies keep an idle connection to a backend for further requests. It must be shorter than the
+        /// backends' own limit. With `"0s"`, idle connections are not reused.
+        "backend-keep-alive" backend_keep_alive_ms: Option<u32> => Kind::Millis(limits::KEEP_ALIVE_MS),
+            absent("30 s for requests that can be retried, and 1 s for others");
     }
     other {
         /// See [`Settings::unknown`].
@@ -64,7 +76,14 @@ impl Settings for GroupSpec {
     section!(GROUP);
 
     fn conflict(&self, key: &str) -> Option<ValueError> {
-        if matches!(key, "backend-ca" | "backend-server-name") && !self.backend_tls {
+        if key == "backend-sni" && self.backend_server_name.is_some() {
+            return Some(problem(
+                "has no effect with `backend-server-name`",
+                "omit one of the two",
+            ));
+        }
+        if matches!(key, "backend-ca" | "backend-server-name" | "backend-sni") && !self.backend_tls
+        {
             let hint = "omit it, or set backend-tls = true";
             return Some(problem("has no effect without `backend-tls`", hint));
         }
@@ -76,6 +95,13 @@ impl GroupSpec {
     /// A group without backends.
     pub fn new(name: impl Into<String>) -> GroupSpec {
         GroupSpec { name: name.into(), ..Default::default() }
+    }
+
+    /// Whether proxies use the request's host as the server name in TLS handshakes with the backends.
+    pub fn sends_host_as_server_name(&self) -> bool {
+        let wanted =
+            self.backend_sni.map_or(self.backend_ca.is_none(), |sni| sni == BackendSni::Host);
+        wanted && self.backend_tls && self.backend_server_name.is_none()
     }
 
     /// The health check of one backend: the group's check with the backend's overrides.

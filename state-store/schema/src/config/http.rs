@@ -153,6 +153,14 @@ settings! {
         /// The names of the headers to remove from responses.
         "remove-response-headers" remove_response_headers: Vec<String> => Kind::Texts, absent("none");
     }
+    since 6 {
+        /// The longest pause in a body, a gRPC stream or an upgraded connection of the rule's requests.
+        "idle-timeout" idle_timeout_ms: Option<u32> => Kind::Millis(limits::IDLE_TIMEOUT_MS), only(FORWARDS),
+            absent("the listener's value");
+        /// The time in which a backend must begin its response to the rule's requests.
+        "response-timeout" response_timeout_ms: Option<u32> => Kind::Millis(limits::HTTP_TIMEOUT_MS), only(FORWARDS),
+            absent("the listener's `response-timeout` if it has one, and otherwise the rule's `idle-timeout`");
+    }
     other {
         /// See [`Settings::unknown`].
         #[serde(skip)]
@@ -258,6 +266,17 @@ pub enum BackendProtocol {
     Http2,
 }
 
+/// The server names that proxies can send to backends.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum BackendSni {
+    /// The request's host.
+    Host,
+    /// No name.
+    None,
+}
+
+keywords!(BackendSni { Host = "host", None = "none", });
 keywords!(CookieMode { Insert = "insert", Application = "application", });
 keywords!(AccessLog { Off = "off", Journal = "journal", Files = "files", });
 keywords!(LogFormat { Json = "json", Combined = "combined", });

@@ -95,7 +95,7 @@ impl Validator<'_> {
         }
         let defaults = super::GroupSpec::default();
         for (index, group) in spec.groups.iter().enumerate() {
-            let mut keys = ["backend-tls", "backend-protocol"].into_iter();
+            let mut keys = ["backend-tls", "backend-protocol", "backend-keep-alive"].into_iter();
             if !http_groups.contains(group.name.as_str())
                 && let Some(key) = keys.find(|key| !group.same(&defaults, key))
             {

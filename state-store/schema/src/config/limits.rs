@@ -101,6 +101,8 @@ pub const FAILBACK_DELAY_MS: RangeInclusive<u32> = 0..=604_800_000;
 pub const SLOW_START_MS: RangeInclusive<u32> = 0..=3_600_000;
 /// The range of `header-timeout`, `connect-timeout` and `response-timeout` (ms).
 pub const HTTP_TIMEOUT_MS: RangeInclusive<u32> = 100..=86_400_000;
+/// The range of `backend-keep-alive` (ms).
+pub const KEEP_ALIVE_MS: RangeInclusive<u32> = 0..=3_600_000;
 /// The range of the status of a fixed response.
 pub const RESPONSE_STATUS: RangeInclusive<u32> = 200..=599;
 /// The range of `access-log-days`.

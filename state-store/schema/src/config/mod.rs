@@ -49,8 +49,8 @@ pub use forwarding::{groups_of, is_unicast};
 pub use group::{GroupKind, GroupSpec};
 pub use health::{CheckProxyHeader, CheckType, HealthCheck, HealthSpec, implied_check_port};
 pub use http::{
-    AccessLog, BackendProtocol, CookieMode, HttpOptions, LogFormat, PROXIED_IDLE_TIMEOUT_MS,
-    RuleSpec, SplitSpec,
+    AccessLog, BackendProtocol, BackendSni, CookieMode, HttpOptions, LogFormat,
+    PROXIED_IDLE_TIMEOUT_MS, RuleSpec, SplitSpec,
 };
 pub use http_syntax::split_header;
 pub use http_warnings::shadowed_rules;

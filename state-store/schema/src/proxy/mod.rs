@@ -56,6 +56,10 @@ pub struct ProxyGroup {
     pub ca: Option<String>,
     /// The group's `backend-server-name`.
     pub server_name: Option<String>,
+    /// Whether the request's host is the server name.
+    pub sends_host: bool,
+    /// The group's `backend-keep-alive`.
+    pub keep_alive_ms: Option<u32>,
     /// The declared and the discovered backends.
     pub backends: Vec<ProxyBackend>,
 }

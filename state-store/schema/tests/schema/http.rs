@@ -244,6 +244,34 @@ fn backend_verification_needs_backend_tls() {
     assert_error(&with("backend-ca = 'ca'"), "backend-ca", "without `backend-tls`");
     let text = with("backend-tls = true\nbackend-server-name = 'a b'");
     assert_error(&text, "backend-server-name", "not a host name");
+    assert_error(&with("backend-sni = 'host'"), "backend-sni", "without `backend-tls`");
+    let text = with("backend-tls = true\nbackend-server-name = 'a'\nbackend-sni = 'host'");
+    assert_error(&text, "backend-sni", "no effect with `backend-server-name`");
+}
+
+#[test]
+fn host_is_the_server_name_unless_an_address_is_verified() {
+    for (keys, expected) in [
+        ("", true),
+        ("backend-sni = 'none'", false),
+        ("backend-server-name = 'a'", false),
+        ("backend-ca = 'ca'", false),
+        ("backend-ca = 'ca'\nbackend-sni = 'host'", true),
+    ] {
+        let group = format!("[[group]]\nbackend-tls = true\n{keys}\n");
+        let text = file("http", "group = 'web'").replace("[[group]]\n", &group);
+        let spec = parse_cluster(&text, "cluster.toml").unwrap();
+        assert_eq!(spec.groups[0].sends_host_as_server_name(), expected, "{keys}");
+    }
+}
+
+#[test]
+fn directors_keep_sessions_for_the_longest_timeout_of_a_rule() {
+    for key in ["idle-timeout", "response-timeout"] {
+        let text = file("http", &format!("group = 'web'\n[[listener.rule]]\n{key} = '2h'"));
+        let spec = parse_cluster(&text, "cluster.toml").unwrap();
+        assert!(spec.listeners[0].lowered().idle_timeout_ms > 7_200_000, "{key}");
+    }
 }
 
 #[test]
