@@ -4,8 +4,13 @@
 //! its threads has its own runtime and its own `pool` of backend connections. `connection` serves clients, `request`
 //! handles one request, and `routing` makes the decisions.
 
+#![deny(unsafe_code)]
+
 pub mod access_log;
 mod connection;
+mod delegate;
+mod http2;
+mod inbound;
 mod limits;
 pub mod metrics;
 mod pool;

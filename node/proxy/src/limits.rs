@@ -9,7 +9,7 @@ pub struct Limits {
     pub max_connections: usize,
     /// The number of requests in flight, including WebSockets and relayed connections.
     pub max_requests: usize,
-    /// The number of idle HTTP/1 connections to all backends. Each thread has an equal share.
+    /// The number of pooled connections to all backends. Each thread has an equal share.
     pub max_idle_connections: usize,
     /// How long an idle connection stays open during a drain, so that a response can still announce the close.
     pub drain_grace: Duration,
@@ -42,17 +42,20 @@ pub(crate) const RESETS_PER_SECOND: u32 = 100;
 pub(crate) const CLIENT_BUFFER: usize = 128 << 10;
 /// The size of the buffers for one backend's connection or stream, in each direction.
 pub(crate) const BACKEND_BUFFER: usize = 256 << 10;
-/// The request bodies that a client may send ahead on all streams of an HTTP/2 connection.
-pub(crate) const CONNECTION_WINDOW: u32 = 2 << 20;
 /// The request body that a client may send ahead on one HTTP/2 stream.
 pub(crate) const STREAM_WINDOW: u32 = 512 << 10;
 /// The size of a request body that is kept for a retry.
 pub(crate) const REPLAY_BYTES: usize = 64 << 10;
 /// The number of backends that one request tries.
 pub(crate) const BACKENDS_TRIED: usize = 3;
-/// The number of idle HTTP/1 connections that a thread keeps to one backend.
+/// The number of idle connections that a thread keeps to one backend.
 pub(crate) const IDLE_PER_BACKEND: usize = 256;
-/// How long an unused connection to a backend is kept.
+/// How long an unused connection to a backend is kept, unless the group or the backend sets a time.
 pub(crate) const POOL_TIME: Duration = Duration::from_secs(30);
+/// The part of that time in which the connection is also used for requests that cannot be retried. Common servers close
+/// idle connections after as little as two seconds, without announcing it.
+pub(crate) const SAFE_POOL_TIME: Duration = Duration::from_secs(1);
+/// How long a backend's machine may leave packets unacknowledged.
+pub(crate) const SILENCE_TIME: Duration = Duration::from_secs(8);
 /// The number of responses that a thread compresses at the same time. Each needs about 400 KiB.
 pub(crate) const COMPRESSORS: usize = 128;

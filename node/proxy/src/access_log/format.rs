@@ -15,6 +15,7 @@ use crate::metrics::NO_RULE;
 const MAX_URI_BYTES: usize = 4096;
 const MAX_HEADER_BYTES: usize = 1024;
 const MAX_NAME_BYTES: usize = 255;
+const MAX_DETAIL_BYTES: usize = 512;
 
 /// A thread's line buffer, and the text of the second in which it last wrote.
 #[derive(Default)]
@@ -82,7 +83,9 @@ impl Line<'_> {
         self.raw(",\"uri\":").text(entry.uri.as_bytes(), MAX_URI_BYTES);
         self.raw(",\"protocol\":").text(entry.protocol.as_bytes(), MAX_NAME_BYTES);
         self.raw(",\"referer\":").text(entry.referer, MAX_HEADER_BYTES);
-        self.raw(",\"user_agent\":").text(entry.user_agent, MAX_HEADER_BYTES).raw("}\n");
+        self.raw(",\"user_agent\":").text(entry.user_agent, MAX_HEADER_BYTES);
+        self.raw(",\"error\":").text(entry.error.as_bytes(), MAX_NAME_BYTES);
+        self.raw(",\"error_detail\":").text(entry.error_detail, MAX_DETAIL_BYTES).raw("}\n");
     }
 
     /// Writes the fields of the combined format, followed by the fields that this format lacks.
@@ -105,7 +108,9 @@ impl Line<'_> {
         self.raw(" request_time=").seconds(entry.request_time);
         self.raw(" backend_response_time=").optional(entry.backend_time, Self::seconds);
         self.raw(" backend_status=").optional(entry.backend_status, Self::number);
-        self.raw(" request_length=").number(entry.request_length).raw("\n");
+        self.raw(" request_length=").number(entry.request_length);
+        self.raw(" error=").escaped(entry.error.as_bytes(), MAX_NAME_BYTES);
+        self.raw(" error_detail=").text(entry.error_detail, MAX_DETAIL_BYTES).raw("\n");
     }
 
     fn raw(&mut self, text: &str) -> &mut Self {

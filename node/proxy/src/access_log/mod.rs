@@ -61,6 +61,10 @@ pub struct Entry<'a> {
     pub referer: &'a [u8],
     /// The `User-Agent` header.
     pub user_agent: &'a [u8],
+    /// The reason why the exchange has failed.
+    pub error: &'a str,
+    /// The cause of a backend's failure, or the start of a request that could not be parsed.
+    pub error_detail: &'a [u8],
 }
 
 impl Entry<'_> {
@@ -83,6 +87,8 @@ impl Entry<'_> {
             protocol: "",
             referer: b"",
             user_agent: b"",
+            error: "",
+            error_detail: b"",
         }
     }
 }

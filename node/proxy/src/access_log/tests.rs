@@ -38,6 +38,8 @@ fn entry() -> Entry<'static> {
         protocol: protocol(http::Version::HTTP_2),
         referer: b"https://example.org/",
         user_agent: b"say \"hi\"\n\\\xff",
+        error: "backend_aborted",
+        error_detail: b"a\nb",
         ..bare_entry()
     }
 }
@@ -96,7 +98,7 @@ fn json_line_has_every_field() {
         "request_time": 1.00203, "backend_response_time": 0.0005, "status": 200, "backend_status": 201,
         "request_length": 120, "body_bytes_sent": u64::MAX, "method": "GET", "host": "example.com",
         "uri": "/a?b=c", "protocol": "HTTP/2.0", "referer": "https://example.org/",
-        "user_agent": "say \"hi\"\n\\\u{ff}",
+        "user_agent": "say \"hi\"\n\\\u{ff}", "error": "backend_aborted", "error_detail": "a\nb",
     });
     assert_eq!(serde_json::from_str::<Value>(&line(LogFormat::Json, &entry())).unwrap(), expected);
     let bare: Value = serde_json::from_str(&line(LogFormat::Json, &bare_entry())).unwrap();
@@ -113,7 +115,8 @@ fn combined_line_has_every_field() {
         "192.0.2.10 - - [01/Mar/2100:09:05:07 +0000] \"GET /a?b=c HTTP/2.0\" 200 18446744073709551615 \
          \"https://example.org/\" \"say \\x22hi\\x22\\x0A\\x5C\\xFF\" host=\"example.com\" listener=web rule=api \
          client_port=50000 listener_address=2001:db8::1 listener_port=443 backend=[2001:db8::7]:8080 \
-         request_time=1.002030 backend_response_time=0.000500 backend_status=201 request_length=120\n"
+         request_time=1.002030 backend_response_time=0.000500 backend_status=201 request_length=120 \
+         error=backend_aborted error_detail=\"a\\x0Ab\"\n"
     );
     assert!(
         line(LogFormat::Combined, &bare_entry()).contains("\"- - -\" - 0 \"-\" \"-\" host=\"-\"")
@@ -123,12 +126,12 @@ fn combined_line_has_every_field() {
 proptest! {
     #[test]
     fn client_text_cannot_leave_its_field(bytes in prop::collection::vec(any::<u8>(), 1..200), text in "(?s).{0,50}") {
-        let entry = Entry { host: &bytes, referer: &bytes, user_agent: &bytes, uri: &text, method: &text, ..entry() };
+        let entry = Entry { host: &bytes, referer: &bytes, user_agent: &bytes, error_detail: &bytes, uri: &text, method: &text, ..entry() };
         let (json, combined) = (line(LogFormat::Json, &entry), line(LogFormat::Combined, &entry));
         for line in [&json, &combined] {
             prop_assert!(line.strip_suffix('\n').unwrap().bytes().all(|b| (b' '..=b'~').contains(&b)));
         }
-        prop_assert_eq!(combined.matches('"').count(), 8);
+        prop_assert_eq!(combined.matches('"').count(), 10);
         let parsed: Value = serde_json::from_str(&json).unwrap();
         let decoded: Vec<u8> = parsed["referer"].as_str().unwrap().chars().map(|c| c as u8).collect();
         prop_assert_eq!(decoded, bytes);

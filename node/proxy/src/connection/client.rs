@@ -1,12 +1,13 @@
 //! Holds what a connection shares with its requests.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, Ref, RefCell};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
+use holdfast_schema::cluster::BackendId;
 use holdfast_schema::config::ListenerProtocol;
 use http::HeaderValue;
 use tokio::time::Instant;
@@ -14,9 +15,14 @@ use tokio::time::Instant;
 use super::scan::Scanner;
 use crate::limits::{RESET_BURST, RESETS_PER_SECOND};
 use crate::metrics::{OpenConnection, Refusal};
+use crate::pool::Pool;
+use crate::request::Exchange;
 use crate::routing::{Listener, Report, Timeouts};
 use crate::server::Worker;
 use crate::tls::ClientPolicy;
+
+/// The number of backends that a connection with a private pool remembers.
+const BOUND_BACKENDS: usize = 16;
 
 pub(crate) struct Client {
     pub worker: Rc<Worker>,
@@ -34,7 +40,15 @@ pub(crate) struct Client {
     protocol: ListenerProtocol,
     waker: Waker,
     _open: OpenConnection,
+    /// Exists once a backend may have authenticated this connection. Its connections then serve no other client.
+    private_pool: OnceCell<Rc<Pool>>,
+    /// The backends that have responded since then, with the latest last.
+    bound_backends: RefCell<Vec<BackendId>>,
+    /// Whether an HTTP/1 connection is closed because its response has made no progress.
+    pub has_stalled: Cell<bool>,
 
+    /// The HTTP/1 exchange whose response is complete, but may not be written yet. The socket removes it.
+    pub(super) unwritten: Cell<Option<Rc<Exchange>>>,
     pub(super) requests: Cell<u32>,
     pub(super) has_sent_request: Cell<bool>,
     /// The end of the last request, or else the start of the connection.
@@ -85,6 +99,10 @@ impl Client {
             report,
             protocol: listener.protocol,
             waker,
+            private_pool: OnceCell::new(),
+            bound_backends: RefCell::default(),
+            has_stalled: Cell::new(false),
+            unwritten: Cell::new(None),
             requests: Cell::new(0),
             has_sent_request: Cell::new(false),
             idle_since: Cell::new(now),
@@ -105,6 +123,47 @@ impl Client {
         let listener = listener.filter(|listener| listener.protocol == self.protocol)?;
         self.timeouts.set(listener.timeouts);
         Some(listener)
+    }
+
+    pub fn is_http2(&self) -> bool {
+        self.scanner.borrow().is_http2()
+    }
+
+    /// The pool for this client's requests.
+    pub fn pool(&self) -> &Rc<Pool> {
+        self.private_pool.get().unwrap_or(&self.worker.pool)
+    }
+
+    pub fn is_private(&self) -> bool {
+        self.private_pool.get().is_some()
+    }
+
+    /// Stops sharing backend connections with other clients.
+    pub fn make_private(&self) {
+        self.private_pool.get_or_init(|| Rc::new(self.worker.pool.private()));
+    }
+
+    /// Directs further requests of a client with a private pool to this backend.
+    pub fn bind_if_private(&self, backend: BackendId) {
+        if self.is_private() {
+            let mut bound = self.bound_backends.borrow_mut();
+            bound.retain(|known| *known != backend);
+            if bound.len() == BOUND_BACKENDS {
+                bound.remove(0);
+            }
+            bound.push(backend);
+        }
+    }
+
+    pub fn bound_backends(&self) -> Ref<'_, Vec<BackendId>> {
+        self.bound_backends.borrow()
+    }
+
+    /// Ends the previous HTTP/1 exchange as complete. `next` then waits until its own response is written.
+    pub fn finish_response(&self, next: Option<Rc<Exchange>>) {
+        if let Some(written) = self.unwritten.replace(next) {
+            written.set_complete(true);
+        }
     }
 
     pub fn refused(&self, refusal: Refusal) {

@@ -21,9 +21,10 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::time::{Instant, timeout_at};
 
-use super::scan::Scanner;
+use super::scan::{Scanner, first_line};
 use super::socket::Socket;
 use super::{Client, relay, until_grace_ends};
+use crate::inbound::Inbound;
 use crate::limits::{CLIENT_BUFFER, HEADER_BYTES};
 use crate::metrics::Refusal;
 use crate::request::{self, Exchange, Failure};
@@ -47,6 +48,8 @@ enum End {
 struct Progress {
     /// Whether the current request has its response header. Until then, the request applies its own timeouts.
     responding: Cell<bool>,
+    /// The `idle-timeout` of that request's rule.
+    idle_timeout: Cell<Duration>,
     upgraded: Cell<Option<Rc<Exchange>>>,
 }
 
@@ -59,7 +62,8 @@ pub(super) async fn serve(mut socket: Socket) {
             End::HeaderTimeout => return Box::pin(time_out(socket)).await,
             End::Upgraded(exchange) => {
                 if let Some(backend) = exchange.take_tunnel() {
-                    Box::pin(relay::run(socket.stream, TokioIo::new(backend), &exchange)).await;
+                    Box::pin(relay::run(&mut socket.stream, TokioIo::new(backend), &exchange))
+                        .await;
                 }
                 return;
             }
@@ -79,7 +83,7 @@ pub(super) async fn time_out(socket: Socket) {
 
 /// Answers a request that hyper has not parsed, and closes the connection.
 pub(super) async fn refuse(socket: Socket, failure: Failure) {
-    Exchange::record_unparsed(&socket.client, failure);
+    Exchange::record_unparsed(&socket.client, failure, first_line(&socket.stream.unread));
     let (status, body) = (failure.status(), failure.message());
     let fields = "connection: close\r\ncontent-type: text/plain; charset=utf-8\r\ncontent-length";
     let response = format!("HTTP/1.1 {status}\r\n{fields}: {}\r\n\r\n{body}", body.len());
@@ -119,7 +123,8 @@ async fn serve_requests(socket: &mut Socket) -> End {
         let names = |option| request::has_token(request.headers(), &CONNECTION, option);
         let is_last = if is_http10 { !names("keep-alive") } else { names("close") };
         client.may_half_close.set(is_last && request.body().is_end_stream());
-        let (exchange, response) = request::handle(&client, request, head);
+        let (exchange, response) = request::handle(&client, request.map(Inbound::Http1), head);
+        progress.idle_timeout.set(exchange.idle_timeout.get());
         let progress = progress.clone();
         // An async block would hold the large future twice.
         response.map(move |mut response| {
@@ -163,7 +168,9 @@ async fn serve_requests(socket: &mut Socket) -> End {
             last_moved = Instant::now();
         }
         let timeouts = client.timeouts.get();
-        let (deadline, end) = if in_flight || client.unflushed.get() {
+        let (deadline, end) = if in_flight {
+            (last_moved + progress.idle_timeout.get(), End::Aborted)
+        } else if client.unflushed.get() {
             (last_moved + timeouts.idle, End::Aborted)
         } else if let Some(since) = client.scanner.borrow().incomplete_since() {
             (since + timeouts.header, End::HeaderTimeout)
@@ -173,6 +180,7 @@ async fn serve_requests(socket: &mut Socket) -> End {
         timer.poll_until(cx, deadline).map(|()| {
             if let End::Aborted = end {
                 client.refused(Refusal::Stalled);
+                client.has_stalled.set(true);
             }
             end
         })
@@ -194,6 +202,7 @@ fn after_error(client: &Rc<Client>, error: &hyper::Error) -> End {
     // hyper has sent the response.
     let failure =
         if error.is_parse_too_large() { Failure::HeaderTooLarge } else { Failure::Unparsable };
-    Exchange::record_unparsed(client, failure);
+    let detail = [format!("{error}: ").as_bytes(), client.scanner.borrow().request_line()].concat();
+    Exchange::record_unparsed(client, failure, &detail);
     End::Closed
 }

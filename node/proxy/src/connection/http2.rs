@@ -1,25 +1,21 @@
 //! Serves HTTP/2 to a client.
 
-use std::convert::Infallible;
-use std::error::Error;
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use futures_util::FutureExt;
-use hyper::server::conn::http2::Builder;
-use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
+use h2::server::Builder;
 use tokio::time::Instant;
 
 use super::scan::Scanner;
 use super::socket::Socket;
-use super::stream_task::StreamExecutor;
-use super::{Client, Head};
-use crate::limits::{CLIENT_BUFFER, CONNECTION_WINDOW, HEADER_BYTES, STREAM_WINDOW, STREAMS};
+use super::{Client, stream};
+use crate::http2::Pace;
+use crate::limits::{CLIENT_BUFFER, HEADER_BYTES, STREAM_WINDOW, STREAMS};
 use crate::metrics::Refusal;
-use crate::request;
+use crate::request::{Exchange, Failure};
 use crate::timer::Timer;
 
 /// The time between GOAWAY and the close for a client that has exceeded a limit.
@@ -28,50 +24,64 @@ pub(super) const NOTICE: Duration = Duration::from_secs(1);
 pub(super) async fn serve(mut socket: Socket) {
     let client = socket.client.clone();
     client.scanner.replace(Scanner::http2());
-    let executor = StreamExecutor::default();
-    let newest = executor.newest.clone();
-    let service = service_fn(|request| {
-        let (exchange, response) = request::handle(&client, request, Head::default());
-        newest.set(Some(exchange));
-        response.map(Ok::<_, Infallible>)
-    });
-    let mut connection = Builder::new(executor)
-        .max_concurrent_streams(STREAMS)
-        .max_pending_accept_reset_streams(STREAMS as usize)
-        // Up to this size, the request reaches the service, which counts and logs its status 431.
-        .max_header_list_size(2 * HEADER_BYTES as u32)
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
-        .max_send_buf_size(CLIENT_BUFFER)
-        .serve_connection(TokioIo::new(&mut socket), service);
-
-    let mut timer = Timer::default();
-    let mut watch =
-        Watch { client: &client, last_moved: Instant::now(), goaway: None, eviction: None };
-    poll_fn(|cx| {
-        loop {
-            if let Poll::Ready(result) = Pin::new(&mut connection).poll(cx) {
-                result.unwrap_or_else(|error| count_error(&client, &error));
-                return Poll::Ready(());
-            }
-            match ready!(watch.poll(cx, &mut timer)) {
-                Step::GoAway => Pin::new(&mut connection).graceful_shutdown(),
-                Step::Close => return Poll::Ready(()),
-            }
+    if let Err(error) = serve_streams(&client, &mut socket).await {
+        match error.reason().filter(|_| error.is_library()) {
+            Some(h2::Reason::ENHANCE_YOUR_CALM) => client.refused(Refusal::ResetRate),
+            Some(_) => client.refused(Refusal::BadRequest),
+            None => {}
         }
-    })
-    .await;
-    drop(connection);
+    }
     socket.close(b"").await;
 }
 
-fn count_error(client: &Client, error: &hyper::Error) {
-    let cause = error.source().and_then(|cause| cause.downcast_ref::<h2::Error>());
-    match cause.filter(|cause| cause.is_library()).and_then(h2::Error::reason) {
-        Some(h2::Reason::ENHANCE_YOUR_CALM) => client.refused(Refusal::ResetRate),
-        Some(_) => client.refused(Refusal::BadRequest),
-        None => {}
-    }
+async fn serve_streams(client: &Rc<Client>, socket: &mut Socket) -> Result<(), h2::Error> {
+    let pace = Pace::new(CLIENT_BUFFER / 2);
+    let mut timer = Timer::default();
+    let mut watch = Watch { client, last_moved: Instant::now(), goaway: None, eviction: None };
+    let connection = {
+        let mut handshake = Builder::new()
+            .max_concurrent_streams(STREAMS)
+            .max_pending_accept_reset_streams(STREAMS as usize)
+            // Up to this size, the request reaches its task, which answers with status 431.
+            .max_header_list_size(2 * HEADER_BYTES as u32)
+            .initial_window_size(STREAM_WINDOW)
+            // Every stream can fill its window, so that stalled uploads cannot block the others.
+            .initial_connection_window_size(2 * STREAMS * STREAM_WINDOW)
+            .max_send_buffer_size(CLIENT_BUFFER)
+            .data_frame_budget(pace.frame_budget())
+            .handshake(pace.limit(socket));
+        poll_fn(|cx| match Pin::new(&mut handshake).poll(cx) {
+            Poll::Pending => watch.poll(cx, &mut timer).map(|_| None),
+            opened => opened.map(Some),
+        })
+        .await
+    };
+    let Some(mut connection) = connection.transpose()? else { return Ok(()) };
+
+    let mut streams = 0;
+    poll_fn(|cx| {
+        pace.begin_turn();
+        loop {
+            match connection.poll_accept(cx)? {
+                Poll::Ready(Some((request, reply))) => {
+                    streams += 1;
+                    stream::spawn(client, request, reply);
+                    continue;
+                }
+                Poll::Ready(None) => return Poll::Ready(Ok(())),
+                Poll::Pending => {}
+            }
+            while streams < client.scanner.borrow().processed_streams() {
+                streams += 1;
+                Exchange::record_unparsed(client, Failure::StreamRejected, b"");
+            }
+            match ready!(watch.poll(cx, &mut timer)) {
+                Step::GoAway => connection.graceful_shutdown(),
+                Step::Close => return Poll::Ready(Ok(())),
+            }
+        }
+    })
+    .await
 }
 
 enum Step {

@@ -8,7 +8,7 @@ mod proxy_header;
 mod relay;
 mod scan;
 mod socket;
-mod stream_task;
+mod stream;
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};

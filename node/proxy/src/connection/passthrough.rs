@@ -9,9 +9,10 @@ use tokio::time::{Instant, timeout_at};
 use super::socket::Rewind;
 use super::{Client, proxy_header, relay};
 use crate::metrics::Refusal;
+use crate::pool::{self, Destination, Watched};
 use crate::request::{Exchange, Failure, Summary};
 use crate::routing::{Action, Listener, Presented, Rule};
-use crate::{pool, tls};
+use crate::tls;
 
 /// The status under which a relayed connection is counted and logged.
 const RELAYED: u16 = 0;
@@ -27,7 +28,7 @@ async fn open(
     stream: &mut Rewind<TcpStream>,
     client: &Rc<Client>,
     deadline: Instant,
-) -> Option<(TcpStream, Rc<Exchange>)> {
+) -> Option<(Watched, Rc<Exchange>)> {
     if client.excess {
         client.refused(Refusal::ConnectionLimit);
         return None;
@@ -68,11 +69,11 @@ async fn connect(
     listener: &Listener,
     rule: &Rule,
     exchange: &Exchange,
-) -> Result<TcpStream, Failure> {
+) -> Result<Watched, Failure> {
     let client = &exchange.client;
     exchange.check_limit()?;
     let Action::Forward(target) = &rule.action else { return Err(Failure::NotFound) };
-    let selection = target.select(listener, client.address, &Presented::default());
+    let selection = target.select(listener, client.address, &Presented::default(), &[]);
     let mut selection = selection.ok_or(Failure::NoBackend)?;
     let header = proxy_header::build(listener.client_address, client.address, client.front);
     let header = header.map_err(|_| Failure::BackendUnreachable)?;
@@ -80,10 +81,14 @@ async fn connect(
     loop {
         let address = listener.address_of(&lease, client.front);
         exchange.begin_attempt(address);
-        if let Some(mut backend) =
-            pool::connect_tcp(&lease, address, listener.timeouts.connect).await
+        let timeout = listener.timeouts.connect;
+        let to = Destination { group: None, backend: &lease, address, host: None, timeout };
+        let opened =
+            pool::connect_tcp(to).await.map_err(|unopened| exchange.explain(unopened.cause));
+        if let Ok(mut backend) = opened
             && backend.write_all(&header).await.is_ok()
         {
+            lease.usability.succeeded();
             exchange.hold(lease);
             return Ok(backend);
         }

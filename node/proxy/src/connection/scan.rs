@@ -1,12 +1,17 @@
-//! Finds the beginning and the end of request headers in the bytes that hyper reads.
+//! Finds the beginning and the end of request headers in the bytes that hyper or h2 reads.
 //!
 //! hyper reports neither when a header begins, which `header-timeout` needs, nor that it has discarded a length in
-//! favour of `Transfer-Encoding`. Only hyper parses requests, so a mistake here cannot change their framing.
+//! favour of `Transfer-Encoding`. Neither library reports what it has rejected, which the access log needs.
+//! Only the libraries parse requests, so a mistake here cannot change their framing.
 
 use tokio::time::Instant;
 
 use super::PREFACE;
 
+/// The number of bytes of a request line that are kept for the access log.
+const START_BYTES: usize = 200;
+
+#[allow(clippy::large_enum_variant, reason = "a box would be allocated for each request")]
 pub(super) enum Scanner {
     Off,
     Http1(Lines),
@@ -21,7 +26,16 @@ pub(crate) struct Head {
 
 impl Scanner {
     pub fn http1() -> Scanner {
-        Scanner::Http1(Lines::default())
+        Scanner::Http1(Lines {
+            head: Head::default(),
+            begun: false,
+            complete: false,
+            since: None,
+            start: [0; START_BYTES],
+            start_length: 0,
+            line: [0; 15],
+            line_length: 0,
+        })
     }
 
     pub fn http2() -> Scanner {
@@ -32,6 +46,10 @@ impl Scanner {
             in_block: true,
             block_ends: true,
             since: Some(Instant::now()),
+            last_stream: 0,
+            opens_stream: false,
+            opened: 0,
+            processed: 0,
         })
     }
 
@@ -45,6 +63,24 @@ impl Scanner {
             Scanner::Http1(lines) => lines.feed(bytes),
             Scanner::Http2(frames) => frames.feed(bytes),
         }
+    }
+
+    /// Records that the parser has processed all complete frames, because it reads again.
+    pub fn begin_read(&mut self) {
+        if let Scanner::Http2(frames) = self {
+            frames.processed = frames.opened;
+        }
+    }
+
+    /// The number of HTTP/2 requests that h2 has either accepted or rejected.
+    pub fn processed_streams(&self) -> u32 {
+        if let Scanner::Http2(frames) = self { frames.processed } else { 0 }
+    }
+
+    /// The beginning of the first line of an HTTP/1 request that hyper has not parsed.
+    pub fn request_line(&self) -> &[u8] {
+        let Scanner::Http1(lines) = self else { return &[] };
+        first_line(&lines.start[..lines.start_length])
     }
 
     /// The time at which an incomplete header began.
@@ -75,12 +111,21 @@ impl Scanner {
     }
 }
 
-#[derive(Default)]
+/// The beginning of the first line of a request. Later lines can contain credentials.
+pub(super) fn first_line(request: &[u8]) -> &[u8] {
+    let mut lines = request.split(|byte| b"\r\n".contains(byte));
+    let line = lines.find(|line| !line.is_empty()).unwrap_or_default();
+    &line[..line.len().min(START_BYTES)]
+}
+
 pub(super) struct Lines {
     head: Head,
     begun: bool,
     complete: bool,
     since: Option<Instant>,
+    /// The first bytes of the request.
+    start: [u8; START_BYTES],
+    start_length: usize,
     /// The first bytes of the current line.
     line: [u8; 15],
     line_length: usize,
@@ -91,6 +136,9 @@ impl Lines {
         if self.complete {
             return;
         }
+        let count = bytes.len().min(START_BYTES - self.start_length);
+        self.start[self.start_length..][..count].copy_from_slice(&bytes[..count]);
+        self.start_length += count;
         for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
             let count = piece.len().min(self.line.len() - self.line_length);
             self.line[self.line_length..][..count].copy_from_slice(&piece[..count]);
@@ -125,6 +173,12 @@ pub(super) struct Frames {
     /// Whether the current frame is the last of its block.
     block_ends: bool,
     since: Option<Instant>,
+    last_stream: u32,
+    /// Whether the current block is the header of a new stream.
+    opens_stream: bool,
+    /// The number of streams whose header is complete, now and at the start of the last read.
+    opened: u32,
+    processed: u32,
 }
 
 impl Frames {
@@ -145,13 +199,18 @@ impl Frames {
                 if self.header_length > 0 {
                     continue;
                 }
-                let [high, middle, low, kind, flags, ..] = self.header;
+                let [high, middle, low, kind, flags, stream @ ..] = self.header;
+                let stream = u32::from_be_bytes(stream) & 0x7fff_ffff;
+                if kind == Frames::HEADERS && stream > self.last_stream {
+                    (self.last_stream, self.opens_stream) = (stream, true);
+                }
                 self.payload_left = u32::from_be_bytes([0, high, middle, low]) as usize;
                 self.in_block = matches!(kind, Frames::HEADERS | Frames::CONTINUATION);
                 self.block_ends = !self.in_block || flags & Frames::END_HEADERS != 0;
             }
             if self.payload_left == 0 && self.block_ends {
                 (self.in_block, self.since) = (false, None);
+                self.opened += u32::from(std::mem::take(&mut self.opens_stream));
             }
         }
         if self.in_block {

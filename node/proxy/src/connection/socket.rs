@@ -15,48 +15,12 @@ use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
 
 use super::Client;
+use crate::delegate::delegate_writes;
 
 /// How long a closing connection waits for a silent client to close its side.
 const LINGER: Duration = Duration::from_secs(5);
 /// How long it waits for a client that goes on sending, as an HTTP/2 client does while it reads a response.
 const LONGEST_LINGER: Duration = Duration::from_secs(30);
-
-/// Implements `AsyncWrite` by delegating to the stream that `$inner` selects.
-macro_rules! delegate_writes {
-    (|$this:ident| $inner:expr) => {
-        fn poll_write(
-            self: Pin<&mut Self>,
-            cx: &mut Context<'_>,
-            data: &[u8],
-        ) -> Poll<io::Result<usize>> {
-            let $this = self.get_mut();
-            Pin::new($inner).poll_write(cx, data)
-        }
-
-        fn poll_write_vectored(
-            self: Pin<&mut Self>,
-            cx: &mut Context<'_>,
-            data: &[IoSlice<'_>],
-        ) -> Poll<io::Result<usize>> {
-            let $this = self.get_mut();
-            Pin::new($inner).poll_write_vectored(cx, data)
-        }
-
-        fn is_write_vectored(&self) -> bool {
-            true
-        }
-
-        fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-            let $this = self.get_mut();
-            Pin::new($inner).poll_flush(cx)
-        }
-
-        fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-            let $this = self.get_mut();
-            Pin::new($inner).poll_shutdown(cx)
-        }
-    };
-}
 
 /// A stream with bytes that were read ahead.
 pub(super) struct Rewind<S> {
@@ -140,7 +104,7 @@ impl AsyncWrite for Transport {
     delegate_writes!(|this| this.writer());
 }
 
-/// The stream that hyper uses. It records its traffic in the [`Client`].
+/// The stream that hyper or h2 uses. It records its traffic in the [`Client`].
 pub(super) struct Socket {
     pub stream: Rewind<Transport>,
     pub client: Rc<Client>,
@@ -181,6 +145,12 @@ impl Socket {
     }
 }
 
+impl Drop for Socket {
+    fn drop(&mut self) {
+        self.client.unwritten.take();
+    }
+}
+
 impl AsyncRead for Socket {
     fn poll_read(
         mut self: Pin<&mut Self>,
@@ -188,6 +158,7 @@ impl AsyncRead for Socket {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let start = buffer.filled().len();
+        self.client.scanner.borrow_mut().begin_read();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
         // hyper would abandon the request. The response wakes the task.
         if buffer.filled().len() == start && self.client.may_half_close.get() {
@@ -225,6 +196,9 @@ impl AsyncWrite for Socket {
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let result = Pin::new(&mut self.stream).poll_flush(cx);
         self.client.unflushed.set(result.is_pending());
+        if let Poll::Ready(Ok(())) = result {
+            self.client.finish_response(None);
+        }
         result
     }
 

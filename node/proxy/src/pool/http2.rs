@@ -1,122 +1,107 @@
-//! Opens an HTTP/2 connection to a backend, and runs its tasks.
+//! Opens an HTTP/2 connection to a backend, and sends requests on it.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::rc::{Rc, Weak};
 use std::task::{Context, Poll, Waker, ready};
 
-use hyper::client::conn::http2::{Builder, Connection, SendRequest};
-use pin_project_lite::pin_project;
+use h2::Reason;
+use h2::client::{Builder, ResponseFuture, SendRequest};
+use http::header::CONTENT_LENGTH;
+use http::{Method, Request};
+use hyper::body::Body;
 use tokio::task::AbortHandle;
 
 use super::Destination;
-use super::connect::{self, Io, Unopened};
+use super::connect::{self, Unopened};
+use crate::http2::{Fragment, Pace, Sender, Unsent};
 use crate::limits::{BACKEND_BUFFER, HEADER_BYTES, STREAMS};
 use crate::request::Upload;
 
-/// The task in which hyper sends a request body, once it has started one.
-///
-/// While that task waits for the backend's window, it does not poll the body and cannot notice a cancellation. Aborting
-/// the task resets its stream.
-pub(crate) type UploadTask = Cell<Option<AbortHandle>>;
+/// An open connection. It closes when this handle and all its streams are dropped.
+pub(super) struct Open(RefCell<SendRequest<Fragment>>);
 
-thread_local! {
-    /// hyper polls a body once, and then immediately starts its task unless the body has ended and was dropped.
-    static NEXT_TASK: Cell<Weak<UploadTask>> = const { Cell::new(Weak::new()) };
-}
+/// The task that sends a request's body. Dropping it ends the task.
+pub(super) struct UploadTask(AbortHandle);
 
-/// Stores the next task of a backend connection in `task`. A body calls this when it is first polled.
-pub(crate) fn claim_next_task(task: &Rc<UploadTask>) {
-    NEXT_TASK.set(Rc::downgrade(task));
-}
-
-/// An open connection.
-pub(super) struct Open {
-    pub sender: SendRequest<Upload>,
-    /// `None` after the connection has ended.
-    connection: Rc<RefCell<Option<Connection<Io, Upload, Executor>>>>,
+impl Drop for UploadTask {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
 }
 
 impl Open {
     /// Connects and waits for the backend's settings, so that no request is admitted beyond its limit of streams.
     pub async fn connect(to: Destination<'_>) -> Result<Open, Unopened> {
-        let executor = Executor::default();
-        let opener = executor.opener.clone();
-        let mut builder = Builder::new(executor);
-        builder
+        let pace = Pace::new(BACKEND_BUFFER);
+        let handshake = Builder::new()
+            .enable_push(false)
             .initial_max_send_streams(0)
             .max_header_list_size(HEADER_BYTES as u32)
-            .max_send_buf_size(BACKEND_BUFFER)
-            .initial_stream_window_size(BACKEND_BUFFER as u32)
+            .max_send_buffer_size(BACKEND_BUFFER)
+            .initial_window_size(BACKEND_BUFFER as u32)
             // Every stream can fill its window, so that slow clients cannot block the others.
-            .initial_connection_window_size(2 * STREAMS * BACKEND_BUFFER as u32);
-        let handshake = builder.handshake(connect::stream(to).await?);
-        let (sender, connection) = handshake.await.map_err(Unopened::because)?;
-        let open = Open { sender, connection: Rc::new(RefCell::new(Some(connection))) };
-        let connection = open.connection.clone();
-        let dispatcher = poll_fn(move |cx| {
-            let mut connection = connection.borrow_mut();
-            if let Some(running) = connection.as_mut() {
-                let _ = ready!(Pin::new(running).poll(cx));
-            }
-            *connection = None;
-            Poll::Ready(())
-        });
-        tokio::task::spawn_local(Task { future: dispatcher, opener: opener.clone() });
-        poll_fn(|cx| {
-            if open.sender.is_closed() {
-                let cause = "the server sent no HTTP/2 settings; check `backend-protocol` and `backend-tls`";
-                return Poll::Ready(Err(Unopened::because(cause)));
-            }
-            if open.max_streams() > 0 {
-                return Poll::Ready(Ok(()));
-            }
-            opener.set(Some(cx.waker().clone()));
-            Poll::Pending
+            .initial_connection_window_size(2 * STREAMS * BACKEND_BUFFER as u32)
+            .data_frame_budget(pace.frame_budget())
+            // h2 counts late frames of cancelled streams as errors, so one client could end the shared connection.
+            .max_local_error_reset_streams(None)
+            .handshake(pace.limit(connect::stream(to).await?));
+        let (sender, mut connection) = handshake.await.map_err(Unopened::because)?;
+        let mut drive = move |cx: &mut Context<'_>| {
+            pace.begin_turn();
+            Pin::new(&mut connection).poll(cx)
+        };
+        poll_fn(|cx| match drive(cx) {
+            Poll::Pending if sender.current_max_send_streams() > 0 => Poll::Ready(Ok(())),
+            Poll::Pending => Poll::Pending,
+            Poll::Ready(_) => Poll::Ready(Err(Unopened::because(
+                "the server sent no HTTP/2 settings; check `backend-protocol` and `backend-tls`",
+            ))),
         })
         .await?;
-        Ok(open)
+        tokio::task::spawn_local(poll_fn(drive));
+        Ok(Open(RefCell::new(sender)))
+    }
+
+    /// Whether the connection has ended, or the backend has sent GOAWAY.
+    pub fn is_closed(&self) -> bool {
+        let ready = self.0.borrow_mut().poll_ready(&mut Context::from_waker(Waker::noop()));
+        matches!(ready, Poll::Ready(Err(_)))
     }
 
     /// The number of streams that the connection may carry.
     pub fn max_streams(&self) -> usize {
-        let connection = self.connection.borrow();
-        connection.as_ref().map_or(0, Connection::current_max_send_streams).min(STREAMS as usize)
+        self.0.borrow().current_max_send_streams().min(STREAMS as usize)
     }
-}
 
-#[derive(Clone, Default)]
-struct Executor {
-    /// The request that waits for the backend's settings. hyper does not report their arrival.
-    opener: Rc<Cell<Option<Waker>>>,
-}
-
-impl<F: Future<Output = ()> + 'static> hyper::rt::Executor<F> for Executor {
-    fn execute(&self, future: F) {
-        let task = tokio::task::spawn_local(Task { future, opener: self.opener.clone() });
-        if let Some(claimed) = NEXT_TASK.take().upgrade() {
-            claimed.set(Some(task.abort_handle()));
+    /// Starts a request. After an error, the backend has received nothing of it.
+    pub fn send(
+        &self,
+        request: Request<Upload>,
+    ) -> Result<(ResponseFuture, Option<UploadTask>), h2::Error> {
+        let (mut head, mut body) = request.into_parts();
+        let expects_body = matches!(head.method, Method::POST | Method::PUT | Method::PATCH);
+        if let Some(length) = body.size_hint().exact().filter(|length| *length > 0 || expects_body)
+        {
+            head.headers.entry(CONTENT_LENGTH).or_insert_with(|| length.into());
         }
-    }
-}
-
-pin_project! {
-    struct Task<F> {
-        #[pin]
-        future: F,
-        opener: Rc<Cell<Option<Waker>>>,
-    }
-}
-
-impl<F: Future<Output = ()>> Future for Task<F> {
-    type Output = ();
-
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let this = self.project();
-        if let Some(opener) = this.opener.take() {
-            opener.wake();
+        // A handle refuses further requests while one of its requests waits for a free stream.
+        let mut handle = self.0.borrow().clone();
+        let is_empty = body.is_end_stream();
+        let (response, stream) = handle.send_request(Request::from_parts(head, ()), is_empty)?;
+        if is_empty {
+            return Ok((response, None));
         }
-        this.future.poll(cx)
+        let mut sender = Sender::new(stream);
+        let mut upload = move |cx: &mut Context<'_>| {
+            if let Err(Unsent::Body(_)) = ready!(sender.poll_send(cx, &mut body)) {
+                sender.reset(Reason::CANCEL);
+            }
+            Poll::Ready(())
+        };
+        // A short body has often arrived already, and then needs no task.
+        let is_sent = upload(&mut Context::from_waker(Waker::noop())).is_ready();
+        let task = (!is_sent).then(|| tokio::task::spawn_local(poll_fn(upload)).abort_handle());
+        Ok((response, task.map(UploadTask)))
     }
 }

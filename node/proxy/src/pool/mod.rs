@@ -1,7 +1,10 @@
-//! Keeps one thread's connections to backends for reuse.
+//! Keeps connections to backends for reuse. Each thread has a pool that its clients share. A client whose connection
+//! is authenticated has a *private* pool instead.
 
 mod connect;
 mod http2;
+mod link;
+mod watched;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -9,21 +12,24 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::Either;
 use holdfast_schema::config::BackendProtocol;
-use http::{Request, Response};
-use hyper::body::Incoming;
-use hyper::client::conn::{TrySendError, http1};
+use hyper::client::conn::http1;
 use tokio::sync::OnceCell;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-pub(crate) use self::connect::connect_tcp;
-use self::connect::within_timeout;
-pub(crate) use self::http2::{UploadTask, claim_next_task};
-use crate::limits::{IDLE_PER_BACKEND, POOL_TIME};
+pub(crate) use self::connect::{Destination, Unopened, connect_tcp};
+use self::link::Kind;
+pub(crate) use self::link::{Broken, Link, Loss};
+pub(crate) use self::watched::Watched;
+use crate::limits::{IDLE_PER_BACKEND, POOL_TIME, SAFE_POOL_TIME};
 use crate::request::Upload;
-use crate::routing::{Backend, Group};
+use crate::routing::Group;
+
+/// How long a private pool keeps a connection whose backend has announced no limit.
+const PRIVATE_POOL_TIME: Duration = Duration::from_secs(24 * 3600);
+/// A connection is given up this long before the time that its backend has announced, or after half of that time.
+const CLOSING_MARGIN: Duration = Duration::from_secs(1);
 
 /// The group's pool number and the backend's address.
 type Key = (u64, SocketAddr);
@@ -31,18 +37,30 @@ type Key = (u64, SocketAddr);
 #[derive(Default)]
 pub(crate) struct Pool {
     /// The idle connections, with the most recently used last.
-    http1: RefCell<BTreeMap<Key, Vec<(Http1, Instant)>>>,
+    http1: RefCell<BTreeMap<Key, Vec<Idle>>>,
     http2: RefCell<BTreeMap<Key, Vec<Rc<Http2>>>>,
-    /// The number of connections in `http1`, and its limit.
-    idle: Cell<usize>,
-    max_idle: usize,
+    /// The number of further connections that all pools of the thread may keep.
+    places: Rc<Cell<usize>>,
+    is_private: bool,
     sweeping: Cell<bool>,
+}
+
+/// Which idle HTTP/1 connections a request may use.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reuse {
+    /// The request is retried if the backend is just closing the connection.
+    Any,
+    /// Only connections that the backend will not close yet.
+    Safe,
+    Never,
 }
 
 /// An HTTP/1 connection. Dropping it closes the socket, even if the backend has stopped reading.
 struct Http1 {
     sender: http1::SendRequest<Upload>,
     task: AbortHandle,
+    /// See [`Destination::host`].
+    host: Option<Box<str>>,
 }
 
 impl Drop for Http1 {
@@ -51,18 +69,31 @@ impl Drop for Http1 {
     }
 }
 
+struct Idle {
+    connection: Http1,
+    /// The end of [`Reuse::Safe`].
+    safe_until: Instant,
+    expires: Instant,
+    _place: Place,
+}
+
 /// An HTTP/2 connection.
 struct Http2 {
     /// The first request opens the connection, and concurrent requests wait for it.
     open: OnceCell<http2::Open>,
+    /// See [`Destination::host`].
+    host: Option<Box<str>>,
     /// Has a clone for each stream.
     streams: Rc<()>,
-    last_used: Cell<Instant>,
+    /// The time at which the connection is closed if no request uses it.
+    expires: Cell<Instant>,
+    place: Option<Place>,
 }
 
 impl Http2 {
-    fn is_closed(&self) -> bool {
-        self.open.get().is_some_and(|open| open.sender.is_closed())
+    fn is_usable(self: &Rc<Http2>, now: Instant) -> bool {
+        (Rc::strong_count(self) > 1 || now < self.expires.get())
+            && !self.open.get().is_some_and(http2::Open::is_closed)
     }
 
     /// Whether the connection has room for a stream, or is not open yet.
@@ -71,182 +102,171 @@ impl Http2 {
     }
 }
 
-/// A connection or a stream, for the time of one request.
-pub(crate) struct Link {
-    key: Key,
-    kind: Kind,
-    /// Whether the connection was open before this request, so that the backend may have been closing it.
-    pub reused: bool,
-    /// Whether the request's stream was reset, which leaves its connection usable.
-    pub was_reset: bool,
-    /// The error that ended the request, unless it timed out.
-    pub error: Option<hyper::Error>,
-}
+/// Counts a connection against the thread's limit.
+struct Place(Rc<Cell<usize>>);
 
-enum Kind {
-    Http1(Http1),
-    Http2 {
-        connection: Rc<Http2>,
-        sender: hyper::client::conn::http2::SendRequest<Upload>,
-        _stream: Rc<()>,
-    },
-}
-
-/// The backend to connect to.
-#[derive(Clone, Copy)]
-pub(crate) struct Destination<'a> {
-    pub group: &'a Group,
-    pub backend: &'a Backend,
-    pub address: SocketAddr,
-    pub timeout: Duration,
-}
-
-impl Link {
-    pub fn is_http2(&self) -> bool {
-        matches!(self.kind, Kind::Http2 { .. })
-    }
-
-    pub fn send(
-        &mut self,
-        request: Request<Upload>,
-    ) -> impl Future<Output = Result<Response<Incoming>, TrySendError<Request<Upload>>>> + use<>
-    {
-        match &mut self.kind {
-            Kind::Http1(connection) => Either::Left(connection.sender.try_send_request(request)),
-            Kind::Http2 { sender, .. } => Either::Right(sender.try_send_request(request)),
-        }
+impl Drop for Place {
+    fn drop(&mut self) {
+        self.0.set(self.0.get() + 1);
     }
 }
 
 impl Pool {
     pub fn new(max_idle: usize) -> Pool {
-        Pool { max_idle, ..Pool::default() }
+        Pool { places: Rc::new(Cell::new(max_idle)), ..Pool::default() }
     }
 
-    /// Returns a link to a backend, or `None` if it cannot be reached. With `fresh`, no idle HTTP/1 connection is used.
-    pub async fn link(self: &Rc<Pool>, to: Destination<'_>, fresh: bool) -> Option<Link> {
-        let key = (to.group.pool, to.address);
-        let (kind, reused) = match to.group.protocol {
-            BackendProtocol::Http1 => match if fresh { None } else { self.take_idle(key) } {
+    /// Creates an empty pool for one client. Dropping it closes its connections.
+    pub fn private(&self) -> Pool {
+        Pool { places: self.places.clone(), is_private: true, ..Pool::default() }
+    }
+
+    pub async fn link(
+        self: &Rc<Pool>,
+        group: &Group,
+        to: Destination<'_>,
+        reuse: Reuse,
+    ) -> Result<Link, Unopened> {
+        let key = (group.pool, to.address);
+        let (kind, reused) = match group.protocol {
+            BackendProtocol::Http1 => match self.take_idle(key, to.host, reuse) {
                 Some(connection) => (Kind::Http1(connection), true),
                 // Boxed, so that the rare case does not enlarge the future of every request.
-                None => (
-                    Kind::Http1(
-                        Box::pin(within_timeout(to.backend, to.timeout, connect::http1(to)))
-                            .await?,
-                    ),
-                    false,
-                ),
+                None => {
+                    (Kind::Http1(Box::pin(connect::attempt(to, connect::http1(to))).await?), false)
+                }
             },
             // The loop repeats if other requests have filled a connection that this request has waited for.
             BackendProtocol::Http2 => loop {
-                let connection = self.share(key);
+                let connection = self.share(key, to.host);
                 let reused = connection.open.initialized();
                 if !reused {
                     let opening = async {
                         connection.open.get_or_try_init(|| Box::pin(http2::Open::connect(to))).await
                     };
-                    Box::pin(within_timeout(to.backend, to.timeout, opening)).await?;
+                    Box::pin(connect::attempt(to, opening)).await?;
                 }
                 if connection.has_room() {
-                    let (sender, _stream) =
-                        (connection.open.get()?.sender.clone(), connection.streams.clone());
-                    break (Kind::Http2 { connection, sender, _stream }, reused);
+                    let _stream = connection.streams.clone();
+                    break (Kind::Http2 { connection, upload: None, _stream }, reused);
                 }
             },
         };
-        Some(Link { key, kind, reused, was_reset: false, error: None })
+        Ok(Link { key, kind, keep_alive: group.keep_alive, reused, announced_timeout: None })
     }
 
     /// Takes back a link whose request and response are complete.
     pub fn release(self: &Rc<Pool>, link: Link, now: Instant) {
-        match link.kind {
-            Kind::Http1(connection)
-                if !connection.sender.is_closed() && self.idle.get() < self.max_idle =>
-            {
-                let mut pools = self.http1.borrow_mut();
-                let idle = pools.entry(link.key).or_default();
-                if idle.len() >= IDLE_PER_BACKEND {
-                    idle.remove(0);
-                } else {
-                    self.idle.set(self.idle.get() + 1);
-                }
-                idle.push((connection, now));
-                self.start_sweeping();
-            }
-            Kind::Http1(_) => {}
-            Kind::Http2 { connection, .. } => connection.last_used.set(now),
+        let announced = link.announced_timeout.map(|time| time - CLOSING_MARGIN.min(time / 2));
+        let configured = if self.is_private { Some(PRIVATE_POOL_TIME) } else { link.keep_alive };
+        let time = configured.unwrap_or(POOL_TIME).min(announced.unwrap_or(Duration::MAX));
+        let safe_time = if configured.or(announced).is_some() { time } else { SAFE_POOL_TIME };
+        let connection = match link.kind {
+            Kind::Http2 { connection, .. } => return connection.expires.set(now + time),
+            Kind::Http1(connection) if time.is_zero() || connection.sender.is_closed() => return,
+            Kind::Http1(connection) => connection,
+        };
+        let Some(_place) = self.take_place() else { return };
+        let mut pools = self.http1.borrow_mut();
+        let idle = pools.entry(link.key).or_default();
+        if idle.len() >= IDLE_PER_BACKEND {
+            idle.remove(0);
         }
+        idle.push(Idle { connection, safe_until: now + safe_time, expires: now + time, _place });
+        self.start_sweeping();
     }
 
-    /// Stops using the connection of a link that has failed. Its other streams continue.
-    pub fn discard(&self, link: Link) {
+    /// Stops using the connection of a link that has failed, or timed out if `broken` is absent. Its other streams
+    /// continue.
+    pub fn discard(&self, link: Link, broken: Option<&Broken>) {
+        if broken.is_some_and(|broken| broken.loss == Loss::Silent) {
+            self.http1.borrow_mut().remove(&link.key);
+        }
         if let Kind::Http2 { connection: failed, .. } = &link.kind
-            && !link.was_reset
+            && !broken.is_some_and(|broken| broken.was_reset)
             && let Some(connections) = self.http2.borrow_mut().get_mut(&link.key)
         {
             connections.retain(|connection| !Rc::ptr_eq(connection, failed));
         }
     }
 
-    fn take_idle(&self, key: Key) -> Option<Http1> {
+    fn take_place(&self) -> Option<Place> {
+        self.places.set(self.places.get().checked_sub(1)?);
+        Some(Place(self.places.clone()))
+    }
+
+    fn take_idle(&self, key: Key, host: Option<&str>, reuse: Reuse) -> Option<Http1> {
         let mut pools = self.http1.borrow_mut();
-        let idle = pools.get_mut(&key)?;
-        while idle.pop_if(|(connection, _)| connection.sender.is_closed()).is_some() {
-            self.idle.set(self.idle.get() - 1);
-        }
-        let position = idle.iter().rposition(|(connection, _)| connection.sender.is_ready())?;
-        self.idle.set(self.idle.get() - 1);
-        Some(idle.remove(position).0)
+        let pool = pools.get_mut(&key).filter(|_| reuse != Reuse::Never)?;
+        while pool.pop_if(|idle| idle.connection.sender.is_closed()).is_some() {}
+        let position = pool.iter().rposition(|Idle { connection, .. }| {
+            connection.sender.is_ready() && connection.host.as_deref() == host
+        })?;
+        // A connection that is too old is closed, because the request opens a replacement.
+        let idle = pool.remove(position);
+        let end = if reuse == Reuse::Safe { idle.safe_until } else { idle.expires };
+        (Instant::now() < end).then_some(idle.connection)
     }
 
     /// Returns an HTTP/2 connection with room for another stream. It may not be open yet.
-    fn share(self: &Rc<Pool>, key: Key) -> Rc<Http2> {
+    fn share(self: &Rc<Pool>, key: Key, host: Option<&str>) -> Rc<Http2> {
         let mut pools = self.http2.borrow_mut();
         let connections = pools.entry(key).or_default();
-        connections.retain(|connection| !connection.is_closed());
-        if let Some(connection) = connections.iter().find(|connection| connection.has_room()) {
+        let now = Instant::now();
+        connections.retain(|connection| connection.is_usable(now));
+        let fits =
+            |connection: &&Rc<Http2>| connection.host.as_deref() == host && connection.has_room();
+        if let Some(connection) = connections.iter().find(fits) {
             return connection.clone();
+        }
+        if connections.len() >= IDLE_PER_BACKEND
+            && let Some(unused) = connections.iter().position(|c| Rc::strong_count(c) == 1)
+        {
+            connections.remove(unused);
         }
         let connection = Rc::new(Http2 {
             open: OnceCell::new(),
+            host: host.map(Box::from),
             streams: Rc::default(),
-            last_used: Cell::new(Instant::now()),
+            expires: Cell::new(now + POOL_TIME),
+            place: self.take_place(),
         });
-        connections.push(connection.clone());
+        if connection.place.is_some() {
+            connections.push(connection.clone());
+        }
         self.start_sweeping();
         connection
     }
 
-    /// Closes unused connections periodically, until the pool is empty.
+    /// Closes expired connections periodically, until the pool is empty.
     fn start_sweeping(self: &Rc<Pool>) {
         if self.sweeping.replace(true) {
             return;
         }
-        let pool = self.clone();
+        let pool = Rc::downgrade(self);
         tokio::task::spawn_local(async move {
-            while pool.sweeping.get() {
+            loop {
                 tokio::time::sleep(POOL_TIME / 10).await;
-                pool.sweep();
+                if !pool.upgrade().is_some_and(|pool| pool.sweep()) {
+                    return;
+                }
             }
         });
     }
 
-    fn sweep(&self) {
+    /// Returns whether connections remain.
+    fn sweep(&self) -> bool {
         let (mut http1, mut http2) = (self.http1.borrow_mut(), self.http2.borrow_mut());
-        http1.retain(|_, idle| {
-            idle.retain(|(connection, since)| {
-                !connection.sender.is_closed() && since.elapsed() < POOL_TIME
-            });
-            !idle.is_empty()
+        let now = Instant::now();
+        http1.retain(|_, pool| {
+            pool.retain(|idle| !idle.connection.sender.is_closed() && now < idle.expires);
+            !pool.is_empty()
         });
         http2.retain(|_, connections| {
-            connections.retain(|connection| {
-                Rc::strong_count(connection) > 1 || connection.last_used.get().elapsed() < POOL_TIME
-            });
+            connections.retain(|connection| connection.is_usable(now));
             !connections.is_empty()
         });
-        self.idle.set(http1.values().map(Vec::len).sum());
         self.sweeping.set(!http1.is_empty() || !http2.is_empty());
+        self.sweeping.get()
     }
 }

@@ -5,14 +5,13 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::body::{Body, Frame, SizeHint};
 
-use super::Exchange;
 use super::gzip::Compressor;
-use crate::metrics::BackendFailure;
+use super::{Abort, Exchange};
+use crate::inbound::{BoxError, Inbound};
 use crate::pool::Link;
 
-type BoxError = Box<dyn std::error::Error + Send + Sync>;
 pub(super) type Item = Option<Result<Frame<Bytes>, BoxError>>;
 
 pub(crate) struct Download {
@@ -26,7 +25,7 @@ pub(crate) struct Download {
 enum Content {
     Ended,
     Fixed(Bytes),
-    Backend { body: Incoming, is_http2: bool },
+    Backend(Inbound),
 }
 
 impl Download {
@@ -36,14 +35,18 @@ impl Download {
     }
 
     pub(super) fn from_backend(
-        body: Incoming,
+        body: Inbound,
         link: Link,
         reusable: bool,
         compressor: Option<Box<Compressor>>,
         exchange: Rc<Exchange>,
     ) -> Download {
-        let content = Content::Backend { body, is_http2: link.is_http2() };
-        Download { content, compressor, link: Some((link, reusable)), exchange }
+        Download {
+            content: Content::Backend(body),
+            compressor,
+            link: Some((link, reusable)),
+            exchange,
+        }
     }
 }
 
@@ -52,14 +55,8 @@ impl Content {
         let (item, ended) = match self {
             Content::Ended => (None, true),
             Content::Fixed(body) => (Some(Ok(Frame::data(std::mem::take(body)))), true),
-            Content::Backend { body, is_http2 } => {
-                let item = match ready!(Pin::new(&mut *body).poll_frame(cx)) {
-                    // hyper also reports an end if the backend resets the stream with NO_ERROR.
-                    None if *is_http2 && !body.is_end_stream() => {
-                        Some(Err("the body is incomplete".into()))
-                    }
-                    item => item.map(|frame| frame.map_err(BoxError::from)),
-                };
+            Content::Backend(body) => {
+                let item = ready!(Pin::new(body).poll_frame(cx));
                 let ended =
                     item.as_ref().is_none_or(|frame| frame.as_ref().is_ok_and(Frame::is_trailers));
                 (item, ended)
@@ -75,7 +72,7 @@ impl Content {
         match self {
             Content::Ended => true,
             Content::Fixed(_) => false,
-            Content::Backend { body, .. } => body.is_end_stream(),
+            Content::Backend(body) => body.is_end_stream(),
         }
     }
 }
@@ -86,18 +83,19 @@ impl Body for Download {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Item> {
         let Download { content, compressor, exchange, .. } = self.get_mut();
+        exchange.waits_for_backend.set(true);
         let item = ready!(match compressor {
             Some(compressor) => compressor.poll(cx, |cx| content.poll(cx)),
             None => content.poll(cx),
         });
-        match (&item, exchange.backend()) {
-            (Some(Ok(frame)), _) => exchange.count_sent(frame.data_ref().map_or(0, Bytes::len)),
-            (Some(Err(error)), Some(backend)) if !exchange.source.borrow().has_failed => {
-                backend.failed(BackendFailure::Response, &error.to_string());
-            }
-            _ => {}
+        exchange.waits_for_backend.set(false);
+        match &item {
+            Some(Ok(frame)) => exchange.count_sent(frame.data_ref().map_or(0, Bytes::len)),
+            Some(Err(_)) if exchange.source.borrow().has_failed => exchange.abort(Abort::Client),
+            Some(Err(error)) => exchange.backend_aborted(&error.to_string()),
+            None => {}
         }
-        Poll::Ready(item.map(|frame| Ok(frame?.map_data(|data| exchange.enqueue(data)))))
+        Poll::Ready(item)
     }
 
     fn is_end_stream(&self) -> bool {
@@ -111,18 +109,22 @@ impl Body for Download {
             _ if self.compressor.is_some() => SizeHint::default(),
             Content::Ended => SizeHint::with_exact(0),
             Content::Fixed(body) => SizeHint::with_exact(body.len() as u64),
-            Content::Backend { body, .. } => body.size_hint(),
+            Content::Backend(body) => body.size_hint(),
         }
     }
 }
 
 impl Drop for Download {
     fn drop(&mut self) {
-        if let Some((link, true)) = self.link.take()
-            && self.content.has_ended()
-            && self.exchange.has_whole_request()
-        {
-            self.exchange.client.worker.pool.release(link, self.exchange.last_progress());
+        let client = &self.exchange.client;
+        if let Some((link, reusable)) = self.link.take() {
+            if reusable && self.content.has_ended() && self.exchange.has_whole_request() {
+                client.pool().release(link, self.exchange.last_progress());
+            }
+            self.exchange.release_backend();
+        }
+        if self.is_end_stream() && !client.is_http2() {
+            client.finish_response(Some(self.exchange.clone()));
         }
     }
 }

@@ -5,19 +5,18 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::task::Waker;
 use std::time::Duration;
 
-use bytes::Bytes;
 use http::header::{HOST, REFERER, USER_AGENT};
 use http::request::Parts;
 use hyper::upgrade::Upgraded;
 use tokio::time::Instant;
 
-use super::Failure;
 use super::upload::Source;
+use super::{Abort, Failure};
 use crate::access_log::{self, Entry};
 use crate::connection::Client;
+use crate::metrics::BackendFailure;
 use crate::routing::{Backend, Lease, Report};
 
 /// The status in logs and metrics for a request that its client has abandoned before the response.
@@ -38,27 +37,17 @@ pub(crate) struct Exchange {
     /// The backend that was tried last, and the start of that attempt.
     attempt: Cell<Option<(SocketAddr, Instant)>>,
     backend_response: Cell<Option<(u16, Duration)>>,
-    lease: OnceCell<Lease>,
+    lease: RefCell<Option<Lease>>,
     tunnel: Cell<Option<Upgraded>>,
-    /// The task of an HTTP/2 stream. Each [`Queued`] has a clone.
-    stream_task: OnceCell<Arc<Waker>>,
-}
-
-/// A fragment of a response that wakes its stream's task when it has been written or discarded.
-///
-/// It does not hold the exchange, because h2 drops it under a lock that dropping a request body also takes.
-struct Queued(Bytes, Arc<Waker>);
-
-impl AsRef<[u8]> for Queued {
-    fn as_ref(&self) -> &[u8] {
-        &self.0
-    }
-}
-
-impl Drop for Queued {
-    fn drop(&mut self) {
-        self.1.wake_by_ref();
-    }
+    /// The `idle-timeout` of the request's rule.
+    pub idle_timeout: Cell<Duration>,
+    /// Whether the response's body has paused because of the backend.
+    pub(super) waits_for_backend: Cell<bool>,
+    /// Whether the whole response was written.
+    is_complete: Cell<bool>,
+    /// The first failure, and its details for the access log.
+    error: OnceCell<&'static str>,
+    detail: Cell<Box<[u8]>>,
 }
 
 /// The parts of a request that the access log shows. They are copies, which do not keep the connection's buffer alive.
@@ -118,17 +107,23 @@ impl Exchange {
             sent: Cell::new(0),
             attempt: Cell::new(None),
             backend_response: Cell::new(None),
-            lease: OnceCell::new(),
+            lease: RefCell::new(None),
             tunnel: Cell::new(None),
-            stream_task: OnceCell::new(),
+            idle_timeout: Cell::new(client.timeouts.get().idle),
+            waits_for_backend: Cell::new(false),
+            is_complete: Cell::new(false),
+            error: OnceCell::new(),
+            detail: Cell::default(),
         })
     }
 
     /// Counts and logs a request whose header could not be read.
-    pub fn record_unparsed(client: &Rc<Client>, failure: Failure) {
+    pub fn record_unparsed(client: &Rc<Client>, failure: Failure, detail: &[u8]) {
         let listener = client.listener();
         let report = listener.as_ref().map_or(&client.report, |listener| &listener.default.report);
-        Exchange::begin(client, report, Some(Box::default()), 0).fail(failure);
+        let exchange = Exchange::begin(client, report, Some(Box::default()), 0);
+        exchange.explain(detail);
+        exchange.fail(failure);
     }
 
     pub fn check_limit(&self) -> Result<(), Failure> {
@@ -144,16 +139,51 @@ impl Exchange {
     pub(super) fn backend_responded(&self, backend: &Backend, status: u16) {
         let time = self.attempt.get().map_or(Duration::ZERO, |(_, start)| start.elapsed());
         backend.metrics.response(status, time);
+        backend.usability.succeeded();
         self.backend_response.set(Some((status, time)));
     }
 
     /// Counts the request as in flight at its backend until it ends.
     pub fn hold(&self, lease: Lease) {
-        let _ = self.lease.set(lease);
+        self.lease.replace(Some(lease));
+        // A failure of an earlier attempt does not explain a later one.
+        self.detail.take();
     }
 
-    pub(super) fn backend(&self) -> Option<&Backend> {
-        self.lease.get().map(|lease| &**lease)
+    /// Ends the request at its backend, although the client may still be receiving the response.
+    pub(super) fn release_backend(&self) {
+        self.lease.take();
+    }
+
+    /// Records that the backend's connection has failed after the response had begun.
+    pub fn backend_aborted(&self, cause: &str) {
+        if let Some(lease) = &*self.lease.borrow() {
+            lease.failed(BackendFailure::Response, cause);
+        }
+        self.explain(cause);
+        self.abort(Abort::Backend);
+    }
+
+    pub fn abort(&self, reason: Abort) {
+        let _ = self.error.set(reason.label());
+    }
+
+    /// Records that the response has made no progress for `idle-timeout`.
+    pub fn stall(&self) {
+        self.abort(if self.waits_for_backend.get() {
+            Abort::BackendStalled
+        } else {
+            Abort::ClientStalled
+        });
+    }
+
+    /// Records the details that the access log shows if the exchange fails.
+    pub fn explain(&self, detail: impl AsRef<[u8]>) {
+        self.detail.set(detail.as_ref().into());
+    }
+
+    pub fn set_complete(&self, is_complete: bool) {
+        self.is_complete.set(is_complete);
     }
 
     /// Records the status that the client receives.
@@ -164,6 +194,7 @@ impl Exchange {
 
     pub fn fail(&self, failure: Failure) {
         self.status.set(Some(failure.status().as_u16()));
+        let _ = self.error.set(failure.label());
         if let Some(refusal) = failure.refusal() {
             self.report.listener.refused(refusal);
         }
@@ -191,22 +222,6 @@ impl Exchange {
         self.touch();
     }
 
-    /// Wakes `task` whenever a fragment of the response leaves the connection's queue.
-    pub fn track_queued_data(&self, task: &Waker) {
-        self.stream_task.get_or_init(|| Arc::new(task.clone()));
-    }
-
-    pub fn has_queued_data(&self) -> bool {
-        self.stream_task.get().is_some_and(|task| Arc::strong_count(task) > 1)
-    }
-
-    pub(super) fn enqueue(&self, data: Bytes) -> Bytes {
-        match self.stream_task.get() {
-            Some(task) => Bytes::from_owner(Queued(data, task.clone())),
-            None => data,
-        }
-    }
-
     pub(super) fn touch(&self) {
         self.progress.set(Instant::now());
     }
@@ -216,14 +231,14 @@ impl Exchange {
     }
 
     pub fn idle_deadline(&self) -> Instant {
-        self.progress.get() + self.client.timeouts.get().idle
+        self.progress.get() + self.idle_timeout.get()
     }
 
     pub(super) fn set_tunnel(&self, backend: Upgraded) {
         self.tunnel.set(Some(backend));
     }
 
-    /// The backend's connection after an upgrade to WebSocket.
+    /// The backend's connection after an upgrade.
     pub fn take_tunnel(&self) -> Option<Upgraded> {
         self.tunnel.take()
     }
@@ -235,6 +250,12 @@ impl Drop for Exchange {
         let (status, time) = (self.status.get().unwrap_or(CLIENT_LEFT), now - self.started);
         self.report.metrics.request(status, time, self.received.get(), self.sent.get());
         if let (Some(log), Some(summary)) = (&self.report.log, &self.summary) {
+            match self.client.worker.shared.drain() {
+                _ if self.is_complete.get() => {}
+                _ if self.client.has_stalled.get() => self.stall(),
+                Some(drain) if drain.has_expired() => self.abort(Abort::Drain),
+                _ => self.abort(Abort::Client),
+            }
             log.write(&Entry {
                 client: self.client.address,
                 listener: self.client.front,
@@ -252,6 +273,8 @@ impl Drop for Exchange {
                 protocol: summary.protocol,
                 referer: &summary.referer,
                 user_agent: &summary.user_agent,
+                error: self.error.get().unwrap_or(&""),
+                error_detail: &self.detail.take(),
             });
         }
         self.lease.take();

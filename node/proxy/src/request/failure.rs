@@ -6,7 +6,7 @@ use crate::metrics::Refusal;
 use crate::routing::Unavailable;
 
 macro_rules! failures {
-    ($($name:ident: $status:ident, $refusal:expr, $closes:literal, $message:literal;)*) => {
+    ($($name:ident = $label:literal: $status:ident, $refusal:expr, $closes:literal, $message:literal;)*) => {
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub(crate) enum Failure {
             $($name,)*
@@ -16,6 +16,13 @@ macro_rules! failures {
             pub fn status(self) -> StatusCode {
                 match self {
                     $(Failure::$name => StatusCode::$status,)*
+                }
+            }
+
+            /// The value of `error` in access logs. It is public and must never change.
+            pub fn label(self) -> &'static str {
+                match self {
+                    $(Failure::$name => $label,)*
                 }
             }
 
@@ -45,32 +52,60 @@ macro_rules! failures {
 }
 
 failures! {
-    Unparsable: BAD_REQUEST, Some(BadRequest), true, "The request is not valid HTTP.";
-    NotTls: BAD_REQUEST, Some(BadRequest), true, "This port serves HTTPS, but the request used plain HTTP.";
-    BadHost: BAD_REQUEST, Some(BadRequest), true, "The request must name exactly one valid host.";
-    BadTarget: BAD_REQUEST, Some(BadRequest), true, "The request target must be a path or an HTTP URL.";
-    BadFraming: BAD_REQUEST, Some(BadRequest), true, "The length of the request body is ambiguous.";
-    BadBody: BAD_REQUEST, Some(BadRequest), true, "The request body is malformed or incomplete.";
-    AmbiguousPath: BAD_REQUEST, Some(BadRequest), false, "The path is ambiguous. Send it in normalized form.";
-    NotFound: NOT_FOUND, None, false, "No rule matches the request.";
-    HeaderTimeout: REQUEST_TIMEOUT, Some(HeaderTimeout), true, "The request header did not arrive in time.";
-    BodyTimeout: REQUEST_TIMEOUT, Some(Stalled), false, "The request body did not arrive in time.";
-    UnknownExpectation: EXPECTATION_FAILED, Some(BadRequest), false, "Only 100-continue can be expected.";
-    Misdirected: MISDIRECTED_REQUEST, Some(Misdirected), false, "This host needs a connection of its own.";
-    HandshakeOutdated: MISDIRECTED_REQUEST, Some(Misdirected), true, "The TLS settings have changed. Reconnect.";
-    ListenerRemoved: MISDIRECTED_REQUEST, Some(UnknownListener), true, "The listener has changed. Reconnect.";
-    HeaderTooLarge: REQUEST_HEADER_FIELDS_TOO_LARGE, Some(HeaderTooLarge), false, "The request header is too large.";
-    UnknownCoding: NOT_IMPLEMENTED, Some(BadRequest), true, "The only supported transfer coding is chunked.";
-    Connect: NOT_IMPLEMENTED, Some(BadRequest), true, "The method CONNECT is not supported.";
-    WebSocketOverHttp2: NOT_IMPLEMENTED, Some(BadRequest), false, "WebSocket needs a backend that uses HTTP/1.1.";
-    BackendUnreachable: BAD_GATEWAY, None, false, "The proxy could not connect to a backend.";
-    BackendFailed: BAD_GATEWAY, None, false, "The backend did not send a valid response.";
-    NoBackend: SERVICE_UNAVAILABLE, Some(NoBackend), false, "No backend is available.";
-    BackendsBusy: SERVICE_UNAVAILABLE, Some(BackendsBusy), false, "All backends have reached their limit of requests.";
-    TooManyConnections: SERVICE_UNAVAILABLE, Some(ConnectionLimit), true, "The proxy has too many connections.";
-    TooManyRequests: SERVICE_UNAVAILABLE, Some(RequestLimit), false, "The proxy has too many requests in flight.";
-    TooManyResets: SERVICE_UNAVAILABLE, None, true, "The client has cancelled too many requests.";
-    BackendTimeout: GATEWAY_TIMEOUT, None, false, "The backend did not respond in time.";
+    Unparsable = "unparsable": BAD_REQUEST, Some(BadRequest), true, "The request is not valid HTTP.";
+    StreamRejected = "stream_rejected": BAD_REQUEST, Some(BadRequest), false, "The HTTP/2 request is malformed or exceeds a limit.";
+    NotTls = "not_tls": BAD_REQUEST, Some(BadRequest), true, "This port serves HTTPS, but the request used plain HTTP.";
+    BadHost = "bad_host": BAD_REQUEST, Some(BadRequest), true, "The request must name exactly one valid host.";
+    BadTarget = "bad_target": BAD_REQUEST, Some(BadRequest), true, "The request target must be a path or an HTTP URL.";
+    BadFraming = "bad_framing": BAD_REQUEST, Some(BadRequest), true, "The length of the request body is ambiguous.";
+    BadBody = "bad_body": BAD_REQUEST, Some(BadRequest), true, "The request body is malformed or incomplete.";
+    AmbiguousPath = "ambiguous_path": BAD_REQUEST, Some(BadRequest), false, "The path is ambiguous. Send it in normalized form.";
+    NotFound = "not_found": NOT_FOUND, None, false, "No rule matches the request.";
+    HeaderTimeout = "header_timeout": REQUEST_TIMEOUT, Some(HeaderTimeout), true, "The request header did not arrive in time.";
+    BodyTimeout = "body_timeout": REQUEST_TIMEOUT, Some(Stalled), false, "The request body did not arrive in time.";
+    CallTimeout = "call_timeout": GATEWAY_TIMEOUT, Some(Stalled), false, "The gRPC call was idle for too long.";
+    UnknownExpectation = "unknown_expectation": EXPECTATION_FAILED, Some(BadRequest), false, "Only 100-continue can be expected.";
+    Misdirected = "misdirected": MISDIRECTED_REQUEST, Some(Misdirected), false, "This host needs a connection of its own.";
+    HandshakeOutdated = "handshake_outdated": MISDIRECTED_REQUEST, Some(Misdirected), true, "The TLS settings have changed. Reconnect.";
+    ListenerRemoved = "listener_removed": MISDIRECTED_REQUEST, Some(UnknownListener), true, "The listener has changed. Reconnect.";
+    HeaderTooLarge = "header_too_large": REQUEST_HEADER_FIELDS_TOO_LARGE, Some(HeaderTooLarge), false, "The request header is too large.";
+    UnknownCoding = "unknown_coding": NOT_IMPLEMENTED, Some(BadRequest), true, "The only supported transfer coding is chunked.";
+    Connect = "connect": NOT_IMPLEMENTED, Some(BadRequest), true, "The method CONNECT is not supported.";
+    WebSocketOverHttp2 = "websocket_over_http2": NOT_IMPLEMENTED, Some(BadRequest), false, "WebSocket needs a backend that uses HTTP/1.1.";
+    BackendUnreachable = "backend_unreachable": BAD_GATEWAY, None, false, "The proxy could not connect to a backend.";
+    BackendFailed = "backend_failed": BAD_GATEWAY, None, false, "The backend did not send a valid response.";
+    NoBackend = "no_backend": SERVICE_UNAVAILABLE, Some(NoBackend), false, "No backend is available.";
+    BackendsBusy = "backends_busy": SERVICE_UNAVAILABLE, Some(BackendsBusy), false, "All backends have reached their limit of requests.";
+    TooManyConnections = "too_many_connections": SERVICE_UNAVAILABLE, Some(ConnectionLimit), true, "The proxy has too many connections.";
+    TooManyRequests = "too_many_requests": SERVICE_UNAVAILABLE, Some(RequestLimit), false, "The proxy has too many requests in flight.";
+    TooManyResets = "too_many_resets": SERVICE_UNAVAILABLE, None, true, "The client has cancelled too many requests.";
+    BackendTimeout = "backend_timeout": GATEWAY_TIMEOUT, None, false, "The backend did not respond in time.";
+}
+
+/// The reasons why an exchange ends before the client has received the whole response.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Abort {
+    Client,
+    Backend,
+    ClientStalled,
+    BackendStalled,
+    /// Neither side of a relay has sent anything for `idle-timeout`.
+    Idle,
+    Drain,
+}
+
+impl Abort {
+    /// The value of `error` in access logs. It is public and must never change.
+    pub fn label(self) -> &'static str {
+        match self {
+            Abort::Client => "client_aborted",
+            Abort::Backend => "backend_aborted",
+            Abort::ClientStalled => "client_stalled",
+            Abort::BackendStalled => "backend_stalled",
+            Abort::Idle => "idle_timeout",
+            Abort::Drain => "drain_timeout",
+        }
+    }
 }
 
 impl From<Unavailable> for Failure {

@@ -1,11 +1,17 @@
-//! Removes the fields that concern only one connection, and sets those that describe the client.
+//! Reads and removes hop-by-hop fields, and sets the fields that describe the client.
 
-use http::header::{CONNECTION, COOKIE, EXPECT, HOST, TE, UPGRADE};
-use http::{HeaderMap, HeaderName, HeaderValue};
+use std::time::Duration;
+
+use http::header::{
+    AUTHORIZATION, CONNECTION, CONTENT_TYPE, COOKIE, EXPECT, HOST, PROXY_AUTHENTICATE,
+    PROXY_AUTHORIZATION, TE, WWW_AUTHENTICATE,
+};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
 use super::validate::Valid;
 use crate::connection::Client;
 
+const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
@@ -56,9 +62,48 @@ pub(super) fn prepare_response(headers: &mut HeaderMap) {
     remove_where(headers, is_hop_by_hop);
 }
 
-pub(super) fn mark_websocket(headers: &mut HeaderMap) {
-    headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
-    headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
+/// Whether a message belongs to a gRPC call. gRPC-Web does not count, because it sends its status in the body.
+pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
+    let subtype = headers
+        .get(CONTENT_TYPE)
+        .and_then(|value| value.as_bytes().strip_prefix(b"application/grpc"));
+    matches!(subtype, Some([] | [b'+' | b';', ..]))
+}
+
+/// Whether a request has credentials that authenticate its whole connection (RFC 4559 section 6).
+pub(super) fn authenticates_connection(request: &HeaderMap) -> bool {
+    has_connection_scheme(request, &AUTHORIZATION)
+        || has_connection_scheme(request, &PROXY_AUTHORIZATION)
+}
+
+/// Whether a response demands such credentials.
+pub(super) fn challenges_connection(status: StatusCode, response: &HeaderMap) -> bool {
+    match status {
+        StatusCode::UNAUTHORIZED => has_connection_scheme(response, &WWW_AUTHENTICATE),
+        StatusCode::PROXY_AUTHENTICATION_REQUIRED => {
+            has_connection_scheme(response, &PROXY_AUTHENTICATE)
+        }
+        _ => false,
+    }
+}
+
+fn has_connection_scheme(headers: &HeaderMap, name: &HeaderName) -> bool {
+    // `nego` covers Negotiate and Nego2.
+    let schemes = [&b"ntlm"[..], b"nego", b"kerberos"];
+    items(headers, name).any(|item| {
+        schemes.iter().any(|scheme| {
+            item.get(..scheme.len()).is_some_and(|start| start.eq_ignore_ascii_case(scheme))
+        })
+    })
+}
+
+/// The time in `Keep-Alive: timeout=SECONDS`.
+pub(super) fn keep_alive_timeout(response: &HeaderMap) -> Option<Duration> {
+    items(response, &KEEP_ALIVE).find_map(|item| {
+        let (name, value) = std::str::from_utf8(item).ok()?.split_once('=')?;
+        let seconds: u32 = value.trim().trim_matches('"').parse().ok()?;
+        name.trim().eq_ignore_ascii_case("timeout").then(|| Duration::from_secs(seconds.into()))
+    })
 }
 
 /// Removes `Connection` and the fields that it names.

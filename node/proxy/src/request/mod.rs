@@ -6,6 +6,8 @@ mod failure;
 mod forward;
 mod gzip;
 mod headers;
+mod retry;
+mod upgrade;
 mod upload;
 mod validate;
 
@@ -16,15 +18,16 @@ use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, LOCATION};
 use http::request::Parts;
 use http::{HeaderValue, Method, Request, Response, StatusCode};
-use hyper::body::{Body, Incoming};
+use hyper::body::Body;
 
-use self::download::Download;
+pub(crate) use self::download::Download;
 pub(crate) use self::exchange::{Exchange, Summary};
-pub(crate) use self::failure::Failure;
-pub(crate) use self::headers::has_token;
+pub(crate) use self::failure::{Abort, Failure};
+pub(crate) use self::headers::{has_token, is_grpc};
 pub(crate) use self::upload::Upload;
 use self::validate::Valid;
 use crate::connection::{Client, Head};
+use crate::inbound::Inbound;
 use crate::routing::{Action, Listener, Rule, RuleIndex};
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
@@ -32,7 +35,7 @@ const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 /// Begins a request, and returns its record and the future of its response.
 pub(crate) fn handle(
     client: &Rc<Client>,
-    request: Request<Incoming>,
+    request: Request<Inbound>,
     head: Head,
 ) -> (Rc<Exchange>, impl Future<Output = Response<Download>> + use<>) {
     let (mut parts, body) = request.into_parts();
@@ -48,7 +51,10 @@ pub(crate) fn handle(
     let report = listener.as_ref().map_or(&client.report, |listener| &listener.rule(index).report);
     let summary = report.log.as_ref().map(|_| Summary::of_request(&parts));
     let exchange = Exchange::begin(client, report, summary, header_bytes);
-    exchange.source.borrow_mut().attach(body, parts.version);
+    exchange.source.borrow_mut().attach(body);
+    if let Some(listener) = &listener {
+        exchange.idle_timeout.set(listener.rule(index).idle_timeout);
+    }
     let routed = exchange.check_limit().and(routed);
 
     let record = exchange.clone();

@@ -1,17 +1,15 @@
 //! Streams a request body to a backend, and keeps a short body so that the request can be retried.
 
-use std::error::Error;
 use std::pin::Pin;
 use std::rc::{Rc, Weak};
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::Bytes;
-use http::Version;
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::body::{Body, Frame, SizeHint};
 
 use super::{Exchange, headers};
+use crate::inbound::{BoxError, Inbound};
 use crate::limits::REPLAY_BYTES;
-use crate::pool::{self, UploadTask};
 use crate::routing::Edits;
 
 /// The number of fragments that are kept for a retry. Even a small fragment keeps a whole read buffer alive.
@@ -21,9 +19,8 @@ const REPLAY_FRAGMENTS: usize = 32;
 #[derive(Default)]
 pub(super) struct Source {
     /// The part that is still to be read.
-    body: Option<Incoming>,
+    body: Option<Inbound>,
     length: Option<u64>,
-    is_http2: bool,
     /// Everything that was read so far, as long as `is_replayable` holds.
     replay: Vec<Bytes>,
     replay_room: usize,
@@ -32,8 +29,6 @@ pub(super) struct Source {
     attempt: u32,
     /// The task of an attempt that waits for the client.
     waiting: Option<Waker>,
-    /// The task of an attempt at an HTTP/2 backend.
-    task: Weak<UploadTask>,
     to_http2: bool,
     received: u64,
     /// The edits of the header, which trailers must not undo.
@@ -42,9 +37,8 @@ pub(super) struct Source {
 }
 
 impl Source {
-    pub fn attach(&mut self, body: Incoming, version: Version) {
+    pub fn attach(&mut self, body: Inbound) {
         self.is_replayable = true;
-        self.is_http2 = version == Version::HTTP_2;
         self.length = if body.is_end_stream() { Some(0) } else { body.size_hint().exact() };
         self.body = Some(body).filter(|body| !body.is_end_stream());
     }
@@ -73,6 +67,11 @@ impl Source {
         self.is_replayable && !self.has_failed
     }
 
+    /// Whether the whole body is known to fit into the copy for a retry.
+    pub fn fits_replay(&self) -> bool {
+        self.length.is_some_and(|length| length <= REPLAY_BYTES as u64)
+    }
+
     pub fn is_complete(&self) -> bool {
         self.body.is_none() && !self.has_failed
     }
@@ -92,12 +91,11 @@ impl Source {
         self.waiting = None;
         let mut frame = match frame {
             Some(Ok(frame)) => frame,
-            // hyper also reports an end if an HTTP/2 client resets the stream with NO_ERROR.
-            None if !self.is_http2 || body.is_end_stream() => {
+            None => {
                 self.body = None;
                 return Poll::Ready(None);
             }
-            None | Some(Err(_)) => {
+            Some(Err(_)) => {
                 (self.body, self.has_failed) = (None, true);
                 return Poll::Ready(Some(Err(())));
             }
@@ -131,9 +129,6 @@ impl Source {
         if let Some(waker) = self.waiting.take() {
             waker.wake();
         }
-        if let Some(task) = self.task.upgrade().and_then(|task| task.take()) {
-            task.abort();
-        }
     }
 }
 
@@ -151,7 +146,6 @@ pub(crate) struct Upload {
     position: usize,
     remaining: Option<u64>,
     done: bool,
-    task: Option<Rc<UploadTask>>,
     /// Holds the body back until the backend has agreed to receive it.
     gate: Option<Pin<Box<dyn Future<Output = ()>>>>,
 }
@@ -167,7 +161,6 @@ impl Upload {
             position: 0,
             remaining: source.length,
             done: source.is_complete() && source.replay.is_empty(),
-            task: None,
             gate: None,
         }
     }
@@ -179,14 +172,13 @@ impl Upload {
 
 impl Body for Upload {
     type Data = Bytes;
-    type Error = Box<dyn Error + Send + Sync>;
+    type Error = BoxError;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        // An HTTP/2 backend receives this reason in RST_STREAM.
-        let cancelled = || Poll::Ready(Some(Err(h2::Error::from(h2::Reason::CANCEL).into())));
+        let cancelled = || Poll::Ready(Some(Err("the request was cancelled".into())));
         if self.done {
             return Poll::Ready(None);
         }
@@ -198,11 +190,6 @@ impl Body for Upload {
         let mut source = exchange.source.borrow_mut();
         if source.attempt != self.attempt {
             return cancelled();
-        }
-        if source.to_http2 && self.task.is_none() {
-            let task = self.task.insert(Rc::default());
-            pool::claim_next_task(task);
-            source.task = Rc::downgrade(task);
         }
         let frame = match source.replay.get(self.position) {
             Some(data) => Frame::data(data.clone()),

@@ -2,12 +2,11 @@
 
 use std::net::{Ipv6Addr, SocketAddr};
 
-use http::header::{CONNECTION, CONTENT_LENGTH, EXPECT, HOST, TRANSFER_ENCODING, UPGRADE};
+use http::header::{CONTENT_LENGTH, EXPECT, HOST, TRANSFER_ENCODING};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Version};
 
-use super::Failure;
-use super::headers::has_token;
+use super::{Failure, upgrade};
 use crate::connection::Head;
 use crate::limits::HEADER_BYTES;
 
@@ -16,7 +15,8 @@ pub(super) struct Valid {
     /// The host with its port, as the client has sent it.
     pub host: HeaderValue,
     name_length: usize,
-    pub wants_websocket: bool,
+    /// The protocols to which the client offers to switch.
+    pub upgrade: Option<HeaderValue>,
     /// Whether an HTTP/1.1 client waits for status 100 before it sends the body.
     pub awaits_continue: bool,
 }
@@ -79,15 +79,10 @@ pub(super) fn request(
     if expectation.is_some_and(|value| !value.as_bytes().eq_ignore_ascii_case(b"100-continue")) {
         return Err(Failure::UnknownExpectation);
     }
-    let wants_websocket = is_http11
-        && is_empty
-        && has_token(headers, &UPGRADE, "websocket")
-        && has_token(headers, &CONNECTION, "upgrade")
-        && parts.method == Method::GET;
     Ok(Valid {
         host,
         name_length,
-        wants_websocket,
+        upgrade: upgrade::offered(headers).filter(|_| is_http11),
         awaits_continue: is_http11 && !is_empty && expectation.is_some(),
     })
 }
@@ -142,7 +137,7 @@ fn host(parts: &Parts, front: SocketAddr) -> Option<HeaderValue> {
 }
 
 /// The length of the name in `NAME[.][:PORT]`, or `None` if the host has another form.
-fn name_length(host: &[u8]) -> Option<usize> {
+pub(super) fn name_length(host: &[u8]) -> Option<usize> {
     let end = if host.starts_with(b"[") {
         let close = host.iter().position(|byte| *byte == b']')?;
         std::str::from_utf8(&host[1..close]).ok()?.parse::<Ipv6Addr>().ok()?;

@@ -1,6 +1,6 @@
 //! Turns a [`ProxyConfig`] into a [`Routing`], and carries state from one configuration to the next.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::config::{ListenerProtocol, ListenerSpec, RuleSpec};
-use holdfast_schema::proxy::{ProxyConfig, ProxyGroup};
+use holdfast_schema::proxy::{MAX_UNUSABLE_BACKENDS, ProxyConfig, ProxyGroup};
 use http::{HeaderValue, StatusCode};
 use ring::hmac;
 
@@ -70,6 +70,7 @@ impl Compiler {
         let groups = groups.map(|(name, group)| (name.clone(), self.group(name, group, &common)));
         let groups = groups.collect();
         let old_groups = std::mem::replace(&mut self.groups, groups);
+        self.retire_usability(&old_groups);
         let old_specs = std::mem::take(&mut self.specs);
 
         let mut routing = Routing { lips: config.lips.clone(), fronts: BTreeMap::new() };
@@ -109,12 +110,37 @@ impl Compiler {
         counts.filter(|(_, count)| *count > 0).collect()
     }
 
+    /// The backends that requests may use but that keep failing, with the causes.
+    pub fn unusable_backends(&self) -> BTreeMap<BackendId, String> {
+        let backends = self.groups.values().flat_map(|group| &group.backends);
+        let serving = backends.filter(|backend| backend.spec.keeps_clients);
+        let unusable =
+            serving.filter_map(|backend| Some((backend.spec.id, backend.usability.problem()?)));
+        unusable.take(MAX_UNUSABLE_BACKENDS).collect()
+    }
+
+    /// Retires the records of `old_groups` that the current groups have not taken over.
+    fn retire_usability(&self, old_groups: &BTreeMap<String, Arc<Group>>) {
+        let current = self.groups.values().flat_map(|group| &group.backends);
+        let current: HashSet<_> = current.map(|backend| Arc::as_ptr(&backend.usability)).collect();
+        for backend in old_groups.values().flat_map(|group| &group.backends) {
+            if !current.contains(&Arc::as_ptr(&backend.usability)) {
+                backend.usability.retire();
+            }
+        }
+    }
+
     fn group(&mut self, name: &str, spec: &ProxyGroup, common: &Common) -> Arc<Group> {
         let tls = self.tls.backend(name);
+        let keep_alive = spec.keep_alive_ms.map(millis);
         let unchanged = self.groups.get(name).filter(|old| {
             old.protocol == spec.protocol
+                && (old.sends_host, old.keep_alive) == (spec.sends_host, keep_alive)
                 && old.tls.as_ref().map(Arc::as_ptr) == tls.as_ref().map(Arc::as_ptr)
         });
+        let previous = unchanged.iter().flat_map(|old| &old.backends);
+        let previous: BTreeMap<BackendId, &Arc<Backend>> =
+            previous.map(|old| (old.spec.id, old)).collect();
         let pool = unchanged.map(|old| old.pool).unwrap_or_else(|| {
             self.last_pool += 1;
             self.last_pool
@@ -123,12 +149,17 @@ impl Compiler {
             let known = self.backends.entry(backend.id).or_default();
             let state = known.upgrade().unwrap_or_default();
             *known = Arc::downgrade(&state);
+            let same = previous.get(&backend.id).filter(|old| {
+                (old.spec.address, old.spec.keeps_clients)
+                    == (backend.address, backend.keeps_clients)
+            });
             let subject = [name.as_bytes(), &backend.id.0.to_be_bytes()];
             Arc::new(Backend {
                 spec: backend.clone(),
                 group: name.to_owned(),
                 tag: leading(&derive(&common.secret, "backend tag", &subject)),
                 state,
+                usability: same.map(|old| old.usability.clone()).unwrap_or_default(),
                 metrics: self.metrics.backend(name, &backend.name),
             })
         });
@@ -136,6 +167,8 @@ impl Compiler {
             tag: leading(&derive(&common.secret, "group tag", &[name.as_bytes()])),
             protocol: spec.protocol,
             tls,
+            sends_host: spec.sends_host,
+            keep_alive,
             pool,
             backends: backends.collect(),
             turn: Default::default(),
@@ -153,7 +186,11 @@ impl Compiler {
             let response = Edits::default()
                 .then(&http.remove_response_headers, &http.set_response_headers)?
                 .then(&rule.remove_response_headers, &rule.set_response_headers)?;
+            let idle_ms = rule.idle_timeout_ms.unwrap_or(spec.idle_timeout_ms);
+            let response_ms = rule.response_timeout_ms.or(http.response_timeout_ms);
             Ok(Rule {
+                idle_timeout: millis(idle_ms),
+                response_timeout: millis(response_ms.unwrap_or(idle_ms)),
                 hosts: rule.hosts.clone(),
                 path: PathCondition::new(rule.path.as_deref(), rule.path_prefix.as_deref()),
                 action: self.action(spec, rule, common)?,
@@ -172,7 +209,6 @@ impl Compiler {
         let rules = http.rules.iter().enumerate().map(|(index, spec)| {
             rule(spec, spec.label(index)).with_context(|| format!("rule {}", spec.label(index)))
         });
-        let millis = |millis: u32| Duration::from_millis(millis.into());
         Ok(Listener {
             protocol: spec.protocol,
             rules: rules.collect::<anyhow::Result<_>>()?,
@@ -184,7 +220,6 @@ impl Compiler {
             timeouts: Timeouts {
                 header: millis(http.header_timeout_ms()),
                 connect: millis(http.connect_timeout_ms()),
-                response: millis(http.response_timeout_ms.unwrap_or(spec.idle_timeout_ms)),
                 idle: millis(spec.idle_timeout_ms),
             },
             cookie: http.cookie.map(|mode| Cookie::new(mode, spec, &common.secret)).transpose()?,
@@ -226,6 +261,10 @@ impl Compiler {
         };
         Ok(Action::Forward(Target::new(shares)))
     }
+}
+
+fn millis(millis: u32) -> Duration {
+    Duration::from_millis(millis.into())
 }
 
 fn final_status(number: u16) -> anyhow::Result<StatusCode> {

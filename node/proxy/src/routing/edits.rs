@@ -6,10 +6,10 @@ use anyhow::Context as _;
 use holdfast_schema::config::split_header;
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-#[derive(Clone, Default)]
+#[derive(Clone, Default, PartialEq)]
 pub(crate) struct Edits(Arc<Vec<Edit>>);
 
-#[derive(Clone)]
+#[derive(Clone, PartialEq)]
 enum Edit {
     Remove(HeaderName),
     Set(HeaderName, HeaderValue),

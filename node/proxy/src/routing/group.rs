@@ -10,6 +10,7 @@ use holdfast_schema::config::{BackendProtocol, Scheduler};
 use holdfast_schema::proxy::ProxyBackend;
 use parking_lot::Mutex;
 
+use super::usability::Usability;
 use crate::metrics::{BackendFailure, BackendMetrics};
 use crate::tls::BackendTls;
 
@@ -21,6 +22,9 @@ pub(crate) struct Group {
     pub(super) tag: [u8; 6],
     pub protocol: BackendProtocol,
     pub tls: Option<Arc<BackendTls>>,
+    /// Whether the request's host is the server name in TLS handshakes.
+    pub sends_host: bool,
+    pub keep_alive: Option<Duration>,
     /// Identifies the group's pooled connections. It changes with the protocol and the TLS settings.
     pub pool: u64,
     pub(super) backends: Vec<Arc<Backend>>,
@@ -34,6 +38,7 @@ pub(crate) struct Backend {
     /// Identifies the backend in cookies and in hashes. It is pseudorandom and the same on every proxy.
     pub(super) tag: [u8; 8],
     pub(super) state: Arc<BackendState>,
+    pub usability: Arc<Usability>,
     pub metrics: Arc<BackendMetrics>,
 }
 
@@ -74,9 +79,9 @@ impl Lease {
 }
 
 impl std::ops::Deref for Lease {
-    type Target = Backend;
+    type Target = Arc<Backend>;
 
-    fn deref(&self) -> &Backend {
+    fn deref(&self) -> &Arc<Backend> {
         &self.0
     }
 }
@@ -91,6 +96,7 @@ impl Backend {
     /// Counts a failure, and logs its cause unless the backend has had a recent warning.
     pub fn failed(&self, failure: BackendFailure, cause: &str) {
         self.metrics.failed(failure);
+        self.usability.failed(cause);
         let mut last = self.state.last_warning.lock();
         if last.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL) {
             *last = Some(Instant::now());

@@ -38,7 +38,6 @@ pub(crate) struct Listener {
 pub(crate) struct Timeouts {
     pub header: Duration,
     pub connect: Duration,
-    pub response: Duration,
     pub idle: Duration,
 }
 
@@ -46,6 +45,8 @@ pub(crate) struct Rule {
     pub(super) hosts: Vec<String>,
     pub(super) path: PathCondition,
     pub action: Action,
+    pub idle_timeout: Duration,
+    pub response_timeout: Duration,
     pub request_edits: Edits,
     pub response_edits: Edits,
     pub report: Arc<Report>,
@@ -81,15 +82,21 @@ impl Listener {
 
     /// Finds the rule for a host name without a port, and a path as the client sent it.
     ///
-    /// Returns `None` if the rule depends on how a server reads the path, because the request could then evade a rule.
+    /// Returns `None` if the treatment depends on how a server reads the path, because the request could then evade a
+    /// rule. Of several rules that forward it alike, the last applies, so that `/static/../account` does not receive the
+    /// response headers of `/static`.
     pub fn find_rule(&self, host: &str, path: &str) -> Option<RuleIndex> {
         let first = self.rules.iter().position(|rule| rule.matches_host(host));
         if first.is_none_or(|index| matches!(self.rules[index].path, PathCondition::Any)) {
             return Some(RuleIndex(first));
         }
-        path::agreed(path.as_bytes(), |path| {
+        let find = |path: &[u8]| {
             let matches = |rule: &Rule| rule.path.matches(path) && rule.matches_host(host);
             RuleIndex(self.rules.iter().position(matches))
+        };
+        path::agreed(path.as_bytes(), find, |one, other| {
+            let later = RuleIndex(one.0.zip(other.0).map(|(one, other)| one.max(other)));
+            (one == other || self.rule(one).forwards_like(self.rule(other))).then_some(later)
         })
     }
 
@@ -111,6 +118,14 @@ impl Listener {
 }
 
 impl Rule {
+    /// Whether both rules send the same request to the same groups.
+    fn forwards_like(&self, other: &Rule) -> bool {
+        let (Action::Forward(own), Action::Forward(others)) = (&self.action, &other.action) else {
+            return false;
+        };
+        own.has_groups_of(others) && self.request_edits == other.request_edits
+    }
+
     fn matches_host(&self, host: &str) -> bool {
         self.hosts.is_empty() || self.hosts.iter().any(|pattern| host_matches(pattern, host))
     }

@@ -8,6 +8,7 @@ mod listener;
 mod path;
 mod redirect;
 mod target;
+mod usability;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

@@ -1,7 +1,7 @@
 //! Matches paths against rules.
 //!
 //! A path is forwarded as the client sent it, and servers differ in how they read `..`, `//`, `%2F`, `\` and `;`. A
-//! path with any of these is therefore matched in every reading, and is accepted only if all lead to the same rule.
+//! path with any of these is therefore matched in every reading, and is accepted only if all are treated alike.
 
 use std::borrow::Cow;
 
@@ -49,8 +49,12 @@ const HOST_IS_SKIPPED: u8 = 128;
 const MAX_READINGS: usize = 64;
 const MAX_BYTES_READ: usize = 64 << 10;
 
-/// Returns the result of `decide` if it is the same for every reading of `path`.
-pub(super) fn agreed<T: PartialEq>(path: &[u8], decide: impl Fn(&[u8]) -> T) -> Option<T> {
+/// Applies `decide` to every reading of `path`, and combines the results. `merge` returns `None` if two conflict.
+pub(super) fn agreed<T>(
+    path: &[u8],
+    decide: impl Fn(&[u8]) -> T,
+    merge: impl Fn(T, T) -> Option<T>,
+) -> Option<T> {
     let unusual = |pair: &[u8]| matches!(pair, [_, b'%' | b'\\' | b';'] | [b'/', b'/' | b'.']);
     if !path.windows(2).any(unusual) {
         return Some(decide(path));
@@ -62,7 +66,7 @@ pub(super) fn agreed<T: PartialEq>(path: &[u8], decide: impl Fn(&[u8]) -> T) -> 
     }
     let first = decide(&read(path, 0));
     let mut readings = (1..=relevant).filter(|reading| reading & !relevant == 0);
-    readings.all(|reading| decide(&read(path, reading)) == first).then_some(first)
+    readings.try_fold(first, |merged, reading| merge(merged, decide(&read(path, reading))))
 }
 
 /// The bits that can change the reading of a path.
@@ -157,7 +161,8 @@ mod tests {
                 let results: Vec<bool> =
                     (0..=u8::MAX).map(|reading| condition.matches(&read(path.as_bytes(), reading))).collect();
                 let expected = results.iter().all(|result| *result == results[0]).then_some(results[0]);
-                prop_assert_eq!(agreed(path.as_bytes(), |path| condition.matches(path)), expected);
+                let same = |one, other| (one == other).then_some(one);
+                prop_assert_eq!(agreed(path.as_bytes(), |path| condition.matches(path), same), expected);
             }
         }
     }

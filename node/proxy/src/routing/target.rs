@@ -24,8 +24,8 @@ pub(crate) struct Target {
 
 /// The choice of backends for one request.
 pub(crate) struct Selection<'a> {
-    pub group: &'a Group,
-    /// The backend that the client's cookie names.
+    pub group: &'a Arc<Group>,
+    /// The backend that has authenticated the client's connection, or that its cookie names.
     named: Option<&'a Arc<Backend>>,
     scheduler: Scheduler,
     hash: u64,
@@ -37,12 +37,22 @@ impl Target {
         Target { shares, position: AtomicU64::new(rand::random()) }
     }
 
+    pub(super) fn has_groups_of(&self, other: &Target) -> bool {
+        let same = |(own, other): (&(Arc<Group>, u16), &(Arc<Group>, u16))| {
+            Arc::ptr_eq(&own.0, &other.0) && own.1 == other.1
+        };
+        self.shares.len() == other.shares.len() && self.shares.iter().zip(&other.shares).all(same)
+    }
+
     /// Selects the group. Returns `None` if no group has a backend for the request.
+    ///
+    /// `bound` has the backends that may have authenticated the client's connection.
     pub fn select(
         &self,
         listener: &Listener,
         client: SocketAddr,
         cookie: &Presented,
+        bound: &[BackendId],
     ) -> Option<Selection<'_>> {
         let mut hasher = SipHasher13::new_with_key(&listener.hash_key);
         let mut scheduler = listener.scheduler;
@@ -60,23 +70,34 @@ impl Target {
             }
         }
         let hash = hasher.finish();
-        let (group, named) = self.named_by(cookie).or_else(|| {
-            Some((self.by_weight((scheduler == Scheduler::SourceHash).then_some(hash))?, None))
-        })?;
+        let (group, named) =
+            self.bound_to(bound).or_else(|| self.named_by(cookie)).or_else(|| {
+                Some((self.by_weight((scheduler == Scheduler::SourceHash).then_some(hash))?, None))
+            })?;
         Some(Selection { group, named, scheduler, hash, tried: Vec::new() })
     }
 
+    /// The latest of these backends that is in one of the groups and still takes its clients.
+    fn bound_to(&self, bound: &[BackendId]) -> Option<(&Arc<Group>, Option<&Arc<Backend>>)> {
+        bound.iter().rev().find_map(|id| {
+            self.shares.iter().find_map(|(group, _)| {
+                let backend = group.backends.iter().find(|backend| backend.spec.id == *id)?;
+                backend.spec.keeps_clients.then_some((group, Some(backend)))
+            })
+        })
+    }
+
     /// The group that the cookie names, and the backend if it still takes its clients.
-    fn named_by(&self, cookie: &Presented) -> Option<(&Group, Option<&Arc<Backend>>)> {
+    fn named_by(&self, cookie: &Presented) -> Option<(&Arc<Group>, Option<&Arc<Backend>>)> {
         cookie.entries().iter().find_map(|entry| {
             let (group, _) = self.shares.iter().find(|(group, _)| group.tag == entry.group())?;
             let named = (group.backends.iter())
                 .find(|backend| backend.tag == entry.backend() && backend.spec.keeps_clients);
-            (named.is_some() || group.is_available()).then_some((&**group, named))
+            (named.is_some() || group.is_available()).then_some((group, named))
         })
     }
 
-    fn by_weight(&self, hash: Option<u64>) -> Option<&Group> {
+    fn by_weight(&self, hash: Option<u64>) -> Option<&Arc<Group>> {
         if let [(group, _)] = self.shares.as_slice() {
             return Some(group);
         }
@@ -87,7 +108,7 @@ impl Target {
         let mut end = 0;
         available.find_map(|(group, weight)| {
             end += u128::from(*weight);
-            (point < end).then_some(&**group)
+            (point < end).then_some(group)
         })
     }
 }

@@ -145,6 +145,11 @@ impl Server {
         }
     }
 
+    /// The backends with which the latest attempts have all failed, each with the cause.
+    pub fn unusable_backends(&self) -> BTreeMap<BackendId, String> {
+        self.compiler.lock().unusable_backends()
+    }
+
     /// The server's metrics.
     pub fn metrics(&self) -> &Arc<Metrics> {
         &self.shared.metrics

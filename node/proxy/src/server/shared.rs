@@ -37,6 +37,10 @@ pub(crate) struct Drain {
 }
 
 impl Drain {
+    pub fn has_expired(&self) -> bool {
+        self.deadline <= Instant::now()
+    }
+
     /// The time at which a connection is closed. A connection that arrives after the deadline gets the drain's length.
     pub fn deadline_for(&self, accepted: Instant) -> Instant {
         if accepted < self.deadline {

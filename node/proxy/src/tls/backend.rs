@@ -67,9 +67,12 @@ impl BackendTls {
     }
 
     /// Performs the handshake with the backend at `address`. The caller limits the time.
+    ///
+    /// `host` is the server name if the group has none of its own.
     pub async fn connect<IO: AsyncRead + AsyncWrite + Unpin>(
         &self,
         address: IpAddr,
+        host: Option<&str>,
         io: IO,
     ) -> io::Result<TlsStream<IO>> {
         let (template, name) = self.template.as_ref().map_err(|e| io::Error::other(e.clone()))?;
@@ -79,7 +82,8 @@ impl BackendTls {
             Arc::new(config)
         };
         let config = self.configs.lock().entry(address).or_insert_with(with_own_cache).clone();
-        let name = name.clone().unwrap_or_else(|| address.into());
+        let of_host = || ServerName::try_from(host?.to_owned()).ok();
+        let name = name.clone().or_else(of_host).unwrap_or_else(|| address.into());
         TlsConnector::from(config).connect(name, io).await
     }
 }

@@ -52,7 +52,7 @@ async fn forwarded_request_is_logged_with_all_fields() {
         "status": 200, "backend_status": 200, "request_length": request.len(),
         "body_bytes_sent": response.body.len(), "method": "POST", "host": "example.com",
         "uri": "/api/x?q=%22", "protocol": "HTTP/1.1", "referer": "http://example.org/",
-        "user_agent": "a\"b\\\t\u{c3}\u{a9}",
+        "user_agent": "a\"b\\\t\u{c3}\u{a9}", "error": null, "error_detail": null,
     });
     let line = assert_logged(&proxy, 0, expected).await;
     let [backend, whole] =
@@ -60,8 +60,7 @@ async fn forwarded_request_is_logged_with_all_fields() {
     assert!(0.0 < backend && backend <= whole, "{line}");
 
     proxy.http2().await.get("http://example.net/two", &[]).await;
-    let expected =
-        json!({"protocol": "HTTP/2.0", "host": "example.net", "uri": "/two", "rule": null});
+    let expected = json!({"protocol": "HTTP/2.0", "host": "example.net", "uri": "/two", "rule": null, "error": null});
     assert_logged(&proxy, 1, expected).await;
 }
 
@@ -157,4 +156,49 @@ async fn unwritable_log_fails_no_request() {
         assert_eq!(proxy.get("/", &[]).await.status(), 200);
     }
     eventually(|| proxy.metric("access_log_dropped_lines_total", "write_failed") == 3).await;
+}
+
+#[tokio::test]
+async fn unparsable_request_is_logged_with_its_first_line() {
+    let proxy = Proxy::start(logged([]));
+    proxy.ask("GET /?q=a\"b HTTP/1.1\r\nHost: a\r\nCookie: secret\r\n\r\n").await;
+    let detail = "invalid URI: GET /?q=a\"b HTTP/1.1";
+    assert_logged(&proxy, 0, json!({"status": 400, "error": "unparsable", "error_detail": detail}))
+        .await;
+
+    let client = proxy.http2().await;
+    let (response, _) = client.open("GET", "http://a/", &[("content-length", "x")], true).await;
+    assert!(soon(response).await.is_err());
+    assert_logged(&proxy, 1, json!({"status": 400, "error": "stream_rejected"})).await;
+    client.get("http://a/", &[]).await;
+    assert_logged(&proxy, 2, json!({"status": 503, "error": "no_backend"})).await;
+}
+
+#[tokio::test]
+async fn incomplete_response_is_logged_with_its_cause() {
+    let backend = Scripted::start().await;
+    let mut config = logged([backend.spec()]);
+    config.http().response_timeout_ms = Some(600_000);
+    config.rule(|rule| {
+        (rule.path, rule.idle_timeout_ms) = (Some("/backend_stalled".into()), Some(300))
+    });
+    let proxy = Proxy::start(config);
+    for (index, error) in ["backend_aborted", "client_aborted", "backend_stalled", "drain_timeout"]
+        .into_iter()
+        .enumerate()
+    {
+        let mut client = proxy.connect().await;
+        client.send_get(&format!("/{error}"), &[]).await;
+        let mut server = backend.accept().await;
+        server.head().await;
+        server.send("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nx").await;
+        client.head().await;
+        match error {
+            "backend_aborted" => drop(server),
+            "client_aborted" => drop(client),
+            "drain_timeout" => proxy.server.begin_drain(std::time::Duration::ZERO),
+            _ => {}
+        }
+        assert_logged(&proxy, index, json!({"status": 200, "error": error})).await;
+    }
 }

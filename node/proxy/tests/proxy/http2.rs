@@ -20,8 +20,10 @@ async fn with_http2_backend(max_streams: u32) -> (Proxy, mpsc::UnboundedReceiver
     tokio::spawn(async move {
         loop {
             let (stream, sender) = (backend.accept_stream().await, sender.clone());
-            let handshake =
-                h2::server::Builder::new().max_concurrent_streams(max_streams).handshake(stream);
+            let handshake = h2::server::Builder::new()
+                .max_concurrent_streams(max_streams)
+                .data_frame_budget(1 << 30)
+                .handshake(stream);
             tokio::spawn(async move {
                 let mut connection = handshake.await.unwrap();
                 while let Some(Ok(call)) = connection.accept().await {
@@ -237,4 +239,125 @@ async fn body_is_complete_at_its_length_for_an_http1_backend() {
         assert_eq!(Http2::finish(response).await.echoed().text(), body);
     }
     assert_eq!(echo.connections(), 1);
+}
+
+/// Queues a body in frames of 20 bytes, and returns it.
+fn send_small_frames(stream: &mut h2::SendStream<Bytes>, count: usize) -> Vec<u8> {
+    let frames: Vec<String> = (0..count).map(|number| format!("{number:020}")).collect();
+    for frame in &frames {
+        stream.send_data(frame.clone().into(), false).unwrap();
+    }
+    stream.send_data(Bytes::new(), true).unwrap();
+    frames.concat().into()
+}
+
+#[tokio::test]
+async fn small_frames_wait_for_a_paused_backend() {
+    let (proxy, mut calls) = with_http2_backend(100).await;
+    let client = proxy.http2().await;
+    let (response, mut up) = client.open("POST", "http://a/", &[], false).await;
+    let (mut request, mut respond) = soon(calls.recv()).await.unwrap();
+    let sent = send_small_frames(&mut up, 25_000);
+    // The frames fit into the proxy's window. These round trips give it the time to receive them.
+    for _ in 0..20 {
+        assert_eq!(client.get("http://a/", &[("expect", "nothing")]).await.status(), 417);
+    }
+    eventually(|| request.body_mut().flow_control().used_capacity() == 65_535).await;
+    assert!(read_body(request.body_mut()).await.unwrap() == sent);
+    respond.send_response(Response::new(()), true).unwrap();
+    assert_eq!(Http2::finish(response).await.status(), 200);
+}
+
+#[tokio::test]
+async fn paused_streams_of_small_frames_spare_other_clients() {
+    let (proxy, mut calls) = with_http2_backend(100).await;
+    let (slow, other) = (proxy.http2().await, proxy.http2().await);
+    let mut paused = Vec::new();
+    for _ in 0..20 {
+        let (response, _) = slow.open("GET", "http://a/", &[], true).await;
+        let (_, mut respond) = soon(calls.recv()).await.unwrap();
+        let mut down = respond.send_response(Response::new(()), false).unwrap();
+        paused.push((soon(response).await.unwrap(), send_small_frames(&mut down, 10_000), down));
+    }
+    // The backend takes turns among its streams, so this one ends after the others.
+    let (response, _) = other.open("GET", "http://a/", &[], true).await;
+    let (_, mut respond) = soon(calls.recv()).await.unwrap();
+    let sent =
+        send_small_frames(&mut respond.send_response(Response::new(()), false).unwrap(), 10_001);
+    assert!(Http2::finish(response).await.body == sent);
+    let complete = paused.iter_mut().map(|(response, sent, _)| async {
+        assert!(read_body(response.body_mut()).await.unwrap() == *sent);
+    });
+    futures_util::future::join_all(complete).await;
+    assert_eq!(proxy.metric("backend_connections_total", "app"), 1);
+}
+
+#[tokio::test]
+async fn stalled_uploads_do_not_block_their_connection() {
+    let (proxy, mut calls) = with_http2_backend(1).await;
+    let client = proxy.http2().await;
+    let mut stalled = Vec::new();
+    for _ in 0..8 {
+        let (response, mut up) = client.open("POST", "http://a/", &[], false).await;
+        up.send_data(vec![0; 2 << 20].into(), false).unwrap();
+        stalled.push((response, up, soon(calls.recv()).await.unwrap()));
+    }
+    let (_response, mut up) = client.open("POST", "http://a/", &[], false).await;
+    up.send_data(vec![0; 2 << 20].into(), true).unwrap();
+    let (mut request, _respond) = soon(calls.recv()).await.unwrap();
+    assert_eq!(read_body(request.body_mut()).await.unwrap().len(), 2 << 20);
+}
+
+#[tokio::test]
+async fn idle_grpc_call_ends_as_unavailable_at_the_timeout_of_its_rule() {
+    let (mut proxy, mut calls) = with_http2_backend(100).await;
+    proxy.change(|config| {
+        config.http().response_timeout_ms = Some(600_000);
+        config.rule(|rule| (rule.path, rule.idle_timeout_ms) = (Some("/short".into()), Some(300)));
+    });
+    let client = proxy.http2().await;
+    let grpc = [("content-type", "application/grpc")];
+    let mut streams = Vec::new();
+    for url in ["http://a/long", "http://a/short"] {
+        let (response, _) = client.open("POST", url, &grpc, true).await;
+        let (_, mut respond) = soon(calls.recv()).await.unwrap();
+        let head = Response::builder().header(grpc[0].0, grpc[0].1).body(()).unwrap();
+        streams.push((response, respond.send_response(head, false).unwrap()));
+    }
+    let (response, mut down) = streams.pop().unwrap();
+    assert!(Http2::finish(response).await.trailers.contains(&("grpc-status".into(), "14".into())));
+    assert_eq!(soon(std::future::poll_fn(|cx| down.poll_reset(cx))).await.unwrap(), Reason::CANCEL);
+    let (response, mut down) = streams.pop().unwrap();
+    down.send_data("late".into(), true).unwrap();
+    assert_eq!(Http2::finish(response).await.text(), "late");
+
+    let (response, _up) = client.open("POST", "http://a/short", &grpc, false).await;
+    assert_eq!(Http2::finish(response).await.status(), 504);
+}
+
+#[tokio::test]
+async fn client_that_expects_status_100_receives_it() {
+    let proxy = Proxy::start(config([Echo::start("a").await.spec()]));
+    let client = proxy.http2().await;
+    let (mut response, mut up) =
+        client.open("POST", "http://a/", &[("expect", "100-continue")], false).await;
+    let interim = soon(std::future::poll_fn(|cx| response.poll_informational(cx))).await;
+    assert_eq!(interim.unwrap().unwrap().status(), 100);
+    up.send_data("abc".into(), true).unwrap();
+    assert_eq!(Http2::finish(response).await.echoed().text(), "abc");
+}
+
+#[tokio::test]
+async fn length_of_status_204_is_removed_and_ends_the_backend_connection() {
+    let backend = Scripted::start().await;
+    let proxy = Proxy::start(config([backend.spec()]));
+    let client = proxy.http2().await;
+    let (response, _) = client.open("DELETE", "http://a/", &[], true).await;
+    let mut server = backend.accept().await;
+    server.head().await;
+    server.send("HTTP/1.1 204 No Content\r\nContent-Length: 4\r\n\r\n").await;
+    let response = Http2::finish(response).await;
+    assert_eq!((response.status(), response.field("content-length")), (204, None));
+    let _next = client.open("GET", "http://a/", &[], true).await;
+    assert_eq!(server.rest().await, "");
 }

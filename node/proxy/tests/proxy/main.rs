@@ -1,6 +1,8 @@
 //! Tests the proxy with clients and backends on the loopback interface.
 
 mod access_logs;
+mod authentication;
+mod backend_connections;
 mod cookies;
 mod draining;
 mod framing;

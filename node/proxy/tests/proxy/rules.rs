@@ -224,3 +224,34 @@ async fn broken_listener_keeps_its_rules_and_follows_its_group() {
         assert_eq!((response.field("version"), response.backend().as_str()), (Some("old"), "b"));
     }
 }
+
+#[tokio::test]
+async fn unusual_path_passes_if_all_its_rules_forward_alike() {
+    let mut config = config([Echo::start("a").await.spec()]);
+    config.groups.insert("other".into(), group([Echo::start("b").await.spec()]));
+    let prefix = |text: &str| Some(text.to_owned());
+    config.rule(|rule| {
+        (rule.path_prefix, rule.set_response_headers) =
+            (prefix("/static"), vec!["Cache-Control: public".into()])
+    });
+    config.rule(|rule| (rule.path_prefix, rule.group) = (prefix("/shop"), Some("app".into())));
+    config.rule(|rule| (rule.path_prefix, rule.group) = (prefix("/api"), Some("other".into())));
+    config.rule(|rule| {
+        (rule.path_prefix, rule.remove_request_headers) = (prefix("/public"), vec!["X-User".into()])
+    });
+    let proxy = Proxy::start(config);
+    for path in [
+        "/shop;jsessionid=AB12",
+        "//shop/cart",
+        "//static/a.css",
+        "//bucket/static",
+        "/static/../account",
+    ] {
+        let response = proxy.get(path, &[]).await;
+        assert_eq!(response.echoed().line, format!("GET {path} HTTP/1.1"));
+        assert_eq!(response.field("cache-control"), None, "{path}");
+    }
+    for path in ["//api/a", "/shop/../api", "//public/a"] {
+        assert_eq!(proxy.get(path, &[]).await.status(), 400, "{path}");
+    }
+}

@@ -164,3 +164,53 @@ async fn refused_upgrade_opens_no_tunnel() {
     assert_eq!(client.get("/", &["Connection: upgrade", "Upgrade: websocket"]).await.status(), 200);
     assert_eq!(client.get("/admin", &[]).await.status(), 403);
 }
+
+/// Sends a request with a body that offers these protocols. Returns the client, the server, and the forwarded offer.
+async fn offer(proxy: &Proxy, backend: &Scripted, protocols: &str) -> (Wire, Wire, Option<String>) {
+    let mut client = proxy.connect().await;
+    let fields = format!("Connection: Upgrade\r\nUpgrade: {protocols}\r\nContent-Length: 2");
+    client.send(format!("POST / HTTP/1.1\r\nHost: a\r\n{fields}\r\n\r\n{{}}")).await;
+    let mut server = backend.accept().await;
+    let request = server.message().await;
+    assert_eq!(request.text(), "{}");
+    (client, server, request.field("upgrade").map(String::from))
+}
+
+fn switch_to(protocol: &str) -> String {
+    format!(
+        "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: {protocol}\r\n\r\n"
+    )
+}
+
+#[tokio::test]
+async fn upgrade_with_a_body_is_relayed() {
+    let backend = Scripted::start().await;
+    let proxy = Proxy::start(config([backend.spec()]));
+    for protocol in ["SPDY/3.1", "tcp", "tailscale-control-protocol", "DERP"] {
+        let (mut client, mut server, offered) = offer(&proxy, &backend, protocol).await;
+        assert_eq!(offered.as_deref(), Some(protocol));
+        server.send(switch_to(protocol) + "down").await;
+        let response = client.head().await;
+        assert_eq!((response.status(), response.field("upgrade")), (101, Some(protocol)));
+        client.send("up").await;
+        assert_eq!((server.bytes(2).await, client.bytes(4).await), (b"up".into(), b"down".into()));
+    }
+}
+
+#[tokio::test]
+async fn upgrade_that_would_carry_http_opens_no_tunnel() {
+    let backend = Scripted::start().await;
+    let proxy = Proxy::start(config([backend.spec()]));
+    for (protocols, forwarded) in [
+        ("h2c", None),
+        ("H2C-14", None),
+        ("TLS/1.2, HTTP/2.0", None),
+        ("a h2c", None),
+        ("h2c, tcp", Some("tcp")),
+    ] {
+        let (mut client, mut server, offered) = offer(&proxy, &backend, protocols).await;
+        assert_eq!(offered.as_deref(), forwarded);
+        server.send(switch_to("h2c")).await;
+        assert_eq!(client.head().await.status(), 502, "{protocols}");
+    }
+}

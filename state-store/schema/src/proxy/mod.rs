@@ -10,8 +10,8 @@ use std::net::SocketAddr;
 
 pub use feed::{
     DirectorContact, DirectorMessage, DrainOrder, Enrolment, HEARTBEAT_INTERVAL, Heartbeat,
-    MAX_DIRECTOR_MESSAGE_BYTES, MAX_PROXY_MESSAGE_BYTES, Position, ProxyMessage, ProxyReport,
-    ProxyState, REPORT_INTERVAL, SILENCE_LIMIT,
+    MAX_DIRECTOR_MESSAGE_BYTES, MAX_PROXY_MESSAGE_BYTES, MAX_UNUSABLE_BACKENDS, Position,
+    ProxyMessage, ProxyReport, ProxyState, REPORT_INTERVAL, SILENCE_LIMIT,
 };
 use serde::{Deserialize, Serialize};
 pub use token::{ProxyToken, ProxyTokenError};

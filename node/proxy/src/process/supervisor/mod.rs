@@ -254,7 +254,7 @@ impl Supervisor {
             connections: load.connections as u64,
             requests: load.backends.into_iter().map(|(id, count)| (id, count.into())).collect(),
             errors: self.problems.clone(),
-            unusable: Default::default(),
+            unusable: self.server.unusable_backends(),
         };
         self.feed.report(report);
     }

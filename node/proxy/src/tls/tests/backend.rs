@@ -28,7 +28,7 @@ async fn connect(
 ) -> io::Result<rustls::ClientConnection> {
     let (near, far) = tokio::io::duplex(1 << 16);
     let (tls, metrics) = (configs.backend("app").unwrap(), ListenerMetrics::default());
-    let connect = tls.connect([192, 0, 2, host].into(), near);
+    let connect = tls.connect([192, 0, 2, host].into(), None, near);
     Ok(complete(connect, server.accept(far, &metrics)).await?.into_inner().1)
 }
 

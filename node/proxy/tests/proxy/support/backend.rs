@@ -143,14 +143,19 @@ impl Scripted {
 /// A backend that refuses connections. It holds its port, so that no other test can listen there.
 pub struct Unreachable {
     spec: ProxyBackend,
-    _socket: TcpSocket,
+    socket: TcpSocket,
 }
 
 impl Unreachable {
     pub fn reserve() -> Unreachable {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
-        Unreachable { spec: spec("unreachable", socket.local_addr().unwrap()), _socket: socket }
+        Unreachable { spec: spec("unreachable", socket.local_addr().unwrap()), socket }
+    }
+
+    /// Begins to accept connections.
+    pub fn listen(self) -> TcpListener {
+        self.socket.listen(16).unwrap()
     }
 
     pub fn spec(&self) -> ProxyBackend {

@@ -17,7 +17,10 @@ pub struct Http2 {
 
 impl Http2 {
     pub async fn new(stream: impl Stream + 'static) -> Http2 {
-        let (sender, connection) = soon(h2::client::handshake(stream)).await.unwrap();
+        let (sender, connection) =
+            soon(h2::client::Builder::new().data_frame_budget(1 << 30).handshake(stream))
+                .await
+                .unwrap();
         Http2 { sender, connection: tokio::spawn(connection) }
     }
 

@@ -47,7 +47,9 @@ pub fn raise_descriptor_limit() {
 }
 
 pub fn group(backends: impl IntoIterator<Item = ProxyBackend>) -> ProxyGroup {
-    ProxyGroup { backends: backends.into_iter().collect(), ..ProxyGroup::default() }
+    // With the default, the reuse of a connection for a POST request would depend on the machine's speed.
+    let keep_alive_ms = Some(30_000);
+    ProxyGroup { backends: backends.into_iter().collect(), keep_alive_ms, ..ProxyGroup::default() }
 }
 
 /// A configuration with the `http` listener `web` on port 80, whose group `app` has these backends.

@@ -112,6 +112,11 @@ impl Wire {
         .await;
     }
 
+    /// Waits for a byte, and returns false if the stream ends instead.
+    pub async fn has_more(&mut self) -> bool {
+        self.0.fill_buf().await.is_ok_and(|bytes| !bytes.is_empty())
+    }
+
     async fn line(&mut self) -> String {
         let mut line = String::new();
         soon(self.0.read_line(&mut line)).await.unwrap();

@@ -1,0 +1,148 @@
+//! Answers one HTTP/2 request of a client, in a task that lasts until the response is written or has stalled.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+use std::time::SystemTime;
+
+use futures_util::FutureExt;
+use h2::server::SendResponse;
+use h2::{Reason, RecvStream};
+use http::header::{CONTENT_LENGTH, DATE, EXPECT};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
+use hyper::body::Body;
+use pin_project_lite::pin_project;
+use tokio::time::timeout;
+
+use super::http2::NOTICE;
+use super::{Client, Head};
+use crate::http2::{Fragment, Sender, Unsent};
+use crate::inbound::{BoxError, Inbound};
+use crate::metrics::Refusal;
+use crate::request::{self, Download, Exchange};
+use crate::timer::Timer;
+
+type Reply = SendResponse<Fragment>;
+
+pub(super) fn spawn(client: &Rc<Client>, request: Request<RecvStream>, reply: Reply) {
+    let (parts, stream) = request.into_parts();
+    let body = Inbound::http2(stream, &parts.headers);
+    let awaits_continue = !body.is_end_stream() && parts.headers.contains_key(EXPECT);
+    let (exchange, response) =
+        request::handle(client, Request::from_parts(parts, body), Head::default());
+    // An async block would hold the large future twice.
+    let waiting = Waiting { response, reply: Some(reply), awaits_continue };
+    tokio::task::spawn_local(waiting.then(|answer| respond(answer, exchange)));
+}
+
+pin_project! {
+    /// Waits for the header of the response. It returns `None` if the client resets the stream first.
+    struct Waiting<F> {
+        #[pin]
+        response: F,
+        reply: Option<Reply>,
+        awaits_continue: bool,
+    }
+}
+
+impl<F: Future> Future for Waiting<F> {
+    type Output = Option<(F::Output, Reply)>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let this = self.project();
+        if let Poll::Ready(response) = this.response.poll(cx) {
+            return Poll::Ready(Some(response).zip(this.reply.take()));
+        }
+        let Some(reply) = this.reply else { return Poll::Ready(None) };
+        if std::mem::take(this.awaits_continue) {
+            let mut interim = Response::new(());
+            *interim.status_mut() = StatusCode::CONTINUE;
+            // This fails only after a reset.
+            let _ = reply.send_informational(interim);
+        }
+        reply.poll_reset(cx).map(|_| None)
+    }
+}
+
+async fn respond(answer: Option<(Response<Download>, Reply)>, exchange: Rc<Exchange>) {
+    let Some((response, mut reply)) = answer else { return };
+    let (mut head, mut body) = response.into_parts();
+    let is_grpc = request::is_grpc(&head.headers);
+    let is_empty = body.is_end_stream();
+    if let Some(length) = body.size_hint().exact().filter(|_| !is_empty) {
+        head.headers.entry(CONTENT_LENGTH).or_insert_with(|| length.into());
+    }
+    head.headers.entry(DATE).or_insert_with(|| {
+        let now = httpdate::fmt_http_date(SystemTime::now());
+        HeaderValue::try_from(now).expect("a date consists of visible characters")
+    });
+    let Ok(stream) = reply.send_response(Response::from_parts(head, ()), is_empty) else { return };
+    if is_empty {
+        return exchange.set_complete(true);
+    }
+
+    let mut sender = Sender::new(stream);
+    let mut timer = Timer::default();
+    let sent = unless_stalled(&exchange, &mut timer, |cx| sender.poll_send(cx, &mut body)).await;
+    drop(body);
+    let failure = match sent {
+        Some(Ok(())) => None,
+        Some(Err(Unsent::Reset)) => return,
+        Some(Err(Unsent::Body(error))) => Some(reset_reason(&error)),
+        None if is_grpc && !sender.is_blocked() => Some(None),
+        None => return Box::pin(abandon(sender, &exchange)).await,
+    };
+    let reason = match failure {
+        // A reset would be reported as the client's own cancellation, or as an internal error.
+        Some(None) if is_grpc => sender.send_trailers(unavailable()).err().map(|_| Reason::CANCEL),
+        failure => failure.map(|reason| reason.unwrap_or(Reason::INTERNAL_ERROR)),
+    };
+    // A reset discards the queue, so the client first receives what the backend has sent.
+    match unless_stalled(&exchange, &mut timer, |cx| sender.poll_written(cx)).await {
+        Some(is_written) => exchange.set_complete(is_written),
+        None => return Box::pin(abandon(sender, &exchange)).await,
+    }
+    reason.into_iter().for_each(|reason| sender.reset(reason));
+}
+
+/// Polls `step` until it is ready. Returns `None` if the exchange makes no progress for its `idle-timeout`.
+fn unless_stalled<T>(
+    exchange: &Exchange,
+    timer: &mut Timer,
+    mut step: impl FnMut(&mut Context<'_>) -> Poll<T>,
+) -> impl Future<Output = Option<T>> {
+    poll_fn(move |cx| {
+        if let Poll::Ready(result) = step(cx) {
+            return Poll::Ready(Some(result));
+        }
+        ready!(timer.poll_until(cx, exchange.idle_deadline()));
+        exchange.client.refused(Refusal::Stalled);
+        exchange.stall();
+        Poll::Ready(None)
+    })
+}
+
+/// Resets a stalled stream. Only the end of the connection frees the data that waits for a full socket.
+async fn abandon(mut sender: Sender, exchange: &Exchange) {
+    sender.reset(Reason::CANCEL);
+    if timeout(NOTICE, poll_fn(|cx| sender.poll_written(cx))).await.is_err() {
+        exchange.client.evict();
+    }
+}
+
+/// The reason with which a backend has reset its stream, unless that reason means that the response is complete
+/// or that the request was not processed.
+fn reset_reason(error: &BoxError) -> Option<Reason> {
+    let reset = error.downcast_ref::<h2::Error>().filter(|e| e.is_reset() && e.is_remote())?;
+    reset.reason().filter(|reason| ![Reason::NO_ERROR, Reason::REFUSED_STREAM].contains(reason))
+}
+
+/// The trailers of a gRPC call that has failed with the status `UNAVAILABLE`.
+fn unavailable() -> HeaderMap {
+    let message = "the backend has failed, or the stream was idle for too long";
+    let fields = [("grpc-status", "14"), ("grpc-message", message)].into_iter();
+    fields
+        .map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)))
+        .collect()
+}

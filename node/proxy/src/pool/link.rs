@@ -1,0 +1,122 @@
+//! Sends one request on a backend's connection, and classifies the errors that end it.
+
+use std::error::Error;
+use std::io::{self, ErrorKind};
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::{Either, ready};
+use http::{Request, Response};
+use hyper::client::conn::TrySendError;
+
+use super::http2::UploadTask;
+use super::{Http1, Http2, Key};
+use crate::inbound::Inbound;
+use crate::request::Upload;
+
+/// A connection or a stream, for the time of one request.
+pub(crate) struct Link {
+    pub(super) key: Key,
+    pub(super) kind: Kind,
+    /// The group's `backend-keep-alive`.
+    pub(super) keep_alive: Option<Duration>,
+    /// Whether the connection was open before this request, so that the backend may have been closing it.
+    pub reused: bool,
+    /// The time after which the backend closes the idle connection, if its response has stated one.
+    pub announced_timeout: Option<Duration>,
+}
+
+pub(super) enum Kind {
+    Http1(Http1),
+    Http2 { connection: Rc<Http2>, upload: Option<UploadTask>, _stream: Rc<()> },
+}
+
+/// An error before the header of the response.
+pub(crate) struct Broken {
+    pub loss: Loss,
+    pub cause: String,
+    /// Whether only the request's stream was reset, which leaves its connection usable.
+    pub(super) was_reset: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Loss {
+    /// The backend has provably not processed the request.
+    Unprocessed,
+    /// The connection or the stream has ended. The backend may have processed the request.
+    Closed,
+    /// The backend's machine has stopped acknowledging packets. The backend may have processed the request.
+    Silent,
+    /// The response violates the protocol.
+    Malformed,
+}
+
+impl Link {
+    pub fn send(
+        &mut self,
+        request: Request<Upload>,
+    ) -> impl Future<Output = Result<Response<Inbound>, Broken>> + use<> {
+        let (connection, upload) = match &mut self.kind {
+            Kind::Http1(connection) => {
+                return Either::Left(
+                    connection
+                        .sender
+                        .try_send_request(request)
+                        .map(|result| Ok(result.map_err(Broken::of_http1)?.map(Inbound::Http1))),
+                );
+            }
+            Kind::Http2 { connection, upload, .. } => (connection, upload),
+        };
+        let open = connection.open.get().expect("a link has an open connection");
+        Either::Right(match open.send(request) {
+            Ok((response, task)) => {
+                *upload = task;
+                Either::Left(response.map(|result| {
+                    let (head, stream) = result.map_err(Broken::of_http2)?.into_parts();
+                    let body = Inbound::http2(stream, &head.headers);
+                    Ok(Response::from_parts(head, body))
+                }))
+            }
+            Err(error) => {
+                let broken = Broken { loss: Loss::Unprocessed, ..Broken::of_http2(error) };
+                Either::Right(ready(Err(broken)))
+            }
+        })
+    }
+}
+
+impl Broken {
+    fn of_http1(error: TrySendError<Request<Upload>>) -> Broken {
+        let was_sent = error.message().is_none();
+        let error = error.into_error();
+        let loss = match error.source().and_then(|cause| cause.downcast_ref()) {
+            _ if !was_sent => Loss::Unprocessed,
+            _ if error.is_parse() => Loss::Malformed,
+            cause => Loss::of_transport(cause),
+        };
+        Broken { loss, cause: format!("{:#}", anyhow::Error::from(error)), was_reset: false }
+    }
+
+    fn of_http2(error: h2::Error) -> Broken {
+        // h2 reports GOAWAY only for the streams that the backend has excluded in it (RFC 9113 section 8.7).
+        let is_refused = error.is_go_away() || error.reason() == Some(h2::Reason::REFUSED_STREAM);
+        let loss = match error.get_io() {
+            _ if error.is_remote() && is_refused => Loss::Unprocessed,
+            _ if error.is_library() => Loss::Malformed,
+            cause => Loss::of_transport(cause),
+        };
+        Broken { loss, cause: error.to_string(), was_reset: error.is_reset() }
+    }
+}
+
+impl Loss {
+    fn of_transport(error: Option<&io::Error>) -> Loss {
+        match error.map(io::Error::kind) {
+            Some(
+                ErrorKind::TimedOut | ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable,
+            ) => Loss::Silent,
+            _ => Loss::Closed,
+        }
+    }
+}

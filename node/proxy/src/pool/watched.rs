@@ -1,0 +1,140 @@
+//! Ends a backend's connection when the backend's machine stops acknowledging packets.
+//!
+//! `TCP_USER_TIMEOUT` is unsuitable, because it also ends the connection of a live backend that pauses reading.
+
+use std::io::{self, ErrorKind, IoSlice};
+use std::os::fd::AsRawFd;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use socket2::{SockRef, TcpKeepalive};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::time::Instant;
+
+use crate::limits::SILENCE_TIME;
+use crate::timer::Timer;
+
+/// The time between two checks of a connection with unacknowledged data, and between two keep-alive probes.
+const INTERVAL: Duration = Duration::from_secs(2);
+
+pub(crate) struct Watched {
+    stream: TcpStream,
+    /// The first write since everything was acknowledged, and the time of the next check.
+    sending: Option<(Instant, Instant)>,
+    timer: Timer,
+}
+
+impl Watched {
+    pub(super) fn new(stream: TcpStream) -> io::Result<Watched> {
+        stream.set_nodelay(true)?;
+        // The kernel sends these probes only while no data is in flight.
+        let probes = TcpKeepalive::new()
+            .with_time(SILENCE_TIME)
+            .with_interval(INTERVAL)
+            .with_retries(SILENCE_TIME.div_duration_f32(INTERVAL) as u32);
+        SockRef::from(&stream).set_tcp_keepalive(&probes)?;
+        Ok(Watched { stream, sending: None, timer: Timer::default() })
+    }
+
+    /// Returns an error when sent data has had no answer for [`SILENCE_TIME`].
+    fn poll_silence<T>(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
+        while let Some((since, check)) = self.sending {
+            ready!(self.timer.poll_until(cx, check));
+            let info = tcp_info(&self.stream)?;
+            // A live backend with a full buffer answers every retransmission and every window probe.
+            let is_unanswered = info.tcpi_probes > 1
+                || info.tcpi_retransmits > 0 && info.tcpi_last_data_sent < info.tcpi_last_ack_recv;
+            let silence =
+                Duration::from_millis(info.tcpi_last_ack_recv.into()).min(since.elapsed());
+            if is_unanswered && silence >= SILENCE_TIME {
+                // Otherwise the kernel would deliver the request if the machine returned.
+                SockRef::from(&self.stream).set_linger(Some(Duration::ZERO))?;
+                let cause = "the backend's machine does not acknowledge packets";
+                return Poll::Ready(Err(io::Error::new(ErrorKind::TimedOut, cause)));
+            }
+            let has_data = info.tcpi_unacked > 0 || info.tcpi_notsent_bytes > 0;
+            self.sending = has_data.then(|| (since, Instant::now() + INTERVAL));
+        }
+        Poll::Pending
+    }
+
+    fn after_write(
+        &mut self,
+        cx: &mut Context<'_>,
+        result: Poll<io::Result<usize>>,
+    ) -> Poll<io::Result<usize>> {
+        let is_first = self.sending.is_none();
+        if is_first {
+            let now = Instant::now();
+            self.sending = Some((now, now + INTERVAL));
+        }
+        if (is_first || result.is_pending())
+            && let Poll::Ready(error) = self.poll_silence(cx)
+        {
+            return Poll::Ready(error);
+        }
+        result
+    }
+}
+
+#[allow(unsafe_code)]
+fn tcp_info(stream: &TcpStream) -> io::Result<libc::tcp_info> {
+    // SAFETY: The structure consists of integers, for which zero is valid.
+    let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
+    let mut length = size_of_val(&info) as libc::socklen_t;
+    let (socket, buffer) = (stream.as_raw_fd(), (&raw mut info).cast());
+    // SAFETY: The socket is open, and the kernel writes at most `length` bytes to the buffer.
+    match unsafe {
+        libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_INFO, buffer, &mut length)
+    } {
+        0 => Ok(info),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
+impl AsyncRead for Watched {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        match Pin::new(&mut self.stream).poll_read(cx, buffer) {
+            Poll::Pending => self.poll_silence(cx),
+            result => result,
+        }
+    }
+}
+
+impl AsyncWrite for Watched {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        data: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let result = Pin::new(&mut self.stream).poll_write(cx, data);
+        self.after_write(cx, result)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        data: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let result = Pin::new(&mut self.stream).poll_write_vectored(cx, data);
+        self.after_write(cx, result)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}

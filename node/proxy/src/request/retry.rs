@@ -1,0 +1,192 @@
+//! Sends a request to a backend, and retries it if that is safe.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Poll, ready};
+use std::time::Duration;
+
+use holdfast_schema::config::BackendProtocol;
+use http::header::{EXPECT, HOST, TRANSFER_ENCODING};
+use http::request::Parts;
+use http::{HeaderValue, Request, Response, StatusCode, Version};
+use hyper::body::Body;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
+
+use super::validate::{self, Valid};
+use super::{Exchange, Failure, Upload, headers};
+use crate::inbound::Inbound;
+use crate::metrics::BackendFailure;
+use crate::pool::{Broken, Destination, Link, Loss, Reuse, Unopened};
+use crate::routing::{Lease, Listener, Rule, Selection};
+use crate::timer::Timer;
+
+/// How long the body of a request with `Expect: 100-continue` waits for a backend that ignores the field.
+const CONTINUE_TIME: Duration = Duration::from_secs(1);
+
+/// The ways in which an attempt fails.
+enum Setback {
+    Broken(Broken),
+    Timeout,
+    Client(Failure),
+}
+
+/// Tries backends until one responds.
+pub(super) async fn send(
+    listener: &Listener,
+    rule: &Rule,
+    selection: &mut Selection<'_>,
+    request: &Parts,
+    valid: &Valid,
+    exchange: &Rc<Exchange>,
+) -> Result<(Response<Inbound>, Link, Lease), Failure> {
+    let (group, pool) = (selection.group, exchange.client.pool());
+    let idempotent = request.method.is_idempotent();
+    let is_http2 = group.protocol == BackendProtocol::Http2;
+    exchange.source.borrow_mut().direct(is_http2, &rule.request_edits);
+    // An HTTP/2 backend can refuse a request after it was sent.
+    if idempotent || is_http2 {
+        exchange.source.borrow_mut().enable_replay();
+    }
+    let usual =
+        if idempotent && exchange.source.borrow().fits_replay() { Reuse::Any } else { Reuse::Safe };
+    let host = group.sends_host.then(|| host_name(request)).flatten();
+    let mut lease = selection.lease()?;
+    let (mut reuse, mut lost_before) = (usual, false);
+    loop {
+        let address = listener.address_of(&lease, exchange.client.front);
+        exchange.begin_attempt(address);
+        let timeout = listener.timeouts.connect;
+        let to = Destination { group: Some(group), backend: &lease, address, host, timeout };
+        // Whether a new connection to the same backend is worth trying if the group has no other backend.
+        let mut may_reconnect = false;
+        let failure = match pool.link(group, to, reuse).await {
+            Err(Unopened { cause, .. }) => {
+                exchange.explain(cause);
+                Failure::BackendUnreachable
+            }
+            Ok(mut link) => {
+                let broken = match attempt(&mut link, request, valid, exchange, rule).await {
+                    Ok(response) => return Ok((response, link, lease)),
+                    Err(Setback::Client(failure)) => return Err(failure),
+                    Err(Setback::Timeout) => {
+                        pool.discard(link, None);
+                        lease.failed(BackendFailure::Timeout, "the response did not begin in time");
+                        return Err(Failure::BackendTimeout);
+                    }
+                    Err(Setback::Broken(broken)) => broken,
+                };
+                let is_lost = matches!(broken.loss, Loss::Closed | Loss::Silent);
+                let is_unprocessed = broken.loss == Loss::Unprocessed;
+                let repeatable = exchange.source.borrow().is_replayable()
+                    && (is_unprocessed || is_lost && idempotent);
+                may_reconnect =
+                    repeatable && reuse != Reuse::Never && (link.reused || is_unprocessed);
+                pool.discard(link, Some(&broken));
+                // A backend may close or refuse on a connection that is in use. That is no reason to avoid the backend.
+                if may_reconnect && broken.loss != Loss::Silent {
+                    reuse = Reuse::Never;
+                    rule.report.listener.retried();
+                    continue;
+                }
+                lease.failed(BackendFailure::Response, &broken.cause);
+                exchange.explain(broken.cause);
+                let failure = if broken.loss == Loss::Silent {
+                    Failure::BackendTimeout
+                } else {
+                    Failure::BackendFailed
+                };
+                // A request that crashes backends must not reach all of them.
+                if !repeatable || is_lost && std::mem::replace(&mut lost_before, true) {
+                    return Err(failure);
+                }
+                failure
+            }
+        };
+        selection.exclude(&lease);
+        (lease, reuse) = match selection.lease() {
+            Ok(other) => (other, usual),
+            // A firewall may have dropped the state of the old connection.
+            Err(_) if may_reconnect => (lease, Reuse::Never),
+            Err(_) => return Err(failure),
+        };
+        rule.report.listener.retried();
+    }
+}
+
+/// The host that the backend receives, without its port.
+fn host_name(request: &Parts) -> Option<&str> {
+    let authority = request.uri.authority().map(|authority| authority.as_str());
+    let host = authority.or_else(|| request.headers.get(HOST)?.to_str().ok())?;
+    host.get(..validate::name_length(host.as_bytes())?)
+}
+
+/// Sends the request once, and waits for the header of the response.
+async fn attempt(
+    link: &mut Link,
+    request: &Parts,
+    valid: &Valid,
+    exchange: &Rc<Exchange>,
+    rule: &Rule,
+) -> Result<Response<Inbound>, Setback> {
+    let mut response = pin!(link.send(copy(request, valid, exchange)));
+    let mut timer = Timer::default();
+    exchange.touch();
+    poll_fn(|cx| {
+        let result = response.as_mut().poll(cx);
+        let source = exchange.source.borrow();
+        match result {
+            Poll::Ready(Ok(response)) => return Poll::Ready(Ok(response)),
+            _ if source.has_failed => return Poll::Ready(Err(Setback::Client(Failure::BadBody))),
+            Poll::Ready(Err(broken)) => return Poll::Ready(Err(Setback::Broken(broken))),
+            Poll::Pending => {}
+        }
+        let deadline = if source.is_complete() {
+            exchange.last_progress() + rule.response_timeout
+        } else {
+            // The end of the body does not wake this task, so the timer must fire in time to notice it.
+            (Instant::now() + rule.response_timeout).min(exchange.idle_deadline())
+        };
+        ready!(timer.poll_until(cx, deadline));
+        Poll::Ready(Err(match source.waits_for_client() {
+            // gRPC clients report status 504 as UNAVAILABLE, but status 408 as UNKNOWN.
+            true if headers::is_grpc(&request.headers) => Setback::Client(Failure::CallTimeout),
+            true => Setback::Client(Failure::BodyTimeout),
+            false => Setback::Timeout,
+        }))
+    })
+    .await
+}
+
+/// Builds the request for one attempt.
+fn copy(original: &Parts, valid: &Valid, exchange: &Rc<Exchange>) -> Request<Upload> {
+    let mut request = Request::new(Upload::new(exchange));
+    *request.method_mut() = original.method.clone();
+    *request.uri_mut() = original.uri.clone();
+    *request.version_mut() = original.version;
+    *request.headers_mut() = original.headers.clone();
+    if original.version == Version::HTTP_2 || request.body().is_end_stream() {
+        return request;
+    }
+    // Without this field, hyper omits the body of a GET request.
+    if request.body().size_hint().exact().is_none() {
+        request.headers_mut().insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+    }
+    // hyper sends status 100 to the client when the body is first read, so the backend decides on that.
+    if valid.awaits_continue {
+        request.headers_mut().insert(EXPECT, HeaderValue::from_static("100-continue"));
+        let agreed = Arc::new(Notify::new());
+        let notifier = agreed.clone();
+        hyper::ext::on_informational(&mut request, move |response| {
+            if response.status() == StatusCode::CONTINUE {
+                notifier.notify_one();
+            }
+        });
+        request.body_mut().hold_until(async move {
+            let _ = timeout(CONTINUE_TIME, agreed.notified()).await;
+        });
+    }
+    request
+}

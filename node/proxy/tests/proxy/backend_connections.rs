@@ -1,0 +1,209 @@
+//! Tests how long connections to backends are used, their server names, and backends that cannot be used.
+
+use std::time::{Duration, Instant};
+
+use holdfast_schema::config::{BackendProtocol, Scheduler};
+use socket2::{SockFilter, SockRef};
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+
+use crate::support::*;
+
+const POST: &str = "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\nbody";
+
+#[tokio::test]
+async fn idle_connection_is_closed_at_the_shorter_limit() {
+    for (keep_alive_ms, fields) in [
+        (None, &["Keep-Alive: max=5, Timeout=1"][..]),
+        (Some(600_000), &["Keep-Alive: timeout=0"]),
+        (Some(100), &["Keep-Alive: timeout=600"]),
+        (Some(0), &[]),
+    ] {
+        let backend = Scripted::start().await;
+        let mut config = config([backend.spec()]);
+        config.app().keep_alive_ms = keep_alive_ms;
+        let proxy = Proxy::start(config);
+        let mut client = proxy.connect().await;
+        client.send_get("/", &[]).await;
+        let mut server = backend.accept().await;
+        assert_eq!(
+            server.head().await.field("connection"),
+            (keep_alive_ms == Some(0)).then_some("close")
+        );
+        server.respond(fields, "").await;
+        assert_eq!(client.message().await.field("keep-alive"), None);
+        // This limit is shorter than the default time of the pool.
+        let closed = tokio::time::timeout(Duration::from_secs(25), server.rest()).await;
+        assert_eq!(closed.unwrap(), "");
+    }
+}
+
+/// Sends a request on a new backend connection, and another when that connection has been idle for `idle_ms`.
+/// Returns whether the second request has used the same connection.
+async fn is_reused(request: &str, fields: &[&str], idle_ms: u64) -> bool {
+    let echo = Echo::start("a").await;
+    let mut config = config([echo.spec()]);
+    config.app().keep_alive_ms = None;
+    let proxy = Proxy::start(config);
+    proxy.get("/", fields).await.backend();
+    // The age of the connection is the subject of the test, and a longer pause does not change the result.
+    tokio::time::sleep(Duration::from_millis(idle_ms)).await;
+    proxy.ask(request).await.backend();
+    echo.connections() == 1
+}
+
+#[tokio::test]
+async fn post_avoids_a_connection_that_the_backend_may_be_closing() {
+    let get = "GET / HTTP/1.1\r\nHost: a\r\n\r\n";
+    let streamed =
+        "PUT / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n1\r\nx\r\n0\r\n\r\n";
+    let results = tokio::join!(
+        is_reused(POST, &[], 1100),
+        is_reused(streamed, &[], 1100),
+        is_reused(get, &["Reply-Keep-Alive: timeout=2"], 1100),
+        is_reused(get, &[], 1100),
+        is_reused(POST, &["Reply-Keep-Alive: timeout=60"], 1100),
+    );
+    assert_eq!(results, (false, false, false, true, true));
+}
+
+/// Makes the kernel drop every packet for this socket, as if its machine had vanished.
+fn vanish(stream: &TcpStream) {
+    const RETURN: u16 = 0x06;
+    SockRef::from(stream).attach_filter(&[SockFilter::new(RETURN, 0, 0, 0)]).unwrap();
+}
+
+/// Returns a client and the socket of its backend, which has answered one request and then vanished.
+async fn with_vanished_connection(proxy: &Proxy, backend: &Scripted) -> (Wire, Wire) {
+    let mut client = proxy.connect().await;
+    client.send_get("/", &[]).await;
+    let stream = backend.accept_stream().await.into_std().unwrap();
+    let copy = TcpStream::from_std(stream.try_clone().unwrap()).unwrap();
+    let mut server = Wire::new(TcpStream::from_std(stream).unwrap());
+    server.head().await;
+    server.respond(&[], "").await;
+    client.message().await;
+    vanish(&copy);
+    (client, server)
+}
+
+#[tokio::test]
+async fn vanished_backend_is_given_up_but_a_paused_one_is_not() {
+    let backends = [Scripted::start().await, Scripted::start().await, Scripted::start().await];
+    let mut proxies = backends.each_ref().map(|backend| Proxy::start(config([backend.spec()])));
+
+    // This backend's window stays closed until the others are given up.
+    let mut uploader = proxies[0].connect().await;
+    let size = 32 << 20;
+    uploader.send(format!("PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: {size}\r\n\r\n")).await;
+    let mut paused = backends[0].accept().await;
+    let upload =
+        tokio::spawn(async move { uploader.0.write_all(&vec![0; size]).await.map(|()| uploader) });
+
+    let (mut reader, _server) = with_vanished_connection(&proxies[1], &backends[1]).await;
+    let (mut writer, _server) = with_vanished_connection(&proxies[2], &backends[2]).await;
+    let other = Echo::start("other").await.spec();
+    for proxy in &mut proxies[1..] {
+        proxy.change(|config| {
+            // Least connections chooses the heavier backend when both are idle.
+            config.web().options.scheduler = Scheduler::LeastConnections;
+            config
+                .app()
+                .backends
+                .push(holdfast_schema::proxy::ProxyBackend { weight: 1, ..other.clone() });
+        });
+    }
+    let start = Instant::now();
+    let (read, written) = tokio::join!(reader.get("/", &[]), writer.ask(POST));
+    assert_eq!((read.backend().as_str(), written.status()), ("other", 504));
+    assert!(start.elapsed() >= Duration::from_secs(8));
+
+    assert_eq!(paused.message().await.body.len(), size);
+    paused.respond(&[], "stored").await;
+    assert_eq!(upload.await.unwrap().unwrap().message().await.text(), "stored");
+}
+
+#[tokio::test]
+async fn backend_that_vanishes_before_its_response_is_given_up() {
+    let backend = Scripted::start().await;
+    let proxy = Proxy::start(config([backend.spec()]));
+    let mut client = proxy.connect().await;
+    client.send(POST).await;
+    let mut stream = backend.accept_stream().await;
+    stream.readable().await.unwrap();
+    stream.write_all(b"HTTP/1.1 102 Processing\r\n\r\n").await.unwrap();
+    vanish(&stream);
+    assert_eq!(client.message().await.status(), 504);
+}
+
+#[tokio::test]
+async fn each_host_has_its_own_tls_connection() {
+    for protocol in [BackendProtocol::Http1, BackendProtocol::Http2] {
+        let ca = Ca::generate("ca");
+        let echo = Echo::start_with(
+            "a",
+            protocol == BackendProtocol::Http2,
+            Some(ca.acceptor("*.app.test")),
+        )
+        .await;
+        let mut config = config([echo.spec()]);
+        config.authorities.insert("ca".into(), ca.pem());
+        (config.app().protocol, config.app().tls) = (protocol, true);
+        (config.app().ca, config.app().sends_host) = (Some("ca".into()), true);
+        let proxy = Proxy::start(config);
+        for (host, connections) in
+            [("a.app.test", 1), ("b.app.test", 2), ("a.app.test.:80", 2), ("b.app.test", 2)]
+        {
+            proxy.get("/", &[&format!("Host: {host}")]).await.backend();
+            assert_eq!(echo.connections(), connections, "{host}");
+        }
+        assert_eq!(proxy.get("/", &["Host: other.test"]).await.status(), 502);
+    }
+}
+
+#[tokio::test]
+async fn rejected_certificate_is_reported_until_the_group_changes() {
+    let ca = Ca::generate("ca");
+    let echo = Echo::start_with("a", false, Some(ca.acceptor("app.test"))).await;
+    let mut config = config([echo.spec()]);
+    config.authorities.insert("ca".into(), ca.pem());
+    (config.app().tls, config.app().ca) = (true, Some("ca".into()));
+    config.app().server_name = Some("other.test".into());
+    let mut proxy = Proxy::start(config);
+    assert_eq!(proxy.get("/", &[]).await.status(), 502);
+    eventually(|| !proxy.server.unusable_backends().is_empty()).await;
+    proxy.change(|config| config.app().backends[0].weight += 1);
+    assert!(proxy.server.unusable_backends()[&echo.spec().id].contains("other.test"));
+    proxy.change(|config| config.app().server_name = Some("app.test".into()));
+    assert!(proxy.server.unusable_backends().is_empty());
+}
+
+#[tokio::test]
+async fn repaired_backend_is_no_longer_reported_without_requests() {
+    let backend = Unreachable::reserve();
+    let proxy = Proxy::start(config([backend.spec()]));
+    for _ in 0..3 {
+        assert_eq!(proxy.get("/", &[]).await.status(), 502);
+    }
+    assert!(proxy.server.unusable_backends()[&backend.spec().id].contains("refused"));
+    let _listener = backend.listen();
+    eventually(|| proxy.server.unusable_backends().is_empty()).await;
+}
+
+#[tokio::test]
+async fn malformed_responses_are_reported_until_one_is_valid() {
+    let backend = Scripted::start().await;
+    let proxy = Proxy::start(config([backend.spec()]));
+    let valid = "HTTP/1.1 500 Error\r\nContent-Length: 0\r\n\r\n";
+    for (response, reported) in
+        [("SSH-2.0\r\n", 0), ("SSH-2.0\r\n", 0), ("SSH-2.0\r\n", 1), (valid, 0)]
+    {
+        let mut client = proxy.connect().await;
+        client.send_get("/", &[]).await;
+        let mut server = backend.accept().await;
+        server.head().await;
+        server.send(response).await;
+        client.message().await;
+        assert_eq!(proxy.server.unusable_backends().len(), reported);
+    }
+}
