@@ -12,6 +12,7 @@ use hyper::Method;
 
 use crate::args::{Force, Note};
 use crate::client::{Client, Response};
+use crate::coverage;
 use crate::failure::Failure;
 use crate::output::Output;
 
@@ -175,12 +176,14 @@ pub async fn commit(
             return Err(Failure::spec(&errors));
         }
         let notes = new_errors(warnings, &document.spec, &spec);
+        let uncovered = coverage::notes(client, &document.spec, &spec, false).await;
         match put(client, &document, spec, options.clone()).await {
             Ok(response) => {
                 options.warn_if_unrecorded(output, &document);
                 for note in notes.iter().filter(|_| !output.is_json()) {
                     output.note(&format!("note: {} ({})", note.message, note.hint));
                 }
+                coverage::print(output, &uncovered);
                 return Ok(Committed::Changed(response));
             }
             Err(failure) if failure.code() == "revision-conflict" && attempt < MAX_ATTEMPTS => {

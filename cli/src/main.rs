@@ -7,6 +7,7 @@
 mod args;
 mod client;
 mod commands;
+mod coverage;
 mod diff;
 mod doctor;
 mod edit;

@@ -125,6 +125,20 @@ tests:
           - labels: 'ALERTS{alertname="HoldfastBackendUnhealthy", alertstate="firing", severity="warning", cluster_id="a", group="web", backend="b1"}'
             value: 1
 
+  - name: HoldfastBackendUnusable
+    interval: 15s
+    input_series:
+      - { series: 'holdfast_cluster_info{job="holdfast", instance="d1", cluster_id="a"}', values: '1x30' }
+      - { series: 'holdfast_backend_healthy{job="holdfast", instance="d1", group="web", backend="b1"}', values: '1x30' }
+      - { series: 'holdfast_backend_unusable{job="holdfast", instance="d1", group="web", backend="b1"}', values: '0x8 2x20' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 2m }
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 4m
+        exp_samples:
+          - labels: 'ALERTS{alertname="HoldfastBackendUnusable", alertstate="firing", severity="warning", cluster_id="a", group="web", backend="b1"}'
+            value: 1
+
   - name: HoldfastCheckCannotRun
     interval: 15s
     input_series:

@@ -72,6 +72,18 @@ groups:
         annotations:
           summary: "Backend {{ $labels.backend }} of group {{ $labels.group }} fails its health checks; `holdfast backend list {{ $labels.group }}` shows the reason."
           runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastbackendunhealthy
+      - alert: HoldfastBackendUnusable
+        expr: |
+          max by (cluster_id, group, backend) (
+            holdfast_backend_unusable * holdfast_backend_healthy
+              * on (job, instance) group_left (cluster_id) holdfast_cluster_info
+          ) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Proxies cannot use backend {{ $labels.backend }} of group {{ $labels.group }}, although it passes its health checks; `holdfast backend list {{ $labels.group }}` shows the cause."
+          runbook_url: https://github.com/holdfast-lb/holdfast/blob/main/docs/alerts.md#holdfastbackendunusable
       - alert: HoldfastCheckCannotRun
         expr: holdfast_uncheckable_backends > 0
         for: 5m

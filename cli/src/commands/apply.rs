@@ -11,8 +11,8 @@ use serde_json::json;
 use super::Context;
 use crate::args::ApplyArgs;
 use crate::diff::{self, Change};
-use crate::edit;
 use crate::failure::Failure;
+use crate::{coverage, edit};
 
 /// The maximum number of warnings about the file that are shown. More would make the list of changes hard to find.
 const MAX_NOTES: usize = 10;
@@ -23,12 +23,16 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     let checked = check(&path)?;
     let document = edit::current(client).await?.value;
     let changes = diff::changes(&document.spec, &checked.spec);
+    let uncovered = coverage::notes(client, &document.spec, &checked.spec, true).await;
     let mut report = json!({
         "revision": document.revision,
         "dry_run": args.dry_run,
         "changes": changes,
         "warnings": checked.warnings,
     });
+    if !uncovered.is_empty() {
+        report["certificate_notes"] = json!(uncovered);
+    }
     let stale = !args.overwrite
         && checked.revision.is_some_and(|file_revision| file_revision != document.revision);
     let skip_write = changes.is_empty() || args.dry_run || stale;
@@ -41,6 +45,7 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
         if let more @ 1.. = checked.warnings.len().saturating_sub(MAX_NOTES) {
             output.note(&format!("note: {more} more notes: `holdfast config check` shows all"));
         }
+        coverage::print(*output, &uncovered);
         show(context, &changes)?;
     } else if needs_confirmation {
         // Standard output is reserved for JSON, but the user must see the changes before confirming them. Print them to

@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, Subcommand};
 use holdfast_schema::admin::{
-    Blob, CertificateAddRequest, CertificateChanged, CertificateList, CertificateSource,
-    MAX_CERTIFICATE_FILE_BYTES, StoredCertificate,
+    Blob, CertificateAddRequest, CertificateChanged, CertificateList, CertificateReplaceRequest,
+    CertificateSource, MAX_CERTIFICATE_FILE_BYTES, StoredCertificate,
 };
 use hyper::Method;
 
 use super::Context;
+use crate::args::Force;
 use crate::failure::Failure;
 use crate::table::Table;
 use crate::values;
@@ -30,8 +31,14 @@ pub enum CertificateCommand {
     List,
     /// Store a certificate and its key, store a CA, or obtain a certificate with ACME
     Add(CertificateArgs),
-    /// Replace a certificate; the old one stays in force if the new one is refused or not issued yet
-    Replace(CertificateArgs),
+    /// Replace a certificate; the old one stays in force if the new one is refused or not issued yet, and losing
+    /// names in use needs --force
+    Replace {
+        #[command(flatten)]
+        args: CertificateArgs,
+        #[command(flatten)]
+        force: Force,
+    },
     /// Remove a certificate that the configuration does not use
     Remove {
         /// The certificate
@@ -83,9 +90,10 @@ pub async fn run(context: &Context, command: CertificateCommand) -> Result<(), F
             let request = CertificateAddRequest { name: args.name.clone(), source: source(args)? };
             client.send::<CertificateChanged>(Method::POST, "/v1/certificates", &request).await?
         }
-        CertificateCommand::Replace(args) => {
+        CertificateCommand::Replace { args, force } => {
             let path = format!("/v1/certificates/{}", args.name);
-            client.send(Method::PUT, &path, &source(args)?).await?
+            let request = CertificateReplaceRequest { source: source(args)?, force: force.force };
+            client.send(Method::PUT, &path, &request).await?
         }
         CertificateCommand::Remove { name } => {
             client.send(Method::DELETE, &format!("/v1/certificates/{name}"), &()).await?

@@ -21,7 +21,7 @@ use crate::client::Response;
 use crate::failure::Failure;
 use crate::import::text::printable;
 use crate::table::Table;
-use crate::{diff, edit};
+use crate::{coverage, diff, edit};
 
 #[derive(Args, Debug)]
 pub struct DiffArgs {
@@ -212,7 +212,8 @@ pub async fn roll_back(context: &Context, args: RollbackArgs) -> Result<(), Fail
         Some(revision) => revision,
         None => previous_revision(context, &current).await?,
     };
-    let changes = diff::changes(&current.spec, &fetch(context, to).await?.value.spec);
+    let restored = fetch(context, to).await?.value.spec;
+    let changes = diff::changes(&current.spec, &restored);
     let mut report = json!({
         "revision": current.revision,
         "restores": to,
@@ -224,6 +225,7 @@ pub async fn roll_back(context: &Context, args: RollbackArgs) -> Result<(), Fail
             format!("nothing to change: the configuration equals revision {to}")
         });
     }
+    coverage::print(*output, &coverage::notes(client, &current.spec, &restored, false).await);
     let asks = !args.dry_run && !args.yes && std::io::stdin().is_terminal();
     match output.is_json() {
         false => output.text(&diff::print(&changes))?,

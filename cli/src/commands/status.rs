@@ -267,6 +267,7 @@ pub fn backends<'b>(backends: impl Iterator<Item = &'b BackendStatus>) -> String
     let mut table = Table::new(&["BACKEND", "ADDRESS", ">WEIGHT", "HEALTH", "WHY"]);
     for backend in backends {
         let health = match backend.healthy {
+            _ if !backend.unusable_by.is_empty() => "UNUSABLE",
             Some(true) => "healthy",
             Some(false) => "UNHEALTHY",
             None => "unknown",

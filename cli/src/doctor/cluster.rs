@@ -4,7 +4,7 @@ use holdfast_schema::admin::{AddressState, ClusterStatus, MachineList, Status};
 use holdfast_schema::config::AnnounceMode;
 
 use super::report::{Check, Report, Severity};
-use crate::commands::problems;
+use crate::commands::{problems, proxy};
 use crate::machine::list;
 
 /// The difference between two clocks, in milliseconds, above which a warning is reported.
@@ -12,8 +12,12 @@ const CLOCK_WARNING_MS: u64 = 1_000;
 /// Certificates are backdated by a day, so a director with a slower clock rejects a new certificate.
 const CLOCK_PROBLEM_MS: u64 = 86_400_000;
 
+const CERTIFICATE_REMEDY: &str =
+    "replace a certificate with `holdfast certificate replace`, or add one to the listener";
+
 /// For each part of a daemon's message: the check to which the message belongs, and the remedy.
-const MESSAGES: [(&str, Check, &str); 14] = [
+const MESSAGES: [(&str, Check, &str); 15] = [
+    ("has no certificate for", Check::Services, CERTIFICATE_REMEDY),
     (
         "receive queues have no",
         Check::Queues,
@@ -142,7 +146,7 @@ fn announcements(status: &Status, mode: Option<AnnounceMode>, report: &mut Repor
 }
 
 fn services(cluster: &ClusterStatus, report: &mut Report) {
-    let remedy = "`holdfast backend list` shows why each backend fails its check";
+    let remedy = "`holdfast backend list` shows why each backend fails its check or is unusable";
     match cluster.listeners.as_deref().map(<[_]>::len) {
         None => {
             report.skipped(Check::Services, "this holdfastd does not report the state of listeners")
@@ -152,6 +156,9 @@ fn services(cluster: &ClusterStatus, report: &mut Report) {
     }
     for problem in problems::service_problems(cluster).unwrap_or_default() {
         match problem.starts_with("listener") {
+            true if problem.contains("`holdfast certificate list`") => {
+                report.problem(Check::Services, problem, CERTIFICATE_REMEDY)
+            }
             true => report.problem(Check::Services, problem, remedy),
             false => report.problem(
                 Check::Services,
@@ -165,6 +172,9 @@ fn services(cluster: &ClusterStatus, report: &mut Report) {
             true => add_message(report, Severity::Warning, &warning),
             false => report.warning(Check::Services, warning, remedy),
         }
+    }
+    for warning in proxy::warnings(&cluster.proxies) {
+        report.warning(Check::Services, warning, "see `holdfast proxy list` and the proxy's log");
     }
 }
 

@@ -1,8 +1,10 @@
 //! Tests `holdfast certificate` against a fake director, which serves predefined responses.
 
+use holdfast_schema::config::keys::KEY_LEVEL;
+use holdfast_schema::config::parse_cluster;
 use serde_json::json;
 
-use crate::fake::{FakeDirector, ok};
+use crate::fake::{FakeDirector, done, ok};
 
 fn accepting() -> FakeDirector {
     FakeDirector::always(|| ok(&json!({ "name": "site", "message": "done" })))
@@ -23,7 +25,7 @@ fn each_source_becomes_its_request() {
     for arguments in [
         format!("add site --chain {chain} --key {key}"),
         format!("replace site --chain {chain}"),
-        format!("replace site --ca {chain}"),
+        format!("replace site --ca {chain} --force rotation"),
         format!(
             "replace site --acme a.test,b.test --agree-terms --contact o@a.test --directory https://ca.test/dir \
              --directory-ca {key}"
@@ -40,7 +42,7 @@ fn each_source_becomes_its_request() {
     let expected = [
         json!({ "name": "site", "type": "uploaded", "chain": "Y2hhaW4=", "key": "a2V5" }),
         json!({ "type": "uploaded", "chain": "Y2hhaW4=", "key": null }),
-        json!({ "type": "ca", "certificates": "Y2hhaW4=" }),
+        json!({ "type": "ca", "certificates": "Y2hhaW4=", "force": "rotation" }),
         acme,
     ];
     assert_eq!(bodies[..4], expected);
@@ -84,4 +86,44 @@ site  acme  failing  2030-01-01T00:00:00Z  Ed25519  a, b, c, 2 more  listener we
 warning: the CA refused
 ";
     assert_eq!(run(&fake, "certificate list").ok(), expected);
+}
+
+#[test]
+fn changes_note_names_without_a_certificate() {
+    let file = |certificates: &str| {
+        format!(
+            "kind = 'cluster'\nlip-pool = ['198.51.100.0/28']\n[[listener]]\nname = 'web'\nvip = '203.0.113.1'\n\
+             port = 443\nprotocol = 'https'\ncertificates = [{certificates}]\n\
+             [[listener.rule]]\nhost = ['a.test', 'c.test']\nstatus = 204\n"
+        )
+    };
+    let [old, new] = ["'a', 'b'", "'a'"].map(|list| parse_cluster(&file(list), "test").unwrap());
+    let fake = FakeDirector::start(move |request| {
+        let stored = |name: &str| {
+            json!({
+                "name": name, "type": "uploaded", "state": "valid", "names": [format!("{name}.test")],
+                "used_by": [], "problems": [],
+            })
+        };
+        match &*request.line() {
+            "GET /v1/config" => ok(&json!({ "revision": 2, "spec": old, "key_level": KEY_LEVEL })),
+            "GET /v1/config/history/1" => ok(&json!({ "revision": 1, "spec": new })),
+            "GET /v1/certificates" => ok(&json!({ "certificates": [stored("a"), stored("b")] })),
+            _ => done(3, "done"),
+        }
+    });
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("cluster.toml");
+    std::fs::write(&path, file("'a'")).unwrap();
+    let apply = format!("apply {}", path.display());
+    for line in [&apply, "listener set web --certificates a", "config rollback 1"] {
+        let result = run(&fake, line);
+        let expected = "note: listener web loses the certificate for b.test\n\
+                        note: listener web has no certificate for these hosts of its rules: c.test\n";
+        assert_eq!((result.code, &*result.err), (0, expected), "{line}");
+    }
+    assert_eq!(
+        run(&fake, &format!("--output json {apply}")).value()["certificate_notes"][0],
+        "listener web loses the certificate for b.test"
+    );
 }

@@ -115,6 +115,18 @@ fn status_shows_ports_backups_and_backends_without_port() {
 }
 
 #[test]
+fn unusable_backend_is_shown_with_its_cause() {
+    let mut status = serving(None);
+    let backend = &mut status.cluster.as_mut().unwrap().backends[0];
+    let reason = "proxy p1 cannot use it: it refuses connections";
+    (backend.unusable_by, backend.reason) = (vec!["p1".into()], Some(reason.into()));
+    let fake = with_status(status);
+    let list = fake.run(&["backend", "list"]).ok();
+    assert!(list.contains("UNUSABLE") && list.contains(reason), "{list}");
+    assert!(fake.run(&["status"]).ok().contains(&format!("warning: backend web/web-1: {reason}")));
+}
+
+#[test]
 fn listener_without_backends_fails_service_check_but_not_cluster_check() {
     let fake = with_status(serving(Some("no backend of group web is healthy")));
     let problem = "listener web (tcp 203.0.113.10:443) takes no new connections: no backend of group web is healthy";

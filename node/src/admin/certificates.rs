@@ -4,7 +4,8 @@ use axum::Json;
 use axum::extract::rejection::JsonRejection;
 use axum::extract::{Path, State};
 use holdfast_schema::admin::{
-    CertificateAddRequest, CertificateChanged, CertificateList, CertificateSource, ErrorCode,
+    CertificateAddRequest, CertificateChanged, CertificateList, CertificateReplaceRequest,
+    CertificateSource, ErrorCode,
 };
 use holdfast_schema::cluster::{
     AcmeCertificate, AcmeSettings, CertificateChange, CertificateContent, ControlCommand,
@@ -20,7 +21,7 @@ use super::server::Api;
 use crate::node::Node;
 use crate::site_certificates::inspect::{self, Problem};
 use crate::site_certificates::report::{self, Circumstances, timestamp};
-use crate::site_certificates::{PRIVATE_KEY, acme, applied, commit, keys, now_s};
+use crate::site_certificates::{PRIVATE_KEY, acme, applied, commit, coverage, keys, now_s};
 
 type Changed = Result<Json<CertificateChanged>, ApiError>;
 
@@ -55,10 +56,22 @@ pub async fn add(
 pub async fn replace(
     State(api): State<Api>,
     Path(name): Path<String>,
-    request: Result<Json<CertificateSource>, JsonRejection>,
+    request: Result<Json<CertificateReplaceRequest>, JsonRejection>,
 ) -> Changed {
-    let (content, summary) = prepare(&api.node, &name, body(request)?).await?;
+    let CertificateReplaceRequest { source, force } = body(request)?;
+    let (content, summary) = prepare(&api.node, &name, source).await?;
+    let losses = coverage::losses(&*applied(&api.node)?, &name, &content, now_s());
+    if let (Some(losses), None) = (&losses, &force) {
+        return Err(ApiError::new(
+            ErrorCode::Precondition,
+            format!("certificate {name} was not replaced: {losses}"),
+            "check the replacement, add it under another name, or repeat with --force REASON",
+        ));
+    }
     commit(&api.node, CertificateChange::Replace { name: name.clone(), content }).await?;
+    if let Some(losses) = losses {
+        tracing::warn!(certificate = name, reason = ?force, losses, "a replacement was forced");
+    }
     let message = format!("certificate {name} was replaced: {summary}");
     Ok(Json(CertificateChanged { name, message }))
 }

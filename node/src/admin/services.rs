@@ -125,6 +125,7 @@ mod tests {
             draining: false,
             healthy,
             reason: None,
+            unusable_by: Vec::new(),
         }
     }
 

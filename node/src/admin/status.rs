@@ -22,6 +22,8 @@ use super::settled::unsettled_reasons;
 use crate::certificates;
 use crate::node::{AnnouncerStatus, Node};
 use crate::peers::Summary;
+use crate::proxies::Unusable;
+use crate::site_certificates::{applied, coverage, now_s};
 
 /// `GET /v1/status`
 pub async fn status(State(api): State<Api>) -> Json<Status> {
@@ -185,10 +187,23 @@ fn cluster_status(node: &Node, cluster: &ClusterState, outages: Vec<Outage>) -> 
         .iter()
         .map(|p| PlannedStatus { id: p.id, kind: p.kind, director: name(&p.director) })
         .collect();
-    let mut backends = backends(node, cluster, leader.is_none());
-    let listeners = services::listeners(cluster, &backends, &node.health.current().transitions);
-    backends.retain(|backend| backend.group != PROXY_GROUP);
     let proxies = crate::proxies::status::all(node, cluster);
+    let unusable = Unusable::reported(&node.proxies, &proxies);
+    let mut backends = backends(node, cluster, leader.is_none(), &unusable);
+    let health = node.health.current();
+    let mut listeners = services::listeners(cluster, &backends, &health.transitions);
+    let (shortfalls, stored) = (unusable.shortfalls(cluster, &health), applied(node).ok());
+    for (status, listener) in listeners.iter_mut().zip(cluster.listeners.values()) {
+        let listener = cluster.as_written(listener);
+        if let Some(shortfall) = shortfalls.of(listener) {
+            status.backends = status.backends.min(shortfall.usable);
+            status.problem = status.problem.take().or_else(|| shortfall.problem.clone());
+        }
+        if let (None, Some(stored)) = (&status.problem, &stored) {
+            status.problem = coverage::listener_problem(stored, listener, now_s());
+        }
+    }
+    backends.retain(|backend| backend.group != PROXY_GROUP);
     let summary_of = |n: &NodeStatus| summaries.get(&DirectorId(n.id)).cloned();
     let mut reasons = unsettled_reasons(&nodes, summary_of, &groups, &planned, &backends);
     for n in &nodes {
@@ -265,7 +280,12 @@ fn summaries(node: &Node, cluster: &ClusterState) -> BTreeMap<DirectorId, Arc<Su
 
 /// Builds the status of every backend. Without a Raft leader, no new health version is produced. A backend is then
 /// reported as healthy only if the forwarding tables still use it and this director's own health check has not failed.
-fn backends(node: &Node, cluster: &ClusterState, leaderless: bool) -> Vec<BackendStatus> {
+fn backends(
+    node: &Node,
+    cluster: &ClusterState,
+    leaderless: bool,
+    unusable: &Unusable,
+) -> Vec<BackendStatus> {
     let cluster_health = &node.health.view_for(node, leaderless).healthy;
     let local = node.health.runner.local();
     let mut rows = Vec::new();
@@ -275,7 +295,7 @@ fn backends(node: &Node, cluster: &ClusterState, leaderless: bool) -> Vec<Backen
             let fails_locally = leaderless && local.is_some_and(|l| l.healthy == Some(false));
             let healthy = cluster_health.get(&backend.id).map(|healthy| *healthy && !fails_locally);
             let reason = local.and_then(|local| local.explanation(healthy));
-            rows.push(BackendStatus {
+            let mut row = BackendStatus {
                 group: group.clone(),
                 name: name.clone(),
                 address: backend.spec.address,
@@ -284,7 +304,10 @@ fn backends(node: &Node, cluster: &ClusterState, leaderless: bool) -> Vec<Backen
                 draining: backend.spec.draining,
                 healthy,
                 reason,
-            });
+                unusable_by: Vec::new(),
+            };
+            unusable.annotate(backend.id, &mut row);
+            rows.push(row);
         }
     }
     rows

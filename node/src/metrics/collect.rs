@@ -19,6 +19,7 @@ use crate::certificates;
 use crate::forward::Forwarder;
 use crate::health::aggregate::HealthVersion;
 use crate::node::Node;
+use crate::proxies::{Shortfalls, Unusable};
 use crate::sessions::misses;
 
 /// Collects the current values of all metrics of this director.
@@ -317,7 +318,10 @@ fn cluster(node: &Node, out: &mut Scrape) {
             out.flag("holdfast_member_state", &[&member.name, name], member.state == state);
         }
     }
-    backends_of(&cluster, &node.health.current(), out);
+    let health = node.health.current();
+    let proxies = crate::proxies::status::all(node, &cluster);
+    let shortfalls = Unusable::reported(&node.proxies, &proxies).shortfalls(&cluster, &health);
+    backends_of(&cluster, &health, &shortfalls, out);
     health_checks(node, out);
 }
 
@@ -333,7 +337,12 @@ fn health_checks(node: &Node, out: &mut Scrape) {
     out.count("holdfast_uncheckable_backends", &[], runner.uncheckable() as u64);
 }
 
-fn backends_of(cluster: &ClusterState, health: &HealthVersion, out: &mut Scrape) {
+fn backends_of(
+    cluster: &ClusterState,
+    health: &HealthVersion,
+    shortfalls: &Shortfalls<'_>,
+    out: &mut Scrape,
+) {
     let mut available = BTreeMap::new();
     for (group, g) in &cluster.groups {
         let mut eligible = 0u64;
@@ -352,7 +361,8 @@ fn backends_of(cluster: &ClusterState, health: &HealthVersion, out: &mut Scrape)
             0 => 0,
             next_hops => groups.into_iter().map(count).min().unwrap_or(next_hops),
         };
-        out.count("holdfast_listener_backends", &[name], backends);
+        let usable = shortfalls.of(cluster.as_written(listener)).map(|s| u64::from(s.usable));
+        out.count("holdfast_listener_backends", &[name], backends.min(usable.unwrap_or(backends)));
     }
 }
 
@@ -478,6 +488,7 @@ mod tests {
             backends_of(
                 &cluster,
                 &HealthVersion { version: 1, healthy, ..Default::default() },
+                &Shortfalls::default(),
                 &mut scrape,
             );
             let text = scrape.text(Vec::new()).unwrap();

@@ -434,6 +434,12 @@ const FIXED: &[(&str, Kind, &[&str], &str)] = &[
         "Whether the cluster considers the backend healthy.",
     ),
     (
+        "holdfast_backend_unusable",
+        Gauge,
+        &["group", "backend"],
+        "Serving proxies whose latest attempts to use the backend have all failed.",
+    ),
+    (
         "holdfast_health_checks_total",
         Counter,
         &["result"],
@@ -449,8 +455,8 @@ const FIXED: &[(&str, Kind, &[&str], &str)] = &[
         "holdfast_listener_backends",
         Gauge,
         &["listener"],
-        "Backends that are eligible for the listener's new sessions: healthy, with a nonzero weight, and not \
-         draining.",
+        "Backends that are eligible for the listener's new sessions: healthy, with a nonzero weight, not \
+         draining, and usable by the proxies that serve the listener.",
     ),
     (
         "holdfast_listener_info",

@@ -132,6 +132,7 @@ mod tests {
             "holdfast_backend_healthy",
             "holdfast_backend_limit_used_ratio",
             "holdfast_backend_slow_start_ratio",
+            "holdfast_backend_unusable",
             "holdfast_listener_backends",
             "holdfast_listener_denied_packets_total",
             "holdfast_listener_info",

@@ -4,7 +4,7 @@ use holdfast_schema::admin::ProxyCondition;
 
 use super::scrape::Scrape;
 use crate::node::Node;
-use crate::proxies::{Event, status};
+use crate::proxies::{Event, Unusable, group_names, status};
 
 /// Adds the metrics, if the cluster has a proxy or a proxy token.
 pub(super) fn collect(node: &Node, out: &mut Scrape) {
@@ -21,6 +21,13 @@ pub(super) fn collect(node: &Node, out: &mut Scrape) {
         out.flag("holdfast_feed_connected", &name, proxy.connections.is_some());
         out.flag("holdfast_feed_behind", &name, behind.contains(&proxy.name));
         out.count("holdfast_feed_problems", &name, proxy.problems.len() as u64);
+    }
+    let unusable = Unusable::reported(&node.proxies, &all);
+    for group in group_names(&cluster.spec) {
+        for (name, backend) in cluster.groups.get(group).into_iter().flat_map(|g| &g.backends) {
+            let proxies = unusable.causes(backend.id).count() as u64;
+            out.count("holdfast_backend_unusable", &[group, name], proxies);
+        }
     }
     for (event, label) in Event::ALL {
         out.count("holdfast_feed_events_total", &[label], node.proxies.counted(event));

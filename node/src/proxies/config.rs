@@ -75,7 +75,8 @@ fn without_access_lists(listener: &ListenerSpec) -> ListenerSpec {
     listener
 }
 
-fn group(group: &Group, health: &HealthVersion, proxies: u32) -> ProxyGroup {
+/// A group as each of this number of proxies receives it.
+pub fn group(group: &Group, health: &HealthVersion, proxies: u32) -> ProxyGroup {
     // A change may direct requests to a group that has not been checked yet. A proxy fails requests at once if their
     // group has no backend, so the unchecked backends serve until one backend is known to be available.
     let passed = |id: BackendId| health.healthy.get(&id) == Some(&true);

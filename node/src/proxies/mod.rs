@@ -11,10 +11,12 @@ mod registry;
 mod server;
 mod snapshot;
 pub mod status;
+mod unusable;
 
 #[cfg(test)]
 pub(crate) use config::tests as fixture;
-pub use config::{unsupported_key, used_groups};
+pub use config::{group_names, unsupported_key, used_groups};
 pub use registry::{Event, Registry};
 pub use server::run;
 pub use status::behind;
+pub use unusable::{Shortfalls, Unusable};

@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use holdfast_schema::cluster::{BackendId, ClusterState, PROXY_GROUP};
-use holdfast_schema::proxy::{ProxyReport, ProxyState};
+use holdfast_schema::proxy::{MAX_UNUSABLE_BACKENDS, ProxyReport, ProxyState};
 use parking_lot::Mutex;
+
+use crate::site_certificates::printable;
 
 /// The maximum number of connections of one proxy. Each process that is finishing its work after an upgrade has one.
 const MAX_CONNECTIONS: usize = 8;
@@ -87,10 +89,13 @@ impl Registry {
     /// Records a report. Returns `false` if the proxy has too many other connections.
     pub fn record(&self, name: &str, connection: u64, mut report: ProxyReport) -> bool {
         report.errors.truncate(MAX_ERRORS);
-        // The texts are shown on terminals.
-        for text in report.errors.iter_mut().chain([&mut report.version]) {
-            let printable = text.chars().map(|c| if c.is_control() { ' ' } else { c });
-            *text = printable.take(MAX_TEXT_CHARS).collect();
+        while report.unusable.len() > MAX_UNUSABLE_BACKENDS {
+            report.unusable.pop_last();
+        }
+        // The texts are shown on terminals, and a cause can quote a backend.
+        let texts = report.errors.iter_mut().chain(report.unusable.values_mut());
+        for text in texts.chain([&mut report.version]) {
+            *text = printable(text, MAX_TEXT_CHARS);
         }
         let mut known = self.known.lock();
         let reports = &mut known.entry(name.to_owned()).or_default().reports;
@@ -184,7 +189,8 @@ mod tests {
     fn reports_are_bounded_and_printable() {
         let registry = Registry::default();
         let errors = vec![format!("\u{1b}[2J{}", "x".repeat(1_000)); 100];
-        let noisy = ProxyReport { errors, ..Default::default() };
+        let unusable = (0..600).map(|n| (BackendId(n), "a\n\u{202e}b".to_owned())).collect();
+        let noisy = ProxyReport { errors, unusable, ..Default::default() };
         let accepted = (0..20).filter(|n| registry.record("p1", *n, noisy.clone())).count();
         assert_eq!(accepted, MAX_CONNECTIONS);
         let known = registry.get("p1");
@@ -192,5 +198,7 @@ mod tests {
         let errors = &known.latest().unwrap().errors;
         assert_eq!((errors.len(), errors[0].len()), (MAX_ERRORS, MAX_TEXT_CHARS));
         assert!(errors[0].starts_with(" [2J"));
+        let unusable = &known.latest().unwrap().unusable;
+        assert_eq!((unusable.len(), &*unusable[&BackendId(0)]), (MAX_UNUSABLE_BACKENDS, "a  b"));
     }
 }

@@ -6,10 +6,12 @@
 //! | [`inspect`] | validates uploaded files (pure) |
 //! | [`keys`] | exchanges the storage keys, which encrypt the private keys, between directors |
 //! | [`acme`] | obtains and renews certificates on the control group's leader |
+//! | [`coverage`] | finds the names that have no certificate, or would lose it (pure) |
 //! | [`feed`] | decrypts what proxies need |
 //! | [`report`] | describes the certificates for operators (pure) |
 
 pub mod acme;
+pub mod coverage;
 pub mod feed;
 pub mod inspect;
 pub mod keys;
@@ -65,7 +67,9 @@ pub async fn commit(node: &Node, change: CertificateChange) -> Result<u64, Store
     Ok(version)
 }
 
-/// Makes text from a certificate or a CA safe to print on one line, and shortens it to `limit` characters.
-fn printable(text: &str, limit: usize) -> String {
-    text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(limit).collect()
+/// Makes text from a certificate, a CA or a proxy safe to print on one line, and shortens it to `limit` characters.
+pub fn printable(text: &str, limit: usize) -> String {
+    // These characters separate lines or change the direction of the text.
+    let is_layout = |c| matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    text.chars().map(|c| if c.is_control() || is_layout(c) { ' ' } else { c }).take(limit).collect()
 }

@@ -7,7 +7,7 @@ use holdfast_schema::cluster::{
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use super::{acme, keys, now_s};
+use super::{acme, coverage, keys, now_s};
 use crate::node::Node;
 
 const DAY_S: i64 = 86_400;
@@ -74,12 +74,11 @@ fn describe(
         CertificateContent::Authority(_) => "ca",
         CertificateContent::Acme(_) => "acme",
     };
-    let names = chain.map(|chain| &chain.names).or(acme.map(|acme| &acme.settings.hosts));
     StoredCertificate {
         name: name.to_owned(),
         kind: kind.to_owned(),
         state: state.to_owned(),
-        names: names.cloned().unwrap_or_default(),
+        names: coverage::current_names(content).unwrap_or_default().to_vec(),
         issuer: chain.map(|chain| chain.issuer.clone()),
         key_type: chain.map(|chain| chain.key_type.clone()),
         fingerprint: chain.map(|chain| chain.fingerprint.clone()),
@@ -140,6 +139,7 @@ pub fn warnings(node: &Node) -> Vec<String> {
     let items = cluster.certificates.items.iter();
     let mut warnings: Vec<String> =
         items.flat_map(|(name, item)| problems(name, &item.content, &at)).collect();
+    warnings.extend(coverage::warnings(&cluster));
     for member in cluster.members.values() {
         let lacks = match node.me() == Some(member.id) {
             true => !at.missing_keys.is_empty(),

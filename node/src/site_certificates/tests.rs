@@ -10,10 +10,10 @@ use super::acme::{request, schedule};
 use super::report::Circumstances;
 use super::*;
 
-const DAY_S: i64 = 86_400;
+pub(super) const DAY_S: i64 = 86_400;
 
 /// A certificate that is valid from time 0 for this number of days.
-fn keyed(key: &StorageKey, days: i64) -> KeyedChain {
+pub(super) fn keyed(key: &StorageKey, days: i64) -> KeyedChain {
     let chain = Chain {
         pem: "chain".into(),
         names: vec!["a.test".into()],
@@ -31,7 +31,7 @@ fn settings(host: &str) -> AcmeSettings {
     AcmeSettings { hosts: vec![host.into()], directory, directory_ca: None, contact: None }
 }
 
-fn acme(edit: impl FnOnce(&mut AcmeCertificate)) -> CertificateContent {
+pub(super) fn acme(edit: impl FnOnce(&mut AcmeCertificate)) -> CertificateContent {
     let mut acme = AcmeCertificate::requested(settings("a.test"));
     edit(&mut acme);
     CertificateContent::Acme(Box::new(acme))
@@ -42,7 +42,7 @@ fn order(key: &StorageKey) -> Option<AcmeOrder> {
     Some(AcmeOrder { url: "url".into(), key: key.seal(PRIVATE_KEY, "next"), challenges })
 }
 
-fn cluster<const N: usize>(contents: [(&str, CertificateContent); N]) -> ClusterState {
+pub(super) fn cluster<const N: usize>(contents: [(&str, CertificateContent); N]) -> ClusterState {
     let mut cluster = crate::announce::desired::tests::cluster();
     let item = |content| Certificate { configured: 1, changed: 1, content };
     cluster.certificates.items = contents.map(|(name, c)| (name.to_owned(), item(c))).into();

@@ -304,6 +304,7 @@ pub fn status() -> Status {
         draining: healthy == Some(false),
         healthy,
         reason: reason.map(str::to_owned),
+        unusable_by: Vec::new(),
     };
     Status {
         director: "d1".into(),

@@ -18,6 +18,17 @@ pub struct CertificateAddRequest {
     pub source: CertificateSource,
 }
 
+/// Request to replace a certificate.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct CertificateReplaceRequest {
+    /// The new certificate.
+    #[serde(flatten)]
+    pub source: CertificateSource,
+    /// The operator's reason for proceeding although names in use lose their certificate. The reason is logged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub force: Option<String>,
+}
+
 /// The origin of a certificate.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "kebab-case")]

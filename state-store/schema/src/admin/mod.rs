@@ -29,7 +29,7 @@
 //! | `GET /v1/discovery` | | [`SourceList`] |
 //! | `GET /v1/certificates` | | [`CertificateList`] |
 //! | `POST /v1/certificates` | [`CertificateAddRequest`] | [`CertificateChanged`] |
-//! | `PUT /v1/certificates/NAME` | [`CertificateSource`] | [`CertificateChanged`] |
+//! | `PUT /v1/certificates/NAME` | [`CertificateReplaceRequest`] | [`CertificateChanged`] |
 //! | `DELETE /v1/certificates/NAME` | | [`CertificateChanged`] |
 //! | `GET /v1/config` | | [`ConfigDocument`] |
 //! | `PUT /v1/config` | [`ConfigChange`] | [`ChangeResponse`] |
@@ -76,8 +76,8 @@ pub use capture::{
     CaptureStarted, CaptureStep, CapturedPacket, MAX_CAPTURE_MS, SNAP_LENGTHS,
 };
 pub use certificates::{
-    AcmeStatus, CertificateAddRequest, CertificateChanged, CertificateList, CertificateSource,
-    MAX_CERTIFICATE_FILE_BYTES, StoredCertificate,
+    AcmeStatus, CertificateAddRequest, CertificateChanged, CertificateList,
+    CertificateReplaceRequest, CertificateSource, MAX_CERTIFICATE_FILE_BYTES, StoredCertificate,
 };
 pub use directors::{DirectorReports, Traffic, TrafficCounters};
 pub use discovery::{SourceList, SourceStatus};
@@ -494,8 +494,11 @@ pub struct BackendStatus {
     pub draining: bool,
     /// The cluster-wide health state; `None` if it has not been determined yet.
     pub healthy: Option<bool>,
-    /// The reason why the backend is unhealthy, according to the responding director.
+    /// The reason why the backend is unhealthy or unusable, according to the responding director.
     pub reason: Option<String>,
+    /// The proxies that cannot use the backend, although it is healthy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unusable_by: Vec<String>,
 }
 
 /// Whether a listener can accept new connections.
@@ -521,7 +524,8 @@ pub struct ListenerStatus {
     /// Whether the group's backup backends get the new connections instead of its primary backends.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub served_by_backups: bool,
-    /// The reason why no backend accepts new connections. `None` if at least one backend does.
+    /// The reason why no backend accepts new connections, why a proxy can use no backend of a group, or why clients
+    /// reject all certificates.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }

@@ -6,6 +6,7 @@
 //! groups* or *shards*. A format is a version of the data that directors store and exchange.
 
 mod certificates;
+mod coverage;
 mod discovery;
 mod layout;
 mod proxies;
@@ -20,6 +21,7 @@ pub use certificates::{
     CertificateContent, CertificateUse, Certificates, Chain, KeyedChain, Sealed, StorageKeyId,
     certificate_uses,
 };
+pub use coverage::{Coverage, name_list};
 pub use discovery::{
     DiscoveredBackend, Discovery, SourceState, SourceUpdate, discovered_name, source_of,
 };

@@ -1,0 +1,51 @@
+//! Notes the host names that a change of the configuration leaves without a certificate.
+
+use std::collections::HashMap;
+
+use holdfast_schema::admin::CertificateList;
+use holdfast_schema::cluster::{Coverage, name_list};
+use holdfast_schema::config::{ClusterSpec, ListenerProtocol, ListenerSpec};
+
+use crate::client::Client;
+use crate::output::Output;
+
+/// Returns the notes about a change from `old` to `new`. An error is ignored, because notes must not prevent a change.
+/// The notes about listeners that do not change are included only with `unchanged`.
+pub async fn notes(
+    client: &Client,
+    old: &ClusterSpec,
+    new: &ClusterSpec,
+    unchanged: bool,
+) -> Vec<String> {
+    let previous: HashMap<&str, &ListenerSpec> =
+        old.listeners.iter().map(|listener| (listener.name.as_str(), listener)).collect();
+    let https = new.listeners.iter().filter(|l| l.protocol == ListenerProtocol::Https);
+    let mut pairs: Vec<_> = https.map(|l| (previous.get(l.name.as_str()).copied(), l)).collect();
+    pairs.retain(|(before, after)| unchanged || *before != Some(*after));
+    if pairs.is_empty() {
+        return Vec::new();
+    }
+    let Ok(list) = client.get_parsed::<CertificateList>("/v1/certificates").await else {
+        return Vec::new();
+    };
+    let names: HashMap<&str, &[String]> =
+        list.certificates.iter().map(|c| (c.name.as_str(), &c.names[..])).collect();
+    let coverage = |listener| Coverage::of(listener, |name| names.get(name).copied());
+    let mut notes = Vec::new();
+    for (before, after) in pairs {
+        let (had, has) = (before.map(coverage).unwrap_or_default(), coverage(after));
+        let lost = name_list(had.names().filter(|name| !has.covers(name)));
+        if !lost.is_empty() {
+            notes.push(format!("listener {} loses the certificate for {lost}", after.name));
+        }
+        notes.extend(has.warning(after));
+    }
+    notes
+}
+
+/// Prints notes, unless the output is JSON.
+pub fn print(output: Output, notes: &[String]) {
+    for note in notes.iter().filter(|_| !output.is_json()) {
+        output.note(&format!("note: {note}"));
+    }
+}
