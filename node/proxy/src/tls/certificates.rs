@@ -1,12 +1,14 @@
 //! Parses certificates and CAs, and keeps the last usable version of each.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::ops::Range;
 use std::sync::Arc;
 
 use holdfast_schema::proxy::ProxyCertificate;
 use ring::digest;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::sign::CertifiedKey;
 use rustls::{RootCertStore, SignatureAlgorithm};
 use x509_parser::extensions::GeneralName;
@@ -14,17 +16,38 @@ use x509_parser::extensions::GeneralName;
 use super::PROVIDER;
 
 /// A certificate that the proxy can present.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Certificate {
     pub key: Arc<CertifiedKey>,
-    /// The DNS names among the subject alternative names, in lower case and sorted.
+    /// The DNS names and IP addresses among the subject alternative names, in lower case and sorted.
     pub names: Vec<String>,
+    /// The period in which the server's own certificate is valid, in seconds since the Unix epoch.
+    period: Range<i64>,
+    /// The period in which every certificate of the chain is valid.
+    chain_period: Range<i64>,
+    /// The replaced version, if this version was not valid yet when it arrived. It counts as valid only until then.
+    pub predecessor: Option<Arc<Certificate>>,
+}
+
+/// How clients rate a certificate's dates, from best to worst.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Validity {
+    Valid,
+    /// An issuer's certificate is not valid. A client may know another path to a root.
+    IssuerInvalid,
+    /// The certificate has expired or is not valid yet.
+    Invalid,
 }
 
 impl Certificate {
     pub fn parse(source: &ProxyCertificate) -> Result<Certificate, String> {
         let chain = parse_pem(&source.chain)?;
-        let names = dns_names(&chain[0]).ok_or("it is not a valid X.509 certificate")?;
+        let facts = names(&chain[0]).zip(period(&chain[0]));
+        let (names, own) = facts.ok_or("it is not a valid X.509 certificate")?;
+        let chain_period = chain[1..]
+            .iter()
+            .filter_map(|issuer| period(issuer))
+            .fold(own.clone(), |all, next| all.start.max(next.start)..all.end.min(next.end));
         // The parser's error can quote the key, so it is not passed on.
         let key = PrivateKeyDer::from_pem_slice(without_bom(&source.key.0))
             .map_err(|_| "its key is not an unencrypted private key in PEM form")?;
@@ -32,21 +55,62 @@ impl Certificate {
             rustls::Error::InconsistentKeys(_) => "its key belongs to another certificate".into(),
             error => error.to_string(),
         })?;
-        Ok(Certificate { key: Arc::new(key), names })
+        Ok(Certificate { key: Arc::new(key), names, period: own, chain_period, predecessor: None })
+    }
+
+    /// Keeps the version that this certificate replaces, if clients would still reject this certificate.
+    pub fn succeeding(mut self, previous: Option<Arc<Certificate>>) -> Certificate {
+        let (now_s, start_s) = (UnixTime::now().as_secs() as i64, self.chain_period.start);
+        let mut versions = previous.iter().flat_map(|p| std::iter::once(p).chain(&p.predecessor));
+        if now_s < start_s
+            && let Some(valid) = versions.find(|c| c.validity(now_s) == Validity::Valid)
+        {
+            let mut old = Certificate { predecessor: None, ..Certificate::clone(valid) };
+            old.period.end = old.period.end.min(start_s);
+            old.chain_period.end = old.chain_period.end.min(start_s);
+            self.predecessor = Some(Arc::new(old));
+        }
+        self
     }
 
     pub fn is_rsa(&self) -> bool {
         self.key.key.algorithm() == SignatureAlgorithm::RSA
     }
+
+    pub fn validity(&self, now_s: i64) -> Validity {
+        match (self.period.contains(&now_s), self.chain_period.contains(&now_s)) {
+            (true, true) => Validity::Valid,
+            (true, false) => Validity::IssuerInvalid,
+            (false, _) => Validity::Invalid,
+        }
+    }
+
+    /// Whether the certificate lists a name, or a wildcard that stands for it.
+    pub fn covers(&self, name: &str) -> bool {
+        let lists = |name: &str| self.names.binary_search_by(|own| own.as_str().cmp(name)).is_ok();
+        lists(name) || name.split_once('.').is_some_and(|(_, parent)| lists(&format!("*.{parent}")))
+    }
 }
 
-fn dns_names(der: &[u8]) -> Option<Vec<String>> {
+fn period(der: &[u8]) -> Option<Range<i64>> {
+    let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
+    let validity = certificate.validity();
+    Some(validity.not_before.timestamp()..validity.not_after.timestamp())
+}
+
+fn names(der: &[u8]) -> Option<Vec<String>> {
     let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
     let extension = certificate.subject_alternative_name().ok()?;
     let mut names = Vec::new();
     for name in extension.iter().flat_map(|extension| &extension.value.general_names) {
-        if let GeneralName::DNSName(name) = name {
-            names.push(name.to_ascii_lowercase());
+        match name {
+            GeneralName::DNSName(name) => names.push(name.to_ascii_lowercase()),
+            GeneralName::IPAddress(bytes) => {
+                let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
+                let address = v4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from));
+                names.extend(address.ok().map(|address| address.to_string()));
+            }
+            _ => {}
         }
     }
     names.sort();
@@ -103,18 +167,18 @@ impl<S, T> Default for Cache<S, T> {
 }
 
 impl<S: Clone + PartialEq, T> Cache<S, T> {
-    /// Parses the sources that have changed, and forgets those that are absent.
+    /// Parses the sources that have changed, and forgets those that are absent. `parse` also receives the value in force.
     pub fn update(
         &mut self,
         sources: &BTreeMap<String, S>,
-        parse: impl Fn(&S) -> Result<T, String>,
+        parse: impl Fn(&S, Option<Arc<T>>) -> Result<T, String>,
     ) {
         self.0.retain(|name, _| sources.contains_key(name));
         for (name, source) in sources {
             if self.0.get(name).is_some_and(|parsed| parsed.source == *source) {
                 continue;
             }
-            let (value, error) = match parse(source) {
+            let (value, error) = match parse(source, self.get(name)) {
                 Ok(value) => (Some(Arc::new(value)), None),
                 Err(error) => (self.get(name), Some(error)),
             };

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::time_provider::DefaultTimeProvider;
 use rustls::{HandshakeKind, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsAcceptor;
@@ -57,7 +58,7 @@ impl ListenerTls {
             }
             None => WebPkiClientVerifier::no_client_auth(),
         };
-        let selection = Arc::new(Selection::new(&certificates));
+        let selection = Arc::new(Selection::new(&certificates, Arc::new(DefaultTimeProvider)));
         let mut config = ServerConfig::builder_with_provider(PROVIDER.clone())
             .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
             .map_err(|error| error.to_string())?

@@ -50,8 +50,10 @@ impl TlsConfigs {
     /// Applies a configuration, and returns a message for each item that is unusable.
     pub fn update(&mut self, config: &ProxyConfig) -> Vec<String> {
         let mut problems = Vec::new();
-        self.certificates.update(&config.certificates, Certificate::parse);
-        self.authorities.update(&config.authorities, |pem| Authority::parse(pem));
+        self.certificates.update(&config.certificates, |source, previous| {
+            Ok(Certificate::parse(source)?.succeeding(previous))
+        });
+        self.authorities.update(&config.authorities, |pem, _| Authority::parse(pem));
         problems.extend(self.certificates.problems("certificate"));
         problems.extend(self.authorities.problems("CA"));
 

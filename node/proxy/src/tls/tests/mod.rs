@@ -3,6 +3,7 @@
 mod backend;
 mod hello;
 mod listener;
+mod selection;
 
 use std::io;
 use std::process::Command;
