@@ -50,8 +50,13 @@ pub fn list(cluster: &ClusterState, at: &Circumstances) -> Vec<StoredCertificate
     described.collect()
 }
 
+/// The time after which a certificate is *expiring*, in seconds since the Unix epoch.
+pub fn expiring_after_s(chain: &Chain) -> i64 {
+    chain.expires_s - EXPIRING_S.min(chain.lifetime_s / 4)
+}
+
 fn is_expiring(chain: &Chain, now_s: i64) -> bool {
-    chain.expires_s - now_s < EXPIRING_S.min(chain.lifetime_s / 4)
+    now_s > expiring_after_s(chain)
 }
 
 fn describe(

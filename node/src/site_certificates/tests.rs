@@ -150,6 +150,20 @@ fn retries_back_off_up_to_four_hours() {
 }
 
 #[test]
+fn renewal_follows_the_window_but_precedes_the_warning() {
+    let chain = keyed(&StorageKey::generate(), 90).chain;
+    let day = |from: i64, until: i64| {
+        let window = from * DAY_S..until * DAY_S;
+        schedule::advised(60 * DAY_S, &window, &chain, 3 * DAY_S as u32) / DAY_S
+    };
+    assert_eq!([day(59, 61), day(1, 3), day(62, 66), day(80, 99)], [60, 2, 65, 69]);
+    let delays =
+        [None, Some(0), Some(600), Some(i64::MAX)].map(|s| schedule::query_delay(s, false));
+    assert_eq!(delays, [21_600, 60, 600, 86_400]);
+    assert_eq!(schedule::query_delay(Some(0), true), 21_600);
+}
+
+#[test]
 fn order_in_progress_precedes_due_attempts() {
     let key = StorageKey::generate();
     let at =

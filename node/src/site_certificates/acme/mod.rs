@@ -1,6 +1,7 @@
 //! Obtains and renews certificates with ACME and its HTTP-01 challenge (RFC 8555). Only the control group's leader
 //! contacts the CA, and it works on one order at a time. The proxies answer the challenges.
 
+mod advice;
 mod client;
 mod order;
 pub mod request;
@@ -13,6 +14,8 @@ use holdfast_schema::cluster::{AcmeStep, ClusterState, RefusalCode};
 use holdfast_schema::config::{ListenerProtocol, ListenerSpec};
 use holdfast_state_store::StoreError;
 
+use self::advice::Queries;
+use self::client::CaClient;
 use self::order::Attempt;
 use super::{applied, keys, now_s, printable};
 use crate::node::Node;
@@ -53,6 +56,7 @@ pub fn obstacle(node: &Node, cluster: &ClusterState) -> Option<&'static str> {
 /// Works on the orders that are due, while this director leads the control group.
 pub async fn run(node: Arc<Node>) {
     let mut states = node.store.cluster();
+    let mut queries = Queries::default();
     let uses_acme = |state: &Option<Arc<ClusterState>>| {
         let mut items = state.iter().flat_map(|cluster| cluster.certificates.items.values());
         items.any(|item| item.content.acme().is_some())
@@ -66,6 +70,8 @@ pub async fn run(node: Arc<Node>) {
                 && obstacle(&node, &cluster).is_none()
             {
                 attempt(&node, &cluster, name).await;
+            } else {
+                queries.advance(&node, &cluster.certificates).await;
             }
         }
         tokio::time::sleep(TICK).await;
@@ -76,8 +82,7 @@ pub async fn run(node: Arc<Node>) {
 async fn attempt(node: &Node, cluster: &ClusterState, name: &str) {
     let item = &cluster.certificates.items[name];
     let Some(state) = item.content.acme() else { return };
-    let mut attempt =
-        Attempt { node, name, state, changed: item.changed, order: state.order.clone() };
+    let mut attempt = Attempt::new(node, name, state, item.changed);
     tracing::info!(certificate = name, directory = state.settings.directory, "ordering with ACME");
     let result = tokio::select! {
         result = tokio::time::timeout(ATTEMPT_TIMEOUT, attempt.obtain()) => result,
@@ -95,6 +100,7 @@ async fn attempt(node: &Node, cluster: &ClusterState, name: &str) {
     };
     tracing::warn!(certificate = name, error, "cannot obtain a certificate with ACME");
     let retry_at_s = schedule::retry_at(now_s(), state.failures.saturating_add(1));
+    let retry_at_s = retry_at_s.max(attempt.client.as_ref().map_or(0, CaClient::refused_until_s));
     // A failure clears the order, so an order that is kept is recorded again.
     let kept = attempt.order.take().filter(|_| keep).map(AcmeStep::Ordered);
     for step in [AcmeStep::Failed { error, retry_at_s }].into_iter().chain(kept) {

@@ -18,9 +18,11 @@ use tokio::time::Instant;
 
 use super::client::CaClient;
 use super::request::MAX_URL_LEN;
-use super::schedule;
+use super::{advice, schedule};
 use crate::node::Node;
-use crate::site_certificates::{ACME_ACCOUNT, PRIVATE_KEY, applied, commit, inspect, keys, now_s};
+use crate::site_certificates::{
+    ACME_ACCOUNT, PRIVATE_KEY, applied, commit, inspect, keys, now_s, printable,
+};
 
 /// The time in which all serving proxies must have received the challenges.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -46,9 +48,16 @@ pub struct Attempt<'n> {
     pub changed: u64,
     /// The order that has been replicated, unless the CA no longer accepts it.
     pub order: Option<AcmeOrder>,
+    /// The client of the CA, once it has been created.
+    pub client: Option<CaClient>,
 }
 
-impl Attempt<'_> {
+impl<'n> Attempt<'n> {
+    /// Begins with the replicated state of a certificate.
+    pub fn new(node: &'n Node, name: &'n str, state: &'n AcmeCertificate, changed: u64) -> Self {
+        Attempt { node, name, state, changed, order: state.order.clone(), client: None }
+    }
+
     /// Replicates a step. It is refused if an operator or another leader has changed the certificate.
     pub async fn record(&mut self, step: AcmeStep) -> Result<(), StoreError> {
         let (name, expected) = (self.name.to_owned(), self.changed);
@@ -59,8 +68,7 @@ impl Attempt<'_> {
 
     /// Obtains the certificate and stores it.
     pub async fn obtain(&mut self) -> anyhow::Result<()> {
-        let roots = self.state.settings.directory_ca.clone();
-        let client = tokio::task::spawn_blocking(move || CaClient::new(roots.as_deref())).await??;
+        let client = self.client.insert(CaClient::of(&self.state.settings).await?).clone();
         let account = self.stored_account(&client).await?;
         let (mut order, key) = match self.stored_order(account.as_ref()).await? {
             Some(resumed) => resumed,
@@ -160,7 +168,7 @@ impl Attempt<'_> {
         let identifiers: Vec<Identifier> = hosts.cloned().map(Identifier::Dns).collect();
         let new = NewOrder::new(&identifiers);
         let placed = match account {
-            Some(account) => Some(account.new_order(&new).await),
+            Some(account) => Some(self.renew(&account, &identifiers).await),
             None => None,
         };
         let placed = match placed {
@@ -178,6 +186,28 @@ impl Attempt<'_> {
         self.record(AcmeStep::Ordered(stored.clone())).await?;
         self.order = Some(stored);
         Ok((order, key))
+    }
+
+    /// Places an order that names the certificate in force as its predecessor, which exempts the order from some of the
+    /// CA's limits. The order is repeated without that field if the CA does not support it or refuses it. A CA does so
+    /// if another account has ordered the predecessor, or an abandoned order has already named it.
+    async fn renew(&self, account: &Account, identifiers: &[Identifier]) -> Result<Order, Error> {
+        let hosts = &self.state.settings.hosts;
+        let chain = self.state.issued.as_ref().map(|keyed| &keyed.chain);
+        let chain = chain.filter(|chain| hosts.iter().any(|host| chain.names.contains(host)));
+        if let Some(id) = chain.and_then(advice::identifier) {
+            match account.new_order(&NewOrder::new(identifiers).replaces(id)).await {
+                Err(Error::Unsupported(_)) => {}
+                Err(error)
+                    if self.client.as_ref().is_none_or(|c| c.refused_until_s() <= now_s()) =>
+                {
+                    let error = printable(&error.to_string(), super::MAX_ERROR_CHARS);
+                    tracing::info!(certificate = self.name, error, "ordering without `replaces`");
+                }
+                placed => return placed,
+            }
+        }
+        account.new_order(&NewOrder::new(identifiers)).await
     }
 
     /// Waits until all serving proxies have the challenges, because the CA's request can reach any of them.

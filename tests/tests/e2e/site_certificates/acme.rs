@@ -16,21 +16,23 @@ use super::{
 const LIFETIME_S: u32 = 45;
 
 /// The address of the lab's first client.
-const CLIENT: &str = "10.72.1.2";
+pub(super) const CLIENT: &str = "10.72.1.2";
 
 /// Pebble and the name server that it uses.
-struct Pebble {
+pub(super) struct Pebble {
     /// The options with which `certificate add` uses this CA.
-    options: String,
+    pub options: String,
     /// The file with the root of the issued certificates.
-    root: PathBuf,
+    pub root: PathBuf,
+    /// The certificate of Pebble's own server.
+    pub own: Files,
     log: PathBuf,
     _processes: [Background; 2],
 }
 
 impl Pebble {
     /// Starts a CA for which `site.test` and its subdomains resolve to `vip`.
-    fn start(lab: &Lab, vip: &str) -> Result<Pebble> {
+    pub fn start(lab: &Lab, vip: &str, lifetime_s: u32) -> Result<Pebble> {
         let (netns, address) = (lab.text("/clients/0/netns")?, CLIENT);
         let mut dnsmasq = lab.command_in(&netns, "dnsmasq");
         dnsmasq.args([
@@ -57,7 +59,7 @@ impl Pebble {
         let settings = json!({ "pebble": {
             "listenAddress": format!("{address}:14000"), "managementListenAddress": format!("{address}:15000"),
             "certificate": own.chain, "privateKey": own.key, "httpPort": 80, "tlsPort": 443,
-            "certificateValidityPeriod": LIFETIME_S,
+            "certificateValidityPeriod": lifetime_s,
         }});
         std::fs::write(&config, settings.to_string())?;
         let mut pebble = lab.command_in(&netns, "sh");
@@ -76,11 +78,11 @@ impl Pebble {
             "--directory https://{address}:14000/dir --directory-ca {}",
             own.chain.display()
         );
-        Ok(Pebble { options, root, log, _processes: [dnsmasq, pebble] })
+        Ok(Pebble { options, root, own, log, _processes: [dnsmasq, pebble] })
     }
 
     /// The number of lines in the log that contain this text.
-    fn count(&self, text: &str) -> Result<usize> {
+    pub fn count(&self, text: &str) -> Result<usize> {
         Ok(std::fs::read_to_string(&self.log)?.matches(text).count())
     }
 }
@@ -91,7 +93,12 @@ fn nft(lab: &Lab, commands: &str) -> Result<()> {
     run(lab.command_in(&netns, "nft").arg(commands), TIMEOUT)?.ok().map(drop)
 }
 
-fn wait_for(cluster: &Cluster<'_>, name: &str, pointer: &str, expected: Value) -> Result<Value> {
+pub(super) fn wait_for(
+    cluster: &Cluster<'_>,
+    name: &str,
+    pointer: &str,
+    expected: Value,
+) -> Result<Value> {
     eventually(&format!("{pointer} of {name} is {expected}"), TIMEOUT, || {
         let entry = listed(cluster, name)?;
         ensure!(entry.pointer(pointer) == Some(&expected), "{entry}");
@@ -103,7 +110,7 @@ fn wait_for(cluster: &Cluster<'_>, name: &str, pointer: &str, expected: Value) -
 fn certificate_is_issued_across_a_change_of_leader_and_renewed() -> Result<()> {
     let lab = Lab::up_with(3, 1, 1, &["--proxies"])?;
     let mut cluster = Cluster::of(&lab)?;
-    let pebble = Pebble::start(&lab, &lab.text("/spare_vips/0")?)?;
+    let pebble = Pebble::start(&lab, &lab.text("/spare_vips/0")?, LIFETIME_S)?;
     let add = |name, hosts| {
         format!("certificate add {name} --acme {hosts} {} --agree-terms", pebble.options)
     };
@@ -125,6 +132,9 @@ fn certificate_is_issued_across_a_change_of_leader_and_renewed() -> Result<()> {
         ),
     )?;
     let vip = add_listeners(&lab, &cluster)?;
+    eventually("the listener without a certificate fails the check", TIMEOUT, || {
+        expect_refusal(cluster.holdfast("status --check-services"), "is not issued yet")
+    })?;
     wait_for(&cluster, "site", "/acme/order_in_progress", true.into())?;
     let leader = cluster.leader()?;
     let mut stopped = vec![cluster.kill(&leader)?];

@@ -1,6 +1,7 @@
 //! Tests the certificates of listeners through real proxies: their replacement, their storage key, a backup, and ACME.
 
 mod acme;
+mod renewal_info;
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt;
@@ -168,10 +169,16 @@ fn uploaded_certificate_survives_lost_directors_and_a_restore() -> Result<()> {
     let mismatch = Files { chain: second.chain.clone(), key: first.key.clone() };
     let replace = |files: &Files| format!("certificate replace site {}", files.options());
     expect_refusal(cluster.holdfast(&replace(&mismatch)), "the key does not match")?;
+    let foreign = replace(&Files::create(&lab, "foreign", "other.test")?);
+    expect_refusal(
+        cluster.holdfast(&foreign),
+        "site would lose the certificate for www.site.test",
+    )?;
     expect_refusal(cluster.holdfast("certificate remove site"), "is used by listener site")?;
     fetch(&lab, &vip, &first.chain)?;
+    cluster.holdfast(&format!("{foreign} --force move"))?;
     let started = std::time::Instant::now();
-    cluster.holdfast(&replace(&second))?;
+    cluster.holdfast(&format!("{} --force return", replace(&second)))?;
     eventually("the replacement is presented", TIMEOUT, || fetch(&lab, &vip, &second.chain))?;
     println!("the replacement was presented after {:?}", started.elapsed());
     wait_until_presented(&lab, &vip, &second.chain)?;
