@@ -39,3 +39,12 @@ fn dashboards_use_only_defined_metrics() {
     }
     assert!(seen > 100, "only {seen} metrics were found");
 }
+
+/// The static files of Prometheus have other paths in Debian's build than in the upstream builds.
+#[test]
+fn consoles_load_no_scripts_or_styles() {
+    for path in files(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/prometheus")) {
+        let text = std::fs::read_to_string(&path).expect("the file is text");
+        assert!(!text.contains(" src=") && !text.contains("<link"), "{}", path.display());
+    }
+}
