@@ -11,3 +11,4 @@ mod metrics_reference;
 mod netlink;
 mod privileges;
 mod proxy_metrics;
+mod units;
