@@ -234,6 +234,18 @@ impl<'a> Context<'a> {
         ));
     }
 
+    pub fn note_count(&self) -> usize {
+        self.notes.len()
+    }
+
+    /// Writes the note on a setting for whose loss the caller closes listeners or rules.
+    pub fn note_closure(&mut self, origin: &Origin, cause: &str) {
+        let reason = format!(
+            "{cause}; the listeners and rules that it affects are closed, and their REVIEW comments show how to open them"
+        );
+        self.note(origin, Class::LeftOut, reason);
+    }
+
     /// Writes a note that covers a statement and its block.
     pub fn explain(&mut self, statement: &Statement, class: Class, reason: impl AsRef<str>) {
         statement.cover();

@@ -21,6 +21,8 @@ use super::{Class, values};
 pub struct Model {
     pub services: Vec<Service>,
     pub pools: Vec<Pool>,
+    /// The fronts of the services that have no translation. No other service may receive their clients.
+    pub reserved: Vec<Front>,
     /// Set if the other program moves its addresses between machines on a LAN.
     pub lan: Option<Lan>,
 }
@@ -37,6 +39,10 @@ pub struct Lan {
 pub enum Host {
     /// An address, which may be a wildcard or a loopback address.
     Address(IpAddr),
+    /// Every IPv4 address, on a socket that is bound to every IPv6 address.
+    Ipv4OfDualStack,
+    /// An address that accepts clients only from one interface or network namespace.
+    Confined { scope: String, address: Box<Host> },
     /// A DNS name.
     Name(String),
     /// The destinations of packets with this firewall mark.
@@ -97,7 +103,7 @@ pub struct Rule {
 }
 
 impl Rule {
-    pub const PHASES: usize = 6;
+    pub const PHASES: usize = 9;
 
     /// The rule that denies every client.
     pub fn deny_all(phase: usize) -> Rule {
@@ -127,6 +133,8 @@ pub struct Service {
     pub protocol: Option<ListenerProtocol>,
     /// Whether the program connects to the servers with TLS.
     pub server_tls: bool,
+    /// Whether the listeners must deny every client until an operator has reviewed them.
+    pub is_closed: bool,
 }
 
 impl Service {
@@ -145,7 +153,14 @@ impl Service {
             rules: Vec::new(),
             protocol: None,
             server_tls: false,
+            is_closed: false,
         }
+    }
+
+    /// Closes the listeners because a setting is lost.
+    pub fn close(&mut self, context: &mut Context<'_>, setting: &Origin, cause: &str) {
+        self.is_closed = true;
+        context.note_closure(setting, cause);
     }
 }
 
@@ -162,9 +177,33 @@ pub struct Pool {
     pub answers: bool,
     /// A group of which only the `backend-*` keys are set.
     pub connection: GroupSpec,
+    /// Whether the listeners and rules that use the pool must refuse every client until an operator has reviewed them.
+    pub is_closed: bool,
 }
 
 impl Pool {
+    /// Closes the listeners and rules that use the pool because a setting is lost.
+    pub fn close(&mut self, context: &mut Context<'_>, setting: &Origin, cause: &str) {
+        self.is_closed = true;
+        context.note_closure(setting, cause);
+    }
+
+    /// Translates servers that stand by in this order, of which the program uses only the first that is available. The
+    /// first becomes the backup. The others are drained, because all backups of a group share the load.
+    pub fn stand_by(&mut self, context: &mut Context<'_>, order: impl IntoIterator<Item = usize>) {
+        let mut has_backup = false;
+        for index in order {
+            let server = &mut self.servers[index];
+            server.backup = true;
+            if server.is_usable() && std::mem::replace(&mut has_backup, true) {
+                server.drain = true;
+                let reason = "is drained, because backups share the load instead of taking over one by one; \
+                              remove `drain` if several servers may be used at once";
+                context.note(&server.origin, Class::LeftOut, reason);
+            }
+        }
+    }
+
     /// Lets proxies use TLS with the servers. `ca` is the name of the CA against which they verify the servers.
     pub fn use_tls(
         &mut self,
@@ -227,6 +266,11 @@ impl Server {
             health,
         }
     }
+
+    /// Whether the server receives new clients while it is healthy.
+    pub fn is_usable(&self) -> bool {
+        !self.drain && self.weight > 0
+    }
 }
 
 /// Converts a number of check results, such as `fall`. The builder reports a number that is too large.
@@ -269,6 +313,11 @@ pub const KEEP_ALIVE_REASON: &str =
 /// The reason for the note on an access rule that a TCP listener cannot apply.
 pub const DENIED_REASON: &str = "a listener tests only the client's address, so it denies every client that this \
     may refuse; correct `allow` and `deny`";
+/// The cause of a closure for a setting that is neither translated nor known to be harmless.
+pub const UNKNOWN_CAUSE: &str = "may decide which clients reach which servers";
+/// The cause of a closure for a part of a health check.
+pub const CHECK_CAUSE: &str =
+    "the imported check lacks this, and might pass on servers that the original excludes";
 /// The reason for the note on a TLS setting.
 pub const TLS_REASON: &str = "only HTTP listeners terminate or originate TLS";
 /// The reason for the note on a list of clients that has more than addresses.

@@ -20,8 +20,23 @@ pub struct Origin {
 }
 
 /// Notes do not quote the words that follow one of these, because notes end up in logs and bug reports.
-const SECRETS: [&str; 6] =
-    ["auth", "auth_pass", "password", "insecure-password", "authorization", "setenv"];
+const SECRETS: [&str; 7] = [
+    "auth",
+    "auth_pass",
+    "password",
+    "insecure-password",
+    "authorization",
+    "setenv",
+    "ca-sign-pass",
+];
+
+const SEPARATORS: [char; 3] = [' ', ':', '\n'];
+
+/// Whether a word is one of [`SECRETS`] or contains one, as the command `AUTH PASSWORD` does.
+fn is_secret(word: &str) -> bool {
+    word.split(SEPARATORS)
+        .any(|part| SECRETS.iter().any(|secret| part.eq_ignore_ascii_case(secret)))
+}
 
 /// A keyword with its arguments and the statements of its block.
 #[derive(Debug)]
@@ -127,13 +142,27 @@ impl Statement {
         self.is_covered() || self.words.first().is_some_and(|(_, used)| used.get())
     }
 
+    pub fn is_used(&self, index: usize) -> bool {
+        self.words.get(index).is_some_and(|(_, used)| used.get())
+    }
+
+    /// Whether a reader has used every word, or written a note that covers the statement.
+    pub fn is_complete(&self) -> bool {
+        self.is_covered() || self.words.iter().all(|(_, used)| used.get())
+    }
+
+    pub fn has_secret(&self) -> bool {
+        self.words_from(0).any(is_secret)
+    }
+
     /// Quotes the selected words for a note. `select` receives each word's index and whether it is used.
     pub fn quote(&self, select: impl Fn(usize, bool) -> bool) -> Origin {
-        let is_secret = |word: &str| SECRETS.iter().any(|secret| word.eq_ignore_ascii_case(secret));
         let last_shown = self.words_from(0).position(is_secret).unwrap_or(usize::MAX);
         let selected =
             self.words.iter().enumerate().filter(|(at, (_, used))| select(*at, used.get()));
-        let words = selected.map(|(at, (word, _))| if at > last_shown { "***" } else { word });
+        let is_hidden =
+            |at, word: &str| at > last_shown || at == last_shown && word.contains(SEPARATORS);
+        let words = selected.map(|(at, (word, _))| if is_hidden(at, word) { "***" } else { word });
         Origin { place: self.place, text: excerpt(words) }
     }
 

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 
+use holdfast_schema::config::NumberSet;
 use holdfast_schema::prefix::Prefix;
 
 use super::Error;
@@ -41,6 +42,27 @@ pub fn mark(text: &str) -> Option<u32> {
 
 pub fn owned(text: &str) -> Option<String> {
     Some(text.to_owned())
+}
+
+/// The text that a regular expression searches for, if it has no operators.
+pub fn literal_pattern(pattern: &str) -> Option<String> {
+    let has_operator = pattern.contains(|c| "\\^$.|?*+()[]{}".contains(c));
+    (!pattern.is_empty() && !has_operator).then(|| pattern.to_owned())
+}
+
+/// The numbers of a set that are not in `removed`, or `None` if there are none.
+pub fn without(set: &NumberSet, removed: &NumberSet) -> Option<NumberSet> {
+    let mut kept = Vec::new();
+    for range in set.ranges() {
+        let first = removed.ranges().partition_point(|gap| gap.end() < range.start());
+        let mut start = Some(*range.start());
+        for gap in removed.ranges()[first..].iter().take_while(|gap| gap.start() <= range.end()) {
+            kept.extend(start.zip(gap.start().checked_sub(1)).map(|(start, end)| start..=end));
+            start = gap.end().checked_add(1);
+        }
+        kept.extend(start.map(|start| start..=*range.end()));
+    }
+    NumberSet::new(kept)
 }
 
 /// Parses a duration such as `1.5`, `30s` or `1h30m` into milliseconds. `unit` applies to a bare number.

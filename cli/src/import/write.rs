@@ -6,12 +6,29 @@ use std::net::IpAddr;
 
 use holdfast_schema::config::keys::Presence;
 use holdfast_schema::config::{ClusterSpec, ListenerSpec, Settings};
+use holdfast_schema::prefix::Prefix;
 
 use super::Program;
 use super::build::Built;
 use super::routing::REVIEW_PREFIX;
 
-const REVIEW_COMMENT: &str = "# REVIEW: a restriction or rewrite of these requests was left out. Without this rule, the next one applies.\n";
+const REVIEW_COMMENT: &str = "# REVIEW: a setting for these requests was left out. Without this rule, the next one applies.\n";
+
+/// The comment on the `deny` list of a closed listener. `open` has the lists that the listener would otherwise have.
+fn closure_comment(open: &[Vec<Prefix>; 2]) -> String {
+    let lists = ["allow", "deny"].iter().zip(open).filter(|(_, list)| !list.is_empty());
+    let lines: String =
+        lists.map(|(key, list)| format!("# {key} = {}\n", prefixes(list))).collect();
+    let remedy = if lines.is_empty() { "delete `deny`." } else { "replace `deny` with:" };
+    format!(
+        "# REVIEW: a setting of this listener was left out. To open the listener, {remedy}\n{lines}"
+    )
+}
+
+fn prefixes(list: &[Prefix]) -> String {
+    let quoted: Vec<String> = list.iter().map(|prefix| format!("\"{prefix}\"")).collect();
+    format!("[{}]", quoted.join(", "))
+}
 
 /// The lines `KEY = VALUE` of the required keys, and of the keys that differ from `defaults`.
 fn assignments<T: Settings>(settings: &T, defaults: &T) -> Vec<(&'static str, String)> {
@@ -37,7 +54,7 @@ fn table<T: Settings>(settings: &T, defaults: &T, comment: &str) -> String {
 }
 
 pub fn cluster_file(program: Program, built: &Built) -> String {
-    let Built { spec, placeholders } = built;
+    let Built { spec, placeholders, open_lists } = built;
     let comment = |address: IpAddr| {
         placeholders
             .get(&address)
@@ -47,9 +64,8 @@ pub fn cluster_file(program: Program, built: &Built) -> String {
     let name = program.name();
     let mut out =
         format!("# Written by `holdfast import`. See docs/from-{name}.md.\nkind = \"cluster\"\n");
-    let pool: Vec<String> = spec.lip_pool.iter().map(|prefix| format!("\"{prefix}\"")).collect();
     out.extend(spec.lip_pool.last().map(|prefix| comment(prefix.address())));
-    out += &format!("lip-pool = [{}]\n", pool.join(", "));
+    out += &format!("lip-pool = {}\n", prefixes(&spec.lip_pool));
     if spec.lips_per_director != ClusterSpec::default().lips_per_director {
         out += &format!("lips-per-director = {}\n", spec.lips_per_director);
     }
@@ -57,7 +73,11 @@ pub fn cluster_file(program: Program, built: &Built) -> String {
         // Some defaults depend on the protocol, but the protocol and the group must be written.
         let mut defaults = ListenerSpec::new("", listener.vip, 0, listener.protocol, "");
         defaults.protocol = ListenerSpec::default().protocol;
-        out += &table(listener, &defaults, &comment(listener.vip));
+        let mut text = table(listener, &defaults, &comment(listener.vip));
+        if let Some((open, at)) = open_lists.get(&listener.name).zip(text.find("\ndeny = ")) {
+            text.insert_str(at + 1, &closure_comment(open));
+        }
+        out += &text;
         for rule in &listener.options.http.rules {
             let is_review = rule.name.as_ref().is_some_and(|name| name.starts_with(REVIEW_PREFIX));
             out += &table(rule, &Default::default(), if is_review { REVIEW_COMMENT } else { "" });

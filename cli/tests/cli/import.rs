@@ -46,13 +46,13 @@ fn import_follows_include_patterns() {
     let dir = tempfile::tempdir().unwrap();
     fs::create_dir_all(dir.path().join("parts/folder.conf")).unwrap();
     for (name, mark) in [("a.conf", 1), ("b.conf.old", 2)] {
-        let text = format!("virtual_server fwmark {mark} {{\nprotocol TCP\n}}\n");
+        let text = format!("virtual_server fwmark {mark} {{\n}}\n");
         fs::write(dir.path().join("parts").join(name), text).unwrap();
     }
     let main = dir.path().join("keepalived.conf");
     fs::write(&main, "include parts/*.conf\n").unwrap();
     let result = holdfast(&["import", main.to_str().unwrap(), "--fwmark", "1=10.9.0.1:20,21"], "");
     let spec = holdfast_schema::config::parse_cluster(&result.out, "out").unwrap();
-    assert_eq!(spec.listeners.iter().map(|l| l.front()).collect::<Vec<_>>(), ["10.9.0.1:20-21"]);
+    assert_eq!(spec.listeners.iter().map(|l| l.front()).collect::<Vec<_>>(), ["10.9.0.1:20-21"; 2]);
     assert!(result.err.contains("not a regular file"), "{}", result.err);
 }

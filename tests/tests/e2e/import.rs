@@ -94,7 +94,7 @@ fn imported_files_serve_traffic() -> Result<()> {
         )
     };
     let keepalived = format!(
-        "virtual_server {vip} 80 {{\n delay_loop 2\n lb_algo rr\n lb_kind NAT\n {}{}}}\n",
+        "virtual_server {vip} 80 {{\n protocol TCP\n delay_loop 2\n lb_algo rr\n lb_kind NAT\n {}{}}}\n",
         real_server(&one),
         real_server(&two)
     );

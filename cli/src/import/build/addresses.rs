@@ -37,6 +37,23 @@ pub struct Addresses {
     pub placeholders: Placeholders,
 }
 
+/// The VIPs and ports of a front that the file or the options give.
+pub fn known_vips(options: &Options, front: &Front) -> Vec<(IpAddr, NumberSet)> {
+    let with_ports = |vip: &IpAddr| (*vip, front.ports.clone());
+    let every =
+        |ipv4| options.vips.iter().filter(|vip| vip.is_ipv4() == ipv4).map(with_ports).collect();
+    match &front.host {
+        Host::Ipv4OfDualStack => every(true),
+        Host::Address(any) if any.is_unspecified() => every(any.is_ipv4()),
+        Host::Address(address) if !address.is_loopback() => vec![with_ports(address)],
+        Host::Mark { mark, .. } => {
+            let marks = options.marks.iter().filter(|known| known.mark == *mark);
+            marks.map(|known| (known.vip, known.ports.clone())).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
 impl Addresses {
     pub fn new(options: &Options, model: &Model) -> Addresses {
         let fronts =
@@ -68,7 +85,8 @@ impl Addresses {
         key: (Role, Host),
         instruction: &'static str,
     ) -> Result<IpAddr, Error> {
-        let ipv6 = matches!(key.1, Host::Address(IpAddr::V6(_)) | Host::Mark { ipv6: true, .. });
+        let host = if let Host::Confined { address, .. } = &key.1 { address } else { &key.1 };
+        let ipv6 = matches!(host, Host::Address(IpAddr::V6(_)) | Host::Mark { ipv6: true, .. });
         let candidate = |n: u8| -> IpAddr {
             match (key.0, ipv6) {
                 (Role::Vip, false) => Ipv4Addr::new(203, 0, 113, n).into(),
@@ -98,39 +116,29 @@ impl Addresses {
         context: &mut Context<'_>,
         front: &Front,
     ) -> Result<Vec<(IpAddr, NumberSet)>, Error> {
-        let options = context.options;
-        let with_ports = |vip: &IpAddr| (*vip, front.ports.clone());
-        let (mut known, instruction): (Vec<_>, _) = match &front.host {
-            Host::Address(any) if any.is_unspecified() => (
-                options
-                    .vips
-                    .iter()
-                    .filter(|vip| vip.is_ipv4() == any.is_ipv4())
-                    .map(with_ports)
-                    .collect(),
-                "the VIP, because a listener cannot use every address; set it with `--vip`",
-            ),
-            Host::Address(address) if address.is_loopback() => (
-                Vec::new(),
-                "a loopback address; choose a VIP only if other machines may use this service",
-            ),
-            Host::Address(address) => (vec![with_ports(address)], ""),
-            Host::Mark { mark, .. } => (
-                options
-                    .marks
-                    .iter()
-                    .filter(|m| m.mark == *mark)
-                    .map(|m| (m.vip, m.ports.clone()))
-                    .collect(),
-                "the VIP and ports that the firewall marks; set them with `--fwmark`",
-            ),
-            Host::Name(_) | Host::Unknown(_) => {
-                (Vec::new(), "a VIP that the file does not give as an address; write the address")
-            }
-        };
+        let mut known = known_vips(context.options, front);
         if known.is_empty() {
-            let key = (Role::Vip, front.host.clone());
-            known.push(with_ports(&self.placeholder(context, &front.origin, key, instruction)?));
+            let host = match &front.host {
+                Host::Ipv4OfDualStack => Host::Address(Ipv4Addr::UNSPECIFIED.into()),
+                host => host.clone(),
+            };
+            let instruction = match &host {
+                Host::Address(any) if any.is_unspecified() => {
+                    "the VIP, because a listener cannot use every address; set it with `--vip`"
+                }
+                Host::Address(_) => {
+                    "a loopback address; choose a VIP only if other machines may use this service"
+                }
+                Host::Confined { .. } => {
+                    "an address on one interface; choose a VIP, and list that interface's clients in `allow`"
+                }
+                Host::Mark { .. } => {
+                    "the VIP and ports that the firewall marks; set them with `--fwmark`"
+                }
+                _ => "a VIP that the file does not give as an address; write the address",
+            };
+            let vip = self.placeholder(context, &front.origin, (Role::Vip, host), instruction)?;
+            known.push((vip, front.ports.clone()));
         }
         self.vips.extend(known.iter().map(|(vip, _)| *vip));
         Ok(known)

@@ -16,6 +16,7 @@ use crate::import::context::Context;
 use crate::import::model::{Host, Pool, Server};
 use crate::import::{Class, Error};
 
+/// Returns the group, and whether its listeners and rules must be closed.
 pub(super) fn of_pool(
     context: &mut Context<'_>,
     addresses: &mut Addresses,
@@ -23,14 +24,15 @@ pub(super) fn of_pool(
     name: String,
     pool: Pool,
     listeners: &[&ListenerSpec],
-) -> Result<GroupSpec, Error> {
-    let Pool { origin, mut servers, min_healthy, slow_start_ms, connection, .. } = pool;
+) -> Result<(GroupSpec, bool), Error> {
+    let Pool { origin, mut servers, min_healthy, slow_start_ms, connection, mut is_closed, .. } =
+        pool;
     context.spend(origin.place, servers.len() * listeners.len() / 8)?;
     for server in &mut servers {
         if !matches!(server.host, Host::Name(_)) {
             server.host = Host::Address(addresses.of_server(context, server)?);
         }
-        fit_ports(context, server, listeners);
+        is_closed |= !fit_ports(context, server, listeners);
         fit_check(context, server);
     }
     let mut servers = without_duplicates(context, servers);
@@ -77,7 +79,7 @@ pub(super) fn of_pool(
                 });
             }
             Host::Name(host) => {
-                note_lost_check(context, &server, &group.health);
+                is_closed |= loses_check(context, &server, &group.health);
                 let is_srv = host.starts_with('_') && *port == 0;
                 group.discovery.push(DiscoverySpec {
                     name: name(host),
@@ -90,41 +92,38 @@ pub(super) fn of_pool(
                     ..Default::default()
                 });
             }
-            Host::Mark { .. } | Host::Unknown(_) => {
-                unreachable!("the host was replaced by an address")
-            }
+            _ => unreachable!("the host was replaced by an address"),
         }
     }
     origins.groups.insert(group.name.clone(), origin);
-    Ok(group)
+    Ok((group, is_closed))
 }
 
 /// Writes a note if the group's check differs from that of a server with a host name, which cannot have overrides.
-fn note_lost_check(context: &mut Context<'_>, server: &Server, shared: &HealthSpec) {
+/// Returns whether the group's check may pass where the server's own check fails.
+fn loses_check(context: &mut Context<'_>, server: &Server, shared: &HealthSpec) -> bool {
     let own = &server.health;
     let differing =
         HEALTH.keys().filter(|key| !own.same(shared, key.name) && own.objection(key).is_none());
     let keys: Vec<_> = differing.map(|key| format!("`{}`", key.name)).collect();
-    let (class, result) = match (own.check.kind, shared.check.kind) {
-        (CheckType::None, CheckType::None) => return,
-        (CheckType::None, _) => {
-            (Class::Approximated, "gets the group's check although it had none".to_owned())
-        }
-        (_, CheckType::None) => {
-            (Class::LeftOut, "loses its whole check and is not checked".to_owned())
-        }
-        _ if keys.is_empty() => return,
-        _ => (
-            Class::LeftOut,
-            format!("gets the group's check and loses its own {}", keys.join(", ")),
-        ),
+    let result = match (own.check.kind, shared.check.kind) {
+        (CheckType::None, CheckType::None) => return false,
+        (CheckType::None, _) => "gets the group's check although it had none".to_owned(),
+        (_, CheckType::None) => "loses its whole check and is not checked".to_owned(),
+        _ if keys.is_empty() => return false,
+        _ => format!("gets the group's check and loses its own {}", keys.join(", ")),
     };
     let reason = format!("{result}, because a host name cannot have a check of its own");
-    context.note(&server.origin, class, reason);
+    let is_weaker = own.check.kind != CheckType::None && own.check != shared.check;
+    match is_weaker {
+        true => context.note_closure(&server.origin, &reason),
+        false => context.note(&server.origin, Class::Approximated, reason),
+    }
+    is_weaker
 }
 
-/// Adapts the ports of a server and of its check to the listeners.
-fn fit_ports(context: &mut Context<'_>, server: &mut Server, listeners: &[&ListenerSpec]) {
+/// Adapts the ports of a server and of its check to the listeners. Returns false if the check is lost.
+fn fit_ports(context: &mut Context<'_>, server: &mut Server, listeners: &[&ListenerSpec]) -> bool {
     let check = &mut server.health.check;
     let mut checked_port = check.port.or(Some(server.port).filter(|port| *port != 0));
     let keeps_port =
@@ -143,18 +142,16 @@ fn fit_ports(context: &mut Context<'_>, server: &mut Server, listeners: &[&Liste
     {
         checked_port = listeners.first().and_then(|listener| listener.ports().only());
         if checked_port.is_none() {
-            context.note(
-                &server.origin,
-                Class::Approximated,
-                "the check has no port, so it became a ping",
-            );
+            context.note_closure(&server.origin, "the check has no port, so it became a ping");
             *check = HealthCheck::new(CheckType::Icmp);
+            return false;
         }
     }
     // A cluster file must name the port at which a UDP service is checked by TCP.
     let is_udp = listeners.iter().all(|listener| listener.transport() == Protocol::Udp);
     let is_explicit = is_udp && !matches!(check.kind, CheckType::Udp | CheckType::Program);
     check.port = checked_port.filter(|port| *port != server.port || is_explicit);
+    true
 }
 
 /// Brings a server's check within the limits.
@@ -180,7 +177,8 @@ fn fit_check(context: &mut Context<'_>, server: &mut Server) {
     health.reset_ineffective(&|_| false);
 }
 
-/// Merges the servers that have the same address. The weights add up if their roles are equal.
+/// Merges the servers that have the same address. The weights add up if their roles are equal, and otherwise the role
+/// that is used first remains.
 fn without_duplicates(context: &mut Context<'_>, servers: Vec<Server>) -> Vec<Server> {
     let (mut unique, mut positions) = (Vec::<Server>::new(), HashMap::new());
     for server in servers {
@@ -198,7 +196,11 @@ fn without_duplicates(context: &mut Context<'_>, servers: Vec<Server>) -> Vec<Se
                 format!("{repeats}, which gets its weight too"),
             );
         } else {
-            context.note(&server.origin, Class::LeftOut, repeats);
+            let reason = format!("{repeats}, so only the role that is used first was kept");
+            context.note(&server.origin, Class::LeftOut, reason);
+            if (!server.is_usable(), server.backup) < (!first.is_usable(), first.backup) {
+                *first = server;
+            }
         }
     }
     unique

@@ -10,7 +10,7 @@ use holdfast_schema::config::{
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::ForwardingMode;
 
-use super::{Addresses, Names, access, check_count, clamp, valid_name};
+use super::{Addresses, Claims, Names, access, check_count, clamp, valid_name};
 use crate::import::context::Context;
 use crate::import::model::{Front, Service, TLS_REASON, pool_label};
 use crate::import::statement::Origin;
@@ -39,6 +39,7 @@ fn carries_application(context: &mut Context<'_>, service: &Service, front: &Fro
 pub(super) fn of_service(
     context: &mut Context<'_>,
     addresses: &mut Addresses,
+    claims: &Claims,
     names: &mut Names,
     service: &Service,
 ) -> Result<Vec<(Origin, ListenerSpec)>, Error> {
@@ -49,6 +50,7 @@ pub(super) fn of_service(
             continue;
         }
         for (vip, ports) in addresses.of_front(context, front)? {
+            let Some(ports) = claims.remaining(context, front, vip, &ports)? else { continue };
             let position = *positions.entry((vip, front.protocol)).or_insert(merged.len());
             if position == merged.len() {
                 merged.push((front, vip, Vec::new()));

@@ -4,23 +4,27 @@
 
 mod access;
 mod addresses;
+mod claims;
 mod groups;
 mod listeners;
+mod review;
 
 use std::collections::{HashMap, HashSet};
 use std::ops::RangeInclusive;
 
 use holdfast_schema::config::{
-    BackendSpec, ClusterSpec, HealthSpec, Location, format_millis, limits, validate,
+    BackendSpec, ClusterSpec, GroupSpec, HealthSpec, Location, format_millis, limits, validate,
 };
 use holdfast_schema::session::ForwardingMode;
 
 use super::context::{Context, SPLIT_HINT};
-use super::model::{Model, pool_label};
+use super::model::{CHECK_CAUSE, Model, pool_label};
 use super::statement::{Origin, Place};
 use super::{Class, Error};
 use addresses::Addresses;
 pub use addresses::Placeholders;
+use claims::Claims;
+use review::{Closed, OpenLists};
 
 /// The number of times that invalid items are removed. Removing an item can expose an error in another one.
 const REPAIR_ROUNDS: usize = 8;
@@ -28,6 +32,7 @@ const REPAIR_ROUNDS: usize = 8;
 pub struct Built {
     pub spec: ClusterSpec,
     pub placeholders: Placeholders,
+    pub open_lists: OpenLists,
 }
 
 /// The origin of each item, by the item's name. Backends and discovery sources are named `GROUP/NAME`.
@@ -42,15 +47,24 @@ pub fn build(context: &mut Context<'_>, model: Model) -> Result<Built, Error> {
     check_count(context, "servers", servers, limits::BACKENDS)?;
     check_count(context, "groups of servers", model.pools.len(), limits::GROUPS)?;
     let mut addresses = Addresses::new(context.options, &model);
+    let (claims, mut closed) = (Claims::new(context, &model)?, Closed::default());
     let (mut spec, mut origins) = (ClusterSpec::default(), Origins::default());
     let mut users = vec![Vec::new(); model.pools.len()];
     let mut names = Names::default();
     for service in &model.services {
         for (origin, listener) in
-            listeners::of_service(context, &mut addresses, &mut names, service)?
+            listeners::of_service(context, &mut addresses, &claims, &mut names, service)?
         {
             for pool in listener.groups().iter().filter_map(|label| label.parse::<usize>().ok()) {
                 users[pool].push(spec.listeners.len());
+            }
+            let is_split = service.persistence_prefix == Some(0) && listener.vip.is_ipv6();
+            if is_split {
+                let cause = "persistence cannot keep all IPv6 clients on one server";
+                context.note_closure(&service.origin, cause);
+            }
+            if service.is_closed || is_split {
+                closed.listeners.insert(listener.name.clone());
             }
             origins.listeners.insert(listener.name.clone(), origin);
             spec.listeners.push(listener);
@@ -77,7 +91,9 @@ pub fn build(context: &mut Context<'_>, model: Model) -> Result<Built, Error> {
         };
         group_names.insert(pool_label(index), name.clone());
         let listeners: Vec<_> = users.iter().map(|index| &spec.listeners[*index]).collect();
-        let group = groups::of_pool(context, &mut addresses, &mut origins, name, pool, &listeners)?;
+        let (group, is_closed) =
+            groups::of_pool(context, &mut addresses, &mut origins, name, pool, &listeners)?;
+        closed.groups.extend(is_closed.then(|| group.name.clone()));
         spec.groups.push(group);
     }
     for listener in &mut spec.listeners {
@@ -92,12 +108,19 @@ pub fn build(context: &mut Context<'_>, model: Model) -> Result<Built, Error> {
     if model.lan.is_some() && spec.listeners.iter().all(|l| l.mode != ForwardingMode::FullNat) {
         spec.lips_per_director = 1;
     }
-    for _ in 0..REPAIR_ROUNDS {
-        if !remove_invalid(context, &mut spec, &origins)? {
-            break;
+    let mut repair = |spec: &mut ClusterSpec, closed: &mut Closed| {
+        for _ in 0..REPAIR_ROUNDS {
+            if !remove_invalid(context, spec, &origins, closed)? {
+                break;
+            }
         }
-    }
-    Ok(Built { spec, placeholders: addresses.placeholders })
+        Ok(())
+    };
+    repair(&mut spec, &mut closed)?;
+    let open_lists = review::close(&mut spec.listeners, &closed);
+    // Review rules count against the limits too.
+    repair(&mut spec, &mut closed)?;
+    Ok(Built { spec, placeholders: addresses.placeholders, open_lists })
 }
 
 fn check_count(context: &Context<'_>, items: &str, count: usize, max: usize) -> Result<(), Error> {
@@ -112,6 +135,7 @@ fn remove_invalid(
     context: &mut Context<'_>,
     spec: &mut ClusterSpec,
     origins: &Origins,
+    closed: &mut Closed,
 ) -> Result<bool, Error> {
     let errors = validate(spec);
     let (mut listeners, mut members) = (HashSet::new(), HashSet::new());
@@ -157,7 +181,21 @@ fn remove_invalid(
             }
         };
         let reason = format!("{}; {result}", error.text());
-        context.note(origin.unwrap_or(&Origin::default()), Class::LeftOut, reason);
+        let origin = origin.cloned().unwrap_or_default();
+        context.note(&origin, Class::LeftOut, reason);
+        let (index, cause) = match error.location {
+            Location::Group(index, _) | Location::Backend(index, _, "health") => {
+                (index, CHECK_CAUSE)
+            }
+            Location::Backend(index, ..) | Location::Discovery(index, ..)
+                if has_backups(&spec.groups[index]) =>
+            {
+                (index, "without this server, the backups would be used too early")
+            }
+            _ => continue,
+        };
+        closed.groups.insert(spec.groups[index].name.clone());
+        context.note_closure(&origin, cause);
     }
     spec.listeners.retain(|listener| !listeners.contains(&listener.name));
     for group in &mut spec.groups {
@@ -166,6 +204,10 @@ fn remove_invalid(
         group.discovery.retain(|source| is_kept(&source.name));
     }
     Ok(!errors.is_empty())
+}
+
+fn has_backups(group: &GroupSpec) -> bool {
+    group.backends.iter().any(|b| b.backup) || group.discovery.iter().any(|source| source.backup)
 }
 
 /// Limits a value to the range of its key, with a note if that changes the value.

@@ -1,13 +1,15 @@
 //! Translates haproxy's rules on the client's address, and its limits on a client's connections and rate.
 
 use std::collections::{BTreeSet, HashMap};
+use std::net::Ipv4Addr;
 use std::rc::Rc;
 
 use holdfast_schema::config::ListenerProtocol;
 use holdfast_schema::prefix::Prefix;
 
-use super::conditions::{self, Acls, Facts, HELLO_TYPE};
-use super::proxy::{stick_table, take_table};
+use super::conditions::{self, Acls, Facts, is_client_hello, is_or};
+use super::harmless;
+use super::sticking::{stick_table, take_table};
 use crate::import::context::Context;
 use crate::import::model::{DENIED_REASON, INCOMPLETE_REASON, Rule, Service};
 use crate::import::routing::{Cell, Truth};
@@ -16,9 +18,12 @@ use crate::import::text::{excerpt, printable};
 use crate::import::values::{self, millis, number};
 use crate::import::{Class, Error};
 
-/// The number of rule sets in a section: `tcp-request connection` or `session`, `tcp-request content`, and
-/// `http-request`.
-pub const PHASES: usize = Rule::PHASES / 2;
+/// The number of rule sets in a section: `tcp-request connection`, `session` and `content`, and `http-request`.
+pub const PHASES: usize = 4;
+const CONTENT_PHASE: usize = 2;
+const HTTP_PHASE: usize = 3;
+/// The phase of the rules that choose a backend. It follows the phases of the frontend and the backend.
+pub const ROUTE_PHASE: usize = 2 * PHASES;
 
 /// A test of a sample, such as `src 10.0.0.0/8`: its statement and the range of its words.
 #[derive(Clone, Copy)]
@@ -34,15 +39,13 @@ struct Condition<'s> {
     negated: bool,
 }
 
-/// Adds the rules of a proxy's sections to a service. `first_phase` distinguishes the frontend's rules from the
-/// backend's. Returns the places of the rules that were added.
+/// Adds the rules of a proxy's sections to a service. Returns the places of the rules that were added.
 ///
 /// An HTTP listener applies the other rules to each request (`requests.rs`). Any other listener denies every client
 /// that such a rule may refuse.
 pub fn read(
     context: &mut Context<'_>,
     sections: &[&Statement],
-    first_phase: usize,
     tables: &HashMap<&str, &Statement>,
     facts: Facts,
     service: &mut Service,
@@ -51,113 +54,152 @@ pub fn read(
     let Some(section) = sections.last() else { return Ok(added) };
     let all =
         |keywords: &'static str| sections.iter().flat_map(move |section| section.all(keywords));
-    let mut acls: HashMap<&str, Vec<Test<'_>>> = HashMap::new();
-    for statement in all("acl") {
-        acls.entry(statement.word(1)).or_default().push(Test {
-            statement,
-            start: 2,
-            end: statement.len(),
-        });
-    }
-    let general = Acls::new(sections, facts);
+    let acls = Acls::new(sections, facts);
     let tracker = all("tcp-request")
         .find(|rule| rule.word(2).starts_with("track-sc") && rule.word(3) == "src");
     let table = stick_table(section, tracker, tables).map(|(_, table)| table);
-    // Once a rule that admits clients is lost, the later rules of its phase may deny more than they did.
-    let mut lost_allow = [false; PHASES];
+    // For each phase, whether an earlier rule admits clients, and whether such a rule is lost.
+    let (mut has_allow, mut lost_allow) = ([false; PHASES], [false; PHASES]);
     for rule in all("tcp-request http-request") {
-        let (phase, action_at) = match (rule.keyword(), rule.word(1)) {
-            ("tcp-request", "connection" | "session") => (0, 2),
-            ("tcp-request", "content") => (1, 2),
-            ("http-request", _) if facts.is_http() => (2, 1),
+        let (phase, action) = match (rule.keyword(), rule.word(1)) {
+            ("tcp-request", "connection") if !facts.is_backend => (0, rule.word(2)),
+            ("tcp-request", "session") if !facts.is_backend => (1, rule.word(2)),
+            ("tcp-request", "content") => (CONTENT_PHASE, rule.word(2)),
+            ("http-request", action) if facts.is_http() => (HTTP_PHASE, action),
             _ => continue,
         };
-        let allow = match rule.word(action_at) {
-            "accept" | "allow" => true,
-            "reject" | "deny" | "silent-drop" => false,
-            _ => continue,
-        };
-        if facts.is_http() && lost_allow[phase] && phase > 0 {
+        let allow = matches!(action, "accept" | "allow");
+        let is_known = allow || matches!(action, "reject" | "deny" | "silent-drop");
+        let is_per_request = !is_known || lost_allow[phase] && phase >= CONTENT_PHASE;
+        if is_one_of(action, harmless::ACTIONS) || facts.is_http() && is_per_request {
             continue;
         }
-        let phase_of_rule = first_phase + phase;
-        if let Some(Condition { tests, negated }) = condition(context, rule, &acls)? {
-            let is_added = if let Some(Sources { prefixes, is_complete }) =
-                sources(context, &tests, facts)?
-            {
-                // Without the other items, a list of clients to admit is shorter, which is safe.
-                if is_complete || allow != negated {
-                    service.rules.push(Rule { phase: phase_of_rule, allow, negated, prefixes });
-                } else if !allow {
-                    service.rules.push(Rule::deny_all(phase_of_rule));
-                }
-                let origin = rule.origin();
-                if !is_complete {
-                    context.note(&origin, Class::LeftOut, INCOMPLETE_REASON);
-                } else if lost_allow[phase] && !allow {
-                    let reason =
-                        "also denies the clients that an earlier rule, which is left out, admitted";
-                    context.note(&origin, Class::Approximated, reason);
-                } else if phase == 2 && !allow {
-                    context.note(
-                        &origin,
-                        Class::Approximated,
-                        "denied clients get no HTTP response",
-                    );
-                }
-                true
-            } else if let ([test], Some(table), false, false) =
-                (tests.as_slice(), table, allow, negated)
-                && limit(context, rule, test, table, service).is_some()
-            {
-                tracker
-                    .inspect(|rule| rule.take_first(if rule.word(4) == "table" { 6 } else { 4 }));
-                take_table(table);
-                true
-            } else {
-                false
-            };
-            if is_added {
-                rule.take_all();
-                tests.iter().for_each(|test| test.statement.take_all());
-                added.insert(rule.place);
-                continue;
+        let origin = rule.origin();
+        let condition = condition(context, rule, &acls)?;
+        if let (Some(Condition { tests, negated: false }), Some(table)) = (&condition, table)
+            && let ([test], false, true) = (tests.as_slice(), allow, is_known)
+            && limit(context, rule, test, table, tracker.is_some(), service).is_some()
+        {
+            tracker.inspect(|rule| rule.take_first(if rule.word(4) == "table" { 6 } else { 4 }));
+            take_table(table);
+            [rule, test.statement].into_iter().for_each(Statement::take_all);
+            added.insert(rule.place);
+            if has_allow[phase] {
+                let reason =
+                    "the limit also applies to the clients that an earlier rule exempts from it";
+                context.note(&origin, Class::LeftOut, reason);
             }
+            continue;
         }
-        lost_allow[phase] |= allow;
-        if !allow && !facts.is_http() {
-            let test = general.condition(context, rule)?.test;
-            if test.at(&Cell::default()) != Truth::No || test.has_host() {
-                service.rules.push(Rule::deny_all(phase_of_rule));
-                context.explain(rule, Class::LeftOut, DENIED_REASON);
+        let number = phase + if facts.is_backend { PHASES } else { 0 };
+        let is_exact = match facts.is_http() {
+            true => add_addresses(context, rule, condition, facts, number, allow, service)?,
+            false => {
+                let general = acls.condition(context, rule)?;
+                // The verdict on the server names that no rule mentions does not hold for the others.
+                let truth = if general.test.has_host() {
+                    Truth::Unknown
+                } else {
+                    general.test.at(&Cell::default())
+                };
+                if general.counts {
+                    general.note(context, rule);
+                }
+                if truth == Truth::No {
+                    rule.take_all();
+                    continue;
+                }
+                add_rule(context, &acls, rule, number, allow, truth, service)?
             }
+        };
+        has_allow[phase] |= allow;
+        lost_allow[phase] |= allow && !is_exact;
+        if is_exact && is_known {
+            rule.take_all();
+            added.insert(rule.place);
+            if lost_allow[phase] && !allow {
+                let reason =
+                    "also denies the clients that an earlier rule, which is left out, admitted";
+                context.note(&origin, Class::LeftOut, reason);
+            } else if phase == HTTP_PHASE && !allow {
+                context.note(&origin, Class::Approximated, "denied clients get no HTTP response");
+            }
+        } else if !allow && !facts.is_http() {
+            context.explain(rule, Class::LeftOut, DENIED_REASON);
         }
     }
     Ok(added)
+}
+
+/// Adds a rule to the lists of a listener that can test only the client's address. `truth` is the value of the rule's
+/// condition for any client. Returns false if the lists deny more clients than the rule does.
+pub fn add_rule(
+    context: &mut Context<'_>,
+    acls: &Acls<'_>,
+    rule: &Statement,
+    phase: usize,
+    allow: bool,
+    truth: Truth,
+    service: &mut Service,
+) -> Result<bool, Error> {
+    if truth != Truth::Yes {
+        let condition = condition(context, rule, acls)?;
+        if add_addresses(context, rule, condition, acls.facts, phase, allow, service)? {
+            return Ok(true);
+        }
+    }
+    if truth == Truth::Yes || !allow {
+        service.rules.push(Rule { allow, ..Rule::deny_all(phase) });
+    }
+    Ok(truth == Truth::Yes)
+}
+
+/// Adds a rule whose condition tests only the client's address. Returns false for any other rule.
+fn add_addresses(
+    context: &mut Context<'_>,
+    rule: &Statement,
+    condition: Option<Condition<'_>>,
+    facts: Facts,
+    phase: usize,
+    allow: bool,
+    service: &mut Service,
+) -> Result<bool, Error> {
+    let Some(Condition { tests, negated }) = condition else { return Ok(false) };
+    let Some(Sources { prefixes, is_complete }) = sources(context, &tests, facts)? else {
+        return Ok(false);
+    };
+    // Without the other items, a list of clients to admit is shorter, which is safe.
+    if is_complete || allow != negated {
+        service.rules.push(Rule { phase, allow, negated, prefixes });
+    } else if !allow {
+        service.rules.push(Rule::deny_all(phase));
+    }
+    if !is_complete {
+        context.note(&rule.origin(), Class::LeftOut, INCOMPLETE_REASON);
+    }
+    tests.iter().for_each(|test| test.statement.take_all());
+    Ok(true)
 }
 
 /// Parses the condition of a rule. It may have the forms `A or B` and `!A !B`.
 fn condition<'s>(
     context: &mut Context<'_>,
     rule: &'s Statement,
-    acls: &HashMap<&str, Vec<Test<'s>>>,
+    acls: &Acls<'s>,
 ) -> Result<Option<Condition<'s>>, Error> {
     let start = conditions::start(rule);
-    let unless = match rule.word(start) {
-        "" => return Ok(Some(Condition { tests: Vec::new(), negated: true })),
-        "if" => false,
-        "unless" => true,
-        _ => return Ok(None),
-    };
+    if start == rule.len() {
+        return Ok(Some(Condition { tests: Vec::new(), negated: true }));
+    }
     let (mut tests, mut terms, mut negations, mut alternatives) = (Vec::new(), 0, 0, 0);
-    let mut index = start + 1;
+    let (mut index, mut is_negated) = (start + 1, false);
     while index < rule.len() {
-        let word = rule.word(index);
-        negations += usize::from(word.starts_with('!'));
+        let word = rule.word(index).trim_start_matches('!');
+        is_negated ^= (rule.word(index).len() - word.len()) % 2 == 1;
         let before = tests.len();
-        match word.strip_prefix('!').unwrap_or(word) {
+        match word {
             "" => {}
-            "or" | "||" => alternatives += 1,
+            _ if is_or(word) => alternatives += 1,
             "{" => {
                 let Some(length) = rule.words_from(index).position(|word| word == "}") else {
                     return Ok(None);
@@ -165,21 +207,27 @@ fn condition<'s>(
                 tests.push(Test { statement: rule, start: index + 1, end: index + length });
                 index += length;
             }
-            name => match acls.get(name) {
-                Some(named) => tests.extend(named),
-                None => return Ok(None),
+            name => match acls.named(rule, name) {
+                [] => return Ok(None),
+                lines => tests.extend(lines.iter().map(|acl| Test {
+                    statement: acl,
+                    start: 2,
+                    end: acl.len(),
+                })),
             },
         }
-        terms += usize::from(tests.len() > before);
-        context.spend(
-            rule.place,
-            tests[before..].iter().map(|test| 1 + test.end - test.start).sum(),
-        )?;
+        if tests.len() > before {
+            terms += 1;
+            negations += usize::from(std::mem::take(&mut is_negated));
+        }
+        let words = tests[before..].iter().map(|test| 1 + test.end.saturating_sub(test.start));
+        context.spend(rule.place, words.sum())?;
         index += 1;
     }
     let is_union = negations == 0 && alternatives + 1 == terms;
     let is_complement = negations == terms && terms > 0 && alternatives == 0;
-    Ok((is_union || is_complement).then_some(Condition { tests, negated: is_complement != unless }))
+    let negated = is_complement != (rule.word(start) == "unless");
+    Ok((is_union || is_complement).then_some(Condition { tests, negated }))
 }
 
 /// The addresses in a list of clients.
@@ -199,8 +247,8 @@ fn sources(
     for Test { statement, start, end } in tests {
         // Every client of a `tls` listener begins with a ClientHello.
         if facts.protocol == Some(ListenerProtocol::Tls)
-            && is_one_of(statement.word(*start), HELLO_TYPE)
-            && statement.word(end - 1) == "1"
+            && !facts.lacks_content
+            && is_client_hello(statement, *start, *end)
         {
             items.extend(["0.0.0.0/0", "::/0"].map(values::prefix));
             continue;
@@ -234,6 +282,11 @@ fn sources(
             items.extend(listed.map(values::prefix));
         }
     }
+    // haproxy compares an IPv4 client with an IPv6 prefix by its mapped address.
+    let mapped = Ipv4Addr::UNSPECIFIED.to_ipv6_mapped().into();
+    if items.iter().flatten().any(|prefix| prefix.contains(mapped)) {
+        items.push(values::prefix("0.0.0.0/0"));
+    }
     let is_complete = items.iter().all(Option::is_some);
     Ok(Some(Sources { prefixes: items.into_iter().flatten().collect(), is_complete }))
 }
@@ -244,27 +297,33 @@ fn limit(
     rule: &Statement,
     test: &Test<'_>,
     table: &Statement,
+    tracks_source: bool,
     service: &mut Service,
 ) -> Option<()> {
     let word = |offset| test.statement.word(test.start + offset);
     let (source, counter) = word(0).split('(').next()?.split_once('_')?;
-    if !is_one_of(source, "src sc sc0 sc1 sc2") || test.end - test.start != 3 {
+    let is_per_client = source == "src" || tracks_source && is_one_of(source, "sc sc0 sc1 sc2");
+    if !is_per_client || test.end != test.start + 3 {
         return None;
     }
     // A tracked counter already includes the new connection, and the `src_` counters are read before it is tracked.
     let first_refused =
         number(word(2))?.checked_add(["ge", "gt"].iter().position(|op| *op == word(1))? as u32)?;
-    let allowed = first_refused.saturating_sub(u32::from(source != "src"));
+    let allowed =
+        first_refused.checked_sub(u32::from(source != "src")).filter(|count| *count > 0)?;
+    let lower = |limit: &mut Option<u32>, value: u32| {
+        *limit = Some(limit.map_or(value, |old| old.min(value)))
+    };
     match counter {
-        "conn_cur" => service.options.max_connections_per_client = Some(allowed),
+        "conn_cur" => lower(&mut service.options.max_connections_per_client, allowed),
         "conn_rate" => {
             let period = table
                 .words_from(0)
                 .find_map(|word| word.split_once("conn_rate(")?.1.split(')').next());
             let period = period.and_then(millis).filter(|ms| *ms > 0)?;
             let per_second = (u64::from(allowed) * 1_000).div_ceil(period.into());
-            service.options.max_new_connections_per_client =
-                Some(u32::try_from(per_second).unwrap_or(u32::MAX));
+            let limit = &mut service.options.max_new_connections_per_client;
+            lower(limit, u32::try_from(per_second).unwrap_or(u32::MAX));
             if period != 1_000 {
                 let reason =
                     format!("became a limit of {per_second} per second, which allows other bursts");

@@ -14,7 +14,7 @@ use crate::import::values::{millis, seconds};
 
 impl<'s> Proxy<'s> {
     /// The statement `KEYWORD ARGUMENT ...` that takes effect, unless a later `no` cancels it.
-    fn setting(&self, keyword: &str, argument: &str) -> Option<&'s Statement> {
+    pub fn setting(&self, keyword: &str, argument: &str) -> Option<&'s Statement> {
         let is_named = |statement: &&Statement| {
             let at = usize::from(statement.keyword() == "no");
             statement.word(at) == keyword

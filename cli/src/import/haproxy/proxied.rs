@@ -1,26 +1,20 @@
 //! Translates the frontends that need Holdfast's proxies: those in HTTP mode, and those that choose a backend by the
 //! server name of a TLS connection.
 
-use std::collections::{BTreeSet, HashMap};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_schema::config::{ClientAddress, ListenerProtocol, Scheduler};
 
 use super::conditions::{self, Acls, Facts, SERVER_NAME};
-use super::requests::Steps;
+use super::requests::{Steps, truth};
 use super::servers::Backend;
-use super::{Backends, Entry, access, http_settings, proxy, tls};
+use super::{Entry, File, access, http_settings, proxy, sticking};
 use crate::import::context::Context;
-use crate::import::model::{Front, Service};
+use crate::import::model::Service;
 use crate::import::routing::{self, Cell, Cells, Outcome, Test, Truth, status};
 use crate::import::statement::{Statement, is_one_of};
 use crate::import::{Class, Error};
-
-/// The parts of the file that frontends refer to.
-pub struct File<'f, 's> {
-    pub sections: &'s [Statement],
-    pub backends: &'f Backends<'f, 's>,
-    pub tables: &'f HashMap<&'s str, &'s Statement>,
-}
 
 /// A rule that chooses a backend.
 struct Route<'s> {
@@ -30,15 +24,10 @@ struct Route<'s> {
     target: Option<usize>,
 }
 
-/// The statements that choose a backend, in the order in which they apply. A `listen` section chooses itself.
-fn choices<'s>(front: &Entry<'s>) -> impl Iterator<Item = &'s Statement> {
-    let own = Some(front.section).filter(|section| section.keyword() == "listen");
-    front.section.all("use_backend").chain(front.proxy.default_backend.or(own))
-}
-
 /// The kind of listener that a frontend needs, or `None` for a TCP listener. `Http` also stands for `Https`.
-pub fn kind(front: &Entry<'_>, backends: &Backends<'_, '_>) -> Option<ListenerProtocol> {
-    let mut chosen = choices(front).filter_map(|choice| backends.get(choice.word(1))).peekable();
+pub fn kind(front: &Entry<'_>, file: &File<'_, '_>) -> Option<ListenerProtocol> {
+    let mut chosen =
+        front.choices().filter_map(|choice| file.backends.get(choice.word(1))).peekable();
     if front.proxy.http || chosen.peek().is_some() && chosen.all(|(entry, _)| entry.proxy.http) {
         return Some(ListenerProtocol::Http);
     }
@@ -50,45 +39,9 @@ pub fn kind(front: &Entry<'_>, backends: &Backends<'_, '_>) -> Option<ListenerPr
         .then_some(ListenerProtocol::Tls)
 }
 
-/// Returns one service for each `bind` of a frontend, because certificates and conditions depend on it.
-pub fn services<'s>(
-    context: &mut Context<'_>,
-    file: &File<'_, 's>,
-    front: &Entry<'s>,
-    kind: ListenerProtocol,
-    fronts: &[Front],
-) -> Result<Vec<Service>, Error> {
-    let mut services = Vec::new();
-    for fronts in fronts.chunk_by(|a, b| a.origin.place == b.origin.place) {
-        let first = &fronts[0];
-        let is_https = first.tls && kind == ListenerProtocol::Http;
-        let facts = Facts {
-            protocol: Some(if is_https { ListenerProtocol::Https } else { kind }),
-            port: first.ports.only().filter(|_| fronts.iter().all(|f| f.ports == first.ports)),
-        };
-        let mut service = Service::new(front.section.origin(), front.section.word(1), 0);
-        (service.fronts, service.protocol) = (fronts.to_vec(), facts.protocol);
-        service.options.max_connections = front.proxy.max_connections;
-        service.options.max_new_connections = front.proxy.rate_limit;
-        let bind = front.section.all("bind").find(|bind| bind.place == first.origin.place);
-        let closed_by = match bind.filter(|_| is_https) {
-            Some(bind) => {
-                tls::terminate(context, file.sections, bind, &mut service).then_some(bind)
-            }
-            None => None,
-        };
-        translate(context, file, front, facts, closed_by, &mut service)?;
-        services.push(service);
-    }
-    if services.len() > 1 && front.proxy.max_connections.or(front.proxy.rate_limit).is_some() {
-        let reason =
-            "became several listeners, and its connection limits apply to each of them separately";
-        context.note(&front.section.origin(), Class::Approximated, reason);
-    }
-    Ok(services)
-}
-
-fn translate<'s>(
+/// Gives a service the rules and settings of a frontend and its backends. `closed_by` is a setting that may refuse any
+/// request.
+pub fn translate<'s>(
     context: &mut Context<'_>,
     file: &File<'_, 's>,
     front: &Entry<'s>,
@@ -96,11 +49,10 @@ fn translate<'s>(
     closed_by: Option<&'s Statement>,
     service: &mut Service,
 ) -> Result<(), Error> {
-    context.spend(front.section.place, front.proxy.words())?;
     let acls = Acls::new(&front.proxy.sections, facts);
     let (mut cells, mut routes) = (Cells::default(), Vec::new());
     let mut used: Vec<&(&Entry<'s>, Backend)> = Vec::new();
-    for statement in choices(front) {
+    for statement in front.choices() {
         let condition = acls.condition(context, statement)?;
         condition.note(context, statement);
         let target = file.backends.get(statement.word(1)).map(|backend| {
@@ -119,8 +71,7 @@ fn translate<'s>(
         routes.push(Route { statement, test: condition.test, target });
     }
 
-    let mut in_lists =
-        access::read(context, &front.proxy.sections, 0, file.tables, facts, service)?;
+    let mut in_lists = access::read(context, &front.proxy.sections, file.tables, facts, service)?;
     let mut steps = Vec::new();
     for (back, _) in &used {
         context.spend(front.section.place, back.proxy.words())?;
@@ -131,26 +82,26 @@ fn translate<'s>(
             in_lists.extend(access::read(
                 context,
                 sections,
-                access::PHASES,
                 file.tables,
-                facts,
+                facts.of_backend(),
                 service,
             )?);
             if used.len() > 1 && service.rules.len() > before {
                 // A rule that admits a client to one backend must not skip the rules of another backend.
                 service.rules.retain(|rule| rule.phase < access::PHASES || !rule.allow);
                 let reason = "its access rules apply to all clients of the listener, without those that admit clients";
-                context.note(&back.section.origin(), Class::Approximated, reason);
+                context.note(&back.section.origin(), Class::LeftOut, reason);
             }
         }
         let sections = if facts.is_http() { sections } else { &[] };
         let listed = if used.len() == 1 { &in_lists } else { &BTreeSet::new() };
-        steps.push(Steps::read(context, sections, facts, listed, &mut cells)?);
+        steps.push(Steps::read(context, sections, facts.of_backend(), listed, &mut cells)?);
     }
     let sections = if facts.is_http() { &front.proxy.sections[..] } else { &[] };
     let own = Steps::read(context, sections, facts, &in_lists, &mut cells)?;
 
-    let restricts = |index: usize| steps[index].restricts();
+    let restricts = |index: usize| steps[index].restricts() || !used[index].1.is_open;
+    let closers = RefCell::new(BTreeMap::new());
     let restricted: Vec<bool> = (0..used.len()).map(restricts).collect();
     routing::apply(context, service, &cells, |cell| {
         let mut outcome = Outcome { closed_by: Vec::from_iter(closed_by), ..Default::default() };
@@ -168,10 +119,24 @@ fn translate<'s>(
             _ => {}
         }
         if !facts.is_http() {
-            outcome.closed_by.clear();
+            closers.borrow_mut().extend(outcome.closed_by.drain(..).map(|rule| (rule.place, rule)));
         }
         outcome
     })?;
+    let cause = "a `tls` listener can neither test this nor refuse single server names";
+    closers
+        .into_inner()
+        .into_values()
+        .for_each(|rule| service.close(context, &rule.origin(), cause));
+    // The listener's group would receive the connections of a rule without an action.
+    if service.options.http.rules.iter().any(|rule| !rule.has_action()) {
+        service.options.http.rules.retain(|rule| rule.has_action());
+        service.close(
+            context,
+            &front.section.origin(),
+            "a `tls` listener cannot refuse single server names",
+        );
+    }
 
     // The default backend comes first, because its settings apply where the backends differ.
     used.reverse();
@@ -192,21 +157,27 @@ fn choose<'s>(
     outcome: &mut Outcome<'s>,
 ) -> Option<usize> {
     let restricts = |route: &Route<'_>| route.target.is_none_or(|index| restricted[index]);
+    let (mut chosen, mut undecided) = (None, Vec::new());
     for (position, route) in routes.iter().enumerate() {
-        let truth = route.test.at(cell);
-        // Requests that reach another backend than in haproxy evade the rules of the backend that they miss.
+        let truth = truth(&route.test, cell, outcome);
+        // The few requests that differ only within a segment or a label may reach another backend than in haproxy,
+        // unless they thereby evade a restriction.
         let evades = match truth {
-            Truth::No => false,
-            Truth::MostlyNo | Truth::Unknown => restricts(route),
+            Truth::No | Truth::Unknown => false,
+            Truth::MostlyNo => restricts(route),
             Truth::MostlyYes => routes[position..].iter().any(restricts),
             Truth::Yes => route.target.is_none(),
         };
         outcome.closed_by.extend(evades.then_some(route.statement));
+        undecided.extend((truth == Truth::Unknown).then_some(route));
         if truth.holds() && route.target.is_some() {
-            return route.target;
+            chosen = route.target;
+            break;
         }
     }
-    None
+    let elsewhere = undecided.into_iter().filter(|route| route.target != chosen);
+    outcome.closed_by.extend(elsewhere.map(|route| route.statement));
+    chosen
 }
 
 /// Applies the settings that haproxy has for each backend, and Holdfast for each listener.
@@ -230,6 +201,20 @@ fn shared_settings(
     let Some((first, main)) = used.first() else { return };
     service.options.scheduler = schedulers[0];
     for ((entry, backend), scheduler) in used.iter().zip(schedulers) {
+        for rule in sticking::shared_rules(entry.section) {
+            service.close(context, &rule.origin(), sticking::SHARED_CAUSE);
+        }
+        if !facts.is_http() && entry.proxy.http {
+            service.close(
+                context,
+                &entry.section.origin(),
+                "is in HTTP mode, but a `tls` listener applies none of its rules",
+            );
+        }
+        if !facts.is_http() && backend.client_address != main.client_address {
+            let cause = "a listener sends a PROXY header to all of its backends or to none";
+            service.close(context, &entry.section.origin(), cause);
+        }
         let mut note = |class, reason: &str| context.note(&entry.section.origin(), class, reason);
         if scheduler != service.options.scheduler {
             note(Class::Approximated, "gets the scheduler of its listener's default backend");
@@ -240,11 +225,6 @@ fn shared_settings(
         if facts.is_http() && backend.client_address != ClientAddress::None {
             let reason = "proxies send X-Forwarded-For and no PROXY header, so the servers must stop expecting one";
             note(Class::LeftOut, reason);
-        } else if !facts.is_http() && backend.client_address != main.client_address {
-            note(
-                Class::LeftOut,
-                "`send-proxy` of its listener's default backend applies to all backends",
-            );
         }
     }
     if !facts.is_http() {

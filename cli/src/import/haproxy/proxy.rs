@@ -1,17 +1,21 @@
 //! Reads the settings of a proxy, which is a `frontend`, `backend` or `listen` section, or their `defaults`.
 
-use std::collections::HashMap;
+use std::collections::HashSet;
 
-use holdfast_schema::config::{NumberSet, Scheduler, limits};
-use holdfast_schema::flow::Protocol;
+use holdfast_schema::config::Scheduler;
 
 use super::checks::CHECK_OPTIONS;
+use super::harmless;
 use super::servers::ServerOptions;
 use crate::import::Class;
 use crate::import::context::Context;
-use crate::import::model::{Front, Host, IDLE_REASON, PROCESS_REASON, Service, TLS_REASON};
+use crate::import::model::{Host, IDLE_REASON, UNKNOWN_CAUSE};
 use crate::import::statement::{Statement, is_one_of};
-use crate::import::values::{millis, number, prefix_length, split_port};
+use crate::import::values::{millis, number, split_port};
+
+/// The samples and predefined ACLs for which a `tcp-request content` rule waits.
+const CONTENT_SAMPLES: &str =
+    "req.* req_* payload* hdr* path* url* method HTTP* METH_* REQ_CONTENT WAIT_END wait_end";
 
 /// The settings that a proxy can inherit.
 #[derive(Clone, Default)]
@@ -19,6 +23,11 @@ pub struct Proxy<'s> {
     /// The proxy's `defaults` sections, followed by its own section.
     pub sections: Vec<&'s Statement>,
     pub http: bool,
+    pub is_disabled: bool,
+    /// Whether a setting was lost that may decide which clients reach which servers.
+    pub is_closed: bool,
+    /// Whether a condition tests the port to which the client has connected.
+    pub tests_port: bool,
     pub scheduler: Option<Scheduler>,
     /// Whether the scheduler is `first`, which fills the servers in order.
     pub fills_in_order: bool,
@@ -52,14 +61,48 @@ impl<'s> Proxy<'s> {
         self.sections.iter().flat_map(|section| &section.children).map(Statement::len).sum()
     }
 
+    /// Whether haproxy waits for a client's first data before it applies the rules of a proxy in TCP mode.
+    pub fn waits_for_content(&self) -> bool {
+        let rules = || self.sections.iter().flat_map(|section| section.all("tcp-request"));
+        let has_sample = |statement: &Statement| {
+            statement
+                .words_from(2)
+                .any(|word| is_one_of(word.trim_start_matches('!'), CONTENT_SAMPLES))
+        };
+        let acls = self.sections.iter().flat_map(|section| section.all("acl"));
+        let names: HashSet<&str> =
+            acls.filter(|acl| has_sample(acl)).map(|acl| acl.word(1)).collect();
+        let waits = |rule: &Statement| {
+            has_sample(rule)
+                || rule.words_from(3).any(|word| names.contains(word.trim_start_matches('!')))
+        };
+        // An earlier `accept` ends the inspection at once.
+        let first = rules()
+            .find(|rule| rule.word(1) == "content" && (waits(rule) || rule.word(2) == "accept"));
+        rules().any(|rule| rule.word(1) == "inspect-delay") && first.is_some_and(waits)
+    }
+
+    pub fn close(&mut self, context: &mut Context<'_>, setting: &Statement, cause: &str) {
+        self.is_closed = true;
+        context.note_closure(&setting.origin(), cause);
+    }
+
     /// Applies the statements of a section.
     pub fn read(&mut self, context: &mut Context<'_>, section: &'s Statement) {
         self.sections.push(section);
         let steps: Vec<_> = section.all("tcp-check http-check external-check").collect();
-        if !steps.is_empty() {
+        // A section that selects its own kind of check inherits no steps.
+        if !steps.is_empty()
+            || section.all("option").any(|option| is_one_of(option.word(1), "httpchk tcp-check"))
+        {
             self.check_steps = steps;
         }
         for statement in &section.children {
+            self.tests_port |= statement.words_from(1).any(|word| word == "dst_port");
+            if !harmless::is_known(statement) {
+                self.close(context, statement, UNKNOWN_CAUSE);
+                continue;
+            }
             let limit = |index| statement.value(index, number).filter(|limit| *limit > 0);
             match (statement.keyword(), statement.word(1)) {
                 ("mode", "tcp" | "http") => self.http = statement.take(1) == "http",
@@ -118,19 +161,22 @@ impl<'s> Proxy<'s> {
             "hash" if statement.value(2, |sample| (sample == "src").then_some(())).is_some() => {
                 (Scheduler::SourceHash, None)
             }
-            "first" => {
-                let reason =
-                    "the first server is the primary, and the others share the load as its backups";
-                (Scheduler::RoundRobin, Some((Class::Approximated, reason)))
-            }
+            "first" => (Scheduler::LeastConnections, None),
             _ if algorithm.starts_with("random") => (
                 Scheduler::Maglev,
                 Some((Class::Approximated, "became `maglev`, which hashes address and port")),
             ),
-            _ => (
+            _ if is_one_of(algorithm, "uri url_param hdr(* rdp-cookie*") => (
                 Scheduler::Maglev,
                 Some((Class::LeftOut, "has no equivalent; the scheduler is `maglev`")),
             ),
+            _ => {
+                return self.close(
+                    context,
+                    statement,
+                    "has no equivalent, and may keep all clients on one server",
+                );
+            }
         };
         self.scheduler = Some(scheduler);
         if let Some((class, reason)) = difference {
@@ -166,136 +212,4 @@ pub fn endpoint(text: &str) -> (Host, &str) {
     }
     let (host, port) = split_port(rest);
     (Host::parse(if family.ends_with('6') && matches!(host, "" | "*") { "::" } else { host }), port)
-}
-
-/// The addresses of a section's `bind` statements, and of its header in the syntax before haproxy 1.6. In HTTP
-/// mode, `tls::terminate` reads the TLS options.
-pub fn fronts(context: &mut Context<'_>, section: &Statement, is_http: bool) -> Vec<Front> {
-    let mut fronts = Vec::new();
-    for (statement, index) in
-        [(section, 2)].into_iter().chain(section.all("bind").map(|bind| (bind, 1)))
-    {
-        let parse = |text| {
-            let (host, ports) = endpoint(text);
-            let ports = NumberSet::parse(ports, &limits::PORT)
-                .ok()
-                .or_else(|| context.port(ports).filter(|port| *port != 0).map(NumberSet::single))?;
-            Some((host, ports))
-        };
-        let Some(addresses) =
-            statement.value(index, |list| list.split(',').map(parse).collect::<Option<Vec<_>>>())
-        else {
-            continue;
-        };
-        let (origin, mut tls, mut both_families) = (statement.origin(), false, false);
-        let mut at = index + 1;
-        while at < statement.len() {
-            let option = statement.word(at);
-            let last = at
-                + usize::from(is_one_of(
-                    option,
-                    "crt* ca-file alpn npn ciphers* verify ssl-m* interface name thread process",
-                ));
-            match option {
-                "ssl" => tls = statement.value(at, Some).is_some(),
-                "v4v6" => both_families = statement.value(at, Some).is_some(),
-                "v6only" => _ = statement.take(at),
-                "transparent" | "interface" => {
-                    context.explain_words(
-                        statement,
-                        at..=last,
-                        Class::Network,
-                        "routers send the VIP to the directors",
-                    );
-                }
-                "name" | "thread" | "process" | "defer-accept" | "tfo" => {
-                    context.explain_words(statement, at..=last, Class::NotNeeded, PROCESS_REASON);
-                }
-                "accept-proxy" => {
-                    let reason = "directors do not read PROXY headers, so the servers receive the client's header";
-                    context.explain_words(statement, at..=at, Class::LeftOut, reason);
-                }
-                _ if last > at && !is_http => {
-                    context.explain_words(statement, at..=last, Class::LeftOut, TLS_REASON)
-                }
-                _ => {}
-            }
-            at = last + 1;
-        }
-        for (host, ports) in addresses {
-            let front = Front { origin: origin.clone(), host, ports, protocol: Protocol::Tcp, tls };
-            if both_families && front.host == Host::parse("::") {
-                fronts.push(Front { host: Host::parse("*"), ..front.clone() });
-            }
-            fronts.push(front);
-        }
-    }
-    fronts
-}
-
-/// The word after an option of a statement, which is not marked as used.
-fn word_after<'s>(statement: &'s Statement, option: &str) -> Option<&'s str> {
-    statement.words_from(0).skip_while(|word| *word != option).nth(1)
-}
-
-/// The name and statement of the table that a rule names, or else of the section's own table.
-pub fn stick_table<'s>(
-    section: &'s Statement,
-    rule: Option<&'s Statement>,
-    tables: &HashMap<&str, &'s Statement>,
-) -> Option<(&'s str, &'s Statement)> {
-    match rule.and_then(|rule| word_after(rule, "table")) {
-        Some(name) => Some((name, tables.get(name)?)),
-        None => Some((section.word(1), section.last("stick-table")?)),
-    }
-}
-
-/// Translates the rules that stick a client's address to a server.
-pub fn persistence(
-    context: &mut Context<'_>,
-    backend: &Statement,
-    tables: &HashMap<&str, &Statement>,
-    service: &mut Service,
-) {
-    let mask = |rule: &Statement| match rule.word(2).strip_prefix("src")? {
-        "" => Some(None),
-        converter => {
-            let arguments = converter.strip_prefix(",ipmask(")?.strip_suffix(')')?;
-            prefix_length(arguments).map(Some)
-        }
-    };
-    let rules: Vec<_> = backend.all("stick").filter(|rule| mask(rule).is_some()).collect();
-    let Some(lookup) = rules.iter().find(|rule| matches!(rule.word(1), "on" | "match")) else {
-        for rule in rules {
-            let reason =
-                "has no effect without `stick match`; if clients should stick, set `persistence`";
-            context.explain(rule, Class::NotNeeded, reason);
-        }
-        return;
-    };
-    let Some((name, table)) = stick_table(backend, Some(lookup), tables) else { return };
-    for rule in rules.iter().filter(|rule| rule.word(2) == lookup.word(2)) {
-        rule.take_first(if rule.word(3) == "table" && rule.word(4) == name { 5 } else { 3 });
-    }
-    let expiry = word_after(table, "expire").and_then(millis);
-    if expiry.is_none() {
-        context.note(
-            &table.origin(),
-            Class::Approximated,
-            "has no `expire`, so `persistence` has its maximum",
-        );
-    }
-    take_table(table);
-    service.options.persistence_ms = expiry.or(Some(*limits::PERSISTENCE_MS.end()));
-    service.options.persistence_table = Some(name.chars().take(limits::NAME_CHARS).collect());
-    service.persistence_prefix = mask(lookup).flatten();
-}
-
-/// Marks the options of a `stick-table` as used that only describe its storage.
-pub fn take_table(table: &Statement) {
-    for index in (1..table.len())
-        .filter(|index| is_one_of(table.word(*index), "type size expire store peers"))
-    {
-        table.option(index, Some);
-    }
 }

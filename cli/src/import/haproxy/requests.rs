@@ -2,23 +2,27 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_schema::config::RuleSpec;
+use holdfast_schema::config::{RuleSpec, split_header};
 
 use super::conditions::{self, Acls, Facts};
+use super::harmless;
 use crate::import::context::Context;
-use crate::import::model::{FORGEABLE_REASON, FORWARDED_REASON, HEADER_REASON, REWRITE_REASON};
-use crate::import::routing::{self, Cell, Cells, Edit, Outcome, Test, Truth, refuses, status};
+use crate::import::model::{
+    FORGEABLE_REASON, FORWARDED_REASON, HEADER_REASON, REWRITE_REASON, UNKNOWN_CAUSE,
+};
+use crate::import::routing::{self, Cell, Cells, Edit, Outcome, Test, Truth, status};
 use crate::import::statement::{Place, Statement, is_one_of};
 use crate::import::{Class, Error};
 
 /// The keywords and first arguments of each set of request rules, in the order in which haproxy applies the sets.
-const REQUEST_SETS: [(&str, &str); 8] = [
+const REQUEST_SETS: [(&str, &str); 9] = [
     ("tcp-request", "connection"),
     ("tcp-request", "session"),
     ("tcp-request", "content"),
     ("monitor-uri", "*"),
     ("block", "*"),
     ("http-request", "*"),
+    ("stats", "uri"),
     ("req*", "*"),
     ("redirect", "*"),
 ];
@@ -44,8 +48,7 @@ struct Step<'s> {
 impl Step<'_> {
     fn restricts(&self) -> bool {
         match &self.action {
-            Action::Answer(answer) => refuses(answer) || self.test.has_unknown_part(),
-            Action::Close => true,
+            Action::Answer(_) | Action::Close => true,
             Action::Allow | Action::Rewrite | Action::Edit(_) => false,
         }
     }
@@ -72,14 +75,21 @@ impl<'s> Steps<'s> {
                 let mut steps = Vec::new();
                 let all = sections.iter().flat_map(|section| section.all(keywords));
                 for statement in all.filter(|statement| is_one_of(statement.word(1), arguments)) {
+                    let is_for_frontend =
+                        keywords == "monitor-uri" || matches!(arguments, "connection" | "session");
+                    if facts.is_backend && is_for_frontend {
+                        continue;
+                    }
                     let Some(action) = action(context, statement, facts) else { continue };
                     let is_listed = in_lists.contains(&statement.place);
                     if is_listed && !matches!(action, Action::Allow) {
                         continue;
                     }
                     let mut condition = acls.condition(context, statement)?;
-                    if statement.keyword() == "monitor-uri" {
-                        condition.test = Test::path(statement.word(1));
+                    match statement.keyword() {
+                        "monitor-uri" => condition.test = Test::path(statement.word(1)),
+                        "stats" => condition.test = segments(statement.word(2)),
+                        _ => {}
                     }
                     if !is_listed {
                         condition.note(context, statement);
@@ -123,10 +133,29 @@ impl<'s> Steps<'s> {
     }
 }
 
+/// Tests for a path and the paths below it.
+fn segments(path: &str) -> Test {
+    match path.ends_with('/') {
+        true => Test::prefix(path),
+        false => Test::Any(vec![Test::path(path), Test::prefix(&format!("{path}/"))]),
+    }
+}
+
+/// Evaluates a test after the changes in `outcome`, which may have replaced the host.
+pub fn truth(test: &Test, cell: &Cell<'_>, outcome: &Outcome<'_>) -> Truth {
+    let sets_host = |line: &String| {
+        split_header(line).is_some_and(|(name, _)| name.eq_ignore_ascii_case("host"))
+    };
+    match outcome.rule.set_request_headers.iter().any(sets_host) && test.has_host() {
+        true => Truth::Unknown,
+        false => test.at(cell),
+    }
+}
+
 /// Applies one set of rules. Returns true if a rule answers the requests.
 fn run<'s>(steps: &[Step<'s>], cell: &Cell<'_>, outcome: &mut Outcome<'s>) -> bool {
     for (index, step) in steps.iter().enumerate() {
-        let truth = step.test.at(cell);
+        let truth = truth(&step.test, cell, outcome);
         match &step.action {
             _ if truth == Truth::No => {}
             Action::Allow if truth.holds() => {
@@ -139,14 +168,18 @@ fn run<'s>(steps: &[Step<'s>], cell: &Cell<'_>, outcome: &mut Outcome<'s>) -> bo
                 outcome.answer(answer);
                 return true;
             }
-            Action::Answer(answer) if refuses(answer) || truth == Truth::Unknown => {
-                outcome.closed_by.push(step.statement);
+            Action::Answer(_) | Action::Close | Action::Rewrite => {
+                outcome.closed_by.push(step.statement)
             }
-            Action::Close | Action::Rewrite => outcome.closed_by.push(step.statement),
             Action::Edit(edit) if truth.holds() => outcome.edit(edit),
             // Servers may trust a header that the balancer sets or removes, so clients must not be able to send it.
             Action::Edit(edit) if truth == Truth::Unknown && !edit.in_response => {
-                Edit::new(false, &edit.name, None).inspect(|removal| outcome.edit(removal));
+                match Edit::new(false, &edit.name, None)
+                    .filter(|_| !edit.name.eq_ignore_ascii_case("host"))
+                {
+                    Some(removal) => outcome.edit(&removal),
+                    None => outcome.closed_by.push(step.statement),
+                }
             }
             _ => {}
         }
@@ -154,7 +187,7 @@ fn run<'s>(steps: &[Step<'s>], cell: &Cell<'_>, outcome: &mut Outcome<'s>) -> bo
     false
 }
 
-/// Translates the action of a rule. Returns `None` for an action that has no effect on the translation.
+/// Translates the action of a rule. Returns `None` for a harmless action that has no translation.
 fn action(context: &mut Context<'_>, rule: &Statement, facts: Facts) -> Option<Action> {
     let (keyword, end) = (rule.keyword(), conditions::start(rule));
     let in_response = is_one_of(keyword, RESPONSE_SET);
@@ -181,19 +214,22 @@ fn action(context: &mut Context<'_>, rule: &Statement, facts: Facts) -> Option<A
             Action::Answer(status(code.unwrap_or(403)).into())
         }
         "auth" => return close("proxies do not authenticate users, except by client certificates"),
-        name if is_one_of(
-            name,
-            "deny lua.* use-service reqdeny reqideny reqtarpit reqitarpit rspdeny rspideny",
-        ) =>
-        {
-            return close("has no equivalent");
-        }
         "set-path" | "set-pathq" | "set-uri" | "replace-path" | "replace-pathq" | "replace-uri" => {
             return close(REWRITE_REASON).and(Some(Action::Rewrite));
         }
-        "monitor-uri" if Test::path(rule.word(1)) != Test::UNKNOWN => {
+        "monitor-uri" if !rule.word(1).contains('?') => {
             rule.take(1);
             Action::Answer(status(200).into())
+        }
+        // With a query, the URI leaves the path itself to the servers.
+        "monitor-uri" | "stats" if rule.word(rule.len() - 1).contains('?') => return None,
+        "stats" => {
+            context.explain(
+                rule,
+                Class::NotNeeded,
+                "there is no statistics page, so these requests receive 404",
+            );
+            Action::Answer(status(404).into())
         }
         "redirect" | "return" => {
             let text = |name: &str| option(name).and_then(|at| rule.option(at, Some));
@@ -214,22 +250,27 @@ fn action(context: &mut Context<'_>, rule: &Statement, facts: Facts) -> Option<A
             if end <= at + 2 + usize::from(name != "del-header") =>
         {
             let value = (name != "del-header").then(|| rule.word(at + 2));
-            Action::Edit(edit(context, rule, facts, in_response, rule.word(at + 1), value)?)
+            edit(context, rule, facts, in_response, rule.word(at + 1), value)?
         }
         "reqadd" | "rspadd" => {
             let (name, value) = rule.word(1).split_once(':')?;
-            Action::Edit(edit(context, rule, facts, in_response, name, Some(value.trim()))?)
+            edit(context, rule, facts, in_response, name, Some(value.trim()))?
         }
-        "reqdel" | "reqidel" | "rspdel" | "rspidel" => {
-            let pattern = rule.word(1).strip_prefix('^')?.trim_end_matches(".*");
-            let name = pattern.trim_end_matches([':', ' ']);
-            name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-').then_some(())?;
-            Action::Edit(edit(context, rule, facts, in_response, name, None)?)
+        "reqdel" | "reqidel" | "rspdel" | "rspidel" if deleted_header(rule).is_some() => {
+            edit(context, rule, facts, in_response, deleted_header(rule)?, None)?
         }
-        _ => return None,
+        name if is_one_of(name, harmless::ACTIONS) => return None,
+        name if in_response && is_one_of(name, harmless::RESPONSE_ACTIONS) => return None,
+        _ => return close(&format!("has no equivalent, and {UNKNOWN_CAUSE}")),
     };
     rule.take_first(at + 1);
     Some(action)
+}
+
+/// The header that a rule such as `reqidel ^Name:` removes.
+fn deleted_header(rule: &Statement) -> Option<&str> {
+    let name = rule.word(1).strip_prefix('^')?.trim_end_matches(".*").trim_end_matches([':', ' ']);
+    name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-').then_some(name)
 }
 
 /// Translates `location URL`, `prefix URL` or `scheme NAME` at word `at`.
@@ -270,7 +311,7 @@ fn edit(
     in_response: bool,
     name: &str,
     value: Option<&str>,
-) -> Option<Edit> {
+) -> Option<Action> {
     let scheme = if facts.is_https() { "https" } else { "http" };
     let is_automatic = match (name.to_ascii_lowercase().as_str(), value.unwrap_or_default()) {
         ("x-forwarded-for", "%[src]" | "%ci") => true,
@@ -291,6 +332,11 @@ fn edit(
         Some(None) => None,
         value => Edit::new(in_response, name, value.flatten()),
     };
+    // The host selects a site on the server, and later rules may test it.
+    if exact.is_none() && !in_response && name.eq_ignore_ascii_case("host") {
+        context.explain(rule, Class::LeftOut, HEADER_REASON);
+        return Some(Action::Close);
+    }
     let removal = Edit::new(false, name, None).filter(|_| !in_response);
     match (&exact, &removal) {
         (Some(_), _) if rule.words_from(0).take(2).any(|word| word.contains("add")) => {
@@ -300,5 +346,5 @@ fn edit(
         (None, Some(_)) => context.explain(rule, Class::LeftOut, FORGEABLE_REASON),
         (None, None) => context.explain(rule, Class::LeftOut, HEADER_REASON),
     }
-    exact.or(removal)
+    exact.or(removal).map(Action::Edit)
 }

@@ -7,41 +7,54 @@ use holdfast_schema::config::{CheckProxyHeader, CheckType, ClientAddress, Health
 use super::proxy::{Proxy, endpoint};
 use super::{checks, tls};
 use crate::import::context::Context;
-use crate::import::model::{CIPHERS_REASON, HTTP_REASON, Pool, Server, check_count};
+use crate::import::model::{
+    CHECK_CAUSE, CIPHERS_REASON, PROCESS_REASON, Pool, Server, UNKNOWN_CAUSE, check_count,
+};
 use crate::import::statement::{Statement, is_one_of};
 use crate::import::values::{self, millis, number};
 use crate::import::{Class, Error};
 
-/// The options without a translation: their names, whether they have a value, their class and the reason.
-const OTHERS: &[(&str, bool, Class, &str)] = &[
-    ("redir", true, Class::LeftOut, HTTP_REASON),
+/// The options that have no translation, but cannot decide which clients reach which servers: their names, whether they
+/// have a value, their class and the reason.
+const HARMLESS: &[(&str, bool, Class, &str)] = &[
     ("crt", true, Class::LeftOut, "servers receive no client certificate"),
-    ("check-sni", true, Class::LeftOut, "a check's server name is its `host`"),
-    ("ciphers* ssl-m*", true, Class::Approximated, CIPHERS_REASON),
+    (
+        "check-sni check-alpn check-proto",
+        true,
+        Class::LeftOut,
+        "a check's server name is its `host`, and its protocol is fixed",
+    ),
+    ("ciphers* curves sigalgs ssl-m* npn", true, Class::Approximated, CIPHERS_REASON),
+    (
+        "no-sslv3 no-tls* force-tls* tls-tickets ssl-reuse no-ssl-reuse allow-0rtt",
+        false,
+        Class::Approximated,
+        CIPHERS_REASON,
+    ),
     ("fastinter downinter", true, Class::Approximated, "checks always run at the normal interval"),
+    ("init-state", true, Class::Approximated, "a backend is always checked before it is used"),
     ("maxqueue minconn", true, Class::Approximated, "directors do not queue connections"),
     (
-        "resolvers resolve-* init-addr",
+        "resolvers resolve-prefer resolve-opts init-addr",
         true,
         Class::Network,
         "directors resolve host names themselves",
     ),
     ("source", true, Class::Network, "connections to backends come from `lip-pool`"),
-    ("id pool-*", true, Class::NotNeeded, "concerns the process, not the service"),
-    ("track", true, Class::LeftOut, "a backend cannot share the check of another one"),
     (
-        "observe on-error error-limit",
+        "id guid pool-* max-reuse tcp-ut ws hash-key log-* idle-ping",
         true,
-        Class::LeftOut,
-        "health comes from checks, not from clients' traffic",
+        Class::NotNeeded,
+        PROCESS_REASON,
     ),
+    ("tfo no-tfo stick no-agent-check", false, Class::NotNeeded, PROCESS_REASON),
+    ("non-stick", false, Class::LeftOut, "persistence applies to all backends"),
     (
-        "agent-check",
-        false,
-        Class::LeftOut,
-        "agents are not queried; change weights with `holdfast backend set`",
+        "on-error error-limit agent-addr agent-inter agent-port agent-send",
+        true,
+        Class::NotNeeded,
+        "takes effect only through `observe` or `agent-check`",
     ),
-    ("agent-* on-marked-up", true, Class::LeftOut, "has no equivalent"),
 ];
 
 /// The options of `server` and `default-server`.
@@ -63,6 +76,8 @@ pub struct ServerOptions {
     tls: bool,
     proxy: Option<ClientAddress>,
     resets_dead: bool,
+    /// Whether an option was lost that may keep clients from a server.
+    is_closed: bool,
 }
 
 impl ServerOptions {
@@ -89,7 +104,10 @@ impl ServerOptions {
                 "fall" => self.fall = count(),
                 "weight" => self.weight = count(),
                 "maxconn" => self.max_connections = count().filter(|limit| *limit > 0),
-                _ if is_one_of(name, tls::SERVER_OPTIONS) => {}
+                _ if is_one_of(name, tls::SERVER_OPTIONS) => {
+                    index += 2;
+                    continue;
+                }
                 "on-marked-down" => {
                     self.resets_dead = statement
                         .option(index, |action| (action == "shutdown-sessions").then_some(()))
@@ -97,15 +115,28 @@ impl ServerOptions {
                 }
                 _ => {
                     if let Some((_, has_value, class, reason)) =
-                        OTHERS.iter().find(|other| is_one_of(name, other.0))
+                        HARMLESS.iter().find(|other| is_one_of(name, other.0))
                     {
                         let last = index + usize::from(*has_value);
                         context.explain_words(statement, index..=last, *class, reason);
-                        index = last;
+                        index = last + 1;
+                        continue;
                     }
-                    index += 1;
-                    continue;
                 }
+            }
+            if !statement.is_used(index) {
+                let cause = if is_one_of(name, "track observe agent-check") {
+                    CHECK_CAUSE
+                } else {
+                    UNKNOWN_CAUSE
+                };
+                context.note_closure(&statement.quote(|at, _| at == index), cause);
+                self.is_closed = true;
+                // The next word may be the option's value. It is skipped unless it is a known option.
+                let next = statement.word(index + 1);
+                index +=
+                    if is_one_of(next, "check backup disabled weight port inter") { 1 } else { 2 };
+                continue;
             }
             index += 2;
         }
@@ -165,10 +196,40 @@ pub struct Backend {
     /// An index into the model's pools.
     pub pool: usize,
     pub has_servers: bool,
+    /// Whether the pool is not closed, and has a server that can receive clients.
+    pub is_open: bool,
     pub retries: u8,
     pub client_address: ClientAddress,
     pub resets_dead: bool,
     pub tls: bool,
+}
+
+/// Translates the order in which `balance first` and backups without `option allbackups` use the servers.
+fn order_servers(context: &mut Context<'_>, proxy: &Proxy<'_>, pool: &mut Pool) {
+    let with_role = |backup| {
+        let servers = pool.servers.iter().enumerate();
+        Vec::from_iter(
+            servers.filter(|(_, s)| s.is_usable() && s.backup == backup).map(|(at, _)| at),
+        )
+    };
+    let (mut primaries, backups) = (with_role(false), with_role(true));
+    if !proxy.fills_in_order {
+        if !proxy.all_backups {
+            pool.stand_by(context, backups);
+        }
+        return;
+    }
+    // A server without `maxconn` is never full, so the servers after it only stand by.
+    let unlimited = primaries.iter().position(|at| pool.servers[*at].max_connections.is_none());
+    let standing_by =
+        primaries.split_off(unlimited.map_or(primaries.len(), |position| position + 1));
+    if primaries.len() > 1 {
+        let reason = "the servers that `balance first` fills in order share the load from the start; if only one may \
+                      receive clients, set `backup` on the others";
+        context.note(&pool.origin, Class::LeftOut, reason);
+    }
+    pool.servers.iter_mut().for_each(|server| server.weight = server.weight.min(1));
+    pool.stand_by(context, standing_by.into_iter().chain(backups));
 }
 
 /// Adds the pool of a section to `pools`.
@@ -181,7 +242,9 @@ pub fn read(
 ) -> Result<Backend, Error> {
     let mut pool =
         Pool { origin: section.origin(), name: section.word(1).to_owned(), ..Default::default() };
+    pool.is_closed = proxy.is_closed;
     let (mut defaults, mut first, mut template) = (proxy.server_options, None, None);
+    let mut lost_server = None;
     for statement in section.all("default-server server server-template") {
         let address_at = match statement.keyword() {
             "default-server" => {
@@ -191,15 +254,15 @@ pub fn read(
             "server" => 2,
             _ => 3,
         };
-        if endpoint(statement.word(address_at)).1.starts_with(['+', '-']) {
-            let reason = "port offsets are not supported; give the server a fixed port, or none to keep the client's";
-            context.explain(statement, Class::LeftOut, reason);
-            continue;
-        }
         let Some((host, port)) = statement.value(address_at, |text| match endpoint(text) {
             (host, "") => Some((host, 0)),
+            (_, offset) if offset.starts_with(['+', '-']) => None,
             (host, port) => Some((host, context.port(port)?)),
         }) else {
+            let reason = "the port is invalid, and port offsets are not supported; give the server a fixed port, or \
+                          none to keep the client's";
+            context.explain(statement, Class::LeftOut, reason);
+            lost_server = Some(statement);
             continue;
         };
         statement.take_first(address_at);
@@ -208,7 +271,11 @@ pub fn read(
         let mut server = Server::new(statement.origin(), host, port);
         server.name = statement.word(1).trim_end_matches(['-', '_']).to_owned();
         server.weight = options.weight.unwrap_or(1);
-        server.backup = options.backup || proxy.fills_in_order && !pool.servers.is_empty();
+        server.backup = options.backup;
+        pool.is_closed |= options.is_closed;
+        if proxy.fills_in_order && statement.words_from(address_at).any(|word| word == "id") {
+            pool.close(context, &server.origin, "`id` changes the order of the servers");
+        }
         (server.drain, server.max_connections) = (options.disabled, options.max_connections);
         if server.max_connections.is_some() {
             let reason = "at `max-connections`, further connections go to another backend or are refused, not queued";
@@ -216,20 +283,33 @@ pub fn read(
         }
         if options.check {
             context.spend(statement.place, proxy.inherited_words())?;
-            server.health =
-                options.health(proxy, template.get_or_insert_with(|| checks::read(context, proxy)));
+            let template = template.get_or_insert_with(|| checks::read(context, proxy, &mut pool));
+            server.health = options.health(proxy, template);
         }
-        let shared = |o: &ServerOptions| (o.proxy, o.tls, o.resets_dead, o.slow_start);
-        if shared(first.get_or_insert(options)) != shared(&options) {
-            let reason = "`send-proxy`, `ssl`, `on-marked-down` and `slowstart` of the first server apply to all";
-            context.note(&server.origin, Class::LeftOut, reason);
+        let first = first.get_or_insert(options);
+        if (first.proxy, first.tls) != (options.proxy, options.tls) {
+            pool.close(
+                context,
+                &server.origin,
+                "`send-proxy` and `ssl` of the first server apply to all",
+            );
+        } else if (first.resets_dead, first.slow_start) != (options.resets_dead, options.slow_start)
+        {
+            let reason =
+                "`slowstart` of the first server and `on-marked-down` of any server apply to all";
+            context.note(&server.origin, Class::Approximated, reason);
         }
+        first.resets_dead |= options.resets_dead;
         pool.servers.push(server);
     }
-    let second_backup = pool.servers.iter().filter(|server| server.backup).nth(1);
-    if let Some(server) = second_backup.filter(|_| !proxy.all_backups && !proxy.fills_in_order) {
-        let reason = "all healthy backups share the load, as with `option allbackups`";
-        context.note(&server.origin, Class::Approximated, reason);
+    order_servers(context, proxy, &mut pool);
+    if let Some(statement) = lost_server.filter(|_| pool.servers.iter().any(|server| server.backup))
+    {
+        pool.close(
+            context,
+            &statement.origin(),
+            "without this server, the backups would be used too early",
+        );
     }
     let others = pool.servers.len().saturating_sub(1).min(u8::MAX.into()) as u32;
     if let Some((_, statement)) =
@@ -244,12 +324,20 @@ pub fn read(
     let first = first.unwrap_or(defaults);
     pool.slow_start_ms = first.slow_start.unwrap_or(0);
     pool.answers = proxy.http;
+    if let Some(statement) =
+        proxy.setting("http-reuse", "").filter(|s| proxy.http && s.word(1) == "never")
+    {
+        statement.take(1);
+        pool.connection.backend_keep_alive_ms = Some(0);
+    }
     context.spend(section.place, proxy.words())?;
     tls::originate(context, sections, proxy, first.tls, &mut pool);
     let has_servers = !pool.servers.is_empty();
+    let is_open = !pool.is_closed && pool.servers.iter().any(Server::is_usable);
     pools.push(pool);
     Ok(Backend {
         has_servers,
+        is_open,
         pool: pools.len() - 1,
         retries: retries as u8,
         client_address: first.proxy.unwrap_or(ClientAddress::None),

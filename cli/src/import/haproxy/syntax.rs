@@ -1,5 +1,6 @@
 //! Parses the syntax of haproxy.cfg: sections with one statement on each line, quoting, variables and conditionals.
 
+use super::harmless;
 use crate::import::context::{Context, Source};
 use crate::import::statement::{Place, Statement, Tree, is_one_of};
 use crate::import::values::Variables;
@@ -9,10 +10,15 @@ const SECTIONS: &str = "global defaults frontend backend listen resolvers peers 
     http-errors ring log-forward log-profile crt-store fcgi-app traces acme";
 
 /// Returns the sections, each with its statements as its block.
+///
+/// The conditions of `.if` are not evaluated. If a branch has a statement that is not harmless, the `.if` itself becomes
+/// an unknown statement of the section. If a branch begins a section, it becomes an unknown section.
 pub fn parse(context: &mut Context<'_>, source: &Source) -> Result<Vec<Statement>, Error> {
     let (mut tree, mut variables) = (Tree::default(), Variables::default());
     // The depth of `.if` blocks, and the depth at which a branch other than the first began.
     let (mut depth, mut skipped_at) = (0usize, None);
+    let (mut section, mut conditional, mut unknown) = (String::new(), Place::default(), Vec::new());
+    let mut is_marked = false;
     for (line, text) in (1..).zip(source.text.lines()) {
         let place = Place { file: source.file, line };
         let words = split(text, |text| variables.expand(context, place, text))?;
@@ -20,9 +26,21 @@ pub fn parse(context: &mut Context<'_>, source: &Source) -> Result<Vec<Statement
             continue;
         }
         let statement = context.statement(place, words)?;
+        let is_section = is_one_of(statement.keyword(), SECTIONS);
+        if depth > 0 && !statement.keyword().starts_with('.') {
+            let marker = || Statement::new(conditional, vec![".if".to_owned()]);
+            if is_section {
+                unknown.push(marker());
+            } else if !is_marked && !harmless::is_inert(&section, &statement) {
+                tree.push(marker());
+                is_marked = true;
+            }
+        }
         match statement.keyword() {
+            ".diag" | ".notice" | ".warning" => {}
             ".if" => {
                 depth += 1;
+                (conditional, is_marked) = (place, false);
                 context.explain(
                     &statement,
                     Class::Approximated,
@@ -41,7 +59,8 @@ pub fn parse(context: &mut Context<'_>, source: &Source) -> Result<Vec<Statement
                     "only the first branch of `.if` is imported",
                 );
             }
-            keyword if is_one_of(keyword, SECTIONS) => {
+            keyword if is_section => {
+                section = keyword.to_owned();
                 tree.close();
                 tree.open(statement);
             }
@@ -53,7 +72,7 @@ pub fn parse(context: &mut Context<'_>, source: &Source) -> Result<Vec<Statement
             }
         }
     }
-    Ok(tree.finish())
+    Ok(tree.finish().into_iter().chain(unknown).collect())
 }
 
 /// Splits a line into words. `expand` replaces the variables within double quotes.

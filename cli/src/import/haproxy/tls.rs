@@ -1,6 +1,6 @@
 //! Translates the TLS and protocol options of `bind` and `server`.
 
-use holdfast_schema::config::BackendProtocol;
+use holdfast_schema::config::{BackendProtocol, BackendSni};
 
 use super::proxy::Proxy;
 use crate::import::Class;
@@ -71,7 +71,7 @@ pub fn terminate(
         let mut explain =
             |last, class, reason| context.explain_words(bind, at..=last, class, reason);
         match (bind.word(at), bind.word(at + 1)) {
-            ("crt" | "crt-list", _) => {
+            ("crt" | "crt-list" | "default-crt", _) => {
                 let (chain, key) = files(sections, bind.option(at, Some).unwrap_or_default());
                 let name = context.certificate(&origin, &chain, &key);
                 if !http.certificates.contains(&name) {
@@ -110,6 +110,10 @@ pub fn terminate(
     is_weaker || is_required && http.client_ca.is_none()
 }
 
+fn is_request_host(sample: &str) -> bool {
+    is_one_of(&sample.to_ascii_lowercase(), "req.hdr(host) hdr(host) ssl_fc_sni")
+}
+
 /// Applies the options in [`SERVER_OPTIONS`] to a backend's pool. The first server's values apply to all servers.
 pub fn originate(
     context: &mut Context<'_>,
@@ -140,10 +144,17 @@ pub fn originate(
             "cookie" => (Class::NotNeeded, "proxies choose the values of cookies themselves"),
             _ if !proxy.http => (Class::LeftOut, TLS_REASON),
             _ if value(name).is_none_or(|(_, first)| first != text) => {
+                if is_one_of(name, "verify verifyhost ca-file") && text != "none" {
+                    pool.close(
+                        context,
+                        &statement.origin(),
+                        "its certificate would be verified like the first server's",
+                    );
+                }
                 (Class::LeftOut, "the first server's options apply to the whole group")
             }
-            "sni" if !text.starts_with("str(") => {
-                (Class::LeftOut, "`backend-server-name` is a fixed name")
+            "sni" if !text.starts_with("str(") && !is_request_host(text) => {
+                (Class::LeftOut, "the server name is a fixed name or the request's host")
             }
             "proto" if !matches!(text, "h1" | "h2") => {
                 (Class::LeftOut, "proxies use only HTTP with servers")
@@ -170,5 +181,13 @@ pub fn originate(
         value("ca-file").filter(|_| text("verify") != Some("none")).map(|(statement, file)| {
             context.authority(&statement.origin(), &in_folder(global(sections), "ca-base", file))
         });
+    // Without `ca-file`, newer releases verify against the system's CAs.
+    let system = value("verify").filter(|(_, mode)| *mode == "required");
+    let ca = ca.or_else(|| Some(context.authority(&system?.0.origin(), SYSTEM_CA)));
+    if name.is_none() && text("sni").is_some_and(is_request_host) {
+        (pool.connection.backend_tls, pool.connection.backend_ca) = (true, ca);
+        pool.connection.backend_sni = Some(BackendSni::Host);
+        return;
+    }
     pool.use_tls(context, ca, name);
 }

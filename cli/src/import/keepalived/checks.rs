@@ -1,6 +1,6 @@
 //! Reads the health check of a keepalived `real_server`.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use holdfast_schema::config::{
     CheckType, HealthCheck, HealthSpec, NumberSet, check_name, format_millis, limits,
@@ -10,8 +10,8 @@ use super::syntax::CHECKS;
 use crate::import::Class;
 use crate::import::context::{Context, Explanation};
 use crate::import::model::{Host, MONITORING_REASON, check_count};
-use crate::import::statement::Statement;
-use crate::import::values::{self, number, owned, seconds, split_words};
+use crate::import::statement::{Statement, is_one_of};
+use crate::import::values::{self, literal_pattern, number, owned, seconds, split_words};
 
 const OTHERS: &[Explanation] = &[
     (
@@ -30,8 +30,15 @@ const OTHERS: &[Explanation] = &[
     ("http_protocol helo_name", Class::Approximated, "the check uses a fixed value"),
     ("user", Class::Approximated, "check programs run unprivileged"),
     ("misc_dynamic", Class::LeftOut, "a program cannot set weights, and only exit code 0 passes"),
-    ("url", Class::LeftOut, "a check requests one URL, which is the first"),
 ];
+
+/// The programs that run another program or a command line. Every user who may change the configuration could run any
+/// command with them.
+const INTERPRETERS: &str = "sh bash dash ash zsh ksh csh tcsh busybox env sudo su runuser timeout nice nohup xargs \
+    ssh python* perl* php* ruby* lua* node java expect awk";
+
+/// For the name of each check program, the path that it stands for.
+pub type Programs = HashMap<String, String>;
 
 /// The settings that a check inherits from its real server and virtual server.
 #[derive(Clone, Default)]
@@ -59,30 +66,28 @@ impl<'s> Inherited<'s> {
     }
 }
 
-/// Translates the first check of a real server.
+/// Translates the first check of a real server. The statements that the result lacks remain unused.
 pub fn read<'s>(
     context: &mut Context<'_>,
     server: &'s Statement,
     inherited: Inherited<'s>,
     vips: &HashSet<&Host>,
+    programs: &mut Programs,
 ) -> Option<HealthSpec> {
-    let mut blocks =
-        server.all(CHECKS).filter(|block| !matches!(block.keyword(), "BFD_CHECK" | "FILE_CHECK"));
-    let block = blocks.next()?;
-    for further in blocks {
-        context.explain(further, Class::LeftOut, "a backend has one check, which is the first");
-    }
+    let block =
+        server.all(CHECKS).find(|block| !is_one_of(block.keyword(), "BFD_CHECK FILE_CHECK"))?;
     let settings = inherited.with(block);
-    let (mut check, default_retry) = match block.take(0) {
+    let (mut check, default_retry) = match block.keyword() {
         "HTTP_GET" => (http(block, CheckType::Http, &settings), 1),
         "SSL_GET" => (http(block, CheckType::Https, &settings), 1),
         "SMTP_CHECK" => (HealthCheck::new(CheckType::Smtp), 1),
         "PING_CHECK" => (HealthCheck::new(CheckType::Icmp), 1),
         "UDP_CHECK" => (udp(block), 1),
         "DNS_CHECK" => (dns(context, block), 3),
-        "MISC_CHECK" => (program(context, block)?, 0),
+        "MISC_CHECK" => (program(context, block, programs)?, 0),
         _ => (HealthCheck::new(CheckType::Tcp), 1),
     };
+    block.take(0);
     if check.kind != CheckType::Icmp {
         check.port =
             block.setting("connect_port", |text| context.port(text)).filter(|port| *port != 0);
@@ -124,11 +129,8 @@ fn http(block: &Statement, kind: CheckType, settings: &Inherited<'_>) -> HealthC
     check.host = url.setting("virtualhost", owned).or(check.host);
     let is_md5 = |text: &str| text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     check.digest = url.setting("digest", |text| is_md5(text).then(|| text.to_ascii_lowercase()));
-    let is_literal =
-        |text: &str| !text.is_empty() && !text.contains(|c| "\\^$.|?*+()[]{}".contains(c));
-    check.expect = url.setting("regex", |text| {
-        is_literal(text).then(|| text.to_owned()).filter(|_| url.last("regex_*").is_none())
-    });
+    check.expect = url
+        .setting("regex", |text| literal_pattern(text).filter(|_| url.last("regex_*").is_none()));
     let mut ranges = Vec::new();
     for statement in url.all("status_code") {
         let parse = |text| NumberSet::parse(text, &limits::HTTP_STATUS).ok();
@@ -153,7 +155,7 @@ fn udp(block: &Statement) -> HealthCheck {
     check
 }
 
-/// Builds a UDP check that sends a DNS query (RFC 1035 section 4.1) and expects a reply with the query's ID.
+/// Builds a UDP check that sends a DNS query (RFC 1035 section 4.1) and expects a record in reply.
 fn dns(context: &mut Context<'_>, block: &Statement) -> HealthCheck {
     const ID: &str = "4846";
     let types =
@@ -166,32 +168,55 @@ fn dns(context: &mut Context<'_>, block: &Statement) -> HealthCheck {
     let labels = name.unwrap_or_default().split('.').filter(|label| !label.is_empty());
     let bytes = labels.flat_map(|label| [label.len() as u8].into_iter().chain(label.bytes()));
     let name: String = bytes.map(|byte| format!("{byte:02x}")).collect();
-    let query =
-        format!("{ID}01000001000000000000{name}00{:04x}0001", code.map_or(6, |(_, code)| *code));
-    let reason = "became a UDP check with this query; any reply passes, whatever its response code";
+    let kind = format!("{:04x}0001", code.map_or(6, |(_, code)| *code));
+    // The answer follows the question, and its name is the root or a pointer to the question's name.
+    let owner = if name.is_empty() { "00" } else { "c00c" };
+    let reason = "became a UDP check with this query, which fails unless the reply begins with a record of this \
+                  name and type; an alias does not count";
     context.note(&block.origin(), Class::Approximated, reason);
     HealthCheck {
-        send_hex: Some(query),
-        expect_hex: Some(ID.to_owned()),
+        send_hex: Some(format!("{ID}01000001000000000000{name}00{kind}")),
+        expect_hex: Some(format!("{kind}{owner}{kind}")),
         ..HealthCheck::new(CheckType::Udp)
     }
 }
 
-fn program(context: &mut Context<'_>, block: &Statement) -> Option<HealthCheck> {
-    let command = block.last("misc_path").and_then(|statement| {
-        let mut words = split_words(statement.word(1), &[], &[]);
-        words.extend(statement.words_from(2).map(str::to_owned));
-        let name = words.first()?.rsplit('/').next()?.to_owned();
-        check_name(&name).is_ok().then_some((statement, name, words))
-    });
-    let Some((statement, name, words)) = command else {
-        context.explain(
-            block,
-            Class::LeftOut,
-            "names no valid program, so the server is not checked",
-        );
-        return None;
+/// Translates a command line that means the same with and without a shell. Returns `None` for any other.
+fn program(
+    context: &mut Context<'_>,
+    block: &Statement,
+    programs: &mut Programs,
+) -> Option<HealthCheck> {
+    let statement = block.last("misc_path")?;
+    let line = statement.word(1);
+    let words = split_words(line, &[], &[]);
+    let path = words.first()?;
+    let name = path.rsplit('/').next()?.to_owned();
+    let mut unquoted = line.split('\'').step_by(2);
+    let obstacle = if statement.len() > 2 {
+        Some(
+            "keepalived's releases differ on the words after the command line; put all in one pair of quotes",
+        )
+    } else if line.contains(['$', '\\', '"'])
+        || line.matches('\'').count() % 2 == 1
+        || unquoted.any(|text| text.contains(|c| "|&;<>()`*?[{~#!".contains(c)))
+        || path.contains('=')
+        || is_one_of(&name, INTERPRETERS)
+    {
+        Some(
+            "check programs run without a shell or interpreter; put the command line into a script",
+        )
+    } else if check_name(&name).is_err() {
+        Some("the program's name is not valid for `program`; rename it")
+    } else if programs.entry(name.clone()).or_insert_with(|| path.clone()) != path {
+        Some("another check has a different program of this name; rename one of them")
+    } else {
+        None
     };
+    if let Some(reason) = obstacle {
+        context.note(&statement.origin(), Class::LeftOut, reason);
+        return None;
+    }
     let reason = format!(
         "install `{name}` on every director, in the folder that `check-programs` names; it runs unprivileged and \
          without a shell"

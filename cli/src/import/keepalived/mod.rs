@@ -1,5 +1,6 @@
 //! Reads keepalived.conf, including the dialect of DPVS.
 
+mod access;
 mod checks;
 mod syntax;
 mod vrrp;
@@ -13,11 +14,13 @@ use holdfast_schema::session::ForwardingMode;
 
 use super::context::{Context, Explanation};
 use super::ipvs::{self, Method, VirtualService};
-use super::model::{Front, Host, IDLE_REASON, MONITORING_REASON, Model, PROCESS_REASON, Server};
+use super::model::{
+    Front, Host, IDLE_REASON, MONITORING_REASON, Model, PROCESS_REASON, Server, Service,
+};
 use super::statement::Statement;
 use super::values::{self, number, prefix_length, seconds};
 use super::{Class, Error};
-use checks::Inherited;
+use checks::{Inherited, Programs};
 pub use syntax::parse;
 
 /// The spellings that are suggested for an unknown keyword.
@@ -43,7 +46,11 @@ const TOP: &[Explanation] = &[
         Class::Network,
         "`lip-pool` holds the local addresses of all directors",
     ),
-    ("virtual_server_group", Class::NotNeeded, "no virtual server uses this group"),
+    (
+        "virtual_server_group deny_address_group allow_address_group",
+        Class::NotNeeded,
+        "no virtual server uses this group",
+    ),
     ("instance use_pid_dir child_wait_time", Class::NotNeeded, PROCESS_REASON),
     (
         "@*",
@@ -80,11 +87,6 @@ const SERVICE: &[Explanation] = &[
         Class::LeftOut,
         "directors run no scripts when health changes; use an alert (docs/alerts.md)",
     ),
-    (
-        "@*",
-        Class::LeftOut,
-        "the line applies only to some hosts; remove the condition to import it",
-    ),
 ];
 
 pub fn read(context: &mut Context<'_>, statements: &[Statement]) -> Result<Model, Error> {
@@ -108,9 +110,12 @@ pub fn read(context: &mut Context<'_>, statements: &[Statement]) -> Result<Model
     }
     let groups: HashMap<&str, &Statement> =
         with("virtual_server_group").map(|group| (group.word(1), group)).collect();
-    let mut model = Model::default();
+    let (mut model, mut programs) = (Model::default(), Programs::new());
+    let lists = access::Lists::new(context, statements)?;
     for block in with("virtual_server") {
-        if let Some(service) = virtual_server(context, block, &groups)? {
+        if let Some(mut service) = virtual_server(context, block, &groups, &mut programs)? {
+            lists.apply(block, &mut service.service);
+            access::close_for_losses(context, block, &mut service.service);
             service.finish(context, &mut model, timeouts);
         }
     }
@@ -202,11 +207,12 @@ fn virtual_server(
     context: &mut Context<'_>,
     block: &Statement,
     groups: &HashMap<&str, &Statement>,
+    programs: &mut Programs,
 ) -> Result<Option<VirtualService>, Error> {
     let protocol =
         match block.setting("protocol", |word| Some(word.to_ascii_uppercase())).as_deref() {
-            None | Some("TCP") => Protocol::Tcp,
-            Some("UDP") => Protocol::Udp,
+            Some("TCP") => Protocol::Tcp,
+            None | Some("UDP") => Protocol::Udp,
             Some(_) => {
                 context.explain(block, Class::LeftOut, "its protocol is neither TCP nor UDP");
                 return Ok(None);
@@ -248,19 +254,16 @@ fn virtual_server(
     if let (Host::Mark { mark, .. }, "fwmark") = (&service.fronts[0].host, block.word(1)) {
         service.name = format!("fwmark-{mark}");
         service.options.persistence_table = Some(service.name.clone());
-        // IPVS applies a mark to every protocol.
-        if block.last("protocol").is_none() {
-            service.fronts.push(Front { protocol: Protocol::Udp, ..service.fronts[0].clone() });
-        }
     }
     if let Some(statement) = block.last("persistence_timeout") {
         let timeout = if statement.len() == 1 {
-            statement.value(0, |_| Some(360_000))
+            statement.value(0, |_| Some(ipvs::PERSISTENCE_MS))
         } else {
             statement.value(1, seconds)
         };
         service.options.persistence_ms = timeout.filter(|ms| *ms > 0);
     }
+    apply_defaults(context, block, service);
     service.persistence_prefix = block.setting("persistence_granularity", prefix_length);
     if let Some(statement) = block.last("lb_algo lvs_sched") {
         result.scheduler = (statement.take(1).to_owned(), statement.origin());
@@ -275,15 +278,44 @@ fn virtual_server(
             Protocol::Tcp => context.explain(statement, Class::NotNeeded, "applies only to UDP"),
         }
     }
-    servers(context, block, &mut result)?;
+    servers(context, block, programs, &mut result)?;
     quorum(context, block, &mut result);
     context.explain_known(&block.children, SERVICE);
     Ok(Some(result))
 }
 
+/// Applies the protocols and the persistence that keepalived uses although the block does not name them.
+fn apply_defaults(context: &mut Context<'_>, block: &Statement, service: &mut Service) {
+    let marks = service.fronts.iter().filter(|front| matches!(front.host, Host::Mark { .. }));
+    let other = |protocol| if protocol == Protocol::Tcp { Protocol::Udp } else { Protocol::Tcp };
+    let added: Vec<_> =
+        marks.map(|front| Front { protocol: other(front.protocol), ..front.clone() }).collect();
+    match block.last("protocol") {
+        Some(statement) if !added.is_empty() => {
+            let reason = "keepalived ignores it for a firewall mark, so TCP and UDP get listeners";
+            context.note(&statement.origin(), Class::NotNeeded, reason);
+        }
+        None if added.len() < service.fronts.len() => {
+            let reason =
+                "has no `protocol`, so it uses UDP, as in keepalived 2; older releases use TCP";
+            context.note(&service.origin, Class::Approximated, reason);
+        }
+        _ => {}
+    }
+    let has_all_ports =
+        |front: &Front| matches!(front.host, Host::Address(_)) && front.ports.only().is_none();
+    if service.options.persistence_ms.is_none() && service.fronts.iter().any(has_all_ports) {
+        service.options.persistence_ms = Some(ipvs::PERSISTENCE_MS);
+        let reason = "has no port, so keepalived makes it persistent for 6 minutes";
+        context.note(&service.origin, Class::Approximated, reason);
+    }
+    service.fronts.extend(added);
+}
+
 fn servers(
     context: &mut Context<'_>,
     block: &Statement,
+    programs: &mut Programs,
     result: &mut VirtualService,
 ) -> Result<(), Error> {
     let default_method = method(context, block).unwrap_or((ForwardingMode::Dnat, Tunnel::Ipip));
@@ -316,7 +348,9 @@ fn servers(
         }
         inhibit_on_failure(context, real, has_persistence);
         context.spend_bytes(real.place, inherited.virtual_host.as_ref().map_or(0, String::len))?;
-        if let Some(health) = checks::read(context, real, inherited.clone().with(real), &vips) {
+        if let Some(health) =
+            checks::read(context, real, inherited.clone().with(real), &vips, programs)
+        {
             server.health = health;
         }
         result.methods.push(method(context, real).unwrap_or(default_method));
@@ -361,20 +395,15 @@ fn quorum(context: &mut Context<'_>, block: &Statement, result: &mut VirtualServ
             );
         } else if statement.keyword() == "hysteresis" {
             if value > 0 {
-                context.explain(
-                    statement,
-                    Class::LeftOut,
-                    "to delay the return from the backup, set `failback-delay`",
-                );
+                let cause =
+                    "the servers would take over from the backup too early; set `failback-delay`";
+                pool.close(context, &statement.origin(), cause);
             }
         } else if let Some(most) = weights.iter().max() {
             pool.min_healthy = Some(value.div_ceil(*most)).filter(|count| *count > 1);
-            if weights.iter().any(|weight| weight != most && *weight < value) {
-                context.explain(
-                    statement,
-                    Class::Approximated,
-                    "`min-healthy` counts backends instead of weights",
-                );
+            if weights.iter().any(|weight| value.div_ceil(*weight) != value.div_ceil(*most)) {
+                let cause = "`min-healthy` counts backends instead of weights";
+                pool.close(context, &statement.origin(), cause);
             }
         }
     }

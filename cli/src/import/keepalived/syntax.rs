@@ -86,7 +86,16 @@ impl Parser {
         self.flush(context)?;
         let statement = context.statement(place, words)?;
         if is_one_of(statement.keyword(), "include includer includem includew includeb includea") {
-            for source in context.include(&statement, 1, place.file, depth, "")? {
+            let notes = context.note_count();
+            let sources = context.include(&statement, 1, place.file, depth, "")?;
+            if context.note_count() > notes && self.tree.depth() > 0 {
+                // No reader uses this copy, so it counts as a lost setting of the enclosing block.
+                self.tree.push(Statement::new(
+                    place,
+                    statement.words_from(0).map(String::from).collect(),
+                ));
+            }
+            for source in sources {
                 self.file(context, &source, depth + 1)?;
             }
             self.tree.push(statement);

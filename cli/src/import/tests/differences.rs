@@ -57,8 +57,7 @@ fn host_name_in_address_list_never_admits_more_clients() {
 #[test]
 fn lost_condition_of_tcp_service_denies_all() {
     for text in [
-        "frontend a\nbind 10.9.0.1:80\nuse_backend b if { src 10.1.0.0/16 }\nbackend b\nserver s 10.9.1.1:80",
-        "listen a\nserver s 10.9.1.1:80 ssl\nbind 10.9.0.1:80 ssl crt a.pem verify required",
+        "listen a\nbind 10.9.0.1:80\ntcp-request content reject if { req.len gt 9 }\nserver s 10.9.1.1:80",
         "stream { map $remote_addr $u { 10.1.0.1 10.9.1.1:1; }\nserver { listen 1;\nproxy_pass $u; } }",
     ] {
         imported(text).has(r#"deny = ["0.0.0.0/0"]"#).notes(3, LeftOut, "denies every client");
@@ -74,7 +73,7 @@ fn expected_string_alone_accepts_every_status() {
     };
     assert_eq!(status("").as_deref(), Some("100-599"));
     assert_eq!(status("http-check expect status 204\n").as_deref(), Some("204"));
-    assert_eq!(status("http-check expect ! rstatus ^5\n"), None);
+    assert_eq!(status("http-check expect ! rstatus ^5\n").as_deref(), Some("100-499"));
 }
 
 #[test]
@@ -88,8 +87,7 @@ fn stop_branch_removes_no_service() {
 
 #[test]
 fn direct_return_without_lips_reports_skipped_check() {
-    let text =
-        "virtual_server 10.9.0.1 80 {\nlb_kind DR\nreal_server 10.9.1.1 80 {\nTCP_CHECK {\n}\n}\n}";
+    let text = "virtual_server 10.9.0.1 80 {\nprotocol TCP\nlb_kind DR\nreal_server 10.9.1.1 80 {\nTCP_CHECK {\n}\n}\n}";
     imported(text).notes(1, Network, "second check");
     let options = Options { lip_pool: vec!["10.8.0.0/28".parse().unwrap()], ..Default::default() };
     let notes = attempt(text.as_bytes(), &options, &[]).unwrap().notes;

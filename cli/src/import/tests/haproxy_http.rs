@@ -54,6 +54,17 @@ fn inexpressible_restriction_gets_review_rule() {
         ("http-request redirect location /login unless { req.cook(id) -m found }", "h/", None),
         ("http-request set-path /public%[path] if { hdr(host) h }", "h/", Some("i/")),
         ("use_backend locked if { path_end .cgi }", "h/a.cgi", None),
+        ("use_backend b if { hdr(host) h } { src 10.1.0.0/16 }", "h/", Some("i/")),
+        ("use_backend b if { hdr(host) h:8080 }", "h/", Some("i/")),
+        ("http-request shiny if { hdr(host) h }", "h/", Some("i/")),
+        ("http-request set-src hdr(x-forwarded-for)", "h/", None),
+        ("http-request set-header Host %[path,field(2,/)]", "h/", None),
+        ("http-request deny if { pathq -m str /x?a }", "h/x", None),
+        (
+            "http-request redirect location /login if { path_beg /x/admin }",
+            "h/x/admin.php",
+            Some("h/y"),
+        ),
     ] {
         let result = frontend(rules);
         result.routes(80, &[(closed, "review")]).notes(5, LeftOut, "review-N");
@@ -62,6 +73,43 @@ fn inexpressible_restriction_gets_review_rule() {
     let result = frontend("use_backend locked if { hdr(host) h }");
     result.routes(80, &[("h/", "review"), ("i/", "a")]).has(r#"host = ["h"]; group = "locked""#);
     assert!(result.spec.listeners[0].options.allow.is_empty());
+}
+
+#[test]
+fn rule_after_changed_host_gets_review_rule() {
+    frontend("http-request set-header Host h if { path /x }\nhttp-request deny if { hdr(host) h }")
+        .routes(80, &[("i/x", "review"), ("i/y", "a"), ("h/y", "403")]);
+}
+
+#[test]
+fn lost_setting_of_backend_closes_only_its_rules() {
+    let rules =
+        "use_backend c if { hdr(host) h }\ndefault_backend a\nbackend c\nserver s 10.9.1.4:80";
+    frontend(&format!("{rules}\nuse-server s if {{ path /x }}\nfrontend g"))
+        .routes(80, &[("h/", "review"), ("i/", "a")])
+        .has(r#"host = ["h"]; group = "c""#);
+    frontend(&format!("{rules}\nhttp-reuse never\nfrontend g")).has("backend-keep-alive = 0");
+}
+
+#[test]
+fn statistics_page_is_not_forwarded() {
+    frontend("stats uri /stats").routes(80, &[("h/stats", "404"), ("h/", "a")]);
+}
+
+#[test]
+fn tls_listener_closes_for_untestable_choice() {
+    let with = |rules: &str| {
+        imported(&format!(
+            "frontend f\nbind 10.9.0.1:443\n{rules}\nbackend a\nserver s 10.9.1.1:443\nbackend b\nserver s 10.9.1.2:443"
+        ))
+    };
+    let wait =
+        "tcp-request inspect-delay 5s\ntcp-request content accept if { req_ssl_hello_type 1 }\n";
+    let by_name = "use_backend b if { req_ssl_sni b.test }";
+    assert!(!with(&format!("{wait}{by_name}\ndefault_backend a")).is_closed());
+    assert!(with(&format!("{by_name}\ndefault_backend a")).is_closed());
+    assert!(with(&format!("{wait}{by_name} {{ src 10.1.0.0/16 }}\ndefault_backend a")).is_closed());
+    assert!(with(&format!("{wait}use_backend a unless {{ req_ssl_sni b.test }}")).is_closed());
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Tests of the importer, with files in memory.
 
+mod closures;
 mod differences;
 mod fuzz;
 mod haproxy_http;
@@ -9,7 +10,7 @@ mod properties;
 mod saved_files;
 mod vrrp;
 
-use holdfast_schema::config::{ClusterSpec, parse_cluster};
+use holdfast_schema::config::{ClusterSpec, ListenerSpec, parse_cluster};
 
 use super::{Class, Error, Files, Note, Options, import};
 
@@ -100,6 +101,14 @@ impl Outcome {
             assert_eq!(self.route(port, request), *expected, "{request} in\n{}", self.text);
         }
         self
+    }
+
+    /// Whether every listener denies every client for review.
+    fn is_closed(&self) -> bool {
+        let denies_all = |l: &ListenerSpec| {
+            l.options.deny.iter().any(|p| p.length() == 0) && l.options.allow.is_empty()
+        };
+        self.spec.listeners.iter().all(denies_all)
     }
 
     fn lines_of(&self, class: Class) -> Vec<usize> {

@@ -121,7 +121,7 @@ fn haproxy_proxies_keep_their_meaning() {
         .has(r#"allow = ["10.20.0.0/16"]; deny = ["10.20.7.0/24"]; max-connections = 900"#)
         .has("max-connections-per-client = 8; max-new-connections-per-client = 5; retries = 2")
         .has(r#"slow-start = "30s""#)
-        .has(r#"health = { type = "postgresql", user = "probe", interval = "4s", timeout = "4s", fall = 2 }"#)
+        .has(r#"health = { type = "tcp", send-hex = "0000001400030000757365720070726f62650000", expect-hex = "52000000", interval = "4s", timeout = "4s", fall = 2 }"#)
         .has(r#"address = "10.9.1.1:5432"; weight = 30; max-connections = 200"#)
         .has(r#"health = { port = 5433, proxy-header = "none" }"#)
         .has(r#"weight = 10; host = "db.far.test"; port = 5432; backup = true"#)
@@ -139,18 +139,15 @@ fn haproxy_proxies_keep_their_meaning() {
 #[test]
 fn tcp_check_dialogue_becomes_one_exchange() {
     let text = "listen a\nbind 10.9.0.1:1\noption tcp-check\ntcp-check connect port 7\ntcp-check send A\\n\n\
-                tcp-check expect string a\ntcp-check send B\\n\ntcp-check expect string b\ntcp-check send QUIT\\n\n\
-                tcp-check expect string bye\ntcp-check connect port 8\nserver s 10.9.1.1:1 check";
+                tcp-check send B\\n\ntcp-check expect rstring b\ntcp-check send QUIT\\n\n\
+                tcp-check expect string bye\nserver s 10.9.1.1:1 check";
     let result = imported(text);
     let check = &result.spec.groups[0].health.check;
     assert_eq!(
         (check.port, check.send.as_deref(), check.expect.as_deref()),
         (Some(7), Some("A\nB\n"), Some("b"))
     );
-    assert_eq!(
-        (result.lines_of(Approximated), result.lines_of(LeftOut)),
-        (vec![6, 9, 10], vec![11])
-    );
+    assert_eq!((result.lines_of(Approximated), result.lines_of(LeftOut)), (vec![8, 9], vec![]));
 }
 
 #[test]
@@ -163,7 +160,7 @@ fn terminated_tls_in_tcp_mode_gets_no_listener() {
 
 #[test]
 fn untranslated_access_rule_denies_all_unless_it_counts() {
-    let text = "listen a\nbind 10.9.0.1:80\nacl x src 10.1.0.0/16\nacl y dst_port 80\nacl z src -f list\n\
+    let text = "listen a\nbind 10.9.0.1:80\nacl x src 10.1.0.0/16\nacl y dst 10.9.0.1\nacl z src -f list\n\
                 tcp-request content reject if x y\ntcp-request content reject if z\nserver s 10.9.1.1:80";
     let result =
         attempt(text.as_bytes(), &Options::default(), &[("list", "# bad\n10.3.0.1\n")]).unwrap();

@@ -36,7 +36,7 @@ fn any_one_missing_brace_loses_no_server() {
         assert_eq!(count(&text), count(KEEPALIVED), "{text}");
         assert!(imported(&text).notes.iter().any(|note| note.reason.contains("no closing brace")));
     }
-    imported(&KEEPALIVED.replace("53{", "53")).notes(41, Approximated, "no opening brace");
+    imported(&KEEPALIVED.replace("53{", "53")).notes(42, Approximated, "no opening brace");
 }
 
 #[test]

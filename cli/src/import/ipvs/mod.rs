@@ -1,121 +1,29 @@
 //! Reads IPVS rules: the output of `ipvsadm-save`, or a script of `ipvsadm` commands. The keepalived reader shares the
 //! translation of schedulers and forwarding methods.
 
-use std::collections::{HashMap, HashSet};
+mod script;
+mod service;
 
-use holdfast_schema::config::{Scheduler, Tunnel};
+use std::collections::HashMap;
+
+use holdfast_schema::config::Tunnel;
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::ForwardingMode;
 
-use super::context::{Context, Source};
-use super::model::{Front, Host, Model, Pool, Server, Service};
-use super::statement::{Origin, Place, Statement, is_one_of};
-use super::text::continued_lines;
-use super::values::{self, Variables, number, prefix_length, seconds, split_port, split_words};
+use super::context::Context;
+use super::model::{Front, Host, Model, Server, UNKNOWN_CAUSE};
+use super::statement::{Statement, is_one_of};
+use super::values::{self, number, prefix_length, seconds, split_port};
 use super::{Class, Error};
+pub use script::{is_command, parse};
+pub use service::{Method, VirtualService};
 
-/// The kernel's idle timeout for UDP. Its timeout for TCP equals Holdfast's default.
-const UDP_TIMEOUT_MS: u32 = 300_000;
 /// The timeout of `-p` without a value. ipvsadm's manual gives 300 seconds, but the program uses 360.
-const PERSISTENCE_MS: u32 = 360_000;
+pub const PERSISTENCE_MS: u32 = 360_000;
 
 pub const ONE_PACKET_REASON: &str = "datagrams are scheduled by flow, not one by one";
 pub const LOWER_THRESHOLD_REASON: &str =
     "a backend gets sessions again as soon as it is below `max-connections`";
-
-/// A forwarding method.
-pub type Method = (ForwardingMode, Tunnel);
-
-/// A virtual service, as ipvsadm and keepalived describe it.
-pub struct VirtualService {
-    pub service: Service,
-    pub pool: Pool,
-    /// The method of each server of the pool.
-    pub methods: Vec<Method>,
-    /// The scheduler's name, and the statement that sets it.
-    pub scheduler: (String, Origin),
-    /// Whether `sh` or `mh` also hashes the client's port.
-    pub hashes_port: bool,
-}
-
-impl VirtualService {
-    pub fn new(origin: Origin, name: &str) -> VirtualService {
-        VirtualService {
-            service: Service::new(origin.clone(), name, 0),
-            pool: Pool { origin: origin.clone(), ..Default::default() },
-            methods: Vec::new(),
-            scheduler: ("wlc".to_owned(), origin),
-            hashes_port: false,
-        }
-    }
-
-    /// Adds the service to the model. `timeouts` are the idle timeouts for TCP and UDP, if the file sets them.
-    pub fn finish(self, context: &mut Context<'_>, model: &mut Model, timeouts: [Option<u32>; 2]) {
-        let VirtualService {
-            mut service,
-            mut pool,
-            methods,
-            scheduler: (name, origin),
-            hashes_port,
-        } = self;
-        let (scheduler, difference) = match name.as_str() {
-            "rr" | "wrr" => (Scheduler::RoundRobin, None),
-            "lc" | "wlc" => (Scheduler::LeastConnections, None),
-            "sh" | "mh" if hashes_port => (Scheduler::Maglev, None),
-            "sh" | "mh" => (Scheduler::SourceHash, None),
-            "sed" | "nq" | "twos" | "lblc" | "lblcr" | "ovf" => (
-                Scheduler::LeastConnections,
-                Some((Class::Approximated, "became `least-connections`")),
-            ),
-            "dh" | "conhash" => {
-                (Scheduler::SourceHash, Some((Class::Approximated, "became `source-hash`")))
-            }
-            "fo" => {
-                let most =
-                    pool.servers.iter().filter(|s| !s.backup).map(|s| s.weight).max().unwrap_or(0);
-                let primary = pool.servers.iter().position(|s| !s.backup && s.weight == most);
-                pool.servers
-                    .iter_mut()
-                    .enumerate()
-                    .for_each(|(at, s)| s.backup = Some(at) != primary);
-                let reason = "the heaviest server is the primary, and the others share the load as its backups";
-                (Scheduler::RoundRobin, Some((Class::Approximated, reason)))
-            }
-            _ => {
-                let reason =
-                    "IPVS has no such scheduler; its default, `wlc`, became `least-connections`";
-                (Scheduler::LeastConnections, Some((Class::Approximated, reason)))
-            }
-        };
-        if let Some((class, reason)) = difference {
-            context.note(&origin, class, reason);
-        }
-        if matches!(name.as_str(), "rr" | "lc") {
-            let weights: HashSet<u32> =
-                pool.servers.iter().filter(|s| !s.backup).map(|s| s.weight).collect();
-            if weights.iter().filter(|weight| **weight > 0).count() > 1 {
-                context.note(
-                    &origin,
-                    Class::NotNeeded,
-                    "this scheduler ignores weights, so they were made equal",
-                );
-            }
-            pool.servers.iter_mut().for_each(|server| server.weight = server.weight.min(1));
-        }
-        let method = methods.first().copied().unwrap_or((ForwardingMode::DsrL2, Tunnel::Ipip));
-        for (server, _) in pool.servers.iter().zip(&methods).filter(|(_, own)| **own != method) {
-            let reason = "its forwarding method differs; a listener has one mode, which is that of the first server";
-            context.note(&server.origin, Class::LeftOut, reason);
-        }
-        (service.mode, service.options.tunnel) = method;
-        service.options.scheduler = scheduler;
-        service.tcp_idle_ms = timeouts[0];
-        service.udp_idle_ms = timeouts[1].or(Some(UDP_TIMEOUT_MS));
-        service.pool = Some(model.pools.len());
-        model.services.push(service);
-        model.pools.push(pool);
-    }
-}
 
 pub fn tunnel(name: &str) -> Option<Tunnel> {
     [("ipip", Tunnel::Ipip), ("gre", Tunnel::Gre), ("gue", Tunnel::Gue)]
@@ -125,49 +33,6 @@ pub fn tunnel(name: &str) -> Option<Tunnel> {
 
 /// The reason for the note on a GUE tunnel.
 pub const GUE_REASON: &str = "directors send GUE to UDP port 6080; the servers must listen there";
-
-/// Whether a word of a script starts ipvsadm.
-pub fn is_command(word: &str) -> bool {
-    word.rsplit('/').next() == Some("ipvsadm")
-}
-
-/// Returns one statement for each command, without the name `ipvsadm`.
-pub fn parse(context: &mut Context<'_>, source: &Source) -> Result<Vec<Statement>, Error> {
-    let (mut statements, mut variables) = (Vec::new(), Variables::default());
-    for (line, text) in continued_lines(&source.text) {
-        let place = Place { file: source.file, line };
-        let words = split_words(&variables.expand(context, place, &text)?, &['#'], &[';', '&']);
-        for command in words.split(|word| word == ";" || word == "&") {
-            if let [definition] = command.strip_prefix(&["export".to_owned()]).unwrap_or(command)
-                && variables.define(definition)
-            {
-                continue;
-            }
-            let start =
-                command.iter().take(2).position(|word| is_command(word)).map_or(0, |at| at + 1);
-            let words: Vec<String> =
-                command[start..].iter().flat_map(|word| split_options(word)).collect();
-            if !words.is_empty() {
-                statements.push(context.statement(place, words)?);
-            }
-        }
-    }
-    Ok(statements)
-}
-
-/// Splits `--weight=2`, `-w2` and `-At` into two words.
-fn split_options(word: &str) -> Vec<String> {
-    match (word.split_once('='), word.split_at_checked(2)) {
-        (Some((option, value)), _) if word.starts_with("--") => vec![option.into(), value.into()],
-        (_, Some((option @ ("-A" | "-a" | "-E" | "-e"), rest @ ("t" | "u" | "f")))) => {
-            vec![option.into(), format!("-{rest}")]
-        }
-        (_, Some((option @ ("-w" | "-p" | "-s"), rest))) if !rest.is_empty() => {
-            vec![option.into(), rest.into()]
-        }
-        _ => vec![word.into()],
-    }
-}
 
 /// The index of the first of these options in a command.
 fn find(command: &Statement, options: &str) -> Option<usize> {
@@ -219,10 +84,12 @@ struct Entry {
     service: VirtualService,
     servers: Vec<Option<(Server, Method)>>,
     positions: HashMap<(Host, u16), usize>,
+    /// Whether a command for the service was not understood completely.
+    is_closed: bool,
 }
 
 pub fn read(context: &mut Context<'_>, commands: &[Statement]) -> Result<Model, Error> {
-    let (mut table, mut timeouts) = (Table::default(), [None; 2]);
+    let (mut table, mut timeouts, mut lost) = (Table::default(), [None; 2], Vec::new());
     let last_addition =
         commands.iter().rposition(|command| is_one_of(command.keyword(), "-A --add-service"));
     for (position, command) in commands.iter().enumerate() {
@@ -252,32 +119,39 @@ pub fn read(context: &mut Context<'_>, commands: &[Statement]) -> Result<Model, 
             }
             "-A" | "--add-service" | "-E" | "--edit-service" | "-D" | "--delete-service" | "-a"
             | "--add-server" | "-e" | "--edit-server" | "-d" | "--delete-server" => {
-                if let Err(reason) = change(context, &mut table, command) {
-                    context.explain(command, Class::LeftOut, reason);
+                let key = service_key(context, command);
+                let result = key.clone().map(|key| change(context, &mut table, command, key));
+                let entry =
+                    key.and_then(|key| table.services[*table.positions.get(&key)?].as_mut());
+                // A variable without a value may stand for any service or server.
+                let has_variable = command.words_from(0).any(|word| word.contains(['$', '`']));
+                match (result, entry) {
+                    (Some(Ok(())), None) => {}
+                    (Some(Ok(())), Some(_)) if command.is_complete() => {}
+                    (Some(Err(reason)), _) if !has_variable => {
+                        context.explain(command, Class::LeftOut, reason)
+                    }
+                    (_, Some(entry)) => {
+                        entry.is_closed = true;
+                        context.note_closure(&command.origin(), UNKNOWN_CAUSE);
+                    }
+                    _ if has_variable => lost.push(command),
+                    _ => context.explain(
+                        command,
+                        Class::LeftOut,
+                        "names no valid TCP, UDP or firewall-mark service",
+                    ),
                 }
             }
             _ => {}
         }
     }
-    context.explain_known(
-        commands,
-        &[
-            (
-                "--start-daemon --stop-daemon",
-                Class::NotNeeded,
-                "directors always share their sessions",
-            ),
-            ("-L* -l* --list -S* --save -Z --zero", Class::NotNeeded, "does not change the rules"),
-            ("ip ifconfig route sysctl arping modprobe", Class::Network, "see docs/from-ipvs.md"),
-            (
-                "iptables ip6tables nft",
-                Class::LeftOut,
-                "firewall rules are not read; for marks, pass `--fwmark`",
-            ),
-        ],
-    );
+    script::explain_harmless(context, commands);
+    lost.extend(commands.iter().filter(|command| !command.is_handled()));
+    lost.iter().for_each(|command| context.note_closure(&command.origin(), UNKNOWN_CAUSE));
     let mut model = Model::default();
-    for Entry { mut service, servers, .. } in table.services.into_iter().flatten() {
+    for Entry { mut service, servers, is_closed, .. } in table.services.into_iter().flatten() {
+        service.service.is_closed = is_closed || !lost.is_empty();
         (service.pool.servers, service.methods) = servers.into_iter().flatten().unzip();
         service.finish(context, &mut model, timeouts);
     }
@@ -289,9 +163,8 @@ fn change(
     context: &mut Context<'_>,
     table: &mut Table,
     command: &Statement,
+    key: Key,
 ) -> Result<(), &'static str> {
-    let key =
-        service_key(context, command).ok_or("names no valid TCP, UDP or firewall-mark service")?;
     let position = table.positions.get(&key).copied();
     if is_one_of(command.keyword(), "-A --add-service") {
         if position.is_some() {
@@ -303,6 +176,7 @@ fn change(
             service,
             servers: Vec::new(),
             positions: HashMap::new(),
+            is_closed: false,
         }));
         return Ok(());
     }
@@ -374,6 +248,12 @@ fn virtual_service(
     {
         result.hashes_port = flags.contains("-port") || flags.contains("flag-2");
     }
+    if let Some(index) = find(command, "--pe") {
+        let reason = "persistence always goes by the client's address";
+        context.explain_words(command, index..=index + 1, Class::LeftOut, reason);
+    }
+    // The netmask has no effect without persistence.
+    option(command, "-M --netmask", prefix_length);
     if let Some(index) = find(command, "-o --ops") {
         context.explain_words(command, index..=index, Class::LeftOut, ONE_PACKET_REASON);
     }
@@ -398,6 +278,14 @@ fn real_server(
             context.note(&server.origin, Class::Network, GUE_REASON);
         }
         flag(command, "--tun-nocsum");
+        if let Some(index) = find(command, "--tun-csum --tun-remcsum") {
+            context.explain_words(
+                command,
+                index..=index,
+                Class::LeftOut,
+                "the tunnel's header has no checksum",
+            );
+        }
         (ForwardingMode::DsrTunnel, option(command, "--tun-type", tunnel).unwrap_or(Tunnel::Ipip))
     } else {
         flag(command, "-g --gatewaying");
