@@ -4,22 +4,24 @@
 //!
 //! [`check`] runs one check over the network, [`program`] runs a check program, and [`reach`] runs a check along the
 //! path of the clients' packets. [`runner`] schedules the checks of all backends, and [`service`] exchanges reports and
-//! versions with the other directors.
+//! versions with the other directors. `password` reads the password files of checks.
 //!
 //! The other modules do no I/O. [`target`] derives each backend's check from the configuration, [`response`] parses
 //! HTTP responses, [`failure`] describes failed checks, [`tracker`] counts one backend's successes and failures,
-//! [`pace`] limits the check rate, [`aggregate`] turns reports into versions, and [`proxy`] decides which checks send a
-//! PROXY header.
+//! [`pace`] limits the check rate, `restraint` keeps checks from harming a server, [`aggregate`] turns reports into
+//! versions, and [`proxy`] decides which checks send a PROXY header.
 
 pub mod aggregate;
 pub mod check;
 pub mod failure;
 pub mod pace;
+mod password;
 pub mod program;
 pub mod proxy;
 pub mod reach;
 mod repeats;
 pub mod response;
+mod restraint;
 pub mod runner;
 pub mod service;
 pub mod target;

@@ -7,11 +7,10 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use holdfast_node::health::check::check;
+use holdfast_node::health::check::{Checker, LocalSettings};
 use holdfast_node::health::failure::Failure;
 use holdfast_node::health::pace::MAX_PROGRAMS;
 use holdfast_node::health::program::Programs;
-use holdfast_node::health::proxy::ProxyHeader;
 use holdfast_node::health::runner::Runner;
 use holdfast_node::health::target::Target;
 use holdfast_schema::bucket::BucketKey;
@@ -57,7 +56,11 @@ impl Folder {
         let mut target =
             Target::new("192.0.2.1:80".parse().unwrap(), health(program, arguments, timeout_ms));
         (target.group, target.name) = ("web".to_owned(), "b1".to_owned());
-        check(&target, &mut ProxyHeader::new(target.header), &self.programs).await.result
+        Checker::new(&target, &self.settings()).check().await.result
+    }
+
+    fn settings(&self) -> LocalSettings {
+        LocalSettings { programs: self.programs.clone(), ..Default::default() }
     }
 
     fn output(&self, name: &str) -> String {
@@ -216,7 +219,7 @@ async fn concurrent_programs_are_limited() {
         .groups
         .insert("web".to_owned(), Group { id: GroupId(1), spec, backends: backends.collect() });
     let runner = Runner::new(1_000);
-    runner.enable_programs(folder.programs.clone());
+    runner.set_settings(folder.settings());
     runner.configure(&cluster);
     eventually("all slots are in use", || folder.output("pids").lines().count() >= MAX_PROGRAMS)
         .await;

@@ -11,4 +11,5 @@ mod metrics_reference;
 mod netlink;
 mod privileges;
 mod proxy_metrics;
+mod server_states;
 mod units;

@@ -2,9 +2,10 @@
 //! this module encodes and decodes them itself.
 
 use bytes::Bytes;
-use http::{HeaderMap, Request, StatusCode};
+use http::header::AUTHORIZATION;
+use http::{HeaderMap, HeaderValue, Request, StatusCode};
 
-use super::connection::drive;
+use super::connection::{HIDDEN, drive};
 use super::{Connection, USER_AGENT};
 use crate::health::failure::{Failure, quote};
 use crate::health::target::Target;
@@ -18,16 +19,35 @@ const SERVICE_KEY: u8 = 0x0a;
 /// The protobuf key of the response's field `status`: number 1, varint.
 const STATUS_KEY: u64 = 0x08;
 
-pub(super) async fn check(connection: &mut Connection, target: &Target) -> Result<(), Failure> {
+/// Turns a part of a reply into text for a reason.
+type Show = fn(&[u8]) -> String;
+
+pub(super) async fn check(
+    connection: &mut Connection,
+    target: &Target,
+    password: Option<&str>,
+) -> Result<(), Failure> {
     let check = &target.health.check;
     let scheme = if check.tls { "https" } else { "http" };
-    let request =
+    let mut request =
         Request::post(format!("{scheme}://{}/grpc.health.v1.Health/Check", target.host()))
             .header("content-type", "application/grpc")
             .header("te", "trailers")
             .header("user-agent", USER_AGENT)
             .body(())
             .map_err(|error| Failure::Setup(format!("health `host` is not usable: {error}")))?;
+    if let Some(password) = password {
+        let mut token = HeaderValue::try_from(format!("Bearer {password}"))
+            .map_err(|_| Failure::Setup("the password has a control character".to_owned()))?;
+        token.set_sensitive(true);
+        request.headers_mut().insert(AUTHORIZATION, token);
+    }
+    // The server may repeat the token in its replies, and in the debug data of a GOAWAY frame.
+    let show: Show = if password.is_some() { |_| HIDDEN.to_owned() } else { quote };
+    let failed = |error: h2::Error| match error.reason().filter(|_| password.is_some()) {
+        Some(reason) => Failure::Backend(format!("HTTP/2: {reason}")),
+        None => Failure::Backend(format!("HTTP/2: {error}")),
+    };
     let (client, driver) = h2::client::Builder::new()
         .enable_push(false)
         .max_header_list_size(MAX_RESPONSE_BYTES as u32)
@@ -51,14 +71,10 @@ pub(super) async fn check(connection: &mut Connection, target: &Target) -> Resul
             }
         }
         // A response without a message has its status in the headers.
-        check_call_status(&body.trailers().await.map_err(failed)?.unwrap_or(head.headers))?;
-        check_serving_status(&message)
+        check_call_status(&body.trailers().await.map_err(failed)?.unwrap_or(head.headers), show)?;
+        check_serving_status(&message, show)
     };
     drive(driver, call).await
-}
-
-fn failed(error: h2::Error) -> Failure {
-    Failure::Backend(format!("HTTP/2: {error}"))
 }
 
 /// A `HealthCheckRequest`, preceded by the flag for compression and by its length.
@@ -74,7 +90,7 @@ fn request_message(service: &str) -> Vec<u8> {
     [&[0][..], &(field.len() as u32).to_be_bytes(), &field].concat()
 }
 
-fn check_call_status(trailers: &HeaderMap) -> Result<(), Failure> {
+fn check_call_status(trailers: &HeaderMap, show: Show) -> Result<(), Failure> {
     let value = |name| trailers.get(name).map(|value| value.as_bytes());
     let code = value("grpc-status").and_then(|code| str::from_utf8(code).ok()?.parse::<u8>().ok());
     let meaning = match code {
@@ -82,18 +98,18 @@ fn check_call_status(trailers: &HeaderMap) -> Result<(), Failure> {
         None => return Err(Failure::backend("the response has no gRPC status")),
         Some(5) => "the server does not know the service".to_owned(),
         Some(12) => "the server does not implement grpc.health.v1".to_owned(),
-        Some(_) => quote(value("grpc-message").unwrap_or_default()),
+        Some(_) => show(value("grpc-message").unwrap_or_default()),
     };
     Err(Failure::Backend(format!("gRPC status {}: {meaning}", code.unwrap_or_default())))
 }
 
-fn check_serving_status(message: &[u8]) -> Result<(), Failure> {
+fn check_serving_status(message: &[u8], show: Show) -> Result<(), Failure> {
     let status = match serving_status(message) {
         Some(1) => return Ok(()),
         Some(2) => "NOT_SERVING",
         Some(3) => "SERVICE_UNKNOWN",
         Some(_) => "UNKNOWN",
-        None => return Err(Failure::Backend(format!("invalid gRPC message {}", quote(message)))),
+        None => return Err(Failure::Backend(format!("invalid gRPC message {}", show(message)))),
     };
     Err(Failure::Backend(format!("the gRPC server reports {status}")))
 }

@@ -4,7 +4,7 @@
 use std::sync::{Arc, LazyLock};
 
 use holdfast_schema::config::CheckType;
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::client::Resumption;
@@ -36,16 +36,16 @@ fn config(alpn_protocols: Vec<Vec<u8>>) -> Result<Arc<ClientConfig>, Error> {
     Ok(Arc::new(config))
 }
 
-pub(super) async fn handshake(
-    tcp: TcpStream,
+pub(super) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
+    stream: S,
     target: &Target,
-) -> Result<TlsStream<TcpStream>, Failure> {
+) -> Result<TlsStream<S>, Failure> {
     let check = &target.health.check;
     let config = if check.kind == CheckType::Grpc { &HTTP2 } else { &WITHOUT_ALPN };
     let config = config.as_ref().map_err(|error| Failure::Setup(format!("TLS: {error}")))?;
     // An IP address is not sent as a server name.
     let name = check.host.as_deref().and_then(server_name).unwrap_or(target.address.ip().into());
-    let connecting = TlsConnector::from(config.clone()).connect(name, tcp);
+    let connecting = TlsConnector::from(config.clone()).connect(name, stream);
     connecting.await.map_err(|error| Failure::of_io("TLS handshake", &error))
 }
 

@@ -23,11 +23,10 @@ use tokio::time::Instant;
 use self::state::BackendState;
 pub use self::state::LocalHealth;
 use super::aggregate::HealthReport;
-use super::check::check;
+use super::check::{CheckOutcome, Checker, LocalSettings, drive};
 use super::failure::Failure;
 use super::pace;
 use super::program::Programs;
-use super::proxy::ProxyHeader;
 use super::reach::{self, Reachability};
 use super::target::{Listeners, Target};
 use crate::clock::mono_ms;
@@ -72,7 +71,7 @@ pub struct Runner {
     program_permits: Semaphore,
     /// Limits the number of those programs that check unhealthy backends.
     unhealthy_program_permits: Semaphore,
-    programs: OnceLock<Programs>,
+    settings: OnceLock<LocalSettings>,
     /// The counter that [`Runner::generation`] returns.
     generation: AtomicU64,
     /// A value of `generation`, and the report at that generation.
@@ -100,7 +99,7 @@ impl Runner {
             report: Mutex::default(),
             program_permits: Semaphore::new(pace::MAX_PROGRAMS),
             unhealthy_program_permits: Semaphore::new(pace::MAX_UNHEALTHY_PROGRAMS),
-            programs: OnceLock::new(),
+            settings: OnceLock::new(),
             counts: Mutex::default(),
             counters: CheckCounters::default(),
             warned_ms: AtomicU64::new(0),
@@ -109,15 +108,16 @@ impl Runner {
         })
     }
 
-    /// Enables the node's check programs, and the reachability checks, which its packet forwarder sends.
+    /// Enables the node's check programs and passwords, and the reachability checks, which its packet forwarder sends.
     pub fn attach_node(&self, node: &Arc<Node>) {
         let _ = self.node.set(Arc::downgrade(node));
-        self.enable_programs(Programs::of_daemon(&node.spec));
+        let passwords = node.spec.check_passwords.clone();
+        self.set_settings(LocalSettings { programs: Programs::of_daemon(&node.spec), passwords });
     }
 
-    /// Enables check programs. Call this before [`Runner::configure`].
-    pub fn enable_programs(&self, programs: Programs) {
-        let _ = self.programs.set(programs);
+    /// Enables check programs and passwords. Call this before [`Runner::configure`].
+    pub fn set_settings(&self, settings: LocalSettings) {
+        let _ = self.settings.set(settings);
     }
 
     /// Starts checks for the backends in `cluster` and stops all other checks. A backend without a check is healthy at
@@ -196,15 +196,18 @@ impl Runner {
         first: Duration,
     ) {
         let (health, timeout) = (&target.health, target.timeout());
-        let programs = self.programs.get_or_init(Programs::default);
+        let mut checker = Checker::new(&target, self.settings.get_or_init(LocalSettings::default));
         let is_program = health.check.kind == CheckType::Program;
         let unhealthy_permits =
             if is_program { &self.unhealthy_program_permits } else { &pace.unhealthy };
         let permits = if is_program { &self.program_permits } else { &self.permits };
         let mut next = Instant::now() + first;
         let mut failed = true;
-        let mut header = ProxyHeader::new(target.header);
+        // The permit for the descriptor is kept for as long as the connection of a check is open.
+        let mut permit = None;
         loop {
+            let _ = tokio::time::timeout_at(next, checker.finish()).await;
+            permit.take_if(|_| !checker.is_connected());
             tokio::time::sleep_until(next).await;
             let Some(healthy) = self.with_state(id, &target, |state| state.healthy()) else {
                 return;
@@ -212,33 +215,30 @@ impl Runner {
             // An unhealthy backend that passed its last check needs no permit from its group. Its recovery is therefore
             // not delayed by checks of unresponsive backends.
             let _group_permit = match healthy {
-                Some(false) if failed => unhealthy_permits.acquire().await.ok(),
+                Some(false) if failed && permit.is_none() => unhealthy_permits.acquire().await.ok(),
                 _ => None,
             };
-            let Ok(_permit) = permits.acquire().await else { return };
-            if healthy == Some(false) {
-                header.unconfirm();
+            if permit.is_none() {
+                permit = permits.acquire().await.ok();
             }
-            let mut checked = check(&target, &mut header, programs).await;
-            // The connection is closed during the reachability check, so that the server does not wait for the close.
-            let closing = async {
-                if let Some(connection) = checked.connection {
-                    connection.close(timeout).await;
-                }
-            };
+            if healthy == Some(false) {
+                checker.header.unconfirm();
+            }
+            let mut checked = checker.check().await;
             let recording = async {
                 if checked.result.is_ok() {
                     checked.result = self.reach(id, &target, timeout).await;
                 }
                 failed = checked.result.is_err();
-                self.record(id, &target, checked.result);
+                self.record(id, &target, checked);
                 // Add jitter, so that the directors do not all check at the same time.
                 let interval_ms =
                     health.interval_ms.max(pace.shortest_interval_ms.load(Ordering::Relaxed));
                 let pause_ms = u64::from(interval_ms) * rand::rng().random_range(90..=110) / 100;
                 next = Instant::now() + Duration::from_millis(pause_ms);
             };
-            tokio::join!(recording, closing);
+            // The connection is closed during the reachability check, so that the server does not wait for the close.
+            drive(checker.finish(), recording).await;
         }
     }
 
@@ -276,8 +276,8 @@ impl Runner {
         state.target().is_some_and(|current| std::ptr::eq(current, target)).then(|| access(state))
     }
 
-    fn record(&self, id: BackendId, target: &Target, result: Result<(), Failure>) {
-        let counter = match &result {
+    fn record(&self, id: BackendId, target: &Target, outcome: CheckOutcome) {
+        let counter = match &outcome.result {
             Ok(()) => &self.counters.passed,
             Err(Failure::Backend(_)) => &self.counters.failed,
             Err(Failure::Unverifiable) => return,
@@ -287,7 +287,7 @@ impl Runner {
             }
         };
         counter.fetch_add(1, Ordering::Relaxed);
-        let record = |state: &mut BackendState| state.record(result).then(|| state.local());
+        let record = |state: &mut BackendState| state.record(outcome).then(|| state.local());
         if let Some(Some(local)) = self.with_state(id, target, record) {
             tracing::info!(
                 backend = %target.backend,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use tokio::task::AbortHandle;
 
+use crate::health::check::CheckOutcome;
 use crate::health::failure::{Failure, printable};
 use crate::health::reach::Reachability;
 use crate::health::target::Target;
@@ -51,7 +52,10 @@ pub(super) struct BackendState {
     checks: Option<Checks>,
     tracker: HealthTracker,
     reason: Option<String>,
+    /// The warning of the latest reachability check.
     warning: Option<String>,
+    /// The warning of the latest ordinary check.
+    check_warning: Option<&'static str>,
     /// Whether the backend failed its latest reachability check.
     unreachable: bool,
     /// Whether the latest check ended with [`Failure::Setup`]. This director then does not report on the backend, so
@@ -73,14 +77,14 @@ impl BackendState {
     }
 
     pub(super) fn local(&self) -> LocalHealth {
-        let (reason, warning) = (self.reason.clone(), self.warning.clone());
-        LocalHealth { healthy: self.healthy(), reason, warning }
+        let warning = self.warning.clone().or_else(|| self.check_warning.map(str::to_owned));
+        LocalHealth { healthy: self.healthy(), reason: self.reason.clone(), warning }
     }
 
     /// Replaces the backend's task, but keeps its health state.
     pub(super) fn start_checks(&mut self, target: Arc<Target>, task: AbortHandle) {
         self.unreachable &= !target.services.is_empty();
-        (self.reason, self.warning) = (None, None);
+        (self.reason, self.warning, self.check_warning) = (None, None, None);
         self.checks = Some(Checks { target, task });
     }
 
@@ -91,7 +95,7 @@ impl BackendState {
     }
 
     /// Records the result of a check, and returns whether the backend's state changed.
-    pub(super) fn record(&mut self, result: Result<(), Failure>) -> bool {
+    pub(super) fn record(&mut self, CheckOutcome { result, warning }: CheckOutcome) -> bool {
         let Some(Checks { target, .. }) = &self.checks else { return false };
         let before = (self.healthy(), self.uncheckable);
         let (success, reason) = match &result {
@@ -102,6 +106,7 @@ impl BackendState {
             Err(Failure::Unverifiable) => return false,
         };
         self.reason = reason.map(|reason| printable(reason));
+        self.check_warning = warning;
         self.uncheckable |= matches!(result, Err(Failure::Setup(_)));
         if let Some(success) = success {
             self.uncheckable = false;

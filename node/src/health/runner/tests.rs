@@ -206,3 +206,54 @@ async fn missing_program_withdraws_report_but_not_readiness() {
     let metrics = tokio::runtime::Handle::current().metrics();
     eventually("the task ends", || metrics.num_alive_tasks() == 0).await;
 }
+
+/// MySQL's connection control delays the reply to a failed login, and keeps the slot even if the client disconnects.
+#[tokio::test]
+async fn delayed_mysql_logins_do_not_fill_the_server() {
+    for (user, healthy) in [(None, true), (Some("probe".to_owned()), false)] {
+        let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut database = group(WEB, 1, server.local_addr().unwrap(), 200);
+        (database.spec.health.check.kind, database.spec.health.check.user) =
+            (CheckType::Mysql, user);
+        let slots = Arc::new(Mutex::new(Vec::new()));
+        let held = slots.clone();
+        let accepting = tokio::spawn(async move {
+            while let Ok((mut stream, _)) = server.accept().await {
+                let _ = stream.write_all(b"\x05\0\0\0\x0a8.4\0").await;
+                held.lock().push(stream);
+            }
+        });
+        let mut cluster = cluster();
+        cluster.groups = [("web".to_owned(), database)].into();
+        let runner = Runner::new(8);
+        runner.configure(&cluster);
+        let counter = if healthy { &runner.counters.passed } else { &runner.counters.failed };
+        eventually("eight checks have a result", || counter.load(Ordering::Relaxed) >= 8).await;
+        assert_eq!(slots.lock().len(), 2);
+        let local = &runner.local()[&WEB];
+        assert_eq!(local.healthy, Some(healthy));
+        let expected = if healthy { "delays failed logins" } else { "no answer within 200 ms" };
+        assert!(local.explanation(local.healthy).unwrap().contains(expected), "{local:?}");
+
+        accepting.abort();
+        slots.lock().clear();
+        let reason = || runner.local()[&WEB].reason.clone().unwrap_or_default();
+        eventually("the end of the server is detected", || reason().contains("refused")).await;
+    }
+}
+
+#[tokio::test]
+async fn missing_password_file_withdraws_report() {
+    let mut cache = group(WEB, 1, "127.0.0.1:1".parse().unwrap(), 50);
+    cache.spec.health.check.kind = CheckType::Redis;
+    cache.spec.health.check.password_file = Some("absent".to_owned());
+    let mut cluster = cluster();
+    cluster.groups = [("web".to_owned(), cache)].into();
+    let (runner, folder) = (Runner::new(8), tempfile::tempdir().unwrap());
+    runner.set_settings(LocalSettings { passwords: folder.path().into(), ..Default::default() });
+    runner.configure(&cluster);
+    eventually("the check is prevented", || runner.uncheckable() == 1).await;
+    assert!(runner.local()[&WEB].explanation(None).unwrap().contains("absent: No such file"));
+    std::fs::write(folder.path().join("absent"), "a").unwrap();
+    eventually("the check runs", || runner.local()[&WEB].healthy == Some(false)).await;
+}

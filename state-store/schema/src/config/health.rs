@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::keys::{Kind, Only, Section};
 use super::settings::{nested_table, section, settings};
 use super::value::keywords;
+use super::values::{ValueError, problem};
 use super::{Fields, ListenerSpec, NumberSet, Settings, limits};
 use crate::flow::Protocol;
 
@@ -22,6 +23,7 @@ pub static HEALTH: Section = Section {
 
 const HTTP: Only = Only::Is("type", &["http", "https"]);
 const RAW: Only = Only::Is("type", &["tcp", "udp"]);
+const DATABASES: Only = Only::Is("type", &["redis", "mysql", "postgresql"]);
 
 settings! {
     /// How often backends are checked, and how many results change their health.
@@ -98,9 +100,9 @@ settings! {
         /// The name of the gRPC service whose health is queried.
         "service" service: Option<String> => Kind::Text, only(&[Only::Is("type", &["grpc"])]),
             absent("the whole server");
-        /// The database user that the check names. No password is sent. MySQL must accept the login.
-        "user" user: Option<String> => Kind::Text, only(&[Only::Is("type", &["mysql", "postgresql"])]),
-            absent("`\"holdfast\"`; with MySQL, only the greeting then decides");
+        /// The user as which the check logs in. MySQL must accept the login. With Redis, it needs `password-file`.
+        "user" user: Option<String> => Kind::Text, only(&[DATABASES]),
+            absent("`\"holdfast\"`, or Redis's default user");
         /// The file name of the program, in the folder that the node file's `check-programs` names.
         "program" program: Option<String> => Kind::Name, only(&[Only::Is("type", &["program"])]),
             absent("an error");
@@ -110,6 +112,19 @@ settings! {
         /// the group's listeners.
         "proxy-header" proxy_header: CheckProxyHeader => Kind::OneOf(CheckProxyHeader::WORDS),
             only(&[Only::Is("type", &["tcp", "http", "https", "grpc", "redis", "mysql", "postgresql", "smtp"])]);
+    }
+    since 6 {
+        /// The name of the file with the check's password, in the folder that the node file's `check-passwords` names.
+        /// The server must accept the login. A gRPC check sends the password as a bearer token.
+        "password-file" password_file: Option<String> => Kind::Name, absent("no password is sent"),
+            only(&[Only::Is("type", &["grpc", "redis", "mysql", "postgresql"])]);
+        /// The PostgreSQL database to which the check connects.
+        "database" database: Option<String> => Kind::Text, only(&[Only::Is("type", &["postgresql"])]),
+            absent("`\"postgres\"`");
+        /// Whether the server must accept writes, so that a read-only replica fails. The check writes nothing.
+        "writable" writable: bool => Kind::Bool, only(&[DATABASES]);
+        /// Whether the check must switch to TLS within the server's protocol. The backend's certificate is not verified.
+        "starttls" starttls: bool => Kind::Bool, only(&[Only::Is("type", &["mysql", "postgresql", "smtp"])]);
     }
 }
 
@@ -125,6 +140,24 @@ impl Settings for HealthSpec {
             self.timeout_ms = self.timeout_ms.min(self.interval_ms);
         }
     }
+
+    fn conflict(&self, key: &str) -> Option<ValueError> {
+        let check = &self.check;
+        match (key, check.kind) {
+            ("user", CheckType::Redis) if check.password_file.is_none() => Some(problem(
+                "has no effect with type = \"redis\" without `password-file`",
+                "omit it, or set `password-file`",
+            )),
+            ("tls", CheckType::Mysql | CheckType::Postgresql) => Some(problem(
+                format!("has no effect with type = \"{}\"", check.kind.word()),
+                "use `starttls`, because this server switches to TLS within its protocol",
+            )),
+            ("starttls", CheckType::Smtp) if check.starttls && check.tls => {
+                Some(problem("cannot be combined with `tls`", "omit one of them"))
+            }
+            _ => None,
+        }
+    }
 }
 
 nested_table!(HealthSpec);
@@ -133,6 +166,12 @@ impl HealthCheck {
     /// A check of this type, with defaults for all other settings.
     pub fn new(kind: CheckType) -> HealthCheck {
         HealthCheck { kind, ..Default::default() }
+    }
+
+    /// Whether a MySQL or PostgreSQL server passes only if it accepts the check's login.
+    pub fn needs_login(&self) -> bool {
+        let names_user = self.kind == CheckType::Mysql && self.user.is_some();
+        names_user || self.password_file.is_some() || self.writable
     }
 
     /// The bytes of `send` or `send-hex`. They are empty if neither key is set.
@@ -197,11 +236,11 @@ pub enum CheckType {
     Grpc,
     /// A Redis `PING`.
     Redis,
-    /// The greeting of a MySQL or MariaDB server.
+    /// A login to a MySQL or MariaDB server.
     Mysql,
     /// A PostgreSQL startup message.
     Postgresql,
-    /// An SMTP greeting and `HELO`.
+    /// An SMTP greeting and `EHLO`.
     Smtp,
     /// A program on the director.
     Program,

@@ -13,6 +13,9 @@ use super::{CheckType, HealthCheck, ListenerSpec};
 /// The length of an MD5 digest and of a SHA-256 digest, in bytes.
 const DIGEST_BYTES: [usize; 2] = [16, 32];
 
+/// The standard port of MySQL and MariaDB.
+const MYSQL_PORT: u16 = 3306;
+
 impl Validator<'_> {
     /// Checks the values of a health check. `item` describes the group or backend that has the check.
     pub(super) fn check_health_values(
@@ -45,24 +48,37 @@ impl Validator<'_> {
             for (position, backend) in group.backends.iter().enumerate() {
                 let overridden = (!backend.health.is_empty()).then(|| group.health_of(backend));
                 let check = &overridden.as_ref().unwrap_or(&group.health).check;
-                let (cause, hint) = match (check.address, check.kind.protocol()) {
+                let own_port = Some(backend.address.port()).filter(|port| *port != 0);
+                let ports = check.kind.protocol().map(|protocol| match check.port.or(own_port) {
+                    Some(port) => Some(port..=port),
+                    None => implied_ports
+                        .entry(protocol)
+                        .or_insert_with(|| implied_check_port(listeners, protocol))
+                        .clone(),
+                });
+                let set_port = "set health `port` to a port on which the backend listens";
+                let (cause, hint) = match (check.address, ports) {
                     (Some(vip), _) if vips.contains(&vip) && check.kind != CheckType::None => (
                         format!("is checked at {vip}, which is a VIP"),
                         "a director cannot connect to its own VIPs: omit health `address`",
                     ),
-                    (_, Some(protocol)) if backend.address.port() == 0 && check.port.is_none() => {
-                        let implied = implied_ports
-                            .entry(protocol)
-                            .or_insert_with(|| implied_check_port(listeners, protocol));
-                        let cause = match implied {
-                            Some(ports) if ports.start() == ports.end() => continue,
-                            Some(ports) => format!(
-                                "has no port, so it is checked at port {}, the lowest of a range",
-                                ports.start()
-                            ),
-                            None => "has no port and no listener, so it cannot be checked".into(),
-                        };
-                        (cause, "set health `port` to a port on which the backend listens")
+                    (_, Some(None)) => {
+                        ("has no port and no listener, so it cannot be checked".into(), set_port)
+                    }
+                    (_, Some(Some(ports))) if ports.start() != ports.end() => {
+                        let port = ports.start();
+                        let cause = format!(
+                            "has no port, so it is checked at port {port}, the lowest of a range"
+                        );
+                        (cause, set_port)
+                    }
+                    (_, Some(Some(ports)))
+                        if check.kind == CheckType::Tcp && ports.contains(&MYSQL_PORT) =>
+                    {
+                        let cause = "gets `tcp` checks, which MySQL counts as failed connections";
+                        let hint =
+                            "set health `type = \"mysql\"`, or the server may block the directors";
+                        (cause.into(), hint)
                     }
                     _ => continue,
                 };
@@ -93,6 +109,7 @@ fn errors(check: &HealthCheck) -> Vec<(&'static str, ValueError)> {
     text("digest", &check.digest, digest);
     text("service", &check.service, single_line);
     text("user", &check.user, |user| not_empty(user).or_else(|| single_line(user)));
+    text("database", &check.database, |name| not_empty(name).or_else(|| single_line(name)));
     if check.kind == CheckType::Grpc {
         text("host", &check.host, host);
     }

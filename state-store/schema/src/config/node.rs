@@ -53,6 +53,8 @@ pub struct NodeSpec {
     pub check_programs: Option<PathBuf>,
     /// The user as which a daemon that runs as root starts those programs.
     pub check_user: String,
+    /// The folder with the password files of health checks.
+    pub check_passwords: PathBuf,
     /// Route announcement settings. With `None` nothing is announced, which suits tests and trials.
     pub announce: Option<AnnounceSpec>,
     /// The guard, a separate process, withdraws the routes if the daemon sends no heartbeat for this many milliseconds.

@@ -48,6 +48,7 @@ fn node(top: &Table<'_, '_>) -> Option<NodeSpec> {
         let hint = "check programs run unprivileged: name another user, or omit the key";
         top.invalid("check-user", "cannot be \"root\"", hint);
     }
+    let check_passwords = top.path("check-passwords");
     let guard_timeout_ms = top.millis("guard-timeout");
     let udp_ask_ms = top.millis("udp-ask");
     let interfaces = [interface.as_deref(), second_interface.as_deref()];
@@ -72,6 +73,7 @@ fn node(top: &Table<'_, '_>) -> Option<NodeSpec> {
         max_persistence_entries: max_persistence_entries?,
         check_programs,
         check_user: check_user?,
+        check_passwords: check_passwords?,
         announce,
         guard_timeout_ms: guard_timeout_ms?,
         udp_ask_ms: udp_ask_ms?,

@@ -177,6 +177,12 @@ impl Setting for Fields {
             _ => None,
         }
     }
+
+    /// The only field of this type holds a backend's overrides of its group's health check.
+    fn since(&self) -> u16 {
+        let keys = self.keys().filter_map(|name| super::keys::HEALTH.key(name));
+        keys.map(|key| key.since).max().unwrap_or(1)
+    }
 }
 
 /// Declares the keyword of each variant of an enum, and optionally the key level that introduced the keyword.

@@ -1,6 +1,6 @@
 //! Tests the errors and warnings about health checks.
 
-use holdfast_schema::config::{ConfigError, check_cluster, parse_node};
+use holdfast_schema::config::{ConfigError, Settings, check_cluster, parse_node};
 
 /// A cluster file with the group's `health` on line 9, and the backend's `address` on line 12.
 fn file(ports: &str, health: &str, backend: &str) -> String {
@@ -34,6 +34,11 @@ fn invalid_values_get_line_cause_and_remedy() {
         (r#"type = "grpc", host = "a/b""#, "is not a host name"),
         (r#"type = "grpc", service = "a\u001b""#, "contains a control character"),
         (r#"type = "mysql", user = "a\u0000b""#, "contains a control character"),
+        (r#"type = "postgresql", database = "a\u0000b""#, "contains a control character"),
+        (r#"type = "redis", password-file = "../node.toml""#, "a name has"),
+        (r#"type = "redis", password-file = "/etc/shadow""#, "a name has"),
+        (r#"type = "redis", user = "probe""#, "without `password-file`"),
+        (r#"type = "smtp", tls = true, starttls = true"#, "cannot be combined with `tls`"),
         (r#"type = "program""#, "is missing"),
         (r#"type = "program", program = "../sh""#, "a name has"),
         (r#"type = "program", program = "a", arguments = ["\u0000"]"#, "contains a NUL"),
@@ -79,6 +84,9 @@ fn doubtful_check_target_gets_warning() {
         ("ports = \"all\"\nbackend-port = 80", tcp, "", None),
         ("port = 80\ngroup = \"other\"", tcp, "[[group]]\nname = \"other\"", Some("no listener")),
         ("port = 80", "type = \"tcp\", address = \"203.0.113.10\"", "", Some("which is a VIP")),
+        ("port = 80", "type = \"tcp\", port = 3306", "", Some("MySQL counts as failed")),
+        ("port = 3306", tcp, "", Some("MySQL counts as failed")),
+        ("port = 3306", "type = \"mysql\"", "", None),
     ] {
         let warnings = check_cluster(&file(ports, health, backend), "c.toml").unwrap().warnings;
         let found = warnings.iter().find(|warning| warning.message.contains("default/b1"));
@@ -86,6 +94,16 @@ fn doubtful_check_target_gets_warning() {
         if let Some((found, expected)) = found.zip(expected) {
             assert!(found.message.contains(expected) && found.source.contains("10.0.0.1"));
         }
+    }
+}
+
+#[test]
+fn overrides_need_the_level_of_their_keys() {
+    for (overrides, level) in [("rise = 5", 4), ("password-file = 'a'", 6), ("writable = false", 6)]
+    {
+        let text = file("port = 80", "type = 'redis'", &format!("health = {{ {overrides} }}"));
+        let spec = check_cluster(&text, "c.toml").unwrap().spec;
+        assert_eq!(spec.groups[0].backends[0].key_level(), level, "{overrides}");
     }
 }
 

@@ -30,7 +30,7 @@ const GROUPS: [(&str, &str, &str); 15] = [
     ),
     ("proxied", "ADDR", "type = 'https', path = '/up', method = 'HEAD', status = '200-204'"),
     ("redis", "ADDR:6379", "type = 'redis'"),
-    ("redis-password", "ADDR:6380", "type = 'redis'"),
+    ("redis-password", "ADDR:6380", "type = 'redis', password-file = 'redis'"),
     ("exchange", "ADDR:6379", "type = 'tcp', send = \"ROLE\\r\\n\", expect = 'master'"),
     ("postgresql", "ADDR:5432", "type = 'postgresql'"),
     ("mysql", "ADDR:3306", "type = 'mysql'"),
@@ -60,6 +60,7 @@ exit 2
 "#;
 
 /// Replaces the director's daemon by one that has the restrictions of the systemd unit, and may run check programs.
+/// Its password files are in the folder `passwords` beside them.
 fn restart_as_in_unit(lab: &Lab, director: &Director, programs: &Path) -> Result<Background> {
     let unit = include_str!("../../../../deploy/systemd/holdfastd.service");
     let lines = unit.lines().filter_map(|line| line.strip_prefix("CapabilityBoundingSet="));
@@ -67,7 +68,8 @@ fn restart_as_in_unit(lab: &Lab, director: &Director, programs: &Path) -> Result
     let capabilities = capabilities.replace("CAP_", ",+").to_lowercase();
     director.stop_daemon(TIMEOUT)?;
     let file = Path::new(&director.admin_socket).with_file_name("node.toml");
-    let key = format!("check-programs = {programs:?}\n[announce]");
+    let passwords = programs.with_file_name("passwords");
+    let key = format!("check-programs = {programs:?}\ncheck-passwords = {passwords:?}\n[announce]");
     fs::write(&file, fs::read_to_string(&file)?.replace("[announce]", &key))?;
     let mut command = lab.command_in(&director.netns, "setpriv");
     command.args(["--no-new-privs", &format!("--bounding-set=-all{capabilities}")]);
@@ -124,7 +126,7 @@ fn real_servers_pass_and_fail_their_checks() -> Result<()> {
     let lab = Lab::up_with(1, 1, 1, &["--families", "both"])?;
     let director = lab.directors()?.remove(0);
     let machine = Machine::new(&lab, dir)?;
-    machine.run("mkdir -m 755 programs")?;
+    machine.run("mkdir -m 755 programs passwords")?;
     let programs = dir.join("programs");
     script(&programs.join("probe"), PROBE)?;
     let _daemon = restart_as_in_unit(&lab, &director, &programs)?;
@@ -149,7 +151,10 @@ fn real_servers_pass_and_fail_their_checks() -> Result<()> {
     configure(&lab, &director)?;
     let expect = |healthy, groups: &[(&str, &str)]| expect(&lab, &director, healthy, groups);
 
-    // A missing program is shown, and does not keep the director from becoming ready.
+    // A missing password file or program is shown, and does not keep the director from becoming ready.
+    expect(None, &[("redis-password", "passwords/redis: No such file")])?;
+    machine.run("echo secret >passwords/redis")?;
+    expect(Some(true), &[("redis-password", "")])?;
     expect(None, &[("missing", "programs/later: No such file")])?;
     lab.wait_until_settled(&director, TIMEOUT)?;
     let mut status = Command::new(binary("holdfast"));

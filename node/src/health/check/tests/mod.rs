@@ -1,7 +1,10 @@
-//! Tests the checks against scripted servers on the loopback interface. The lab tests use real servers.
+//! Tests the checks against scripted servers on the loopback interface. The crate's integration tests and
+//! the lab tests use real servers.
 
 mod grpc;
 mod http;
+mod mysql;
+mod passwords;
 mod protocols;
 mod proxy_header;
 
@@ -17,13 +20,15 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::rustls::{ServerConfig, crypto};
 
-use super::check;
+use super::{Checker, LocalSettings};
 use crate::health::failure::Failure;
-use crate::health::program::Programs;
 use crate::health::proxy::ProxyHeader;
 use crate::health::target::Target;
 
 const TIMEOUT_MS: u32 = 20_000;
+
+/// The file in which [`converse`] provides the password `hunter2`.
+const PASSWORD_FILE: &str = "password";
 
 fn target(check: &HealthCheck, address: SocketAddr, timeout_ms: u32) -> Target {
     Target::new(address, HealthSpec { check: check.clone(), timeout_ms, ..Default::default() })
@@ -31,10 +36,19 @@ fn target(check: &HealthCheck, address: SocketAddr, timeout_ms: u32) -> Target {
 
 /// Runs a check, closes its connection, and returns the reason for a failure of the backend.
 async fn result_of(target: &Target, header: &mut ProxyHeader) -> Result<(), String> {
-    let outcome = check(target, header, &Programs::default()).await;
-    if let Some(connection) = outcome.connection {
-        connection.close(target.timeout()).await;
-    }
+    result_with(target, header, &LocalSettings::default()).await
+}
+
+async fn result_with(
+    target: &Target,
+    header: &mut ProxyHeader,
+    settings: &LocalSettings,
+) -> Result<(), String> {
+    let mut checker = Checker::new(target, settings);
+    checker.header = *header;
+    let outcome = checker.check().await;
+    checker.finish().await;
+    *header = checker.header;
     outcome.result.map_err(|failure| match failure {
         Failure::Backend(reason) => reason,
         other => panic!("unexpected local failure: {other:?}"),
@@ -80,7 +94,11 @@ async fn converse(
         Some(received)
     })
     .await;
-    (result(check, address).await, server.await.unwrap())
+    let (target, folder) = (target(check, address, TIMEOUT_MS), tempfile::tempdir().unwrap());
+    std::fs::write(folder.path().join(PASSWORD_FILE), "hunter2\n").unwrap();
+    let settings = LocalSettings { passwords: folder.path().into(), ..Default::default() };
+    let result = result_with(&target, &mut ProxyHeader::new(target.header), &settings).await;
+    (result, server.await.unwrap())
 }
 
 /// Starts a server that answers a request with `start`, and then repeats `repeated` without end.
@@ -127,7 +145,7 @@ async fn timeout_counts_as_backend_failure() {
 #[tokio::test]
 async fn backend_without_any_port_cannot_be_checked() {
     let target = target(&HealthCheck::default(), "127.0.0.1:0".parse().unwrap(), TIMEOUT_MS);
-    let outcome = check(&target, &mut ProxyHeader::new(target.header), &Programs::default()).await;
+    let outcome = Checker::new(&target, &LocalSettings::default()).check().await;
     assert!(matches!(outcome.result, Err(Failure::Setup(reason)) if reason.contains("no port")));
 }
 

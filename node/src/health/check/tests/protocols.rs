@@ -1,4 +1,4 @@
-//! Tests the checks of TCP, UDP, Redis, MySQL, PostgreSQL and SMTP servers.
+//! Tests the checks of TCP, UDP, Redis, PostgreSQL and SMTP servers.
 
 use tokio::net::UdpSocket;
 
@@ -69,11 +69,13 @@ async fn redis_passes_unless_it_cannot_serve() {
 async fn smtp_reads_multiline_replies_and_quits() {
     let check = HealthCheck::new(CheckType::Smtp);
     let (result, sent) = converse(&check, b"220-a\r\n220 b\r\n", &[b"250-a\r\n250\r\n"]).await;
-    assert_eq!((result, sent.unwrap()), (Ok(()), b"HELO localhost\r\nQUIT\r\n".to_vec()));
+    assert_eq!((result, sent.unwrap()), (Ok(()), b"EHLO localhost\r\nQUIT\r\n".to_vec()));
     let (result, sent) = converse(&check, b"220-a\r\n554 closed\r\n", &[]).await;
     assert_result(&result, "greeting is \"554 closed\"");
     assert_eq!(sent.unwrap(), b"QUIT\r\n");
-    assert_result(&converse(&check, b"220 a\r\n", &[b"421 busy\r\n"]).await.0, "HELO is \"421");
+    assert_result(&converse(&check, b"220 a\r\n", &[b"421 busy\r\n"]).await.0, "EHLO is \"421");
+    let (result, sent) = converse(&check, b"220 a\r\n", &[b"502-a\r\n502 b\r\n", b"250\r\n"]).await;
+    assert!(result.is_ok() && sent.unwrap().ends_with(b"HELO localhost\r\nQUIT\r\n"));
     assert_result(&converse(&check, &b"220-a\r\n".repeat(200), &[]).await.0, "100 lines");
 }
 
@@ -95,26 +97,7 @@ async fn postgresql_fails_only_on_server_faults() {
     ] {
         assert_result(&converse(&check, b"", &[&reply]).await.0, expected);
     }
-    let (result, sent) = converse(&check, b"", &[b"R\0\0\0\x08\0\0\0\0"]).await;
+    let (result, sent) = converse(&check, b"", &[b"R\0\0\0\x08\0\0\0\0Z\0\0\0\x05I"]).await;
     assert_eq!(result, Ok(()));
     assert_eq!(sent.unwrap(), b"\0\0\0\x23\0\x03\0\0user\0me\0database\0postgres\0\0X\0\0\0\x04");
-}
-
-#[tokio::test]
-async fn mysql_completes_the_handshake() {
-    let anonymous = HealthCheck::new(CheckType::Mysql);
-    let named = HealthCheck { user: Some("me".into()), ..anonymous.clone() };
-    let (greeting, switch) = (b"\x05\0\0\0\x0a8.4\0", b"\x03\0\0\x02\xfex\0");
-    let (ok, denied) = (b"\x01\0\0\x04\0", b"\x0b\0\0\x04\xff\x15\x04#28000no");
-    let (result, sent) = converse(&named, greeting, &[switch, ok]).await;
-    assert_eq!(result, Ok(()));
-    assert!(sent.unwrap().ends_with(b"me\0\0mysql_native_password\0\0\0\0\x03\x01\0\0\0\x01"));
-    let (result, sent) = converse(&anonymous, greeting, &[switch, denied]).await;
-    assert_eq!(result, Ok(()));
-    assert!(sent.unwrap().ends_with(b"holdfast\0\0mysql_native_password\0\0\0\0\x03"));
-    assert_result(&converse(&named, greeting, &[denied]).await.0, "MySQL error 1045: \"no\"");
-    assert_result(&converse(&named, greeting, &[&switch[..]; 4]).await.0, "did not end");
-    let full = b"\x07\0\0\0\xff\x10\x04full";
-    assert_result(&converse(&anonymous, full, &[]).await.0, "MySQL error 1040: \"full\"");
-    assert_result(&converse(&anonymous, b"SSH-2.0\r\n", &[]).await.0, "not a MySQL reply");
 }

@@ -124,6 +124,12 @@ pub static NODE: Section = Section {
             "The user as which check programs run if the daemon runs as root.",
         ).default("\"nobody\""),
         Key::new(
+            "check-passwords",
+            Kind::Path,
+            "The folder with the files that the key `password-file` of health checks names. Whoever can change the \
+             cluster's configuration can have them sent to any server. The cluster file cannot name a file outside it.",
+        ).default("\"/etc/holdfast/passwords\""),
+        Key::new(
             "guard-timeout",
             Kind::Millis(limits::GUARD_TIMEOUT_MS),
             "How long the control loop or a worker may be unresponsive before the guard withdraws the routes. In \

@@ -1,0 +1,95 @@
+//! Decides when a check must not open a connection, because another connection would harm the server. This module does
+//! no I/O.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::failure::Failure;
+
+/// The first and the longest time for which an unfinished check is awaited.
+const FIRST_PATIENCE: Duration = Duration::from_secs(2 * 60);
+const MAX_PATIENCE: Duration = Duration::from_secs(64 * 60);
+
+/// The first and the longest pause after a rejected login.
+const FIRST_PAUSE: Duration = Duration::from_secs(60);
+const MAX_PAUSE: Duration = Duration::from_secs(16 * 60);
+
+/// How long a check that the server has not finished keeps the next check from starting.
+///
+/// A server that delays a login keeps the connection's slot even if the client disconnects, so abandoned checks would
+/// fill the server. The first unfinished check is not awaited, so that one stalled connection counts as one failure.
+#[derive(Default)]
+pub struct Patience(Duration);
+
+impl Patience {
+    /// Whether an unfinished check of this age is abandoned. The next one is then awaited for longer.
+    pub fn abandons(&mut self, age: Duration) -> bool {
+        let abandons = age >= self.0;
+        if abandons {
+            self.0 = (self.0 * 2).clamp(FIRST_PATIENCE, MAX_PATIENCE);
+        }
+        abandons
+    }
+}
+
+/// The pause after a rejected login. Servers lock an account after some rejected logins in a row.
+#[derive(Default)]
+pub struct LoginPause {
+    length: Duration,
+    /// The end of the pause, and the reason for the rejection.
+    current: Option<(Instant, String)>,
+}
+
+impl LoginPause {
+    /// Starts a pause that is longer than the previous one.
+    pub fn start(&mut self, reason: String, now: Instant) {
+        self.length = (self.length * 4).clamp(FIRST_PAUSE, MAX_PAUSE);
+        self.current = Some((now + self.length, reason));
+    }
+
+    /// The result of a check during the pause, or `None` if the check may log in.
+    pub fn failure(&self, now: Instant) -> Option<Failure> {
+        let (end, reason) = self.current.as_ref().filter(|(end, _)| now < *end)?;
+        let seconds = (*end - now).as_secs();
+        Some(Failure::Backend(format!("{reason}; the next login is in {seconds} s")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Checks a server every two seconds for a week. The server delays each login as MySQL's connection control does
+    /// with the values of the CIS benchmark.
+    #[test]
+    fn delayed_logins_hold_at_most_two_slots() {
+        let (mut patience, mut slots) = (Patience::default(), Vec::new());
+        let (mut logins, mut awaited) = (0, None::<(u64, u64)>);
+        for now in (0..7 * 86_400).step_by(2) {
+            slots.retain(|end| *end > now);
+            awaited.take_if(|(start, end)| {
+                *end <= now || patience.abandons(Duration::from_secs(now - *start))
+            });
+            if awaited.is_none() {
+                logins += 1;
+                let end = now + logins.clamp(60, 1_920);
+                awaited = Some((now, end));
+                slots.push(end);
+            }
+            assert!(slots.len() <= 2, "after {now} s");
+        }
+    }
+
+    #[test]
+    fn pauses_grow_to_a_limit() {
+        let (mut pause, now) = (LoginPause::default(), Instant::now());
+        assert_eq!(pause.failure(now), None);
+        for seconds in [60, 240, 960, 960] {
+            pause.start("denied".to_owned(), now);
+            let expected = format!("denied; the next login is in {seconds} s");
+            assert_eq!(pause.failure(now), Some(Failure::Backend(expected)));
+            assert_eq!(pause.failure(now + Duration::from_secs(seconds)), None);
+        }
+    }
+}

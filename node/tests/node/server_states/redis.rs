@@ -1,0 +1,83 @@
+//! Tests the check of type `redis`.
+
+use std::net::TcpStream;
+
+use super::*;
+
+const LOGIN: &str = "password-file = 'right'";
+
+fn start(site: &Site, options: &str) -> Server {
+    site.start(&format!(
+        "redis-server --save '' --rdbcompression no --protected-mode no --requirepass \"$PASSWORD\" --tls-port 6380 \
+         --tls-cert-file cert.pem --tls-key-file key.pem --tls-auth-clients no --enable-debug-command yes {options}"
+    ))
+}
+
+fn call(site: &Site, command: &str) -> String {
+    site.run(&format!("REDISCLI_AUTH=$PASSWORD redis-cli -e {command}"))
+}
+
+#[test]
+fn redis_passes_only_while_it_serves() {
+    with_site("redis", 6379, async |site| {
+        let server = start(site, "");
+        call(site, "ACL SETUSER probe on \">$PASSWORD\" +ping");
+        let writer = format!("{LOGIN}, writable = true");
+        for (keys, expected) in [
+            (LOGIN, ""),
+            (&writer, ""),
+            (&format!("{LOGIN}, user = 'probe'"), ""),
+            (&format!("{LOGIN}, tls = true, port = 6380"), ""),
+            (&format!("{writer}, user = 'probe'"), "-NOPERM"),
+            ("password-file = 'wrong'", "-WRONGPASS"),
+            ("writable = true", "-NOAUTH"),
+        ] {
+            site.expect(keys, expected).await;
+        }
+        assert_eq!(call(site, "DBSIZE"), "0", "the check writes nothing");
+
+        for (change, undo, error) in [
+            ("REPLICAOF 127.0.0.1 1", "REPLICAOF NO ONE", "-READONLY"),
+            ("CONFIG SET maxmemory 1", "CONFIG SET maxmemory 0", "-OOM"),
+            (
+                "CONFIG SET min-replicas-to-write 1",
+                "CONFIG SET min-replicas-to-write 0",
+                "-NOREPLICAS",
+            ),
+        ] {
+            call(site, change);
+            site.expect(&writer, error).await;
+            site.expect(LOGIN, "").await;
+            call(site, undo);
+        }
+
+        call(site, "CONFIG SET maxclients 3");
+        let clients = [0; 4].map(|_| TcpStream::connect((ADDRESS, site.port)).unwrap());
+        for keys in ["", LOGIN] {
+            site.expect(keys, "max number of clients").await;
+        }
+        drop(clients);
+
+        call(site, "DEBUG POPULATE 2000 key 1024");
+        call(site, "SAVE");
+        server.signal(Signal::SIGTERM);
+        site.expect(LOGIN, "Connection refused").await;
+        let _server =
+            start(site, "--key-load-delay 50000 --loading-process-events-interval-bytes 1024");
+        site.expect(LOGIN, "-LOADING").await;
+        let target = site.target("");
+        let outcome = Checker::new(&target, &site.settings).check().await;
+        assert!(outcome.result.is_ok() && outcome.warning.unwrap().contains("`password-file`"));
+        call(site, "CONFIG SET key-load-delay 0");
+        site.expect(LOGIN, "").await;
+    });
+}
+
+/// Redis repeats the arguments of a command that it does not know.
+#[test]
+fn password_in_redis_error_is_not_shown() {
+    with_site("redis", 6379, async |site| {
+        let _server = start(site, "--rename-command AUTH other");
+        site.expect(LOGIN, "-ERR unknown command").await;
+    });
+}
