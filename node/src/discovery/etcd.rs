@@ -133,13 +133,19 @@ async fn fetch(url: &str, tls: Option<&TlsConnector>, prefix: &str) -> anyhow::R
         None => exchange(stream, request).await?,
     };
     if !status.is_success() {
-        bail!(
-            "HTTP status {}: {}",
-            status.as_u16(),
-            printable(String::from_utf8_lossy(&body).trim(), 100)
-        );
+        bail!("HTTP status {}: {}", status.as_u16(), refusal(&String::from_utf8_lossy(&body)));
     }
     serde_json::from_slice(&body).map_err(|_| anyhow!("the response is not from etcd's v3 API"))
+}
+
+/// Describes the body of an error response.
+fn refusal(body: &str) -> String {
+    // With authentication enabled, the gateway refuses a client certificate that has a common name, and etcd refuses a
+    // request without a user.
+    if ["CommonName of client", "user name is empty"].iter().any(|text| body.contains(text)) {
+        return "etcd's authentication is enabled, which discovery does not support".to_owned();
+    }
+    printable(body.trim(), 100)
 }
 
 async fn exchange(
@@ -222,6 +228,17 @@ mod tests {
         ] {
             assert!(parse_value(value, None).is_err(), "{value}");
         }
+    }
+
+    #[test]
+    fn enabled_authentication_is_named_as_the_cause() {
+        for body in [
+            "CommonName of client sending a request against gateway will be ignored",
+            r#"{"error":"etcdserver: user name is empty","code":3}"#,
+        ] {
+            assert!(refusal(body).contains("authentication is enabled"));
+        }
+        assert_eq!(refusal("not found\n"), "not found");
     }
 
     #[test]

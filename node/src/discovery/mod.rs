@@ -4,9 +4,9 @@
 //! commits the results, so all directors use the same backends. A backend that its source no longer lists has
 //! *vanished*. It drains, and is removed when it has no sessions.
 //!
-//! `dns`, `etcd` and `file` query one source each, and `poll` repeats the queries. The cores `rules` and `plan` turn
-//! the answers into changes of the cluster's state, which `service` proposes. `sessions` finds the vanished backends
-//! that can be removed, and [`report`] presents the state to operators.
+//! `dns`, `etcd` and `file` query one source each, and `poll` repeats the queries. The core `recent` completes partial
+//! DNS answers. The cores `rules` and `plan` turn the answers into changes of the cluster's state, which `service`
+//! proposes. `sessions` finds the vanished backends that can be removed, and [`report`] presents the state to operators.
 
 mod answer;
 mod dns;
@@ -14,6 +14,7 @@ mod etcd;
 mod file;
 mod plan;
 mod poll;
+mod recent;
 pub mod report;
 mod rules;
 mod service;

@@ -11,10 +11,11 @@ use holdfast_schema::config::{DiscoverySpec, DiscoveryType};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::answer::{Answer, Family};
+use super::answer::{Answer, Entry, Family};
 use super::etcd::Etcd;
 use super::file::WatchedFile;
 use super::plan::Answers;
+use super::recent::Recent;
 use super::{dns, rules};
 
 /// A shorter TTL counts as this long.
@@ -69,6 +70,7 @@ impl Pollers {
                         let (sender, answer) = watch::channel(None);
                         let task = tokio::spawn(poll(
                             target.clone(),
+                            Recent::new(listed_entries(cluster, &group.name, &source.name)),
                             folder.to_owned(),
                             sender,
                             self.changed.clone(),
@@ -94,8 +96,18 @@ impl Pollers {
     }
 }
 
+/// The backends that a source lists according to the cluster's state.
+fn listed_entries(cluster: &ClusterState, group: &str, source: &str) -> Vec<Entry> {
+    let backends = cluster.discovery.source(group, source).into_iter().flat_map(|s| &s.backends);
+    let listed = backends.filter(|(_, backend)| !backend.vanished);
+    listed
+        .map(|(address, b)| Entry { address: *address, backup: b.backup, weight: b.weight })
+        .collect()
+}
+
 async fn poll(
     target: Target,
+    mut recent: Recent,
     folder: PathBuf,
     latest: watch::Sender<Option<Arc<Answer>>>,
     changed: Arc<AtomicBool>,
@@ -107,7 +119,9 @@ async fn poll(
         let query = async {
             match source.kind {
                 DiscoveryType::Dns | DiscoveryType::Srv => {
-                    dns::query(&system, source, families).await
+                    let (mut answer, ttl) = dns::query(&system, source, families).await?;
+                    let repeats_soon = recent.complete(&mut answer);
+                    Ok((answer, if repeats_soon { MIN_TTL } else { ttl }))
                 }
                 DiscoveryType::Etcd => Ok((etcd.query(&folder, source).await?, Duration::MAX)),
                 DiscoveryType::File => {
@@ -137,7 +151,6 @@ fn delay(source: &DiscoverySpec, answer: &Answer, ttl: Duration) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use super::super::answer::Entry;
     use super::*;
 
     #[test]

@@ -3,6 +3,7 @@
 //! Each query builds a new resolver. It therefore uses the current `resolv.conf` and hosts file, and has no cache that
 //! could outlast the source's `interval`.
 
+mod servers;
 #[cfg(test)]
 mod tests;
 
@@ -11,14 +12,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use hickory_resolver::config::{NameServerConfig, ResolveHosts, ResolverConfig, ResolverOpts};
-use hickory_resolver::net::runtime::TokioRuntimeProvider;
+use hickory_resolver::config::ResolverOpts;
 use hickory_resolver::proto::op::Query;
 use hickory_resolver::proto::rr::rdata::SRV;
-use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
-use hickory_resolver::{Hosts, TokioResolver, system_conf};
+use hickory_resolver::proto::rr::{Name, RData, RecordType};
+use hickory_resolver::{Hosts, system_conf};
 use holdfast_schema::config::{DiscoverySpec, DiscoveryType, limits};
 
+use self::servers::{HEAD_START, Lookup, Servers};
 use super::answer::{Answer, Entry, Family};
 
 /// The time limit for one attempt at the name servers in a source's `resolvers`.
@@ -36,11 +37,18 @@ pub struct System {
     hosts: PathBuf,
     /// The port of the name servers, which `resolv.conf` cannot express.
     port: u16,
+    /// The time for which a lookup waits for one server and protocol before it also tries the next.
+    head_start: Duration,
 }
 
 impl Default for System {
     fn default() -> System {
-        System { resolv_conf: "/etc/resolv.conf".into(), hosts: "/etc/hosts".into(), port: 53 }
+        System {
+            resolv_conf: "/etc/resolv.conf".into(),
+            hosts: "/etc/hosts".into(),
+            port: 53,
+            head_start: HEAD_START,
+        }
     }
 }
 
@@ -131,9 +139,6 @@ fn scale(weights: &[u16]) -> Vec<Option<u16>> {
     weights.iter().copied().map(scaled).collect()
 }
 
-/// The records of one name and type, or the reason why the lookup failed. A name that does not exist has no records.
-type Lookup = Result<Vec<Record>, String>;
-
 fn is_empty(lookup: &Lookup) -> bool {
     lookup.as_ref().is_ok_and(Vec::is_empty)
 }
@@ -181,7 +186,7 @@ impl Found {
 }
 
 struct Resolver {
-    inner: TokioResolver,
+    servers: Servers,
     hosts: Hosts,
     search: Vec<Name>,
     ndots: usize,
@@ -216,17 +221,13 @@ impl Resolver {
                 hosts.read_hosts_conf(String::from_utf8_lossy(&text).as_bytes()).ok();
             }
         }
-        (options.use_hosts_file, options.cache_size) = (ResolveHosts::Never, 0);
-        let server = |address: SocketAddr| {
-            let mut server = NameServerConfig::udp_and_tcp(address.ip());
-            server.connections.iter_mut().for_each(|connection| connection.port = address.port());
-            server
-        };
-        let config = ResolverConfig::from_name_servers(servers.into_iter().map(server).collect());
         let ndots = options.ndots;
-        let builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
-        let inner = builder.with_options(options).build().map_err(|error| error.to_string())?;
-        Ok(Resolver { inner, hosts, search, ndots })
+        Ok(Resolver {
+            servers: Servers::new(&servers, options, system.head_start)?,
+            hosts,
+            search,
+            ndots,
+        })
     }
 
     /// Looks up a name's addresses, first in the hosts file. Returns one lookup for each family.
@@ -255,7 +256,7 @@ impl Resolver {
             candidate.set_fqdn(true);
             let mut pending = Vec::new();
             for kind in types {
-                pending.push(self.lookup(&candidate, *kind));
+                pending.push(self.servers.lookup(&candidate, *kind));
             }
             lookups = join_all(pending).await;
             if !lookups.iter().all(is_empty) {
@@ -263,17 +264,5 @@ impl Resolver {
             }
         }
         lookups
-    }
-
-    async fn lookup(&self, name: &Name, kind: RecordType) -> Lookup {
-        match self.inner.lookup(name.clone(), kind).await {
-            Ok(lookup) if lookup.answers().iter().any(|record| record.record_type() == kind) => {
-                Ok(lookup.answers().to_vec())
-            }
-            Err(error) if !error.is_no_records_found() => {
-                Err(format!("the {kind} lookup of {} failed: {error}", name.to_ascii()))
-            }
-            _ => Ok(Vec::new()),
-        }
     }
 }

@@ -31,15 +31,33 @@ fn srv(priority: u16, weight: u16, port: u16, target: &str) -> (&'static str, u1
     )
 }
 
-fn respond(zone: &Zone, query: &[u8], max_bytes: usize) -> Vec<u8> {
+/// How a name server behaves.
+#[derive(Clone, Copy, PartialEq)]
+enum Manner {
+    /// It sets the truncation flag if an answer does not fit.
+    Standard,
+    /// It returns only three records over UDP, without the truncation flag.
+    Trimming,
+    /// It responds with this error code.
+    Failing(u8),
+    /// It never responds over TCP.
+    SilentTcp,
+    /// It never responds.
+    Silent,
+}
+
+fn respond(zone: &Zone, query: &[u8], max_bytes: usize, manner: Manner) -> Vec<u8> {
     let end = 13 + query[12..].iter().position(|byte| *byte == 0).unwrap();
     let (name, kind) = (&query[12..end], u16::from_be_bytes([query[end], query[end + 1]]));
     let mut response =
         [&query[..2], &[0x85, 0x80, 0, 1, 0, 0, 0, 0, 0, 0], &query[12..end + 4]].concat();
     let (mut answers, mut count) = (Vec::new(), 0u16);
-    for (_, _, ttl, data) in
-        zone.iter().filter(|record| wire_name(record.0) == name && record.1 == kind)
-    {
+    if let Manner::Failing(code) = manner {
+        response[3] |= code;
+        return response;
+    }
+    let records = zone.iter().filter(|record| wire_name(record.0) == name && record.1 == kind);
+    for (_, _, ttl, data) in records.take(if manner == Manner::Trimming { 3 } else { usize::MAX }) {
         if data.is_empty() {
             response[3] |= 2;
             return response;
@@ -58,8 +76,8 @@ fn respond(zone: &Zone, query: &[u8], max_bytes: usize) -> Vec<u8> {
     [response, answers].concat()
 }
 
-/// Starts a name server, and returns a system configuration that uses it.
-async fn serve(zone: Zone) -> (System, tempfile::TempDir) {
+/// Starts a name server, and returns its port.
+async fn start_server(zone: Zone, manner: Manner) -> u16 {
     let (udp, tcp) = loop {
         let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
         if let Ok(udp) = UdpSocket::bind(tcp.local_addr().unwrap()).await {
@@ -71,27 +89,43 @@ async fn serve(zone: Zone) -> (System, tempfile::TempDir) {
     tokio::spawn(async move {
         let mut query = [0; 512];
         while let Ok((length, from)) = udp.recv_from(&mut query).await {
-            udp.send_to(&respond(&udp_zone, &query[..length], 512), from).await.unwrap();
-        }
-    });
-    tokio::spawn(async move {
-        while let Ok((mut stream, _)) = tcp.accept().await {
-            while let Ok(length) = stream.read_u16().await {
-                let mut query = vec![0; length.into()];
-                stream.read_exact(&mut query).await.unwrap();
-                let response = respond(&zone, &query, 65_535);
-                stream
-                    .write_all(&[&(response.len() as u16).to_be_bytes()[..], &response].concat())
+            if manner != Manner::Silent {
+                udp.send_to(&respond(&udp_zone, &query[..length], 512, manner), from)
                     .await
                     .unwrap();
             }
         }
     });
+    tokio::spawn(async move {
+        if matches!(manner, Manner::SilentTcp | Manner::Silent) {
+            std::future::pending::<()>().await;
+        }
+        let manner = if manner == Manner::Trimming { Manner::Standard } else { manner };
+        while let Ok((mut stream, _)) = tcp.accept().await {
+            while let Ok(length) = stream.read_u16().await {
+                let mut query = vec![0; length.into()];
+                stream.read_exact(&mut query).await.unwrap();
+                let response = respond(&zone, &query, 65_535, manner);
+                let length = (response.len() as u16).to_be_bytes();
+                let _ = stream.write_all(&[&length[..], &response].concat()).await;
+            }
+        }
+    });
+    port
+}
+
+/// Starts a name server, and returns a system configuration that uses it.
+async fn serve(zone: Zone) -> (System, tempfile::TempDir) {
+    serve_as(zone, Manner::Standard).await
+}
+
+async fn serve_as(zone: Zone, manner: Manner) -> (System, tempfile::TempDir) {
     let folder = tempfile::tempdir().unwrap();
     let system = System {
         resolv_conf: folder.path().join("resolv.conf"),
         hosts: folder.path().join("hosts"),
-        port,
+        port: start_server(zone, manner).await,
+        head_start: HEAD_START,
     };
     set_search(&system, "test");
     (system, folder)
@@ -134,6 +168,49 @@ async fn large_answer_arrives_over_tcp() {
     let (system, _folder) =
         serve((1..=200).map(|n| ("app.test", A, 30, vec![10, 0, 0, n])).collect()).await;
     assert_eq!(query(&system, &source("app.test"), BOTH).await.unwrap().0.entries.len(), 200);
+}
+
+#[tokio::test]
+async fn trimmed_udp_answer_is_avoided() {
+    let zone = (1..=40).map(|n| ("app.test", A, 0, vec![10, 0, 0, n])).collect();
+    let (mut system, _folder) = serve_as(zone, Manner::Trimming).await;
+    // On a busy machine, TCP could otherwise be mistaken for filtered.
+    system.head_start = Duration::from_secs(60);
+    assert_eq!(query(&system, &source("app.test"), BOTH).await.unwrap().0.entries.len(), 40);
+}
+
+#[tokio::test]
+async fn filtered_tcp_delays_a_query_only_once() {
+    let mut zone: Zone = vec![("a.test", A, 30, vec![10, 0, 0, 1])];
+    zone.extend((1..=12).map(|port| srv(1, 1, port, "a.test")));
+    let (mut system, _folder) = serve_as(zone, Manner::SilentTcp).await;
+    std::fs::write(&system.resolv_conf, "nameserver 127.0.0.1\noptions timeout:30\n").unwrap();
+    system.head_start = Duration::from_secs(2);
+    // The query has three rounds of lookups: the SRV record, and two batches of targets.
+    let source = source("_web._tcp.test");
+    let result = tokio::time::timeout(system.head_start * 3, query(&system, &source, BOTH)).await;
+    assert_eq!(result.unwrap().unwrap().0.entries.len(), 12);
+}
+
+#[tokio::test]
+async fn unhelpful_servers_are_skipped() {
+    let zone: Zone = vec![("app.test", A, 30, vec![10, 0, 0, 1])];
+    let (format_error, failure, not_implemented, refused) = (1, 2, 4, 5);
+    let mut resolvers = Vec::new();
+    for code in [refused, format_error, failure, not_implemented] {
+        resolvers
+            .push(format!("127.0.0.1:{}", start_server(Vec::new(), Manner::Failing(code)).await));
+    }
+    let resolve = async |resolvers: &[String]| {
+        let source = DiscoverySpec { resolvers: resolvers.to_vec(), ..source("app.test") };
+        query(&System::default(), &source, &[Family::Ipv4]).await.unwrap().0
+    };
+    assert!(resolve(&resolvers[..1]).await.error.unwrap().contains("Refused"));
+    for manner in [Manner::Silent, Manner::Standard] {
+        resolvers.push(format!("127.0.0.1:{}", start_server(zone.clone(), manner).await));
+    }
+    let answer = resolve(&resolvers).await;
+    assert_eq!((addresses(&answer), answer.error), (vec!["10.0.0.1:80".to_owned()], None));
 }
 
 #[tokio::test]

@@ -1,0 +1,156 @@
+//! Completes a DNS answer with the addresses of recent answers, because an answer may list only a part of a name's
+//! addresses without any sign of that. This module does no I/O.
+//!
+//! A source *samples* if it returns a random part of its addresses each time. It is recognised by an answer in which
+//! one address returns while another one goes missing.
+
+use std::collections::{BTreeMap, HashSet};
+use std::net::SocketAddr;
+
+use holdfast_schema::config::limits;
+
+use super::answer::{Answer, Entry, Family};
+
+/// The number of answers in a row that must lack an address before it is dropped.
+const MIN_MISSES: u32 = 3;
+
+/// The number of such answers after which an address is always dropped.
+const MAX_MISSES: u32 = 100;
+
+/// A source that samples keeps an address until its absence is less likely than this to be chance.
+const NEGLIGIBLE_CHANCE: f64 = 1e-6;
+
+/// The number of answers for which a source counts as sampling after the last sign of that.
+const SAMPLING_ANSWERS: u32 = 30;
+
+struct Known {
+    entry: Entry,
+    /// The number of answers in a row that lacked the address.
+    misses: u32,
+    /// The probability that random samples would have lacked the address that often.
+    chance: f64,
+}
+
+impl Known {
+    fn new(entry: Entry) -> (SocketAddr, Known) {
+        (entry.address, Known { entry, misses: 0, chance: 1.0 })
+    }
+}
+
+/// The addresses in one source's recent answers.
+pub struct Recent {
+    known: BTreeMap<SocketAddr, Known>,
+    /// The number of further answers for which the source counts as sampling.
+    sampling: u32,
+}
+
+impl Recent {
+    /// Begins with the entries that the source has in the cluster's state, so that a new leader keeps them.
+    pub fn new(listed: impl IntoIterator<Item = Entry>) -> Recent {
+        Recent { known: listed.into_iter().map(Known::new).collect(), sampling: 0 }
+    }
+
+    /// Adds the addresses that an answer may lack by chance. Returns whether the query should be repeated soon, to
+    /// confirm that an address is gone.
+    pub fn complete(&mut self, answer: &mut Answer) -> bool {
+        // An answer without entries changes no backend.
+        if answer.entries.is_empty() {
+            return false;
+        }
+        let present: HashSet<SocketAddr> = answer.entries.iter().map(|e| e.address).collect();
+        let has_returned = |address| self.known.get(address).is_some_and(|known| known.misses > 0);
+        let any_returned = present.iter().any(has_returned);
+        self.known.extend(answer.entries.iter().copied().map(Known::new));
+        let missing_share = 1.0 - present.len() as f64 / self.known.len() as f64;
+        let is_missing = |address: &SocketAddr| {
+            let lookup = (Family::of(address.ip()), address.port());
+            !present.contains(address) && !answer.failed_lookups.contains(&lookup)
+        };
+        let has_room = self.known.len() <= 2 * limits::BACKENDS;
+        let mut any_left = false;
+        self.known.retain(|address, known| {
+            if !is_missing(address) {
+                return true;
+            }
+            (known.misses, known.chance) = (known.misses + 1, known.chance * missing_share);
+            any_left |= known.misses == 1;
+            let may_be_chance = known.chance >= NEGLIGIBLE_CHANCE && known.misses < MAX_MISSES;
+            has_room && (known.misses < MIN_MISSES || may_be_chance)
+        });
+        self.sampling = match any_returned && any_left {
+            true => SAMPLING_ANSWERS,
+            false => self.sampling.saturating_sub(1),
+        };
+        let samples = self.sampling > 0;
+        let kept = self.known.values().filter(|known| {
+            is_missing(&known.entry.address) && (samples || known.misses < MIN_MISSES)
+        });
+        let kept: Vec<Entry> = kept.map(|known| known.entry).collect();
+        answer.entries.extend(&kept);
+        !kept.is_empty() && !samples
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::SeedableRng;
+    use rand::rngs::StdRng;
+    use rand::seq::IteratorRandom;
+
+    use super::*;
+
+    fn entry(host: u8) -> Entry {
+        Entry::new(([10, 0, 0, host], 80).into(), None, None)
+    }
+
+    /// Returns the number of entries in the completed answer, and whether the query is repeated soon.
+    fn complete(recent: &mut Recent, hosts: impl IntoIterator<Item = u8>) -> (usize, bool) {
+        let mut answer =
+            Answer { entries: hosts.into_iter().map(entry).collect(), ..Answer::default() };
+        let repeats = recent.complete(&mut answer);
+        (answer.entries.len(), repeats)
+    }
+
+    #[test]
+    fn address_is_dropped_by_the_third_answer() {
+        let mut recent = Recent::new([1, 2, 3].map(entry));
+        // A rolling restart removes each address in turn, and is not mistaken for sampling.
+        for remaining in [[2, 3], [1, 3], [1, 2]] {
+            let results = [0; 4].map(|_| complete(&mut recent, remaining));
+            assert_eq!(results, [(3, true), (3, true), (2, false), (2, false)]);
+            assert_eq!(complete(&mut recent, 1..=3), (3, false));
+        }
+    }
+
+    #[test]
+    fn failed_lookups_do_not_count_as_misses() {
+        let mut recent = Recent::new([entry(1)]);
+        let other = Entry::new("[2001:db8::1]:80".parse().unwrap(), None, None);
+        for _ in 0..MAX_MISSES {
+            let failed_lookups = vec![(Family::Ipv4, 80)];
+            assert!(!recent.complete(&mut Answer {
+                entries: vec![other],
+                failed_lookups,
+                ..Answer::default()
+            }));
+            assert_eq!(complete(&mut recent, []), (0, false));
+        }
+        assert_eq!(complete(&mut recent, [2]), (3, true));
+    }
+
+    #[test]
+    fn random_samples_yield_a_stable_set() {
+        for (size, all) in [(19, 40), (8, 40), (4, 6), (1, 2)] {
+            let (mut recent, mut rng) = (Recent::new([]), StdRng::seed_from_u64(1));
+            let mut sample =
+                |all: u8| complete(&mut recent, (0..all).choose_multiple(&mut rng, size)).0;
+            let counts: Vec<usize> = (0..1_000).map(|_| sample(all)).collect();
+            assert!(
+                counts[50..].iter().all(|count| *count == usize::from(all)),
+                "{size} of {all}: {counts:?}"
+            );
+            let after_removal = (0..MAX_MISSES).map(|_| sample(all - 1)).min();
+            assert_eq!(after_removal, Some(usize::from(all - 1)), "{size} of {all}");
+        }
+    }
+}
