@@ -117,9 +117,11 @@ async fn delayed_logins_hold_two_slots(site: &Site) {
     };
     set_delay("10min");
     let target = site.target(HASTY);
-    repeat(&mut Checker::new(&target, &site.settings), 10).await;
-    site.expect(LOGIN, "").await;
+    let mut checker = Checker::new(&target, &site.settings);
+    repeat(&mut checker, 10).await;
     assert!((1..=2).contains(&site.open_connections()));
+    drop(checker);
+    site.expect(LOGIN, "").await;
     set_delay("0");
     // The processes that serve the delayed connections end their delay at a signal.
     site.run("for pid in $(ss -Htnp state close-wait | grep -o 'pid=[0-9]*' | cut -d= -f2); do kill $pid; done");
