@@ -128,6 +128,10 @@ impl<'t> Checker<'t> {
             && !self.patience.abandons(last.started.elapsed())
         {
             last.awaited = true;
+            // A greeting that arrived late must not make the backend fail for as long as the login is delayed.
+            if last.timed_out && last.progress.lock().passes_if_late {
+                last.result = Ok(());
+            }
             return Some(CheckOutcome { result: last.result.clone(), warning: Some(DELAYED) });
         }
         if let Some(reason) = self.last.take()?.progress.lock().rejection.take() {

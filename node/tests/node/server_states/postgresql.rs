@@ -120,7 +120,12 @@ async fn delayed_logins_hold_two_slots(site: &Site) {
     let mut checker = Checker::new(&target, &site.settings);
     repeat(&mut checker, 10).await;
     assert!((1..=2).contains(&site.open_connections()));
-    drop(checker);
+    // The wait ends if the server's machine vanishes.
+    site.run(
+        "nft 'add table t; add chain t c { type filter hook input priority 0; policy drop; }'",
+    );
+    tokio::time::timeout(DEADLINE, checker.finish()).await.expect("the connection ends");
+    site.run("nft delete table t");
     site.expect(LOGIN, "").await;
     set_delay("0");
     // The processes that serve the delayed connections end their delay at a signal.

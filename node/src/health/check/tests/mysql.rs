@@ -59,3 +59,19 @@ async fn cached_sha2_password_needs_no_further_packet() {
                   \x8d\x5a\x85\x24\x28\xb4\x02\xc2\x5c\x4a\xe0\x36\xa4\xfd\x90\x4f";
     assert!(sent.unwrap().ends_with(&[&proof[..], b"\x05\0\0\0\x03DO 1", QUIT].concat()));
 }
+
+#[tokio::test]
+async fn late_greeting_decides_while_login_is_delayed() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let target = target(&HealthCheck::new(CheckType::Mysql), listener.local_addr().unwrap(), 50);
+    let settings = LocalSettings::default();
+    let mut checker = Checker::new(&target, &settings);
+    for _ in 0..3 {
+        assert!(checker.check().await.result.is_err());
+    }
+    let _abandoned = listener.accept().await.unwrap();
+    let (mut awaited, _) = listener.accept().await.unwrap();
+    awaited.write_all(GREETING).await.unwrap();
+    crate::health::check::drive(checker.finish(), awaited.read_u8()).await.unwrap();
+    assert_eq!(checker.check().await.result, Ok(()));
+}
