@@ -49,4 +49,5 @@ mod shared_subnet;
 mod site_certificates;
 mod top_and_bundle;
 mod two_interfaces;
+mod unusable_backends;
 mod upgrade;
