@@ -56,6 +56,9 @@ impl FileKind {
 /// Determines the kind of a file, ignoring the file's errors. If `kind` is missing or mistyped, the kind is inferred
 /// from the other top-level keys, so that those keys are not all reported as unknown.
 pub fn kind_of(text: &str) -> Option<FileKind> {
+    if text.len() > limits::FILE_BYTES {
+        return None;
+    }
     let (document, _) = DeTable::parse_recoverable(text);
     kind_in(document.get_ref())
 }
@@ -79,6 +82,13 @@ fn kind_in(document: &DeTable<'_>) -> Option<FileKind> {
 /// A file with this many syntax errors and few assignments has another format, and gets a single error.
 const FOREIGN_ERRORS: usize = 5;
 
+/// The number of errors after which the rest of a file is not read, and the maximum length of a list of tables.
+const MAX_ERRORS: usize = 100_000;
+const MAX_TABLES: usize = 100_000;
+
+/// The number of errors after which an unknown key gets no hint, because a hint costs a comparison with every key.
+const MAX_HINTS: usize = 1_000;
+
 /// Parses a file of the given kind by passing its top-level table to `body`. `body` returns `None` if it reported an
 /// error.
 pub(super) fn read_file<T>(
@@ -89,9 +99,9 @@ pub(super) fn read_file<T>(
 ) -> Result<T, ConfigErrors> {
     let report = Report { source: Source::new(file, text), errors: RefCell::default() };
     if text.len() > limits::FILE_BYTES {
+        // The caller may have read only the beginning of the file, so its size is unknown.
         let message = format!(
-            "the file has {} bytes; a configuration may have at most {}",
-            text.len(),
+            "the file is too large; a configuration may have at most {} bytes",
             limits::FILE_BYTES
         );
         report.add(&(0..0), Class::Value, message, "split the services over several clusters");
@@ -156,6 +166,8 @@ enum Class {
     Missing,
     /// A key or value is wrong.
     Value,
+    /// Further errors were not recorded.
+    Stopped,
 }
 
 /// Collects the errors of one file.
@@ -200,8 +212,19 @@ impl Report<'_> {
     }
 
     fn add(&self, span: &Range<usize>, class: Class, message: String, hint: impl Into<String>) {
-        let error = self.source.error(span, message, hint.into());
-        self.errors.borrow_mut().push((span.start, class, error));
+        if self.is_full() {
+            return;
+        }
+        let mut errors = self.errors.borrow_mut();
+        errors.push((span.start, class, self.source.error(span, message, hint.into())));
+        if errors.len() == MAX_ERRORS {
+            let message = format!("the check stopped after {MAX_ERRORS} errors");
+            errors.push((0, Class::Stopped, self.source.error(&(0..0), message, String::new())));
+        }
+    }
+
+    fn is_full(&self) -> bool {
+        self.count() >= MAX_ERRORS
     }
 
     /// The number of errors that have been reported so far.
@@ -227,7 +250,7 @@ impl Report<'_> {
             // A syntax error can hide keys, so drop all "missing key" errors. Also drop value errors on lines that have
             // a syntax error.
             errors.retain(|(_, class, error)| match class {
-                Class::Syntax => true,
+                Class::Syntax | Class::Stopped => true,
                 Class::Missing => false,
                 Class::Value => !syntax_error_lines.contains(&error.line),
             });
@@ -262,7 +285,11 @@ impl<'r, 'd> Table<'r, 'd> {
         let context = match (section.title, name) {
             ("", _) => String::new(),
             (title, Some(name)) => {
-                format!(" in {title} \"{}\"{parent_context}", name.escape_debug())
+                // Every error in the table repeats this text, so an overlong name is shortened.
+                let mut chars = name.chars();
+                let start: String = chars.by_ref().take(2 * limits::NAME_CHARS).collect();
+                let rest = if chars.next().is_some() { "..." } else { "" };
+                format!(" in {title} \"{}{rest}\"{parent_context}", start.escape_debug())
             }
             (title, None) => format!(" in {title}{parent_context}"),
         };
@@ -272,7 +299,7 @@ impl<'r, 'd> Table<'r, 'd> {
     }
 
     fn refuse_unknown_keys(&self) {
-        for key in self.table.keys() {
+        for key in self.table.keys().take_while(|_| !self.report.is_full()) {
             let name = key.get_ref().as_ref();
             if self.section.key(name).is_some() {
                 continue;
@@ -286,9 +313,10 @@ impl<'r, 'd> Table<'r, 'd> {
                 continue;
             }
             let known = || self.section.keys().map(|key| key.name);
-            let hint = match closest(name, known()) {
-                Some(suggestion) => format!("did you mean `{suggestion}`?"),
-                None => format!("the keys here are {}", list(known())),
+            let hint = match (self.report.count() < MAX_HINTS).then(|| closest(name, known())) {
+                Some(Some(suggestion)) => format!("did you mean `{suggestion}`?"),
+                Some(None) => format!("the keys here are {}", list(known())),
+                None => String::new(),
             };
             let message = format!("unknown key `{}`{context}", name.escape_debug());
             self.report.invalid(&key.span(), message, hint);
@@ -566,8 +594,13 @@ impl<'r, 'd> Table<'r, 'd> {
             self.invalid(name, &message, format!("write {} with double brackets", section.title));
             return Vec::new();
         };
+        if items.len() > MAX_TABLES {
+            let message = format!("has {} tables, far more than a cluster can have", items.len());
+            self.invalid(name, &message, "split the services over several clusters");
+            return Vec::new();
+        }
         let mut tables = Vec::new();
-        for item in items.iter() {
+        for item in items.iter().take_while(|_| !self.report.is_full()) {
             match item.get_ref().as_table() {
                 Some(table) => tables.push(Table::new(
                     self.report,

@@ -22,8 +22,12 @@ impl TextError {
     }
 }
 
-/// Decodes the bytes of a file as UTF-8.
+/// Decodes the bytes of a file as UTF-8. The beginning of a file that is too large may end within a character, and is
+/// accepted so that the parser reports the size.
 pub fn decode(bytes: Vec<u8>) -> Result<String, TextError> {
+    if bytes.len() > super::limits::FILE_BYTES {
+        return Ok(String::from_utf8_lossy(&bytes).into_owned());
+    }
     // Detect UTF-16 by its byte order mark. A file without the mark counts as UTF-16 if exactly one of its first two
     // bytes is zero.
     let is_utf16 = match bytes.as_slice() {

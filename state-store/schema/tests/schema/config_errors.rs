@@ -451,8 +451,31 @@ fn oversized_configurations_are_refused() {
     let errors = cluster_errors(&(text + GROUP));
     assert!(errors.contains("1001 listeners; a cluster has 1000 at most"), "{errors}");
     assert!(errors.contains("`lip-pool` has 16777216 addresses; 65536 at most"), "{errors}");
-    let huge = format!("kind = \"cluster\"\n# {}", "x".repeat(limits::FILE_BYTES));
-    assert!(cluster_errors(&huge).contains("a configuration may have at most 8388608"));
+    let tables = format!("kind = \"cluster\"\nlistener = [{}]", "{},".repeat(100_001));
+    assert!(cluster_errors(&tables).contains("`listener` has 100001 tables"));
+}
+
+#[test]
+fn truncated_file_is_reported_as_too_large() {
+    // A caller reads one byte more than the limit, which here is half of a character.
+    let start = "\u{e9}".repeat(limits::FILE_BYTES).as_bytes()[..=limits::FILE_BYTES].to_vec();
+    let errors = cluster_errors(&holdfast_schema::config::decode(start).unwrap());
+    assert!(
+        errors.contains("is too large; a configuration may have at most 8388608 bytes"),
+        "{errors}"
+    );
+}
+
+#[test]
+fn size_of_errors_is_bounded() {
+    let keys: String = (0..100_100).map(|i| format!("key{i} = 1\n")).collect();
+    let text =
+        format!("kind = \"cluster\"\n[[listener]]\nname = \"{}\"\n{keys}", "x".repeat(2_000));
+    let errors = parse_cluster(&text, "c.toml").unwrap_err().0;
+    assert_eq!(errors[0].message, "the check stopped after 100000 errors");
+    assert_eq!(errors.len(), 100_001);
+    assert!(errors.iter().all(|error| error.message.len() < 200));
+    assert_eq!(errors.iter().filter(|error| !error.hint.is_empty()).count(), 1_000);
 }
 
 #[test]
