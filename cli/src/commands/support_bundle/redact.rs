@@ -11,7 +11,7 @@ use serde_json::Value;
 const REDACTED: &str = "[redacted]";
 
 /// The keys of a cluster file whose values are free text, but cannot be secret.
-const PUBLIC_TEXT_KEYS: [&str; 17] = [
+const PUBLIC_TEXT_KEYS: [&str; 18] = [
     "backend-server-name",
     "ca-file",
     "certificate-file",
@@ -23,6 +23,7 @@ const PUBLIC_TEXT_KEYS: [&str; 17] = [
     "key-file",
     "method",
     "path-prefix",
+    "path-start",
     "prefix",
     "remove-request-headers",
     "remove-response-headers",

@@ -35,7 +35,7 @@ impl Truth {
 pub struct Cell<'c> {
     /// A host name, a suffix such as `.example.com`, or an empty text for every host.
     pub host: &'c str,
-    /// A path, or a prefix without its final `/`.
+    /// A path, a prefix without its final `/`, or the value of `path-start` followed by `*`.
     pub path: &'c str,
     pub is_exact: bool,
 }
@@ -62,6 +62,8 @@ pub enum Test {
     Path(String),
     /// The path begins with this text, which need not end at a segment.
     Prefix(String),
+    /// Like `Prefix`, but translated exactly, to `path-start`.
+    Start(String),
     Not(Box<Test>),
     All(Vec<Test>),
     Any(Vec<Test>),
@@ -142,6 +144,14 @@ impl Test {
         }
     }
 
+    /// Lets a prefix that ends within a segment become `path-start`, which matches the same paths.
+    pub fn exactly(self) -> Test {
+        match self {
+            Test::Prefix(prefix) if !prefix.ends_with('/') => Test::Start(prefix),
+            test => test,
+        }
+    }
+
     /// The test of which this one is an approximation, because further, unusual requests meet it.
     pub fn or_similar(self) -> Test {
         Test::Any(vec![self, Test::Constant(Truth::MostlyNo)])
@@ -154,6 +164,7 @@ impl Test {
             Test::Host(host) => truth(cell.host == host),
             Test::Subdomain(suffix) => truth(cell.host.ends_with(suffix)),
             Test::Path(path) => truth(cell.is_exact && cell.path == path),
+            Test::Start(start) => truth(cell.path.starts_with(start)),
             Test::Prefix(prefix) if cell.path.starts_with(prefix) => Truth::Yes,
             Test::Prefix(prefix) => match prefix.rsplit_once('/') {
                 Some((parent, "")) if !cell.is_exact && parent == cell.path => Truth::Yes,
@@ -223,6 +234,7 @@ impl Cells {
         test.visit(&mut |leaf| match leaf {
             Test::Host(host) | Test::Subdomain(host) => _ = self.hosts.insert(host.clone()),
             Test::Path(path) => _ = self.paths.insert((true, path.clone())),
+            Test::Start(start) => _ = self.paths.insert((false, format!("{start}*"))),
             Test::Prefix(prefix) => {
                 let (parent, last) = prefix.rsplit_once('/').unwrap_or_default();
                 self.paths.insert((false, parent.to_owned()));

@@ -40,6 +40,9 @@ struct Entry<'c> {
 
 impl Entry<'_> {
     fn matches(&self, cell: &Cell<'_>) -> bool {
+        if let Some(start) = self.path.strip_suffix('*') {
+            return cell.path.starts_with(start);
+        }
         match cell.path.strip_prefix(self.path) {
             Some(rest) if self.is_exact => cell.is_exact && rest.is_empty(),
             Some(rest) => rest.is_empty() || rest.starts_with('/'),
@@ -71,6 +74,7 @@ pub fn apply<'s>(
         |host| if host.starts_with('.') { host.len() } else { host.len().min(1) << 16 },
     );
     let mut paths: Vec<(bool, &str)> = cells.paths.iter().map(|(e, p)| (*e, p.as_str())).collect();
+    paths.sort_by_key(|&(exact, path)| (exact, path.trim_end_matches('*'), !path.ends_with('*')));
     paths.retain(|path| *path != (false, ""));
     paths.insert(0, (false, ""));
     let cost =
@@ -139,7 +143,9 @@ fn list(tables: Vec<(&str, Vec<Entry<'_>>)>) -> Vec<RuleSpec> {
             let with_conditions = |action| RuleSpec {
                 hosts: hosts.clone(),
                 path: is_exact.then(|| path.to_owned()),
-                path_prefix: (!is_exact && !path.is_empty()).then(|| path.to_owned()),
+                path_prefix: (!is_exact && !path.is_empty() && !path.ends_with('*'))
+                    .then(|| path.to_owned()),
+                path_start: path.strip_suffix('*').map(str::to_owned),
                 ..action
             };
             if is_closed {

@@ -192,7 +192,10 @@ impl Compiler {
                 idle_timeout: millis(idle_ms),
                 response_timeout: millis(response_ms.unwrap_or(idle_ms)),
                 hosts: rule.hosts.clone(),
-                path: PathCondition::new(rule.path.as_deref(), rule.path_prefix.as_deref()),
+                path: match &rule.path_start {
+                    Some(start) => PathCondition::start(start),
+                    None => PathCondition::new(rule.path.as_deref(), rule.path_prefix.as_deref()),
+                },
                 action: self.action(spec, rule, common)?,
                 request_edits: request,
                 response_edits: response,

@@ -12,6 +12,7 @@ pub(super) enum PathCondition {
     Exact(Vec<u8>),
     /// The leading segments, without a final slash.
     Prefix(Vec<u8>),
+    Start(Vec<u8>),
 }
 
 impl PathCondition {
@@ -23,10 +24,15 @@ impl PathCondition {
         }
     }
 
+    pub fn start(text: &str) -> PathCondition {
+        PathCondition::Start(read(text.as_bytes(), 0))
+    }
+
     pub fn matches(&self, path: &[u8]) -> bool {
         match self {
             PathCondition::Any => true,
             PathCondition::Exact(exact) => path == exact,
+            PathCondition::Start(start) => path.starts_with(start),
             PathCondition::Prefix(prefix) => {
                 matches!(path.strip_prefix(prefix.as_slice()), Some([] | [b'/', ..]))
             }

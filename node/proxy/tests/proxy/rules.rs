@@ -10,6 +10,17 @@ fn reply(rule: &mut RuleSpec, text: &str) {
 }
 
 #[tokio::test]
+async fn path_start_matches_within_segment() {
+    let mut config = config([Echo::start("a").await.spec()]);
+    config.rule(|rule| (rule.path_start, rule.status) = (Some("/admin".into()), Some(403)));
+    let proxy = Proxy::start(config);
+    for (path, status) in [("/admin", 403), ("/%61dmin.php", 403), ("//admins", 400), ("/adm", 200)]
+    {
+        assert_eq!(proxy.get(path, &[]).await.status(), status, "{path}");
+    }
+}
+
+#[tokio::test]
 async fn first_rule_that_matches_host_and_path_decides() {
     let mut config = config([]);
     for (name, host, path, prefix) in [

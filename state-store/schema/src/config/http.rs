@@ -154,6 +154,9 @@ settings! {
         "remove-response-headers" remove_response_headers: Vec<String> => Kind::Texts, absent("none");
     }
     since 6 {
+        /// The text with which the matching paths begin. `/api` matches `/api/v1`, and also `/apiary`.
+        "path-start" path_start: Option<String> => Kind::Text,
+            only(&[Only::Without("path"), Only::Without("path-prefix")]), absent("every path");
         /// The longest pause in a body, a gRPC stream or an upgraded connection of the rule's requests.
         "idle-timeout" idle_timeout_ms: Option<u32> => Kind::Millis(limits::IDLE_TIMEOUT_MS), only(FORWARDS),
             absent("the listener's value");

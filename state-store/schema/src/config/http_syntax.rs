@@ -36,7 +36,7 @@ pub(super) fn check(settings: &impl Keys, key: &str) -> Option<ValueError> {
     let fault: fn(&str) -> Option<Fault> = match key {
         "host" => host_pattern,
         "backend-server-name" => server_name,
-        "path" | "path-prefix" => path,
+        "path" | "path-prefix" | "path-start" => path,
         "redirect" => redirect,
         "cookie-name" => cookie_name,
         "content-type" => content_type,

@@ -12,21 +12,24 @@ enum Paths<'r> {
     Exact(&'r str),
     /// A prefix without its final `/`. The empty prefix matches every path.
     Below(&'r str),
+    Start(&'r str),
 }
 
 impl<'r> Paths<'r> {
     fn of(rule: &'r RuleSpec) -> Paths<'r> {
-        match (&rule.path, &rule.path_prefix) {
-            (Some(path), _) => Paths::Exact(path),
-            (None, prefix) => Paths::Below(prefix.as_deref().unwrap_or("").trim_end_matches('/')),
+        match (&rule.path, &rule.path_start, &rule.path_prefix) {
+            (Some(path), ..) => Paths::Exact(path),
+            (_, Some(start), _) => Paths::Start(start),
+            (.., prefix) => Paths::Below(prefix.as_deref().unwrap_or("").trim_end_matches('/')),
         }
     }
 
-    /// The conditions that match at least these paths.
+    /// The conditions that match at least these paths, without the shorter values of `path-start`.
     fn supersets(self) -> impl Iterator<Item = Paths<'r>> {
-        let (Paths::Exact(path) | Paths::Below(path)) = self;
+        let (Paths::Exact(path) | Paths::Below(path) | Paths::Start(path)) = self;
         let parents = path.match_indices('/').map(move |(at, _)| Paths::Below(&path[..at]));
-        parents.chain([Paths::Below(path), self])
+        let below = (self != Paths::Start(path)).then_some(Paths::Below(path));
+        parents.chain(below).chain([Paths::Start(path), self])
     }
 }
 
