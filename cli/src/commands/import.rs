@@ -113,7 +113,7 @@ impl Files for Disk {
             }
         }
         found.sort();
-        if found.is_empty() { Err("no file matches".to_owned()) } else { Ok(found) }
+        if found.is_empty() { Err(import::NO_MATCH.to_owned()) } else { Ok(found) }
     }
 
     fn read(&self, name: &str) -> Result<Vec<u8>, String> {

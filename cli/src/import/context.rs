@@ -29,6 +29,9 @@ const MAX_SUGGESTIONS: usize = 500;
 
 pub const SPLIT_HINT: &str = "split the configuration, and import the parts separately";
 
+/// The error of [`Files::find`] for a pattern whose folder exists.
+pub const NO_MATCH: &str = "no file matches";
+
 /// Gives access to the files that a configuration includes. An error is the reason, without the file's name.
 pub trait Files {
     /// The files that a pattern matches, in order. A relative pattern starts in the folder of the file `beside`.
@@ -50,6 +53,8 @@ pub type Explanation = (&'static str, Class, &'static str);
 pub struct Context<'a> {
     pub options: &'a Options,
     pub certificates: Certificates,
+    /// The number of included files and folders that could not be read.
+    pub unreadable_files: usize,
     files: &'a dyn Files,
     names: Vec<String>,
     /// For each included file, the file that includes it.
@@ -67,6 +72,7 @@ impl<'a> Context<'a> {
         Context {
             options,
             certificates: Certificates::default(),
+            unreadable_files: 0,
             files,
             names: Vec::new(),
             includers: HashMap::new(),
@@ -178,6 +184,7 @@ impl<'a> Context<'a> {
         let mut sources = Vec::new();
         let found = self.files.find(statement.take(index), &self.names[beside]);
         for name in found.unwrap_or_else(|reason| {
+            self.unreadable_files += usize::from(reason != NO_MATCH);
             self.note(
                 &statement.origin(),
                 Class::LeftOut,
@@ -209,6 +216,7 @@ impl<'a> Context<'a> {
                     sources.push(source);
                 }
                 Err(reason) => {
+                    self.unreadable_files += 1;
                     self.note(
                         &statement.origin(),
                         Class::LeftOut,

@@ -30,7 +30,7 @@ use holdfast_schema::config::{NumberSet, check_cluster};
 use holdfast_schema::prefix::Prefix;
 
 use context::Context;
-pub use context::{Files, MAX_BYTES};
+pub use context::{Files, MAX_BYTES, NO_MATCH};
 pub use notes::{Class, Note, report};
 pub use values::mark as parse_mark;
 

@@ -16,6 +16,10 @@ pub fn rules(context: &mut Context<'_>, statements: &[Statement]) -> Vec<Rule> {
         match (statement.word(1), values::prefix(statement.word(1))) {
             ("all", _) => rules.push(rule(true, &[])),
             ("unix:", _) => rules.push(rule(false, &[])),
+            // nginx compares an IPv4 client only with rules in IPv4 notation.
+            (text, Some(prefix)) if text.contains(':') && prefix.address().is_ipv4() && allow => {
+                rules.push(rule(false, &[]))
+            }
             (_, Some(prefix)) if allow || statement.len() == 2 => {
                 rules.push(rule(false, &[prefix]))
             }

@@ -1,19 +1,24 @@
-//! Translates single directives of nginx's `http` blocks: `return`, `rewrite`, `if`, and the changes of headers.
+//! Translates single directives of nginx's `http` blocks: `return`, `rewrite` and `if`.
 
 use holdfast_schema::config::RuleSpec;
 
+use super::harmless::Module;
 use crate::import::Class;
 use crate::import::context::Context;
-use crate::import::model::{FORGEABLE_REASON, FORWARDED_REASON, HEADER_REASON, REWRITE_REASON};
-use crate::import::routing::{self, Cell, Cells, Edit, Outcome, Test, Truth, refuses};
+use crate::import::model::REWRITE_REASON;
+use crate::import::routing::{self, Cell, Cells, Outcome, Test, Truth};
 use crate::import::statement::Statement;
 
 /// A block and the blocks that enclose it, from the outside in.
 #[derive(Clone)]
 pub struct Levels<'s> {
     pub blocks: Vec<&'s [Statement]>,
+    /// The restrictions that apply in the innermost block.
+    pub restrictions: Vec<&'s Statement>,
     /// The first name of the server.
     pub server_name: &'s str,
+    /// Whether the server has a name without a wildcard.
+    pub has_exact_name: bool,
     pub tls: bool,
     /// The listener's port, if it has only one.
     pub port: Option<u16>,
@@ -23,6 +28,7 @@ impl<'s> Levels<'s> {
     pub fn inside(&self, block: &'s Statement) -> Levels<'s> {
         let mut levels = self.clone();
         levels.blocks.push(&block.children);
+        levels.restrictions = Module::Http.restrictions(&block.children, &self.restrictions);
         levels
     }
 
@@ -77,7 +83,7 @@ impl<'s> Levels<'s> {
     }
 }
 
-/// A `return` or `rewrite`, with the condition under which it applies.
+/// A `return`, a `rewrite`, or a restriction within `if`, with the condition under which it applies.
 pub struct Script<'s> {
     statement: &'s Statement,
     test: Test,
@@ -86,12 +92,8 @@ pub struct Script<'s> {
 }
 
 impl Script<'_> {
-    /// Whether the statement may keep a request from its servers.
-    pub fn restricts(&self) -> bool {
-        match &self.answer {
-            Some(answer) => refuses(answer) || self.test.has_unknown_part(),
-            None => self.statement.keyword() == "return",
-        }
+    pub fn may_apply(&self, cell: &Cell<'_>) -> bool {
+        self.test.at(cell) != Truth::No
     }
 
     pub fn answers(&self) -> bool {
@@ -112,6 +114,15 @@ pub fn scripts<'s>(
             "if" => (condition(levels, outer), outer.all("return rewrite").collect()),
             _ => (true.into(), vec![outer]),
         };
+        if outer.keyword() == "if" {
+            let restrictions = Module::Http.restrictions(&outer.children, &[]);
+            if let Some(statement) =
+                outer.all("proxy_pass grpc_pass allow deny if").chain(restrictions).next()
+            {
+                cells.add(&condition);
+                scripts.push(Script { statement, test: condition.clone(), answer: None });
+            }
+        }
         for statement in statements {
             outer.take_first(if outer.keyword() == "if" { outer.len() } else { 1 });
             statement.take_first(if statement.keyword() == "return" { 3 } else { 4 });
@@ -153,8 +164,7 @@ pub fn run<'s>(scripts: &[Script<'s>], cell: &Cell<'_>, outcome: &mut Outcome<'s
                 outcome.answer(answer);
                 return true;
             }
-            (_, None) => outcome.closed_by.push(script.statement),
-            _ => outcome.closed_by.extend(script.restricts().then_some(script.statement)),
+            _ => outcome.closed_by.push(script.statement),
         }
     }
     false
@@ -167,10 +177,15 @@ fn condition(levels: &Levels<'_>, statement: &Statement) -> Test {
     let [variable, operator, value] = inner.split_whitespace().collect::<Vec<_>>()[..] else {
         return Test::UNKNOWN;
     };
+    let is_name = !value.contains(|c: char| c == '*' || c.is_ascii_uppercase());
     let test = match (variable, operator.trim_start_matches('!')) {
-        ("$host" | "$http_host", "=") if !value.contains('*') => Test::host(value),
-        ("$uri", "=") => Test::path(value),
-        ("$uri", "~") => Test::path_pattern(value),
+        ("$host", "=") if is_name => Test::host(value),
+        // Unlike `$host`, the header may have a port or capital letters.
+        ("$http_host", "=") if is_name => {
+            Test::All(vec![Test::host(value), Test::Constant(Truth::MostlyYes)])
+        }
+        ("$uri", "=") if !value.contains(['%', '$']) => Test::path(value),
+        ("$uri", "~") => Test::path_pattern(value).exactly(),
         (_, "=") => match levels.constant(variable).zip(levels.constant(value)) {
             Some((left, right)) => (left == right).into(),
             None => Test::UNKNOWN,
@@ -212,7 +227,7 @@ fn rewrite(levels: &Levels<'_>, statement: &Statement) -> (Test, Option<RuleSpec
         "" if pattern != "^$" => (true.into(), target.to_owned()),
         ".*" | "(.*)" => (true.into(), target.replace("$1", "$uri")),
         "/(.*)" => (true.into(), target.replace("/$1", "$uri")),
-        _ => (Test::path_pattern(pattern), target.to_owned()),
+        _ => (Test::path_pattern(pattern).exactly(), target.to_owned()),
     };
     let code = match statement.word(3) {
         "permanent" => 301,
@@ -228,82 +243,4 @@ fn rewrite(levels: &Levels<'_>, statement: &Statement) -> (Test, Option<RuleSpec
         None => target + "$is_args$args",
     };
     (test, levels.redirect(code, &target))
-}
-
-/// The changes of response headers that `add_header` makes.
-pub fn added_headers(context: &mut Context<'_>, levels: &Levels<'_>) -> Vec<Edit> {
-    let mut edits: Vec<Edit> = Vec::new();
-    for statement in levels.all("add_header") {
-        let name = statement.word(1);
-        let edit = levels
-            .constant(statement.word(2))
-            .and_then(|value| Edit::new(true, name, Some(&value)));
-        match edit {
-            Some(_) if edits.iter().any(|other| other.name.eq_ignore_ascii_case(name)) => {
-                context.explain(
-                    statement,
-                    Class::LeftOut,
-                    "only the first value of a header is imported",
-                );
-            }
-            Some(edit) => {
-                let reason =
-                    "is set for every status, and replaces the server's header of this name";
-                context.explain(statement, Class::Approximated, reason);
-                edits.push(edit);
-            }
-            None => context.explain(statement, Class::LeftOut, HEADER_REASON),
-        }
-    }
-    edits
-}
-
-/// The changes of headers for requests that `module`, which is `proxy` or `grpc`, passes to `authority`.
-pub fn proxy_headers(
-    context: &mut Context<'_>,
-    levels: &Levels<'_>,
-    module: &str,
-    authority: &str,
-) -> Vec<Edit> {
-    let statements = levels.all(&format!("{module}_set_header"));
-    let sets_host =
-        statements.iter().any(|statement| statement.word(1).eq_ignore_ascii_case("host"));
-    let mut edits =
-        Vec::from_iter(Edit::new(false, "Host", Some(authority)).filter(|_| !sets_host));
-    for statement in statements {
-        let (name, value) = (statement.word(1), statement.word(2));
-        let not_needed = match (name.to_ascii_lowercase().as_str(), value) {
-            ("host", "$host" | "$http_host" | "$host:$server_port") => {
-                Some("proxies keep the client's Host")
-            }
-            ("connection" | "upgrade", _) => {
-                Some("proxies manage connections and WebSockets by themselves")
-            }
-            ("x-forwarded-for", "$proxy_add_x_forwarded_for" | "$remote_addr")
-            | ("x-forwarded-proto", "$scheme")
-            | ("x-forwarded-host", "$host" | "$http_host") => Some(FORWARDED_REASON),
-            _ => None,
-        };
-        if let Some(reason) = not_needed {
-            context.explain(statement, Class::NotNeeded, reason);
-            continue;
-        }
-        let value = levels.constant(&value.replace("$proxy_host", authority));
-        let exact =
-            value.and_then(|value| Edit::new(false, name, Some(&*value).filter(|v| !v.is_empty())));
-        let removal = Edit::new(false, name, None);
-        match (&exact, &removal) {
-            (Some(_), _) => statement.take_first(3),
-            (None, Some(_)) => context.explain(statement, Class::LeftOut, FORGEABLE_REASON),
-            (None, None) => context.explain(statement, Class::LeftOut, HEADER_REASON),
-        }
-        edits.extend(exact.or(removal));
-    }
-    let hidden = levels.all(&format!("{module}_hide_header"));
-    edits.extend(
-        hidden
-            .iter()
-            .filter_map(|statement| statement.value(1, |name| Edit::new(true, name, None))),
-    );
-    edits
 }

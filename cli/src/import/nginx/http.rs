@@ -1,16 +1,18 @@
 //! Translates the servers of an `http` block. All servers with the same `listen` address become one service.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use holdfast_schema::config::{AccessLog, ListenerProtocol, LogFormat};
-use holdfast_schema::flow::Protocol;
 
 use super::directives::{self, Levels, Script};
-use super::locations::{self, Location, Reader};
-use super::{Scope, access, explain_rest, listen};
+use super::harmless::Module;
+use super::locations::{Location, Reader};
+use super::selection::{self, Names, Server};
+use super::sockets::{self, Claims, Listen};
+use super::{Scope, access, close};
 use crate::import::context::Context;
-use crate::import::model::{Front, GZIP_REASON, Host, MONITORING_REASON, Model, Rule, Service};
-use crate::import::routing::{self, Cell, Cells, Outcome, Test};
+use crate::import::model::{Front, GZIP_REASON, MONITORING_REASON, Model, Rule, Service};
+use crate::import::routing::{self, Cells, Test};
 use crate::import::statement::Statement;
 use crate::import::values::seconds;
 use crate::import::{Class, Error};
@@ -19,20 +21,13 @@ use crate::import::{Class, Error};
 const READ_TIMEOUT_MS: u32 = 60_000;
 const KEEP_ALIVE_MS: u32 = 75_000;
 
-/// An address, and the servers that listen on it. The default server is the first.
+/// An address, and the servers that listen on it. The parameters of each `listen` apply to all of them.
 struct Socket<'s> {
     front: Front,
     blocks: Vec<&'s Statement>,
-}
-
-struct Server<'s> {
-    block: &'s Statement,
-    levels: Levels<'s>,
-    names: Vec<Test>,
-    scripts: Vec<Script<'s>>,
-    locations: Vec<Location<'s>>,
-    /// The statement that requires client certificates, if the listener cannot require the same.
-    closed_by: Option<&'s Statement>,
+    /// The index of the default server.
+    default: usize,
+    closed_by: Vec<&'s Statement>,
 }
 
 pub fn read<'s>(
@@ -42,57 +37,67 @@ pub fn read<'s>(
 ) -> Result<(), Error> {
     let blocks = || scope.statements.iter().filter(|statement| statement.keyword() == "server");
     let (mut sockets, mut positions) = (Vec::<Socket<'s>>::new(), HashMap::new());
+    let mut claims = Claims::default();
+    for block in blocks() {
+        let has_tls = block.last("ssl").is_some_and(|switch| switch.take(1) == "on");
+        for Listen { front, is_default, closed_by } in
+            sockets::of_server(context, block, Module::Http)
+        {
+            let tls = has_tls || front.tls;
+            let key = (front.host.clone(), front.ports.to_string());
+            let position = *positions.entry(key).or_insert(sockets.len());
+            if position == sockets.len() {
+                claims.add(&front);
+                sockets.push(Socket {
+                    front,
+                    blocks: Vec::new(),
+                    default: 0,
+                    closed_by: Vec::new(),
+                });
+            }
+            let socket = &mut sockets[position];
+            socket.front.tls |= tls;
+            socket.closed_by.extend(closed_by);
+            if is_default {
+                socket.default = socket.blocks.len();
+            }
+            socket.blocks.push(block);
+        }
+    }
+    for socket in &sockets {
+        let fronts = claims.narrow(context, socket.front.clone())?;
+        if !fronts.is_empty() {
+            let service = service(context, scope, socket, model)?;
+            model.services.extend(service.map(|service| Service { fronts, ..service }));
+        }
+    }
     for block in blocks() {
         let is_status = |location: &Statement| location.last("stub_status").is_some();
         if block.last("location").is_some() && block.all("location").all(is_status) {
             context.explain(block, Class::NotNeeded, MONITORING_REASON);
-            continue;
-        }
-        let mut fronts = Vec::new();
-        for statement in block.all("listen") {
-            let is_default = statement.words_from(2).any(|word| word.starts_with("default"));
-            fronts.extend(listen(context, statement, true).map(|front| (front, is_default)));
-        }
-        if block.last("listen").is_none() {
-            fronts.push((Front::new(block.origin(), Host::parse("*"), 80, Protocol::Tcp), false));
-        }
-        for (mut front, is_default) in fronts {
-            front.tls |= block.last("ssl").is_some_and(|switch| switch.take(1) == "on");
-            let key = (front.host.clone(), front.ports.to_string());
-            let position = *positions.entry(key).or_insert(sockets.len());
-            if position == sockets.len() {
-                sockets.push(Socket { front: front.clone(), blocks: Vec::new() });
-            }
-            let socket = &mut sockets[position];
-            socket.front.tls |= front.tls;
-            socket.blocks.insert(if is_default { 0 } else { socket.blocks.len() }, block);
-        }
-    }
-    for socket in &sockets {
-        let service = service(context, scope, socket, model)?;
-        model.services.extend(service);
-    }
-    for block in blocks().filter(|block| !block.is_covered()) {
-        match block.is_handled() {
-            true => explain_rest(context, &block.children, true),
-            false => context.explain(block, Class::LeftOut, super::UNUSED_REASON),
+        } else if block.is_handled() {
+            Module::Http.explain_rest(context, &block.children);
+        } else {
+            context.explain(block, Class::LeftOut, super::UNUSED_REASON);
         }
     }
     Ok(())
 }
 
+/// Returns the service of a socket, without its fronts.
 fn service<'s>(
     context: &mut Context<'_>,
     scope: &Scope<'s>,
-    Socket { front, blocks }: &Socket<'s>,
+    Socket { front, blocks, default, closed_by }: &Socket<'s>,
     model: &mut Model,
 ) -> Result<Option<Service>, Error> {
     let mut reader = Reader { scope, model, cells: Cells::default(), forwarding: Vec::new() };
-    let mut servers = Vec::new();
+    let (mut servers, mut names) = (Vec::new(), HashSet::new());
     for block in blocks {
-        context
-            .spend(block.place, scope.statements.len() / 8 + scope.settings.rules.len() + 200)?;
-        servers.push(server(context, &mut reader, front, block)?);
+        let inherited = scope.statements.len() / 8 + scope.settings.rules.len();
+        context.spend(block.place, inherited + block.children.len() / 4 + 200)?;
+        let names = Names::read(context, block, &mut names);
+        servers.push(server(context, &mut reader, front, block, names)?);
     }
     let is_useful = |server: &Server<'_>| {
         server.scripts.iter().any(Script::answers)
@@ -102,19 +107,21 @@ fn service<'s>(
         return Ok(None);
     }
     blocks.iter().for_each(|block| _ = block.take(0));
-    let name =
-        Some(servers[0].levels.server_name).filter(|name| name.contains(char::is_alphanumeric));
-    let mut service = Service::new(blocks[0].origin(), name.unwrap_or_default(), 0);
-    service.fronts = vec![front.clone()];
+    let main = servers[*default].levels.clone();
+    let name = Some(main.server_name).filter(|name| name.contains(char::is_alphanumeric));
+    let mut service = Service::new(blocks[*default].origin(), name.unwrap_or_default(), 0);
     service.protocol =
         Some(if front.tls { ListenerProtocol::Https } else { ListenerProtocol::Http });
     if front.tls {
-        terminate_tls(context, &mut servers, &mut service);
+        terminate_tls(context, &mut servers, *default, &mut service);
     }
     move_access_rules(context, &mut servers, &mut service);
-    settings(context, &reader, &servers, &mut service);
-    scope.limit(servers[0].levels.last("limit_conn"), &mut service);
-    routing::apply(context, &mut service, &reader.cells, |cell| decide(&servers, cell))?;
+    close(context, &mut service, closed_by.iter().copied());
+    settings(context, &reader, &main, &servers, &mut service);
+    scope.limit(main.last("limit_conn"), &mut service);
+    routing::apply(context, &mut service, &reader.cells, |cell| {
+        selection::decide(&servers, *default, cell)
+    })?;
     Ok(Some(service))
 }
 
@@ -123,26 +130,16 @@ fn server<'s>(
     reader: &mut Reader<'_, 's>,
     front: &Front,
     block: &'s Statement,
+    names: Names<'s>,
 ) -> Result<Server<'s>, Error> {
-    let mut names = Vec::new();
-    for statement in block.all("server_name") {
-        statement.take_all();
-        for name in statement.words_from(1).filter(|name| !matches!(*name, "_" | "")) {
-            let test = name.strip_prefix('.').map_or_else(|| Test::host(name), Test::domain);
-            if test.has_unknown_part() {
-                let reason = "rules match only exact names and `*.DOMAIN`, so other hosts go to the default server";
-                context.note(&statement.origin(), Class::LeftOut, reason);
-            }
-            reader.cells.add(&test);
-            match test {
-                Test::Any(tests) => names.extend(tests),
-                test => names.push(test),
-            }
-        }
-    }
+    names.tests.iter().for_each(|test| reader.cells.add(test));
+    names.others.iter().for_each(|_| reader.cells.add(&Test::UNKNOWN));
+    let first_name = block.all("server_name").next().map_or("", |statement| statement.word(1));
     let levels = Levels {
         blocks: vec![reader.scope.statements, &block.children],
-        server_name: block.all("server_name").next().map_or("", |statement| statement.word(1)),
+        restrictions: Module::Http.restrictions(&block.children, &reader.scope.restrictions),
+        server_name: first_name.trim_start_matches('.'),
+        has_exact_name: names.tests.iter().any(|test| matches!(test, Test::Host(_))),
         tls: front.tls,
         port: front.ports.only(),
     };
@@ -155,44 +152,15 @@ fn server<'s>(
     Ok(Server { block, levels, names, scripts, locations, closed_by: None })
 }
 
-/// Decides a cell by the server that nginx selects: by exact name, then by the longest wildcard, or else the default.
-fn decide<'s>(servers: &[Server<'s>], cell: &Cell<'_>) -> Outcome<'s> {
-    let ranked = servers.iter().rev().filter_map(|server| {
-        Some((
-            server
-                .names
-                .iter()
-                .filter(|name| name.at(cell).holds())
-                .map(Test::specificity)
-                .max()?,
-            server,
-        ))
-    });
-    let mut outcome = Outcome::default();
-    let server =
-        ranked.max_by_key(|(rank, _)| *rank).map(|(_, server)| server).unwrap_or_else(|| {
-            // A server whose name rules cannot match may restrict these requests.
-            let restricts = |server: &&Server<'_>| {
-                server.names.contains(&Test::UNKNOWN)
-                    && (server.closed_by.is_some()
-                        || server.scripts.iter().any(Script::restricts)
-                        || server.locations.iter().any(Location::restricts))
-            };
-            outcome
-                .closed_by
-                .extend(servers[1..].iter().filter(restricts).map(|server| server.block));
-            &servers[0]
-        });
-    outcome.closed_by.extend(server.closed_by);
-    if !directives::run(&server.scripts, cell, &mut outcome) {
-        locations::decide(&server.locations, cell, &mut outcome);
-    }
-    outcome
-}
-
-fn terminate_tls(context: &mut Context<'_>, servers: &mut [Server<'_>], service: &mut Service) {
+fn terminate_tls(
+    context: &mut Context<'_>,
+    servers: &mut [Server<'_>],
+    default: usize,
+    service: &mut Service,
+) {
     let http = &mut service.options.http;
-    for Server { levels, .. } in servers.iter() {
+    // Clients without a known server name get the first certificate.
+    for Server { levels, .. } in [&servers[default]].into_iter().chain(servers.iter()) {
         for (chain, key) in
             levels.all("ssl_certificate").into_iter().zip(levels.all("ssl_certificate_key"))
         {
@@ -215,7 +183,7 @@ fn terminate_tls(context: &mut Context<'_>, servers: &mut [Server<'_>], service:
     for server in servers {
         let Some(statement) = required(server) else { continue };
         statement.take(1);
-        server.closed_by = shared.map_or(Some(statement), |_| server.levels.last("ssl_crl"));
+        server.closed_by = shared.is_none().then_some(statement);
         ca(server).filter(|_| shared.is_some()).inspect(|statement| _ = statement.take(1));
     }
 }
@@ -245,6 +213,7 @@ fn move_access_rules(context: &mut Context<'_>, servers: &mut [Server<'_>], serv
 fn settings(
     context: &mut Context<'_>,
     reader: &Reader<'_, '_>,
+    main: &Levels<'_>,
     servers: &[Server<'_>],
     service: &mut Service,
 ) {
@@ -267,7 +236,6 @@ fn settings(
     };
     let read = longest(["proxy_read_timeout", "grpc_read_timeout"], Some(READ_TIMEOUT_MS));
     let connect = longest(["proxy_connect_timeout", "grpc_connect_timeout"], None);
-    let main = &servers[0].levels;
     let duration = |keyword| main.last(keyword).and_then(|statement| statement.value(1, seconds));
     service.tcp_idle_ms = read.max(duration("keepalive_timeout").or(Some(KEEP_ALIVE_MS)));
     let http = &mut service.options.http;

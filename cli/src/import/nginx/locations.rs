@@ -1,22 +1,23 @@
-//! Reads the locations of an nginx server, and selects among them as nginx does.
+//! Reads the locations of an nginx server.
 
 use holdfast_schema::config::{BackendProtocol, Scheduler};
 
 use super::directives::{self, Levels, Script};
-use super::{Scope, access, explain_rest};
+use super::harmless::Module;
+use super::{Scope, access, headers};
 use crate::import::certificates::SYSTEM_CA;
 use crate::import::context::Context;
 use crate::import::model::{MONITORING_REASON, Model, Pool, REWRITE_REASON, Rule};
-use crate::import::routing::{self, Cell, Cells, Edit, Outcome, Test, Truth, refuses, status};
+use crate::import::routing::{Cell, Cells, Edit, Outcome, Test, refuses, status};
 use crate::import::statement::Statement;
 use crate::import::{Class, Error};
 
-/// The directives that admit only some requests, unless their argument is `off`.
-const RESTRICTIONS: [&str; 5] =
-    ["auth_basic", "auth_request", "auth_jwt", "access_by_lua_file", "access_by_lua_block"];
+/// The number of a location's restrictions that are reported as the cause of its review rules. It bounds the work for
+/// each cell. The further restrictions still get the note that they are left out.
+const MAX_CLOSERS: usize = 16;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
+pub enum Kind {
     Exact,
     Prefix,
     /// A prefix with `^~`, after which no regular expression is tried.
@@ -25,10 +26,12 @@ enum Kind {
 }
 
 pub struct Location<'s> {
-    statement: &'s Statement,
-    kind: Kind,
-    path: &'s str,
-    test: Test,
+    pub statement: &'s Statement,
+    pub kind: Kind,
+    pub path: &'s str,
+    pub test: Test,
+    /// Whether nginx redirects the path without its final `/` to this location.
+    pub attracts_parent: bool,
     scripts: Vec<Script<'s>>,
     pub rules: Vec<Rule>,
     /// The statements that restrict access in a way that rules cannot reproduce, and a `proxy_pass` that changes the
@@ -37,6 +40,8 @@ pub struct Location<'s> {
     /// The pool, or `None` if nginx serves the requests itself.
     pool: Option<usize>,
     edits: Vec<Edit>,
+    /// See [`headers::keeps_named_hosts`].
+    keeps_named_hosts: bool,
     pub nested: Vec<Location<'s>>,
 }
 
@@ -60,12 +65,14 @@ impl<'s> Reader<'_, 's> {
     ) -> Result<Vec<Location<'s>>, Error> {
         let mut locations = Vec::new();
         for statement in block.all("location") {
-            let words = (statement.word(1), statement.word(2));
-            let (kind, path) = match words {
-                ("=", path) => (Kind::Exact, path),
-                ("^~", path) => (Kind::FinalPrefix, path),
-                (path, "") if path.starts_with('=') => (Kind::Exact, &path[1..]),
-                (path, "") if path.starts_with('@') => {
+            let (modifier, path) = arguments(statement);
+            let (kind, test) = match modifier {
+                "=" => (Kind::Exact, literal(path, Test::path)),
+                "" => (Kind::Prefix, literal(path, Test::prefix)),
+                "^~" => (Kind::FinalPrefix, literal(path, Test::prefix)),
+                "~" => (Kind::Pattern, Test::path_pattern(path).exactly()),
+                "~*" => (Kind::Pattern, Test::path_pattern(path).exactly().or_similar()),
+                "@" => {
                     context.explain(
                         statement,
                         Class::LeftOut,
@@ -73,34 +80,43 @@ impl<'s> Reader<'_, 's> {
                     );
                     continue;
                 }
-                (path, "") if !path.starts_with(['~', '^']) => (Kind::Prefix, path),
-                (_, path) => (Kind::Pattern, path),
-            };
-            let test = match kind {
-                Kind::Exact => Test::path(path),
-                Kind::Prefix | Kind::FinalPrefix => Test::prefix(path),
-                Kind::Pattern if words.0 == "~*" => Test::path_pattern(path).or_similar(),
-                Kind::Pattern => Test::path_pattern(path),
+                _ => (Kind::Pattern, Test::UNKNOWN),
             };
             statement.take_first(3);
             if test.has_unknown_part() {
-                let reason = "rules match only a literal path or prefix, so its requests go to another location";
+                let reason =
+                    "rules match only a literal path or prefix, so no rule selects this location";
                 context.note(&statement.origin(), Class::LeftOut, reason);
             } else if let Some(reason) = test.approximation() {
                 context.note(&statement.origin(), Class::Approximated, reason);
             }
             self.cells.add(&test);
+            let passes = statement
+                .last("proxy_pass grpc_pass fastcgi_pass uwsgi_pass scgi_pass memcached_pass");
+            let parent =
+                path.strip_suffix('/').filter(|_| kind != Kind::Pattern && passes.is_some());
+            parent.inspect(|parent| self.cells.add(&Test::path(parent)));
             let levels = levels.inside(statement);
             let statements: usize = levels.blocks.iter().map(|block| block.len()).sum();
-            context.spend(statement.place, statements / 4 + inherited.len() + 16)?;
+            context.spend(
+                statement.place,
+                statements / 4 + inherited.len() + levels.restrictions.len() / 8 + 16,
+            )?;
             let mut rules = access::rules(context, &statement.children);
             if rules.is_empty() {
                 rules = inherited.to_vec();
             }
+            let mut closed_by = levels.restrictions.clone();
+            if access::verdict(&rules).is_none() {
+                // The rules then test an address from a header, whereas a listener's lists test that of the connection.
+                closed_by.extend(levels.last("set_real_ip_from"));
+            }
             let mut location = Location {
                 scripts: directives::scripts(context, &levels, statement, &mut self.cells),
                 nested: self.locations(context, &levels, statement, &rules)?,
-                closed_by: restrictions(context, &levels, statement),
+                attracts_parent: parent.is_some(),
+                keeps_named_hosts: false,
+                closed_by,
                 pool: None,
                 edits: Vec::new(),
                 statement,
@@ -110,11 +126,11 @@ impl<'s> Reader<'_, 's> {
                 rules,
             };
             self.content(context, &levels, &mut location)?;
-            location.edits.extend(directives::added_headers(context, &levels));
+            location.edits.extend(headers::added_headers(context, &levels));
             let edits = location.edits.iter().map(Edit::size).sum();
             self.cells.edits = self.cells.edits.max(edits);
             context.spend(statement.place, edits)?;
-            explain_rest(context, &statement.children, true);
+            Module::Http.explain_rest(context, &statement.children);
             locations.push(location);
         }
         Ok(locations)
@@ -134,7 +150,7 @@ impl<'s> Reader<'_, 's> {
             if let Some(statement) = block.last("stub_status") {
                 context.explain(statement, Class::NotNeeded, MONITORING_REASON);
             } else if let Some(statement) = block.last("internal") {
-                statement.take(0);
+                context.explain(statement, Class::LeftOut, "proxies have no internal redirects");
             } else if location.scripts.is_empty() && access::verdict(&location.rules) != Some(false)
             {
                 let reason = "proxies serve no files and use only HTTP with servers, so its requests get 404";
@@ -144,6 +160,7 @@ impl<'s> Reader<'_, 's> {
         };
         let module = pass.keyword().trim_end_matches("_pass");
         let (scheme, rest) = pass.take(1).split_once("://").unwrap_or(("", pass.word(1)));
+        let keeps_target = rest.ends_with("$request_uri");
         let rest = rest.strip_suffix("$request_uri").unwrap_or(rest);
         let (authority, path) = match rest.starts_with("unix:") {
             true => (rest, ""),
@@ -161,7 +178,8 @@ impl<'s> Reader<'_, 's> {
             );
             return Ok(());
         };
-        if !path.is_empty() && path != location.path {
+        location.closed_by.extend(upstream.closed_by.into_iter().chain(block.last("try_files")));
+        if !path.is_empty() && path != if keeps_target { "/" } else { location.path } {
             context.note(&pass.origin(), Class::LeftOut, REWRITE_REASON);
             location.closed_by.push(pass);
         }
@@ -185,26 +203,33 @@ impl<'s> Reader<'_, 's> {
         }
         location.pool =
             Some(self.scope.variant(context, upstream.pool, wanted.connection, self.model)?);
-        location.edits = directives::proxy_headers(context, levels, module, authority);
+        location.edits =
+            headers::proxy_headers(context, levels, module, authority, &mut location.closed_by);
+        location.keeps_named_hosts =
+            headers::keeps_named_hosts(context, levels, pass, authority, &location.edits);
         self.forwarding.push((levels.clone(), pass, upstream.scheduler));
         Ok(())
     }
 }
 
-/// The statements that restrict access to a location other than by the client's address.
-fn restrictions<'s>(
-    context: &mut Context<'_>,
-    levels: &Levels<'s>,
-    block: &'s Statement,
-) -> Vec<&'s Statement> {
-    let inherited = RESTRICTIONS.iter().filter_map(|keyword| levels.last(keyword));
-    let found: Vec<_> =
-        inherited.filter(|s| s.take(1) != "off").chain(block.all("limit_except")).collect();
-    for statement in &found {
-        let reason = "proxies admit requests only by address, client certificate, host and path";
-        context.explain(statement, Class::LeftOut, reason);
+/// Splits the arguments of `location` into modifier and path. nginx needs no space between them.
+fn arguments(statement: &Statement) -> (&str, &str) {
+    if statement.len() > 2 {
+        return (statement.word(1), statement.word(2));
     }
-    found
+    let word = statement.word(1);
+    let modifier = ["=", "^~", "~*", "~", "@"].into_iter().find(|m| word.starts_with(m));
+    word.split_at(modifier.map_or(0, str::len))
+}
+
+/// The test for the path of a location that is no regular expression.
+fn literal(path: &str, test: fn(&str) -> Test) -> Test {
+    match path {
+        // nginx compares the decoded path with the text as it stands, whereas rules decode both.
+        _ if path.contains('%') => Test::UNKNOWN,
+        _ if path.is_empty() || path.starts_with('/') => test(path).exactly(),
+        _ => false.into(),
+    }
 }
 
 impl<'s> Location<'s> {
@@ -215,92 +240,40 @@ impl<'s> Location<'s> {
             || self.nested.iter().any(Location::is_useful)
     }
 
-    /// Whether the location keeps some requests from the servers of other locations.
-    pub fn restricts(&self) -> bool {
-        access::verdict(&self.rules) != Some(true)
-            || self.closed_by.iter().any(|statement| !statement.keyword().ends_with("_pass"))
-            || self.statement.last("internal").is_some()
-            || self.scripts.iter().any(Script::restricts)
-            || self.nested.iter().any(Location::restricts)
+    /// Whether the location passes every request of a cell to the same servers as `other`, with the same headers.
+    pub fn forwards_like(&self, other: &Location<'_>, cell: &Cell<'_>) -> bool {
+        let [own, others] =
+            [&self.edits, &other.edits].map(|edits| edits.iter().filter(|e| !e.in_response));
+        self.pool.is_some()
+            && self.pool == other.pool
+            && self.closed_by.is_empty()
+            && !self.scripts.iter().any(|script| script.may_apply(cell))
+            && access::verdict(&self.rules) == Some(true)
+            && own.eq(others)
     }
 
-    fn decide(&self, cell: &Cell<'_>, outcome: &mut Outcome<'s>) {
+    /// `is_named` is true if the cell's host is an exact name of the location's server.
+    pub fn decide(&self, cell: &Cell<'_>, is_named: bool, outcome: &mut Outcome<'s>) {
         if !directives::run(&self.scripts, cell, outcome) {
             match (access::verdict(&self.rules), self.pool) {
                 (Some(false), _) => outcome.answer(&status(403)),
                 (_, None) => outcome.answer(&status(404)),
                 (verdict, Some(pool)) => {
                     outcome.forward(pool);
-                    outcome.closed_by.extend(&self.closed_by);
+                    outcome.closed_by.extend(self.closed_by.iter().take(MAX_CLOSERS));
                     outcome.closed_by.extend(verdict.is_none().then_some(self.statement));
                 }
             }
         }
-        let applies = |edit: &&Edit| {
-            outcome.rule.group.is_some() || edit.in_response && !refuses(&outcome.rule)
+        let keeps_host = is_named && self.keeps_named_hosts;
+        let applies = |edit: &&Edit| match edit.in_response {
+            true => !refuses(&outcome.rule),
+            false => {
+                outcome.rule.group.is_some()
+                    && !(keeps_host && edit.name.eq_ignore_ascii_case("host"))
+            }
         };
         let edits: Vec<_> = self.edits.iter().filter(applies).collect();
         edits.into_iter().for_each(|edit| outcome.edit(edit));
     }
-}
-
-/// Decides a cell by the location that nginx selects.
-pub fn decide<'s>(locations: &[Location<'s>], cell: &Cell<'_>, outcome: &mut Outcome<'s>) {
-    // nginx redirects `/a` to `/a/` if only the latter is the prefix of a location that passes requests on.
-    let is_literal = |location: &&Location<'_>| location.kind != Kind::Pattern;
-    let mut literal = locations.iter().filter(is_literal);
-    if cell.is_exact
-        && !literal.clone().any(|location| location.path == cell.path)
-        && literal.any(|l| l.pool.is_some() && l.path.strip_suffix('/') == Some(cell.path))
-        && let Some(redirect) = routing::redirect(301, &format!("{}/{{query}}", cell.path), true)
-    {
-        return outcome.answer(&redirect);
-    }
-    match select(locations, cell, outcome) {
-        Some((location, _)) => location.decide(cell, outcome),
-        None => outcome.answer(&status(404)),
-    }
-}
-
-/// Returns the location of a cell, and whether the choice is final. An exact path comes first, then the first regular
-/// expression, and then the longest prefix.
-fn select<'l, 's>(
-    locations: &'l [Location<'s>],
-    cell: &Cell<'_>,
-    outcome: &mut Outcome<'s>,
-) -> Option<(&'l Location<'s>, bool)> {
-    let mut matches = |location: &&Location<'s>| {
-        let truth = location.test.at(cell);
-        if truth != Truth::No && !truth.holds() && location.restricts() {
-            outcome.closed_by.push(location.statement);
-        }
-        truth.holds()
-    };
-    let of_kind =
-        |kinds: &'static [Kind]| locations.iter().filter(move |l| kinds.contains(&l.kind));
-    if let Some(exact) = of_kind(&[Kind::Exact]).find(&mut matches) {
-        return Some((exact, true));
-    }
-    let prefixes = of_kind(&[Kind::Prefix, Kind::FinalPrefix]).filter(&mut matches);
-    let longest = prefixes.max_by_key(|location| location.path.len());
-    let nested = longest.and_then(|location| select(&location.nested, cell, outcome));
-    let found = nested.or(longest.map(|location| (location, false)));
-    if nested.is_some_and(|(_, is_final)| is_final)
-        || longest.is_some_and(|l| l.kind == Kind::FinalPrefix)
-    {
-        return found;
-    }
-    for location in of_kind(&[Kind::Pattern]) {
-        match location.test.at(cell) {
-            truth if truth.holds() => {
-                return Some((
-                    select(&location.nested, cell, outcome).map_or(location, |found| found.0),
-                    true,
-                ));
-            }
-            Truth::No => {}
-            _ => outcome.closed_by.extend(location.restricts().then_some(location.statement)),
-        }
-    }
-    found
 }

@@ -3,13 +3,14 @@
 use holdfast_schema::config::{ClientAddress, ListenerProtocol, limits};
 use holdfast_schema::flow::Protocol;
 
+use super::harmless::Module;
+use super::sockets::{self, Claims, Listen};
 use super::upstream::Upstream;
-use super::{Scope, access, explain_rest, listen};
+use super::{Scope, access, close};
 use crate::import::context::Context;
-use crate::import::model::{DENIED_REASON, Front, IDLE_REASON, Model, Pool, Rule, Service};
+use crate::import::model::{Front, IDLE_REASON, Model, Pool, Rule, Service};
 use crate::import::routing::{self, Cells, Outcome, Test};
 use crate::import::statement::Statement;
-use crate::import::text::excerpt;
 use crate::import::values::{number, seconds};
 use crate::import::{Class, Error};
 
@@ -62,10 +63,24 @@ impl<'s> Settings<'s> {
 }
 
 pub fn read(context: &mut Context<'_>, scope: &Scope<'_>, model: &mut Model) -> Result<(), Error> {
+    let (mut servers, mut claims) = (Vec::new(), Claims::default());
     for block in scope.statements.iter().filter(|statement| statement.keyword() == "server") {
+        let listens = sockets::of_server(context, block, Module::Stream);
+        listens.iter().for_each(|listen| claims.add(&listen.front));
+        servers.push((block, listens));
+    }
+    for (block, listens) in servers {
         // Each server processes the inherited statements again.
-        context.spend(block.place, scope.settings.rules.len() + 200)?;
-        match server(context, scope, block, model)? {
+        context.spend(block.place, scope.settings.rules.len() + scope.restrictions.len() + 200)?;
+        let (mut fronts, mut restrictions) = (Vec::new(), Vec::new());
+        for Listen { front, closed_by, .. } in listens {
+            // nginx chooses among the servers of one address by the TLS server name.
+            restrictions.extend(claims.is_shared(context, &front)?.then_some(block));
+            restrictions.extend(closed_by);
+            fronts.extend(claims.narrow(context, front)?);
+        }
+        restrictions.extend(Module::Stream.restrictions(&block.children, &scope.restrictions));
+        match server(context, scope, block, fronts, restrictions, model)? {
             Some(service) => model.services.push(service),
             None => context.explain(block, Class::LeftOut, super::UNUSED_REASON),
         }
@@ -77,11 +92,11 @@ fn server<'s>(
     context: &mut Context<'_>,
     scope: &Scope<'s>,
     block: &'s Statement,
+    fronts: Vec<Front>,
+    mut restrictions: Vec<&'s Statement>,
     model: &mut Model,
 ) -> Result<Option<Service>, Error> {
     let Some(pass) = block.last("proxy_pass") else { return Ok(None) };
-    let fronts: Vec<Front> =
-        block.all("listen").filter_map(|statement| listen(context, statement, false)).collect();
     if fronts.is_empty() {
         return Ok(None);
     }
@@ -90,6 +105,7 @@ fn server<'s>(
     (service.fronts, service.rules) = (fronts, settings.rules);
     let map = scope.maps.get(pass.take(1)).copied();
     context.spend(pass.place, map.map_or(0, |map| map.children.len()))?;
+    restrictions.extend(block.all("set").filter(|set| set.word(1) == pass.word(1)));
     let is_plain_tcp = |front: &Front| front.protocol == Protocol::Tcp && !front.tls;
     let upstream = match (map, settings.preread) {
         (Some(map), Some(preread))
@@ -97,12 +113,21 @@ fn server<'s>(
                 && service.fronts.iter().all(is_plain_tcp) =>
         {
             preread.take(1);
-            by_server_name(context, scope, map, model, &mut service)?
+            by_server_name(context, scope, map, model, &mut service, &mut restrictions)?
         }
-        (Some(map), _) => by_default_entry(context, scope, pass, map, model, &mut service),
+        (Some(map), _) => {
+            // A TCP listener has one group, so the map must have the same value for every connection.
+            let mut entries = map.children.iter().filter(|entry| entry.len() == 2);
+            let default = map.last("default");
+            let name = default.or(entries.clone().next()).map_or("", |entry| entry.word(1));
+            if default.is_none() || entries.any(|entry| entry.word(1) != name) {
+                restrictions.push(pass);
+            }
+            target(context, scope, pass, name, model)
+        }
         (None, _) => target(context, scope, pass, pass.word(1), model),
     };
-    let Some(Upstream { pool, scheduler }) = upstream else { return Ok(None) };
+    let Some(Upstream { pool, scheduler, closed_by }) = upstream else { return Ok(None) };
     block.take(0);
     let servers = &model.pools[pool];
     if service.protocol.is_none() {
@@ -110,11 +135,8 @@ fn server<'s>(
             (servers.name.chars().take(limits::NAME_CHARS).collect(), Some(pool));
     }
     service.server_tls = settings.tls == Some(true);
-    if let Some(statement) = settings.verify_client.filter(|_| service.fronts.iter().any(|f| f.tls))
-    {
-        context.explain(statement, Class::LeftOut, DENIED_REASON);
-        service.rules = vec![Rule::deny_all(0)];
-    }
+    restrictions.extend(settings.verify_client.filter(|_| service.fronts.iter().any(|f| f.tls)));
+    close(context, &mut service, restrictions.into_iter().chain(closed_by));
     let timeout =
         settings.timeout.and_then(|statement| seconds(statement.word(1))).or(Some(600_000));
     let has_tcp = service.fronts.iter().any(|front| front.protocol == Protocol::Tcp);
@@ -132,95 +154,83 @@ fn server<'s>(
         options.retries = tries.saturating_sub(1).min(u8::MAX.into()) as u8;
     }
     scope.limit(settings.limit, &mut service);
-    explain_rest(context, &block.children, false);
+    Module::Stream.explain_rest(context, &block.children);
     Ok(Some(service))
 }
 
-fn target(
+fn target<'s>(
     context: &mut Context<'_>,
-    scope: &Scope<'_>,
+    scope: &Scope<'s>,
     statement: &Statement,
     name: &str,
     model: &mut Model,
-) -> Option<Upstream> {
+) -> Option<Upstream<'s>> {
     // A name without a port can only be an upstream.
-    let is_known = name.contains(':') || scope.upstreams.contains_key(name);
+    let is_known = name.contains(':') || scope.upstreams.contains_key(&name.to_ascii_lowercase());
     is_known.then(|| scope.target(context, statement, name, 0, model)).flatten()
 }
 
-/// Sends all connections to the default entry of a `map`. Without one, the map admits only some clients.
-fn by_default_entry(
-    context: &mut Context<'_>,
-    scope: &Scope<'_>,
-    pass: &Statement,
-    map: &Statement,
-    model: &mut Model,
-    service: &mut Service,
-) -> Option<Upstream> {
-    let entries = || map.children.iter().filter(|entry| entry.len() == 2);
-    let name = map.last("default").or_else(|| entries().next())?.word(1);
-    let reason =
-        format!("a TCP listener has one group, so all connections go to `{}`", excerpt([name]));
-    context.explain(pass, Class::LeftOut, reason);
-    if map.last("default").is_none() || entries().any(|entry| entry.word(1).is_empty()) {
-        context.note(&pass.origin(), Class::LeftOut, DENIED_REASON);
-        service.rules = vec![Rule::deny_all(0)];
-    }
-    target(context, scope, pass, name, model)
-}
-
 /// Turns a `map` of server names into the rules of a `tls` listener. Returns the default or else the first upstream.
-fn by_server_name(
+fn by_server_name<'s>(
     context: &mut Context<'_>,
-    scope: &Scope<'_>,
-    map: &Statement,
+    scope: &Scope<'s>,
+    map: &'s Statement,
     model: &mut Model,
     service: &mut Service,
-) -> Result<Option<Upstream>, Error> {
+    restrictions: &mut Vec<&'s Statement>,
+) -> Result<Option<Upstream<'s>>, Error> {
     map.take_all();
     let has_wildcards = map.last("hostnames").inspect(|statement| _ = statement.take(0)).is_some();
     let (mut cells, mut entries, mut default) = (Cells::default(), Vec::new(), None);
-    for entry in
-        map.children.iter().filter(|entry| entry.len() == 2 && entry.keyword() != "include")
-    {
+    let (default_name, mut keeps_default) = (map.last("default").map(|entry| entry.word(1)), true);
+    for entry in map.children.iter().filter(|entry| entry.len() == 2) {
         let name = entry.keyword();
         let tests = match name.strip_prefix('.').filter(|_| has_wildcards) {
             Some(domain) => vec![Test::host(domain), Test::host(&format!("*{name}"))],
-            None if name.contains('*') && !has_wildcards => vec![Test::UNKNOWN],
+            None if name == "include" || name.contains('*') && !has_wildcards => {
+                vec![Test::UNKNOWN]
+            }
             None => vec![Test::host(name)],
         };
-        let upstream = target(context, scope, entry, entry.word(1), model);
         if tests.contains(&Test::UNKNOWN) {
-            context.explain(entry, Class::LeftOut, "rules match only exact names and `*.DOMAIN`");
-            if upstream.is_none() {
-                context.note(&entry.origin(), Class::LeftOut, DENIED_REASON);
-                service.rules = vec![Rule::deny_all(0)];
+            let mut reason = "rules match only exact names and `*.DOMAIN`".to_owned();
+            if default_name.is_some_and(|default| default != entry.word(1)) {
+                keeps_default = false;
+                reason += ", so the listener closes the connections of all other names; add rules, then set its `group`";
             }
+            context.explain(entry, Class::LeftOut, reason);
+            // Only these kinds of name rank below every name that rules match.
+            let ranks_last = name.is_empty() || name.starts_with('~') || name.ends_with('*');
+            restrictions
+                .extend((!ranks_last && (has_wildcards || name == "include")).then_some(entry));
             continue;
         }
+        let upstream = target(context, scope, entry, entry.word(1), model);
+        restrictions.extend(upstream.and_then(|upstream| upstream.closed_by));
         entry.take_all();
         if name == "default" {
             default = upstream;
             continue;
         }
-        // nginx closes the connections of a name without servers, as a group without backends does.
-        let pool = upstream.map(|upstream| upstream.pool).unwrap_or_else(|| {
-            model.pools.push(Pool {
-                origin: entry.origin(),
-                name: "refused".to_owned(),
-                ..Default::default()
-            });
-            model.pools.len() - 1
-        });
+        let pool = upstream.map_or_else(|| refusing_pool(entry, model), |upstream| upstream.pool);
         tests.iter().for_each(|test| cells.add(test));
         entries.extend(tests.into_iter().map(|test| (test, pool, upstream)));
+    }
+    let mut fallback = default.map(|upstream| upstream.pool);
+    if let Some(entry) = map.last("default").filter(|_| default.is_some()) {
+        context.note(
+            &entry.origin(),
+            Class::LeftOut,
+            "a `tls` listener closes connections without TLS",
+        );
+        fallback = fallback.filter(|_| keeps_default).or_else(|| Some(refusing_pool(entry, model)));
     }
     service.protocol = Some(ListenerProtocol::Tls);
     routing::apply(context, service, &cells, |cell| {
         let matching = entries.iter().rev().filter(|(test, ..)| test.at(cell).holds());
         let chosen = matching.max_by_key(|(test, ..)| test.specificity()).map(|(_, pool, _)| *pool);
         let mut outcome = Outcome::default();
-        chosen.or(default.map(|upstream| upstream.pool)).inspect(|pool| outcome.forward(*pool));
+        chosen.or(fallback).inspect(|pool| outcome.forward(*pool));
         outcome
     })?;
     let mut upstreams =
@@ -234,4 +244,14 @@ fn by_server_name(
         );
     }
     Ok(first)
+}
+
+/// Adds a pool without servers. Its group closes every connection, as nginx does for a name without servers.
+fn refusing_pool(entry: &Statement, model: &mut Model) -> usize {
+    model.pools.push(Pool {
+        origin: entry.origin(),
+        name: "refused".to_owned(),
+        ..Default::default()
+    });
+    model.pools.len() - 1
 }

@@ -2,23 +2,21 @@
 
 use holdfast_schema::config::{CheckType, HealthCheck, Scheduler};
 
+use super::harmless::Module;
 use crate::import::Class;
-use crate::import::context::{Context, Explanation};
-use crate::import::model::{Host, PROCESS_REASON, Pool, Server, check_count};
-use crate::import::statement::Statement;
+use crate::import::context::Context;
+use crate::import::model::{Host, Pool, Server, check_count};
+use crate::import::statement::{Statement, is_one_of};
 use crate::import::values::{number, seconds, split_port};
-
-const OTHERS: &[Explanation] = &[
-    ("zone keepalive*", Class::NotNeeded, PROCESS_REASON),
-    ("resolver*", Class::Network, "directors resolve host names themselves (docs/discovery.md)"),
-];
 
 /// The settings of an upstream that Holdfast keeps in the listener.
 #[derive(Clone, Copy)]
-pub struct Upstream {
+pub struct Upstream<'s> {
     /// An index into the model's pools.
     pub pool: usize,
     pub scheduler: Scheduler,
+    /// A statement that may decide which of the servers are used.
+    pub closed_by: Option<&'s Statement>,
 }
 
 /// Parses `HOST:PORT`. The port may be missing, or be the variable for the port that the client used.
@@ -38,25 +36,27 @@ pub fn server(
     Some(Server::new(statement.origin(), Host::parse(host), port))
 }
 
-pub fn read(
+pub fn read<'s>(
     context: &mut Context<'_>,
-    block: &Statement,
+    block: &'s Statement,
     default_port: u16,
     pools: &mut Vec<Pool>,
-) -> Upstream {
+) -> Upstream<'s> {
     let mut pool =
         Pool { origin: block.origin(), name: block.take(1).to_owned(), ..Default::default() };
+    let mut closed_by = Module::Upstream.restrictions(&block.children, &[]).first().copied();
     // nginx never marks the only server of an upstream as failed.
     let is_alone = block.all("server").count() == 1;
     for statement in block.all("server") {
         let Some(mut server) =
             statement.value(1, |text| server(context, statement, text, default_port))
         else {
+            closed_by = Some(statement);
             continue;
         };
         let mut max_fails = 1;
         for index in 2..statement.len() {
-            statement.value(index, |word| {
+            let known = statement.value(index, |word| {
                 match word.split_once('=').unwrap_or((word, "")) {
                     ("weight", value) => server.weight = number(value)?,
                     ("max_conns", value) => {
@@ -75,6 +75,9 @@ pub fn read(
                 }
                 Some(())
             });
+            if known.is_none() && !is_one_of(statement.word(index), "route=* sid=*") {
+                closed_by = Some(statement);
+            }
         }
         if max_fails > 0 && !is_alone {
             server.health.check = HealthCheck::new(CheckType::Tcp);
@@ -88,9 +91,13 @@ pub fn read(
     let scheduler = block
         .last("least_conn least_time hash ip_hash random")
         .map(|method| scheduler(context, method));
-    context.explain_known(&block.children, OTHERS);
+    Module::Upstream.explain_rest(context, &block.children);
     pools.push(pool);
-    Upstream { pool: pools.len() - 1, scheduler: scheduler.unwrap_or(Scheduler::RoundRobin) }
+    Upstream {
+        pool: pools.len() - 1,
+        scheduler: scheduler.unwrap_or(Scheduler::RoundRobin),
+        closed_by,
+    }
 }
 
 fn scheduler(context: &mut Context<'_>, method: &Statement) -> Scheduler {

@@ -16,15 +16,6 @@ fn unreadable_address_list_is_refused() {
 }
 
 #[test]
-fn note_on_missing_include_mentions_access_rules() {
-    imported("stream { server { listen 1;\ninclude absent; proxy_pass 10.9.1.1:1; } }").notes(
-        2,
-        LeftOut,
-        "`allow` or `deny`",
-    );
-}
-
-#[test]
 fn tls_to_servers_affects_only_its_own_nginx_server() {
     let result = imported(
         "stream { upstream a { server 10.9.1.1:1; }\n\

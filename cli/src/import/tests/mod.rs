@@ -5,6 +5,7 @@ mod differences;
 mod fuzz;
 mod haproxy_http;
 mod nginx_http;
+mod nginx_restrictions;
 mod programs;
 mod properties;
 mod saved_files;
@@ -78,6 +79,7 @@ impl Outcome {
         let rule = listener.options.http.rules.iter().find(|rule| {
             (rule.hosts.is_empty() || rule.hosts.iter().any(has_host))
                 && rule.path.as_ref().is_none_or(|exact| exact == path)
+                && rule.path_start.as_ref().is_none_or(|start| path.starts_with(start))
                 && rule
                     .path_prefix
                     .as_ref()
