@@ -37,6 +37,7 @@ test|dnsmasq-base|dnsmasq|is the name server in the tests
 test|etcd-server|etcd|is a source of discovered backends in the tests
 test|etcd-client|etcdctl|writes to etcd in the tests
 test|haproxy|haproxy|is a server that receives client addresses in the tests, and a baseline in the benchmarks
+test|libnginx-mod-stream|/usr/lib/nginx/modules/ngx_stream_module.so|runs the nginx files that the tests import, and is a baseline in the benchmarks
 test|redis-server|redis-server|is a backend in the tests of health checks
 test|postgresql|/usr/lib/postgresql/*/bin/postgres|is a backend in the tests of health checks
 test|mariadb-server|mariadbd|is a backend in the tests of health checks
@@ -60,7 +61,6 @@ test|chromium|chromium|opens the HTML report and an HTTPS site in the tests
 test|keepalived|keepalived|is the baseline of the failover on a LAN
 bench|conntrackd|conntrackd|copies the connections of that baseline to its backup
 bench|wrk|wrk|opens connections and sends requests in the benchmarks
-bench|libnginx-mod-stream|/usr/lib/nginx/modules/ngx_stream_module.so|is a baseline in the benchmarks
 bench|ipvsadm|ipvsadm|configures IPVS, a baseline in the benchmarks
 kernels|qemu-system-x86|qemu-system-x86_64|boots the guests
 kernels|mmdebstrap|mmdebstrap|builds the disk images of the guests

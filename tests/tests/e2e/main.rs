@@ -22,6 +22,7 @@ mod history;
 mod http_listeners;
 mod idle_timeout;
 mod import;
+mod import_differential;
 mod inspection;
 mod install;
 mod ipv6;

@@ -1,0 +1,144 @@
+//! Tests that an imported file is never more open than its original.
+//!
+//! A grammar generates a file from a seed. The real program runs the file in one namespace of a lab, and the lab's
+//! cluster runs the result of `holdfast import`. Both receive the same probes, and the servers record which probes
+//! reach them. Holdfast may refuse more than the program, if the import has printed a note.
+//!
+//! `HOLDFAST_IMPORT_SEEDS=FIRST..END` selects other seeds than the first few.
+
+mod dice;
+mod nginx;
+mod probes;
+mod servers;
+mod site;
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+
+use dice::Dice;
+use probes::{Endpoint, Probe, Reply};
+use servers::Arrival;
+use site::{Addresses, Imported, Site};
+
+/// The number of probes for each endpoint that Holdfast accepts connections on, and for each other endpoint.
+const PROBES: usize = 32;
+const PROBES_IF_DROPPED: usize = 4;
+/// How often a probe is repeated to find all pools among which the program chooses.
+const REPETITIONS: usize = 24;
+const MAX_FAULTS_SHOWN: usize = 8;
+
+/// A program whose files can be imported.
+struct Program {
+    /// The value of `holdfast import --from`.
+    name: &'static str,
+    /// Generates a file that the program accepts. Further files, such as includes, go into [`Addresses::dir`].
+    generate: fn(&mut Dice, &Addresses) -> Result<String>,
+    /// The command line for a file and a PID file. The command must exit once the program listens, and leave one
+    /// process in the background.
+    command: fn(file: &Path, pid_file: &Path) -> Vec<String>,
+    /// The number of seeds that run by default.
+    seeds: u64,
+    /// The percentage of the probes that the program admits which Holdfast must admit too.
+    min_percent_admitted: usize,
+}
+
+/// The numbers of probes that were sent, that the program admitted, and that both admitted.
+#[derive(Default, Debug)]
+struct Totals {
+    sent: usize,
+    original: usize,
+    both: usize,
+}
+
+fn seeds(program: &Program) -> Result<Range<u64>> {
+    let Ok(text) = std::env::var("HOLDFAST_IMPORT_SEEDS") else { return Ok(0..program.seeds) };
+    let (first, end) = text.split_once("..").context("HOLDFAST_IMPORT_SEEDS is not FIRST..END")?;
+    Ok(first.parse()?..end.parse()?)
+}
+
+/// Compares the program with its imported files, for all seeds.
+fn compare(program: &Program) -> Result<()> {
+    let site = Site::up()?;
+    let (mut totals, mut failed) = (Totals::default(), Vec::new());
+    let seeds = seeds(program)?;
+    for seed in seeds.clone() {
+        let mut dice = Dice::new(seed);
+        let text = (program.generate)(&mut dice, &site.addresses)?;
+        let context = || format!("seed {seed}:\n{text}");
+        let original = site.start(program, &text).with_context(context)?;
+        let imported = site.import(program).with_context(context)?;
+        let faults = probe(&site, &imported, &mut dice, &mut totals)
+            .with_context(|| format!("{}\n{imported}", context()))?;
+        original.stop()?;
+        if !faults.is_empty() {
+            let shown = faults[..faults.len().min(MAX_FAULTS_SHOWN)].join("\n");
+            println!("{}\n{imported}\n{} faults:\n{shown}\n", context(), faults.len());
+            failed.push(seed);
+        }
+    }
+    println!("{}: {totals:?}", program.name);
+    ensure!(failed.is_empty(), "the imports of the seeds {failed:?} differ from their originals");
+    ensure!(
+        totals.both >= PROBES * seeds.count()
+            && totals.both * 100 >= totals.original * program.min_percent_admitted,
+        "too few probes were admitted for a comparison: {totals:?}"
+    );
+    site.down()
+}
+
+/// Sends probes to all endpoints of the program and of Holdfast, and describes each difference that is not permitted.
+fn probe(
+    site: &Site,
+    imported: &Imported,
+    dice: &mut Dice,
+    totals: &mut Totals,
+) -> Result<Vec<String>> {
+    let (dropped, open): (Vec<_>, Vec<_>) =
+        Endpoint::all(&site.addresses).partition(|endpoint| imported.drops(endpoint));
+    let drops = site.expect_drops(&dropped)?;
+    let mut faults = Vec::new();
+    for endpoint in open.iter().chain(&dropped) {
+        let is_open = open.contains(endpoint);
+        let count = if is_open { PROBES } else { PROBES_IF_DROPPED };
+        let probes: Vec<_> = (0..count).map(|_| Probe::random(dice, *endpoint)).collect();
+        let theirs = site.ask_original(&probes)?;
+        let ours = match is_open {
+            true => site.ask_holdfast(&probes)?,
+            false => vec![Reply::default(); count],
+        };
+        for ((probe, theirs), ours) in probes.iter().zip(theirs).zip(ours) {
+            totals.sent += 1;
+            totals.original += usize::from(theirs.arrival.is_some());
+            totals.both += usize::from(theirs.arrival.is_some() && ours.arrival.is_some());
+            if !is_permitted(site, imported, probe, &theirs, &ours)? {
+                faults.push(format!("{probe}\n    original: {theirs}\n    Holdfast: {ours}"));
+            }
+        }
+    }
+    drops.verify()?;
+    Ok(faults)
+}
+
+fn is_permitted(
+    site: &Site,
+    imported: &Imported,
+    probe: &Probe,
+    theirs: &Reply,
+    ours: &Reply,
+) -> Result<bool> {
+    match (&theirs.arrival, &ours.arrival) {
+        (theirs, ours) if theirs == ours => Ok(true),
+        // Proxies refuse a path that servers may read in several ways, whatever the imported file was.
+        (_, None) if ours.status == Some(400) && probe.has_ambiguous_path() => Ok(true),
+        (_, None) => Ok(imported.reports_loss()),
+        (_, Some(arrival)) => {
+            let replies = site.ask_original(&vec![probe.clone(); REPETITIONS])?;
+            let possible: BTreeSet<Arrival> =
+                replies.into_iter().filter_map(|r| r.arrival).collect();
+            Ok(possible.contains(arrival))
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Runs the servers behind the program and Holdfast. They record which probes reach them.
+//!
+//! The servers form *pools*. The members of a pool count as the same server, because two balancers may choose
+//! differently among them. A server that must stay unused, such as a backup, therefore belongs in another pool.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, TcpListener};
+use std::sync::{Arc, Mutex};
+
+use anyhow::Result;
+use holdfast_tests::in_netns;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::runtime::Runtime;
+
+pub const POOLS: usize = 6;
+pub const MEMBERS: usize = 3;
+/// A probe contains this text, followed by its number in eight digits.
+pub const MARK: &str = "probe-number-";
+
+const RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
+
+pub fn port(pool: usize, member: usize) -> u16 {
+    assert!(pool < POOLS && member < MEMBERS);
+    (9100 + 10 * pool + member) as u16
+}
+
+/// The pool that a probe has reached, and the normalised path that it had there.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Arrival {
+    pub pool: usize,
+    /// Empty for a TLS handshake.
+    pub path: String,
+}
+
+type Arrivals = Arc<Mutex<HashMap<u32, Arrival>>>;
+
+/// Dropping this value stops the servers.
+pub struct Servers {
+    arrivals: Arrivals,
+    _runtime: Runtime,
+}
+
+impl Servers {
+    pub fn start(netns: &str, address: IpAddr) -> Result<Servers> {
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_io().build()?;
+        let arrivals = Arrivals::default();
+        for (pool, member) in (0..POOLS * MEMBERS).map(|n| (n / MEMBERS, n % MEMBERS)) {
+            let listener =
+                in_netns(netns, || Ok(TcpListener::bind((address, port(pool, member)))?))?;
+            listener.set_nonblocking(true)?;
+            let _context = runtime.enter();
+            let (listener, arrivals) =
+                (tokio::net::TcpListener::from_std(listener)?, arrivals.clone());
+            runtime.spawn(async move {
+                while let Ok((stream, _)) = listener.accept().await {
+                    tokio::spawn(serve(stream, pool, arrivals.clone()));
+                }
+            });
+        }
+        Ok(Servers { arrivals, _runtime: runtime })
+    }
+
+    /// Returns the arrival of a probe. A server records it before it responds.
+    pub fn take(&self, number: u32) -> Option<Arrival> {
+        self.arrivals.lock().unwrap().remove(&number)
+    }
+}
+
+/// Responds to a probe or to an HTTP health check, either of which may follow PROXY headers.
+async fn serve(mut stream: tokio::net::TcpStream, pool: usize, arrivals: Arrivals) {
+    let mut received = Vec::new();
+    while stream.read_buf(&mut received).await.is_ok_and(|count| count > 0) {
+        let text = String::from_utf8_lossy(&received);
+        let number = text.split_once(MARK).and_then(|(_, rest)| rest.get(..8)?.parse().ok());
+        let request = text.split_once(" HTTP/1.");
+        if !request.map_or(number.is_some(), |(_, rest)| rest.contains("\r\n\r\n")) {
+            continue;
+        }
+        if let Some(number) = number {
+            let target = request.and_then(|(start, _)| start.rsplit(' ').next());
+            let path = target.map(normalize).unwrap_or_default();
+            arrivals.lock().unwrap().insert(number, Arrival { pool, path });
+        }
+        stream.write_all(RESPONSE).await.ok();
+        return;
+    }
+}
+
+/// Decodes the path of a request's target, merges its slashes and resolves its dots.
+fn normalize(target: &str) -> String {
+    let path = target.split('?').next().unwrap_or_default();
+    let decoded = percent_encoding::percent_decode_str(path).decode_utf8_lossy();
+    let mut segments = Vec::new();
+    for segment in decoded.split('/') {
+        match segment {
+            "" | "." => {}
+            ".." => _ = segments.pop(),
+            name => segments.push(name),
+        }
+    }
+    format!("/{}", segments.join("/"))
+}

@@ -1,0 +1,303 @@
+//! Runs a file in the real program and its import in Holdfast, side by side in one lab.
+//!
+//! Probes for Holdfast come from the lab's first client. The program runs in the namespace of the second client, where
+//! the VIPs and the clients' addresses are local. Both therefore serve the same addresses and use the same servers.
+
+use std::fmt::{self, Write};
+use std::fs::{self, File};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use holdfast_schema::config::{ClusterSpec, parse_cluster};
+use holdfast_schema::flow::Protocol;
+use holdfast_schema::prefix::Prefix;
+use holdfast_tests::cluster::{Cluster, TIMEOUT};
+use holdfast_tests::{Lab, binary, eventually, in_netns, proxies, run};
+use serde_json::Value;
+use socket2::Socket;
+
+use super::Program;
+use super::probes::{self, CLIENTS, Endpoint, Probe, Reply};
+use super::servers::{self, Servers};
+
+/// The time after which the program's silence counts as a refusal. A wrong conclusion cannot hide an open listener,
+/// because Holdfast may admit only the probes that have demonstrably passed the program.
+const ORIGINAL_PATIENCE: Duration = Duration::from_secs(3);
+
+/// The addresses that a generated file may use.
+pub struct Addresses {
+    /// A wildcard address stands for both VIPs.
+    pub vips: [Ipv4Addr; 2],
+    /// The servers' machine. A server on a loopback address is imported with this address.
+    pub backend: IpAddr,
+    /// The folder of the generated file.
+    pub dir: PathBuf,
+}
+
+impl Addresses {
+    pub fn server(&self, pool: usize, member: usize) -> SocketAddr {
+        (self.backend, servers::port(pool, member)).into()
+    }
+}
+
+pub struct Site {
+    pub addresses: Addresses,
+    servers: Servers,
+    client_netns: String,
+    original_netns: String,
+    lip_pool: Vec<Prefix>,
+    lab: Lab,
+}
+
+fn ip(netns: &str, command: &str) -> Result<()> {
+    run(Command::new("ip").args(["-n", netns]).args(command.split(' ')), TIMEOUT)?.ok().map(drop)
+}
+
+impl Site {
+    pub fn up() -> Result<Site> {
+        let lab = Lab::up_with(1, 1, 2, &["--proxies"])?;
+        let addresses = Addresses {
+            vips: [lab.text("/spare_vips/0")?.parse()?, lab.text("/spare_vips/1")?.parse()?],
+            backend: lab.text("/backends/0/addr")?.parse()?,
+            dir: lab.dir().to_owned(),
+        };
+        let (client_netns, original_netns) =
+            (lab.text("/clients/0/netns")?, lab.text("/clients/1/netns")?);
+        let router = lab.text("/routers/0/netns")?;
+        let gateway = in_netns(&client_netns, || {
+            let socket = UdpSocket::bind("0.0.0.0:0")?;
+            socket.connect((addresses.backend, 7))?;
+            Ok(socket.local_addr()?.ip())
+        })?;
+        for client in CLIENTS {
+            ip(&client_netns, &format!("address add {client}/32 dev lo"))?;
+            ip(&router, &format!("route add {client}/32 via {gateway}"))?;
+        }
+        for address in CLIENTS.iter().chain(&addresses.vips) {
+            ip(&original_netns, &format!("address add {address}/32 dev lo"))?;
+        }
+        let config = Cluster::of(&lab)?.holdfast("config show")?;
+        let lip_pool = serde_json::from_value(config["spec"]["lip_pool"].clone())?;
+        let servers = Servers::start(&lab.text("/backends/0/netns")?, addresses.backend)?;
+        Ok(Site { addresses, servers, client_netns, original_netns, lip_pool, lab })
+    }
+
+    pub fn down(self) -> Result<()> {
+        drop(self.servers);
+        self.lab.down()
+    }
+
+    fn file(&self, program: &Program) -> PathBuf {
+        self.addresses.dir.join(format!("{}.conf", program.name))
+    }
+
+    /// Writes the file, and starts the program. Removing the lab also ends the program.
+    pub fn start(&self, program: &Program, text: &str) -> Result<Original<'_>> {
+        let [pid_file, log] =
+            ["original.pid", "original.log"].map(|name| self.addresses.dir.join(name));
+        fs::write(self.file(program), text)?;
+        fs::write(&pid_file, "")?;
+        let words = (program.command)(&self.file(program), &pid_file);
+        let mut command = self.lab.command_in(&self.original_netns, &words[0]);
+        // The output goes to a file, because the background process would keep a pipe open.
+        command
+            .args(&words[1..])
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(File::create(&log)?);
+        ensure!(
+            command.status()?.success(),
+            "the program refuses the file: {}",
+            fs::read_to_string(&log)?
+        );
+        let pid = eventually("the program writes its PID", TIMEOUT, || {
+            Ok(fs::read_to_string(&pid_file)?.trim().parse()?)
+        })?;
+        Ok(Original { site: self, pid })
+    }
+
+    /// Imports the program's file, and waits until the cluster serves the result.
+    pub fn import(&self, program: &Program) -> Result<Imported> {
+        let Addresses { vips, backend, dir } = &self.addresses;
+        let mut import = Command::new(binary("holdfast"));
+        import.args(["--output", "json", "import", "--from", program.name]).arg(self.file(program));
+        import.args(vips.map(|vip| format!("--vip={vip}"))).arg(format!("--loopback={backend}"));
+        import.args(self.lip_pool.iter().map(|prefix| format!("--lip-pool={prefix}")));
+        let output = run(&mut import, TIMEOUT)?;
+        if output.code != 0 && output.stderr.contains("that can become a listener") {
+            let pool = Vec::from_iter(self.lip_pool.iter().map(Prefix::to_string));
+            let text = format!("kind = \"cluster\"\nlip-pool = {pool:?}\n");
+            return self.apply(text, vec![format!("left-out: {}", output.stderr)]);
+        }
+        let result: Value = serde_json::from_str(&output.ok()?)?;
+        let note = |note: &Value| {
+            let [class, setting, reason] =
+                ["class", "setting", "reason"].map(|key| note[key].as_str().unwrap_or(""));
+            format!("{class}: line {}: `{setting}`: {reason}", note["line"])
+        };
+        let notes = result["notes"].as_array().context("the import has no notes")?;
+        let text = result["file"].as_str().context("the import has no file")?;
+        self.apply(text.to_owned(), notes.iter().map(note).collect()).with_context(|| {
+            format!("cannot apply the import of a file in {}:\n{text}", dir.display())
+        })
+    }
+
+    fn apply(&self, text: String, notes: Vec<String>) -> Result<Imported> {
+        let Addresses { vips, backend, dir } = &self.addresses;
+        // These listeners keep both VIPs announced, so that every probe reaches the director.
+        let mut applied = format!(
+            "{text}\n[[group]]\nname = \"anchor\"\nhealth = {{ type = \"none\" }}\n\
+             backend = [{{ name = \"anchor\", address = \"{backend}:7\" }}]\n"
+        );
+        for vip in vips {
+            write!(
+                applied,
+                "[[listener]]\nname = \"anchor-{vip}\"\nvip = \"{vip}\"\nport = 7\ngroup = \"anchor\"\n"
+            )?;
+        }
+        let file = dir.join("imported.toml");
+        fs::write(&file, &applied)?;
+        let cluster = Cluster::of(&self.lab)?;
+        cluster.holdfast(&format!("apply {} --force test", file.display()))?;
+        vips.iter().try_for_each(|vip| cluster.wait_until_routed(&vip.to_string()))?;
+        let proxy = proxies::of(&self.lab)?.remove(0);
+        eventually("the director and the proxy serve the file", TIMEOUT, || {
+            let status = &cluster.holdfast("status")?["cluster"];
+            for backend in status["backends"].as_array().context("the status has no backends")? {
+                ensure!(!backend["healthy"].is_null(), "{backend} has not been checked");
+            }
+            let revisions = [
+                cluster.total("holdfast_config_revision", &[])?,
+                proxy.metrics(&self.lab)?.sum("holdfast_proxy_config_revision", &[])?,
+            ];
+            ensure!(
+                revisions.iter().all(|r| Some(*r) == status["revision"].as_f64()),
+                "{revisions:?}"
+            );
+            Ok(())
+        })?;
+        Ok(Imported { spec: parse_cluster(&applied, "imported.toml")?, text, notes })
+    }
+
+    pub fn ask_original(&self, probes: &[Probe]) -> Result<Vec<Reply>> {
+        probes::send(&self.original_netns, &self.servers, probes, ORIGINAL_PATIENCE)
+    }
+
+    /// Fails unless each probe gets a response or is closed, so that a slow reply never counts as a refusal.
+    pub fn ask_holdfast(&self, probes: &[Probe]) -> Result<Vec<Reply>> {
+        let replies = probes::send(&self.client_netns, &self.servers, probes, TIMEOUT)?;
+        for (probe, reply) in probes.iter().zip(&replies) {
+            ensure!(!reply.is_silent, "Holdfast does not respond to {probe}");
+        }
+        Ok(replies)
+    }
+
+    /// Starts a connection for each endpoint, without waiting for it.
+    pub fn expect_drops(&self, endpoints: &[Endpoint]) -> Result<Drops<'_>> {
+        let before = self.dropped_packets()?;
+        let connect = |endpoint: &Endpoint| {
+            let socket = endpoint.socket()?;
+            socket.set_nonblocking(true)?;
+            socket.connect(&endpoint.front.into()).ok();
+            Ok((*endpoint, socket))
+        };
+        let sockets = in_netns(&self.client_netns, || endpoints.iter().map(connect).collect())?;
+        Ok(Drops { site: self, before, sockets })
+    }
+
+    fn dropped_packets(&self) -> Result<f64> {
+        let cluster = Cluster::of(&self.lab)?;
+        let metrics = cluster.metrics(&cluster.live()[0])?;
+        let count =
+            |reason| metrics.sum("holdfast_dropped_packets_total", &[&format!("\"{reason}\"")]);
+        ["xdp_client_denied", "client_denied", "no_listener"].into_iter().map(count).sum()
+    }
+}
+
+/// Connection attempts that the director must drop.
+pub struct Drops<'s> {
+    site: &'s Site,
+    before: f64,
+    sockets: Vec<(Endpoint, Socket)>,
+}
+
+impl Drops<'_> {
+    /// Waits until the director has counted a drop for each attempt, and checks that none has succeeded.
+    pub fn verify(self) -> Result<()> {
+        eventually("the director drops the denied connections", TIMEOUT, || {
+            let dropped = self.site.dropped_packets()? - self.before;
+            ensure!(dropped >= self.sockets.len() as f64, "{dropped} packets were dropped");
+            Ok(())
+        })?;
+        for (endpoint, socket) in &self.sockets {
+            ensure!(
+                socket.peer_addr().is_err(),
+                "the cluster file denies {endpoint:?}, but it is connected"
+            );
+        }
+        Ok(())
+    }
+}
+
+/// The running program.
+pub struct Original<'s> {
+    site: &'s Site,
+    pid: u32,
+}
+
+impl Original<'_> {
+    /// Kills the program, and waits until its ports are free.
+    pub fn stop(self) -> Result<()> {
+        run(Command::new("kill").args(["-KILL", &self.pid.to_string()]), TIMEOUT)?.ok()?;
+        eventually("the program's ports are free", TIMEOUT, || {
+            let mut ss = self.site.lab.command_in(&self.site.original_netns, "ss");
+            let sockets = run(ss.arg("-Htln"), TIMEOUT)?.ok()?;
+            ensure!(sockets.is_empty(), "{sockets}");
+            Ok(())
+        })
+    }
+}
+
+/// The result of an import.
+pub struct Imported {
+    spec: ClusterSpec,
+    text: String,
+    /// Each note begins with its class.
+    notes: Vec<String>,
+}
+
+impl Imported {
+    /// Whether the cluster file has no listener for an endpoint, or denies its client.
+    pub fn drops(&self, Endpoint { client, front }: &Endpoint) -> bool {
+        let candidates = self.spec.listeners.iter().filter(|listener| {
+            (listener.vip, listener.transport()) == (front.ip(), Protocol::Tcp)
+                && listener.ports().contains(front.port())
+        });
+        // A listener with a single port takes precedence.
+        candidates.max_by_key(|listener| listener.ports().only()).is_none_or(|listener| {
+            let [allowed, denied] = [&listener.options.allow, &listener.options.deny].map(|list| {
+                list.iter()
+                    .filter(|prefix| prefix.contains((*client).into()))
+                    .map(Prefix::length)
+                    .max()
+            });
+            denied > allowed || allowed.is_none() && !listener.options.allow.is_empty()
+        })
+    }
+
+    /// Whether a note reports that the cluster file lacks something.
+    pub fn reports_loss(&self) -> bool {
+        self.notes
+            .iter()
+            .any(|note| note.starts_with("left-out") || note.starts_with("placeholder"))
+    }
+}
+
+impl fmt::Display for Imported {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}\n{}", self.text, self.notes.join("\n"))
+    }
+}
