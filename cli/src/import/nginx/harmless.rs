@@ -29,7 +29,7 @@ const COMMON: &[Explanation] = &[
         "user worker_* events pid lock_file daemon master_process load_module pcre_jit thread_pool env timer_resolution \
          working_directory tcp_no* sendfile* proxy_buffer_size preread_buffer_size preread_timeout \
          proxy_socket_keepalive proxy_protocol_timeout types_hash_* server_names_hash_* map_hash_* variables_hash_* \
-         lua_package_* lua_shared_dict lua_code_cache js_import js_path",
+         lua_* init_by_lua* init_worker_by_lua* js_import js_path",
         Class::NotNeeded,
         PROCESS_REASON,
     ),
@@ -48,7 +48,7 @@ const COMMON: &[Explanation] = &[
         "connections to backends come from `lip-pool`; mode `dnat` keeps the client's address",
     ),
     (
-        "map geo geoip* split_clients set js_set keyval*",
+        "map geo geoip* split_clients set set_by_lua* js_set keyval* ancient_browser* modern_browser*",
         Class::LeftOut,
         "listeners have no variables",
     ),
@@ -111,7 +111,8 @@ const HTTP: &[Explanation] = &[
     ),
     (
         "aio* directio* read_ahead open_file_cache* lingering_* reset_timedout_connection proxy_headers_hash_* \
-         connection_pool_size request_pool_size send_lowat proxy_send_lowat grpc_socket_keepalive",
+         connection_pool_size request_pool_size send_lowat proxy_send_lowat grpc_socket_keepalive \
+         subrequest_output_buffer_size",
         Class::NotNeeded,
         PROCESS_REASON,
     ),
@@ -141,7 +142,7 @@ const HTTP: &[Explanation] = &[
     // These serve files, and speak other protocols than HTTP with servers.
     (
         "root alias index try_files autoindex* etag if_modified_since max_ranges disable_symlinks fastcgi_* uwsgi_* scgi_* \
-         memcached_* http3* quic_*",
+         memcached_* http3* quic_* dav_* create_full_put_path min_delete_depth mp4_* fancyindex*",
         Class::LeftOut,
         HTTP_REASON,
     ),
@@ -150,7 +151,8 @@ const HTTP: &[Explanation] = &[
         "expires charset* source_charset override_charset add_trailer more_set_headers more_clear_headers sub_filter* \
          brotli* zstd* gunzip* chunked_transfer_encoding msie_* absolute_redirect port_in_redirect \
          server_name_in_redirect proxy_redirect proxy_cookie_* proxy_pass_header grpc_pass_header proxy_ignore_* \
-         proxy_force_ranges proxy_cache* proxy_no_cache proxy_store* slice userid* mirror*",
+         proxy_force_ranges proxy_cache* proxy_no_cache proxy_store* slice userid* mirror* ssi* \
+         add_before_body add_after_body addition_types subs_filter* pagespeed header_filter_by_lua* body_filter_by_lua*",
         Class::LeftOut,
         HTTP_REASON,
     ),

@@ -8,10 +8,12 @@ use super::directives::{self, Levels, Script};
 use super::harmless::Module;
 use super::locations::{Location, Reader};
 use super::selection::{self, Names, Server};
-use super::sockets::{self, Claims, Listen};
-use super::{Scope, access, close};
+use super::sockets::{self, Listen};
+use super::{Scope, access};
 use crate::import::context::Context;
-use crate::import::model::{Front, GZIP_REASON, MONITORING_REASON, Model, Rule, Service};
+use crate::import::model::{
+    Front, GZIP_REASON, MONITORING_REASON, Model, Rule, Service, UNKNOWN_CAUSE,
+};
 use crate::import::routing::{self, Cells, Test};
 use crate::import::statement::Statement;
 use crate::import::values::seconds;
@@ -37,7 +39,6 @@ pub fn read<'s>(
 ) -> Result<(), Error> {
     let blocks = || scope.statements.iter().filter(|statement| statement.keyword() == "server");
     let (mut sockets, mut positions) = (Vec::<Socket<'s>>::new(), HashMap::new());
-    let mut claims = Claims::default();
     for block in blocks() {
         let has_tls = block.last("ssl").is_some_and(|switch| switch.take(1) == "on");
         for Listen { front, is_default, closed_by } in
@@ -47,7 +48,6 @@ pub fn read<'s>(
             let key = (front.host.clone(), front.ports.to_string());
             let position = *positions.entry(key).or_insert(sockets.len());
             if position == sockets.len() {
-                claims.add(&front);
                 sockets.push(Socket {
                     front,
                     blocks: Vec::new(),
@@ -65,10 +65,9 @@ pub fn read<'s>(
         }
     }
     for socket in &sockets {
-        let fronts = claims.narrow(context, socket.front.clone())?;
-        if !fronts.is_empty() {
-            let service = service(context, scope, socket, model)?;
-            model.services.extend(service.map(|service| Service { fronts, ..service }));
+        match service(context, scope, socket, model)? {
+            Some(service) => model.services.push(service),
+            None => model.reserved.push(socket.front.clone()),
         }
     }
     for block in blocks() {
@@ -84,7 +83,6 @@ pub fn read<'s>(
     Ok(())
 }
 
-/// Returns the service of a socket, without its fronts.
 fn service<'s>(
     context: &mut Context<'_>,
     scope: &Scope<'s>,
@@ -110,13 +108,14 @@ fn service<'s>(
     let main = servers[*default].levels.clone();
     let name = Some(main.server_name).filter(|name| name.contains(char::is_alphanumeric));
     let mut service = Service::new(blocks[*default].origin(), name.unwrap_or_default(), 0);
+    service.fronts = vec![front.clone()];
     service.protocol =
         Some(if front.tls { ListenerProtocol::Https } else { ListenerProtocol::Http });
     if front.tls {
         terminate_tls(context, &mut servers, *default, &mut service);
     }
     move_access_rules(context, &mut servers, &mut service);
-    close(context, &mut service, closed_by.iter().copied());
+    closed_by.iter().for_each(|listen| service.close(context, &listen.origin(), UNKNOWN_CAUSE));
     settings(context, &reader, &main, &servers, &mut service);
     scope.limit(main.last("limit_conn"), &mut service);
     routing::apply(context, &mut service, &reader.cells, |cell| {

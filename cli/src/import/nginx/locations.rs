@@ -178,7 +178,7 @@ impl<'s> Reader<'_, 's> {
             );
             return Ok(());
         };
-        location.closed_by.extend(upstream.closed_by.into_iter().chain(block.last("try_files")));
+        location.closed_by.extend(block.last("try_files"));
         if !path.is_empty() && path != if keeps_target { "/" } else { location.path } {
             context.note(&pass.origin(), Class::LeftOut, REWRITE_REASON);
             location.closed_by.push(pass);

@@ -18,11 +18,11 @@ use std::collections::HashMap;
 use holdfast_schema::config::{CheckType, GroupSpec, Scheduler};
 use holdfast_schema::flow::Protocol;
 
+use super::Error;
 use super::context::Context;
-use super::model::{Model, Pool, Rule, Service};
+use super::model::{Model, Pool, Service};
 use super::statement::{Statement, is_one_of};
 use super::values::number;
-use super::{Class, Error};
 use harmless::Module;
 use stream::Settings;
 pub use syntax::parse;
@@ -32,8 +32,6 @@ use upstream::Upstream;
 pub const KEYWORDS: &str = "stream upstream server listen proxy_pass proxy_timeout proxy_connect_timeout \
     proxy_protocol proxy_next_upstream least_conn hash allow deny limit_conn location server_name proxy_set_header";
 
-const CLOSED_REASON: &str = "without it clients might reach more than before, so the listener is closed and denies every client; \
-    correct its `allow` and `deny` once the servers no longer rely on it";
 const UNUSED_REASON: &str = "has no valid `listen`, or passes nothing to other servers";
 
 /// The contents of a `stream` or `http` block.
@@ -43,18 +41,18 @@ struct Scope<'s> {
     /// The restrictions that all servers inherit.
     restrictions: Vec<&'s Statement>,
     /// The upstreams, by their names in lower case.
-    upstreams: HashMap<String, Upstream<'s>>,
+    upstreams: HashMap<String, Upstream>,
     /// The `map` blocks, by their variables.
     maps: HashMap<&'s str, &'s Statement>,
     /// The `limit_conn_zone` statements, by the zones' names.
     zones: HashMap<&'s str, &'s Statement>,
     /// The pools of the servers that `proxy_pass` names directly, by address and default port.
-    direct: RefCell<HashMap<(String, u16), Upstream<'s>>>,
+    direct: RefCell<HashMap<(String, u16), Upstream>>,
     /// For each pool that HTTP locations use, the pool and its copies with other `backend-*` keys.
     variants: RefCell<HashMap<usize, Vec<usize>>>,
 }
 
-impl<'s> Scope<'s> {
+impl Scope<'_> {
     /// The upstream with this name, or else the server with this address.
     fn target(
         &self,
@@ -63,18 +61,14 @@ impl<'s> Scope<'s> {
         name: &str,
         default_port: u16,
         model: &mut Model,
-    ) -> Option<Upstream<'s>> {
+    ) -> Option<Upstream> {
         let key = (name.to_ascii_lowercase(), default_port);
         if let Some(known) = self.upstreams.get(&key.0).or(self.direct.borrow().get(&key)) {
             return Some(*known);
         }
         let servers = vec![upstream::server(context, statement, name, default_port)?];
         model.pools.push(Pool { origin: statement.origin(), servers, ..Default::default() });
-        let upstream = Upstream {
-            pool: model.pools.len() - 1,
-            scheduler: Scheduler::RoundRobin,
-            closed_by: None,
-        };
+        let upstream = Upstream { pool: model.pools.len() - 1, scheduler: Scheduler::RoundRobin };
         // A stream's group is named after its only listener.
         if default_port != 0 {
             model.pools[upstream.pool].name = name.to_owned();
@@ -124,18 +118,6 @@ impl<'s> Scope<'s> {
         };
         *field = limit.option(1, number);
         zone.take_first(3);
-    }
-}
-
-/// Lets a service deny every client, because of restrictions that it cannot reproduce.
-fn close<'s>(
-    context: &mut Context<'_>,
-    service: &mut Service,
-    restrictions: impl IntoIterator<Item = &'s Statement>,
-) {
-    for statement in restrictions {
-        context.note(&statement.origin(), Class::LeftOut, CLOSED_REASON);
-        service.rules = vec![Rule::deny_all(0)];
     }
 }
 

@@ -1,14 +1,15 @@
 //! Translates the servers of a `stream` block.
 
+use std::collections::HashMap;
+
 use holdfast_schema::config::{ClientAddress, ListenerProtocol, limits};
 use holdfast_schema::flow::Protocol;
 
 use super::harmless::Module;
-use super::sockets::{self, Claims, Listen};
 use super::upstream::Upstream;
-use super::{Scope, access, close};
+use super::{Scope, access, sockets};
 use crate::import::context::Context;
-use crate::import::model::{Front, IDLE_REASON, Model, Pool, Rule, Service};
+use crate::import::model::{Front, IDLE_REASON, Model, Pool, Rule, Service, UNKNOWN_CAUSE};
 use crate::import::routing::{self, Cells, Outcome, Test};
 use crate::import::statement::Statement;
 use crate::import::values::{number, seconds};
@@ -63,27 +64,31 @@ impl<'s> Settings<'s> {
 }
 
 pub fn read(context: &mut Context<'_>, scope: &Scope<'_>, model: &mut Model) -> Result<(), Error> {
-    let (mut servers, mut claims) = (Vec::new(), Claims::default());
+    let (mut servers, mut counts) = (Vec::new(), HashMap::new());
+    let address = |front: &Front| (front.host.clone(), front.ports.first(), front.protocol);
     for block in scope.statements.iter().filter(|statement| statement.keyword() == "server") {
         let listens = sockets::of_server(context, block, Module::Stream);
-        listens.iter().for_each(|listen| claims.add(&listen.front));
+        listens.iter().for_each(|listen| *counts.entry(address(&listen.front)).or_insert(0) += 1);
         servers.push((block, listens));
     }
     for (block, listens) in servers {
         // Each server processes the inherited statements again.
         context.spend(block.place, scope.settings.rules.len() + scope.restrictions.len() + 200)?;
-        let (mut fronts, mut restrictions) = (Vec::new(), Vec::new());
-        for Listen { front, closed_by, .. } in listens {
-            // nginx chooses among the servers of one address by the TLS server name.
-            restrictions.extend(claims.is_shared(context, &front)?.then_some(block));
-            restrictions.extend(closed_by);
-            fronts.extend(claims.narrow(context, front)?);
+        let fronts: Vec<_> = listens.iter().map(|listen| listen.front.clone()).collect();
+        let Some(mut service) = server(context, scope, block, &fronts, model)? else {
+            context.explain(block, Class::LeftOut, super::UNUSED_REASON);
+            model.reserved.extend(fronts);
+            continue;
+        };
+        let restrictions = Module::Stream.restrictions(&block.children, &scope.restrictions);
+        for statement in listens.iter().filter_map(|listen| listen.closed_by).chain(restrictions) {
+            service.close(context, &statement.origin(), UNKNOWN_CAUSE);
         }
-        restrictions.extend(Module::Stream.restrictions(&block.children, &scope.restrictions));
-        match server(context, scope, block, fronts, restrictions, model)? {
-            Some(service) => model.services.push(service),
-            None => context.explain(block, Class::LeftOut, super::UNUSED_REASON),
+        for front in fronts.iter().filter(|front| counts[&address(front)] > 1) {
+            let cause = "nginx chooses among the servers of this address by the TLS server name";
+            service.close(context, &front.origin, cause);
         }
+        model.services.push(service);
     }
     Ok(())
 }
@@ -92,8 +97,7 @@ fn server<'s>(
     context: &mut Context<'_>,
     scope: &Scope<'s>,
     block: &'s Statement,
-    fronts: Vec<Front>,
-    mut restrictions: Vec<&'s Statement>,
+    fronts: &[Front],
     model: &mut Model,
 ) -> Result<Option<Service>, Error> {
     let Some(pass) = block.last("proxy_pass") else { return Ok(None) };
@@ -102,10 +106,12 @@ fn server<'s>(
     }
     let settings = scope.settings.clone().with(context, &block.children);
     let mut service = Service::new(pass.origin(), "", 0);
-    (service.fronts, service.rules) = (fronts, settings.rules);
+    (service.fronts, service.rules) = (fronts.to_vec(), settings.rules);
     let map = scope.maps.get(pass.take(1)).copied();
     context.spend(pass.place, map.map_or(0, |map| map.children.len()))?;
-    restrictions.extend(block.all("set").filter(|set| set.word(1) == pass.word(1)));
+    for statement in block.all("set").filter(|set| set.word(1) == pass.word(1)) {
+        service.close(context, &statement.origin(), UNKNOWN_CAUSE);
+    }
     let is_plain_tcp = |front: &Front| front.protocol == Protocol::Tcp && !front.tls;
     let upstream = match (map, settings.preread) {
         (Some(map), Some(preread))
@@ -113,21 +119,21 @@ fn server<'s>(
                 && service.fronts.iter().all(is_plain_tcp) =>
         {
             preread.take(1);
-            by_server_name(context, scope, map, model, &mut service, &mut restrictions)?
+            by_server_name(context, scope, map, model, &mut service)?
         }
         (Some(map), _) => {
-            // A TCP listener has one group, so the map must have the same value for every connection.
             let mut entries = map.children.iter().filter(|entry| entry.len() == 2);
             let default = map.last("default");
             let name = default.or(entries.clone().next()).map_or("", |entry| entry.word(1));
             if default.is_none() || entries.any(|entry| entry.word(1) != name) {
-                restrictions.push(pass);
+                let cause = "a TCP listener has one group, so it denies every client that the `map` may send elsewhere";
+                service.close(context, &pass.origin(), cause);
             }
             target(context, scope, pass, name, model)
         }
         (None, _) => target(context, scope, pass, pass.word(1), model),
     };
-    let Some(Upstream { pool, scheduler, closed_by }) = upstream else { return Ok(None) };
+    let Some(Upstream { pool, scheduler }) = upstream else { return Ok(None) };
     block.take(0);
     let servers = &model.pools[pool];
     if service.protocol.is_none() {
@@ -135,8 +141,13 @@ fn server<'s>(
             (servers.name.chars().take(limits::NAME_CHARS).collect(), Some(pool));
     }
     service.server_tls = settings.tls == Some(true);
-    restrictions.extend(settings.verify_client.filter(|_| service.fronts.iter().any(|f| f.tls)));
-    close(context, &mut service, restrictions.into_iter().chain(closed_by));
+    if let Some(statement) = settings.verify_client.filter(|_| fronts.iter().any(|f| f.tls)) {
+        service.close(
+            context,
+            &statement.origin(),
+            "a TCP listener cannot require client certificates",
+        );
+    }
     let timeout =
         settings.timeout.and_then(|statement| seconds(statement.word(1))).or(Some(600_000));
     let has_tcp = service.fronts.iter().any(|front| front.protocol == Protocol::Tcp);
@@ -158,27 +169,26 @@ fn server<'s>(
     Ok(Some(service))
 }
 
-fn target<'s>(
+fn target(
     context: &mut Context<'_>,
-    scope: &Scope<'s>,
+    scope: &Scope<'_>,
     statement: &Statement,
     name: &str,
     model: &mut Model,
-) -> Option<Upstream<'s>> {
+) -> Option<Upstream> {
     // A name without a port can only be an upstream.
     let is_known = name.contains(':') || scope.upstreams.contains_key(&name.to_ascii_lowercase());
     is_known.then(|| scope.target(context, statement, name, 0, model)).flatten()
 }
 
 /// Turns a `map` of server names into the rules of a `tls` listener. Returns the default or else the first upstream.
-fn by_server_name<'s>(
+fn by_server_name(
     context: &mut Context<'_>,
-    scope: &Scope<'s>,
-    map: &'s Statement,
+    scope: &Scope<'_>,
+    map: &Statement,
     model: &mut Model,
     service: &mut Service,
-    restrictions: &mut Vec<&'s Statement>,
-) -> Result<Option<Upstream<'s>>, Error> {
+) -> Result<Option<Upstream>, Error> {
     map.take_all();
     let has_wildcards = map.last("hostnames").inspect(|statement| _ = statement.take(0)).is_some();
     let (mut cells, mut entries, mut default) = (Cells::default(), Vec::new(), None);
@@ -201,12 +211,12 @@ fn by_server_name<'s>(
             context.explain(entry, Class::LeftOut, reason);
             // Only these kinds of name rank below every name that rules match.
             let ranks_last = name.is_empty() || name.starts_with('~') || name.ends_with('*');
-            restrictions
-                .extend((!ranks_last && (has_wildcards || name == "include")).then_some(entry));
+            if !ranks_last && (has_wildcards || name == "include") {
+                service.close(context, &entry.origin(), UNKNOWN_CAUSE);
+            }
             continue;
         }
         let upstream = target(context, scope, entry, entry.word(1), model);
-        restrictions.extend(upstream.and_then(|upstream| upstream.closed_by));
         entry.take_all();
         if name == "default" {
             default = upstream;

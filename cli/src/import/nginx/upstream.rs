@@ -5,18 +5,16 @@ use holdfast_schema::config::{CheckType, HealthCheck, Scheduler};
 use super::harmless::Module;
 use crate::import::Class;
 use crate::import::context::Context;
-use crate::import::model::{Host, Pool, Server, check_count};
+use crate::import::model::{Host, Pool, Server, UNKNOWN_CAUSE, check_count};
 use crate::import::statement::{Statement, is_one_of};
 use crate::import::values::{number, seconds, split_port};
 
 /// The settings of an upstream that Holdfast keeps in the listener.
 #[derive(Clone, Copy)]
-pub struct Upstream<'s> {
+pub struct Upstream {
     /// An index into the model's pools.
     pub pool: usize,
     pub scheduler: Scheduler,
-    /// A statement that may decide which of the servers are used.
-    pub closed_by: Option<&'s Statement>,
 }
 
 /// Parses `HOST:PORT`. The port may be missing, or be the variable for the port that the client used.
@@ -36,22 +34,24 @@ pub fn server(
     Some(Server::new(statement.origin(), Host::parse(host), port))
 }
 
-pub fn read<'s>(
+pub fn read(
     context: &mut Context<'_>,
-    block: &'s Statement,
+    block: &Statement,
     default_port: u16,
     pools: &mut Vec<Pool>,
-) -> Upstream<'s> {
+) -> Upstream {
     let mut pool =
         Pool { origin: block.origin(), name: block.take(1).to_owned(), ..Default::default() };
-    let mut closed_by = Module::Upstream.restrictions(&block.children, &[]).first().copied();
+    for statement in Module::Upstream.restrictions(&block.children, &[]) {
+        pool.close(context, &statement.origin(), UNKNOWN_CAUSE);
+    }
     // nginx never marks the only server of an upstream as failed.
     let is_alone = block.all("server").count() == 1;
     for statement in block.all("server") {
         let Some(mut server) =
             statement.value(1, |text| server(context, statement, text, default_port))
         else {
-            closed_by = Some(statement);
+            pool.close(context, &statement.origin(), UNKNOWN_CAUSE);
             continue;
         };
         let mut max_fails = 1;
@@ -76,7 +76,7 @@ pub fn read<'s>(
                 Some(())
             });
             if known.is_none() && !is_one_of(statement.word(index), "route=* sid=*") {
-                closed_by = Some(statement);
+                pool.close(context, &statement.origin(), UNKNOWN_CAUSE);
             }
         }
         if max_fails > 0 && !is_alone {
@@ -93,11 +93,7 @@ pub fn read<'s>(
         .map(|method| scheduler(context, method));
     Module::Upstream.explain_rest(context, &block.children);
     pools.push(pool);
-    Upstream {
-        pool: pools.len() - 1,
-        scheduler: scheduler.unwrap_or(Scheduler::RoundRobin),
-        closed_by,
-    }
+    Upstream { pool: pools.len() - 1, scheduler: scheduler.unwrap_or(Scheduler::RoundRobin) }
 }
 
 fn scheduler(context: &mut Context<'_>, method: &Statement) -> Scheduler {

@@ -2,6 +2,7 @@
 
 use super::Class::{Approximated, LeftOut};
 use super::{Options, Outcome, attempt, imported};
+use crate::import::{Files, NO_MATCH, import};
 
 const UPSTREAMS: &str = "upstream a { server 10.9.1.1:80; } upstream b { server 10.9.1.2:80; }";
 const TO_A: &str = "proxy_pass http://a;";
@@ -19,7 +20,7 @@ fn stream(contents: &str) -> Outcome {
 
 #[track_caller]
 fn assert_closed(result: &Outcome) {
-    result.has(r#"deny = ["0.0.0.0/0"]"#).notes(2, LeftOut, "closed");
+    assert!(result.notes(2, LeftOut, "closed").is_closed(), "{}", result.text);
 }
 
 #[test]
@@ -58,6 +59,25 @@ fn restriction_is_inherited_until_it_is_off() {
         .routes(80, &[("h/x/", "404"), ("h/x/y/", "review")]);
     server("} include absent/*.conf; server { listen 81; return 204;")
         .routes(80, &[("h/", "review")]);
+}
+
+#[test]
+fn only_unreadable_folder_closes_includer() {
+    struct Folder(&'static str);
+    impl Files for Folder {
+        fn find(&self, _: &str, _: &str) -> Result<Vec<String>, String> {
+            Err(self.0.to_owned())
+        }
+
+        fn read(&self, _: &str) -> Result<Vec<u8>, String> {
+            unreachable!("no file was found")
+        }
+    }
+    let text = b"stream { include more/*.conf; server { listen 1; proxy_pass 10.9.1.1:1; } }";
+    for (error, is_closed) in [(NO_MATCH, false), ("permission denied", true)] {
+        let result = import("main", text, &Options::default(), &Folder(error)).0.unwrap();
+        assert_eq!(result.text.contains("0.0.0.0/0"), is_closed, "{}", result.text);
+    }
 }
 
 #[test]
@@ -179,7 +199,7 @@ fn lost_choice_closes_stream_listener() {
             .to_owned(),
         "js_access main.check; server { listen 1; proxy_pass a; }".to_owned(),
         "server { listen 1; include absent; proxy_pass a; }".to_owned(),
-        "server { listen 1; proxy_pass a; } server { listen 1; server_name b.test; return no; }"
+        "server { listen 1; proxy_pass a; } server { listen 1; server_name b.test; proxy_pass b; }"
             .to_owned(),
     ] {
         assert_closed(&stream(&contents));
