@@ -17,19 +17,25 @@ const MAX_MTU: u32 = 9_216;
 /// The lowest source port of BFD packets (RFC 5881).
 const FIRST_BFD_PORT: u16 = 49_152;
 
-/// Drivers that support native XDP. The daemon does not use this list; it tries to attach its program.
-const NATIVE_DRIVERS: [&str; 22] = [
+/// The offloads that merge packets: their names in `ethtool -k`, in `ethtool -K` and in messages. Only the first one
+/// matters in native mode.
+const MERGING: [(&str, &str, &str); 3] = [
+    ("large-receive-offload", "lro", "LRO"),
+    ("generic-receive-offload", "gro", "GRO"),
+    ("rx-gro-hw", "rx-gro-hw", "hardware GRO"),
+];
+
+/// Drivers with which the daemon uses native XDP. The daemon does not use this list; it examines the interface.
+const NATIVE_DRIVERS: [&str; 20] = [
     "atlantic",
     "bnxt_en",
     "ena",
     "gve",
-    "hv_netvsc",
     "i40e",
     "ice",
     "igb",
     "igc",
     "ixgbe",
-    "ixgbevf",
     "mana",
     "mlx4_en",
     "mlx5_core",
@@ -233,22 +239,21 @@ fn offloads(facts: &Facts, link: &Link, subject: &Subject, report: &mut Report) 
     );
     // The daemon disables these offloads when it starts to forward.
     let forwards = subject.xdp_mode.is_some();
-    let lro = link.offload("large-receive-offload");
-    if lro.on && (lro.fixed || forwards) {
-        let remedy = match lro.fixed {
-            true => "disable LRO in the driver's parameters or in the hypervisor".to_owned(),
-            false => format!("run `ethtool -K {name} lro off`"),
-        };
-        report.problem(
-            Check::Offloads,
-            format!("LRO is enabled on {name}, and merged packets are dropped"),
-            remedy,
-        );
-    }
-    if link.offload("generic-receive-offload").on && subject.xdp_mode.as_deref() == Some("skb") {
-        let message =
-            format!("GRO is enabled on {name}, and merged packets are dropped in SKB mode");
-        report.problem(Check::Offloads, message, format!("run `ethtool -K {name} gro off`"));
+    // In native mode, the XDP program runs before GRO, and the driver suspends GRO in hardware.
+    let is_skb = subject.xdp_mode.as_deref() == Some("skb") || !link.lower.is_empty();
+    let merging = &MERGING[..if is_skb { MERGING.len() } else { 1 }];
+    for card in std::iter::once(link).chain(&link.lower) {
+        for (offload, switch, label) in merging {
+            let (state, card) = (card.offload(offload), &card.name);
+            let remedy = match state.fixed {
+                _ if !state.on => continue,
+                true => format!("disable {label} in the driver's parameters or in the hypervisor"),
+                false if forwards => format!("run `ethtool -K {card} {switch} off`"),
+                false => continue,
+            };
+            let message = format!("{label} is enabled on {card}, and merged packets are dropped");
+            report.problem(Check::Offloads, message, remedy);
+        }
     }
     let stripping = link.offload("rx-vlan-offload");
     if stripping.on && !stripping.fixed && forwards {
@@ -413,6 +418,32 @@ mod tests {
         assert!(with("large-receive-offload", false, Some("native")));
         assert!(!with("generic-receive-offload", false, Some("native")));
         assert!(with("generic-receive-offload", false, Some("skb")));
+    }
+
+    #[test]
+    fn merging_on_lower_interface_is_a_fault() {
+        let remedies = |offload: &str, fixed, xdp_mode: Option<&str>| {
+            let (mut facts, mut report) = (facts(), Report::default());
+            let offloads = [(offload.to_owned(), Offload { on: true, fixed })].into();
+            facts.links[0].lower = vec![Link { name: "eth0".into(), offloads, ..Link::default() }];
+            let subject = Subject { xdp_mode: xdp_mode.map(str::to_owned), ..Subject::default() };
+            super::offloads(&facts, &facts.links[0], &subject, &mut report);
+            list(report.faults().map(|finding| &finding.remedy))
+        };
+        for (offload, switch, _) in MERGING {
+            let expected = format!("run `ethtool -K eth0 {switch} off`");
+            assert_eq!(remedies(offload, false, Some("skb")), expected);
+            assert_eq!(remedies(offload, false, None), "");
+        }
+        assert!(remedies("rx-gro-hw", true, None).contains("hypervisor"));
+    }
+
+    #[test]
+    fn drivers_that_cannot_reach_sockets_are_not_called_native() {
+        for driver in ["ixgbevf", "hv_netvsc"] {
+            let found = faults(|facts, _| facts.links[0].driver = Some(driver.into()));
+            assert_eq!(found, [(Check::Driver, Warning)]);
+        }
     }
 
     #[test]

@@ -74,6 +74,9 @@ pub struct Link {
     pub channels: Option<Channels>,
     /// The offloads, by their names in `ethtool -k`.
     pub offloads: BTreeMap<String, Offload>,
+    /// All interfaces below this one, such as a VLAN's bond and that bond's members. Only their names and offloads are
+    /// known.
+    pub lower: Vec<Link>,
 }
 
 /// An address of an interface.

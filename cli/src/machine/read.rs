@@ -118,6 +118,10 @@ async fn inspect(link: &mut Link) {
         let queues = members.filter_map(|entry| entry.strip_prefix("lower_").map(listed_queues));
         link.queues = link.queues.min(queues.max().unwrap_or(1));
     }
+    for name in lower_interfaces(&name) {
+        let offloads = parse::offloads(&query("ethtool", &["-k", &name]).await.unwrap_or_default());
+        link.lower.push(Link { name, offloads, ..Link::default() });
+    }
     // The kernel applies the larger of the two values.
     let filter = |of: &str| file(&format!("/proc/sys/net/ipv4/conf/{of}/rp_filter"));
     link.has_strict_rp_filter = filter("all").max(filter(&name)) == "1";
@@ -127,6 +131,13 @@ async fn inspect(link: &mut Link) {
 fn entries(directory: &str) -> Vec<String> {
     let entries = std::fs::read_dir(format!("/sys/class/net/{directory}")).into_iter().flatten();
     entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect()
+}
+
+/// The names of all interfaces below an interface.
+fn lower_interfaces(interface: &str) -> Vec<String> {
+    let entries = entries(interface);
+    let direct = entries.iter().filter_map(|entry| entry.strip_prefix("lower_"));
+    direct.flat_map(|name| [vec![name.to_owned()], lower_interfaces(name)].concat()).collect()
 }
 
 fn listed_queues(interface: &str) -> u32 {

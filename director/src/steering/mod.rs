@@ -32,7 +32,9 @@ use crate::fast_lane::layout::Setup;
 use crate::fast_lane::{FastLane, Memory};
 use crate::tables::DnatSources;
 use crate::xdp::sys::{self, Mapping, XdpFlags};
-use crate::xdp::{DisabledFeatures, FrameLayout, Interface, SharedWords, Socket, XdpError};
+use crate::xdp::{
+    DisabledFeatures, FrameLayout, Interface, NativeSupport, SharedWords, Socket, XdpError,
+};
 pub use access::AccessMaps;
 use sources::SourceMaps;
 
@@ -94,7 +96,7 @@ pub struct Steering {
     // The fields are dropped in declaration order. The BPF links, which keep the program attached, come first, so that
     // the program never runs without its maps.
     links: Vec<OwnedFd>,
-    restore: Vec<(Interface, DisabledFeatures)>,
+    restore: Vec<DisabledFeatures>,
     ebpf: Ebpf,
     addresses: HashMap<MapData, [u8; 16], u32>,
     installed: BTreeMap<Addr, u32>,
@@ -368,9 +370,13 @@ impl Steering {
         self.fast_lane.set_mac_address(self.restore.len(), interface.mac_address()?);
         // Record the changes to the interface before anything can fail, so that dropping `self` reverts them.
         let disabled = interface.disable_offloads();
-        self.restore.push((interface.clone(), disabled));
+        self.restore.push(disabled);
+        let objection = match mode {
+            XdpMode::Skb => Some("the node file selects SKB mode"),
+            _ => NativeSupport::of(interface).objection(mode == XdpMode::Native),
+        };
         match previous_link {
-            Some(link) if mode != XdpMode::Skb => {
+            Some(link) if objection.is_none() => {
                 if self.take_over(interface, link)? {
                     return Ok(AttachedMode::Native);
                 }
@@ -378,22 +384,20 @@ impl Steering {
             // The old native-mode link would prevent attaching in SKB mode.
             other => drop(other),
         }
-        let reason = match mode {
-            XdpMode::Native if interface.is_bond() => {
+        let reason = match objection.map(str::to_owned) {
+            Some(reason) if mode == XdpMode::Native => {
                 let (interface, mode) = (interface.name().to_owned(), "native");
-                let reason = "a bond does not support native XDP".to_owned();
                 return Err(XdpError::Attach { interface, mode, reason });
             }
-            XdpMode::Skb => "the node file selects SKB mode".to_owned(),
-            XdpMode::Auto if interface.is_bond() => "a bond does not support native XDP".to_owned(),
-            XdpMode::Native | XdpMode::Auto => match self.attach_as(interface, XdpFlags::Driver) {
+            Some(reason) => reason,
+            None => match self.attach_as(interface, XdpFlags::Driver) {
                 Ok(()) => return Ok(AttachedMode::Native),
                 Err(XdpError::Attach { reason, .. }) if mode == XdpMode::Auto => reason,
                 Err(e) => return Err(e),
             },
         };
         self.attach_as(interface, XdpFlags::Skb)?;
-        if let Some((interface, disabled)) = self.restore.last_mut() {
+        if let Some(disabled) = self.restore.last_mut() {
             interface.disable_gro(disabled);
         }
         tracing::warn!(
@@ -468,7 +472,7 @@ impl Steering {
 impl Drop for Steering {
     fn drop(&mut self) {
         self.links.clear();
-        self.restore.iter().rev().for_each(|(interface, disabled)| interface.restore(disabled));
+        self.restore.iter().rev().for_each(DisabledFeatures::restore);
     }
 }
 

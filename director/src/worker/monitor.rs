@@ -11,7 +11,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crate::fast_lane::FastLane;
-use crate::xdp::{Interface, Queues, RedirectPath};
+use crate::xdp::{Interface, Queues, RedirectPath, UnsentFrames};
 
 /// The polling interval.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -31,26 +31,34 @@ const NO_REDIRECT: &str = "the interface is not known to support XDP_REDIRECT, s
     leave through it and arrive on the other interface (the other end of a veth device needs `ethtool -K ... gro on` \
     and Linux 6.3)";
 
-/// Tracks how many of the fast lane's packets the driver did not send. The inputs are two counters, which cannot be
-/// read at the same instant.
+/// Tracks how many of the fast lane's packets the driver did not send. The inputs are the counters of the driver and of
+/// the fast lane, which cannot be read at the same instant.
 #[derive(Default)]
 struct UnsentTracker {
     /// The driver's error count and the number of forwarded packets, as of the last successful reading.
     last: Option<(u64, u64)>,
+    /// The driver's overflow count, as of the last successful reading.
+    last_overflows: Option<u64>,
     total: u64,
 }
 
 impl UnsentTracker {
-    /// Records a reading, and returns whether the driver failed to send most packets. A card that is being reset
-    /// reports no counters, and may restart them from zero.
-    fn record(&mut self, errors: Option<u64>, forwarded: u64) -> bool {
-        let Some(errors) = errors else { return false };
+    /// Records a reading, and returns whether errors prevented the driver from sending most packets. A card that is
+    /// being reset reports no counters, and may restart them from zero.
+    fn record(&mut self, unsent: UnsentFrames, forwarded: u64) -> bool {
+        // A full ring is a sign of overload, which closing the fast lane would make worse.
+        if let Some(overflows) = unsent.overflows
+            && let Some(before) = self.last_overflows.replace(overflows)
+        {
+            self.total += overflows.saturating_sub(before);
+        }
+        let Some(errors) = unsent.errors else { return false };
         let last = self.last.replace((errors, forwarded));
         // The first reading may include errors from an earlier XDP program, so it serves only as a baseline.
         let Some((errors_before, forwarded_before)) = last else { return false };
         let lost = errors.saturating_sub(errors_before);
         self.total += lost;
-        // Tolerate some loss, which is normal when a queue is full.
+        // Tolerate some loss, because some drivers count a full queue as an error.
         lost * 2 > forwarded.saturating_sub(forwarded_before)
     }
 }
@@ -107,7 +115,7 @@ impl InterfaceMonitor {
             std::thread::Builder::new().name("hf-interface".to_owned()).spawn(move || {
                 let sent = || fast_lane.sent_by(port);
                 let (mut unsent, mut forwarded) = (UnsentTracker::default(), sent());
-                unsent.record(interface.program_errors(), forwarded);
+                unsent.record(interface.unsent_frames(), forwarded);
                 let mut last_checked = forwarded;
                 let mut waited = Duration::ZERO;
                 loop {
@@ -119,7 +127,7 @@ impl InterfaceMonitor {
                     forwarded = sent();
                     if forwarded > last_checked && fast_lane.closed_reason().is_none() {
                         last_checked = forwarded;
-                        if unsent.record(interface.program_errors(), forwarded) {
+                        if unsent.record(interface.unsent_frames(), forwarded) {
                             fast_lane.close(UNSENT_REASON);
                         }
                         shared.unsent.store(unsent.total, Ordering::Relaxed);
@@ -174,13 +182,15 @@ impl Drop for InterfaceMonitor {
 
 #[cfg(test)]
 mod tests {
-    use super::UnsentTracker;
+    use super::{UnsentFrames, UnsentTracker};
 
     /// Records each reading, a pair of driver errors and forwarded packets. Returns the result of each reading and the
     /// total number of lost packets.
     fn evaluate(readings: &[(Option<u64>, u64)]) -> (Vec<bool>, u64) {
         let mut unsent = UnsentTracker::default();
-        let results = readings.iter().map(|(errors, sent)| unsent.record(*errors, *sent)).collect();
+        let record =
+            |&(errors, sent)| unsent.record(UnsentFrames { errors, overflows: None }, sent);
+        let results = readings.iter().map(record).collect();
         (results, unsent.total)
     }
 
@@ -193,6 +203,17 @@ mod tests {
             (vec![false, false], 0),
             "the driver has no error counter"
         );
+    }
+
+    #[test]
+    fn full_ring_is_counted_but_keeps_fast_lane_open() {
+        let mut unsent = UnsentTracker::default();
+        for (overflows, sent) in [(7, 0), (16, 10)] {
+            assert!(
+                !unsent.record(UnsentFrames { errors: Some(0), overflows: Some(overflows) }, sent)
+            );
+        }
+        assert_eq!(unsent.total, 9);
     }
 
     #[test]

@@ -4,31 +4,12 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 
-use super::{statistics, sys};
+use super::offloads::Offload;
+use super::statistics::{self, UnsentFrames};
+use super::sys;
 
 const SIOCETHTOOL: libc::c_ulong = 0x8946;
-const ETHTOOL_GFLAGS: u32 = 0x25;
-const ETHTOOL_SFLAGS: u32 = 0x26;
-const ETHTOOL_GGRO: u32 = 0x2b;
-const ETHTOOL_SGRO: u32 = 0x2c;
 const ETHTOOL_GCHANNELS: u32 = 0x3c;
-
-/// Receive offloads that are incompatible with AF_XDP.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Offload {
-    /// Strips VLAN tags, which would make the frames of all VLANs look alike.
-    VlanStripping = 1 << 8,
-    /// Merges packets (LRO).
-    Lro = 1 << 15,
-}
-
-/// `struct ethtool_value`.
-#[repr(C)]
-#[derive(Default)]
-struct Value {
-    command: u32,
-    data: u32,
-}
 
 /// `struct ethtool_channels`.
 #[repr(C)]
@@ -88,9 +69,9 @@ impl Request {
         .map(drop)
     }
 
-    /// The number of `XDP_TX` frames that the driver failed to send, or `None` if the driver does not report it.
-    pub(super) fn program_errors(&mut self) -> io::Result<Option<u64>> {
-        statistics::program_errors(|buffer| self.ethtool(buffer.bytes()))
+    /// The numbers of `XDP_TX` frames that the driver has not sent.
+    pub(super) fn unsent_frames(&mut self) -> io::Result<UnsentFrames> {
+        statistics::unsent_frames(&mut |buffer| self.ethtool(buffer.bytes()))
     }
 
     /// Makes an ethtool request, whose reply overwrites `value`. `value` must be one of the `repr(C)` structs of this
@@ -148,34 +129,12 @@ impl Request {
         Ok((combined, max_combined))
     }
 
-    /// Whether received packets are merged by the kernel (GRO).
-    pub(super) fn gro(&mut self) -> io::Result<bool> {
-        let mut value = Value { command: ETHTOOL_GGRO, data: 0 };
-        self.ethtool(&mut value)?;
-        Ok(value.data != 0)
-    }
-
-    pub(super) fn set_gro(&mut self, on: bool) -> io::Result<()> {
-        self.ethtool(&mut Value { command: ETHTOOL_SGRO, data: u32::from(on) })
-    }
-
     /// Whether an offload is enabled.
     pub(super) fn has(&mut self, offload: Offload) -> io::Result<bool> {
-        let mut value = Value { command: ETHTOOL_GFLAGS, data: 0 };
-        self.ethtool(&mut value)?;
-        Ok(value.data & offload as u32 != 0)
+        offload.is_on(&mut |buffer| self.ethtool(buffer.bytes()))
     }
 
     pub(super) fn set(&mut self, offload: Offload, on: bool) -> io::Result<()> {
-        let mut value = Value { command: ETHTOOL_GFLAGS, data: 0 };
-        self.ethtool(&mut value)?;
-        value.command = ETHTOOL_SFLAGS;
-        value.data = if on { value.data | offload as u32 } else { value.data & !(offload as u32) };
-        self.ethtool(&mut value)?;
-        // Read the flag back: the kernel may silently ignore a change that the device does not support.
-        match self.has(offload)? == on {
-            true => Ok(()),
-            false => Err(io::Error::from_raw_os_error(libc::EOPNOTSUPP)),
-        }
+        offload.set(&mut |buffer| self.ethtool(buffer.bytes()), on)
     }
 }

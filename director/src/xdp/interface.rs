@@ -5,7 +5,9 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use super::error::XdpError;
-use super::ethtool::{Offload, Queues, Request, control_socket};
+use super::ethtool::{Queues, Request, control_socket};
+use super::offloads::Offload;
+use super::statistics::UnsentFrames;
 
 /// The length in bytes of the Ethernet header plus a VLAN tag, which a card may not have stripped.
 const LINK_HEADER_LEN: u32 = 18;
@@ -74,8 +76,9 @@ impl Interface {
         self.is_bond
     }
 
-    /// The lower interfaces on which this interface's packets arrive: the members of a bond, or the parent of a VLAN.
-    fn lower_interfaces(&self) -> Vec<Interface> {
+    /// The lower interfaces on which this interface's packets arrive: the members of a bond, the parent of a VLAN, or
+    /// the virtual function of a Hyper-V interface.
+    pub(super) fn lower_interfaces(&self) -> Vec<Interface> {
         let Ok(entries) = std::fs::read_dir(format!("/sys/class/net/{}", self.name)) else {
             return Vec::new();
         };
@@ -158,9 +161,9 @@ impl Interface {
         u32::try_from(count).ok().filter(|count| *count > 0)
     }
 
-    /// The number of `XDP_TX` frames that the driver failed to send, or `None` if the driver does not count them.
-    pub fn program_errors(&self) -> Option<u64> {
-        self.query("reading its counters", Request::program_errors).ok().flatten()
+    /// The numbers of `XDP_TX` frames that the driver has not sent.
+    pub fn unsent_frames(&self) -> UnsentFrames {
+        self.query("reading its counters", Request::unsent_frames).unwrap_or_default()
     }
 
     /// The interface's MAC address.
@@ -181,88 +184,50 @@ impl Interface {
     /// Disables the offloads that modify received packets. Some drivers reject XDP programs while these are enabled.
     pub(crate) fn disable_offloads(&self) -> DisabledFeatures {
         let mut disabled = DisabledFeatures::default();
-        // Handle the lower interfaces first. A change to this interface may propagate to them, and their original
-        // settings could then no longer be read.
-        for lower in self.lower_interfaces() {
-            let mut lower_changes = DisabledFeatures::default();
-            lower.turn_off(&mut lower_changes, Offload::Lro, "lro", "merged packets are dropped");
-            disabled.lower.push((lower, lower_changes));
-        }
-        for (offload, switch, consequence) in [
-            (Offload::Lro, "lro", "merged packets are dropped"),
-            (
-                Offload::VlanStripping,
-                "rxvlan",
-                "VLAN packets for a VIP are answered without their tag",
-            ),
-        ] {
-            self.turn_off(&mut disabled, offload, switch, consequence);
-        }
+        self.disable_below(&mut disabled);
+        Offload::OF_DATA_INTERFACE
+            .iter()
+            .for_each(|offload| self.turn_off(&mut disabled, *offload));
         disabled
     }
 
-    fn turn_off(
-        &self,
-        disabled: &mut DisabledFeatures,
-        offload: Offload,
-        switch: &str,
-        consequence: &str,
-    ) {
+    /// Disables merging on all interfaces below this one, such as the members of a VLAN's bond. The lowest come first,
+    /// because a change may propagate downwards, and their original settings could then no longer be read.
+    fn disable_below(&self, disabled: &mut DisabledFeatures) {
+        for lower in self.lower_interfaces() {
+            lower.disable_below(disabled);
+            Offload::OF_LOWER_INTERFACE
+                .iter()
+                .for_each(|offload| lower.turn_off(disabled, *offload));
+        }
+    }
+
+    /// Disables GRO, as SKB (generic XDP) mode requires.
+    pub(crate) fn disable_gro(&self, disabled: &mut DisabledFeatures) {
+        self.turn_off(disabled, Offload::Gro);
+    }
+
+    fn turn_off(&self, disabled: &mut DisabledFeatures, offload: Offload) {
         // A driver that lacks the offload reports it as off. If the query fails, assume that the driver lacks the
         // offload.
         if !matches!(self.query("reading its offloads", |r| r.has(offload)), Ok(true)) {
             return;
         }
         match self.query("turning an offload off", |r| r.set(offload, false)) {
-            Ok(()) => disabled.offloads.push(offload),
+            Ok(()) => disabled.0.push((self.clone(), offload)),
             Err(e) => tracing::warn!(
                 interface = self.name,
-                "{e}; {consequence}: turn it off with `ethtool -K {} {switch} off`",
-                self.name
+                "{e}; {}: turn it off with `ethtool -K {} {} off`",
+                offload.harm(),
+                self.name,
+                offload.name()
             ),
         }
     }
 
-    /// Disables GRO, as SKB (generic XDP) mode requires. GRO is also disabled on the lower interfaces, because the
-    /// kernel merges packets on the interface where they arrive.
-    pub(crate) fn disable_gro(&self, disabled: &mut DisabledFeatures) {
-        disabled.lower.iter_mut().for_each(|(lower, disabled)| lower.disable_gro(disabled));
-        let warn = |e: XdpError| {
-            tracing::warn!(
-                interface = self.name,
-                "{e}; merged packets are dropped in SKB mode, which slows bulk TCP severely: disable GRO with \
-                 `ethtool -K {} gro off`",
-                self.name
-            );
-        };
-        match self.query("reading its GRO setting", Request::gro) {
-            Ok(false) => {}
-            Ok(true) => match self.query("turning GRO off", |r| r.set_gro(false)) {
-                Ok(()) => disabled.gro = true,
-                Err(e) => warn(e),
-            },
-            Err(e) => warn(e),
-        }
-    }
-
-    /// Re-enables the features that were disabled.
-    pub(crate) fn restore(&self, disabled: &DisabledFeatures) {
-        let warn =
-            |e: XdpError| tracing::warn!("an offload of `{}` remains disabled: {e}", self.name);
-        if disabled.gro {
-            let _ = self.query("turning GRO on again", |r| r.set_gro(true)).map_err(warn);
-        }
-        for offload in &disabled.offloads {
-            let _ =
-                self.query("turning an offload on again", |r| r.set(*offload, true)).map_err(warn);
-        }
-        disabled.lower.iter().for_each(|(lower, disabled)| lower.restore(disabled));
-    }
-
     /// Whether received packets may be merged (GRO or LRO).
     pub fn merges_packets(&self) -> Result<bool, XdpError> {
-        let gro = self.query("reading its GRO setting", Request::gro)?;
-        Ok(gro || self.query("reading its LRO setting", |r| r.has(Offload::Lro)).unwrap_or(false))
+        self.query("reading its offloads", |r| Ok(r.has(Offload::Gro)? || r.has(Offload::Lro)?))
     }
 }
 
@@ -270,13 +235,21 @@ fn lacks_spare_queues(used: u32, max: u32, cpus: u32) -> bool {
     used > cpus && used + cpus > max
 }
 
-/// The features that were disabled on an interface.
+/// The offloads that were disabled on an interface and below it, in the order of the changes.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct DisabledFeatures {
-    gro: bool,
-    offloads: Vec<Offload>,
-    /// The changes to the interface's lower interfaces.
-    lower: Vec<(Interface, DisabledFeatures)>,
+pub(crate) struct DisabledFeatures(Vec<(Interface, Offload)>);
+
+impl DisabledFeatures {
+    /// Enables the offloads again.
+    pub(crate) fn restore(&self) {
+        for (interface, offload) in self.0.iter().rev() {
+            if let Err(e) =
+                interface.query("turning an offload on again", |r| r.set(*offload, true))
+            {
+                tracing::warn!("an offload of `{}` remains disabled: {e}", interface.name);
+            }
+        }
+    }
 }
 
 /// The layout of an interface's packets in packet memory.

@@ -70,7 +70,7 @@ fn find_attribute(mut rest: &[u8], wanted: u16) -> Option<&[u8]> {
 }
 
 /// The XDP features of an interface in this thread's network namespace.
-fn features(index: u32) -> io::Result<u64> {
+pub(super) fn features(index: u32) -> io::Result<u64> {
     let socket = File::from(sys::generic_netlink_socket()?);
     let name = (CTRL_ATTR_FAMILY_NAME, &b"netdev\0"[..]);
     let family = request(&socket, (GENL_ID_CTRL, CTRL_CMD_GETFAMILY), name, CTRL_ATTR_FAMILY_ID)?;

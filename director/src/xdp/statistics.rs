@@ -15,46 +15,86 @@ const ETHTOOL_GSSET_INFO: u32 = 0x37;
 
 /// The set of strings that names a driver's counters.
 const ETH_SS_STATS: u32 = 1;
-/// The length of a counter's name, in bytes.
+/// The length of a string, in bytes.
 const NAME_BYTES: usize = 32;
-/// An upper limit on the number of counters. No driver has this many.
-const MAX_COUNTERS: u32 = 1 << 16;
+/// An upper limit on the number of strings in a set. No driver has this many counters.
+const MAX_NAMES: u32 = 1 << 16;
 
-/// Sums the driver's `XDP_TX` error counters. Returns `None` if the driver has no such counter or was reconfigured
-/// between the requests. The callback `ethtool` sends the request that is in the buffer and overwrites the buffer with
-/// the reply.
-pub(super) fn program_errors(
-    mut ethtool: impl FnMut(&mut GuardedBuffer) -> io::Result<()>,
-) -> io::Result<Option<u64>> {
-    // Returns the header of the reply, and its body.
-    let mut request = |header: &[u32], body: usize| -> io::Result<(Vec<u32>, Vec<u8>)> {
-        let header: Vec<u8> = header.iter().flat_map(|word| word.to_ne_bytes()).collect();
-        let mut buffer = GuardedBuffer::new(header.len() + body)?;
-        buffer.bytes()[..header.len()].copy_from_slice(&header);
-        ethtool(&mut buffer)?;
-        let (header, rest) = buffer.bytes().split_at(header.len());
-        let words = header.as_chunks().0.iter().map(|word| u32::from_ne_bytes(*word));
-        Ok((words.collect(), rest[..body].to_vec()))
-    };
+/// Sends the ethtool request that is in the buffer, and overwrites the buffer with the reply.
+pub(super) type Ethtool<'e> = dyn FnMut(&mut GuardedBuffer) -> io::Result<()> + 'e;
+
+/// The numbers of `XDP_TX` frames that a driver has not sent. A number is `None` if the driver does not count it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct UnsentFrames {
+    /// The frames that the driver could not send at all.
+    pub errors: Option<u64>,
+    /// The frames that found the transmit ring full.
+    pub overflows: Option<u64>,
+}
+
+impl UnsentFrames {
+    /// Selects the counters from a driver's statistics.
+    fn of(counters: &[(String, u64)]) -> UnsentFrames {
+        let sum = |part: &str| {
+            let named = counters.iter().filter(|(name, _)| name.contains(part));
+            // Some drivers list a total beside the counters of the queues, whose names contain the queue's number.
+            let is_total = |name: &str| !name.contains(|c: char| c.is_ascii_digit());
+            let has_total = named.clone().any(|(name, _)| is_total(name));
+            let summed = named.filter(|(name, _)| is_total(name) == has_total);
+            summed.map(|(_, value)| *value).reduce(u64::wrapping_add)
+        };
+        // The first name of an overflow is that of mlx4 and mlx5, and the second is that of virtio_net.
+        let overflows = sum("xdp_tx_full").or_else(|| sum("xdp_tx_drops"));
+        UnsentFrames { errors: sum("xdp_tx_err"), overflows }
+    }
+}
+
+/// Sends a request with room for a body of `body` bytes. Returns the header of the reply, and its body.
+pub(super) fn request(
+    ethtool: &mut Ethtool<'_>,
+    header: &[u32],
+    body: usize,
+) -> io::Result<(Vec<u32>, Vec<u8>)> {
+    let header: Vec<u8> = header.iter().flat_map(|word| word.to_ne_bytes()).collect();
+    let mut buffer = GuardedBuffer::new(header.len() + body)?;
+    buffer.bytes()[..header.len()].copy_from_slice(&header);
+    ethtool(&mut buffer)?;
+    let (header, rest) = buffer.bytes().split_at(header.len());
+    let words = header.as_chunks().0.iter().map(|word| u32::from_ne_bytes(*word));
+    Ok((words.collect(), rest[..body].to_vec()))
+}
+
+/// Reads a set of strings. The result is empty if the driver has no such set or was reconfigured between the requests.
+pub(super) fn names(ethtool: &mut Ethtool<'_>, set: u32) -> io::Result<Vec<String>> {
     // The request's words are the command, a reserved word, the mask of string sets (two words), and the size of the
     // set. The kernel leaves the size at 0 if the driver has no such set.
-    let [a, b, c, d, e, f, g, h] = (1u64 << ETH_SS_STATS).to_ne_bytes();
+    let [a, b, c, d, e, f, g, h] = (1u64 << set).to_ne_bytes();
     let mask = [[a, b, c, d], [e, f, g, h]].map(u32::from_ne_bytes);
-    let count = request(&[ETHTOOL_GSSET_INFO, 0, mask[0], mask[1], 0], 0)?.0[4];
-    if count == 0 || count > MAX_COUNTERS {
-        return Ok(None);
+    let count = request(ethtool, &[ETHTOOL_GSSET_INFO, 0, mask[0], mask[1], 0], 0)?.0[4];
+    if count == 0 || count > MAX_NAMES {
+        return Ok(Vec::new());
     }
-    let entries = count as usize;
-    let (names_header, names) =
-        request(&[ETHTOOL_GSTRINGS, ETH_SS_STATS, count], entries * NAME_BYTES)?;
-    let (values_header, values) = request(&[ETHTOOL_GSTATS, count], entries * size_of::<u64>())?;
-    if names_header[2] != count || values_header[1] != count {
-        return Ok(None);
+    let (header, names) =
+        request(ethtool, &[ETHTOOL_GSTRINGS, set, count], count as usize * NAME_BYTES)?;
+    let name = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end_matches('\0').to_owned();
+    Ok(if header[2] == count { names.chunks(NAME_BYTES).map(name).collect() } else { Vec::new() })
+}
+
+/// Reads the driver's counters of unsent `XDP_TX` frames. They are unknown if the driver was reconfigured between the
+/// requests.
+pub(super) fn unsent_frames(ethtool: &mut Ethtool<'_>) -> io::Result<UnsentFrames> {
+    let names = names(ethtool, ETH_SS_STATS)?;
+    if names.is_empty() {
+        return Ok(UnsentFrames::default());
     }
-    let is_tx_error = |name: &[u8]| name.windows(10).any(|part| part == b"xdp_tx_err");
-    let counters = names.chunks(NAME_BYTES).zip(values.as_chunks().0);
-    let tx_errors = counters.filter(|(name, _)| is_tx_error(name));
-    Ok(tx_errors.map(|(_, value)| u64::from_ne_bytes(*value)).reduce(u64::wrapping_add))
+    let count = names.len() as u32;
+    let (header, values) =
+        request(ethtool, &[ETHTOOL_GSTATS, count], names.len() * size_of::<u64>())?;
+    if header[1] != count {
+        return Ok(UnsentFrames::default());
+    }
+    let values = values.as_chunks().0.iter().map(|value| u64::from_ne_bytes(*value));
+    Ok(UnsentFrames::of(&Vec::from_iter(names.into_iter().zip(values))))
 }
 
 #[cfg(test)]
@@ -83,7 +123,7 @@ mod tests {
     /// Reads a mock driver that has `counts[i]` counters at request `i`. Every second counter reports 5 errors.
     fn reading(counts: [u32; 3]) -> io::Result<Option<u64>> {
         let mut counts = counts.into_iter();
-        program_errors(|buffer| {
+        let unsent = unsent_frames(&mut |buffer| {
             let count = counts.next().unwrap();
             let command = u32::from_ne_bytes(*buffer.bytes().first_chunk().unwrap());
             let name =
@@ -95,7 +135,33 @@ mod tests {
             };
             let reply = [&buffer.bytes()[..header], &count.to_ne_bytes(), &body].concat();
             copy_to_user(buffer, &reply)
-        })
+        });
+        Ok(unsent?.errors)
+    }
+
+    #[test]
+    fn each_unsent_frame_is_counted_once() {
+        let unsent = |counters: &[(&str, u64)]| {
+            let counters: Vec<_> =
+                counters.iter().map(|(name, n)| (name.to_string(), *n)).collect();
+            let UnsentFrames { errors, overflows } = UnsentFrames::of(&counters);
+            (errors, overflows)
+        };
+        // The counters that begin with `tx_xdp` are about redirected frames.
+        let mlx5 = [
+            ("rx_xdp_tx_full", 7),
+            ("rx_xdp_tx_err", 2),
+            ("tx_xdp_full", 100),
+            ("tx_xdp_err", 100),
+            ("rx0_xdp_tx_full", 3),
+            ("rx0_xdp_tx_err", 2),
+            ("rx1_xdp_tx_full", 4),
+        ];
+        assert_eq!(unsent(&mlx5), (Some(2), Some(7)));
+        let virtio = [("rx_xdp_drops", 100), ("tx_xdp_tx_drops", 5), ("tx0_xdp_tx_drops", 5)];
+        assert_eq!(unsent(&virtio), (None, Some(5)));
+        let older_virtio = [("tx_queue_0_xdp_tx_drops", 1), ("tx_queue_1_xdp_tx_drops", 2)];
+        assert_eq!(unsent(&older_virtio), (None, Some(3)));
     }
 
     #[test]

@@ -1,0 +1,135 @@
+//! Decides which receive offloads an interface must not use, and switches them by name (linux/ethtool.h). The kernel's
+//! numbers of the offloads differ between its releases.
+
+use std::io;
+
+use super::statistics::{Ethtool, names, request};
+
+const ETHTOOL_GFEATURES: u32 = 0x3a;
+const ETHTOOL_SFEATURES: u32 = 0x3b;
+/// The set of strings that names the offloads.
+const ETH_SS_FEATURES: u32 = 4;
+/// The number of offloads that one block of a request describes.
+const BLOCK_BITS: usize = 32;
+
+/// Receive offloads that are incompatible with AF_XDP.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Offload {
+    /// The card merges packets (LRO).
+    Lro,
+    /// The kernel merges packets (GRO). That happens after a native XDP program has run, but before one in SKB mode.
+    Gro,
+    /// The card or the hypervisor merges packets by the rules of GRO. With virtio_net, that is independent of `Gro`.
+    HardwareGro,
+    /// The card strips VLAN tags, which would make the frames of all VLANs look alike.
+    VlanStripping,
+}
+
+impl Offload {
+    /// The offloads to disable on a data interface in any XDP mode. The kernel or the driver disables `HardwareGro` on
+    /// the interface that has the XDP program.
+    pub(super) const OF_DATA_INTERFACE: [Offload; 2] = [Offload::Lro, Offload::VlanStripping];
+
+    /// The offloads to disable on the interfaces below a data interface, where packets are merged before the XDP program
+    /// runs. A VLAN interface needs the tags that its parent has stripped.
+    pub(super) const OF_LOWER_INTERFACE: [Offload; 3] =
+        [Offload::Lro, Offload::HardwareGro, Offload::Gro];
+
+    /// The kernel's name, which `ethtool -K` accepts too.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Offload::Lro => "rx-lro",
+            Offload::Gro => "rx-gro",
+            Offload::HardwareGro => "rx-gro-hw",
+            Offload::VlanStripping => "rx-vlan-hw-parse",
+        }
+    }
+
+    /// What happens while the offload is enabled.
+    pub(super) fn harm(self) -> &'static str {
+        match self {
+            Offload::Lro | Offload::Gro | Offload::HardwareGro => "merged packets are dropped",
+            Offload::VlanStripping => "VLAN packets for a VIP are answered without their tag",
+        }
+    }
+
+    /// Returns the number of blocks in a request, the offload's block, and its mask within that block.
+    fn locate(self, ethtool: &mut Ethtool<'_>) -> io::Result<(usize, usize, u32)> {
+        let names = names(ethtool, ETH_SS_FEATURES)?;
+        let bit = names.iter().position(|name| name == self.name());
+        let bit = bit.ok_or(io::ErrorKind::Unsupported)?;
+        Ok((names.len().div_ceil(BLOCK_BITS), bit / BLOCK_BITS, 1 << (bit % BLOCK_BITS)))
+    }
+
+    /// Whether the offload is enabled.
+    pub(super) fn is_on(self, ethtool: &mut Ethtool<'_>) -> io::Result<bool> {
+        let (blocks, block, mask) = self.locate(ethtool)?;
+        // A block has four words: the available, requested, active and unchangeable offloads.
+        let mut words = vec![ETHTOOL_GFEATURES, blocks as u32];
+        words.resize(2 + 4 * blocks, 0);
+        Ok(request(ethtool, &words, 0)?.0[2 + 4 * block + 2] & mask != 0)
+    }
+
+    /// Enables or disables the offload.
+    pub(super) fn set(self, ethtool: &mut Ethtool<'_>, on: bool) -> io::Result<()> {
+        let (blocks, block, mask) = self.locate(ethtool)?;
+        // A block has two words: the offloads to change, and their new states.
+        let mut words = vec![ETHTOOL_SFEATURES, blocks as u32];
+        words.resize(2 + 2 * blocks, 0);
+        words[2 + 2 * block..][..2].copy_from_slice(&[mask, if on { mask } else { 0 }]);
+        request(ethtool, &words, 0)?;
+        // The kernel ignores a change that the device does not support.
+        match self.is_on(ethtool)? == on {
+            true => Ok(()),
+            false => Err(io::Error::from_raw_os_error(libc::EOPNOTSUPP)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::ethtool::{Request, control_socket};
+    use super::super::sys::GuardedBuffer;
+    use super::*;
+
+    #[test]
+    fn kernel_knows_every_offload_by_name() {
+        let mut loopback = Request::new(&control_socket().unwrap(), "lo").unwrap();
+        for offload in Offload::OF_DATA_INTERFACE.into_iter().chain(Offload::OF_LOWER_INTERFACE) {
+            assert!(loopback.has(offload).is_ok(), "{offload:?}");
+        }
+    }
+
+    /// The mock card has all of its 40 offloads enabled, and `rx-gro-hw` is in the second block.
+    #[test]
+    fn lower_interface_stops_merging_in_hardware() {
+        let name = |bit| match bit {
+            14 => "rx-gro",
+            15 => "rx-lro",
+            35 => "rx-gro-hw",
+            _ => "other",
+        };
+        let mut active = [u32::MAX; 2];
+        let mut card = |buffer: &mut GuardedBuffer| {
+            let words = buffer.bytes().as_chunks_mut::<4>().0;
+            match u32::from_ne_bytes(words[0]) {
+                ETHTOOL_GFEATURES => [words[4], words[8]] = active.map(u32::to_ne_bytes),
+                ETHTOOL_SFEATURES => {
+                    for (active, block) in active.iter_mut().zip(words[2..].chunks(2)) {
+                        let [valid, requested] = [block[0], block[1]].map(u32::from_ne_bytes);
+                        *active = *active & !valid | requested & valid;
+                    }
+                }
+                _ if u32::from_ne_bytes(words[1]) == ETH_SS_FEATURES => {
+                    let names: String = (0..40).map(|bit| format!("{:\0<32}", name(bit))).collect();
+                    words[3..].as_flattened_mut()[..names.len()].copy_from_slice(names.as_bytes());
+                }
+                _ => words[4] = 40u32.to_ne_bytes(),
+            }
+            Ok(())
+        };
+        Offload::OF_LOWER_INTERFACE.iter().for_each(|o| o.set(&mut card, false).unwrap());
+        Offload::Gro.set(&mut card, true).unwrap();
+        assert_eq!(active, [!(1 << 15), !(1 << 3)]);
+    }
+}
