@@ -97,7 +97,7 @@ reasons! {
         "The packet's session is unknown, and the query budget of its source prefix is used up.";
     WaitingRoomFull "waiting_room_full" "The packet's session is unknown, and the waiting room is full.";
     WaitingFlowFull "waiting_flow_full"
-        "The packet's session is unknown, and the limit on waiting packets for one flow was reached.";
+        "Earlier packets of the flow wait for a query or at a connection limit, and no more of them may wait.";
     ParkTooLarge "park_too_large" "The packet's session is unknown, and the packet is too large for the waiting room.";
     MissTimeout "miss_timeout"
         "The query for the packet's session timed out before any director returned or denied the session.";

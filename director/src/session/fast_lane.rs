@@ -148,6 +148,19 @@ impl SessionTable {
         }
     }
 
+    /// Removes a UDP flow that its vanished backend has abandoned from the fast lane, so that a worker moves the flow.
+    #[cold]
+    pub(super) fn pause_if_abandoned(&self, tables: &ForwardingTables, slot: Slot, now_ms: u64) {
+        let is_abandoned = || self.session(slot).is_abandoned(tables, now_ms);
+        // Only the flow entry may have the backend's last datagram.
+        if is_abandoned() {
+            self.collect_slot_activity(slot);
+            if is_abandoned() {
+                self.pause_fast_lane(slot);
+            }
+        }
+    }
+
     fn remove_flow_entries(&self, record: Record<'_>, entries: u64) {
         let Some(fast_lane) = self.fast_lane().filter(|_| entries != 0) else { return };
         for (side, entry) in SIDES.into_iter().zip([high(entries), low(entries)]) {
@@ -181,8 +194,8 @@ impl SessionTable {
         }
     }
 
-    /// Calls `collect_activity` for the session in `slot`. The caller is a worker that is processing one of the
-    /// session's packets.
+    /// Calls `collect_activity` for the session in `slot`. The caller is the sweep, or a worker that is processing
+    /// one of the session's packets.
     #[cold]
     pub(crate) fn collect_slot_activity(&self, slot: Slot) {
         self.collect_activity(self.record(slot));

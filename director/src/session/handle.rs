@@ -9,7 +9,7 @@
 
 use holdfast_schema::bucket::Bucket;
 use holdfast_schema::cluster::{BackendId, DirectorId, ListenerId};
-use holdfast_schema::flow::FlowKey;
+use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{ForwardingMode, Incarnation, SessionFlags, SessionRecord};
 
 use super::table::SessionTable;
@@ -19,6 +19,7 @@ use crate::rewrite::{Direction, Shift};
 use crate::session::storage::record::{
     Record, TIME_BASE_MS, half, high, low, pack, side_offset, state, word,
 };
+use crate::tables::ForwardingTables;
 
 /// A session in the slab.
 ///
@@ -174,6 +175,15 @@ impl Session<'_> {
             0 => u64::MAX,
             seen_at => (now_ms + TIME_BASE_MS).saturating_sub(seen_at),
         }
+    }
+
+    /// Whether this is a UDP flow whose backend has vanished from its discovery source, and has since been silent for
+    /// the idle timeout.
+    pub(crate) fn is_abandoned(&self, tables: &ForwardingTables, now_ms: u64) -> bool {
+        tables.vanished_for_ms(self.backend(), now_ms).is_some_and(|vanished_ms| {
+            let silent_ms = self.cluster_idle_ms(Side::Backend, now_ms).min(vanished_ms);
+            self.key().protocol == Protocol::Udp && silent_ms >= u64::from(self.idle_timeout_ms())
+        })
     }
 
     /// The milliseconds since the session was created, regardless of which director created it.

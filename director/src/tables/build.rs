@@ -9,7 +9,9 @@ use std::sync::atomic::AtomicU64;
 
 use ahash::RandomState;
 use holdfast_schema::availability::{RAMP_STEPS, Transitions};
-use holdfast_schema::cluster::{BackendId, ClusterState, DirectorId, Group, GroupId, Listener};
+use holdfast_schema::cluster::{
+    BackendId, ClusterState, DirectorId, Group, GroupId, Listener, source_of,
+};
 use holdfast_schema::config::keys::KEY_LEVEL;
 use holdfast_schema::config::{ClientAddress, Scheduler};
 use holdfast_schema::flow::Addr;
@@ -140,6 +142,7 @@ impl ForwardingTables {
             by_id: listeners.iter().enumerate().map(|(index, l)| (l.id, index)).collect(),
             dead: dead_backends(&backends),
             dead_since: HashMap::default(),
+            vanished_since: HashMap::default(),
             edits_segments: listeners.iter().any(|l| {
                 l.options.mss.is_some() || l.options.client_address != ClientAddress::None
             }),
@@ -236,6 +239,8 @@ fn group_entry(
     let uses_backups = group.uses_backups(health, transitions);
     let mut eligible = Vec::new();
     for (name, backend) in &group.backends {
+        let source = source_of(name).and_then(|s| cluster.discovery.source(&group.spec.name, s));
+        let discovered = source.and_then(|source| source.backends.get(&backend.spec.address));
         let entry = BackendEntry {
             id: backend.id,
             name: name.as_str().into(),
@@ -244,6 +249,7 @@ fn group_entry(
             port: backend.spec.address.port(),
             weight: backend.spec.weight,
             draining: backend.spec.draining,
+            vanished: discovered.is_some_and(|discovered| discovered.vanished),
             healthy: health(backend.id),
             in_serving_tier: backend.spec.backup == uses_backups,
             max_connections: backend.spec.max_connections,

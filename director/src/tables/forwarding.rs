@@ -116,6 +116,8 @@ pub struct BackendEntry {
     pub weight: u16,
     /// Whether the backend is draining, and so gets no new sessions.
     pub draining: bool,
+    /// Whether the backend is draining because its discovery source no longer lists it.
+    pub vanished: bool,
     /// Whether the backend is healthy in the health version that the tables were built from.
     pub healthy: bool,
     /// Whether the backend is a primary backend while those serve, or a backup backend while those serve.
@@ -180,6 +182,8 @@ pub struct ForwardingTables {
     pub(super) access: AccessLists,
     /// The time at which each dead backend became dead, in milliseconds of `CLOCK_MONOTONIC`.
     pub(super) dead_since: HashMap<BackendId, u64, RandomState>,
+    /// The time at which each vanished backend vanished, on the same clock.
+    pub(super) vanished_since: HashMap<BackendId, u64, RandomState>,
     pub(super) schedules: HashMap<GroupId, Arc<Schedule>, RandomState>,
     /// The listeners and backends whose sessions a limit or a scheduler counts.
     pub(super) counted_listeners: Vec<ListenerId>,
@@ -204,8 +208,8 @@ impl ForwardingTables {
         self
     }
 
-    /// Records when each backend became dead: at `now_ms` (CLOCK_MONOTONIC), unless it was already dead in `previous`.
-    /// A backend without a health check result does not count as dead.
+    /// Records when each backend became dead or vanished: at `now_ms` (CLOCK_MONOTONIC), unless `previous` has an
+    /// earlier time. A backend without a health check result does not count as dead.
     #[must_use]
     pub fn with_dead_since(
         mut self,
@@ -216,7 +220,21 @@ impl ForwardingTables {
         self.dead.retain(|id| has_health_result(*id));
         let before = |id: &BackendId| previous.and_then(|p| p.dead_since.get(id).copied());
         self.dead_since = self.dead.iter().map(|id| (*id, before(id).unwrap_or(now_ms))).collect();
+        let before = |id| previous.and_then(|p| p.vanished_since.get(&id).copied());
+        let vanished = self.backends.values().filter(|backend| backend.vanished);
+        self.vanished_since = vanished.map(|b| (b.id, before(b.id).unwrap_or(now_ms))).collect();
         self
+    }
+
+    /// Whether any backend has vanished from its discovery source.
+    #[inline]
+    pub fn has_vanished(&self) -> bool {
+        !self.vanished_since.is_empty()
+    }
+
+    /// The milliseconds since a backend vanished from its discovery source, or `None` if it has not vanished.
+    pub fn vanished_for_ms(&self, backend: BackendId, now_ms: u64) -> Option<u64> {
+        self.vanished_since.get(&backend).map(|since| now_ms.saturating_sub(*since))
     }
 
     /// Whether the listener resets connections to this backend. It does so once the backend has been dead for the time

@@ -11,6 +11,10 @@ pub const ECHO_REPLY: u8 = 0;
 pub const UNREACHABLE: u8 = 3;
 /// Code of "fragmentation needed and DF set" (RFC 1191).
 pub const CODE_FRAGMENTATION_NEEDED: u8 = 4;
+/// Type and code of "port unreachable".
+pub const PORT_UNREACHABLE: [u8; 2] = [UNREACHABLE, 3];
+/// Type and code of "port unreachable" in ICMPv6 (RFC 4443 section 3.1).
+pub const PORT_UNREACHABLE_V6: [u8; 2] = [1, 4];
 /// Type of an echo request.
 pub const ECHO_REQUEST: u8 = 8;
 /// Type of an echo request in ICMPv6 (RFC 4443).

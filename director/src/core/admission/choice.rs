@@ -89,6 +89,14 @@ impl<'t> Chooser<'t, '_> {
         )
     }
 
+    /// Whether there are eligible backends, and all of them have reached their connection limit.
+    pub(super) fn all_are_full(&self, counted: Counted) -> bool {
+        let method = || Method::hashed(self.tables, self.listener, self.key);
+        self.listener.limits_backends
+            && self.listener.has_backend()
+            && self.with_room(method(), counted).is_none()
+    }
+
     /// With `dnat`, a backend at the client's own address is skipped: the packet would arrive with equal source and
     /// destination, and the reply would never leave that host.
     fn is_candidate(&self, backend: &BackendEntry) -> bool {

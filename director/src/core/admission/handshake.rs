@@ -3,8 +3,10 @@
 //!
 //! The limits do not count incomplete handshakes, because forged SYNs could otherwise use them up. Many simultaneous
 //! handshakes can therefore all be admitted. Those beyond the limit wait, as in a full accept queue: the client's ACK
-//! is dropped, and is sent again when the backend repeats its SYN-ACK.
+//! is held and then dropped, and is sent again when the backend repeats its SYN-ACK.
 
+use holdfast_schema::cluster::BackendId;
+use holdfast_schema::flow::Addr;
 use holdfast_schema::session::{ForwardingMode, SessionFlags};
 
 use super::choice::{Chooser, Method};
@@ -62,19 +64,28 @@ impl Core {
         if !(listener.has_limits || listener.limits_backends) || !completes() {
             return Ok(());
         }
+        let reached = self.handshake_limit(ctx, listener, &session.key().src, session.backend());
+        reached.map_or(Ok(()), |reason| Err(Obstacle::Limit(reason)))
+    }
+
+    /// The limit that a client would exceed by completing its handshake with `backend`, if any.
+    pub(super) fn handshake_limit(
+        &self,
+        ctx: &BatchContext<'_>,
+        listener: &ListenerEntry,
+        client: &Addr,
+        backend: BackendId,
+    ) -> Option<DropReason> {
         let backend_is_full = || {
             let limit = ctx
                 .tables
-                .backend(session.backend())?
+                .backend(backend)?
                 .max_connections
                 .filter(|_| listener.affinity.is_none())?;
-            let sessions =
-                self.table.load().backend_sessions(session.backend(), Counted::Connected);
+            let sessions = self.table.load().backend_sessions(backend, Counted::Connected);
             (sessions >= limit).then_some(DropReason::BackendLimit)
         };
-        let reached =
-            self.connection_limit_reached(listener, &session.key().src).or_else(backend_is_full);
-        reached.map_or(Ok(()), |reason| Err(Obstacle::Drop(reason)))
+        self.connection_limit_reached(listener, client, Counted::Connected).or_else(backend_is_full)
     }
 
     /// Returns the session's SYN and the backends that have refused it, if it can be sent to another backend.

@@ -27,7 +27,8 @@ impl Core {
         }
         let options = &listener.options;
         let is_spent = |cell: &Cell, per_second| !cell.has_budget(per_second, ctx.now_ns);
-        self.connection_limit_reached(listener, client).filter(|_| open.is_none()).or_else(|| {
+        let reached = self.connection_limit_reached(listener, client, Counted::Connected);
+        reached.filter(|_| open.is_none()).or_else(|| {
             let rates = (options.max_new_connections_per_client, options.max_new_connections);
             self.reached(
                 listener,
@@ -44,10 +45,11 @@ impl Core {
         &self,
         listener: &ListenerEntry,
         client: &Addr,
+        counted: Counted,
     ) -> Option<DropReason> {
         let limits =
             (listener.options.max_connections_per_client, listener.options.max_connections);
-        let is_full = |cell: &Cell, limit| cell.sessions(Counted::Connected) >= limit;
+        let is_full = |cell: &Cell, limit| cell.sessions(counted) >= limit;
         self.reached(
             listener,
             client,

@@ -2,7 +2,9 @@
 
 mod choice;
 pub(super) mod dead_backend;
+mod draining_backend;
 mod handshake;
+mod holding;
 pub(super) mod inspection;
 mod limits;
 pub(super) mod open_session;

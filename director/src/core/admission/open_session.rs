@@ -182,6 +182,9 @@ impl Core {
         if meta.ttl <= 1 {
             return self.send_icmp_error(ctx, frame, key, IcmpError::TtlExceeded);
         }
+        if self.hold_syn(ctx, frame, key, listener, replaces) {
+            return Verdict::Parked;
+        }
         if listener.has_limits
             && let Some(reason) = self.limit_reached(ctx, listener, &key.src, replaces)
         {
@@ -315,6 +318,9 @@ impl Core {
         }
         let bucket = tables.bucket(key.protocol, &key.src, key.src_port);
         self.next_lip = self.next_lip.wrapping_add(1);
+        // Servers compare the addresses of a persistent client's connections, as those of passive FTP do.
+        let first_lip =
+            listener.affinity.map_or(self.next_lip, |_| tables.source_hash(&key.src) as usize);
         let (mut refusal, mut refused_by) = (DropReason::NoRoute, None);
         let mut full_searches = 0;
         let mut tried = [None; BACKEND_TRIES];
@@ -343,7 +349,7 @@ impl Core {
                 }
             }
             for lip_attempt in 0..lips.len() {
-                let index = self.next_lip.wrapping_add(lip_attempt) % lips.len();
+                let index = first_lip.wrapping_add(lip_attempt) % lips.len();
                 let Some(lip) = lips.get(index) else { continue };
                 if lip.is_v4() != backend.addr.is_v4() {
                     continue;

@@ -125,6 +125,13 @@ impl Core {
         {
             return Err(Obstacle::Reopen);
         }
+        if !tcp
+            && side == Side::Client
+            && (flags.closing() || ctx.tables.has_vanished())
+            && self.should_leave_draining_backend(ctx, slot)
+        {
+            return Err(Obstacle::Reopen);
+        }
         if !may_open
             && side == Side::Client
             && ctx.tables.has_dead()

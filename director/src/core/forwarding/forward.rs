@@ -24,7 +24,7 @@ pub(in crate::core) enum Obstacle {
     SendError(IcmpError),
     /// The packet exceeds the next hop's MTU and may be split into fragments of this many bytes.
     Fragment(usize),
-    /// The packet must open a new session, because the current session is closing, has expired, or has a dead backend.
+    /// The packet must open a new session, because the current session is closing, has expired, or has lost its backend.
     Reopen,
     /// The segment may belong to a duplicate session from the same SYN.
     Duplicate,
@@ -44,6 +44,8 @@ pub(in crate::core) enum Obstacle {
     Reset,
     /// The backend has refused the SYN, which can be sent to another backend.
     Refused,
+    /// The segment would complete a handshake beyond this limit on open sessions.
+    Limit(DropReason),
 }
 
 impl Core {
@@ -126,6 +128,13 @@ impl Core {
         };
         match (obstacle, segment) {
             (Obstacle::Drop(reason), _) => self.drop(reason),
+            (Obstacle::Limit(reason), _) => {
+                let backend = self.table.session(slot).backend();
+                match self.hold(ctx, frame, key, Some(backend)) {
+                    true => Verdict::Parked,
+                    false => self.drop(reason),
+                }
+            }
             (Obstacle::SendError(error), _) => self.send_icmp_error(ctx, frame, key, error),
             (Obstacle::Fragment(max_len), Some(_)) => {
                 self.fragment_and_forward(ctx, frame, key, meta, (slot, side), max_len)
@@ -171,7 +180,7 @@ impl Core {
     }
 
     /// Forwards an ICMP error. The error neither refreshes nor ends the session (RFC 5508 REQ-7), because ICMP errors
-    /// are easy to forge.
+    /// are easy to forge. The exception is a UDP flow whose draining backend has closed its port.
     fn forward_error(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -188,8 +197,14 @@ impl Core {
             let edited = self.edit_icmp_error(ctx, frame, meta, slot);
             edited.ok_or(Obstacle::Drop(DropReason::QuoteMalformed))?;
         }
+        let is_refusal = side == Side::Backend
+            && key.protocol == Protocol::Udp
+            && meta.is_port_unreachable(frame.packet());
         let rewrite = self.compile(ctx, (slot, side))?;
         rewrite.translate_error(frame, &meta.packet(key.protocol)).map_err(Obstacle::Drop)?;
+        if is_refusal {
+            self.end_flow_of_draining_backend(ctx, slot);
+        }
         self.counters.add(Count::IcmpTranslated, 1);
         Ok(())
     }

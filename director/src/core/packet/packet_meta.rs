@@ -71,6 +71,13 @@ impl Meta {
         matches!(&self.content, Content::Transport(segment) if segment.flags.has(TcpFlags::RST))
     }
 
+    /// Whether `frame`, the ICMP error that this value describes, reports that a port is unreachable.
+    pub(in crate::core) fn is_port_unreachable(&self, frame: &[u8]) -> bool {
+        let start = ethernet::HEADER_LEN + usize::from(self.ip_header_len);
+        let expected = if self.is_v6 { icmp::PORT_UNREACHABLE_V6 } else { icmp::PORT_UNREACHABLE };
+        frame.get(start..).is_some_and(|message| message.starts_with(&expected))
+    }
+
     /// Whether this is a segment in the middle of a connection.
     #[inline]
     pub(in crate::core) fn is_midstream(&self) -> bool {

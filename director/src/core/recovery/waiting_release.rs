@@ -1,8 +1,8 @@
 //! Issues the queries that ask other directors for the sessions of waiting packets. Releases or drops the packets when
 //! an answer arrives, when their session appears in the local table, or when they time out.
 //!
-//! A packet is parked in the waiting room while its session is unknown or another thread holds a session table lock.
-//! Releasing a packet takes it out of the waiting room and processes it again.
+//! A packet is parked in the waiting room while its session is unknown, another thread holds a session table lock, or
+//! a connection limit is reached. Releasing a packet takes it out of the waiting room and processes it again.
 
 use holdfast_schema::cluster::ListenerId;
 use holdfast_schema::flow::{FlowKey, Protocol};
@@ -228,7 +228,7 @@ impl Core {
             waiting.clear();
             self.room.list(&mut waiting);
             for flow in &waiting {
-                if flow.wait_for == WaitFor::Answer && !check_due {
+                if flow.wait_for != WaitFor::Lock && !check_due {
                     continue;
                 }
                 let timed_out = self.has_timed_out(now_ns, flow.since_ns);
@@ -241,6 +241,10 @@ impl Core {
                     continue;
                 }
                 let retry = match flow.wait_for {
+                    WaitFor::Capacity(backend) => {
+                        self.check_held(&ctx, flow, backend, release);
+                        continue;
+                    }
                     WaitFor::Lock => flow.next_ns <= now_ns,
                     WaitFor::Answer if flow.key.is_fragment() => {
                         self.table.flow_of_fragment(&flow.key).is_some()
@@ -272,7 +276,7 @@ impl Core {
                 } else if timed_out {
                     let reason = match flow.wait_for {
                         WaitFor::Answer => timeout_reason(&flow.key),
-                        WaitFor::Lock => DropReason::Contended,
+                        WaitFor::Lock | WaitFor::Capacity(_) => DropReason::Contended,
                     };
                     self.abandon_query(&ctx, &flow.key, reason, release);
                 }

@@ -243,6 +243,9 @@ impl Step<'_> {
                 self.probe_client_of_dead_backend(slot, version, bits);
             }
         }
+        if self.forwarding.has_vanished() && bits & state::IN_FAST_LANE != 0 {
+            self.table.pause_if_abandoned(self.forwarding, slot, self.now - TIME_BASE_MS);
+        }
         let due = record.get(word::DUE);
         if self.now < due && !self.is_urgent(record, bits, flags) {
             return;

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::Arc;
 
-use holdfast_director::core::Frame;
+use holdfast_director::core::{Core, Frame, Release};
 pub use holdfast_director::core::{
     CoreConfig, Count, DropReason, MissAnswer, MissKind, MissQuery, Verdict,
 };
@@ -164,7 +164,8 @@ impl Director {
             max_bindings: Director::BINDINGS,
         };
         let previous = Some(&self.lab.tables).filter(|_| has_previous);
-        self.lab.tables = ForwardingTables::build_from(&self.cluster, inputs, previous);
+        let tables = ForwardingTables::build_from(&self.cluster, inputs, previous);
+        self.lab.tables = tables.with_dead_since(self.now_ms(), |_| true, previous);
         self.lab.table.configure(self.lab.tables.configured());
         self.lab.table.fast_lane().unwrap().prepare(&self.lab.tables);
     }
@@ -244,9 +245,24 @@ impl Director {
 
     /// Passes an answer to the core, and returns the packets that it releases.
     pub fn answer(&mut self, answer: MissAnswer) -> Vec<Output> {
+        self.released_by(|core, tables, now_ns, release| {
+            core.answer(tables, now_ns, &answer, release)
+        })
+    }
+
+    /// Lets time pass, and returns the packets that the core then releases.
+    pub fn wait_ms(&mut self, ms: u64) -> Vec<Output> {
+        self.lab.advance_ms(ms);
+        self.released_by(Core::poll)
+    }
+
+    fn released_by(
+        &mut self,
+        call: impl FnOnce(&mut Core, &ForwardingTables, u64, &mut Release<'_>),
+    ) -> Vec<Output> {
         let (mut released, mut by_test) = (Vec::new(), 0);
         let before = counting::count();
-        self.lab.core.answer(&self.lab.tables, self.lab.now_ns, &answer, &mut |frame, verdict| {
+        call(&mut self.lab.core, &self.lab.tables, self.lab.now_ns, &mut |frame, verdict| {
             let before = counting::count();
             released.push((verdict, frame.packet().to_vec()));
             by_test += counting::count() - before;
@@ -265,12 +281,24 @@ impl Director {
     }
 
     /// Processes one packet as a cluster's only director would: it denies all queries and grants all claims itself.
+    /// Time passes while the packet is held for a connection limit.
     pub fn send(&mut self, packet: &Packet) -> Output {
-        let mut output = self.receive(packet);
+        let output = self.receive(packet);
+        self.settle(output)
+    }
+
+    /// Like [`Director::send`], for a packet that was already processed once.
+    pub fn settle(&mut self, mut output: Output) -> Output {
         while output.0 == Verdict::Parked {
-            let query = self.query();
-            self.grant(&query);
-            output = self.answer(MissAnswer::Denied { id: query.id }).pop().unwrap_or(output);
+            let mut released = match self.lab.take_queries()[..] {
+                [] => self.wait_ms(50),
+                [query] => {
+                    self.grant(&query);
+                    self.answer(MissAnswer::Denied { id: query.id })
+                }
+                ref queries => panic!("{queries:?}"),
+            };
+            output = released.pop().unwrap_or(output);
         }
         output
     }

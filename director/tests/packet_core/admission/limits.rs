@@ -4,10 +4,10 @@ use holdfast_director::counter_slots::Failure;
 
 use super::director::*;
 
-type Limit = (fn(&mut Director), DropReason);
+pub type Limit = (fn(&mut Director), DropReason);
 
 /// The limits on open sessions, each of which admits two sessions of one client.
-const OPEN_LIMITS: [Limit; 3] = [
+pub const OPEN_LIMITS: [Limit; 3] = [
     (|d| d.set_options(|o| o.max_connections = Some(2)), DropReason::ConnectionLimit),
     (
         |d| d.set_options(|o| o.max_connections_per_client = Some(2)),
@@ -25,13 +25,13 @@ const RATE_LIMITS: [Limit; 2] = [
     ),
 ];
 
-fn limited(kind: (ForwardingMode, Protocol), (set, _): Limit) -> Director {
+pub fn limited(kind: (ForwardingMode, Protocol), (set, _): Limit) -> Director {
     let mut director = Director::new(kind, &[1], |_| {});
     set(&mut director);
     director
 }
 
-fn fill(director: &mut Director) {
+pub fn fill(director: &mut Director) {
     (2_000..2_002).for_each(|port| assert_eq!(director.connect(client(1, port)), Ok(1)));
 }
 

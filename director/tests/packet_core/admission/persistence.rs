@@ -184,3 +184,15 @@ fn bound_client_exceeds_backend_limit() {
     (2_000..2_003).for_each(|port| assert_eq!(director.connect(client(1, port)), Ok(2)));
     assert_eq!(director.shares(6)[1], 0);
 }
+
+#[test]
+fn persistent_client_keeps_its_lip() {
+    let mut director = persistent((FullNat, Tcp));
+    let mut lip = |host, port| {
+        director.connect(client(host, port)).unwrap();
+        director.session(client(host, port)).reply.dst
+    };
+    let first: Vec<_> = (0..15).map(|host| lip(host, 2_000)).collect();
+    assert_eq!(Vec::from_iter((0..15).map(|host| lip(host, 2_001))), first);
+    assert!(first.iter().any(|lip| *lip != first[0]), "the clients use both LIPs");
+}

@@ -5,7 +5,8 @@
 //! a chain, and leave in order of arrival.
 
 use ahash::RandomState;
-use holdfast_schema::flow::FlowKey;
+use holdfast_schema::cluster::BackendId;
+use holdfast_schema::flow::{Addr, FlowKey};
 use holdfast_schema::session::Incarnation;
 
 use super::miss::{MissKind, MissQuery};
@@ -23,6 +24,10 @@ const MAX_FRAGMENTS: u32 = 64;
 /// Fragments are easy to forge, so they may fill at most the room's capacity divided by this number.
 const FRAGMENT_SHARE_DIVISOR: u32 = 4;
 
+/// Packets that wait for capacity stay long and are easy to forge. They are accepted only while the room is filled to
+/// less than its capacity divided by this number. One client gets the same fraction of that share.
+const HELD_SHARE_DIVISOR: usize = 4;
+
 /// The event that a flow is waiting for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::core) enum WaitFor {
@@ -30,6 +35,9 @@ pub(in crate::core) enum WaitFor {
     Answer,
     /// The release of a lock in the session table.
     Lock,
+    /// Capacity under the limits on open sessions. The value is the backend of a handshake in progress, or `None` for a
+    /// SYN.
+    Capacity(Option<BackendId>),
 }
 
 struct Packet {
@@ -45,7 +53,7 @@ struct Flow {
     wait_for: WaitFor,
     id: u64,
     since_ns: u64,
-    /// The time at which the flow's query is due, or at which the flow next tries to take the lock.
+    /// The time at which the flow's query is due, or at which its lock or its limits are next tried.
     next_ns: u64,
     queried: bool,
     /// This director's possibly stale record of the flow's session. It is used unless the query finds a newer record.
@@ -72,6 +80,7 @@ pub(in crate::core) struct WaitingFlow {
     pub(in crate::core) wait_for: WaitFor,
     pub(in crate::core) since_ns: u64,
     pub(in crate::core) next_ns: u64,
+    pub(in crate::core) packets: u32,
     /// The possibly stale session that the flow's packets do not match.
     pub(in crate::core) stale_slot: Option<Slot>,
 }
@@ -268,13 +277,33 @@ impl WaitingRoom {
         }
     }
 
-    /// Postpones the retry of a flow that waits for a lock.
+    /// Postpones the retry of a flow that waits for a lock or for capacity.
     pub(in crate::core) fn postpone_retry(&mut self, key: &FlowKey, until_ns: u64) {
         if let Some(flow) = self.position(key).and_then(|index| self.flows.get_mut(index as usize))
-            && flow.wait_for == WaitFor::Lock
+            && flow.wait_for != WaitFor::Answer
         {
             flow.next_ns = until_ns;
         }
+    }
+
+    /// Sets the time at which a flow began to wait.
+    pub(in crate::core) fn restart_wait(&mut self, key: &FlowKey, now_ns: u64) {
+        if let Some(flow) = self.position(key).and_then(|index| self.flows.get_mut(index as usize))
+        {
+            flow.since_ns = now_ns;
+        }
+    }
+
+    fn held_share(&self) -> usize {
+        self.packets.len().min(self.flows.len()) / HELD_SHARE_DIVISOR
+    }
+
+    /// Whether another flow of this client may wait for capacity.
+    pub(in crate::core) fn may_hold(&self, client: &Addr) -> bool {
+        let flows = std::iter::successors(self.flow(self.oldest), |flow| self.flow(flow.newer));
+        let of_client = flows.filter(|flow| flow.key.src == *client);
+        (self.used_packets as usize) < self.held_share()
+            && of_client.count() < self.held_share() / HELD_SHARE_DIVISOR
     }
 
     /// Copies a packet into the room, at the end of its flow's chain.
@@ -295,6 +324,12 @@ impl WaitingRoom {
                 return Err(DropReason::FragmentRoomFull);
             }
         } else if packets >= self.packets_per_flow {
+            return Err(DropReason::WaitingFlowFull);
+        }
+        let is_held = |flow: &Flow| matches!(flow.wait_for, WaitFor::Capacity(_));
+        if known.and_then(|index| self.flow(index)).is_some_and(is_held)
+            && self.used_packets as usize >= self.held_share()
+        {
             return Err(DropReason::WaitingFlowFull);
         }
         let packet_index = self.free_packet;
@@ -380,6 +415,7 @@ impl WaitingRoom {
         match wait_for {
             WaitFor::Lock => self.locked_flows += 1,
             WaitFor::Answer => self.due_ns = 0,
+            WaitFor::Capacity(_) => {}
         }
         self.next_id = (self.next_id + 1) & u64::from(u32::MAX);
         Some(index)
@@ -500,6 +536,7 @@ impl WaitingRoom {
                 wait_for: flow.wait_for,
                 since_ns: flow.since_ns,
                 next_ns: flow.next_ns,
+                packets: flow.packets,
                 stale_slot: flow.stale.map(|stale| stale.slot),
             });
             index = flow.newer;

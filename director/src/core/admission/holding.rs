@@ -1,0 +1,110 @@
+//! Holds the SYN, or the ACK that completes a handshake, while a limit on open sessions is reached.
+//!
+//! A director learns late that a connection has closed on another director or another receive queue. The client of that
+//! connection may reconnect at once, and dropping its packet would delay it for a second. The packet therefore waits in
+//! the waiting room until the count falls, or until the count must have included every earlier close. It is then
+//! processed like any other packet, and is not held a second time.
+
+use holdfast_schema::cluster::BackendId;
+use holdfast_schema::flow::{FlowKey, Protocol};
+
+use super::choice::Chooser;
+use crate::core::counters::Count;
+use crate::core::packet::frame::Frame;
+use crate::core::recovery::miss::MissKind;
+use crate::core::recovery::waiting_room::{WaitFor, WaitingFlow};
+use crate::core::{BatchContext, Core, Release};
+use crate::load::Counted;
+use crate::session::Slot;
+use crate::tables::{Bound, ListenerEntry};
+
+/// The maximum time for which a packet is held. It exceeds a pass of the sweep, which replicates a close, and ends
+/// before the client retransmits its SYN after one second (RFC 6298 section 2).
+const MAX_HOLD_NS: u64 = 750_000_000;
+
+/// The minimum interval between two checks of a held packet's limits. The interval grows with the waiting time.
+const MIN_RECHECK_NS: u64 = 2_000_000;
+
+impl Core {
+    /// Holds a SYN if a limit on open sessions would refuse it. Returns whether the SYN was parked.
+    pub(super) fn hold_syn(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &Frame<'_>,
+        key: &FlowKey,
+        listener: &ListenerEntry,
+        replaces: Option<Slot>,
+    ) -> bool {
+        (listener.has_limits || listener.limits_backends)
+            && key.protocol == Protocol::Tcp
+            && replaces.is_none_or(|old| self.table.session(old).flags().closing())
+            && self.is_full(ctx, listener, key, Counted::Connected)
+            && self.hold(ctx, frame, key, None)
+    }
+
+    /// Holds a packet unless it has waited before or the waiting room is short of space. `backend` is the backend of a
+    /// handshake in progress. Returns whether the packet was parked.
+    pub(in crate::core) fn hold(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &Frame<'_>,
+        key: &FlowKey,
+        backend: Option<BackendId>,
+    ) -> bool {
+        let wait_for = WaitFor::Capacity(backend);
+        let parked = self.waited_since_ns.is_none()
+            && self.room.may_hold(&key.src)
+            && self.room.park(key, MissKind::Tcp, wait_for, ctx.now_ns, frame.packet()).is_ok();
+        self.counters.add(Count::Parked, u64::from(parked));
+        parked
+    }
+
+    /// Whether the listener, the client or all backends have reached their limit on open sessions.
+    fn is_full(
+        &self,
+        ctx: &BatchContext<'_>,
+        listener: &ListenerEntry,
+        key: &FlowKey,
+        counted: Counted,
+    ) -> bool {
+        let (tables, load) = (ctx.tables, self.table.load());
+        // A backend's limit does not apply to the clients that are bound to it.
+        let is_bound = || {
+            let client = listener.affinity?.key(&key.src);
+            let binding = tables.bindings()?.try_get(&client, ctx.now_ms).ok()??;
+            Some(matches!(tables.resolve_binding(listener, binding.backend), Bound::To(_)))
+        };
+        let chooser = Chooser { tables, load, listener, key, excluded: &|_| false };
+        self.connection_limit_reached(listener, &key.src, counted).is_some()
+            || chooser.all_are_full(counted) && is_bound() != Some(true)
+    }
+
+    /// Releases the packets of a held flow if there is capacity, or if they have waited long enough.
+    pub(in crate::core) fn check_held(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        flow: &WaitingFlow,
+        backend: Option<BackendId>,
+        release: &mut Release<'_>,
+    ) {
+        let (key, waited_ns) = (&flow.key, ctx.now_ns.saturating_sub(flow.since_ns));
+        // A packet behind a SYN may belong to a connection that another director has admitted, and must not be delayed.
+        let must_leave = waited_ns >= MAX_HOLD_NS || backend.is_none() && flow.packets > 1;
+        if !must_leave && ctx.now_ns < flow.next_ns {
+            return;
+        }
+        let is_full = |listener| match backend {
+            Some(backend) => self.handshake_limit(ctx, listener, &key.src, backend).is_some(),
+            // Handshakes in progress count here, so that one closed connection releases only one SYN.
+            None => self.is_full(ctx, listener, key, Counted::Open),
+        };
+        let listener = ctx.tables.listener(&key.dst, key.dst_port, key.protocol);
+        if !must_leave && listener.is_some_and(is_full) {
+            self.room.postpone_retry(key, ctx.now_ns + (waited_ns / 2).max(MIN_RECHECK_NS));
+        } else {
+            // The packet may still have to wait for a query, and gets the full time for that.
+            self.room.restart_wait(key, ctx.now_ns);
+            self.release(ctx, key, false, release);
+        }
+    }
+}
