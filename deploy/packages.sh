@@ -43,6 +43,7 @@ test|postgresql|/usr/lib/postgresql/*/bin/postgres|is a backend in the tests of 
 test|mariadb-server|mariadbd|is a backend in the tests of health checks
 test|python3-aiosmtpd|/usr/lib/python3/dist-packages/aiosmtpd|is the mail server in the tests of health checks
 test|python3-grpcio|/usr/lib/python3/dist-packages/grpc|is the gRPC server in the tests of health checks
+test|vsftpd|vsftpd|is the FTP server in the tests
 test|frr|/usr/lib/frr/bgpd|runs the configuration that `holdfast router-config` prints
 test|curl|curl|fetches through the load balancer in the tests
 test|nghttp2-client|h2load|sends HTTP/2 requests through the proxies in the tests

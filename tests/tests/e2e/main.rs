@@ -35,6 +35,7 @@ mod matrix;
 mod narrow;
 mod no_trace;
 mod outages;
+mod passive_ftp;
 mod persistence;
 mod port_ranges;
 mod programs;

@@ -1,6 +1,20 @@
-//! Warns about `allow` lists that are valid but admit no client.
+//! Warns about listeners that are valid but may not serve their clients.
 
 use super::validate::{Location, Validator};
+use super::{ListenerProtocol, ListenerSpec};
+use crate::session::ForwardingMode;
+
+const FTP_PORT: u16 = 21;
+
+/// Whether the listener is set up for passive FTP behind full NAT. A listener on all ports is not meant for FTP.
+fn translates_ftp(listener: &ListenerSpec) -> bool {
+    let ports = listener.ports();
+    listener.protocol == ListenerProtocol::Tcp
+        && listener.mode == ForwardingMode::FullNat
+        && listener.persistence_table().is_some()
+        && ports.contains(FTP_PORT)
+        && ports.ranges().first() != Some(&(1..=u16::MAX))
+}
 
 impl Validator<'_> {
     /// Warns about each `allow` list that has no prefix of its VIP's address family.
@@ -18,13 +32,36 @@ impl Validator<'_> {
             self.add(Location::Listener(index, "allow"), message, hint);
         }
     }
+
+    /// Warns about each FTP listener whose data connections may come from another LIP than their control connection.
+    pub(super) fn check_passive_ftp(&mut self) {
+        for (index, listener) in self.spec.listeners.iter().enumerate() {
+            if translates_ftp(listener) {
+                let message = format!(
+                    "listener \"{}\" serves FTP with full NAT, and servers reject a data connection that passes \
+                     through another director than its control connection",
+                    listener.name
+                );
+                let hint = "use `mode = \"dnat\"`, or make the routers hash by addresses only; LAN mode and a \
+                            single director are not affected";
+                self.add(Location::Listener(index, "persistence"), message, hint);
+            }
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use crate::config::validate::warnings;
-    use crate::config::{ClusterSpec, ListenerSpec};
+    use crate::config::{ClusterSpec, ListenerSpec, NumberSet};
     use crate::flow::Protocol;
+    use crate::session::ForwardingMode::{Dnat, FullNat};
+
+    fn has_warning(listener: ListenerSpec, text: &str) -> bool {
+        let (lip_pool, listeners, groups) = (Vec::new(), vec![listener], Vec::new());
+        let found = warnings(&ClusterSpec { lip_pool, lips_per_director: 1, listeners, groups });
+        found.iter().any(|warning| warning.message.contains(text))
+    }
 
     #[test]
     fn allow_list_of_other_family_causes_warning() {
@@ -38,11 +75,24 @@ mod tests {
                 ListenerSpec::new("web", vip.parse().unwrap(), 80, Protocol::Tcp, "g");
             let prefixes: Vec<_> = allow.iter().map(|text| text.parse().unwrap()).collect();
             listener.options.allow = prefixes.into();
-            let (lip_pool, listeners, groups) = (Vec::new(), vec![listener], Vec::new());
-            let found =
-                warnings(&ClusterSpec { lip_pool, lips_per_director: 1, listeners, groups });
-            let warned = found.iter().any(|warning| warning.message.contains("admits no client"));
-            assert_eq!(warned, warns, "{vip}, {allow:?}");
+            assert_eq!(has_warning(listener, "admits no client"), warns, "{vip}, {allow:?}");
+        }
+    }
+
+    #[test]
+    fn passive_ftp_with_full_nat_causes_warning() {
+        for (ports, mode, warns) in [
+            (&[21..=21, 50_000..=50_999][..], FullNat, true),
+            (&[21..=21, 50_000..=50_999], Dnat, false),
+            (&[80..=80, 443..=443], FullNat, false),
+            (&[1..=1_023, 1_024..=u16::MAX], FullNat, false),
+        ] {
+            let (vip, port) = ([203, 0, 113, 1].into(), *ports[0].start());
+            let mut listener = ListenerSpec::new("files", vip, port, Protocol::Tcp, "g");
+            listener.mode = mode;
+            listener.options.ports = NumberSet::new(ports.iter().cloned());
+            listener.options.persistence_ms = Some(600_000);
+            assert_eq!(has_warning(listener, "serves FTP"), warns, "{ports:?} {mode:?}");
         }
     }
 }

@@ -120,6 +120,7 @@ pub fn validate_for(spec: &ClusterSpec, format: Format) -> Vec<SpecError> {
 pub fn warnings(spec: &ClusterSpec) -> Vec<SpecError> {
     let mut validator = Validator { spec, format: Format::NEWEST, errors: Vec::new() };
     validator.check_list_families();
+    validator.check_passive_ftp();
     let only_udp = only_udp(spec);
     for (index, group) in spec.groups.iter().enumerate() {
         let name = &group.name;
