@@ -82,6 +82,10 @@ impl Timers {
         if group.lacks_primaries(&is_healthy) {
             // A primary backend that has not been checked yet has not failed, so no delay applies to it.
             return was_on_backup
+                || group
+                    .backends
+                    .values()
+                    .any(|b| !b.spec.backup && healthy.get(&b.id) == Some(&false))
                 || group.backends.values().all(|b| b.spec.backup || healthy.contains_key(&b.id));
         }
         let since_ms = before.recovered.get(&group.id).copied().unwrap_or(now_ms);

@@ -1,6 +1,11 @@
 //! Rebuilds the forwarding tables whenever the configuration, the backends' health or the next hops change. A health
 //! version is a numbered, cluster-wide record of which backends are healthy.
 
+#[cfg(test)]
+mod model;
+#[cfg(test)]
+mod scheduling_tests;
+
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -56,7 +61,7 @@ pub fn build(
 ) -> ForwardingTables {
     build_with(
         cluster,
-        (me, spec),
+        (me, spec.max_persistence_entries),
         health,
         NextHops::from_routes(hops.table.clone(), None),
         previous,
@@ -66,7 +71,7 @@ pub fn build(
 /// Builds the tables. With many listeners the build takes milliseconds, so it must not run on an async task.
 fn build_with(
     cluster: &ClusterState,
-    (me, spec): (DirectorId, &NodeSpec),
+    (me, max_bindings): (DirectorId, u32),
     health: &HealthVersion,
     hops: NextHops,
     previous: Option<&ForwardingTables>,
@@ -77,7 +82,7 @@ fn build_with(
         health: &healthy,
         transitions: &health.transitions,
         next_hops: Arc::new(hops),
-        max_bindings: spec.max_persistence_entries,
+        max_bindings,
     };
     ForwardingTables::build_from(&without_stopping_proxies(cluster, health), inputs, previous)
         .with_health_version(health.version)
@@ -171,7 +176,13 @@ async fn install(
         let previous = forwarder.tables();
         let hops = NextHops::from_routes(inputs.hops.table.iter().copied(), Some(requests));
         let usable = without_lips(&cluster, &inputs.conflicting_lips);
-        let tables = build_with(&usable, (me, &node.spec), &inputs.health, hops, Some(&previous));
+        let tables = build_with(
+            &usable,
+            (me, node.spec.max_persistence_entries),
+            &inputs.health,
+            hops,
+            Some(&previous),
+        );
         tracing::debug!(
             revision = tables.revision,
             health = tables.health_version,

@@ -1,6 +1,8 @@
 //! Implements the schedulers, which choose the backend for a new session among the eligible backends of a group. A
 //! backend is eligible if it may receive new sessions.
 
+use std::cmp::Ordering;
+
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::config::Scheduler;
 use holdfast_schema::flow::FlowKey;
@@ -114,38 +116,96 @@ impl<'t> Chooser<'t, '_> {
         let scan = |first: usize| {
             eligible.iter().skip(first).chain(eligible.iter().take(first)).take(MAX_SCAN)
         };
-        let first_in_scan =
-            |first| scan(first).filter_map(|(id, _)| tables.backend(*id)).find(accepts);
+        let drawn = |hash: u64| {
+            let (mut draw, first) = (Draw::new(hash), (hash as usize).checked_rem(eligible.len())?);
+            let accepted = scan(first)
+                .filter_map(|(id, weight)| Some((tables.backend(*id).filter(accepts)?, *weight)));
+            accepted.fold(None, |kept, (backend, weight)| {
+                draw.takes(weight).then_some(backend).or(kept)
+            })
+        };
         match method {
+            // Independent lookups divide the share of a full backend by the other backends' weights.
+            Method::Hash(hash) | Method::Bound(_, hash) if listener.limits_backends => {
+                std::iter::successors(Some(hash), |hash| Some(mix(*hash)))
+                    .take(PREFERRED_TRIES)
+                    .map_while(|hash| tables.hashed_nth(listener, hash, 0))
+                    .find(accepts)
+                    .or_else(|| drawn(hash.rotate_left(32)))
+            }
+            // Directors make this choice without a query, so it must be the same in every release.
             Method::Hash(hash) | Method::Bound(_, hash) => {
                 let mut preferred =
                     (0..PREFERRED_TRIES).map_while(|nth| tables.hashed_nth(listener, hash, nth));
-                preferred
-                    .find(accepts)
-                    .or_else(|| first_in_scan((hash as usize).checked_rem(eligible.len())?))
+                preferred.find(accepts).or_else(|| {
+                    let first = (hash as usize).checked_rem(eligible.len())?;
+                    scan(first).filter_map(|(id, _)| tables.backend(*id)).find(accepts)
+                })
             }
             Method::RoundRobin => {
                 let turn = |_| tables.backend(eligible.get(listener.take_turn()?)?.0);
                 (0..PREFERRED_TRIES)
                     .map_while(turn)
                     .find(accepts)
-                    .or_else(|| first_in_scan(listener.take_turn()?))
+                    .or_else(|| drawn(tables.flow_hash(self.key)))
             }
-            Method::LeastConnections => {
-                // The scan begins with the backend whose turn it is, so equally loaded backends rotate by weight.
-                let mut best: Option<(&BackendEntry, u64, u64)> = None;
-                for (id, weight) in scan(listener.take_turn()?) {
-                    let (sessions, weight) =
-                        (self.load.backend_sessions(*id, Counted::Open).into(), u64::from(*weight));
-                    if best.is_none_or(|(_, fewest, its_weight)| {
-                        sessions * its_weight < fewest * weight
-                    }) && let Some(backend) = tables.backend(*id).filter(accepts)
-                    {
-                        best = Some((backend, sessions, weight));
-                    }
-                }
-                best.map(|(backend, ..)| backend)
-            }
+            Method::LeastConnections => self.least_loaded(scan(listener.take_turn()?), accepts),
         }
     }
+
+    /// The backend with the fewest sessions for its weight. `backends` begins with the backend whose turn it is, which
+    /// wins a tie. Any other tie is decided by weight.
+    fn least_loaded<'e>(
+        &self,
+        backends: impl Iterator<Item = &'e (BackendId, u16)>,
+        accepts: impl Fn(&&BackendEntry) -> bool,
+    ) -> Option<&'t BackendEntry> {
+        let mut best: Option<(&BackendEntry, u64, u64)> = None;
+        let (mut draw, mut has_turn) = (Draw::new(self.tables.flow_hash(self.key)), false);
+        for (position, &(id, weight)) in backends.enumerate() {
+            let sessions = u64::from(self.load.backend_sessions(id, Counted::Open));
+            let order = best.map_or(Ordering::Less, |(_, fewest, its_weight)| {
+                (sessions * its_weight).cmp(&(fewest * u64::from(weight)))
+            });
+            if (order.is_lt() || order.is_eq() && !has_turn)
+                && let Some(backend) = self.tables.backend(id).filter(&accepts)
+            {
+                if order.is_lt() {
+                    (draw.total, has_turn) = (0, position == 0);
+                }
+                if draw.takes(weight) {
+                    best = Some((backend, sessions, weight.into()));
+                }
+            }
+        }
+        best.map(|(backend, ..)| backend)
+    }
+}
+
+/// Draws one of a sequence of backends in a single pass, with a probability that is proportional to its weight.
+struct Draw {
+    random: u64,
+    /// The sum of the weights so far.
+    total: u64,
+}
+
+impl Draw {
+    fn new(seed: u64) -> Draw {
+        Draw { random: seed, total: 0 }
+    }
+
+    /// Whether the next backend replaces the one that was drawn so far. The first backend always does.
+    fn takes(&mut self, weight: u16) -> bool {
+        self.random = mix(self.random);
+        self.total += u64::from(weight);
+        self.random.checked_rem(self.total).is_none_or(|position| position < weight.into())
+    }
+}
+
+/// Derives a pseudorandom number from another one, by one step of SplitMix64.
+fn mix(value: u64) -> u64 {
+    let value = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    value ^ (value >> 31)
 }

@@ -86,6 +86,20 @@ fn least_connections_ignores_closed_sessions() {
 }
 
 #[test]
+fn short_connections_follow_weights_beside_busy_backend() {
+    let mut director =
+        Director::new((FullNat, Tcp), &[60], |o| o.scheduler = Scheduler::LeastConnections);
+    assert_eq!(director.shares(1), [1]);
+    [10, 30].into_iter().for_each(|weight| director.add_backend(weight));
+    let mut shares = [0; 3];
+    for from in (0..400).map(|host| client(host, 3_000)) {
+        shares[usize::from(director.connect(from).unwrap()) - 1] += 1;
+        director.close(from);
+    }
+    assert!(shares[0] == 0 && (75..=125).contains(&shares[1]), "{shares:?}");
+}
+
+#[test]
 fn least_connections_counts_other_directors_sessions() {
     for replicated in [false, true] {
         let mut one =
