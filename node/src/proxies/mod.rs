@@ -14,8 +14,8 @@ pub mod status;
 mod unusable;
 
 #[cfg(test)]
-pub use config::{group_names, unsupported_key, used_groups};
 pub(crate) use config::{derive, tests as fixture};
+pub use config::{group_names, unsupported_key, used_groups};
 pub use registry::{Event, Registry};
 pub use server::run;
 pub use status::behind;
