@@ -2,6 +2,7 @@
 //! that nginx would keep it from. Every other directive is a *restriction*, and closes what it applies to.
 
 use std::collections::HashSet;
+use std::sync::LazyLock;
 
 use crate::import::Class;
 use crate::import::context::{Context, Explanation};
@@ -209,16 +210,30 @@ impl Module {
         }
     }
 
+    /// Whether a keyword is translated or in a table. Each address of a server repeats this for all its directives.
+    fn lists(self, keyword: &str) -> bool {
+        /// The whole keywords of a module, and its patterns.
+        type Index = (HashSet<&'static str>, HashSet<&'static str>);
+        static INDEX: LazyLock<[Index; 3]> = LazyLock::new(|| {
+            [Module::Stream, Module::Http, Module::Upstream].map(|module| {
+                let lists = module.tables().iter().copied().flatten().map(|entry| entry.0);
+                let items =
+                    lists.chain([module.translated()]).flat_map(str::split_ascii_whitespace);
+                items.partition(|item| !item.ends_with('*'))
+            })
+        });
+        let (keywords, patterns) = &INDEX[self as usize];
+        keywords.contains(keyword)
+            || patterns.iter().any(|pattern| keyword.starts_with(&pattern[..pattern.len() - 1]))
+    }
+
     fn is_harmless(self, statement: &Statement) -> bool {
         let keyword = statement.keyword();
         match (keyword, statement.word(1)) {
             ("set", "$args") => false,
             ("proxy_pass_request_headers" | "proxy_pass_request_body", value) => value == "on",
             _ if is_one_of(keyword, EXCEPTIONS) => false,
-            _ => {
-                let mut entries = self.tables().iter().copied().flatten();
-                is_one_of(keyword, self.translated()) || entries.any(|e| is_one_of(keyword, e.0))
-            }
+            _ => self.lists(keyword),
         }
     }
 
