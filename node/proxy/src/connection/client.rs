@@ -62,6 +62,8 @@ pub(crate) struct Client {
     pub(super) evicted: Cell<bool>,
     /// Whether the client has sent its last request, so that the end of its input does not mean that it has left.
     pub(super) may_half_close: Cell<bool>,
+    /// Whether only the end of the connection marks the end of the current response.
+    pub(super) ends_by_close: Cell<bool>,
     pub(super) scanner: RefCell<Scanner>,
     /// Whether bytes were sent or received since the flag was last cleared.
     pub(super) moved: Cell<bool>,
@@ -111,6 +113,7 @@ impl Client {
             exceeded_reset_rate: Cell::new(false),
             evicted: Cell::new(false),
             may_half_close: Cell::new(false),
+            ends_by_close: Cell::new(false),
             scanner: RefCell::new(Scanner::Off),
             moved: Cell::new(false),
             unflushed: Cell::new(false),

@@ -130,11 +130,13 @@ async fn serve_requests(socket: &mut Socket) -> End {
         response.map(move |mut response| {
             progress.responding.set(true);
             exchange.client.moved.set(true);
+            let ends_by_close = is_http10 && response.body().size_hint().exact().is_none();
+            exchange.client.ends_by_close.set(ends_by_close);
             if response.status() == StatusCode::SWITCHING_PROTOCOLS {
                 progress.upgraded.set(Some(exchange));
             } else if exchange.client.should_close()
                 || !exchange.has_whole_request()
-                || is_http10 && response.body().size_hint().exact().is_none()
+                || ends_by_close
             {
                 // Otherwise hyper would add `keep-alive` for a client that has asked for it.
                 if is_http10 {

@@ -9,6 +9,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -79,6 +80,13 @@ pub(super) enum Transport {
 }
 
 impl Transport {
+    fn tcp(&self) -> &TcpStream {
+        match self {
+            Transport::Plain(stream) => stream,
+            Transport::Tls(stream) => &stream.get_ref().0.inner,
+        }
+    }
+
     fn writer(&mut self) -> &mut (dyn AsyncWrite + Unpin) {
         match self {
             Transport::Plain(stream) => stream,
@@ -120,6 +128,7 @@ impl Socket {
     /// Input is discarded until the client closes too. Otherwise the kernel would answer it with a reset, which
     /// destroys the part of the response that the client has not read yet (RFC 9112 section 9.6).
     pub async fn close(mut self, last: &[u8]) {
+        self.client.ends_by_close.set(false);
         let linger = async {
             self.stream.write_all(last).await?;
             self.stream.shutdown().await?;
@@ -148,6 +157,10 @@ impl Socket {
 impl Drop for Socket {
     fn drop(&mut self) {
         self.client.unwritten.take();
+        // After an orderly close, the client would take an incomplete response for a complete one.
+        if self.client.ends_by_close.get() {
+            let _ = SockRef::from(self.stream.inner.tcp()).set_linger(Some(Duration::ZERO));
+        }
     }
 }
 

@@ -7,8 +7,8 @@ use std::task::{Context, Poll, Waker, ready};
 
 use h2::Reason;
 use h2::client::{Builder, ResponseFuture, SendRequest};
+use http::Request;
 use http::header::CONTENT_LENGTH;
-use http::{Method, Request};
 use hyper::body::Body;
 use tokio::task::AbortHandle;
 
@@ -80,9 +80,8 @@ impl Open {
         request: Request<Upload>,
     ) -> Result<(ResponseFuture, Option<UploadTask>), h2::Error> {
         let (mut head, mut body) = request.into_parts();
-        let expects_body = matches!(head.method, Method::POST | Method::PUT | Method::PATCH);
-        if let Some(length) = body.size_hint().exact().filter(|length| *length > 0 || expects_body)
-        {
+
+        if let Some(length) = body.size_hint().exact().filter(|length| *length > 0) {
             head.headers.entry(CONTENT_LENGTH).or_insert_with(|| length.into());
         }
         // A handle refuses further requests while one of its requests waits for a free stream.

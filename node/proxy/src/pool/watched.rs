@@ -1,4 +1,5 @@
-//! Ends a backend's connection when the backend's machine stops acknowledging packets.
+//! Ends a backend's connection when the backend's machine stops acknowledging packets, and delays the error of a
+//! write until the backend's last data has been read.
 //!
 //! `TCP_USER_TIMEOUT` is unsuitable, because it also ends the connection of a live backend that pauses reading.
 
@@ -24,6 +25,9 @@ pub(crate) struct Watched {
     /// The first write since everything was acknowledged, and the time of the next check.
     sending: Option<(Instant, Instant)>,
     timer: Timer,
+    /// The error of the first write to a connection that the backend has reset.
+    write_error: Option<ErrorKind>,
+    has_read_all: bool,
 }
 
 impl Watched {
@@ -35,7 +39,13 @@ impl Watched {
             .with_interval(INTERVAL)
             .with_retries(SILENCE_TIME.div_duration_f32(INTERVAL) as u32);
         SockRef::from(&stream).set_tcp_keepalive(&probes)?;
-        Ok(Watched { stream, sending: None, timer: Timer::default() })
+        Ok(Watched {
+            stream,
+            sending: None,
+            timer: Timer::default(),
+            write_error: None,
+            has_read_all: false,
+        })
     }
 
     /// Returns an error when sent data has had no answer for [`SILENCE_TIME`].
@@ -64,7 +74,16 @@ impl Watched {
         &mut self,
         cx: &mut Context<'_>,
         result: Poll<io::Result<usize>>,
+        length: impl FnOnce() -> usize,
     ) -> Poll<io::Result<usize>> {
+        // A backend that rejects an upload often closes at once. hyper and h2 would not read its response after an error.
+        if let Poll::Ready(Err(error)) = &result
+            && matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset)
+            && !self.has_read_all
+        {
+            self.write_error.get_or_insert(error.kind());
+            return Poll::Ready(Ok(length()));
+        }
         let is_first = self.sending.is_none();
         if is_first {
             let now = Instant::now();
@@ -100,10 +119,16 @@ impl AsyncRead for Watched {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        match Pin::new(&mut self.stream).poll_read(cx, buffer) {
-            Poll::Pending => self.poll_silence(cx),
-            result => result,
+        let room = buffer.remaining();
+        let Poll::Ready(result) = Pin::new(&mut self.stream).poll_read(cx, buffer) else {
+            return self.poll_silence(cx);
+        };
+        self.has_read_all = room > 0 && buffer.remaining() == room;
+        // The kernel reports a reset only once. After the backend's FIN, it reports `BrokenPipe` instead.
+        if self.has_read_all && self.write_error == Some(ErrorKind::ConnectionReset) {
+            return Poll::Ready(Err(ErrorKind::ConnectionReset.into()));
         }
+        Poll::Ready(result)
     }
 }
 
@@ -114,7 +139,7 @@ impl AsyncWrite for Watched {
         data: &[u8],
     ) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write(cx, data);
-        self.after_write(cx, result)
+        self.after_write(cx, result, || data.len())
     }
 
     fn poll_write_vectored(
@@ -123,7 +148,7 @@ impl AsyncWrite for Watched {
         data: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write_vectored(cx, data);
-        self.after_write(cx, result)
+        self.after_write(cx, result, || data.iter().map(|slice| slice.len()).sum())
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -136,5 +161,31 @@ impl AsyncWrite for Watched {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn data_before_a_reset_outlasts_failed_writes() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (mut backend, _) = listener.accept().await.unwrap();
+        backend.write_all(b"413").await.unwrap();
+        SockRef::from(&backend).set_linger(Some(Duration::ZERO)).unwrap();
+        drop(backend);
+        stream.ready(Interest::ERROR).await.unwrap();
+
+        let (mut watched, mut received) = (Watched::new(stream).unwrap(), Vec::new());
+        watched.write_all(b"upload").await.unwrap();
+        watched.write_all(b"upload").await.unwrap();
+        let end = watched.read_to_end(&mut received).await.unwrap_err();
+        assert_eq!((&received[..], end.kind()), (&b"413"[..], ErrorKind::ConnectionReset));
+        assert!(watched.write_all(b"upload").await.is_err());
     }
 }

@@ -29,6 +29,10 @@ pub(super) async fn forward(
     let client = &exchange.client;
     let accepts_gzip = listener.gzip && gzip::is_accepted(&request.headers);
     headers::prepare_request(&mut request.headers, valid, client);
+    // The listener's own cookie is searched for in one field.
+    if request.version == Version::HTTP_2 || listener.cookie.is_some() {
+        headers::join_cookies(&mut request.headers);
+    }
     let cookie = listener.cookie.as_ref().map(|cookie| cookie.take(&mut request.headers));
     let cookie = cookie.unwrap_or_default();
     rule.request_edits.remove_edited(&mut request.headers);

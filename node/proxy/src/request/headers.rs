@@ -36,7 +36,6 @@ pub(super) fn prepare_request(headers: &mut HeaderMap, valid: &Valid, client: &C
     remove_where(headers, |name| {
         is_hop_by_hop(name) || is_claim_about_client(name) || *name == EXPECT
     });
-    join_cookies(headers);
     if accepts_trailers {
         headers.insert(TE, HeaderValue::from_static("trailers"));
     }
@@ -169,7 +168,7 @@ fn is_claim_about_client(name: &HeaderName) -> bool {
 }
 
 /// Joins the cookies that HTTP/2 clients send in separate fields (RFC 9113 section 8.2.3).
-fn join_cookies(headers: &mut HeaderMap) {
+pub(super) fn join_cookies(headers: &mut HeaderMap) {
     let fields = headers.get_all(COOKIE);
     if fields.iter().nth(1).is_some() {
         let joined = fields.iter().map(HeaderValue::as_bytes).collect::<Vec<_>>().join(&b"; "[..]);
