@@ -90,6 +90,9 @@ stage_unit() { HOLDFAST_TESTS=unit checked test --workspace --tests --no-fail-fa
 # The tests of the lab itself.
 stage_lab() { HOLDFAST_TESTS=unit checked test --workspace --test chaos -- lab_command::; }
 
+# Runs nginx and haproxy through the table of HTTP exchanges. Only `make test-all` includes this stage.
+stage_peers() { HOLDFAST_TESTS=unit checked test --workspace --test proxy -- --ignored comparison::; }
+
 stage_generate() { HOLDFAST_WRITE_DOCS=1 HOLDFAST_TESTS=unit checked test --workspace --tests --quiet -- reference; }
 
 # Every order in which loads and stores of the slab and its indexes may take effect, with a few preemptions.

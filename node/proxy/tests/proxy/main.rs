@@ -3,6 +3,7 @@
 mod access_logs;
 mod authentication;
 mod backend_connections;
+mod comparison;
 mod cookies;
 mod draining;
 mod framing;
