@@ -242,10 +242,6 @@ impl<'a> Context<'a> {
         ));
     }
 
-    pub fn note_count(&self) -> usize {
-        self.notes.len()
-    }
-
     /// Writes the note on a setting for whose loss the caller closes listeners or rules.
     pub fn note_closure(&mut self, origin: &Origin, cause: &str) {
         let reason = format!(

@@ -44,14 +44,13 @@ fn add_review_rules(listener: &mut ListenerSpec, groups: &HashSet<String>) -> bo
     let fallback = RuleSpec { group: Some(listener.group.clone()), ..Default::default() };
     let mut rules: Vec<RuleSpec> = Vec::new();
     for rule in listener.options.http.rules.iter().chain([&fallback]) {
-        let RuleSpec { hosts, path, path_prefix, .. } = rule.clone();
+        let RuleSpec { hosts, path, path_prefix, path_start, .. } = rule.clone();
+        let review = RuleSpec { hosts, path, path_prefix, path_start, ..status(403) };
         let is_reviewed = rules.last().is_some_and(|last| {
-            is_review(last)
-                && (&last.hosts, &last.path, &last.path_prefix) == (&hosts, &path, &path_prefix)
+            is_review(last) && RuleSpec { name: None, ..last.clone() } == review
         });
         if !is_reviewed && rule.groups().any(|group| groups.contains(group)) {
-            let name = Some(REVIEW_PREFIX.to_owned());
-            rules.push(RuleSpec { name, hosts, path, path_prefix, ..status(403) });
+            rules.push(RuleSpec { name: Some(REVIEW_PREFIX.to_owned()), ..review });
         }
         rules.push(rule.clone());
     }

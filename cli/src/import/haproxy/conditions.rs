@@ -288,14 +288,15 @@ fn sample(
         }
     };
     let test = Test::Any(patterns.iter().map(test).collect());
-    Ok(if is_path && any_case { test.or_similar() } else { test })
+    // Another spelling of the path may be in any cell.
+    Ok(if is_path && any_case { Test::Any(vec![test, Test::UNKNOWN]) } else { test })
 }
 
 fn path(method: &str, pattern: &str) -> Test {
     match method {
         "" | "str" => Test::path(pattern),
-        "beg" => Test::prefix(pattern),
-        "reg" => Test::path_pattern(pattern),
+        "beg" => Test::prefix(pattern).exactly(),
+        "reg" => Test::path_pattern(pattern).exactly(),
         _ => Test::UNKNOWN,
     }
 }

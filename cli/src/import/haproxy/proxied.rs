@@ -138,6 +138,12 @@ pub fn translate<'s>(
         );
     }
 
+    if !facts.is_http() && service.pool.is_some() {
+        let reason =
+            "a `tls` listener closes the connections that do not begin with a TLS handshake";
+        context.note(&front.section.origin(), Class::LeftOut, reason);
+    }
+
     // The default backend comes first, because its settings apply where the backends differ.
     used.reverse();
     used.retain(|(_, backend)| backend.has_servers);
@@ -160,8 +166,8 @@ fn choose<'s>(
     let (mut chosen, mut undecided) = (None, Vec::new());
     for (position, route) in routes.iter().enumerate() {
         let truth = truth(&route.test, cell, outcome);
-        // The few requests that differ only within a segment or a label may reach another backend than in haproxy,
-        // unless they thereby evade a restriction.
+        // A host that only contains a domain, such as `example.com.test`, may reach another backend than in haproxy,
+        // unless it thereby evades a restriction.
         let evades = match truth {
             Truth::No | Truth::Unknown => false,
             Truth::MostlyNo => restricts(route),

@@ -88,7 +88,7 @@ impl<'s> Steps<'s> {
                     let mut condition = acls.condition(context, statement)?;
                     match statement.keyword() {
                         "monitor-uri" => condition.test = Test::path(statement.word(1)),
-                        "stats" => condition.test = segments(statement.word(2)),
+                        "stats" => condition.test = Test::prefix(statement.word(2)).exactly(),
                         _ => {}
                     }
                     if !is_listed {
@@ -130,14 +130,6 @@ impl<'s> Steps<'s> {
 
     pub fn response(&self, cell: &Cell<'_>, outcome: &mut Outcome<'s>) {
         run(&self.responses, cell, outcome);
-    }
-}
-
-/// Tests for a path and the paths below it.
-fn segments(path: &str) -> Test {
-    match path.ends_with('/') {
-        true => Test::prefix(path),
-        false => Test::Any(vec![Test::path(path), Test::prefix(&format!("{path}/"))]),
     }
 }
 

@@ -86,9 +86,9 @@ impl Parser {
         self.flush(context)?;
         let statement = context.statement(place, words)?;
         if is_one_of(statement.keyword(), "include includer includem includew includeb includea") {
-            let notes = context.note_count();
+            let unreadable = context.unreadable_files;
             let sources = context.include(&statement, 1, place.file, depth, "")?;
-            if context.note_count() > notes && self.tree.depth() > 0 {
+            if context.unreadable_files > unreadable && self.tree.depth() > 0 {
                 // No reader uses this copy, so it counts as a lost setting of the enclosing block.
                 self.tree.push(Statement::new(
                     place,

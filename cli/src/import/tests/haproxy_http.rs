@@ -4,7 +4,7 @@ use holdfast_schema::config::shadowed_rules;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use super::Class::{Approximated, Certificate, LeftOut};
+use super::Class::{Certificate, LeftOut};
 use super::{HAPROXY_HTTP, Outcome, imported};
 
 /// Imports a frontend whose rules begin in line 5, with the backends `a`, `b` and `locked`.
@@ -32,12 +32,11 @@ fn http_frontend_keeps_its_meaning() {
         .has(r#"certificates = ["shop"]; cookie = "insert"; cookie-name = "route"; cookie-lifetime = "2h"; gzip = true"#)
         .has(r#"set-request-headers = ["X-Forwarded-Port: 443"]; remove-response-headers = ["Server"]"#)
         .has(r#"header-timeout = "4s"; connect-timeout = "2s"; response-timeout = "40s"; access-log = "journal""#)
-        .has(r#"path-prefix = "/api"; group = "api"; set-request-headers = ["Host: api.internal"]"#)
+        .has(r#"group = "api"; set-request-headers = ["Host: api.internal"]; path-start = "/api""#)
         .has(r#"group = "media"; set-response-headers = ["Cache-Control: public, max-age=60"]"#)
         .has(r#"backend-protocol = "http2"; backend-tls = true; backend-ca = "inner"; backend-server-name = "api.internal""#)
         .notes(14, Certificate, "add shop --chain /etc/tls/shop.pem --key /etc/tls/shop.pem`")
-        .notes(39, Certificate, "add inner --ca /etc/tls/inner.crt`")
-        .notes(27, Approximated, "whole segments");
+        .notes(39, Certificate, "add inner --ca /etc/tls/inner.crt`");
     assert_eq!(result.lines_of(LeftOut), [0; 0], "{:#?}", result.notes);
     assert!(result.spec.listeners.iter().all(|l| shadowed_rules(&l.options.http.rules).is_empty()));
 }
@@ -48,7 +47,7 @@ fn inexpressible_restriction_gets_review_rule() {
         ("http-request deny if { path_beg /x/ } !{ src 10.1.0.0/16 }", "h/x/y", Some("h/y")),
         ("http-request deny if { hdr(host) h } { src bad.test }", "h/", Some("i/")),
         ("http-request auth if { path_beg /x/ } !{ http_auth(users) }", "h/x/", Some("h/x")),
-        ("http-request deny if { path_beg /x/admin }", "h/x/admin.php", Some("h/y")),
+        ("use_backend b if { path_beg -i /x/ }", "h/X/", None),
         ("http-request deny if { path -i /x }", "h/X", None),
         ("http-request deny if { path_reg ^/x/.*\\.bak }", "h/x/a.bak", Some("h/a.bak")),
         ("http-request redirect location /login unless { req.cook(id) -m found }", "h/", None),
@@ -60,11 +59,6 @@ fn inexpressible_restriction_gets_review_rule() {
         ("http-request set-src hdr(x-forwarded-for)", "h/", None),
         ("http-request set-header Host %[path,field(2,/)]", "h/", None),
         ("http-request deny if { pathq -m str /x?a }", "h/x", None),
-        (
-            "http-request redirect location /login if { path_beg /x/admin }",
-            "h/x/admin.php",
-            Some("h/y"),
-        ),
     ] {
         let result = frontend(rules);
         result.routes(80, &[(closed, "review")]).notes(5, LeftOut, "review-N");
@@ -197,7 +191,7 @@ fn holds(terms: &[Term], host: &str, path: &str) -> bool {
 proptest! {
     /// Compares the imported rules with a direct interpretation of random haproxy rules.
     #[test]
-    fn rules_agree_with_haproxy_and_are_never_more_open(
+    fn rules_agree_with_haproxy(
         rules in prop::collection::vec((select(&["403", "a", "b"][..]), prop::collection::vec(term(), 1..3)), 0..5),
     ) {
         let line = |(action, terms): &(&str, Vec<Term>)| {
@@ -211,14 +205,8 @@ proptest! {
                 let matching = || rules.iter().filter(|(_, terms)| holds(terms, host, path)).map(|rule| rule.0);
                 let expected = matching().find(|action| *action == "403").or(matching().next()).unwrap_or("a");
                 let found = result.route(80, &format!("{host}{path}"));
-                let splits_segment = matches!(path, "/ab" | "/a/bc");
-                let is_right = found == expected || found == "review" || splits_segment && (expected != "403");
-                prop_assert!(is_right, "{}{}: {} instead of {}\n{}", host, path, found, expected, result.text);
+                prop_assert!(found == expected, "{}{}: {} instead of {}\n{}", host, path, found, expected, result.text);
             }
         }
-        let denies_by_prefix = rules.iter().any(|(action, terms)| {
-            *action == "403" && terms.iter().any(|term| term.0 == "path_beg" && !term.1.ends_with('/'))
-        });
-        prop_assert!(denies_by_prefix || !result.text.contains("review"), "{}", result.text);
     }
 }

@@ -7,6 +7,7 @@
 //! `HOLDFAST_IMPORT_SEEDS=FIRST..END` selects other seeds than the first few.
 
 mod dice;
+mod haproxy;
 mod nginx;
 mod probes;
 mod servers;
@@ -43,6 +44,9 @@ struct Program {
     seeds: u64,
     /// The percentage of the probes that the program admits which Holdfast must admit too.
     min_percent_admitted: usize,
+    /// Whether the program's rules distinguish the spellings of a host or path. Holdfast must then treat each spelling as
+    /// the program treats the usual one.
+    distinguishes_spellings: bool,
 }
 
 /// The numbers of probes that were sent, that the program admitted, and that both admitted.
@@ -70,7 +74,7 @@ fn compare(program: &Program) -> Result<()> {
         let context = || format!("seed {seed}:\n{text}");
         let original = site.start(program, &text).with_context(context)?;
         let imported = site.import(program).with_context(context)?;
-        let faults = probe(&site, &imported, &mut dice, &mut totals)
+        let faults = probe(&site, program, &imported, &mut dice, &mut totals)
             .with_context(|| format!("{}\n{imported}", context()))?;
         original.stop()?;
         if !faults.is_empty() {
@@ -92,6 +96,7 @@ fn compare(program: &Program) -> Result<()> {
 /// Sends probes to all endpoints of the program and of Holdfast, and describes each difference that is not permitted.
 fn probe(
     site: &Site,
+    program: &Program,
     imported: &Imported,
     dice: &mut Dice,
     totals: &mut Totals,
@@ -104,7 +109,8 @@ fn probe(
         let is_open = open.contains(endpoint);
         let count = if is_open { PROBES } else { PROBES_IF_DROPPED };
         let probes: Vec<_> = (0..count).map(|_| Probe::random(dice, *endpoint)).collect();
-        let theirs = site.ask_original(&probes)?;
+        let usual = |probe: &Probe| probe.respelled(program.distinguishes_spellings);
+        let theirs = site.ask_original(&Vec::from_iter(probes.iter().map(usual)))?;
         let ours = match is_open {
             true => site.ask_holdfast(&probes)?,
             false => vec![Reply::default(); count],
@@ -113,7 +119,7 @@ fn probe(
             totals.sent += 1;
             totals.original += usize::from(theirs.arrival.is_some());
             totals.both += usize::from(theirs.arrival.is_some() && ours.arrival.is_some());
-            if !is_permitted(site, imported, probe, &theirs, &ours)? {
+            if !is_permitted(site, imported, &usual(probe), &theirs, &ours)? {
                 faults.push(format!("{probe}\n    original: {theirs}\n    Holdfast: {ours}"));
             }
         }

@@ -22,6 +22,7 @@ const NGINX: Program = Program {
     },
     seeds: 8,
     min_percent_admitted: 40,
+    distinguishes_spellings: false,
 };
 
 #[test]

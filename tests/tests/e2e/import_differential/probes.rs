@@ -83,6 +83,18 @@ impl Probe {
         Probe { endpoint, claimed, host, request }
     }
 
+    /// The same probe, with the usual spelling of its host and path if `usual` is set.
+    pub fn respelled(&self, usual: bool) -> Probe {
+        let mut probe = self.clone();
+        if usual {
+            let name = self.host.trim_end_matches(":80").trim_end_matches('.');
+            probe.host =
+                HOSTS.into_iter().find(|host| host.eq_ignore_ascii_case(name)).unwrap_or(self.host);
+            probe.request.iter_mut().for_each(|r| r.target = r.target.replace("%61", "a"));
+        }
+        probe
+    }
+
     pub fn has_ambiguous_path(&self) -> bool {
         let has = |text: &str| self.request.as_ref().is_some_and(|r| r.target.contains(text));
         ["//", "/./", "/../", ";", "%2F", "%2e"].into_iter().any(has)
