@@ -30,6 +30,9 @@ struct Options {
     /// The number of idle connections whose memory is measured; 0 skips that measurement.
     #[arg(long, default_value_t = 5000, value_parser = clap::value_parser!(u16).range(..=10_000))]
     idle: u16,
+    /// The number of backends in Holdfast's group. All have the same address, so this measures the scheduler.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    backends: u32,
     /// Another build of holdfast-proxy to measure in the same rounds.
     #[arg(long, value_name = "PROGRAM")]
     other: Option<PathBuf>,
@@ -81,6 +84,14 @@ impl Run {
                     results[at].push((micros / count as f64, count as f64 / time.as_secs_f64()));
                 }
             }
+            if let [_, _, own, other] = &results[..] {
+                let [ratio, low, high] =
+                    summary(own.iter().zip(other).map(|(own, other)| own.0 / other.0));
+                println!(
+                    "{:<12} Holdfast against the other build: {ratio:.2} ({low:.2} to {high:.2})",
+                    format!("{case:?}")
+                );
+            }
             for (server, rounds) in servers.iter().zip(&results) {
                 let [micros, ..] = summary(rounds.iter().map(|round| round.0));
                 let [rate, ..] = summary(rounds.iter().map(|round| round.1));
@@ -122,7 +133,7 @@ impl Run {
 
 fn main() -> Result<()> {
     let options = Options::parse();
-    let bench = Bench::new()?;
+    let bench = Bench::new(options.backends)?;
     let client = Client::new(bench.certificate.clone())?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let directory = match std::env::var_os("HOLDFAST_BIN_DIR") {

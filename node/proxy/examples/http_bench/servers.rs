@@ -75,6 +75,8 @@ pub struct Bench {
     /// The core of the proxies. The client and the backend share another core.
     proxy_core: usize,
     backend_port: u16,
+    /// The number of backends in Holdfast's group.
+    backends: u32,
     _backend: Option<Server>,
     directory: TempDir,
 }
@@ -102,7 +104,7 @@ fn divide_cores() -> Result<usize> {
 }
 
 impl Bench {
-    pub fn new() -> Result<Bench> {
+    pub fn new(backends: u32) -> Result<Bench> {
         let (_, descriptors) = getrlimit(Resource::RLIMIT_NOFILE)?;
         setrlimit(Resource::RLIMIT_NOFILE, descriptors, descriptors)?;
         let directory = tempfile::tempdir()?;
@@ -116,8 +118,15 @@ impl Bench {
         fs::write(directory.path().join("large"), vec![b'x'; LARGE_BYTES])?;
         let ([port], certificate) = (free_ports()?, own.cert.der().clone());
         let proxy_core = divide_cores()?;
-        let mut bench =
-            Bench { certificate, pem, proxy_core, backend_port: port, _backend: None, directory };
+        let mut bench = Bench {
+            certificate,
+            pem,
+            proxy_core,
+            backend_port: port,
+            backends,
+            _backend: None,
+            directory,
+        };
 
         let (root, small) = (bench.directory.path().display(), "x".repeat(SMALL_BYTES));
         let site = format!(
@@ -255,15 +264,18 @@ impl Bench {
         let mut secure =
             ListenerSpec::new("secure", VIP.into(), 443, ListenerProtocol::Https, "web");
         secure.options.http.certificates = vec!["site".to_owned()];
-        let backend = ProxyBackend {
-            id: BackendId(1),
-            name: "b1".to_owned(),
+        let backend = |number| ProxyBackend {
+            id: BackendId(number),
+            name: format!("b{number}"),
             address: (Ipv4Addr::LOCALHOST, self.backend_port).into(),
             weight: 100,
             keeps_clients: true,
             max_requests: None,
         };
-        let group = ProxyGroup { backends: vec![backend], ..ProxyGroup::default() };
+        let group = ProxyGroup {
+            backends: (1..=self.backends).map(backend).collect(),
+            ..ProxyGroup::default()
+        };
         Ok(ProxyConfig {
             revision: 1,
             lips: vec!["127.0.0.0/8".parse()?],

@@ -67,10 +67,19 @@ async fn post_avoids_a_connection_that_the_backend_may_be_closing() {
     assert_eq!(results, (false, false, false, true, true));
 }
 
-/// Makes the kernel drop every packet for this socket, as if its machine had vanished.
-fn vanish(stream: &TcpStream) {
-    const RETURN: u16 = 0x06;
-    SockRef::from(stream).attach_filter(&[SockFilter::new(RETURN, 0, 0, 0)]).unwrap();
+/// The length of a TCP header with all options.
+const LONGEST_HEADER: u32 = 60;
+
+/// Makes the kernel drop the segments for this socket that are longer than `bytes`, as if its machine had vanished.
+fn drop_segments(stream: &TcpStream, bytes: u32) {
+    let [load_length, jump_if_greater, accept_bytes] = [0x80, 0x25, 0x06];
+    let program = [
+        SockFilter::new(load_length, 0, 0, 0),
+        SockFilter::new(jump_if_greater, 0, 1, bytes),
+        SockFilter::new(accept_bytes, 0, 0, 0),
+        SockFilter::new(accept_bytes, 0, 0, u32::MAX),
+    ];
+    SockRef::from(stream).attach_filter(&program).unwrap();
 }
 
 /// Returns a client and the socket of its backend, which has answered one request and then vanished.
@@ -83,7 +92,8 @@ async fn with_vanished_connection(proxy: &Proxy, backend: &Scripted) -> (Wire, W
     server.head().await;
     server.respond(&[], "").await;
     client.message().await;
-    vanish(&copy);
+    // A delayed acknowledgement must still arrive, or the backend would repeat its response.
+    drop_segments(&copy, LONGEST_HEADER);
     (client, server)
 }
 
@@ -129,10 +139,11 @@ async fn backend_that_vanishes_before_its_response_is_given_up() {
     let proxy = Proxy::start(config([backend.spec()]));
     let mut client = proxy.connect().await;
     client.send(POST).await;
-    let mut stream = backend.accept_stream().await;
+    let stream = backend.accept_stream().await;
     stream.readable().await.unwrap();
-    stream.write_all(b"HTTP/1.1 102 Processing\r\n\r\n").await.unwrap();
-    vanish(&stream);
+    // This acknowledges the request, so that only keep-alive probes can detect the failure.
+    SockRef::from(&stream).set_tcp_quickack(true).unwrap();
+    drop_segments(&stream, 0);
     assert_eq!(client.message().await.status(), 504);
 }
 
