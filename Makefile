@@ -54,7 +54,7 @@ LIMIT ?= 1800
 
 .PHONY: help
 help: ## Show this list
-	@echo "Holdfast - layer-4 load balancing whose connections do not break"
+	@echo "Holdfast - load balancing whose connections do not break"
 	@echo
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 	@echo
@@ -152,5 +152,5 @@ bench: cargo ## Run the benchmarks: other balancers, HTTP, packets, sessions, ta
 	@SUDO="$(SUDO)" ROUNDS="$(ROUNDS)" tests/bench.sh $(PARTS)
 
 .PHONY: generate
-generate: ## Regenerate the CLI, configuration and metrics references in docs/
+generate: ## Regenerate the reference pages in docs/ and the Grafana dashboards
 	@SUDO= STAGES="rocksdb generate" tests/run.sh

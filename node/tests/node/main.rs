@@ -5,6 +5,7 @@ mod alerts;
 mod check_programs;
 mod daemon;
 mod dashboards;
+mod grafana_reference;
 mod guard;
 mod limits;
 mod metrics_reference;
