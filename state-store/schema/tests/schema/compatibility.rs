@@ -2,7 +2,8 @@
 //! and API routes. docs/compatibility.md promises that these names stay.
 //!
 //! Each file `promised/COMMIT.txt` lists the names that the reference pages (docs/cli.md, docs/configuration.md,
-//! docs/metrics.md) and the admin API had at that commit. Separate tests check that the pages match the program.
+//! docs/metrics.md, docs/proxy-metrics.md) and the admin API had at that commit. `HOLDFAST_WRITE_PROMISED=COMMIT` records
+//! a release. Separate tests check that the pages match the program.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -16,17 +17,28 @@ fn read(path: impl AsRef<Path>) -> String {
     std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()))
 }
 
-/// The first `columns` cells of each table row in a page, prefixed with the heading of their section.
-fn rows(page: &str, columns: usize) -> BTreeSet<String> {
+/// The headings of a page that are commands, and the name in each table row, prefixed with the heading of its section.
+/// A metric's type and labels count as part of its name, and a flag's short name and placeholder do not.
+fn rows(page: &str) -> BTreeSet<String> {
     let (mut rows, mut heading) = (BTreeSet::new(), String::new());
-    for line in read(Path::new("docs").join(page)).lines() {
-        if line.starts_with('#') {
-            heading = line.trim_start_matches('#').trim().replace('`', "");
-            rows.insert(heading.clone());
-        } else if let Some(row) = line.strip_prefix("| ") {
-            let cells = row.replace('`', "");
-            let cells: Vec<&str> = cells.split(" | ").take(columns).map(str::trim).collect();
-            rows.insert(format!("{heading}: {}", cells.join(" ").trim_end()));
+    let text = read(Path::new("docs").join(page)).replace('`', "");
+    let lines: Vec<&str> = text.lines().chain([""]).collect();
+    for pair in lines.windows(2) {
+        if pair[0].starts_with('#') {
+            heading = pair[0].trim_start_matches('#').trim().to_owned();
+            if page == "cli.md" && heading.starts_with("holdfast") {
+                rows.insert(heading.clone());
+            }
+        } else if let Some(row) = pair[0].strip_prefix("| ").filter(|_| !pair[1].starts_with("|-"))
+        {
+            let columns = if row.starts_with("holdfast_") { 3 } else { 1 };
+            let cells: Vec<&str> = row.split(" | ").take(columns).map(str::trim).collect();
+            let name = cells.join(" ");
+            let flag = name.split(' ').find(|word| word.starts_with("--"));
+            rows.insert(format!(
+                "{heading}: {}",
+                flag.unwrap_or(name.trim_end()).replace("\\|", "|")
+            ));
         }
     }
     rows
@@ -53,25 +65,14 @@ fn routes() -> BTreeSet<String> {
 #[test]
 fn public_names_of_earlier_releases_still_exist() {
     let mut existing = routes();
-    // For a flag, ignore the placeholder for its value. For a metric, compare the type and labels as well as the name.
-    let bare = |row: String| match row.split_once(": --") {
-        Some((command, flag)) => {
-            format!("{command}: --{}", flag.split(' ').next().unwrap_or_default())
-        }
-        None => row,
-    };
-    // A flag that has gained a short name still counts under its long name.
-    let long = |row: &String| {
-        let (command, flags) = row.split_once(": -")?;
-        let (_, long) = flags.split_once(", --")?;
-        Some(format!("{command}: --{long}"))
-    };
-    let commands = rows("cli.md", 1);
-    existing.extend(commands.iter().filter_map(long).map(bare));
-    existing.extend(commands.into_iter().map(bare));
-    existing.extend(rows("configuration.md", 1));
-    existing.extend(rows("metrics.md", 3));
+    existing.extend(
+        ["cli.md", "configuration.md", "metrics.md", "proxy-metrics.md"].into_iter().flat_map(rows),
+    );
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/promised");
+    if let Ok(commit) = std::env::var("HOLDFAST_WRITE_PROMISED") {
+        let text: String = existing.iter().map(|name| format!("{name}\n")).collect();
+        std::fs::write(dir.join(format!("{commit}.txt")), text).unwrap();
+    }
     let mut releases = 0;
     for file in std::fs::read_dir(dir).unwrap() {
         let promised = std::fs::read_to_string(file.unwrap().path()).unwrap();
@@ -85,5 +86,5 @@ fn public_names_of_earlier_releases_still_exist() {
         );
         releases += 1;
     }
-    assert!(releases > 0);
+    assert!(releases >= 3);
 }
