@@ -12,6 +12,7 @@ CARGO=${CARGO:-cargo}
 version=0.19.0
 PATH=$tools/bin:$tools/conda/bin:$PATH
 
+skipped() { echo "skipped: $*" | tee -a "${HOLDFAST_SKIPPED:-/dev/null}"; }
 installed() { $CARGO deny --version >/dev/null 2>&1; }
 
 if ! installed && command -v micromamba >/dev/null; then
@@ -20,7 +21,7 @@ if ! installed && command -v micromamba >/dev/null; then
 fi
 if ! installed; then
     if ! (cd / && $CARGO info --quiet "cargo-deny@$version") >/dev/null 2>&1; then
-        echo "skipped: cargo-deny is not installed, and the package registry cannot be reached (offline)"
+        skipped "all checks of cargo-deny, which is not installed and cannot be fetched (offline)"
         exit 0
     fi
     $CARGO install --quiet --locked --debug "cargo-deny@$version" --root "$tools"
@@ -31,5 +32,5 @@ $CARGO deny --locked check bans licenses sources
 if output=$($CARGO deny --locked fetch db 2>&1); then
     $CARGO deny --offline check advisories
 else
-    echo "skipped: the advisories, whose database cannot be fetched (offline): ${output##*$'\n'}"
+    skipped "the advisories, whose database cannot be fetched (offline): ${output##*$'\n'}"
 fi

@@ -17,9 +17,13 @@ export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER=$PWD/tests/runner.sh
 
 background=''
 background_log=$(mktemp)
+# Tests append a line for each check that this machine cannot perform.
+reports=$(mktemp -d)
+export HOLDFAST_SKIPPED=$reports/skipped
+: >"$HOLDFAST_SKIPPED"
 clean_up() {
     [ -z "$background" ] || kill -- "-$background" 2>/dev/null || true
-    rm -f "$background_log"
+    rm -rf "$background_log" "$reports"
     local chaos=$TARGET_DIR/release/holdfast-chaos
     if [ -x "$chaos" ]; then
         $SUDO "$chaos" lab down --stale >/dev/null || echo "error: a stale lab could not be removed" >&2
@@ -67,7 +71,13 @@ stage_build() {
     e2e=$(sed -n 's|.*"executable":"\([^"]*/e2e-[^"]*\)".*|\1|p' <<<"$messages")
 }
 
-stage_older() { HOLDFAST_OLD_BIN=${HOLDFAST_OLD_BIN:-$(CARGO=$CARGO tests/older-release.sh "$TARGET_DIR")}; }
+# The first release, and the previous one: the second heading of the changelog.
+stage_older() {
+    local previous
+    previous=$(sed -n 's/^## //p' CHANGELOG.md | sed -n 2p)
+    HOLDFAST_OLD_BIN=${HOLDFAST_OLD_BIN:-$(CARGO=$CARGO tests/older-release.sh "$TARGET_DIR")}
+    HOLDFAST_PREVIOUS_BIN=${HOLDFAST_PREVIOUS_BIN:-$(CARGO=$CARGO tests/older-release.sh "$TARGET_DIR" "$previous")}
+}
 
 stage_deb() { CARGO=$CARGO tests/deb.sh "${HOLDFAST_BIN_DIR:-$TARGET_DIR/release}"; }
 
@@ -106,23 +116,32 @@ stage_simulation() {
 }
 
 # These modules look for leftovers on the whole machine, or depend on a burst of load, so no other lab may run.
-EXCLUSIVE=(no_trace:: flood:: scenario:: matrix::)
+EXCLUSIVE=(no_trace:: flood:: scenario:: matrix:: upgrade::previous_release_with_all_modes)
 
 stage_e2e() {
     [ -n "${e2e:-}" ] || stage_build
     stage_older
-    export HOLDFAST_OLD_BIN HOLDFAST_BIN_DIR=$TARGET_DIR/release
+    export HOLDFAST_OLD_BIN HOLDFAST_PREVIOUS_BIN HOLDFAST_BIN_DIR=$TARGET_DIR/release
     tests/runner.sh "$e2e" --test-threads "${LABS:-3}" "${EXCLUSIVE[@]/#/--skip=}"
     tests/runner.sh "$e2e" --test-threads 1 "${EXCLUSIVE[@]}"
 }
 
+# Sets a variable to the CPU time of this shell's finished children.
+cpu_seconds() {
+    local fields
+    read -ra fields <"/proc/$BASHPID/stat"
+    printf -v "$1" %d $(((fields[15] + fields[16]) / $(getconf CLK_TCK)))
+}
+
 run() {
-    local name started
+    local name started before after
     for name; do
         echo "== $name"
         started=$SECONDS
+        cpu_seconds before
         "stage_$name"
-        echo "== $name: ok, $((SECONDS - started)) s"
+        cpu_seconds after
+        echo "== $name: ok, $((SECONDS - started)) s, $((after - before)) s of CPU time" | tee -a "$reports/times"
     done
 }
 
@@ -158,4 +177,7 @@ else
     run unit lab
     finish_background
 fi
+echo "== summary"
+cat "$reports/times"
+sort -u "$HOLDFAST_SKIPPED"
 echo "== all stages: ok, $SECONDS s"

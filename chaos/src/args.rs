@@ -176,7 +176,7 @@ pub struct LabOptions {
     /// Directory of holdfastd, holdfast-guard and holdfast [default: the directory of this program]
     #[arg(long)]
     pub bin_dir: Option<PathBuf>,
-    /// Start the directors with an older release's holdfastd and holdfast-guard from this directory
+    /// Start the directors and the proxies with an older release's binaries from this directory
     #[arg(long, value_name = "DIR")]
     pub older_bin_dir: Option<PathBuf>,
     /// guard-timeout of the directors, in milliseconds

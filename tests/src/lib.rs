@@ -29,4 +29,6 @@ pub mod web;
 
 pub use lab::{Director, Lab, temp_dir};
 pub use netns::in_netns;
-pub use run::{Background, CommandOutput, binary, eventually, older_release, run, script};
+pub use run::{
+    Background, CommandOutput, binary, eventually, older_release, previous_release, run, script,
+};

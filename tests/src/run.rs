@@ -30,10 +30,17 @@ pub fn binary(name: &str) -> PathBuf {
     path
 }
 
-/// Returns the directory with the programs of the older Holdfast release from which the tests upgrade.
+/// Returns the directory with the programs of the first Holdfast release.
 pub fn older_release() -> Result<String> {
     std::env::var("HOLDFAST_OLD_BIN").context(
         "HOLDFAST_OLD_BIN is not set; `tests/older-release.sh target` creates the directory for it",
+    )
+}
+
+/// Returns the directory with the programs of the latest release before this one.
+pub fn previous_release() -> Result<String> {
+    std::env::var("HOLDFAST_PREVIOUS_BIN").context(
+        "HOLDFAST_PREVIOUS_BIN is not set; `tests/older-release.sh target VERSION` creates the directory for it",
     )
 }
 

@@ -204,12 +204,12 @@ pub fn last_lines(log: &std::path::Path, count: usize) -> String {
 fn node_file(plan: &Plan, machine: Machine) -> String {
     let (name, addr) = (machine.name(), machine.addr());
     let path = |file: &str| plan.file(&name, file).display().to_string();
-    // Older releases do not support these keys.
+    // Early releases do not support these keys.
     let mut newer_keys = String::new();
     if plan.no_fast_lane {
         newer_keys += "fast-lane = false\n";
     }
-    if plan.older_bin_dir.is_none() {
+    if !plan.starts_with_early_release() {
         newer_keys += &format!("backends-address = \"{addr}:{BACKENDS_PORT}\"\n");
         newer_keys += &format!("discovery-dir = \"{}\"\n", path("discovery"));
     }

@@ -76,18 +76,18 @@ pub struct LabSpec {
 impl LabSpec {
     /// Validates the request and creates a plan with a new run ID.
     pub fn plan(self) -> Result<Plan> {
-        ensure!(
-            !self.modes || self.older_bin_dir.is_none(),
-            "--modes and --older-bin-dir exclude each other: older releases support only full-nat"
-        );
-        ensure!(
-            !self.proxies || self.older_bin_dir.is_none(),
-            "--proxies and --older-bin-dir exclude each other: older releases have no proxies"
-        );
-        ensure!(
-            !self.topology.is_lan() || self.older_bin_dir.is_none(),
-            "--lan and --older-bin-dir exclude each other: older releases need BGP"
-        );
+        let recent = [
+            (self.modes, "--modes"),
+            (self.proxies, "--proxies"),
+            (self.topology.is_lan(), "--lan"),
+        ];
+        if let Some((_, option)) = recent.into_iter().find(|(is_used, _)| *is_used) {
+            ensure!(
+                !self.older_bin_dir.as_deref().is_some_and(plan::is_early_release),
+                "with {option}, --older-bin-dir must name release 0.3.0 or a later one, including its {}",
+                proxies::PROGRAM
+            );
+        }
         let cluster = ["holdfastd", "holdfast-guard", "holdfast"].iter().filter(|_| self.cluster);
         let agent = [&modes::PROGRAM].into_iter().filter(|_| self.modes);
         let proxy = [&proxies::PROGRAM].into_iter().filter(|_| self.proxies);
@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modes_and_proxies_are_rejected_with_older_release() {
+    fn modes_and_proxies_are_rejected_with_early_release() {
         let spec = LabSpec {
             directors: 3,
             backends: 3,
@@ -217,9 +217,9 @@ mod tests {
             own_disk: None,
         };
         let error = spec.clone().plan().unwrap_err().to_string();
-        assert!(error.contains("--modes and --older-bin-dir exclude each other"), "{error}");
+        assert!(error.contains("with --modes, --older-bin-dir must name release 0.3.0"), "{error}");
         let error = LabSpec { modes: false, proxies: true, ..spec.clone() }.plan().unwrap_err();
-        assert!(error.to_string().contains("--proxies and --older-bin-dir"), "{error}");
+        assert!(error.to_string().contains("with --proxies, --older-bin-dir"), "{error}");
         let error = LabSpec { older_bin_dir: None, ..spec }.plan().unwrap_err().to_string();
         assert!(error.contains("holdfast-backend is not in /"), "{error}");
     }

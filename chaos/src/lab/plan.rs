@@ -209,6 +209,11 @@ fn default_mtu() -> u16 {
     1500
 }
 
+/// Whether a directory has the binaries of a release before 0.3.0, which was the first with a proxy.
+pub fn is_early_release(bin_dir: &Path) -> bool {
+    !bin_dir.join("holdfast-proxy").is_file()
+}
+
 impl Plan {
     /// Checks that the numbers of directors, backends and clients are within their limits.
     pub fn check(&self) -> Result<()> {
@@ -256,6 +261,11 @@ impl Plan {
     pub fn daemon(&self, machine: Machine) -> PathBuf {
         let older = self.older_bin_dir.as_ref().filter(|_| self.older.contains(&machine.number));
         older.unwrap_or(&self.bin_dir).join("holdfastd")
+    }
+
+    /// Whether the directors start with a release before 0.3.0.
+    pub fn starts_with_early_release(&self) -> bool {
+        self.older_bin_dir.as_deref().is_some_and(is_early_release)
     }
 
     /// A director's admin socket.

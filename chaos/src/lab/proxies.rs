@@ -63,7 +63,7 @@ pub fn pid(plan: &Plan, machine: Machine) -> Result<u32> {
 /// Stores the lab's certificate, and adds a proxy to each director's machine.
 pub async fn create(plan: &Plan) -> Result<()> {
     let first = plan.directors().next().context("the lab has no director")?;
-    install(plan).await?;
+    install(plan, plan.older_bin_dir.as_ref().unwrap_or(&plan.bin_dir)).await?;
     Certificate::of(plan).create_ca()?;
     store_new_certificate(plan, first, "add").await?;
     for machine in plan.directors() {
@@ -96,8 +96,8 @@ pub async fn store_new_certificate(plan: &Plan, at: Machine, verb: &str) -> Resu
 
 /// Copies the binary into the lab's directory, because the proxy's user may be unable to read the build directory. Like
 /// a package manager, this replaces the file and leaves running processes alone.
-pub async fn install(plan: &Plan) -> Result<()> {
-    let (from, to) = (text(&plan.binary(PROGRAM)), text(&installed(plan)));
+pub async fn install(plan: &Plan, bin_dir: &Path) -> Result<()> {
+    let (from, to) = (text(&bin_dir.join(PROGRAM)), text(&installed(plan)));
     run_within(&["install", "-m", "755", &from, &to], None, DEFAULT_TIMEOUT).await.map(drop)
 }
 

@@ -185,8 +185,7 @@ async fn run_scenario(
     }
     let mut run = Run::begin(plan, settings, progress, began_ms).await?;
     // Send DNS-like UDP queries only in labs that have all forwarding modes, such as those of the `chaos` command.
-    // Skip the queries with an older release, because it drops new UDP flows during planned changes.
-    if run.plan.modes && run.plan.older_bin_dir.is_none() {
+    if run.plan.modes {
         run.begin_queries().await?;
     }
     if run.plan.proxies {

@@ -15,6 +15,9 @@ use holdfast_schema::flow::{Addr, Protocol};
 use super::{MAX_ADDRESSES, Steering};
 use crate::xdp::{FrameLayout, MAX_QUEUES};
 
+#[path = "../../tests/common/skipped.rs"]
+mod skipped;
+
 pub(super) const XDP_DROP: u32 = 1;
 pub(super) const XDP_PASS: u32 = 2;
 pub(super) const XDP_REDIRECT: u32 = 4;
@@ -183,9 +186,16 @@ fn both_programs_steer_single_buffer_frames() {
 /// it puts at least the Ethernet header into the first buffer.
 #[test]
 fn frame_with_headers_beyond_first_buffer_is_steered() {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    let version = release.split(['.', '-']).take(2).map(|part| part.trim().parse::<u32>().unwrap());
+    if version.lt([6, 18]) {
+        return skipped::skipped(
+            "the XDP program's test with a short first buffer, which needs Linux 6.18",
+        );
+    }
     for_each_case(9_274, |program, name, frame, verdict| {
         for linear in 14..frame.len() {
-            let got = run(program, frame, linear).expect("a short first buffer needs Linux 6.18");
+            let got = run(program, frame, linear).unwrap();
             assert_eq!(got, verdict, "{name}, {linear} bytes in the first buffer");
         }
     });

@@ -15,6 +15,9 @@ use crate::common::reflector::{
 };
 use crate::common::{ETHTOOL_SGRO, Link, RawSocket, privileged, wait_for};
 
+#[path = "../common/skipped.rs"]
+mod skipped;
+
 #[test]
 fn skb_mode_disables_gro_and_restores_it() {
     if !privileged() {
@@ -67,11 +70,7 @@ fn bond_is_accepted_but_its_members_are_not() {
         .director
         .run(|| Command::new("ip").args(["link", "add", "b0", "type", "bond"]).output().unwrap());
     if !output.status.success() {
-        eprintln!(
-            "skipped: this kernel has no bonding ({})",
-            String::from_utf8_lossy(&output.stderr)
-        );
-        return;
+        return skipped::skipped("the test of bonds, which this kernel does not support");
     }
     link.director.ip("link set d0 down");
     link.director.ip("link set d0 master b0");

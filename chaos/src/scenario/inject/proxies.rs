@@ -19,7 +19,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Replaces the binary, and makes each proxy in turn hand its sockets to a new process.
 pub async fn upgrade(run: &mut Run, targets: &[Machine]) -> Result<Effect> {
-    proxies::install(&run.plan).await?;
+    proxies::install(&run.plan, &run.plan.bin_dir).await?;
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
     let mut old = Vec::new();
     for machine in targets.iter().copied() {
