@@ -1,4 +1,4 @@
-//! Runs the commands of docs/lab-tutorial.md and of the README's trial as they are written, in one shell, and checks
+//! Runs the commands of docs/lab-tutorial.md as they are written, in one shell, and checks
 //! the output that the page shows. The commands create a lab, which is a test cluster in network namespaces.
 
 use std::os::unix::fs::symlink;
@@ -24,19 +24,25 @@ impl Drop for LabFile<'_> {
     }
 }
 
+/// The two parts of the tutorial, each of which has its own lab.
+fn tutorial() -> Result<[Page; 2]> {
+    let text = std::fs::read_to_string(repository().join("docs/lab-tutorial.md"))?;
+    let parts =
+        text.split_once("\n## A lab on a plain LAN\n").context("the LAN section is missing")?;
+    Ok([parts.0, parts.1].map(Page::parse))
+}
+
 #[test]
 fn tutorial_commands_print_documented_output() -> Result<()> {
-    let page = Page::read(&repository().join("docs/lab-tutorial.md"))?;
+    let [page, _] = tutorial()?;
     ensure!(page.blocks.iter().any(|block| block.language != "sh"), "the page shows no output");
     follow(&page).map(drop)
 }
 
 #[test]
-fn readme_trial_explains_a_connection() -> Result<()> {
-    let readme = std::fs::read_to_string(repository().join("README.md"))?;
-    let section =
-        readme.split("\n## ").find(|section| section.starts_with("Try it on one machine"));
-    let output = follow(&Page::parse(section.context("the README has no trial")?))?;
+fn lan_tutorial_explains_a_connection() -> Result<()> {
+    let [_, page] = tutorial()?;
+    let output = follow(&page)?;
     let backend = output.lines().find_map(|line| line.strip_prefix("X-Backend: b"));
     let went_to = format!("went to site/web{}", backend.context("no backend responded")?.trim());
     let text = output.split_whitespace().collect::<Vec<_>>().join(" ");
