@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, SignatureScheme};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -84,7 +84,18 @@ impl BackendTls {
         let config = self.configs.lock().entry(address).or_insert_with(with_own_cache).clone();
         let of_host = || ServerName::try_from(host?.to_owned()).ok();
         let name = name.clone().or_else(of_host).unwrap_or_else(|| address.into());
-        TlsConnector::from(config).connect(name, io).await
+        TlsConnector::from(config).connect(name, io).await.map_err(shorten)
+    }
+}
+
+/// Removes the list of the certificate's names from an error, because `holdfast status` shows the error on one line.
+fn shorten(error: io::Error) -> io::Error {
+    match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext {
+            expected,
+            ..
+        })) => io::Error::other(format!("the certificate is not valid for {}", expected.to_str())),
+        _ => error,
     }
 }
 

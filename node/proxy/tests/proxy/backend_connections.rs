@@ -184,7 +184,9 @@ async fn rejected_certificate_is_reported_until_the_group_changes() {
     assert_eq!(proxy.get("/", &[]).await.status(), 502);
     eventually(|| !proxy.server.unusable_backends().is_empty()).await;
     proxy.change(|config| config.app().backends[0].weight += 1);
-    assert!(proxy.server.unusable_backends()[&echo.spec().id].contains("other.test"));
+    assert!(
+        proxy.server.unusable_backends()[&echo.spec().id].ends_with("not valid for other.test")
+    );
     proxy.change(|config| config.app().server_name = Some("app.test".into()));
     assert!(proxy.server.unusable_backends().is_empty());
 }
