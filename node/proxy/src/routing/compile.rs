@@ -163,7 +163,7 @@ impl Compiler {
                 metrics: self.metrics.backend(name, &backend.name),
             })
         });
-        Arc::new(Group {
+        let group = Group {
             tag: leading(&derive(&common.secret, "group tag", &[name.as_bytes()])),
             protocol: spec.protocol,
             tls,
@@ -172,7 +172,11 @@ impl Compiler {
             pool,
             backends: backends.collect(),
             turn: Default::default(),
-        })
+        };
+        if let Some(previous) = self.groups.get(name) {
+            group.rescale_credits(previous);
+        }
+        Arc::new(group)
     }
 
     fn listener(&self, spec: &ListenerSpec, common: &Common) -> anyhow::Result<Listener> {

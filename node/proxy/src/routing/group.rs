@@ -152,6 +152,20 @@ impl Group {
         }
     }
 
+    /// Converts the credits from the weights of `previous`. After a reduction of the weights, the old credits would give
+    /// one backend many turns in a row.
+    pub(super) fn rescale_credits(&self, previous: &Group) {
+        let total = |group: &Group| -> i128 {
+            group.backends.iter().map(|backend| i128::from(backend.spec.weight)).sum()
+        };
+        let (old, new) = (total(previous), total(self));
+        let _turn = previous.turn.lock();
+        for backend in self.backends.iter().filter(|_| old != new) {
+            let credit = i128::from(backend.state.credit.load(Relaxed)) * new / old.max(1);
+            backend.state.credit.store(credit.clamp(-new, new) as i64, Relaxed);
+        }
+    }
+
     /// Smooth weighted round robin, which interleaves the turns of heavy and light backends.
     fn in_turn<'a>(
         &self,

@@ -47,6 +47,16 @@ async fn round_robin_interleaves_by_weight_across_changes() {
 }
 
 #[tokio::test]
+async fn round_robin_follows_reduced_weights_at_once() {
+    let mut config = config([weighted("a", 1000).await, weighted("b", 1000).await]);
+    config.web().options.scheduler = Scheduler::RoundRobin;
+    let mut proxy = Proxy::start(config);
+    assert_eq!(sequence(&proxy, 1).await, "b");
+    proxy.change(|config| config.app().backends.iter_mut().for_each(|backend| backend.weight = 1));
+    assert_eq!(sequence(&proxy, 4).await, "abab");
+}
+
+#[tokio::test]
 async fn source_hash_is_weighted_and_consistent_on_all_proxies() {
     let mut config =
         config([weighted("a", 600).await, weighted("b", 100).await, weighted("c", 100).await]);

@@ -48,8 +48,8 @@ settings! {
     pub struct ListenerSpec {
         /// The listener's name, unique among the listeners.
         "name" name: String = String::new() => Kind::Name, required();
-        /// The virtual IP that clients connect to. It must not lie in the LIP pool, or in a subnet that a director is
-        /// connected to.
+        /// The virtual IP that clients connect to. It must not lie in the LIP pool. In LAN mode it lies in the directors'
+        /// subnet, and with BGP outside it.
         "vip" vip: IpAddr = Ipv4Addr::UNSPECIFIED.into() => Kind::Address, required();
         /// The port that clients connect to. For several ports, set `ports` instead.
         "port" port: u16 = 0 => Kind::Integer(limits::PORT), required(), only(&[Only::Without("ports")]);

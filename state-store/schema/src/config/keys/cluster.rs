@@ -22,8 +22,8 @@ pub static CLUSTER: Section = Section {
         Key::new(
             "lip-pool",
             Kind::Prefixes,
-            "The prefixes from which LIPs are allocated. Only Holdfast may announce routes for them, and they must \
-             not lie in a subnet that a director is connected to. The pool has at most 65,536 addresses, so an IPv6 \
+            "The prefixes from which LIPs are allocated. Only Holdfast may use them. In LAN mode they lie in the \
+             directors' subnet, and with BGP outside it. The pool has at most 65,536 addresses, so an IPv6 \
              prefix must be /112 or longer. Required if there is a listener.",
         ).default("[]"),
         Key::new(
