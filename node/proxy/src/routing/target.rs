@@ -38,10 +38,8 @@ impl Target {
     }
 
     pub(super) fn has_groups_of(&self, other: &Target) -> bool {
-        let same = |(own, other): (&(Arc<Group>, u16), &(Arc<Group>, u16))| {
-            Arc::ptr_eq(&own.0, &other.0) && own.1 == other.1
-        };
-        self.shares.len() == other.shares.len() && self.shares.iter().zip(&other.shares).all(same)
+        let share = |(group, weight): &(Arc<Group>, u16)| (Arc::as_ptr(group), *weight);
+        self.shares.iter().map(share).eq(other.shares.iter().map(share))
     }
 
     /// Selects the group. Returns `None` if no group has a backend for the request.

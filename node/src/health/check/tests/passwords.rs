@@ -6,7 +6,8 @@ use super::*;
 async fn repeated_password_is_not_shown() {
     let mysql: &[u8] = b"\x05\0\0\0\x0a8.4\0";
     let request: &[u8] = b"R\0\0\0\x08\0\0\0\x03";
-    let cases: [(CheckType, &[u8], &[&[u8]]); 9] = [
+    type Bytes = &'static [u8];
+    let cases: [(CheckType, Bytes, &[Bytes]); 9] = [
         (CheckType::Redis, b"", &[b"-ERR hunter2\r\n"]),
         (CheckType::Redis, b"", &[b"hunter2"]),
         (CheckType::Redis, b"", &[b"+OK\r\n", b"-LOADING hunter2\r\n"]),
