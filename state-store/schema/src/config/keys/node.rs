@@ -116,7 +116,7 @@ pub static NODE: Section = Section {
             "check-programs",
             Kind::Path,
             "The folder of the programs that health checks of type `program` may run. Whoever can change the cluster's \
-             configuration can run them with any arguments. See docs/check-programs.md.",
+             configuration can run them with any arguments. See docs/health-checks.md.",
         ).absent("no program is run"),
         Key::new(
             "check-user",
