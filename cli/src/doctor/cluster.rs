@@ -63,8 +63,8 @@ const MESSAGES: [(&str, Check, &str); 15] = [
 ];
 
 /// The remedy for all other messages.
-const GENERAL_REMEDY: &str =
-    "if this persists, see `holdfast status`, `journalctl -u holdfastd` and docs/troubleshooting.md";
+const GENERAL_REMEDY: &str = "if this persists, see `holdfast status`, `journalctl -u holdfastd` \
+                              and docs/troubleshooting.md";
 
 fn add_message(report: &mut Report, severity: Severity, message: &str) {
     let known = MESSAGES.iter().find(|(part, ..)| message.contains(part));
