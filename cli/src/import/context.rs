@@ -183,7 +183,11 @@ impl<'a> Context<'a> {
         self.spend(statement.place, MAX_ITEMS / MAX_FILES / 2)?;
         let mut sources = Vec::new();
         let found = self.files.find(statement.take(index), &self.names[beside]);
-        for name in found.unwrap_or_else(|reason| {
+        for name in found.unwrap_or_else(|mut reason| {
+            // The other program may find files with such a pattern.
+            if reason == NO_MATCH && statement.word(index).contains(['?', '[', '{', '\\']) {
+                reason = "the only supported wildcard is `*`".to_owned();
+            }
             self.unreadable_files += usize::from(reason != NO_MATCH);
             self.note(
                 &statement.origin(),

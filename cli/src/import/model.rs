@@ -294,6 +294,7 @@ pub const HTTP_REASON: &str = "has no equivalent in an HTTP listener";
 /// The reason for the note on a header that proxies set by themselves.
 pub const FORWARDED_REASON: &str = "proxies always set X-Forwarded-For, -Proto and -Host";
 /// The reason for the note on a request header whose value depends on the request.
+pub const CREDENTIAL_REASON: &str = "the cluster file contains this credential, so every user who may read the configuration sees it";
 pub const FORGEABLE_REASON: &str = "a listener sets only fixed values, so it removes this header, which \
     clients could otherwise forge; X-Forwarded-For has the client's address";
 /// The reason for the note on a header that a listener cannot change.

@@ -207,6 +207,10 @@ pub fn explanation(statement: &Statement, is_http: bool) -> Option<(Class, &'sta
             Class::LeftOut,
             "only rules on the client's address, connections and rate are imported",
         ),
+        "monitor" if is_http => (
+            Class::LeftOut,
+            "`monitor-uri` is always answered with 200, even if the servers have failed",
+        ),
         "stick" => {
             (Class::LeftOut, "only a client's address and a cookie can keep it on one backend")
         }

@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 
 use holdfast_schema::config::{RuleSpec, split_header};
 
-use super::conditions::{self, Acls, Facts};
+use super::conditions::{self, Acls, Condition, Facts};
 use super::harmless;
 use crate::import::context::Context;
 use crate::import::model::{
-    FORGEABLE_REASON, FORWARDED_REASON, HEADER_REASON, REWRITE_REASON, UNKNOWN_CAUSE,
+    CREDENTIAL_REASON, FORGEABLE_REASON, FORWARDED_REASON, HEADER_REASON, REWRITE_REASON,
+    UNKNOWN_CAUSE,
 };
 use crate::import::routing::{self, Cell, Cells, Edit, Outcome, Test, Truth, status};
 use crate::import::statement::{Place, Statement, is_one_of};
@@ -22,11 +23,14 @@ const REQUEST_SETS: [(&str, &str); 9] = [
     ("monitor-uri", "*"),
     ("block", "*"),
     ("http-request", "*"),
-    ("stats", "uri"),
+    ("stats", "*"),
     ("req*", "*"),
     ("redirect", "*"),
 ];
 const RESPONSE_SET: &str = "http-response http-after-response rsp*";
+
+/// The URI of the statistics page, which every `stats` statement enables, in a section without `stats uri`.
+const STATS_URI: &str = "/haproxy?stats";
 
 enum Action {
     /// Skips the remaining rules of the set.
@@ -73,7 +77,7 @@ impl<'s> Steps<'s> {
         let mut read =
             |(keywords, arguments): (&'static str, &str)| -> Result<Vec<Step<'s>>, Error> {
                 let mut steps = Vec::new();
-                let all = sections.iter().flat_map(|section| section.all(keywords));
+                let all = sections.iter().flat_map(|section| rules(section, keywords));
                 for statement in all.filter(|statement| is_one_of(statement.word(1), arguments)) {
                     let is_for_frontend =
                         keywords == "monitor-uri" || matches!(arguments, "connection" | "session");
@@ -85,12 +89,10 @@ impl<'s> Steps<'s> {
                     if is_listed && !matches!(action, Action::Allow) {
                         continue;
                     }
-                    let mut condition = acls.condition(context, statement)?;
-                    match statement.keyword() {
-                        "monitor-uri" => condition.test = Test::path(statement.word(1)),
-                        "stats" => condition.test = Test::prefix(statement.word(2)).exactly(),
-                        _ => {}
-                    }
+                    let condition = match uri_test(statement) {
+                        Some(test) => Condition { test, counts: false },
+                        None => acls.condition(context, statement)?,
+                    };
                     if !is_listed {
                         condition.note(context, statement);
                     }
@@ -131,6 +133,30 @@ impl<'s> Steps<'s> {
     pub fn response(&self, cell: &Cell<'_>, outcome: &mut Outcome<'s>) {
         run(&self.responses, cell, outcome);
     }
+}
+
+/// The rules of a section with one of the keywords. One `stats` statement represents the statistics page.
+fn rules<'s>(section: &'s Statement, keywords: &'s str) -> Vec<&'s Statement> {
+    if keywords != "stats" {
+        return section.all(keywords).collect();
+    }
+    let with_uri = section.all(keywords).rfind(|statement| statement.word(1) == "uri");
+    Vec::from_iter(with_uri.or(section.all(keywords).next()))
+}
+
+/// The test for the requests that haproxy answers because of `monitor-uri` or `stats`.
+fn uri_test(statement: &Statement) -> Option<Test> {
+    let uri = match (statement.keyword(), statement.word(1)) {
+        ("monitor-uri", uri) => uri,
+        ("stats", "uri") => statement.word(2),
+        ("stats", _) => STATS_URI,
+        _ => return None,
+    };
+    Some(match uri.split_once('?') {
+        Some((path, _)) => Test::All(vec![Test::path(path), Test::UNKNOWN]),
+        None if statement.keyword() == "stats" => Test::prefix(uri).exactly(),
+        None => Test::path(uri),
+    })
 }
 
 /// Evaluates a test after the changes in `outcome`, which may have replaced the host.
@@ -209,18 +235,16 @@ fn action(context: &mut Context<'_>, rule: &Statement, facts: Facts) -> Option<A
         "set-path" | "set-pathq" | "set-uri" | "replace-path" | "replace-pathq" | "replace-uri" => {
             return close(REWRITE_REASON).and(Some(Action::Rewrite));
         }
-        "monitor-uri" if !rule.word(1).contains('?') => {
+        "monitor-uri" => {
             rule.take(1);
             Action::Answer(status(200).into())
         }
-        // With a query, the URI leaves the path itself to the servers.
-        "monitor-uri" | "stats" if rule.word(rule.len() - 1).contains('?') => return None,
         "stats" => {
-            context.explain(
-                rule,
-                Class::NotNeeded,
-                "there is no statistics page, so these requests receive 404",
-            );
+            let reason = match uri_test(rule).is_some_and(|test| test.has_unknown_part()) {
+                true => "there is no statistics page",
+                false => "there is no statistics page, so these requests receive 404",
+            };
+            context.explain(rule, Class::NotNeeded, reason);
             Action::Answer(status(404).into())
         }
         "redirect" | "return" => {
@@ -331,6 +355,9 @@ fn edit(
     }
     let removal = Edit::new(false, name, None).filter(|_| !in_response);
     match (&exact, &removal) {
+        (Some(_), _) if value.is_some() && name.eq_ignore_ascii_case("authorization") => {
+            context.explain(rule, Class::Approximated, CREDENTIAL_REASON);
+        }
         (Some(_), _) if rule.words_from(0).take(2).any(|word| word.contains("add")) => {
             context.explain(rule, Class::Approximated, "replaces an existing header of this name");
         }

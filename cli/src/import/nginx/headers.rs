@@ -3,7 +3,9 @@
 use super::directives::Levels;
 use crate::import::Class;
 use crate::import::context::Context;
-use crate::import::model::{FORGEABLE_REASON, FORWARDED_REASON, HEADER_REASON, Host};
+use crate::import::model::{
+    CREDENTIAL_REASON, FORGEABLE_REASON, FORWARDED_REASON, HEADER_REASON, Host,
+};
 use crate::import::routing::Edit;
 use crate::import::statement::Statement;
 use crate::import::values::split_port;
@@ -62,6 +64,7 @@ pub fn proxy_headers<'s>(
             ("x-forwarded-for", "$proxy_add_x_forwarded_for" | "$remote_addr")
             | ("x-forwarded-proto", "$scheme")
             | ("x-forwarded-host", "$host" | "$http_host") => Some(FORWARDED_REASON),
+            (name, _) if repeats_client(name, value) => Some("proxies pass on the client's header"),
             _ => None,
         };
         if let Some(reason) = not_needed {
@@ -73,6 +76,11 @@ pub fn proxy_headers<'s>(
             value.and_then(|value| Edit::new(false, name, Some(&*value).filter(|v| !v.is_empty())));
         let removal = Edit::new(false, name, None);
         match (&exact, &removal) {
+            (Some(edit), _)
+                if edit.value.is_some() && name.eq_ignore_ascii_case("authorization") =>
+            {
+                context.explain(statement, Class::Approximated, CREDENTIAL_REASON)
+            }
             (Some(_), _) => statement.take_first(3),
             (None, Some(_)) => context.explain(statement, Class::LeftOut, FORGEABLE_REASON),
             (None, None) => context.explain(statement, Class::LeftOut, HEADER_REASON),
@@ -89,6 +97,14 @@ pub fn proxy_headers<'s>(
             .filter_map(|statement| statement.value(1, |name| Edit::new(true, name, None))),
     );
     edits
+}
+
+/// Whether a value is the client's own header of this name, which is in lower case, and proxies leave that unchanged.
+fn repeats_client(name: &str, value: &str) -> bool {
+    let variable = name.replace('-', "_");
+    !name.starts_with("x-forwarded-")
+        && (value.eq_ignore_ascii_case(&format!("$http_{variable}"))
+            || (name, value) == ("content-type", "$content_type"))
 }
 
 /// Decides whether the requests for a server's own names keep their `Host`, although nginx replaces it.

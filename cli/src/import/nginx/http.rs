@@ -6,7 +6,7 @@ use holdfast_schema::config::{AccessLog, ListenerProtocol, LogFormat};
 
 use super::directives::{self, Levels, Script};
 use super::harmless::Module;
-use super::locations::{Location, Reader};
+use super::locations::{Kind, Location, Reader};
 use super::selection::{self, Names, Server};
 use super::sockets::{self, Listen};
 use super::{Scope, access};
@@ -75,6 +75,9 @@ pub fn read<'s>(
         if block.last("location").is_some() && block.all("location").all(is_status) {
             context.explain(block, Class::NotNeeded, MONITORING_REASON);
         } else if block.is_handled() {
+            for named in block.all("location").filter(|location| !location.is_handled()) {
+                context.explain(named, Class::LeftOut, "proxies have no internal redirects");
+            }
             Module::Http.explain_rest(context, &block.children);
         } else {
             context.explain(block, Class::LeftOut, super::UNUSED_REASON);
@@ -91,11 +94,14 @@ fn service<'s>(
 ) -> Result<Option<Service>, Error> {
     let mut reader = Reader { scope, model, cells: Cells::default(), forwarding: Vec::new() };
     let (mut servers, mut names) = (Vec::new(), HashSet::new());
-    for block in blocks {
+    let mut cells = Cells::default();
+    for (index, block) in blocks.iter().enumerate() {
         let inherited = scope.statements.len() / 8 + scope.settings.rules.len();
         context.spend(block.place, inherited + block.children.len() / 4 + 200)?;
         let names = Names::read(context, block, &mut names);
+        let only_names = names.exact().filter(|_| index != *default);
         servers.push(server(context, &mut reader, front, block, names)?);
+        cells.merge(std::mem::take(&mut reader.cells), only_names);
     }
     let is_useful = |server: &Server<'_>| {
         server.scripts.iter().any(Script::answers)
@@ -118,7 +124,7 @@ fn service<'s>(
     closed_by.iter().for_each(|listen| service.close(context, &listen.origin(), UNKNOWN_CAUSE));
     settings(context, &reader, &main, &servers, &mut service);
     scope.limit(main.last("limit_conn"), &mut service);
-    routing::apply(context, &mut service, &reader.cells, |cell| {
+    routing::apply(context, &mut service, &cells, |cell| {
         selection::decide(&servers, *default, cell)
     })?;
     Ok(Some(service))
@@ -147,7 +153,10 @@ fn server<'s>(
         rules.clone_from(&reader.scope.settings.rules);
     }
     let scripts = directives::scripts(context, &levels, block, &mut reader.cells);
-    let locations = reader.locations(context, &levels, block, &rules)?;
+    let mut locations = reader.locations(context, &levels, block, &rules)?;
+    if !locations.iter().any(|location| location.kind != Kind::Exact && location.path == "/") {
+        locations.extend(reader.implicit_location(context, &levels, block, rules)?);
+    }
     Ok(Server { block, levels, names, scripts, locations, closed_by: None })
 }
 

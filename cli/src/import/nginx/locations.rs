@@ -4,7 +4,7 @@ use holdfast_schema::config::{BackendProtocol, Scheduler};
 
 use super::directives::{self, Levels, Script};
 use super::harmless::Module;
-use super::{Scope, access, headers};
+use super::{Scope, access, headers, variables};
 use crate::import::certificates::SYSTEM_CA;
 use crate::import::context::Context;
 use crate::import::model::{MONITORING_REASON, Model, Pool, REWRITE_REASON, Rule};
@@ -72,14 +72,7 @@ impl<'s> Reader<'_, 's> {
                 "^~" => (Kind::FinalPrefix, literal(path, Test::prefix)),
                 "~" => (Kind::Pattern, Test::path_pattern(path).exactly()),
                 "~*" => (Kind::Pattern, Test::path_pattern(path).exactly().or_similar()),
-                "@" => {
-                    context.explain(
-                        statement,
-                        Class::LeftOut,
-                        "proxies have no internal redirects",
-                    );
-                    continue;
-                }
+                "@" => continue,
                 _ => (Kind::Pattern, Test::UNKNOWN),
             };
             statement.take_first(3);
@@ -125,32 +118,97 @@ impl<'s> Reader<'_, 's> {
                 test,
                 rules,
             };
-            self.content(context, &levels, &mut location)?;
-            location.edits.extend(headers::added_headers(context, &levels));
-            let edits = location.edits.iter().map(Edit::size).sum();
-            self.cells.edits = self.cells.edits.max(edits);
-            context.spend(statement.place, edits)?;
+            self.complete(context, &levels, &mut location)?;
             Module::Http.explain_rest(context, &statement.children);
             locations.push(location);
         }
         Ok(locations)
     }
 
-    /// Reads where a location sends its requests.
-    fn content(
+    /// The location for the requests that match no other, if a server's `try_files` passes them on.
+    pub fn implicit_location(
+        &mut self,
+        context: &mut Context<'_>,
+        levels: &Levels<'s>,
+        server: &'s Statement,
+        rules: Vec<Rule>,
+    ) -> Result<Option<Location<'s>>, Error> {
+        if fallback(levels, server).is_none() {
+            return Ok(None);
+        }
+        let mut location = Location {
+            statement: server,
+            kind: Kind::Prefix,
+            path: "",
+            test: true.into(),
+            attracts_parent: false,
+            scripts: Vec::new(),
+            rules,
+            closed_by: levels.restrictions.clone(),
+            pool: None,
+            edits: Vec::new(),
+            keeps_named_hosts: false,
+            nested: Vec::new(),
+        };
+        self.complete(context, levels, &mut location)?;
+        Ok(Some(location))
+    }
+
+    /// Reads the pool and the header changes of a location, from its own block or from its [`fallback`].
+    fn complete(
         &mut self,
         context: &mut Context<'_>,
         levels: &Levels<'s>,
         location: &mut Location<'s>,
     ) -> Result<(), Error> {
         let block = location.statement;
+        let named = fallback(levels, block);
+        let mut levels = levels.clone();
+        if let Some((try_files, named)) = named {
+            context.spend(named.place, named.children.len() + levels.restrictions.len())?;
+            let reason = "proxies serve no files, so the servers of the named location would also receive the \
+                          requests for existing files";
+            context.explain(try_files, Class::LeftOut, reason);
+            named.take_all();
+            // A named location inherits from its server, and has its own access rules and restrictions.
+            levels.blocks.truncate(2);
+            levels = levels.inside(named);
+            location.closed_by.push(try_files);
+            location.closed_by.extend(&levels.restrictions);
+            location.closed_by.extend(named.all("if return rewrite internal"));
+            if block.last("allow deny").or(named.last("allow deny")).is_some() {
+                location.closed_by.extend(levels.all("deny"));
+            }
+        }
+        self.content(context, &levels, named.map_or(block, |(_, named)| named), location)?;
+        location.edits.extend(headers::added_headers(context, &levels));
+        named.inspect(|(_, named)| Module::Http.explain_rest(context, &named.children));
+        let edits = location.edits.iter().map(Edit::size).sum();
+        self.cells.edits = self.cells.edits.max(edits);
+        context.spend(block.place, edits)
+    }
+
+    /// Reads where `block` sends the requests of a location.
+    fn content(
+        &mut self,
+        context: &mut Context<'_>,
+        levels: &Levels<'s>,
+        block: &'s Statement,
+        location: &mut Location<'s>,
+    ) -> Result<(), Error> {
         let Some(pass) =
             block.last("proxy_pass grpc_pass").filter(|_| block.last("internal").is_none())
         else {
             if let Some(statement) = block.last("stub_status") {
                 context.explain(statement, Class::NotNeeded, MONITORING_REASON);
             } else if let Some(statement) = block.last("internal") {
-                context.explain(statement, Class::LeftOut, "proxies have no internal redirects");
+                for statement in block.all("proxy_pass grpc_pass").chain([statement]) {
+                    context.explain(
+                        statement,
+                        Class::LeftOut,
+                        "proxies have no internal redirects",
+                    );
+                }
             } else if location.scripts.is_empty() && access::verdict(&location.rules) != Some(false)
             {
                 let reason = "proxies serve no files and use only HTTP with servers, so its requests get 404";
@@ -159,7 +217,12 @@ impl<'s> Reader<'_, 's> {
             return Ok(());
         };
         let module = pass.keyword().trim_end_matches("_pass");
-        let (scheme, rest) = pass.take(1).split_once("://").unwrap_or(("", pass.word(1)));
+        // The variables of a named location may have been set in another location.
+        let resolved = std::ptr::eq(block, location.statement)
+            .then(|| variables::resolve(levels, pass.word(1)))
+            .flatten();
+        let url = resolved.as_deref().unwrap_or(pass.take(1));
+        let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
         let keeps_target = rest.ends_with("$request_uri");
         let rest = rest.strip_suffix("$request_uri").unwrap_or(rest);
         let (authority, path) = match rest.starts_with("unix:") {
@@ -179,7 +242,12 @@ impl<'s> Reader<'_, 's> {
             return Ok(());
         };
         location.closed_by.extend(block.last("try_files"));
-        if !path.is_empty() && path != if keeps_target { "/" } else { location.path } {
+        // After a variable, a path replaces the request's whole path, and not only the location's prefix.
+        let is_same = match keeps_target {
+            true => path == "/",
+            false => resolved.is_none() && path == location.path,
+        };
+        if !path.is_empty() && !is_same {
             context.note(&pass.origin(), Class::LeftOut, REWRITE_REASON);
             location.closed_by.push(pass);
         }
@@ -205,11 +273,25 @@ impl<'s> Reader<'_, 's> {
             Some(self.scope.variant(context, upstream.pool, wanted.connection, self.model)?);
         location.edits =
             headers::proxy_headers(context, levels, module, authority, &mut location.closed_by);
-        location.keeps_named_hosts =
-            headers::keeps_named_hosts(context, levels, pass, authority, &location.edits);
+        // nginx corrects no redirects by default if `proxy_pass` has variables.
+        location.keeps_named_hosts = resolved.is_none()
+            && headers::keeps_named_hosts(context, levels, pass, authority, &location.edits);
         self.forwarding.push((levels.clone(), pass, upstream.scheduler));
         Ok(())
     }
+}
+
+/// The `try_files` of a block, and the named location that passes on the requests for which it finds no file.
+fn fallback<'s>(
+    levels: &Levels<'s>,
+    block: &'s Statement,
+) -> Option<(&'s Statement, &'s Statement)> {
+    let try_files = block
+        .last("try_files")
+        .filter(|_| block.last("proxy_pass grpc_pass internal").is_none())?;
+    let name = Some(try_files.word(try_files.len() - 1)).filter(|name| name.starts_with('@'))?;
+    let named = levels.blocks[1].iter().find(|s| s.keyword() == "location" && s.word(1) == name)?;
+    named.last("proxy_pass grpc_pass").map(|_| (try_files, named))
 }
 
 /// Splits the arguments of `location` into modifier and path. nginx needs no space between them.

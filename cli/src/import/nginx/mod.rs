@@ -11,6 +11,7 @@ mod sockets;
 mod stream;
 mod syntax;
 mod upstream;
+mod variables;
 
 use std::cell::RefCell;
 use std::collections::HashMap;

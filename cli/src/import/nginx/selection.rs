@@ -59,6 +59,13 @@ impl<'s> Names<'s> {
         names
     }
 
+    /// The names, if all of them are exact.
+    pub fn exact(&self) -> Option<Vec<String>> {
+        let name =
+            |test: &Test| if let Test::Host(name) = test { Some(name.clone()) } else { None };
+        self.others.is_empty().then(|| self.tests.iter().map(name).collect())?
+    }
+
     /// Whether a name that rules cannot match may take precedence over `matched`, or over the default server.
     fn may_outrank(&self, matched: Option<&Test>) -> bool {
         match matched {

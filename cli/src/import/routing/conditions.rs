@@ -1,10 +1,11 @@
 //! Defines conditions on a request, and evaluates them for whole sets of requests.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 
 use holdfast_schema::config::RuleSpec;
 
 use super::is_valid;
+use super::patterns::alternatives;
 
 /// The extent to which the requests of a [`Cell`] meet a condition. The order is such that a conjunction has the
 /// minimum of its parts, and a disjunction has the maximum.
@@ -46,8 +47,14 @@ pub struct Cells {
     pub(super) hosts: BTreeSet<String>,
     /// Each path, after whether it is exact.
     pub(super) paths: BTreeSet<(bool, String)>,
+    /// Sets of further paths, each of which is distinguished only for some host names.
+    pub(super) private_paths: Vec<BTreeSet<(bool, String)>>,
+    /// For each such host name, an index into `private_paths`.
+    pub(super) owners: HashMap<String, usize>,
     /// The number of comparisons that evaluate one cell.
     pub(super) cost: usize,
+    /// The highest number of further comparisons for a host name in `owners`.
+    pub(super) private_cost: usize,
     /// The total size of the header changes that one cell may receive.
     pub edits: usize,
 }
@@ -117,8 +124,15 @@ impl Test {
         }
     }
 
-    /// Tests the path with a regular expression. Only literal text after `^` is understood.
+    /// Tests the path with a regular expression. Only alternatives of literal text after `^` are understood.
     pub fn path_pattern(pattern: &str) -> Test {
+        match alternatives(pattern) {
+            Some(all) => Test::Any(all.iter().map(|one| Test::path_branch(one)).collect()),
+            None => Test::path_branch(pattern),
+        }
+    }
+
+    fn path_branch(pattern: &str) -> Test {
         let Some(mut rest) = pattern.strip_prefix('^').filter(|_| !pattern.contains('|')) else {
             return Test::UNKNOWN;
         };
@@ -148,6 +162,7 @@ impl Test {
     pub fn exactly(self) -> Test {
         match self {
             Test::Prefix(prefix) if !prefix.ends_with('/') => Test::Start(prefix),
+            Test::Any(tests) => Test::Any(tests.into_iter().map(Test::exactly).collect()),
             test => test,
         }
     }
@@ -228,6 +243,19 @@ impl Test {
 }
 
 impl Cells {
+    /// Adds the cells of a virtual host. `names` are its host names, if it receives no requests for other hosts.
+    pub fn merge(&mut self, other: Cells, names: Option<Vec<String>>) {
+        self.hosts.extend(other.hosts);
+        self.edits = self.edits.max(other.edits);
+        let Some(names) = names else {
+            self.cost += other.cost;
+            return self.paths.extend(other.paths);
+        };
+        self.private_cost = self.private_cost.max(other.cost);
+        self.owners.extend(names.into_iter().map(|name| (name, self.private_paths.len())));
+        self.private_paths.push(other.paths);
+    }
+
     /// Adds the hosts and paths that a test distinguishes.
     pub fn add(&mut self, test: &Test) {
         self.cost += test.size();

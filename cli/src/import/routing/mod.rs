@@ -9,6 +9,7 @@
 
 mod conditions;
 mod outcome;
+mod patterns;
 
 use std::collections::BTreeMap;
 
@@ -68,23 +69,20 @@ pub fn apply<'s>(
     cells: &Cells,
     decide: impl Fn(&Cell<'_>) -> Outcome<'s>,
 ) -> Result<(), Error> {
-    // Both lists begin with their least specific item.
+    // The list begins with its least specific item.
     let mut hosts: Vec<&str> = cells.hosts.iter().map(String::as_str).chain([""]).collect();
     hosts.sort_by_key(
         |host| if host.starts_with('.') { host.len() } else { host.len().min(1) << 16 },
     );
-    let mut paths: Vec<(bool, &str)> = cells.paths.iter().map(|(e, p)| (*e, p.as_str())).collect();
-    paths.sort_by_key(|&(exact, path)| (exact, path.trim_end_matches('*'), !path.ends_with('*')));
-    paths.retain(|path| *path != (false, ""));
-    paths.insert(0, (false, ""));
-    let cost =
-        (cells.cost + hosts.len() + paths.len()) / COMPARISONS_PER_ITEM + cells.edits / 4 + 1;
-    let work = hosts.len().saturating_mul(paths.len()).saturating_mul(cost);
-    context.spend(service.origin.place, work.min(usize::MAX / 2))?;
+    let comparisons = cells.cost + cells.private_cost + hosts.len();
 
     let mut closers = BTreeMap::new();
     let mut tables: Vec<(&str, Vec<Entry<'_>>)> = Vec::new();
     for host in hosts {
+        let paths = paths(cells, host);
+        let cost = (comparisons + paths.len()) / COMPARISONS_PER_ITEM + cells.edits / 4 + 1;
+        context
+            .spend(service.origin.place, paths.len().saturating_mul(cost).min(usize::MAX / 2))?;
         let is_wider =
             |other: &str| other.is_empty() || other.starts_with('.') && host.ends_with(other);
         let wider = tables.iter().filter(|(other, _)| is_wider(other));
@@ -115,6 +113,18 @@ pub fn apply<'s>(
     service.options.http.rules = list(tables);
     move_to_listener(service);
     Ok(())
+}
+
+/// The paths of a host's cells, each after whether it is exact, from the least to the most specific.
+fn paths<'c>(cells: &'c Cells, host: &str) -> Vec<(bool, &'c str)> {
+    let private = cells.owners.get(host).map(|index| &cells.private_paths[*index]);
+    let all = cells.paths.iter().chain(private.into_iter().flatten());
+    let mut paths: Vec<_> = all.map(|(exact, path)| (*exact, path.as_str())).collect();
+    paths.sort_by_key(|&(exact, path)| (exact, path.trim_end_matches('*'), !path.ends_with('*')));
+    paths.dedup();
+    paths.retain(|path| *path != (false, ""));
+    paths.insert(0, (false, ""));
+    paths
 }
 
 /// Lists the rules from the most to the least specific. Host names with equal tables share their rules.

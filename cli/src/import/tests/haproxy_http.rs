@@ -4,7 +4,7 @@ use holdfast_schema::config::shadowed_rules;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use super::Class::{Certificate, LeftOut};
+use super::Class::{Approximated, Certificate, LeftOut};
 use super::{HAPROXY_HTTP, Outcome, imported};
 
 /// Imports a frontend whose rules begin in line 5, with the backends `a`, `b` and `locked`.
@@ -88,6 +88,35 @@ fn lost_setting_of_backend_closes_only_its_rules() {
 #[test]
 fn statistics_page_is_not_forwarded() {
     frontend("stats uri /stats").routes(80, &[("h/stats", "404"), ("h/", "a")]);
+}
+
+#[test]
+fn own_uri_with_query_closes_its_path() {
+    for (rules, path) in [
+        ("stats uri /s?stats", "h/s"),
+        ("monitor-uri /m?up", "h/m"),
+        ("stats enable", "h/haproxy"),
+        ("stats admin if TRUE\nstats auth a:b", "h/haproxy"),
+    ] {
+        frontend(rules)
+            .routes(80, &[(path, "review"), (&format!("{path}/x"), "a"), ("h/", "a")])
+            .notes(5, LeftOut, "review-N");
+    }
+    frontend("stats enable\nstats uri /s").routes(80, &[("h/haproxy", "a")]);
+}
+
+#[test]
+fn lost_monitor_condition_is_reported() {
+    frontend("monitor-uri /m\nmonitor fail if { nbsrv(a) lt 1 }").notes(
+        6,
+        LeftOut,
+        "always answered with 200",
+    );
+}
+
+#[test]
+fn copied_credential_gets_note() {
+    frontend("http-request set-header Authorization eDp5").notes(5, Approximated, "credential");
 }
 
 #[test]

@@ -6,6 +6,7 @@ mod fuzz;
 mod haproxy_http;
 mod nginx_http;
 mod nginx_restrictions;
+mod nginx_sites;
 mod programs;
 mod properties;
 mod saved_files;

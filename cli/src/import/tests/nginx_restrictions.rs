@@ -258,3 +258,24 @@ fn own_names_keep_their_host_for_redirects() {
         "proxy_redirect",
     );
 }
+
+#[test]
+fn unsupported_wildcard_closes_includer() {
+    struct Empty;
+    impl Files for Empty {
+        fn find(&self, _: &str, _: &str) -> Result<Vec<String>, String> {
+            Err(NO_MATCH.to_owned())
+        }
+
+        fn read(&self, _: &str) -> Result<Vec<u8>, String> {
+            unreachable!("no file was found")
+        }
+    }
+    for pattern in ["[0-9]*.conf", "??-*.conf"] {
+        let text = format!(
+            "stream {{ include {pattern}; server {{ listen 1; proxy_pass 10.9.1.1:1; }} }}"
+        );
+        let result = import("main", text.as_bytes(), &Options::default(), &Empty).0.unwrap();
+        assert!(result.text.contains("0.0.0.0/0"), "{}", result.text);
+    }
+}
