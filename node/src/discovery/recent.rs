@@ -1,8 +1,8 @@
 //! Completes a DNS answer with the addresses of recent answers, because an answer may list only a part of a name's
 //! addresses without any sign of that. This module does no I/O.
 //!
-//! A source *samples* if it returns a random part of its addresses each time. It is recognised by an answer in which
-//! one address returns while another one goes missing.
+//! A source *samples* if it returns a random part of its addresses each time. It is recognised by several answers in a
+//! row in each of which one address returns while another one goes missing.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
@@ -20,6 +20,9 @@ const MAX_MISSES: u32 = 100;
 /// A source that samples keeps an address until its absence is less likely than this to be chance.
 const NEGLIGIBLE_CHANCE: f64 = 1e-6;
 
+/// The number of answers in a row that must show a sign of sampling. A name that moves back shows one sign.
+const MIN_SIGNS: u32 = 3;
+
 /// The number of answers for which a source counts as sampling after the last sign of that.
 const SAMPLING_ANSWERS: u32 = 30;
 
@@ -29,11 +32,13 @@ struct Known {
     misses: u32,
     /// The probability that random samples would have lacked the address that often.
     chance: f64,
+    /// Whether the address is added to answers that lack it. Only an answer that has the address sets this again.
+    is_kept: bool,
 }
 
 impl Known {
     fn new(entry: Entry) -> (SocketAddr, Known) {
-        (entry.address, Known { entry, misses: 0, chance: 1.0 })
+        (entry.address, Known { entry, misses: 0, chance: 1.0, is_kept: true })
     }
 }
 
@@ -42,12 +47,14 @@ pub struct Recent {
     known: BTreeMap<SocketAddr, Known>,
     /// The number of further answers for which the source counts as sampling.
     sampling: u32,
+    /// The number of answers in a row that showed a sign of sampling.
+    signs: u32,
 }
 
 impl Recent {
     /// Begins with the entries that the source has in the cluster's state, so that a new leader keeps them.
     pub fn new(listed: impl IntoIterator<Item = Entry>) -> Recent {
-        Recent { known: listed.into_iter().map(Known::new).collect(), sampling: 0 }
+        Recent { known: listed.into_iter().map(Known::new).collect(), sampling: 0, signs: 0 }
     }
 
     /// Adds the addresses that an answer may lack by chance. Returns whether the query should be repeated soon, to
@@ -66,6 +73,13 @@ impl Recent {
             let lookup = (Family::of(address.ip()), address.port());
             !present.contains(address) && !answer.failed_lookups.contains(&lookup)
         };
+        // A server that shortens an answer leaves more than one record in it.
+        let families: HashSet<bool> = present.iter().map(SocketAddr::is_ipv4).collect();
+        if families.len() == present.len() {
+            self.known.retain(|address, _| !is_missing(address));
+            (self.sampling, self.signs) = (0, 0);
+            return false;
+        }
         let has_room = self.known.len() <= 2 * limits::BACKENDS;
         let mut any_left = false;
         self.known.retain(|address, known| {
@@ -77,15 +91,18 @@ impl Recent {
             let may_be_chance = known.chance >= NEGLIGIBLE_CHANCE && known.misses < MAX_MISSES;
             has_room && (known.misses < MIN_MISSES || may_be_chance)
         });
-        self.sampling = match any_returned && any_left {
+        self.signs = if any_returned && any_left { self.signs.saturating_add(1) } else { 0 };
+        let needed_signs = if self.sampling > 0 { 1 } else { MIN_SIGNS };
+        self.sampling = match self.signs >= needed_signs {
             true => SAMPLING_ANSWERS,
             false => self.sampling.saturating_sub(1),
         };
         let samples = self.sampling > 0;
-        let kept = self.known.values().filter(|known| {
-            is_missing(&known.entry.address) && (samples || known.misses < MIN_MISSES)
-        });
-        let kept: Vec<Entry> = kept.map(|known| known.entry).collect();
+        let mut kept = Vec::new();
+        for known in self.known.values_mut().filter(|known| is_missing(&known.entry.address)) {
+            known.is_kept &= samples || known.misses < MIN_MISSES;
+            kept.extend(known.is_kept.then_some(known.entry));
+        }
         answer.entries.extend(&kept);
         !kept.is_empty() && !samples
     }
@@ -123,6 +140,35 @@ mod tests {
     }
 
     #[test]
+    fn single_address_counts_at_once() {
+        let mut recent = Recent::new([1, 2].map(entry));
+        for host in [1, 2, 1, 2, 3, 2, 1] {
+            assert_eq!(complete(&mut recent, [host]), (1, false));
+        }
+    }
+
+    #[test]
+    fn name_that_moves_back_is_not_mistaken_for_sampling() {
+        let mut recent = Recent::new([1, 2].map(entry));
+        for hosts in [[3, 4], [1, 2], [3, 4], [5, 6], [3, 4], [1, 2]] {
+            let results = [0; 3].map(|_| complete(&mut recent, hosts));
+            assert_eq!(results, [(4, true), (4, true), (2, false)]);
+        }
+    }
+
+    #[test]
+    fn dropped_address_is_not_revived_by_sampling() {
+        let mut recent = Recent::new([1, 2, 3, 4].map(entry));
+        for _ in 0..MIN_MISSES {
+            complete(&mut recent, 2..=4);
+        }
+        for hosts in [[2, 3], [3, 4], [2, 4]].repeat(3) {
+            assert_eq!(complete(&mut recent, hosts).0, 3);
+        }
+        assert!(recent.sampling > 0);
+    }
+
+    #[test]
     fn failed_lookups_do_not_count_as_misses() {
         let mut recent = Recent::new([entry(1)]);
         let other = Entry::new("[2001:db8::1]:80".parse().unwrap(), None, None);
@@ -135,12 +181,12 @@ mod tests {
             }));
             assert_eq!(complete(&mut recent, []), (0, false));
         }
-        assert_eq!(complete(&mut recent, [2]), (3, true));
+        assert_eq!(complete(&mut recent, [2, 3]), (4, true));
     }
 
     #[test]
     fn random_samples_yield_a_stable_set() {
-        for (size, all) in [(19, 40), (8, 40), (4, 6), (1, 2)] {
+        for (size, all) in [(19, 40), (8, 40), (4, 6), (2, 3)] {
             let (mut recent, mut rng) = (Recent::new([]), StdRng::seed_from_u64(1));
             let mut sample =
                 |all: u8| complete(&mut recent, (0..all).choose_multiple(&mut rng, size)).0;
