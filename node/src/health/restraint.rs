@@ -15,7 +15,10 @@ const MAX_PATIENCE: Duration = Duration::from_secs(64 * 60);
 const FIRST_PAUSE: Duration = Duration::from_secs(60);
 const MAX_PAUSE: Duration = Duration::from_secs(16 * 60);
 
-/// How long a check that the server has not finished keeps the next check from starting.
+/// The number of failed TLS handshakes in a row after which logins pause.
+const MAX_FAILED_HANDSHAKES: u32 = 3;
+
+/// How long a login that the server has not finished keeps the next check from starting.
 ///
 /// A server that delays a login keeps the connection's slot even if the client disconnects, so abandoned checks would
 /// fill the server. The first unfinished check is not awaited, so that one stalled connection counts as one failure.
@@ -31,6 +34,11 @@ impl Patience {
         }
         abandons
     }
+
+    /// The time for which an unfinished check of this age is still awaited.
+    pub fn remaining(&self, age: Duration) -> Duration {
+        self.0.saturating_sub(age)
+    }
 }
 
 /// The pause after a rejected login. Servers lock an account after some rejected logins in a row.
@@ -39,6 +47,7 @@ pub struct LoginPause {
     length: Duration,
     /// The end of the pause, and the reason for the rejection.
     current: Option<(Instant, String)>,
+    failed_handshakes: u32,
 }
 
 impl LoginPause {
@@ -46,6 +55,14 @@ impl LoginPause {
     pub fn start(&mut self, reason: String, now: Instant) {
         self.length = (self.length * 4).clamp(FIRST_PAUSE, MAX_PAUSE);
         self.current = Some((now + self.length, reason));
+    }
+
+    /// Records whether a check failed in its TLS handshake, and starts a pause if that has happened repeatedly.
+    pub fn record_handshake(&mut self, failure: Option<String>, now: Instant) {
+        self.failed_handshakes = failure.as_ref().map_or(0, |_| self.failed_handshakes + 1);
+        if let Some(reason) = failure.filter(|_| self.failed_handshakes >= MAX_FAILED_HANDSHAKES) {
+            self.start(reason, now);
+        }
     }
 
     /// The result of a check during the pause, or `None` if the check may log in.

@@ -44,6 +44,10 @@ pub(super) struct Progress {
     pub(super) unparsed: Option<String>,
     /// The reason for a failure that the server counts against the check's account or host.
     pub(super) rejection: Option<String>,
+    /// The reason for a failed TLS handshake that the server counts against the check's host.
+    pub(super) failed_handshake: Option<String>,
+    /// Whether the server has begun a login that it has not accepted. The server may delay the end of such a login.
+    pub(super) in_login: bool,
     /// The reason why this check can miss a fault.
     pub(super) warning: Option<&'static str>,
 }

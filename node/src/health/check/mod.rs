@@ -47,7 +47,7 @@ async fn exchange(
         CheckType::Grpc => grpc::check(dialer.connect().await?, target, password).await,
         CheckType::Redis => redis::check(dialer.connect().await?, check, password).await,
         CheckType::Mysql => mysql::check(dialer.connect().await?, target, password).await,
-        CheckType::Postgresql => postgresql::check(dialer.connect().await?, target, password).await,
+        CheckType::Postgresql => postgresql::check(dialer, target, password).await,
         CheckType::Smtp => smtp::check(dialer.connect().await?, target).await,
         CheckType::Program => programs.run(target).await,
     }
@@ -56,7 +56,7 @@ async fn exchange(
 /// Whether servers of this type have a limited number of connection slots, and do not notice that a client has
 /// disconnected while they delay a reply. Their checks continue after the timeout.
 fn keeps_abandoned_slots(kind: CheckType) -> bool {
-    matches!(kind, CheckType::Mysql | CheckType::Postgresql | CheckType::Smtp)
+    matches!(kind, CheckType::Mysql | CheckType::Postgresql)
 }
 
 /// The result of a check that has not ended within its timeout.

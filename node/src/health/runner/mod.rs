@@ -279,7 +279,7 @@ impl Runner {
     fn record(&self, id: BackendId, target: &Target, outcome: CheckOutcome) {
         let counter = match &outcome.result {
             Ok(()) => &self.counters.passed,
-            Err(Failure::Backend(_)) => &self.counters.failed,
+            Err(Failure::Backend(_) | Failure::SetupAndBackend(_)) => &self.counters.failed,
             Err(Failure::Unverifiable) => return,
             Err(Failure::Local(reason) | Failure::Setup(reason)) => {
                 self.warn(reason);
@@ -350,9 +350,11 @@ impl Runner {
         let mut cached = self.counts.lock();
         if cached.0 != generation {
             let backends = self.backends.lock();
-            let unreported = backends.values().filter(|state| state.healthy().is_none()).count();
+            let is_unchecked =
+                |state: &&BackendState| state.healthy().is_none() && !state.is_uncheckable();
+            let unchecked = backends.values().filter(is_unchecked).count();
             let uncheckable = backends.values().filter(|state| state.is_uncheckable()).count();
-            *cached = (generation, Counts { unchecked: unreported - uncheckable, uncheckable });
+            *cached = (generation, Counts { unchecked, uncheckable });
         }
         cached.1
     }

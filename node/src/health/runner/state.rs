@@ -61,6 +61,9 @@ pub(super) struct BackendState {
     /// Whether the latest check ended with [`Failure::Setup`]. This director then does not report on the backend, so
     /// that its outdated result cannot outvote the other directors.
     uncheckable: bool,
+    /// The number of checks in a row that ended with [`Failure::SetupAndBackend`]. After `fall` of them, this director
+    /// reports the backend as unhealthy although it cannot run the whole check.
+    partial_failures: u8,
 }
 
 impl BackendState {
@@ -69,7 +72,11 @@ impl BackendState {
     }
 
     pub(super) fn healthy(&self) -> Option<bool> {
-        self.tracker.healthy().filter(|_| !self.uncheckable)
+        self.tracker.healthy().filter(|_| !self.uncheckable || self.fails_partial_check())
+    }
+
+    fn fails_partial_check(&self) -> bool {
+        self.target().is_some_and(|target| self.partial_failures >= target.health.fall.max(1))
     }
 
     pub(super) fn is_uncheckable(&self) -> bool {
@@ -103,11 +110,20 @@ impl BackendState {
             Err(Failure::Backend(reason)) => (Some(false), Some(reason)),
             // A local error is no evidence about the backend, so it does not count as a failure.
             Err(Failure::Local(reason) | Failure::Setup(reason)) => (None, Some(reason)),
+            Err(Failure::SetupAndBackend(reason)) => (None, Some(reason)),
             Err(Failure::Unverifiable) => return false,
         };
         self.reason = reason.map(|reason| printable(reason));
         self.check_warning = warning;
-        self.uncheckable |= matches!(result, Err(Failure::Setup(_)));
+        self.uncheckable |= matches!(result, Err(Failure::Setup(_) | Failure::SetupAndBackend(_)));
+        self.partial_failures = match result {
+            Err(Failure::SetupAndBackend(_)) => self.partial_failures.saturating_add(1),
+            Err(Failure::Local(_)) => self.partial_failures,
+            _ => 0,
+        };
+        if self.fails_partial_check() {
+            self.tracker.record(false, target.health.rise, 1);
+        }
         if let Some(success) = success {
             self.uncheckable = false;
             self.tracker.record(success, target.health.rise, target.health.fall);

@@ -232,7 +232,8 @@ async fn delayed_mysql_logins_do_not_fill_the_server() {
         assert_eq!(slots.lock().len(), 2);
         let local = &runner.local()[&WEB];
         assert_eq!(local.healthy, Some(healthy));
-        let expected = if healthy { "delays failed logins" } else { "no answer within 200 ms" };
+        let expected =
+            if healthy { "delays failed logins" } else { "200 ms; the next check waits" };
         assert!(local.explanation(local.healthy).unwrap().contains(expected), "{local:?}");
 
         accepting.abort();
@@ -243,8 +244,19 @@ async fn delayed_mysql_logins_do_not_fill_the_server() {
 }
 
 #[tokio::test]
-async fn missing_password_file_withdraws_report() {
-    let mut cache = group(WEB, 1, "127.0.0.1:1".parse().unwrap(), 50);
+async fn missing_password_file_withdraws_report_unless_backend_is_dead() {
+    let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut cache = group(WEB, 1, server.local_addr().unwrap(), 50);
+    cache.spec.health.timeout_ms = 20_000;
+    let accepting = tokio::spawn(async move {
+        let mut streams = Vec::new();
+        while let Ok((mut stream, _)) = server.accept().await {
+            let _ = stream.write_all(b"-NOAUTH\r\n").await;
+            let _ = stream.shutdown().await;
+            streams.push(stream);
+        }
+    });
+    cache.spec.health.check.writable = true;
     cache.spec.health.check.kind = CheckType::Redis;
     cache.spec.health.check.password_file = Some("absent".to_owned());
     let mut cluster = cluster();
@@ -254,6 +266,13 @@ async fn missing_password_file_withdraws_report() {
     runner.configure(&cluster);
     eventually("the check is prevented", || runner.uncheckable() == 1).await;
     assert!(runner.local()[&WEB].explanation(None).unwrap().contains("absent: No such file"));
+    eventually("checks repeat", || runner.counters.prevented.load(Ordering::Relaxed) > 4).await;
+    assert_eq!(runner.local()[&WEB].healthy, None);
+
+    accepting.abort();
+    eventually("the backend fails", || runner.local()[&WEB].healthy == Some(false)).await;
+    assert!(runner.local()[&WEB].explanation(Some(false)).unwrap().contains("No such file"));
+    assert_eq!((runner.uncheckable(), runner.unchecked()), (1, 0));
     std::fs::write(folder.path().join("absent"), "a").unwrap();
-    eventually("the check runs", || runner.local()[&WEB].healthy == Some(false)).await;
+    eventually("the whole check runs", || runner.uncheckable() == 0).await;
 }

@@ -52,7 +52,9 @@ fn mariadb_passes_only_while_it_serves_and_is_not_harmed() {
 
         let writer = format!("{LOGIN}, writable = true");
         site.expect(&writer, "").await;
-        sql(site, "SET GLOBAL read_only = 1");
+        sql(site, "SET GLOBAL tx_read_only = 1");
+        site.expect(&writer, "the server is read-only").await;
+        sql(site, "SET GLOBAL tx_read_only = 0; SET GLOBAL read_only = 1");
         site.expect(&writer, "the server is read-only").await;
         site.expect(LOGIN, "").await;
 

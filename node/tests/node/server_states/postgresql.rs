@@ -13,6 +13,7 @@ const UNPRIVILEGED: &str = "setpriv --reuid=nobody --regid=nogroup --clear-group
 const PROGRAMS: &str = "$(dirname $(ls -v /usr/lib/postgresql/*/bin/postgres | tail -1))";
 
 const ACCESS: &str = "local all all trust\nhost all open all trust\nhost all old all md5\nhost all plain all password\n\
+                      hostssl all clear all reject\n\
                       hostnossl all secure all reject\nhost all all all scram-sha-256\n";
 
 /// Starts a server with three slots for ordinary users. Even if it is killed, it leaves no shared memory behind.
@@ -94,7 +95,9 @@ async fn passwords_and_tls(site: &Site) {
         site,
         &[&probe, &plain, &secure, "SET password_encryption = md5", &old, "CREATE USER open"],
     );
-    for user in ["probe", "plain", "secure", "old"] {
+    sql(site, &[&create("clear")]);
+    site.expect("user = 'clear', password-file = 'right', starttls = true", "28000").await;
+    for user in ["probe", "plain", "secure", "old", "clear"] {
         site.expect(&format!("user = '{user}', password-file = 'right', writable = true"), "")
             .await;
     }

@@ -39,10 +39,9 @@ fn smtp_server_passes_only_while_it_serves() {
         // A server that is starting, or whose processes are all busy, leaves new connections in its backlog.
         server.signal(Signal::SIGSTOP);
         site.run(&format!("grep -q stopped /proc/{}/status", server.0.id()));
-        let (target, before) = (site.target(HASTY), site.open_connections());
+        let target = site.target(HASTY);
         let mut checker = Checker::new(&target, &site.settings);
         assert_reason(&repeat(&mut checker, 6).await, "no answer within 100 ms");
-        assert_eq!(site.open_connections(), before + 2);
         server.signal(Signal::SIGCONT);
         checker.finish().await;
 

@@ -88,16 +88,18 @@ impl Login<'_> {
         if self.tls {
             send(connection, 1, &request).await?;
             // A failed TLS handshake counts towards `max_connect_errors`.
-            connection.start_tls(target).await.map_err(|failure| match failure {
-                Failure::Backend(reason) => connection.reject(reason),
-                other => other,
-            })?;
+            let handshake = connection.start_tls(target).await;
+            if let Err(Failure::Backend(reason)) = &handshake {
+                connection.progress().failed_handshake = Some(reason.clone());
+            }
+            handshake?;
         }
         let method = if self.password.is_some() { greeting.method } else { NATIVE };
         let proof = self.proof(method, &greeting.nonce).unwrap_or_default();
         request
             .extend([self.user.as_bytes(), &[0, proof.len() as u8], &proof, method, &[0]].concat());
         connection.hides_replies = self.password.is_some();
+        connection.progress().in_login = true;
         // A server that has refused a PROXY header resets the connection. Its error can still be received.
         let _ = send(connection, 1 + u8::from(self.tls), &request).await;
         let (mut obstacle, mut has_password) = (None, self.password.is_some());

@@ -1,7 +1,7 @@
 //! Checks a MySQL or MariaDB server.
 //!
 //! The server blocks a host after `max_connect_errors` consecutive incomplete handshakes, but does not count a refused
-//! login as incomplete. The check therefore always completes a login, even if only the greeting decides the result.
+//! login as incomplete. The check therefore completes a login, even if only the greeting decides the result.
 
 mod login;
 mod packet;
@@ -28,6 +28,10 @@ const FAULTS: [u16; 7] = [1037, 1040, 1041, 1047, 1053, 1135, 3032];
 
 /// The errors for a wrong password, and for an account that wrong passwords have locked.
 const DENIED: [u16; 4] = [1045, 1698, 3955, 4150];
+
+/// Returns a row if transactions are read-only by default. The variable's name depends on the server's version.
+const READ_ONLY_DEFAULT: &str = "SHOW GLOBAL VARIABLES WHERE Value = 'ON' \
+                                 AND Variable_name IN ('tx_read_only', 'transaction_read_only')";
 
 /// The maximum number of packets in the reply to a query.
 const MAX_REPLY_PACKETS: usize = 8;
@@ -58,6 +62,7 @@ pub(super) async fn check(
         reply => reply?,
     };
     let Some(code) = error_code(&reply.payload) else {
+        connection.progress().in_login = false;
         connection.ending = Ending::Command(QUIT);
         return check_session(connection, target).await;
     };
@@ -92,18 +97,22 @@ async fn check_session(connection: &mut Connection, target: &Target) -> Result<(
         return Ok(());
     }
     query(connection, "SELECT @@global.read_only, @@global.innodb_read_only").await?;
-    match receive_row(connection).await?.as_slice() {
-        // Each value is preceded by its length. MariaDB 12 reports `read_only` as a word.
-        b"\x010\x010" | b"\x03OFF\x010" => Ok(()),
-        _ => Err(Failure::backend("the server is read-only")),
+    // Each value is preceded by its length. MariaDB 12 reports `read_only` as a word.
+    if matches!(receive_row(connection).await?.as_slice(), b"\x010\x010" | b"\x03OFF\x010") {
+        query(connection, READ_ONLY_DEFAULT).await?;
+        if receive_row(connection).await?.is_empty() {
+            return Ok(());
+        }
     }
+    Err(Failure::backend("the server is read-only"))
 }
 
 async fn query(connection: &mut Connection, statement: &str) -> Result<(), Failure> {
     send(connection, 0, &[&[QUERY], statement.as_bytes()].concat()).await
 }
 
-/// Receives a result with one row. An EOF packet follows the columns, and another one follows the row.
+/// Receives a result, and returns its last row, which is empty if there is none. An EOF packet follows the columns, and
+/// another one follows the rows.
 async fn receive_row(connection: &mut Connection) -> Result<Vec<u8>, Failure> {
     let (mut previous, mut has_columns) = (Vec::new(), false);
     for _ in 0..MAX_REPLY_PACKETS {
@@ -111,7 +120,7 @@ async fn receive_row(connection: &mut Connection) -> Result<Vec<u8>, Failure> {
         match payload.first() {
             Some(&ERROR) => return Err(refusal(connection, &payload)),
             Some(&EOF) if has_columns => return Ok(previous),
-            Some(&EOF) => has_columns = true,
+            Some(&EOF) => (previous, has_columns) = (Vec::new(), true),
             _ => previous = payload,
         }
     }

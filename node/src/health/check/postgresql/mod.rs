@@ -7,7 +7,7 @@ use md5::{Digest, Md5};
 
 use self::scram::Scram;
 use super::connection::Ending;
-use super::{Connection, DEFAULT_USER};
+use super::{Connection, DEFAULT_USER, Dialer};
 use crate::health::failure::Failure;
 use crate::health::target::Target;
 
@@ -33,6 +33,9 @@ const FAULT_CLASSES: [&str; 4] = ["53", "57", "58", "XX"];
 /// The class of the codes for a refused login.
 const DENIED_CLASS: &str = "28";
 
+/// The beginning of the reason for a client that no rule in `pg_hba.conf` admits.
+const NOT_ADMITTED: &str = "PostgreSQL error 28000";
+
 /// The code for a message that the server cannot parse.
 const PROTOCOL_VIOLATION: &str = "08P01";
 
@@ -45,14 +48,29 @@ const SASL_CONTINUE: u8 = 11;
 const SASL_FINAL: u8 = 12;
 
 pub(super) async fn check(
+    dialer: &mut Dialer<'_>,
+    target: &Target,
+    password: Option<&str>,
+) -> Result<(), Failure> {
+    let (connection, requires_tls) = (dialer.connect().await?, target.health.check.starttls);
+    let has_tls = (requires_tls || password.is_some()) && negotiate_tls(connection, target).await?;
+    let result = log_in(connection, target, password).await;
+    let is_refused =
+        matches!(&result, Err(Failure::Backend(text)) if text.starts_with(NOT_ADMITTED));
+    // The server may admit the user only without TLS. A password that it has rejected is not sent again.
+    if is_refused && has_tls && !requires_tls && !connection.hides_replies {
+        dialer.connection = None;
+        return log_in(dialer.connect().await?, target, password).await;
+    }
+    result
+}
+
+async fn log_in(
     connection: &mut Connection,
     target: &Target,
     password: Option<&str>,
 ) -> Result<(), Failure> {
     let check = &target.health.check;
-    if check.starttls || password.is_some() {
-        negotiate_tls(connection, target).await?;
-    }
     let user = check.user.as_deref().unwrap_or(DEFAULT_USER);
     let database = check.database.as_deref().unwrap_or("postgres");
     let parameters = format!("user\0{user}\0database\0{database}\0\0");
@@ -62,9 +80,11 @@ pub(super) async fn check(
     for _ in 0..MAX_MESSAGES {
         let message = connection.receive(message_length).await?;
         match split(&message) {
-            (b'R', [0, 0, 0, ACCEPTED | SASL_FINAL, ..]) | (b'S' | b'K' | b'N', _) => {}
+            (b'R', [0, 0, 0, ACCEPTED, ..]) => connection.progress().in_login = false,
+            (b'R', [0, 0, 0, SASL_FINAL, ..]) | (b'S' | b'K' | b'N', _) => {}
             (b'R', [0, 0, 0, request, data @ ..]) => {
                 connection.progress().understood = true;
+                connection.progress().in_login = true;
                 let Some(password) = password else {
                     // The server logs no error if the client disconnects now.
                     let reason = "the server requests a password: set health `password-file`";
@@ -85,19 +105,19 @@ pub(super) async fn check(
     Err(Failure::backend("the PostgreSQL login did not end"))
 }
 
-/// Switches to TLS if the server offers it.
-async fn negotiate_tls(connection: &mut Connection, target: &Target) -> Result<(), Failure> {
+/// Switches to TLS if the server offers it, and returns whether it does.
+async fn negotiate_tls(connection: &mut Connection, target: &Target) -> Result<bool, Failure> {
     connection.send(&TLS_REQUEST).await?;
     let length = |bytes: &[u8]| match bytes {
         [b'S' | b'N'] => Some(1),
         _ => message_length(bytes),
     };
     match connection.receive(length).await?.as_slice() {
-        b"S" => connection.start_tls(target).await,
+        b"S" => connection.start_tls(target).await.map(|()| true),
         b"N" if target.health.check.starttls => {
             Err(Failure::backend("the server does not offer TLS"))
         }
-        b"N" => Ok(()),
+        b"N" => Ok(false),
         other => Err(Failure::Backend(describe(connection, other))),
     }
 }

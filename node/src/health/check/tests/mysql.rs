@@ -1,6 +1,7 @@
 //! Tests the MySQL check against the replies that MariaDB does not send.
 
 use super::*;
+use crate::health::check::drive;
 
 const GREETING: &[u8] = b"\x05\0\0\0\x0a8.4\0";
 const OK: &[u8] = b"\x01\0\0\x04\0";
@@ -66,12 +67,51 @@ async fn late_greeting_decides_while_login_is_delayed() {
     let target = target(&HealthCheck::new(CheckType::Mysql), listener.local_addr().unwrap(), 50);
     let settings = LocalSettings::default();
     let mut checker = Checker::new(&target, &settings);
-    for _ in 0..3 {
+    let mut connections = Vec::new();
+    for _ in 0..2 {
         assert!(checker.check().await.result.is_err());
+        let (mut stream, _) = listener.accept().await.unwrap();
+        stream.write_all(GREETING).await.unwrap();
+        drive(checker.finish(), stream.read_u8()).await.unwrap();
+        connections.push(stream);
     }
-    let _abandoned = listener.accept().await.unwrap();
-    let (mut awaited, _) = listener.accept().await.unwrap();
-    awaited.write_all(GREETING).await.unwrap();
-    crate::health::check::drive(checker.finish(), awaited.read_u8()).await.unwrap();
     assert_eq!(checker.check().await.result, Ok(()));
+}
+
+#[tokio::test]
+async fn unanswered_checks_are_bounded_and_complete_their_handshakes() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let target = target(&HealthCheck::new(CheckType::Mysql), listener.local_addr().unwrap(), 100);
+    let settings = LocalSettings::default();
+    let mut checker = Checker::new(&target, &settings);
+    for index in 0..6 {
+        let reason = format!("{:?}", checker.check().await.result);
+        assert_eq!(reason.contains("the next check waits up to"), index == 5, "{reason}");
+    }
+    for _ in 0..5 {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        stream.write_all(GREETING).await.unwrap();
+        drive(checker.finish(), stream.read_u8()).await.expect("the login is sent");
+    }
+}
+
+#[tokio::test]
+async fn logins_pause_only_after_repeated_tls_failures() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let check = HealthCheck { starttls: true, ..named() };
+    let target = target(&check, listener.local_addr().unwrap(), TIMEOUT_MS);
+    let _server = tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let _ = stream.write_all(b"\x14\0\0\0\x0a8.4\0idid12345678\0\0\x08").await;
+            let _ = stream.read_exact(&mut [0; 37]).await;
+        }
+    });
+    let settings = LocalSettings::default();
+    let mut checker = Checker::new(&target, &settings);
+    for index in 0..4 {
+        let reason = format!("{:?}", checker.check().await.result);
+        assert!(reason.contains("TLS handshake"), "{reason}");
+        assert_eq!(reason.contains("the next login is in"), index == 3, "{reason}");
+        checker.finish().await;
+    }
 }

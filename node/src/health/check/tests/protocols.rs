@@ -101,3 +101,18 @@ async fn postgresql_fails_only_on_server_faults() {
     assert_eq!(result, Ok(()));
     assert_eq!(sent.unwrap(), b"\0\0\0\x23\0\x03\0\0user\0me\0database\0postgres\0\0X\0\0\0\x04");
 }
+
+#[tokio::test]
+async fn unanswered_connections_do_not_delay_next_check() {
+    for kind in [CheckType::Smtp, CheckType::Mysql, CheckType::Postgresql] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let target = target(&HealthCheck::new(kind), listener.local_addr().unwrap(), 100);
+        let settings = LocalSettings::default();
+        let (mut checker, mut unanswered) = (Checker::new(&target, &settings), Vec::new());
+        for _ in 0..4 {
+            assert!(checker.check().await.result.is_err());
+            let accepted = tokio::time::timeout(Duration::from_secs(10), listener.accept()).await;
+            unanswered.push(accepted.expect("each check connects"));
+        }
+    }
+}
