@@ -13,6 +13,8 @@ pub struct Limits {
     pub max_idle_connections: usize,
     /// How long an idle connection stays open during a drain, so that a response can still announce the close.
     pub drain_grace: Duration,
+    /// The time between two probes of a backend whose last request has failed.
+    pub probe_interval: Duration,
 }
 
 impl Default for Limits {
@@ -22,6 +24,7 @@ impl Default for Limits {
             max_requests: 50_000,
             max_idle_connections: 50_000,
             drain_grace: Duration::from_secs(5),
+            probe_interval: Duration::from_secs(2),
         }
     }
 }
@@ -48,6 +51,8 @@ pub(crate) const STREAM_WINDOW: u32 = 512 << 10;
 pub(crate) const REPLAY_BYTES: usize = 64 << 10;
 /// The number of backends that one request tries.
 pub(crate) const BACKENDS_TRIED: usize = 3;
+/// The number of HTTP/2 connections to one backend that may close before they have processed a request.
+pub(crate) const GOAWAYS_RETRIED: u32 = 8;
 /// The number of idle connections that a thread keeps to one backend.
 pub(crate) const IDLE_PER_BACKEND: usize = 256;
 /// How long an unused connection to a backend is kept, unless the group or the backend sets a time.

@@ -84,10 +84,16 @@ async fn respond(answer: Option<(Response<Download>, Reply)>, exchange: Rc<Excha
 
     let mut sender = Sender::new(stream);
     let mut timer = Timer::default();
-    let sent = unless_stalled(&exchange, &mut timer, |cx| sender.poll_send(cx, &mut body)).await;
+    let sent = unless_stalled(&exchange, &mut timer, &mut sender, |sender, cx| {
+        sender.poll_send(cx, &mut body)
+    })
+    .await;
+    let is_delivered = body.is_delivered();
     drop(body);
     let failure = match sent {
         Some(Ok(())) => None,
+        // A client that has received the announced length need not wait for the end of the stream.
+        Some(Err(Unsent::Reset)) if is_delivered && !sender.is_blocked() => None,
         Some(Err(Unsent::Reset)) => return,
         Some(Err(Unsent::Body(error))) => Some(reset_reason(&error)),
         None if is_grpc && !sender.is_blocked() => Some(None),
@@ -99,7 +105,9 @@ async fn respond(answer: Option<(Response<Download>, Reply)>, exchange: Rc<Excha
         failure => failure.map(|reason| reason.unwrap_or(Reason::INTERNAL_ERROR)),
     };
     // A reset discards the queue, so the client first receives what the backend has sent.
-    match unless_stalled(&exchange, &mut timer, |cx| sender.poll_written(cx)).await {
+    match unless_stalled(&exchange, &mut timer, &mut sender, |sender, cx| sender.poll_written(cx))
+        .await
+    {
         Some(is_written) => exchange.set_complete(is_written),
         None => return Box::pin(abandon(sender, &exchange)).await,
     }
@@ -110,13 +118,17 @@ async fn respond(answer: Option<(Response<Download>, Reply)>, exchange: Rc<Excha
 fn unless_stalled<T>(
     exchange: &Exchange,
     timer: &mut Timer,
-    mut step: impl FnMut(&mut Context<'_>) -> Poll<T>,
+    sender: &mut Sender,
+    mut step: impl FnMut(&mut Sender, &mut Context<'_>) -> Poll<T>,
 ) -> impl Future<Output = Option<T>> {
     poll_fn(move |cx| {
-        if let Poll::Ready(result) = step(cx) {
+        if let Poll::Ready(result) = step(sender, cx) {
             return Poll::Ready(Some(result));
         }
-        ready!(timer.poll_until(cx, exchange.idle_deadline()));
+        let after_write =
+            sender.last_partial_write().map(|time| time + exchange.idle_timeout.get());
+        let deadline = exchange.idle_deadline();
+        ready!(timer.poll_until(cx, after_write.map_or(deadline, |after| after.max(deadline))));
         exchange.client.refused(Refusal::Stalled);
         exchange.stall();
         Poll::Ready(None)

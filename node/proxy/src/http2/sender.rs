@@ -8,6 +8,7 @@ use std::task::{Context, Poll, Waker, ready};
 use bytes::{Buf, Bytes};
 use h2::{Reason, SendStream};
 use hyper::body::Body;
+use tokio::time::Instant;
 
 /// The number of fragments that one stream may have in the connection's queue.
 const QUEUED_FRAGMENTS: usize = 64;
@@ -25,6 +26,7 @@ struct Queue {
     waiting: Cell<Option<Waker>>,
     /// Whether a fragment was discarded before it was written.
     has_lost_data: Cell<bool>,
+    last_write: Cell<Option<Instant>>,
 }
 
 /// A part of a body that reports when it leaves the connection's queue.
@@ -93,6 +95,11 @@ impl Sender {
         self.poll_queue(cx, 0).map(|()| !self.queue.has_lost_data.get())
     }
 
+    /// The last time at which a part of a fragment was written and the rest stayed queued.
+    pub fn last_partial_write(&self) -> Option<Instant> {
+        self.queue.last_write.get()
+    }
+
     /// Whether data waits for the peer.
     pub fn is_blocked(&self) -> bool {
         self.next.is_some() || Rc::strong_count(&self.queue) > 1
@@ -129,6 +136,9 @@ impl Buf for Fragment {
 
     fn advance(&mut self, count: usize) {
         self.0.advance(count);
+        if !self.0.is_empty() {
+            self.1.last_write.set(Some(Instant::now()));
+        }
     }
 }
 

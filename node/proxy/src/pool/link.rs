@@ -37,7 +37,7 @@ pub(crate) struct Broken {
     pub loss: Loss,
     pub cause: String,
     /// Whether only the request's stream was reset, which leaves its connection usable.
-    pub(super) was_reset: bool,
+    pub was_reset: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -53,6 +53,13 @@ pub(crate) enum Loss {
 }
 
 impl Link {
+    /// Records that the request had credentials for the whole connection.
+    pub fn set_had_credentials(&mut self) {
+        if let Kind::Http1(connection) = &mut self.kind {
+            connection.had_credentials = true;
+        }
+    }
+
     pub fn send(
         &mut self,
         request: Request<Upload>,
@@ -106,7 +113,13 @@ impl Broken {
             _ if error.is_library() => Loss::Malformed,
             cause => Loss::of_transport(cause),
         };
-        Broken { loss, cause: error.to_string(), was_reset: error.is_reset() }
+        let cause = match error.reason() {
+            Some(reason) if error.is_go_away() && error.is_remote() => {
+                format!("the backend sent GOAWAY with {reason:?}")
+            }
+            _ => error.to_string(),
+        };
+        Broken { loss, cause, was_reset: error.is_reset() }
     }
 }
 

@@ -4,6 +4,7 @@
 mod connect;
 mod http2;
 mod link;
+mod probe;
 mod watched;
 
 use std::cell::{Cell, RefCell};
@@ -36,7 +37,7 @@ type Key = (u64, SocketAddr);
 
 #[derive(Default)]
 pub(crate) struct Pool {
-    /// The idle connections, with the most recently used last.
+    /// The idle connections, with the preferred one last.
     http1: RefCell<BTreeMap<Key, Vec<Idle>>>,
     http2: RefCell<BTreeMap<Key, Vec<Rc<Http2>>>>,
     /// The number of further connections that all pools of the thread may keep.
@@ -61,6 +62,8 @@ struct Http1 {
     task: AbortHandle,
     /// See [`Destination::host`].
     host: Option<Box<str>>,
+    /// Whether a request has authenticated the connection, or has begun to.
+    had_credentials: bool,
 }
 
 impl Drop for Http1 {
@@ -172,7 +175,12 @@ impl Pool {
         if idle.len() >= IDLE_PER_BACKEND {
             idle.remove(0);
         }
-        idle.push(Idle { connection, safe_until: now + safe_time, expires: now + time, _place });
+        // Concurrent requests open further connections, which must not displace the one with the client's login.
+        let position = if self.is_private && !connection.had_credentials { 0 } else { idle.len() };
+        idle.insert(
+            position,
+            Idle { connection, safe_until: now + safe_time, expires: now + time, _place },
+        );
         self.start_sweeping();
     }
 

@@ -48,6 +48,11 @@ impl Download {
             exchange,
         }
     }
+
+    /// Whether all of the body was read. An HTTP/2 backend may end its stream later than the announced length.
+    pub fn is_delivered(&self) -> bool {
+        self.is_end_stream() || self.size_hint().exact() == Some(0)
+    }
 }
 
 impl Content {
@@ -123,7 +128,7 @@ impl Drop for Download {
             }
             self.exchange.release_backend();
         }
-        if self.is_end_stream() && !client.is_http2() {
+        if self.is_delivered() && !client.is_http2() {
             client.finish_response(Some(self.exchange.clone()));
         }
     }

@@ -37,7 +37,8 @@ pub(super) async fn forward(
     let cookie = cookie.unwrap_or_default();
     rule.request_edits.remove_edited(&mut request.headers);
     rule.request_edits.apply(&mut request.headers);
-    if headers::authenticates_connection(&request.headers) {
+    let has_credentials = headers::authenticates_connection(&request.headers);
+    if has_credentials {
         client.make_private();
     }
     let selection = target.select(listener, client.address, &cookie, &client.bound_backends());
@@ -60,6 +61,9 @@ pub(super) async fn forward(
     exchange.backend_responded(&lease, head.status.as_u16());
     if headers::challenges_connection(head.status, &head.headers) {
         client.make_private();
+    }
+    if has_credentials {
+        link.set_had_credentials();
     }
     client.bind_if_private(lease.spec.id);
     link.announced_timeout = headers::keep_alive_timeout(&head.headers);

@@ -18,6 +18,7 @@ use tokio::time::{Instant, timeout};
 use super::validate::{self, Valid};
 use super::{Exchange, Failure, Upload, headers};
 use crate::inbound::Inbound;
+use crate::limits::GOAWAYS_RETRIED;
 use crate::metrics::BackendFailure;
 use crate::pool::{Broken, Destination, Link, Loss, Reuse, Unopened};
 use crate::routing::{Lease, Listener, Rule, Selection};
@@ -54,7 +55,7 @@ pub(super) async fn send(
         if idempotent && exchange.source.borrow().fits_replay() { Reuse::Any } else { Reuse::Safe };
     let host = group.sends_host.then(|| host_name(request)).flatten();
     let mut lease = selection.lease()?;
-    let (mut reuse, mut lost_before) = (usual, false);
+    let (mut reuse, mut lost_before, mut goaways) = (usual, false, 0);
     loop {
         let address = listener.address_of(&lease, exchange.client.front);
         exchange.begin_attempt(address);
@@ -73,7 +74,7 @@ pub(super) async fn send(
                     Err(Setback::Client(failure)) => return Err(failure),
                     Err(Setback::Timeout) => {
                         pool.discard(link, None);
-                        lease.failed(BackendFailure::Timeout, "the response did not begin in time");
+                        to.failed(BackendFailure::Timeout, "the response did not begin in time");
                         return Err(Failure::BackendTimeout);
                     }
                     Err(Setback::Broken(broken)) => broken,
@@ -82,8 +83,11 @@ pub(super) async fn send(
                 let is_unprocessed = broken.loss == Loss::Unprocessed;
                 let repeatable = exchange.source.borrow().is_replayable()
                     && (is_unprocessed || is_lost && idempotent);
-                may_reconnect =
-                    repeatable && reuse != Reuse::Never && (link.reused || is_unprocessed);
+                // A server that limits the requests of a connection can refuse a request on several in a row.
+                let is_goaway = is_http2 && is_unprocessed && !broken.was_reset;
+                goaways += u32::from(is_goaway);
+                let has_attempt = reuse != Reuse::Never || is_goaway && goaways <= GOAWAYS_RETRIED;
+                may_reconnect = repeatable && has_attempt && (link.reused || is_unprocessed);
                 pool.discard(link, Some(&broken));
                 // A backend may close or refuse on a connection that is in use. That is no reason to avoid the backend.
                 if may_reconnect && broken.loss != Loss::Silent {
@@ -91,7 +95,7 @@ pub(super) async fn send(
                     rule.report.listener.retried();
                     continue;
                 }
-                lease.failed(BackendFailure::Response, &broken.cause);
+                to.failed(BackendFailure::Response, &broken.cause);
                 exchange.explain(broken.cause);
                 let failure = if broken.loss == Loss::Silent {
                     Failure::BackendTimeout

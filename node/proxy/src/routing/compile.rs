@@ -18,6 +18,7 @@ use super::edits::Edits;
 use super::group::{Backend, BackendState, Group};
 use super::path::PathCondition;
 use super::redirect::Redirect;
+use super::usability::Usability;
 use super::{Action, Listener, Report, Routing, Rule, Target, Timeouts, derive, leading};
 use crate::access_log::AccessLogs;
 use crate::metrics::{Metrics, NO_RULE};
@@ -33,6 +34,7 @@ pub(crate) struct Compiler {
     /// Has the entry of a removed backend until its last request has ended.
     backends: BTreeMap<BackendId, Weak<BackendState>>,
     last_pool: u64,
+    probe_interval: Duration,
     logged_problems: Vec<String>,
 }
 
@@ -44,7 +46,7 @@ struct Common<'a> {
 }
 
 impl Compiler {
-    pub fn new(metrics: Arc<Metrics>, logs: AccessLogs) -> Compiler {
+    pub fn new(metrics: Arc<Metrics>, logs: AccessLogs, probe_interval: Duration) -> Compiler {
         Compiler {
             metrics,
             logs,
@@ -53,6 +55,7 @@ impl Compiler {
             groups: BTreeMap::new(),
             backends: BTreeMap::new(),
             last_pool: 0,
+            probe_interval,
             logged_problems: Vec::new(),
         }
     }
@@ -159,7 +162,10 @@ impl Compiler {
                 group: name.to_owned(),
                 tag: leading(&derive(&common.secret, "backend tag", &subject)),
                 state,
-                usability: same.map(|old| old.usability.clone()).unwrap_or_default(),
+                usability: same.map_or_else(
+                    || Arc::new(Usability::new(self.probe_interval)),
+                    |old| old.usability.clone(),
+                ),
                 metrics: self.metrics.backend(name, &backend.name),
             })
         });

@@ -96,7 +96,6 @@ impl Backend {
     /// Counts a failure, and logs its cause unless the backend has had a recent warning.
     pub fn failed(&self, failure: BackendFailure, cause: &str) {
         self.metrics.failed(failure);
-        self.usability.failed(cause);
         let mut last = self.state.last_warning.lock();
         if last.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL) {
             *last = Some(Instant::now());

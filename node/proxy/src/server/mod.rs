@@ -78,7 +78,7 @@ impl Server {
         let logs = AccessLogs::start(options.log_dir)?;
         let mut server = Server {
             shared: Arc::new(Shared::new(threads, options.limits, metrics.clone())),
-            compiler: Mutex::new(Compiler::new(metrics, logs)),
+            compiler: Mutex::new(Compiler::new(metrics, logs, options.limits.probe_interval)),
             unused_listener: Mutex::new(Some(listener)),
             mailboxes: Vec::new(),
             threads: Vec::new(),
@@ -145,7 +145,7 @@ impl Server {
         }
     }
 
-    /// The backends with which the latest attempts have all failed, each with the cause.
+    /// The backends that have failed a request and then the proxy's probes, each with the cause.
     pub fn unusable_backends(&self) -> BTreeMap<BackendId, String> {
         self.compiler.lock().unusable_backends()
     }

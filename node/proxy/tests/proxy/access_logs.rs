@@ -202,3 +202,29 @@ async fn incomplete_response_is_logged_with_its_cause() {
         assert_logged(&proxy, index, json!({"status": 200, "error": error})).await;
     }
 }
+
+#[tokio::test]
+async fn response_is_complete_at_its_length_before_its_stream_ends() {
+    let backend = Scripted::start().await;
+    let mut config = logged([backend.spec()]);
+    config.app().protocol = holdfast_schema::config::BackendProtocol::Http2;
+    let proxy = Proxy::start(config);
+    tokio::spawn(async move {
+        let mut connection = h2::server::handshake(backend.accept_stream().await).await.unwrap();
+        let mut unended = Vec::new();
+        while let Some(Ok((_, mut respond))) = connection.accept().await {
+            let head = http::Response::builder().header("content-length", 2).body(()).unwrap();
+            let mut stream = respond.send_response(head, false).unwrap();
+            stream.send_data("ok".into(), false).unwrap();
+            unended.push(stream);
+        }
+    });
+    assert_eq!(proxy.get("/", &[]).await.text(), "ok");
+    assert_logged(&proxy, 0, json!({"status": 200, "error": null})).await;
+    let client = proxy.http2().await;
+    let (response, mut up) = client.open("GET", "http://a/", &[], true).await;
+    let mut body = soon(response).await.unwrap().into_body();
+    assert_eq!(soon(body.data()).await.unwrap().unwrap(), "ok");
+    up.send_reset(h2::Reason::CANCEL);
+    assert_logged(&proxy, 1, json!({"status": 200, "error": null})).await;
+}

@@ -95,3 +95,25 @@ async fn only_connection_schemes_need_an_http2_connection_of_their_own() {
         assert_eq!(echo.connections(), connections, "{credentials}");
     }
 }
+
+#[tokio::test]
+async fn connection_with_the_login_is_preferred_after_concurrent_requests() {
+    let backend = Scripted::start().await;
+    let proxy = Proxy::start(config([backend.spec()]));
+    let client = proxy.http2().await;
+    let mut servers = Vec::new();
+    for fields in [&[("authorization", "NTLM proof")][..], &[]] {
+        let (response, _) = client.open("GET", "http://a/", fields, true).await;
+        let mut server = backend.accept().await;
+        server.head().await;
+        servers.push((response, server));
+    }
+    let mut idle = Vec::new();
+    for (response, mut server) in servers {
+        server.respond(&[], "").await;
+        Http2::finish(response).await;
+        idle.push(server);
+    }
+    let _next = client.open("GET", "http://a/next", &[], true).await;
+    assert_eq!(idle[0].head().await.line, "GET /next HTTP/1.1");
+}

@@ -361,3 +361,55 @@ async fn length_of_status_204_is_removed_and_ends_the_backend_connection() {
     let _next = client.open("GET", "http://a/", &[], true).await;
     assert_eq!(server.rest().await, "");
 }
+
+#[tokio::test]
+async fn request_outlasts_several_connections_that_go_away() {
+    let backend = Scripted::start().await;
+    let mut config = config([backend.spec()]);
+    config.app().protocol = BackendProtocol::Http2;
+    let proxy = Proxy::start(config);
+    let mut client = proxy.connect().await;
+    client.send("POST / HTTP/1.1\r\nHost: a\r\n\r\n").await;
+    let mut refusing = Vec::new();
+    for _ in 0..3 {
+        let mut server = backend.accept().await;
+        server.send([0, 0, 0, 4, 0, 0, 0, 0, 0]).await;
+        server.bytes("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".len()).await;
+        let mut kind = 0;
+        while kind != 1 {
+            let header = server.bytes(9).await;
+            server.bytes(header[2].into()).await;
+            kind = header[3];
+        }
+        // After HEADERS, a GOAWAY frame that excludes every stream.
+        server.send([0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]).await;
+        refusing.push(server);
+    }
+    let mut connection = soon(h2::server::handshake(backend.accept_stream().await)).await.unwrap();
+    let (_, mut respond) = soon(connection.accept()).await.unwrap().unwrap();
+    respond.send_response(Response::new(()), true).unwrap();
+    tokio::spawn(async move { connection.accept().await.is_some() });
+    assert_eq!(client.head().await.status(), 200);
+}
+
+#[tokio::test]
+async fn slow_but_steady_reader_is_not_stalled() {
+    let mut config = config([]);
+    config.rule(|rule| (rule.status, rule.body) = (Some(200), Some("x".repeat(30_000))));
+    config.http().rules[0].idle_timeout_ms = Some(2000);
+    let proxy = Proxy::start(config);
+    let handshake = h2::client::Builder::new()
+        .initial_window_size(100)
+        .handshake::<_, Bytes>(proxy.stream(80).await);
+    let (mut sender, connection) = soon(handshake).await.unwrap();
+    tokio::spawn(connection);
+    let (response, _) =
+        sender.send_request(Request::get("http://a/").body(()).unwrap(), true).unwrap();
+    let mut body = soon(response).await.unwrap().into_body();
+    // The 300 windows together take longer than the timeout.
+    while let Some(data) = soon(body.data()).await {
+        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        body.flow_control().release_capacity(data.unwrap().len()).unwrap();
+    }
+    assert_eq!(proxy.refusals("stalled"), 0);
+}

@@ -20,3 +20,4 @@ mod scheduling;
 mod streaming;
 mod support;
 mod testssl;
+mod usability;

@@ -192,7 +192,7 @@ async fn idle_connections_of_all_backends_share_one_limit() {
     let (a, b) = (Echo::start("a").await, Echo::start("b").await);
     let mut config = config([a.spec(), b.spec()]);
     config.web().options.scheduler = Scheduler::RoundRobin;
-    let limits = holdfast_proxy::Limits { max_idle_connections: 1, ..Default::default() };
+    let limits = holdfast_proxy::Limits { max_idle_connections: 1, ..without_probes() };
     let proxy = Proxy::start_with(config, 1, limits);
     for _ in 0..6 {
         assert_eq!(proxy.get("/", &[]).await.status(), 200);

@@ -20,6 +20,7 @@ use tokio::net::TcpStream;
 
 use super::certificates::Certificates;
 use super::script::{Route, Row};
+use crate::support::without_probes;
 use crate::support::{group, soon};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -84,7 +85,8 @@ impl Setup<'_> {
         let (path, address) = (directory.path(), self.addresses(self.row.routes[0]).proxy);
         let (program, arguments, config) = match self.product {
             Product::Holdfast => {
-                let options = Options { threads: 1, log_dir: path.into(), ..Options::default() };
+                let options =
+                    Options { threads: 1, log_dir: path.into(), limits: without_probes() };
                 let server =
                     Server::start(std::net::TcpListener::bind(address).unwrap(), options).unwrap();
                 server.apply(self.holdfast());

@@ -96,6 +96,11 @@ pub fn proxy_header(client: SocketAddr, front: SocketAddr) -> Vec<u8> {
         .unwrap()
 }
 
+/// A scripted backend would mistake a probe for the next request.
+pub fn without_probes() -> Limits {
+    Limits { probe_interval: Duration::from_secs(3600), ..Limits::default() }
+}
+
 pub struct Proxy {
     pub server: Server,
     pub address: SocketAddr,
@@ -107,7 +112,7 @@ pub struct Proxy {
 impl Proxy {
     /// Starts a proxy with one thread, so that all connections share one pool.
     pub fn start(config: ProxyConfig) -> Proxy {
-        Proxy::start_with(config, 1, Limits::default())
+        Proxy::start_with(config, 1, without_probes())
     }
 
     pub fn start_with(config: ProxyConfig, threads: usize, limits: Limits) -> Proxy {
