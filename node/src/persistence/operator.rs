@@ -9,11 +9,12 @@ use axum::Json;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use futures_util::future::join_all;
+use holdfast_director::persistence::Bindings;
 use holdfast_schema::admin::{DEFAULT_SESSION_LIMIT, ErrorCode, MAX_SESSION_LIMIT};
 use holdfast_schema::cluster::{BackendId, ClusterState};
 use holdfast_schema::config::list_existing;
 use holdfast_schema::persistence::{
-    Binding, BindingEntry, BindingFilter, BindingList, BindingsCleared, TableId,
+    Binding, BindingEntry, BindingFilter, BindingKey, BindingList, BindingsCleared, TableId,
 };
 use holdfast_schema::prefix::Prefix;
 use holdfast_state_store::StoreError;
@@ -78,15 +79,30 @@ impl Selection {
     }
 
     fn matches(&self, binding: &Binding) -> bool {
-        self.table.is_none_or(|table| table == binding.key.table)
-            && self.client.is_none_or(|client| client.overlaps(&binding.key.client))
-            && self.backend.is_none_or(|backend| backend == binding.backend)
+        self.selects(&binding.key, binding.backend)
+    }
+
+    fn selects(&self, key: &BindingKey, backend: BackendId) -> bool {
+        self.table.is_none_or(|table| table == key.table)
+            && self.client.is_none_or(|client| client.overlaps(&key.client))
+            && self.backend.is_none_or(|selected| selected == backend)
     }
 
     /// Removes the selected bindings from this director, and returns their number. Blocks.
     pub fn clear_local(&self, node: &Node) -> u64 {
-        bindings(node)
-            .map_or(0, |table| table.remove_where(mono_ms(), |binding| self.matches(binding)))
+        bindings(node).map_or(0, |table| self.clear(&table, mono_ms()))
+    }
+
+    fn clear(&self, table: &Bindings, now_ms: u64) -> u64 {
+        // The queued use of a connection that has just opened would create its binding again.
+        let queued = Vec::from_iter(std::iter::from_fn(|| table.take_use()));
+        for session in queued
+            .into_iter()
+            .filter(|session| !self.selects(&session.claim.key, session.claim.backend))
+        {
+            table.queue_use(session);
+        }
+        table.remove_where(now_ms, |binding| self.matches(binding))
     }
 }
 
@@ -157,4 +173,27 @@ pub async fn clear(
     }
     saved::save(&api.node).await;
     Ok(Json(result))
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_director::persistence::{Claim, Use};
+    use holdfast_schema::bucket::BucketKey;
+    use holdfast_schema::persistence::Evidence;
+
+    use super::*;
+
+    #[test]
+    fn clearing_discards_only_the_queued_uses_of_its_clients() {
+        let table = Bindings::new(256, &BucketKey([1; 16]));
+        let [cleared, kept] = ["192.0.2.1/32", "192.0.2.2/32"].map(|client| {
+            let key = BindingKey { table: TableId::of("t"), client: client.parse().unwrap() };
+            let claim = Claim { key, backend: BackendId(1), stamp: 0 };
+            Use { claim, evidence: Evidence::Tentative, timeout_ms: 1000 }
+        });
+        assert!(table.queue_use(cleared) && table.queue_use(kept));
+        let client = Some(cleared.claim.key.client);
+        Selection { table: None, client, backend: None }.clear(&table, 0);
+        assert_eq!((table.take_use(), table.take_use()), (Some(kept), None));
+    }
 }
