@@ -189,6 +189,8 @@ impl StepName {
             StepName::DrainNode
                 | StepName::DrainTwo
                 | StepName::RollingRestart
+                | StepName::Upgrade
+                | StepName::Downgrade
                 | StepName::ClockJump
                 | StepName::UpgradeProxies
                 | StepName::RestartProxy
