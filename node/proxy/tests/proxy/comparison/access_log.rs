@@ -1,4 +1,4 @@
-//! Checks that Holdfast's access log tells failed exchanges from successful ones.
+//! Checks that Holdfast's access log distinguishes failed exchanges from successful ones.
 
 use std::fs;
 use std::path::Path;

@@ -33,7 +33,7 @@ pub enum Part {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Ending {
     Complete,
-    /// The receiver can tell that the message is incomplete.
+    /// The receiver can detect that the message is incomplete.
     Cut,
     /// The proxy has reset the stream with REFUSED_STREAM, which permits a retry.
     Refused,
