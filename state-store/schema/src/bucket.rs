@@ -1,5 +1,4 @@
-//! Assigns sessions to buckets, and buckets to shards. A *bucket* is a number from 0 to 63 that can be derived from a
-//! packet in either direction of a session. A *shard* is one of the Raft groups that store sessions.
+//! Assigns sessions to buckets, and buckets to shards.
 //!
 //! For a client's packet, `bucket = keyed_hash(protocol, client address, client port) & 63`. With full NAT, a backend's
 //! reply does not carry the client's address. The director therefore chooses the local port (its source port towards

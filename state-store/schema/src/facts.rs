@@ -23,8 +23,7 @@ pub struct BackendFacts {
     /// A counter that increases with every change.
     #[serde(default)]
     pub revision: u64,
-    /// The pool of local IPs (LIPs), which directors use as source addresses. Whole prefixes are listed so that
-    /// backends trust the LIPs of a new director immediately.
+    /// The LIP pool. Whole prefixes are listed so that backends trust the LIPs of a new director immediately.
     #[serde(default)]
     pub lips: Vec<Prefix>,
     /// The directors' own addresses.

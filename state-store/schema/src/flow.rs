@@ -114,8 +114,8 @@ const MULTICAST_FIRST_BYTE: u8 = 0xff;
 /// One direction of a session as it appears on the wire: source, destination, protocol.
 ///
 /// A full-NAT session has two keys. The *client* key matches packets from the client to the VIP. The *reply* key
-/// matches packets from the backend to the local IP (LIP) and port that the director uses as its source. Ports are in
-/// host byte order.
+/// matches packets from the backend to the LIP and port that the director uses as its source. Ports are in host byte
+/// order.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Encode, Decode)]
 pub struct FlowKey {
     /// Source address.

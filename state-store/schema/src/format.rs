@@ -20,7 +20,7 @@ impl Format {
     /// The first format. A member that advertises no format reads only this format.
     pub const FIRST: Format = Format(1);
     /// Adds the `format` field to the cluster state. Also adds the commands that replace the cluster's certificate
-    /// authority or a replica of the control group (the Raft group that stores the membership and the configuration).
+    /// authority or a replica of the control group.
     pub const SECOND: Format = Format(2);
     /// Adds IPv6, the forwarding modes other than full NAT, and listener options.
     pub const THIRD: Format = Format(3);

@@ -7,10 +7,7 @@
 //! Records contain ages instead of wall-clock times. For each side, `age_ms` is the age of the last packet at the
 //! moment when the record was built. The director that receives the record subtracts that age from its own clock.
 //!
-//! The *store* consists of the Raft groups that replicate sessions, and each of these groups is a *shard*. Until a
-//! session is replicated, other directors keep copies of it as its *witnesses*. A director *adopts* a session when it
-//! starts to forward a session that another director created. A local IP (LIP) is an address that directors use as the
-//! source of their packets to backends.
+//! A director *adopts* a session when it starts to forward a session that another director created.
 
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -236,7 +233,7 @@ pub struct SessionRecord {
 }
 
 impl SessionRecord {
-    /// The session's bucket: the hash value that determines its shard and its witnesses.
+    /// The session's bucket.
     pub fn bucket(&self, key: &BucketKey) -> Bucket {
         key.bucket(self.key.protocol, &self.key.src, self.key.src_port)
     }

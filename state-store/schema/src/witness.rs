@@ -1,6 +1,4 @@
-//! Selects the *witnesses* of each bucket. A *young* session is a session that Raft has not replicated yet. Its
-//! witnesses are directors that hold a copy of it in memory and answer queries for it. A *bucket* is one of 64 hash
-//! values of a session's client address, port and protocol, and a session's *owner* is the director that forwards it.
+//! Selects the witnesses of each bucket.
 //!
 //! Witnesses are selected by rendezvous hashing (Thaler and Ravishankar, 1998) over the members that are not down.
 //! Every director computes the same ranking of the members for each bucket. A member that joins or leaves affects only

@@ -1,5 +1,5 @@
 //! Defines the admin API's types for LAN mode, in which directors answer ARP and neighbour solicitations for the VIPs
-//! and the local IPs (LIPs). The director that answers for an address is the address's *holder*.
+//! and the LIPs. The director that answers for an address is the address's *holder*.
 
 use std::net::IpAddr;
 

@@ -51,10 +51,6 @@
 //! new item gets the defaults. A key that is present does not count as absent, even if it is `null`.
 //!
 //! Every error is an [`ErrorBody`], with an HTTP status that indicates its class.
-//!
-//! The control group is the Raft group that stores the membership and the configuration. The *session groups* or
-//! *shards* are the Raft groups that store sessions. A local IP (LIP) is an address that directors use as the source of
-//! their packets to backends. A format is a version of the data that directors store and exchange.
 
 mod capture;
 mod certificates;
@@ -371,7 +367,7 @@ pub struct ClusterStatus {
     pub nodes: Vec<NodeStatus>,
     /// The Raft groups: first the control group, then the shards.
     pub groups: Vec<RaftGroupStatus>,
-    /// The planned changes (joins, drains and undrains) that are in progress.
+    /// The planned changes that are in progress.
     pub planned: Vec<PlannedStatus>,
     /// Backends and their cluster-wide health state.
     pub backends: Vec<BackendStatus>,

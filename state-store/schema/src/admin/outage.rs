@@ -1,6 +1,5 @@
 //! Defines the admin API's types for outages. An outage is a fault that directors detect by probing the network and by
-//! watching their traffic. A local IP (LIP) is an address that directors use as the source of their packets to
-//! backends.
+//! watching their traffic.
 
 use std::fmt;
 

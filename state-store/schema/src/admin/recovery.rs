@@ -1,5 +1,4 @@
-//! Defines the admin API's types for recovery from lost directors, for backups and for restores. The control group is
-//! the Raft group that stores the membership and the configuration.
+//! Defines the admin API's types for recovery from lost directors, for backups and for restores.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

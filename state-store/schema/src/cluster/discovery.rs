@@ -1,6 +1,5 @@
 //! Defines the replicated results of discovery. A *source* is a DNS name, an etcd prefix or a file from which a group
-//! gets backends that the configuration does not declare. The leader of the control group (the Raft group that stores
-//! the membership and the configuration) queries the sources.
+//! gets backends that the configuration does not declare. The leader of the control group queries the sources.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,5 +1,4 @@
-//! Implements the binary encoding of [`ClusterState`] for each format. A format is a version of the data that directors
-//! store and exchange.
+//! Implements the binary encoding of [`ClusterState`] for each format.
 //!
 //! The state is embedded in many records and messages, so its encoding begins with a version marker of its own. That
 //! version is called the *layout* (see [`crate::layout`]).

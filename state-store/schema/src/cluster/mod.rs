@@ -1,9 +1,7 @@
-//! Defines the cluster state: members, listeners, server groups, local IPs (LIPs) and planned changes. A LIP is an
-//! address that directors use as the source of their packets to backends.
+//! Defines the cluster state: members, listeners, server groups, LIPs and planned changes.
 //!
-//! The *control group* is the Raft group that replicates [`ClusterState`]. A [`ControlCommand`] changes the state, and
-//! every replica applies the commands deterministically. Sessions are stored in separate Raft groups, the *session
-//! groups* or *shards*. A format is a version of the data that directors store and exchange.
+//! The control group replicates [`ClusterState`]. A [`ControlCommand`] changes the state, and every replica applies the
+//! commands deterministically.
 
 mod certificates;
 mod coverage;
@@ -104,7 +102,7 @@ pub struct ClusterState {
     pub groups: BTreeMap<String, Group>,
     /// The outstanding join tokens, by the name of the director that may join.
     pub tokens: BTreeMap<String, JoinSlot>,
-    /// The planned changes (joins, drains and undrains of directors) that are in progress.
+    /// The planned changes that are in progress.
     pub planned: Vec<PlannedChange>,
     /// The next IDs to allocate.
     pub next: NextIds,

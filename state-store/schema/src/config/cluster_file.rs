@@ -1,4 +1,4 @@
-//! Parses a cluster file, the TOML file that configures a cluster's listeners, groups and backends.
+//! Parses a cluster file.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;

@@ -1,5 +1,4 @@
-//! Implements the binary encoding of listeners, groups and backends. A format is a version of the data that directors
-//! store and exchange.
+//! Implements the binary encoding of listeners, groups and backends.
 //!
 //! An item that uses only the keys of formats 1 to 3 keeps the positional layout of those formats, so that older
 //! releases can read it. Any other item has the *tagged* layout of format 4: its name, and a map from key names to the

@@ -17,7 +17,7 @@ pub const BACKENDS: usize = 10_000;
 pub const SOURCES: usize = 1_000;
 /// The range of a discovery source's `interval` (ms).
 pub const DISCOVERY_INTERVAL_MS: RangeInclusive<u32> = 200..=86_400_000;
-/// Maximum number of prefixes in the pool of local IPs (LIPs), which directors use as source addresses.
+/// Maximum number of prefixes in the LIP pool.
 pub const POOL_PREFIXES: usize = 64;
 /// Maximum number of addresses in the LIP pool.
 pub const POOL_ADDRESSES: u64 = 65_536;

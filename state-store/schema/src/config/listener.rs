@@ -1,6 +1,4 @@
 //! Declares the keys of a listener.
-//!
-//! A local IP (LIP) is an address that directors use as the source of their packets to backends.
 
 use std::collections::HashSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -431,7 +429,7 @@ pub enum Tunnel {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ClientAddress {
-    /// The address is not passed on. With full NAT, backends see only a local IP (LIP) of the directors.
+    /// The address is not passed on. With full NAT, backends see only a LIP.
     None,
     /// The address is passed in TCP option 254 on the first packets of a connection.
     Toa,

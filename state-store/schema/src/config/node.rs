@@ -1,6 +1,4 @@
 //! Defines the settings of one machine, as a node file gives them.
-//!
-//! A local IP (LIP) is an address that directors use as the source of their packets to backends.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -24,7 +22,7 @@ pub struct NodeSpec {
     /// An optional second interface, for example towards the backends.
     #[serde(default)]
     pub second_interface: Option<String>,
-    /// The number of the interface's receive queues that have a worker. A worker is a thread with an AF_XDP socket.
+    /// The number of the interface's receive queues that have a worker.
     pub workers: u16,
     /// The mode in which the XDP program is attached: native mode, SKB mode, or native mode with fallback to SKB mode.
     pub xdp_mode: XdpMode,
@@ -57,7 +55,7 @@ pub struct NodeSpec {
     pub check_passwords: PathBuf,
     /// Route announcement settings. With `None` nothing is announced, which suits tests and trials.
     pub announce: Option<AnnounceSpec>,
-    /// The guard, a separate process, withdraws the routes if the daemon sends no heartbeat for this many milliseconds.
+    /// The guard withdraws the routes if the daemon sends no heartbeat for this many milliseconds.
     pub guard_timeout_ms: u32,
     /// For this many milliseconds after the membership or the route announcements change, the director asks the other
     /// directors about unknown UDP flows.

@@ -1,4 +1,4 @@
-//! Parses a node file, the TOML file that holds the settings of one director's machine.
+//! Parses a node file.
 
 use std::net::SocketAddr;
 

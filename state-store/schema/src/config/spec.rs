@@ -1,7 +1,4 @@
 //! Defines the configuration of the cluster's services.
-//!
-//! A local IP (LIP) is an address that directors use as the source of their packets to backends. A format is a version
-//! of the data that directors store and exchange. A key level is a version of the set of configuration keys.
 
 use std::fmt;
 use std::net::IpAddr;

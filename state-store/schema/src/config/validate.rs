@@ -1,11 +1,8 @@
 //! Validates a cluster configuration against the rules that do not depend on the state of a running cluster.
 //!
-//! The parsers apply the rules to files. The control group (the Raft group that stores the configuration) applies the
-//! same rules to changes from the admin API, so the rules cannot be bypassed. Validation is deterministic and takes
-//! linear time, except for the checks of the few prefixes in the LIP pool.
-//!
-//! A local IP (LIP) is an address that directors use as the source of their packets to backends. A format is a version
-//! of the data that directors store and exchange.
+//! The parsers apply the rules to files. The control group applies the same rules to changes from the admin API, so the
+//! rules cannot be bypassed. Validation is deterministic and takes linear time, except for the checks of the few
+//! prefixes in the LIP pool.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;

@@ -1,5 +1,4 @@
-//! Defines what directors send to proxies. A *proxy* is the program `holdfast-proxy`, which serves the `http`, `https`
-//! and `tls` listeners behind the directors. The messages are JSON, so either side can be the newer release.
+//! Defines what directors send to proxies. The messages are JSON, so either side can be the newer release.
 
 mod feed;
 mod token;

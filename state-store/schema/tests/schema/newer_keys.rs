@@ -1,5 +1,4 @@
-//! Tests the keys of format 4 in the cluster file, the admin API and the binary encoding. A format is a version of the
-//! data that directors store and exchange.
+//! Tests the keys of format 4 in the cluster file, the admin API and the binary encoding.
 
 use holdfast_schema::config::keys::KEY_LEVEL;
 use holdfast_schema::config::{ClusterSpec, Value, parse_cluster, validate};

@@ -1,4 +1,4 @@
-//! Declares the top-level keys of a cluster file, which configures the services of the whole cluster.
+//! Declares the top-level keys of a cluster file.
 
 use super::{GROUP, Key, Kind, LISTENER, Section};
 use crate::config::limits;

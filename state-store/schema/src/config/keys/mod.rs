@@ -1,5 +1,4 @@
-//! Defines the *key table*, which describes every key of the two kinds of configuration file. A node file configures
-//! one machine, and a cluster file configures the services of the whole cluster.
+//! Defines the *key table*, which describes every key of the two kinds of configuration file.
 //!
 //! The file parser, the file writer, the command-line flags, the comparison of configurations and the reference
 //! (docs/configuration.md) all follow this table. The keys of listeners, groups, backends, health checks and discovery

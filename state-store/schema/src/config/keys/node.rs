@@ -1,4 +1,4 @@
-//! Declares the keys of a node file, which configures one machine.
+//! Declares the keys of a node file.
 
 use super::{Key, Kind, Section};
 use crate::config::limits;
