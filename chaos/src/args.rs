@@ -1,9 +1,4 @@
 //! Defines the command line of `holdfast-chaos`.
-//!
-//! A *lab* is a test network of clients, a router, directors (load balancer machines) and backends, built from network
-//! namespaces on one host. A *step* is one injected fault or one operator action. The *matrix* is the full set of
-//! faults that the `chaos` command runs. A *young* connection is too new for its session to have been replicated. The
-//! *fast lane* is the forwarding of established sessions in the XDP program.
 
 use std::ffi::OsString;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

@@ -1,5 +1,5 @@
 //! Reads the monotonic clock and the wall clock, and converts between them. Test runs are evaluated on the monotonic
-//! clock, but the BGP daemon BIRD and `ip monitor` write wall-clock timestamps.
+//! clock, but BIRD and `ip monitor` write wall-clock timestamps.
 
 use nix::time::{ClockId, clock_gettime};
 

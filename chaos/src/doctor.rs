@@ -1,7 +1,4 @@
 //! Checks the lab's requirements on this machine, and suggests a remedy for each one that is missing.
-//!
-//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
-//! namespaces on one host.
 
 use std::time::Duration;
 

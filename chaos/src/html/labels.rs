@@ -43,8 +43,8 @@ pub fn fault_name(index: usize, fault: &Fault) -> String {
     format!("{} {} {}", index + 1, fault.kind, fault.target)
 }
 
-/// Assigns each planned change (a director's join, drain or undrain) to the first free row. Concurrent changes get
-/// separate rows. Each change also reserves room for its label to the right of its bar.
+/// Assigns each planned change to the first free row. Concurrent changes get separate rows. Each change also reserves
+/// room for its label to the right of its bar.
 pub fn planned_change_rows(planned: &[Span<String>], x: &Linear) -> Vec<usize> {
     let mut row_ends: Vec<f64> = Vec::new();
     let mut rows = Vec::new();

@@ -1,8 +1,5 @@
 //! Renders the report's section about lost connections. The connections are grouped by cause, and each group can be
 //! expanded into a list.
-//!
-//! A *step* is one injected fault or one operator action, such as a drain. The cause *silence* means that a
-//! connection's data was overdue for longer than a limit.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

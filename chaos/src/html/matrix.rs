@@ -1,8 +1,5 @@
 //! Renders the HTML report of a fault matrix. The report shows each fault's totals over all seeds, each lab's verdict,
 //! and the details of each run.
-//!
-//! The fault matrix runs every fault, for one or more random seeds, in several labs (test networks built from network
-//! namespaces).
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;

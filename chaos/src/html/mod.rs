@@ -1,5 +1,4 @@
-//! Renders the report of a chaos test as a self-contained HTML page. A report covers either one run or a *matrix*,
-//! which runs every fault in several test networks.
+//! Renders the report of a chaos test as a self-contained HTML page. A report covers either one run or a matrix.
 //!
 //! This program draws the plots itself, so they look the same in every browser. The page's small script only displays
 //! the values under the pointer and switches between light and dark colours.

@@ -1,7 +1,4 @@
 //! Plots the percentiles of connection stalls before, during and after one step.
-//!
-//! A *step* is one injected fault or one operator action, such as a drain. A *stall* is the time by which a
-//! connection's data arrives later than expected.
 
 use super::scale::{LogMillis, TailScale};
 use super::svg::{Anchor, Svg};

@@ -1,6 +1,4 @@
-//! Renders the report's section about DNS-like queries, which are single UDP requests that are never retried.
-//!
-//! A *step* is one injected fault or one operator action, such as a drain.
+//! Renders the report's section about DNS-like queries.
 
 use std::fmt::Write as _;
 

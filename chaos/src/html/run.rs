@@ -1,8 +1,4 @@
 //! Renders the sections of the HTML report for one run.
-//!
-//! A *step* is one injected fault or one operator action, such as a drain. A *stall* is the time by which a
-//! connection's data arrives later than expected. A *young* connection is too new for its session to have been
-//! replicated.
 
 use std::fmt::Write as _;
 

@@ -1,8 +1,5 @@
 //! Converts the directors' status history into time spans for the timeline chart. The spans show each director's state,
 //! the Raft leaders and the forwarding tables in use.
-//!
-//! A *session group* is one of the Raft groups that store sessions. The *control group* is the Raft group that stores
-//! membership and configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -147,8 +144,8 @@ pub fn elections(histories: &[DirectorHistory], end: u64) -> Vec<u64> {
     rises
 }
 
-/// Returns the planned changes (joins, drains and undrains) as spans. At each point in time, the status of the director
-/// with the highest Raft term is used.
+/// Returns the planned changes as spans. At each point in time, the status of the director with the highest Raft term
+/// is used.
 pub fn planned(histories: &[DirectorHistory], end: u64) -> Vec<Span<String>> {
     let all = combined_spans(histories, end, |status| {
         let newest = status.max_by_key(|(_, s)| (s.term, s.revision));

@@ -1,7 +1,4 @@
 //! Renders the tables of the HTML report.
-//!
-//! A *step* is one injected fault or one operator action, such as a drain. A *cohort* is a set of connections with the
-//! same traffic pattern. A *stall* is the time by which a connection's data arrives later than expected.
 
 use std::fmt::Write as _;
 

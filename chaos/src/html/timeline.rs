@@ -1,8 +1,5 @@
-//! Draws the timeline chart of the HTML report. Its panels show the number of live connections, their silence (how long
-//! their data was overdue), the directors' status and the CPU load. Each fault is shaded across all panels.
-//!
-//! A *session group* is one of the Raft groups that store sessions. The *control group* is the Raft group that stores
-//! membership and configuration.
+//! Draws the timeline chart of the HTML report. Its panels show the number of live connections, their silence, the
+//! directors' status and the CPU load. Each fault is shaded across all panels.
 
 use super::labels::{fault_name, label_extent, label_rows, planned_change_rows};
 use super::scale::{Linear, LogMillis};

@@ -1,8 +1,5 @@
 //! Starts the servers on a lab's backends. The servers are this program's own test services and nginx, which serves
 //! downloads. This module also generates the cluster configuration for these services.
-//!
-//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
-//! namespaces on one host. The drip service sends one byte every two seconds.
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
@@ -19,7 +16,7 @@ use super::spawn::{Priority, spawn};
 use crate::command::{DEFAULT_TIMEOUT, in_netns, run};
 use crate::scenario::wait::until;
 
-/// The port of the TCP echo service, both on the virtual IP (VIP) and on the backends.
+/// The port of the TCP echo service, both on the VIP and on the backends.
 pub const ECHO_PORT: u16 = 7001;
 /// The port of the TCP drip service, both on the VIP and on the backends.
 pub const DRIP_PORT: u16 = 7002;

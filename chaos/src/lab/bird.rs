@@ -1,7 +1,4 @@
-//! Configures and starts the routing daemon BIRD on a lab's router and directors, using the templates in deploy/bird.
-//!
-//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
-//! namespaces on one host.
+//! Configures and starts BIRD on a lab's router and directors, using the templates in deploy/bird.
 
 use std::path::PathBuf;
 use std::time::Duration;

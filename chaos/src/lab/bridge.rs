@@ -2,9 +2,6 @@
 //!
 //! The bridge has a namespace of its own. The router keeps one interface for each machine, all of them on that
 //! bridge, so that the name of an interface still shows which director a route leads to.
-//!
-//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
-//! namespaces on one host.
 
 use anyhow::{Context, Result};
 

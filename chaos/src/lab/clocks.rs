@@ -1,8 +1,5 @@
 //! Adjustable wall clocks. If the lab enables them, each daemon preloads a small library that adds an offset to the
 //! kernel's time. The host's clock is shared with other programs and is never changed.
-//!
-//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
-//! namespaces on one host.
 
 use std::io::Write;
 use std::path::PathBuf;

@@ -1,8 +1,5 @@
 //! Starts the daemons on a lab's directors and forms a cluster from them. The cluster is settled when all directors are
 //! up, caught up and announcing routes, and no change is in progress.
-//!
-//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
-//! namespaces on one host.
 
 use std::net::IpAddr;
 use std::time::Duration;

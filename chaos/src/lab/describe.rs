@@ -1,7 +1,4 @@
 //! Reads and writes `lab.json`, which describes a running lab for other programs.
-//!
-//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
-//! namespaces on one host.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};

@@ -1,7 +1,5 @@
 //! Provides disks that a test can fill or freeze. Each disk is a small file system in an image file, mounted as a
 //! director's data directory.
-//!
-//! A director is one of the load balancer's machines. A run is one instance of the test network (the lab).
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};

@@ -1,7 +1,4 @@
 //! Removes a lab completely. Removal works in any state and is idempotent.
-//!
-//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
-//! namespaces on one host. Each instance of a lab is called a run and has a unique run ID.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;

@@ -1,7 +1,4 @@
 //! Selects the address families (IPv4, IPv6 or both) of a lab's listeners and traffic.
-//!
-//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
-//! namespaces on one host. A local IP (LIP) is an address that directors use as the source of packets to backends.
 
 use std::net::{IpAddr, Ipv6Addr};
 

@@ -1,9 +1,6 @@
 //! Implements a file descriptor store for a lab's daemons, like systemd's (`FDSTORE=1`). While this program runs, the
 //! store preserves a daemon's shared memory across restarts. It keeps only regular files and memory files, because the
 //! next daemon reopens the descriptors through `/proc`, which does not work for a device.
-//!
-//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
-//! namespaces on one host.
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, IoSliceMut};

@@ -1,7 +1,5 @@
 //! Builds the topology of `--lan`: one bridge with the directors, backends, on-link clients and a gateway. The gateway
 //! has default settings, no BGP and no routes to VIPs. One more client is behind it.
-//!
-//! A local IP (LIP) is an address that directors use as the source of packets to backends.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 

@@ -1,7 +1,4 @@
 //! Creates a lab's network namespaces and links, and injects network faults into the links.
-//!
-//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
-//! namespaces on one host. A local IP (LIP) is an address that directors use as the source of packets to backends.
 
 use anyhow::{Context, Result, ensure};
 

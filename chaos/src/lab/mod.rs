@@ -1,5 +1,4 @@
-//! Creates a lab: a test network of clients, a router, directors (load balancer machines) and backends in network
-//! namespaces on one host. The directors run the real Holdfast binaries and form a cluster.
+//! Creates a lab. The directors run the real Holdfast binaries and form a cluster.
 
 pub mod backends;
 pub mod bird;
@@ -47,7 +46,7 @@ pub struct LabSpec {
     pub clients: u8,
     /// The directors' `guard-timeout` setting, in milliseconds.
     pub guard_timeout_ms: u32,
-    /// Disables the fast lane, which is the forwarding of established sessions in the XDP program.
+    /// Disables the fast lane.
     pub no_fast_lane: bool,
     /// The address families that the lab serves.
     pub families: Families,

@@ -1,8 +1,5 @@
 //! Defines a lab's listeners for every forwarding mode other than plain full NAT. Each mode has its own VIP with TCP
 //! and UDP echo services. These listeners are always IPv4, regardless of the lab's address families.
-//!
-//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
-//! namespaces on one host.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 

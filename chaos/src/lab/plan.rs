@@ -1,8 +1,4 @@
 //! Defines a lab's configuration (its plan), and derives the names, addresses and paths of its machines from the plan.
-//!
-//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
-//! namespaces on one host. Each instance of a lab is called a run. A local IP (LIP) is an address that directors use as
-//! the source of packets to backends.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -162,7 +158,7 @@ pub struct Plan {
     pub clients: u8,
     /// The directors' `guard-timeout` setting, in milliseconds.
     pub guard_timeout_ms: u32,
-    /// Disables the directors' fast lane, which is the forwarding of established sessions in the XDP program.
+    /// Disables the directors' fast lane.
     #[serde(default)]
     pub no_fast_lane: bool,
     /// The address families that the lab serves.

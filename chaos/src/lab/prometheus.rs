@@ -1,8 +1,5 @@
 //! Runs Prometheus for a lab, with the rules and consoles from deploy/prometheus. Prometheus runs in the router's
 //! namespace, and a port on the host is forwarded to it.
-//!
-//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
-//! namespaces on one host.
 
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;

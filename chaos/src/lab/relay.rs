@@ -1,5 +1,5 @@
-//! Simulates a bad network between directors (load balancer machines) with a UDP relay, because many kernels lack
-//! netem. The relay drops some datagrams and delays the others by random times, which also reorders them.
+//! Simulates a bad network between directors with a UDP relay, because many kernels lack netem. The relay drops some
+//! datagrams and delays the others by random times, which also reorders them.
 //!
 //! The router redirects the datagrams between directors to ports of this program. The relay forwards each datagram
 //! with the sending director's address as its source.

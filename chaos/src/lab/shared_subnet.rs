@@ -3,9 +3,6 @@
 //!
 //! In a lab without a bridge, each machine has only a link to the router. The router then acts as a switch for frames
 //! between directors and backends, including ARP and neighbour discovery.
-//!
-//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
-//! namespaces on one host.
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

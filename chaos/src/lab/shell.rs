@@ -1,7 +1,4 @@
 //! Implements `lab shell`, which runs a shell or a command in the network namespace of a lab machine.
-//!
-//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
-//! namespaces on one host.
 
 use std::convert::Infallible;
 use std::ffi::OsString;

@@ -1,7 +1,4 @@
 //! Starts long-running processes and inspects existing ones.
-//!
-//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
-//! namespaces on one host. Each instance of a lab is called a run.
 
 use std::path::Path;
 use std::process::Stdio;

@@ -1,6 +1,4 @@
 //! Selects how a lab's machines are connected, and places the VIPs and LIPs accordingly.
-//!
-//! A local IP (LIP) is an address that directors use as the source of packets to backends.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

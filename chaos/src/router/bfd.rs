@@ -1,6 +1,4 @@
 //! Finds the time at which the router's BFD session with a director went down, by reading BIRD's log.
-//!
-//! A director is one of the load balancer's machines.
 
 use std::net::Ipv4Addr;
 

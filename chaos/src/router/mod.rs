@@ -1,5 +1,5 @@
-//! Measures at the test network's router which director (load balancer machine) each connection is sent to, when routes
-//! change, and when BFD declares a director down. None of these measurements relies on the directors' own reports.
+//! Measures at the lab's router which director each connection is sent to, when routes change, and when BFD declares a
+//! director down. None of these measurements relies on the directors' own reports.
 
 pub mod bfd;
 pub mod holders;

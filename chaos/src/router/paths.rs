@@ -1,6 +1,5 @@
-//! Determines each connection's path, which is the director (load balancer machine) that the router sends it to. IPv4
-//! paths are queried from the router's kernel (RTM_GETROUTE with the client's interface, addresses, protocol and
-//! ports). IPv6 paths are determined by sending test packets; see [`probes`].
+//! Determines each connection's path. IPv4 paths are queried from the router's kernel (RTM_GETROUTE with the client's
+//! interface, addresses, protocol and ports). IPv6 paths are determined by sending test packets; see [`probes`].
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,8 +3,6 @@
 //! For IPv6, the kernel computes a different hash for a route query than for the connection's packets. The client
 //! therefore sends a probe with the connection's addresses, protocol and ports. The router records the probe's egress
 //! interface and then drops the probe.
-//!
-//! A director is one of the load balancer's machines.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, SocketAddrV6};

@@ -1,8 +1,5 @@
-//! Detects connections that are routed to another director (load balancer machine) during a step, even briefly. A
-//! connection's path is the director that the router sends it to. The paths are queried again whenever the routes to
-//! the connections' destinations change.
-//!
-//! A step is one injected fault or planned change.
+//! Detects connections that are routed to another director during a step, even briefly. The paths are queried again
+//! whenever the routes to the connections' destinations change.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -1,8 +1,4 @@
 //! Groups connections by their age at the time of a fault, and describes the lost connections.
-//!
-//! A step is one injected fault or planned change. The age groups (cohorts) are long (old enough to be replicated),
-//! young (not yet replicated), newborn (under 50 ms) and later (opened after the fault began). A connection is lost by
-//! silence if the data that it expects is overdue for longer than a limit.
 
 use super::facts::StepFacts;
 use super::faults::{ConnectFailureRule, Loss, LossRule, rule};

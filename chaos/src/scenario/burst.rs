@@ -1,9 +1,5 @@
-//! Chooses the source ports for a burst, which is a large batch of young connections opened around the time of a fault.
-//! The ports are chosen so that the router sends enough of the connections to the directors that the fault targets.
-//! Connections to other directors are called bystanders.
-//!
-//! A young connection is one that is too new for its session to have been replicated. A director is one of the load
-//! balancer's machines.
+//! Chooses the source ports for a burst. The ports are chosen so that the router sends enough of the connections to the
+//! directors that the fault targets. Connections to other directors are called bystanders.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,4 @@
 //! Controls the client processes that generate a run's traffic. Each client's network namespace has one process.
-//!
-//! A cohort is a set of connections with the same traffic pattern. A young connection is one that is too new for its
-//! session to have been replicated. A burst is a large batch of young connections opened around the time of a fault.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;

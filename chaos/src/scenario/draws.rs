@@ -3,8 +3,6 @@
 //! A draw depends only on the seed, the step, and how often that step ran before. It never depends on other steps'
 //! draws, so a fault injected alone hits the same directors as it does in a run of all faults. Each director gets an
 //! independent sort key, so adding or removing a candidate does not change the order of the other candidates.
-//!
-//! A step is one injected fault or planned change.
 
 use super::steps::StepName;
 use crate::lab::plan::Machine;

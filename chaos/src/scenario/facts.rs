@@ -1,8 +1,4 @@
-//! Holds the measurements of a step (its facts), and derives from them how the step affected each connection. A
-//! connection's path is the director that the router sends it to.
-//!
-//! A step is one injected fault or planned change. The guard is the process that withdraws a director's routes when its
-//! daemon crashes or hangs; each withdrawal is called a release.
+//! Holds the measurements of a step (its facts), and derives from them how the step affected each connection.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,5 @@
 //! Measures the fast lane's share of each listener's packets. The lab has a listener for every forwarding mode and pair
 //! of address families.
-//!
-//! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,6 @@
 //! Describes each fault and the connection losses that it permits in each age group. A fault permits either no loss, or
-//! the loss of a share of the connections that changed director (load balancer machine), or the loss of a share of the
-//! connections that the cluster may be unable to save.
-//!
-//! The age groups (cohorts) are long (old enough to be replicated), young (not yet replicated), newborn (under 50 ms)
-//! and later (opened after the fault began). A step is one injected fault or planned change.
+//! the loss of a share of the connections that changed director, or the loss of a share of the connections that the
+//! cluster may be unable to save.
 
 use super::report::{Age, AgeReport};
 use super::steps::StepName;

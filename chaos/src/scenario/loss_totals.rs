@@ -10,7 +10,7 @@ use super::steps::StepName;
 pub struct LossTotals {
     /// The number of connections that had to survive. A connection counts once for each fault that it was exposed to.
     pub all: u64,
-    /// The number of connections in `all` that moved to another director (load balancer machine).
+    /// The number of connections in `all` that moved to another director.
     pub moved: u64,
     /// The number of losses that are not permitted.
     pub lost: u64,

@@ -1,8 +1,5 @@
-//! Runs the fault matrix, which is the test of every fault with each random seed. Each fault is injected in a suitable
-//! lab, and the results of all labs are combined into one report.
-//!
-//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
-//! namespaces on one host.
+//! Runs the fault matrix. Each fault is injected in a suitable lab, and the results of all labs are combined into one
+//! report.
 
 use std::cell::RefCell;
 use std::fmt::Write as _;

@@ -1,7 +1,4 @@
 //! Runs a scenario: creates a lab, starts traffic, runs the steps in sequence and computes a verdict.
-//!
-//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
-//! namespaces on one host. A step is one injected fault or planned change.
 
 pub mod ages;
 pub mod burst;

@@ -1,8 +1,5 @@
-//! Counts the unanswered DNS-like queries of each step, and decides whether there are too many. Each query is a single
-//! UDP request that is never retried. A step's outage is the time during which the router still sends traffic to a
-//! failed director.
-//!
-//! A step is one injected fault or planned change.
+//! Counts the unanswered DNS-like queries of each step, and decides whether there are too many. A step's outage is the
+//! time during which the router still sends traffic to a failed director.
 
 use std::ops::Range;
 

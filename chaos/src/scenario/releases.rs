@@ -1,8 +1,5 @@
 //! Counts how often each director's guard withdrew the routes during a run. The counts come from periodic readings of
 //! the directors' metrics. Every withdrawal between two readings is counted exactly once.
-//!
-//! The guard is the process that withdraws a director's routes when its daemon crashes or hangs; each withdrawal is
-//! called a release.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Samples the directors (load balancer machines) during a run. Records each change of their status, and also the
-//! host's CPU utilization. Memory use is bounded regardless of the length of the run.
+//! Samples the directors during a run. Records each change of their status, and also the host's CPU utilization. Memory
+//! use is bounded regardless of the length of the run.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

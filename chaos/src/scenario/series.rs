@@ -1,8 +1,7 @@
 //! Computes the report's time series from the connection records: how many connections were alive, how long their data
 //! was overdue, and how long they stalled in each phase of the run.
 //!
-//! A step is one injected fault or planned change. A phase is the period before, during or after a step. A stall is the
-//! time by which a connection's data arrives later than expected.
+//! A phase is the period before, during or after a step.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,4 @@
-//! Defines the steps of a scenario (faults and planned changes) and their properties, and validates a sequence of
-//! steps.
-//!
-//! A director is one load balancer machine, and its daemon is the process that forwards traffic. A shard is one of the
-//! Raft groups that store sessions. The control group is the Raft group that stores membership and configuration.
+//! Defines the steps of a scenario and their properties, and validates a sequence of steps.
 
 use anyhow::{Result, bail, ensure};
 use clap::ValueEnum;
@@ -284,8 +280,8 @@ impl StepName {
         }
     }
 
-    /// Whether the step needs adjustable clocks or a separate disk. Only the test networks that the `chaos` command
-    /// builds provide them.
+    /// Whether the step needs adjustable clocks or a separate disk. Only the labs that the `chaos` command builds
+    /// provide them.
     pub fn needs_matrix_lab(self) -> bool {
         matches!(self, StepName::ClockJump | StepName::DiskStall | StepName::DiskFull)
     }
@@ -310,8 +306,8 @@ impl StepName {
         }
     }
 
-    /// The target for the 99th percentile of stalls in milliseconds, if the step has one. A stall is a delay of a
-    /// connection's data. The target is reported, but it does not affect whether the run passes.
+    /// The target for the 99th percentile of stalls in milliseconds, if the step has one. The target is reported, but
+    /// it does not affect whether the run passes.
     pub fn stall_bound_ms(self) -> Option<u64> {
         match self {
             StepName::KillDaemon => Some(800),

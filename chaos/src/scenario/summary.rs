@@ -1,8 +1,5 @@
 //! Summarizes the reports of several runs. For each step, the summary shows how many connections survived in total. It
 //! also shows the highest 99th-percentile stall of any run, next to the target for that value.
-//!
-//! A step is one injected fault or planned change. A stall is the time by which a connection's data arrives later than
-//! expected.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -1,7 +1,6 @@
 //! Renders the report of a chaos run as text tables.
 //!
-//! A step is one injected fault or planned change. The table of ages groups a step's connections by how old they were
-//! when the step began.
+//! The table of ages groups a step's connections by how old they were when the step began.
 
 use std::fmt::Write as _;
 

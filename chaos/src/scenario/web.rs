@@ -1,5 +1,4 @@
-//! Evaluates the traffic through proxies. A step is one injected fault or planned change, and a failure belongs to the
-//! latest step that began before it.
+//! Evaluates the traffic through proxies. A failure belongs to the latest step that began before it.
 
 use std::net::IpAddr;
 

@@ -1,6 +1,6 @@
-//! Opens bursts of short connections from ports that are chosen in advance. The router picks a director (load balancer
-//! machine) based on a connection's ports. A test that knows the ports can therefore ask the router which director a
-//! connection will use before the connection exists.
+//! Opens bursts of short connections from ports that are chosen in advance. The router picks a director based on a
+//! connection's ports. A test that knows the ports can therefore ask the router which director a connection will use
+//! before the connection exists.
 
 use std::collections::BTreeMap;
 use std::io;

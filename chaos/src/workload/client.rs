@@ -1,7 +1,5 @@
 //! Implements the client process, which generates the test traffic. The process reads commands from standard input, one
 //! JSON object per line, and replies to each command on standard output. It exits when standard input is closed.
-//!
-//! A cohort is a set of connections with the same traffic pattern.
 
 use std::cell::RefCell;
 use std::net::SocketAddr;

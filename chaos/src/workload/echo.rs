@@ -1,5 +1,5 @@
-//! Implements the TCP client of the echo service. Depending on its traffic pattern (cohort), a connection exchanges
-//! data continuously, stays mostly idle, or closes after a few exchanges. An exchange is one request and its reply.
+//! Implements the TCP client of the echo service. Depending on its cohort, a connection exchanges data continuously,
+//! stays mostly idle, or closes after a few exchanges.
 
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;

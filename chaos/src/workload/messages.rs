@@ -1,8 +1,5 @@
 //! Defines the protocol between the test scenario and the client processes that generate its traffic. Each message is
 //! one line of JSON.
-//!
-//! Young connections are short-lived, so their sessions have usually not been replicated yet. A cohort is a set of
-//! connections with the same traffic pattern. An exchange is one request and its reply.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

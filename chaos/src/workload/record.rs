@@ -2,10 +2,6 @@
 //! connection ended.
 //!
 //! This module reads no clock. The caller passes all times, in milliseconds of `CLOCK_MONOTONIC`.
-//!
-//! A stall is the time by which a connection's data arrives later than expected. A connection counts as lost if its
-//! data is overdue for longer than the silence limit. A young connection is a short-lived one, whose session has
-//! usually not been replicated yet.
 
 use std::net::SocketAddr;
 

@@ -1,8 +1,5 @@
 //! Tests that the `lab` command creates a working lab without a cluster and removes it completely. The tests need root,
 //! which `tests/run.sh` provides.
-//!
-//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
-//! namespaces on one host.
 
 use std::io::Write;
 use std::path::Path;

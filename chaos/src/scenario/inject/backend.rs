@@ -1,7 +1,5 @@
 //! Implements the `reshuffle` fault, which changes the router's hash fields while backends are taken out of service.
 //! One backend is drained and later undrained. Another backend, added just before the fault, is drained and removed.
-//!
-//! A young connection is one that is too new for its session to have been replicated.
 
 use std::net::SocketAddr;
 use std::time::Duration;

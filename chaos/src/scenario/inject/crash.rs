@@ -1,7 +1,4 @@
 //! Injects faults that stop a director from forwarding: a killed or frozen daemon, or a lost machine.
-//!
-//! A session group (shard) is one of the Raft groups that store sessions; the control group stores membership and
-//! configuration.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,8 +1,5 @@
-//! Freezes a director (load balancer machine) that is a follower in the control group for a long time. Records the
-//! director's Raft roles before, during and after the freeze.
-//!
-//! A session group (shard) is one of the Raft groups that store sessions; the control group stores membership and
-//! configuration.
+//! Freezes a director that is a follower in the control group for a long time. Records the director's Raft roles
+//! before, during and after the freeze.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

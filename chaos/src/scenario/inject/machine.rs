@@ -1,6 +1,4 @@
 //! Injects faults into a director's disk and wall clock.
-//!
-//! A director is one of the load balancer's machines.
 
 use std::time::Duration;
 

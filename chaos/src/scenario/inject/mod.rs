@@ -1,7 +1,4 @@
 //! Injects each step into the cluster and verifies its effect at the router.
-//!
-//! A step is one injected fault or planned change. A director is one of the load balancer's machines, and the lab is
-//! the test network in which the directors run.
 
 mod backend;
 mod crash;

@@ -1,6 +1,4 @@
 //! Injects faults into the network between the directors.
-//!
-//! A director is one of the load balancer's machines.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;

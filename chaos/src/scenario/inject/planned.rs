@@ -118,8 +118,8 @@ pub async fn rolling_restart(run: &mut Run, targets: &[Machine]) -> Result<Effec
     Ok(effect)
 }
 
-/// Drains a director, stops its daemon, applies `change` to the test network's configuration (the plan), starts the
-/// daemon again, and undrains the director.
+/// Drains a director, stops its daemon, applies `change` to the lab's plan, starts the daemon again, and undrains the
+/// director.
 pub async fn restart(
     run: &mut Run,
     machine: Machine,

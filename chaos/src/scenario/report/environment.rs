@@ -23,7 +23,7 @@ pub struct Environment {
     pub load_before: u64,
     /// The one-minute load average at the end of the run, in hundredths.
     pub load_after: u64,
-    /// The number of directors (load balancer machines) at the start of the run.
+    /// The number of directors at the start of the run.
     pub directors: u64,
     /// The number of backends.
     pub backends: u64,

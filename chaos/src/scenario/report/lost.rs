@@ -1,7 +1,4 @@
 //! Defines the report's details of individual lost connections.
-//!
-//! A connection is silent while the data that it expects is overdue. It counts as lost if the silence exceeds a limit.
-//! A director is one of the load balancer's machines.
 
 use std::net::SocketAddr;
 

@@ -1,12 +1,4 @@
 //! Defines the machine-readable report of a run.
-//!
-//! A step is one injected fault or planned change. A connection is eligible if it is required to survive the step. A
-//! cohort is a set of connections with the same traffic pattern. A stall is the time by which a connection's data
-//! arrives later than expected. A young connection is one that is too new for its session to have been replicated.
-//!
-//! A director is one of the load balancer's machines. The guard is the process that withdraws a director's routes when
-//! its daemon crashes or hangs; each withdrawal is called a release. The fault matrix tests every fault with each
-//! random seed, in several labs (test networks).
 
 mod environment;
 mod lost;

@@ -1,4 +1,4 @@
-//! Counts eligible connections (those required to survive a fault) by forwarding mode.
+//! Counts eligible connections by forwarding mode.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +12,7 @@ pub struct ModeReport {
     pub mode: String,
     /// The number of eligible connections.
     pub eligible: u64,
-    /// The number of eligible connections that another director (load balancer machine) had to take over.
+    /// The number of eligible connections that another director had to take over.
     pub taken_over: u64,
     /// The number of eligible connections that were lost.
     pub lost: u64,

@@ -1,6 +1,4 @@
-//! Defines the report's counts of DNS-like queries, which are single UDP requests that are never retried.
-//!
-//! A step is one injected fault or planned change. A director is one of the load balancer's machines.
+//! Defines the report's counts of DNS-like queries.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,7 +1,4 @@
 //! Defines the report's distributions of connection stalls in each phase of a run.
-//!
-//! A stall is the time by which a connection's data arrives later than expected. A step is one injected fault or
-//! planned change.
 
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
@@ -25,7 +22,7 @@ pub struct StepStalls {
     /// The phase from the start of the step until its evaluation. A step is evaluated once every connection has either
     /// exchanged data or been lost.
     pub during: Phase,
-    /// Like `during`, but only for connections that moved to another director (load balancer machine).
+    /// Like `during`, but only for connections that moved to another director.
     pub moved: Phase,
     /// The phase from the evaluation until the next step began or the run ended.
     pub after: Phase,

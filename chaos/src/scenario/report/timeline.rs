@@ -1,8 +1,4 @@
 //! Defines the report's timeline of a run. All times are milliseconds since the run began.
-//!
-//! A stall is the time by which a connection's data arrives later than expected. A step is one injected fault or
-//! planned change. A director is one of the load balancer's machines. A session group (shard) is one of the Raft groups
-//! that store sessions; the control group stores membership and configuration.
 
 use serde::{Deserialize, Serialize};
 

@@ -4,8 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::workload::web::log::WebKind;
 
-/// The exchanges of one kind, from the start of a step until the start of the next. An exchange is a request and its
-/// response, or a message of a stream and its echo.
+/// The exchanges of one kind, from the start of a step until the start of the next.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct WebReport {
     /// The kind of traffic.

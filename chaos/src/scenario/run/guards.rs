@@ -1,7 +1,4 @@
 //! Reads the guard release counts from the directors' metrics around each step.
-//!
-//! The guard is the process that withdraws a director's routes when its daemon crashes or hangs; each withdrawal is
-//! called a release. A step is one injected fault or planned change.
 
 use std::net::SocketAddr;
 

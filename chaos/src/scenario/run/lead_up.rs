@@ -1,9 +1,5 @@
-//! Prepares the traffic for a step: opens a burst (a large batch) of young connections and asks the router for their
-//! paths. A connection's path is the director (load balancer machine) that the router sends it to. The paths of
-//! connections opened later are queried too.
-//!
-//! A step is one injected fault or planned change. A young connection is one that is too new for its session to have
-//! been replicated.
+//! Prepares the traffic for a step: opens a burst of young connections and asks the router for their paths. The paths
+//! of connections opened later are queried too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

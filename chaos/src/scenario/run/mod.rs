@@ -1,10 +1,4 @@
 //! Executes one run of the scenario on an existing lab: starts the traffic, injects the steps and takes measurements.
-//!
-//! A lab is a test network of clients, a router, directors (load balancer machines) and backends, built from network
-//! namespaces on one host. A step is one injected fault or planned change. A cohort is a set of connections with the
-//! same traffic pattern. A young connection is one that is too new for its session to have been replicated. The guard
-//! is the process that withdraws a director's routes when its daemon crashes or hangs; each withdrawal is called a
-//! release.
 
 mod guards;
 mod lead_up;

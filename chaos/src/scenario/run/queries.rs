@@ -1,4 +1,4 @@
-//! Starts a run's DNS-like queries, which are single UDP requests that are never retried.
+//! Starts a run's DNS-like queries.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use crate::scenario::queries::PER_SECOND;
 use crate::scenario::wait::until;
 
 const PORT: u16 = 53;
-/// The index of the VIP that has the test network's UDP service. It is the second VIP of each address family.
+/// The index of the VIP that has the lab's UDP service. It is the second VIP of each address family.
 const VIP_INDEX: usize = 1;
 
 impl Run {

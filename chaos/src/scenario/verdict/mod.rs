@@ -1,12 +1,7 @@
-//! Computes the report and its verdict from the connection records and the measurements (facts) of each step.
+//! Computes the report and its verdict from the connection records and the facts of each step.
 //!
-//! The verdict depends on lost connections, changes of backend, corrupt data and takeovers. A takeover occurs when
-//! another director (load balancer machine) has to continue a connection. A connection counts as lost if its data is
-//! overdue for longer than the silence limit. Shorter delays do not affect the verdict.
-//!
-//! A step is one injected fault or planned change. A connection is eligible if it is required to survive the step. A
-//! young connection is one that is too new for its session to have been replicated. The guard is the process that
-//! withdraws a director's routes when the director's daemon crashes or hangs.
+//! The verdict depends on lost connections, changes of backend, corrupt data and takeovers. Delays within the silence
+//! limit do not affect the verdict.
 
 #[cfg(test)]
 mod tests;

@@ -1,5 +1,4 @@
-//! Generates the traffic that passes through proxies: HTTPS requests, gRPC calls and WebSocket messages. An *exchange*
-//! is one request and its response, or one message of a stream and its echo.
+//! Generates the traffic that passes through proxies: HTTPS requests, gRPC calls and WebSocket messages.
 //!
 //! A client repeats a request only if a GOAWAY frame shows that the request was not processed. It logs every other
 //! failure, and then opens a new connection.

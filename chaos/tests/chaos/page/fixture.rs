@@ -1,8 +1,5 @@
 //! Provides JSON reports for the browser tests. The main report exercises every part of the page: it has two steps,
 //! lost connections, a director that hangs, a change of leader, and forwarding tables that differ between directors.
-//!
-//! A step is one injected fault or planned change. A stall is the time by which a connection's data arrives later than
-//! expected. A matrix report combines several runs, which differ in their random seed or their test network (lab).
 
 use serde_json::{Value, json};
 

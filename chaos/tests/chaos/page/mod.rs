@@ -1,8 +1,5 @@
 //! Opens the HTML report in a real browser. The tests check that the page shows its plots, that its numbers match the
 //! JSON report, and that the browser's console stays empty.
-//!
-//! A step is one injected fault or planned change. A stall is the time by which a connection's data arrives later than
-//! expected. A matrix report combines several runs.
 
 mod fixture;
 

@@ -1,6 +1,4 @@
 //! Tests that no loss is permitted before the first step or between steps.
-//!
-//! A step is one injected fault or planned change.
 
 use clap::ValueEnum;
 

@@ -1,6 +1,4 @@
 //! Tests how the verdict treats connection attempts that fail or are slow.
-//!
-//! A step is one injected fault or planned change. A director is one load balancer machine.
 
 use clap::ValueEnum;
 

@@ -1,10 +1,4 @@
-//! Tests the verdict with synthetic connection records and step measurements (facts).
-//!
-//! A step is one injected fault or planned change. A connection is eligible if it is required to survive the step. A
-//! takeover occurs when another director (load balancer machine) continues a connection.
-//!
-//! Connections are grouped by their age at the fault. "Long" connections are old enough to have been replicated,
-//! "young" ones are not, "newborn" ones are under 50 ms old, and "later" ones were opened after the fault began.
+//! Tests the verdict with synthetic connection records and facts.
 
 mod between;
 mod connects;

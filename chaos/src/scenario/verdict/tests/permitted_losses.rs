@@ -1,8 +1,5 @@
 //! Tests the limits on connection loss. Some faults may lose a stated share of the connections that are at risk. A run
 //! must pass with exactly that many losses and fail with one more.
-//!
-//! Connections are grouped by their age at the fault. "Young" connections are too new to have been replicated,
-//! "newborn" ones are under 50 ms old, and "later" ones were opened after the fault began.
 
 use super::{PARAMS, RESET, active_connection, facts, fifty_connections, paths, young_burst};
 use crate::scenario::facts::StepFacts;
