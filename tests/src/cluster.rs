@@ -1,5 +1,4 @@
-//! Operates the cluster of a lab: changes its configuration, reads its metrics, and kills and restarts its directors. A
-//! lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
+//! Operates the cluster of a lab: changes its configuration, reads its metrics, and kills and restarts its directors.
 
 use std::collections::BTreeMap;
 use std::path::Path;

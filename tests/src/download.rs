@@ -1,5 +1,5 @@
 //! Provides HTTP downloads that read slowly, so that they stay in progress until the test finishes them. The downloads
-//! run in a lab. A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
+//! run in a lab.
 
 use std::fs;
 use std::io::{Read, Write};

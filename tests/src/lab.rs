@@ -1,6 +1,5 @@
-//! Creates a lab for one test by running `holdfast-chaos lab up`, and removes the lab afterwards. A lab is a test
-//! cluster, with its routers, clients and backends, in network namespaces on one machine. A JSON file describes the
-//! lab's machines, addresses and processes.
+//! Creates a lab for one test by running `holdfast-chaos lab up`, and removes the lab afterwards. A JSON file describes
+//! the lab's machines, addresses and processes.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -70,8 +69,7 @@ impl Lab {
         Lab::up_with_guard(directors, backends, clients, options, &binary("holdfast-guard"))
     }
 
-    /// Like `up_with`, but runs the program `guard` in place of `holdfast-guard`. The guard is the process that
-    /// withdraws a director's routes when its daemon crashes or hangs.
+    /// Like `up_with`, but runs the program `guard` in place of `holdfast-guard`.
     pub fn up_with_guard(
         directors: u32,
         backends: u32,

@@ -1,8 +1,14 @@
-//! Helpers for the end-to-end tests. They create and remove labs, run commands in them, and wait for conditions. A lab
-//! is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
+//! Helpers for the end-to-end tests. They create and remove labs, run commands in them, and wait for conditions.
 //!
 //! The tests run Holdfast's real binaries. The binaries are taken from `HOLDFAST_BIN_DIR` if that variable is set, and
 //! otherwise from the test program's build directory (`target/release`).
+//!
+//! # Terms
+//!
+//! - *Lab*: a test cluster, with its routers, clients and backends, in network namespaces on one machine.
+//! - *Exchange*: a client that keeps sending data to an echo server and verifies the replies.
+//! - *LIP* (local IP): an address that directors use as the source of their packets to backends.
+//! - *Guard*: the process that withdraws a director's routes when its daemon crashes or hangs.
 #![forbid(unsafe_code)]
 
 pub mod agent;

@@ -1,7 +1,5 @@
 //! Provides servers that answer every byte with the number of their backend, and clients that thereby learn which
 //! backend the directors have chosen. Backend `b1` of a lab has the number 1.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read, Write};

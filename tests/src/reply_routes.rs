@@ -1,8 +1,5 @@
 //! Sets up policy routing on a lab's router, so that a backend's replies return through the directors. Listeners with
 //! `mode = "dnat"` need this routing, and the setup follows the manual.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine. A local IP
-//! (LIP) is an address that directors use as the source of their packets to backends.
 
 use std::fmt::Display;
 use std::fs;

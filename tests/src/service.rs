@@ -1,5 +1,4 @@
-//! Adds listeners and backends to a lab, and finds the directors that forward their connections. A lab is a test
-//! cluster, with its routers, clients and backends, in network namespaces on one machine.
+//! Adds listeners and backends to a lab, and finds the directors that forward their connections.
 
 use std::time::Duration;
 

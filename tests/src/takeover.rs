@@ -1,8 +1,5 @@
 //! Provokes a takeover: opens connections through one director, kills that director (the *victim*), and checks that
 //! another director continues to forward the connections.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine. An exchange
-//! is a client that keeps sending data to an echo server and verifies the replies.
 
 use std::net::SocketAddr;
 use std::process::Command;

@@ -1,6 +1,5 @@
 //! Lists everything that a lab could leave behind on the machine: namespaces, processes, mounts, links, rules and
-//! files. Tests compare the lists from before and after a run. A lab is a test cluster, with its routers, clients and
-//! backends, in network namespaces on one machine.
+//! files. Tests compare the lists from before and after a run.
 
 use std::collections::BTreeSet;
 use std::process::Command;

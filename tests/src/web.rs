@@ -1,5 +1,4 @@
-//! Provides an HTTP client (curl) and a web server (nginx) for tests. The server runs in a lab. A lab is a test
-//! cluster, with its routers, clients and backends, in network namespaces on one machine.
+//! Provides an HTTP client (curl) and a web server (nginx) for tests. The server runs in a lab.
 
 use std::fs;
 use std::path::Path;

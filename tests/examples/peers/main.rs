@@ -1,6 +1,5 @@
-//! Compares Holdfast with other load balancers in one lab, a test network built from network namespaces. The same
-//! traffic runs in turn without a balancer, through a bare router, through Holdfast, through the kernel's NAT, and
-//! through two proxies.
+//! Compares Holdfast with other load balancers in one lab. The same traffic runs in turn without a balancer, through a
+//! bare router, through Holdfast, through the kernel's NAT, and through two proxies.
 //!
 //! ```text
 //! peers [--rounds MIN-MAX] [--seconds N] [--only SETUP,SETUP...]      (as root)

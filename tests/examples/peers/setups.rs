@@ -1,5 +1,5 @@
-//! Builds the benchmark's lab, a test network of network namespaces. The lab has a client, a backend, Holdfast's
-//! director between them, a machine for the other balancers, and a machine that only routes.
+//! Builds the benchmark's lab. The lab has a client, a backend, Holdfast's director between them, a machine for the
+//! other balancers, and a machine that only routes.
 
 use std::net::SocketAddr;
 use std::process::Command;

@@ -4,8 +4,8 @@
 //! session_cost [--rounds MIN-MAX] [--only CASE,CASE...] [--seconds N] [--other DIR]      (as root)
 //! ```
 //!
-//! Each measurement uses a new lab, a cluster in network namespaces. After the daemons have been idle, a client opens
-//! UDP flows at a fixed rate, and every flow gets replicated. The cases are:
+//! Each measurement uses a new lab. After the daemons have been idle, a client opens UDP flows at a fixed rate, and
+//! every flow gets replicated. The cases are:
 //!
 //! - `large`: three directors, 10,000 flows a second for 50 seconds.
 //! - `three` and `eight`: three and eight directors, 2,500 flows a second for 20 seconds.

@@ -1,5 +1,5 @@
 //! Measures two baselines without Holdfast: a packet's time through a bare AF_XDP forwarder, and a datagram's round
-//! trip between the machines of two directors. The machines are network namespaces in the test network, the lab.
+//! trip between the machines of two directors.
 
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};

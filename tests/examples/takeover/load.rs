@@ -1,4 +1,4 @@
-//! Measures how much processor time is used by processes outside the lab (the benchmark's network namespaces).
+//! Measures how much processor time is used by processes outside the lab.
 
 use std::fs;
 use std::time::Instant;

@@ -5,9 +5,9 @@
 //! takeover [--rounds N] [--packets N]      (as root)
 //! ```
 //!
-//! The lab, a test network of network namespaces, has four otherwise idle directors with the real daemons. Sessions are
-//! opened through one director, and each session's next packet is sent to another director, as a router does after its
-//! paths have changed. The kernel timestamps that packet in both directions on the router's end of the director's link.
+//! The lab has four otherwise idle directors with the real daemons. Sessions are opened through one director, and each
+//! session's next packet is sent to another director, as a router does after its paths have changed. The kernel
+//! timestamps that packet in both directions on the router's end of the director's link.
 //!
 //! A young session is a session that has not been replicated yet, and a witness is a director that keeps a copy of it
 //! in memory until then. Two cases are measured:

@@ -1,7 +1,4 @@
 //! Tests the listeners' `allow` and `deny` lists with two clients, of which the first is denied.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine. An exchange
-//! is a client that keeps sending data to an echo server and verifies the replies.
 
 use std::fmt::Write;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};

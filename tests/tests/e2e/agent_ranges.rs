@@ -1,8 +1,5 @@
-//! Tests listeners with port ranges whose backend has no port and runs the agent, `holdfast-backend`. The test ends
-//! with `holdfast backend drain --wait`.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine. TOA is a TCP
-//! option that carries the client's address.
+//! Tests listeners with port ranges whose backend has no port and runs the agent. The test ends with
+//! `holdfast backend drain --wait`.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};

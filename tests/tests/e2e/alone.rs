@@ -1,10 +1,5 @@
 //! Tests a cluster with a single director. No other director can take over its connections, so they must survive while
 //! its daemon is replaced.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine. An exchange
-//! is a client that keeps sending data to an echo server and verifies the replies. The fast lane is the forwarding of
-//! established sessions by the XDP program, without the daemon's worker threads. The store is the Raft-replicated
-//! storage of sessions, and a young session is a session that is not in the store yet.
 
 use std::fs;
 use std::io::{Read, Write};

@@ -1,7 +1,5 @@
 //! Tests that a backend can fetch the *backend facts* from a director, using a certificate that the cluster has issued.
 //! The facts are a JSON document that lists the cluster's addresses and listeners.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;

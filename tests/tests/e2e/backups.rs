@@ -1,6 +1,4 @@
 //! Tests backup backends, slow start, and listeners without a healthy backend, with three directors.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;

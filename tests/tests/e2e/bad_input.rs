@@ -1,7 +1,4 @@
 //! Tests that bad input to a running cluster causes a clear error, changes nothing, and leaves the daemons running.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine. A local IP
-//! (LIP) is an address that directors use as the source of their packets to backends.
 
 use std::fs;
 use std::process::Command;

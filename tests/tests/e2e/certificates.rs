@@ -1,8 +1,6 @@
 //! Tests that the expiry of certificates does not disrupt a cluster. The test advances the directors' clocks by months,
 //! in some cases while directors are switched off. It then replaces the cluster's certificate authority (CA) while
 //! clients send traffic.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,7 +1,5 @@
 //! Tests the Prometheus consoles and Grafana dashboards in `deploy/` against a real Prometheus. Every query must find
 //! data. Each of these must be shown in red: a listener without healthy backends, a failed director, and firing alerts.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpStream};

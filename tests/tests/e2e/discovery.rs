@@ -1,5 +1,4 @@
-//! Tests the discovery of backends from a real name server, a real etcd and a file. A lab is a test cluster, with its
-//! routers, clients and backends, in network namespaces on one machine.
+//! Tests the discovery of backends from a real name server, a real etcd and a file.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};

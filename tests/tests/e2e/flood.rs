@@ -1,6 +1,4 @@
 //! Tests that real clients can connect, and that a director can be drained, during a SYN flood from spoofed addresses.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};

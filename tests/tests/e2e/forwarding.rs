@@ -1,10 +1,5 @@
 //! Tests the forwarding modes and the methods of passing the client's address to backends. The tests use real kernels
 //! and programs, and most of them kill the director that forwards the connections.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine. In a
-//! takeover, another director continues to forward the connections of a failed director. The agent is the program
-//! `holdfast-backend`. Backends run it for TOA (a TCP option that carries the client's address) and for direct server
-//! return (DSR).
 
 use std::fs;
 use std::io::{ErrorKind, Read, Write};

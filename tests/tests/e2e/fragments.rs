@@ -1,7 +1,5 @@
 //! Tests fragmented UDP datagrams between real kernels. The router sends the first fragment of each datagram to one
 //! director and the remaining fragments to another director.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::net::{IpAddr, SocketAddr};
 use std::process::Command;

@@ -1,7 +1,4 @@
-//! Tests that a director recovers when its guard temporarily cannot start. The guard is the process that withdraws a
-//! director's routes when its daemon crashes or hangs.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
+//! Tests that a director recovers when its guard temporarily cannot start.
 
 use std::time::Duration;
 

@@ -3,8 +3,7 @@
 //! receive a reset, even if the director that forwarded the connection has failed. If both endpoints still have the
 //! connection, it must stay open.
 //!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine. A session's
-//! owner is the director that forwards the client's packets.
+//! A session's owner is the director that forwards the client's packets.
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read, Write};

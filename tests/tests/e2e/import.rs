@@ -1,6 +1,4 @@
 //! Tests that files which `holdfast import` translates from keepalived, haproxy and nginx serve real traffic.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::collections::BTreeSet;
 use std::fs;

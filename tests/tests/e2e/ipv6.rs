@@ -1,7 +1,5 @@
 //! Tests every combination of IPv4 and IPv6 clients and backends. The connections must survive when the director that
 //! forwards them is killed.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};

@@ -1,7 +1,5 @@
 //! Tests that flows with packets of up to 9,000 bytes survive when their director is killed. A director receives such a
 //! packet in several buffers.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::net::SocketAddr;
 

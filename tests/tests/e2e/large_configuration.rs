@@ -1,7 +1,5 @@
 //! Runs a cluster with the largest permitted configuration: 1,000 listeners and 10,000 backends. The test checks that
 //! the cluster applies it and keeps forwarding, and prints the cost of idling and of a change.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::fmt::Write;
 use std::net::SocketAddr;

@@ -1,6 +1,4 @@
 //! Tests the connection limits of listeners and backends, and the retry of a refused SYN, with three directors.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};

@@ -1,7 +1,5 @@
 //! Tests uploads that are longer than 4 GiB, so that their TCP sequence numbers wrap around. The uploads pass through a
 //! `proxy-v2` listener, which inserts a PROXY header before the client's data. Both endpoints use the kernel's TCP.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};

@@ -1,8 +1,16 @@
-//! End-to-end tests, which run the optimised binaries in labs. A lab is a test cluster, with its routers, clients and
-//! backends, in network namespaces on one machine.
+//! End-to-end tests, which run the optimised binaries in labs.
 //!
 //! `tests/run.sh` runs several tests at once. The exception is the modules that the script lists as exclusive, whose
 //! tests run one at a time.
+//!
+//! # Terms
+//!
+//! - *Lab*, *exchange*, *LIP*, *guard*: see [`holdfast_tests`].
+//! - *Takeover*: another director continues to forward the connections of a failed director.
+//! - *Fast lane*: the forwarding of established sessions by the XDP program, without the daemon's worker threads.
+//! - *Store*: the Raft-replicated storage of sessions. A *young* session is not in the store yet.
+//! - *Agent*: the program `holdfast-backend`. Backends run it for *TOA* (a TCP option that carries the client's
+//!   address) and for direct server return (*DSR*).
 
 mod access_lists;
 mod agent_ranges;

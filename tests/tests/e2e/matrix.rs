@@ -1,5 +1,5 @@
-//! Tests the command `holdfast-chaos chaos` (the fault matrix), which injects faults from a list into a test cluster
-//! under real traffic. One test injects a single fault, and the other checks that invalid arguments are rejected.
+//! Tests the command `holdfast-chaos chaos` (the fault matrix), which injects faults from a list into a lab under real
+//! traffic. One test injects a single fault, and the other checks that invalid arguments are rejected.
 
 use std::process::Command;
 use std::time::Duration;

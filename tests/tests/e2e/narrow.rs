@@ -1,8 +1,4 @@
 //! Tests every forwarding mode with jumbo frames, on paths whose MTU shrinks in the middle of a transfer.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine. An exchange
-//! is a client that keeps sending data to an echo server and verifies the replies. In a takeover, another director
-//! continues to forward the connections of a failed director.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! Tests that a lab leaves nothing behind on the machine, whether its run succeeds, is interrupted with Ctrl-C, or
-//! fails. A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
+//! fails.
 
 use std::process::Command;
 use std::time::Duration;

@@ -1,8 +1,5 @@
 //! Tests that `holdfast status` reports network faults as outages within 15 s, and that it reports no outage in a
 //! healthy cluster.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine. A local IP
-//! (LIP) is an address that directors use as the source of their packets to backends.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,7 +1,5 @@
 //! Tests the manual's setups for passive FTP with three directors and vsftpd, which accepts a data connection only from
 //! the address of its control connection.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::fs;
 

@@ -1,7 +1,5 @@
 //! Tests session persistence with three directors. The listeners use round robin, so that a client without a
 //! persistence entry would soon reach another backend.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

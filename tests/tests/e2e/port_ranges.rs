@@ -1,7 +1,4 @@
 //! Tests listeners with a list of ports, a range and all ports, whose backends have no port of their own.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine. An exchange
-//! is a client that keeps sending data to an echo server and verifies the replies.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, TcpStream};

@@ -1,7 +1,5 @@
 //! Tests common servers behind a VIP. HAProxy must see its clients' addresses, DNS must work, a QUIC connection must
 //! survive the failure of its director, and a backend must be able to connect to its own VIP.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};

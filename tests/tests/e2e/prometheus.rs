@@ -1,6 +1,4 @@
 //! Tests that the directors' counters, as scraped by a real Prometheus, agree with the traffic that clients have sent.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::fs;
 use std::time::Duration;

@@ -1,6 +1,4 @@
 //! Tests how directors enrol, configure, drain and remove proxies.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};

@@ -1,5 +1,5 @@
-//! Runs the commands of docs/lab-tutorial.md as they are written, in one shell, and checks
-//! the output that the page shows. The commands create a lab, which is a test cluster in network namespaces.
+//! Runs the commands of docs/lab-tutorial.md as they are written, in one shell, and checks the output that the page
+//! shows.
 
 use std::os::unix::fs::symlink;
 use std::path::Path;

@@ -1,6 +1,4 @@
 //! Tests that real clients (ssh, curl, iperf3) keep their connections when the director that forwards them is killed.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::fs;
 use std::path::{Path, PathBuf};

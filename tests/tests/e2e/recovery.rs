@@ -1,7 +1,5 @@
 //! Tests recovery from the permanent loss of two of three directors, and then from the loss of all directors. In both
 //! cases the cluster must serve again, and must reject lost directors that return with their old disks.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};

@@ -1,5 +1,5 @@
-//! Runs single steps of the demo scenario (`holdfast-chaos demo`), which injects a fault into a test cluster under real
-//! traffic. The scenario's verdict is *pass*, *fail* or *unknown*.
+//! Runs single steps of the demo scenario (`holdfast-chaos demo`), which injects a fault into a lab under real traffic.
+//! The scenario's verdict is *pass*, *fail* or *unknown*.
 //!
 //! A *pass* is meaningful only if the scenario can also report the other two verdicts. Two control runs therefore
 //! provoke them: a run without replication must fail, and a run without a fault must end as *unknown*.

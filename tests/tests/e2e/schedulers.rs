@@ -1,6 +1,4 @@
 //! Tests the schedulers with three directors, in the forwarding modes and for TCP and UDP.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 use std::net::SocketAddr;
 use std::process::Command;

@@ -1,9 +1,5 @@
 //! Tests a network in which the directors, a client and a backend share one subnet. Directors must resolve their
 //! neighbours' MAC addresses on demand, and a backend may run on a director's machine.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine. An exchange
-//! is a client that keeps sending data to an echo server and verifies the replies. The fast lane is the forwarding of
-//! established sessions by the XDP program, without the daemon's worker threads.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::time::Duration;

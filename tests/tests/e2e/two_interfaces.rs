@@ -1,7 +1,4 @@
 //! Tests a director that has one interface towards its clients and a second interface towards its backend.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine. An exchange
-//! is a client that keeps sending data to an echo server and verifies the replies.
 
 use std::fs;
 use std::path::Path;

@@ -1,7 +1,5 @@
 //! Tests every type of health check against a real server. The daemon runs with the capabilities that its systemd unit
 //! grants.
-//!
-//! A lab is a test cluster, with its routers, clients and backends, in network namespaces on one machine.
 
 mod servers;
 

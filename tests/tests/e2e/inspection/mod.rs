@@ -1,5 +1,4 @@
-//! Tests `holdfast explain` and `holdfast capture`. A lab is a test cluster, with its routers, clients and backends, in
-//! network namespaces on one machine.
+//! Tests `holdfast explain` and `holdfast capture`.
 
 mod capture;
 mod explain;
