@@ -1,5 +1,4 @@
-//! Reconciles this machine's BPF programs, maps, addresses and kernel settings with the cluster's facts. The *facts*
-//! are the addresses, listeners and backend groups that the directors publish for backends.
+//! Reconciles this machine's BPF programs, maps, addresses and kernel settings with the cluster's facts.
 
 use std::collections::BTreeSet;
 use std::fs::File;

@@ -1,7 +1,4 @@
 //! Reads and validates the configuration file of `holdfast-backend`.
-//!
-//! The *facts* are the addresses, listeners and backend groups that the directors publish for backends. *Pins* are the
-//! files in the BPF file system that keep maps and links alive without a process.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};

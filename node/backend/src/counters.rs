@@ -1,5 +1,4 @@
-//! Lists the BPF programs' counters, with their descriptions and Prometheus names. In the descriptions, a LIP is a
-//! local IP: an address that directors use as the source of full-NAT and tunnel packets.
+//! Lists the BPF programs' counters, with their descriptions and Prometheus names.
 
 /// Mirrors `enum counter` in `bpf/maps.h`, in the same order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -1,7 +1,4 @@
 //! Derives this machine's desired state from the cluster's facts, without I/O.
-//!
-//! The *facts* are the addresses, listeners and backend groups that the directors publish for backends. A *direct*
-//! listener uses direct server return, so its backends reply to clients without passing a director.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -29,7 +26,7 @@ const OUTER_HEADER_BYTES: [u32; 2] = [20, 40];
 pub struct DesiredState {
     /// The role flags (`IS_DIRECTOR`, `IS_VIP` and so on) of each director address and VIP.
     pub roles: BTreeMap<IpAddr, u32>,
-    /// The prefixes of the local IPs (LIPs), which directors use as source addresses.
+    /// The prefixes of the LIPs.
     pub lips: BTreeSet<Prefix>,
     /// The MSS limit (`mss`) of each direct TCP listener with a single port that this machine serves.
     pub mss_limits: BTreeMap<SocketAddr, u16>,

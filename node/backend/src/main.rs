@@ -1,9 +1,17 @@
 //! `holdfast-backend` restores client addresses on backends and decapsulates the directors' tunnel packets.
 //!
-//! The program works from the cluster's *facts*: the addresses, listeners and backend groups that the directors publish
-//! for backends. [`desired`] derives the desired state from the facts. [`survey`] collects the machine's actual state,
-//! and [`validate`] checks that state. [`agent`] applies changes, through [`programs`] and [`maps`] for BPF and through
+//! [`desired`] derives the desired state from the facts. [`survey`] collects the machine's actual state, and
+//! [`validate`] checks that state. [`agent`] applies changes, through [`programs`] and [`maps`] for BPF and through
 //! [`machine`] for addresses and kernel settings.
+//!
+//! # Terms
+//!
+//! - *Facts*: the addresses, listeners and backend groups that the directors publish for backends.
+//! - *LIP* (local IP): an address that directors use as the source of full-NAT and tunnel packets.
+//! - *TOA*: a TCP option that carries the client's address.
+//! - *Direct listener*: a listener with direct server return, whose backends reply to clients without passing a
+//!   director.
+//! - *Pin*: a file in the BPF file system that keeps a map or link alive without a process.
 #![deny(unsafe_code)]
 
 mod agent;

@@ -1,7 +1,6 @@
 //! Reads and writes the pinned maps that the daemon shares with the BPF programs. This module mirrors `bpf/maps.h`.
 //!
-//! An address's *roles* are the `IS_` flags below. A local IP (LIP) is an address that directors use as the source of
-//! full-NAT and tunnel packets.
+//! An address's *roles* are the `IS_` flags below.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

@@ -1,8 +1,7 @@
 //! Implements `holdfast-backend run`, the daemon that updates the BPF maps and exports counters. Packet processing does
 //! not depend on the daemon.
 //!
-//! The daemon periodically fetches the cluster's *facts*: the addresses, listeners and backend groups that the
-//! directors publish for backends.
+//! The daemon periodically fetches the cluster's facts.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -10,7 +10,7 @@ use crate::machine::Machine;
 use crate::maps::{Maps, folder};
 
 /// Removes the BPF programs, their pinned maps and links, and the added addresses, and restores the kernel settings.
-/// Afterwards, the peer address of an open connection is a director's local IP (LIP) instead of the client's address.
+/// Afterwards, the peer address of an open connection is a director's LIP instead of the client's address.
 pub async fn uninstall(pins: &Path) -> anyhow::Result<()> {
     if folder(pins).exists() {
         let _lock = lock(pins)?;

@@ -266,8 +266,8 @@ fn check_program_order(survey: &Survey) -> Vec<Finding> {
 }
 
 /// Refuses a full-NAT listener that forwards to the GUE port. With full NAT, a client's datagram arrives with a
-/// director's local IP (LIP) as its source. At the GUE port, the client's payload would therefore be accepted as a
-/// tunnel packet from a director.
+/// director's LIP as its source. At the GUE port, the client's payload would therefore be accepted as a tunnel packet
+/// from a director.
 fn check_gue_port(config: &Config, desired: &DesiredState) -> Vec<Finding> {
     let Some(listener) = desired.gue_conflict.filter(|_| config.tunnels.contains(&Tunnel::Gue))
     else {

@@ -1,5 +1,4 @@
-//! Fetches the cluster's facts from a file or from the directors. The *facts* are the addresses, listeners and backend
-//! groups that the directors publish for backends.
+//! Fetches the cluster's facts from a file or from the directors.
 
 use std::net::SocketAddr;
 use std::path::Path;

@@ -1,5 +1,4 @@
-//! Tests fetching the cluster's facts over TLS, from genuine directors and from servers that must be rejected. The
-//! *facts* are the addresses, listeners and backend groups that the directors publish for backends.
+//! Tests fetching the cluster's facts over TLS, from genuine directors and from servers that must be rejected.
 
 use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
 use rustls::ServerConfig;

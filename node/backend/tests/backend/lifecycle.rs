@@ -1,5 +1,4 @@
-//! Tests starting, updating and uninstalling `holdfast-backend`. The *facts* are the addresses, listeners and backend
-//! groups that the directors publish for backends.
+//! Tests starting, updating and uninstalling `holdfast-backend`.
 
 use std::io::{Read, Write};
 

@@ -1,5 +1,4 @@
-//! Tests how a backend applies listeners: their VIPs, their `mss` and changes to them. The listeners are part of the
-//! *facts*, the cluster description that the directors publish for backends.
+//! Tests how a backend applies listeners: their VIPs, their `mss` and changes to them.
 
 use serde_json::{Value, json};
 

@@ -1,5 +1,7 @@
 //! Tests the real `holdfast-backend` binary in its own network namespace, with unmodified servers. The tests need root,
 //! iproute2, nftables and ethtool.
+//!
+//! The program's `main.rs` defines the terms, such as facts, LIP and TOA.
 
 mod coexistence;
 mod lifecycle;

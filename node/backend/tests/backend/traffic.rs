@@ -1,7 +1,6 @@
 //! Tests how the BPF programs process packets.
 //!
-//! With full NAT, connections come from one of the directors' local IPs (LIPs), and a TCP option (TOA) carries the
-//! client's address.
+//! With full NAT, connections come from a LIP, and TOA carries the client's address.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;

@@ -111,8 +111,7 @@ impl World {
         self.folder.path().join("backend.toml")
     }
 
-    /// Writes the default facts (the cluster description that the daemon reads). All listeners use the forwarding mode
-    /// `mode`.
+    /// Writes the default facts. All listeners use the forwarding mode `mode`.
     pub fn write_facts(&self, mode: &str) {
         let vip = |address: &str, protocol: &str| json!({ "address": address, "protocol": protocol, "port": 80, "mode": mode });
         self.write_facts_json(&json!({
