@@ -2,6 +2,14 @@
 //!
 //! [`args`] defines the command line, [`client`] implements HTTP, [`commands`] has a module for each family of
 //! commands, and [`failure`] defines the errors and exit codes.
+//!
+//! # Terms
+//!
+//! - *LIP* (local IP): an address that directors use as the source of their packets to backends.
+//! - *Data interface*: the interface that carries VIP and LIP traffic.
+//! - *Control group*: the Raft group that stores the membership and the configuration.
+//! - *Fast lane*: the XDP program's forwarding of packets inside the kernel.
+//! - *Drain*: moves a director's traffic to the other directors without interrupting connections.
 #![forbid(unsafe_code)]
 
 mod args;

@@ -1,5 +1,4 @@
-//! Implements `holdfast node drain`, which starts a drain and shows its progress. A drain moves a director's traffic to
-//! the other directors without interrupting connections.
+//! Implements `holdfast node drain`, which starts a drain and shows its progress.
 
 use std::time::{Duration, Instant};
 

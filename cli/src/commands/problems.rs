@@ -1,5 +1,5 @@
 //! Derives problems and warnings from a director's status, and decides whether a drained director may be switched off.
-//! A drained director is one whose traffic has been moved to the other directors. This module does no I/O.
+//! This module does no I/O.
 
 use std::collections::HashSet;
 

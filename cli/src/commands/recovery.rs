@@ -20,7 +20,7 @@ const RECOVER_PATH: &str = "/v1/cluster/recover";
 const MAX_BACKUP_BYTES: u64 = 32 << 20;
 
 /// If `lost` is empty, shows which directors respond. If `lost` names directors, re-creates the control group without
-/// them. The control group is the Raft group that stores the membership and the configuration.
+/// them.
 pub async fn recover(
     context: &Context,
     lost: Vec<String>,

@@ -105,8 +105,8 @@ fn text(status: &Status, all_groups: bool) -> String {
     out
 }
 
-/// Describes the fast lane, which is the XDP program's forwarding of packets inside the kernel. The text gives either
-/// the fast lane's share of the traffic or the reason why the fast lane is disabled.
+/// Describes the fast lane. The text gives either the fast lane's share of the traffic or the reason why the fast lane
+/// is disabled.
 fn fast_lane_text(fast_lane: &FastLaneStatus) -> String {
     match (&fast_lane.closed, fast_lane.of_packets) {
         (Some(reason), _) => format!("closed: {reason}"),

@@ -1,6 +1,4 @@
 //! Describes the machine on which the command runs, for `holdfast setup` and `holdfast doctor`. This file does no I/O.
-//!
-//! The *data interface* is the interface that carries VIP and LIP traffic.
 
 pub mod bird;
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Tests `holdfast backend drain --wait` against a fake director, which serves predefined responses.
+//! Tests `holdfast backend drain --wait` against a fake director.
 
 use std::sync::Mutex;
 

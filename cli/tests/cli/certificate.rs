@@ -1,4 +1,4 @@
-//! Tests `holdfast certificate` against a fake director, which serves predefined responses.
+//! Tests `holdfast certificate` against a fake director.
 
 use holdfast_schema::config::keys::KEY_LEVEL;
 use holdfast_schema::config::parse_cluster;

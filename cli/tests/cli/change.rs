@@ -1,5 +1,4 @@
-//! Tests the requests and the output of commands that change the cluster. The tests run the `holdfast` binary against a
-//! fake director, which serves predefined responses.
+//! Tests the requests and the output of commands that change the cluster.
 
 use holdfast_schema::admin::{ErrorCode, NodeAdded};
 use holdfast_schema::config::reference::EXAMPLE_CLUSTER;

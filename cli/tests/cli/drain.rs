@@ -1,5 +1,4 @@
-//! Tests `holdfast node drain`: its progress output, its timeout, and its reaction to signals. The tests run the
-//! `holdfast` binary against a fake director, which serves predefined responses.
+//! Tests `holdfast node drain`: its progress output, its timeout, and its reaction to signals.
 
 use std::sync::Mutex;
 

@@ -1,5 +1,4 @@
-//! Tests the flags that are derived from the key table. The tests run the `holdfast` binary against a fake director,
-//! which stores the configuration that it receives.
+//! Tests the flags that are derived from the key table. The fake director stores the configuration that it receives.
 
 use holdfast_schema::config::keys::KEY_LEVEL;
 use holdfast_schema::config::parse_cluster;

@@ -1,4 +1,5 @@
-//! Tests of the `holdfast` command against a fake admin API.
+//! Tests of the `holdfast` command. They run the binary against a *fake director*, an admin API server that returns
+//! predefined responses.
 
 mod backend_drain;
 mod certificate;

@@ -1,4 +1,4 @@
-//! Tests `holdfast persistence` against a fake director, which serves predefined responses.
+//! Tests `holdfast persistence` against a fake director.
 
 use serde_json::json;
 

@@ -1,5 +1,4 @@
-//! Tests the requests, files and output of `cluster recover`, `backup` and `init --from`. The tests run the `holdfast`
-//! binary against a fake director, which serves predefined responses.
+//! Tests the requests, files and output of `cluster recover`, `backup` and `init --from`.
 
 use std::os::unix::fs::PermissionsExt;
 

@@ -1,5 +1,4 @@
-//! Tests the complete output of read-only commands. The tests run the `holdfast` binary against a fake director, which
-//! serves predefined responses.
+//! Tests the complete output of read-only commands.
 
 use holdfast_schema::admin::{
     LeadingDrop, ListenerStatus, Outage, RaftGroupStatus, SessionCount, SessionList, Status,

@@ -1,5 +1,5 @@
-//! Provides a fake director (load balancer machine) for the CLI tests. The fake is an admin API server that records
-//! each request and returns the response that the test defines.
+//! Provides a fake director for the CLI tests. The fake is an admin API server that records each request and returns
+//! the response that the test defines.
 //!
 //! The server implements HTTP/1.1 by hand, so that it shares no code with the command under test.
 
