@@ -11,7 +11,7 @@ fn cancelled() -> Failure {
     Failure::cancelled("cancelled, nothing was changed")
 }
 
-/// Repeats a question until `parse` accepts the answer. An empty answer stands for `default`.
+/// Repeats a question until `parse` accepts the answer. An empty answer selects `default`.
 fn ask<T>(
     question: &str,
     default: &str,
@@ -32,7 +32,7 @@ fn ask<T>(
     }
 }
 
-/// Fails unless the user agrees.
+/// Asks for confirmation, and fails unless the user confirms.
 pub fn confirm(question: &str) -> Result<(), Failure> {
     let is_yes = |answer: &str| Ok(matches!(answer.to_ascii_lowercase().as_str(), "y" | "yes"));
     ask(&format!("{question} [y/N]"), "", is_yes)?.then_some(()).ok_or_else(cancelled)

@@ -1,4 +1,4 @@
-//! Carries out a plan, and waits for the director.
+//! Executes a plan, and waits until the director is ready.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write};
@@ -23,7 +23,7 @@ const SHARDS: u16 = 16;
 /// The lifetime of the token for the next machine.
 const TOKEN_LIFETIME_S: u64 = 3_600;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a director that is otherwise ready waits for BGP. The router may not be configured yet.
+/// How long setup waits for a BGP session once the director is otherwise ready. The router may not be configured yet.
 const BGP_WAIT: Duration = Duration::from_secs(4);
 
 const RESUME_HINT: &str =
@@ -40,7 +40,7 @@ pub struct Executor {
 }
 
 impl Executor {
-    /// Saves the journal and carries out the steps. `progress` receives a line for each backup and each slow step.
+    /// Saves the journal and executes the steps. `progress` receives a line for each backup and each slow step.
     pub async fn apply(&self, plan: &Plan, progress: impl Fn(&str)) -> Result<(), Failure> {
         let journal = serde_json::to_string(&plan.journal).unwrap_or_default();
         self.write(JOURNAL, journal.as_bytes(), None)?;
@@ -132,7 +132,7 @@ impl Executor {
         }
     }
 
-    /// The error with which a unit's program has recently exited.
+    /// Reads the last error that a unit's program logged to the systemd journal in the past two minutes.
     async fn logged_error(&self, unit: &str) -> Option<String> {
         let prefix = match unit {
             _ if !self.has_systemd => return None,
@@ -145,7 +145,7 @@ impl Executor {
         log.lines().rev().find_map(|line| line.strip_prefix(prefix)).map(printable)
     }
 
-    /// Queries the daemon, which has started by now.
+    /// Queries the daemon's status. The daemon has already been started, so an unreachable daemon must have exited.
     async fn status(&self) -> Result<Status, Failure> {
         match self.client.get_parsed::<Status>("/v1/status").await {
             Err(failure) if failure.code() == "unreachable" => {
@@ -169,7 +169,7 @@ impl Executor {
     }
 
     async fn create_cluster(&self) -> Result<String, Failure> {
-        // Earlier releases leave no file that shows their membership while the daemon is stopped.
+        // A stopped daemon of an earlier release leaves no identity file, so the plan may have missed its membership.
         if self.status().await?.phase == "member" {
             return Ok("this machine already belongs to a cluster".to_owned());
         }
@@ -226,7 +226,7 @@ impl Executor {
         }
     }
 
-    /// Issues a token. A join changes the voters, so the cluster may briefly have no leader.
+    /// Requests a join token. Retries while the cluster has no leader, which can happen when a join changes the voters.
     pub async fn invite(&self, name: String) -> Result<NodeAdded, Failure> {
         let request = NodeAddRequest { name, expires_in_s: TOKEN_LIFETIME_S };
         loop {
@@ -240,7 +240,7 @@ impl Executor {
     }
 }
 
-/// Whether a director that is not ready has installed its routes, and has no BGP session to announce them on.
+/// Whether the director has installed its routes, and lacks only a BGP session on which to announce them.
 pub fn lacks_only_bgp(status: &Status) -> bool {
     status.not_ready.iter().any(|reason| reason.starts_with("BIRD does not announce"))
         && status.not_ready.iter().all(|reason| reason.contains(" announce"))
@@ -261,8 +261,8 @@ fn back_up(path: &Path) -> io::Result<PathBuf> {
     Ok(backup)
 }
 
-/// Replaces a file atomically, following a symbolic link. Without `mode`, the file keeps its owner and its
-/// permissions, and a new file is readable by all regardless of the umask, because BIRD does not run as root.
+/// Replaces a file atomically, following a symbolic link. Without `mode`, an existing file keeps its owner and
+/// permissions. A new file is then world-readable regardless of the umask, because BIRD does not run as root.
 fn replace_file(path: &Path, bytes: &[u8], mode: Option<u32>) -> io::Result<()> {
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let directory = path.parent().unwrap_or(Path::new("/"));

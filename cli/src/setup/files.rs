@@ -1,6 +1,6 @@
 //! Generates the files that `holdfast setup` writes. This module does no I/O.
 //!
-//! Only addresses, numbers, validated names and [plain paths](is_plain_path) enter units and BIRD's configuration.
+//! Units and BIRD's configuration receive only addresses, numbers, validated names and [plain paths](is_plain_path).
 
 use std::fmt::Write;
 use std::path::Path;
@@ -12,13 +12,13 @@ use super::host::Host;
 use super::settings::Settings;
 use crate::machine::bird::{self, Peering};
 
-/// The file from which the daemon's unit takes its environment, and thus the join token.
+/// The environment file of the daemon's unit, which passes the join token to the daemon.
 pub const ENVIRONMENT: &str = "/etc/holdfast/environment";
 pub const DAEMON_DROP_IN: &str = "/etc/systemd/system/holdfastd.service.d/setup.conf";
 pub const BIRD_DROP_IN: &str = "/etc/systemd/system/bird.service.d/holdfast.conf";
 pub const NETWORKD_DROP_IN: &str = "/etc/systemd/networkd.conf.d/holdfast.conf";
 
-/// The units with their templates.
+/// The path and the template of each systemd unit.
 pub const UNITS: [(&str, &str); 2] = [
     (
         "/etc/systemd/system/holdfastd.service",
@@ -63,7 +63,7 @@ pub fn is_plain_path(path: &Path) -> bool {
         .is_some_and(|text| text.chars().all(|c| c.is_ascii_alphanumeric() || "/._+-".contains(c)))
 }
 
-/// The node file.
+/// Generates the node file.
 pub fn node(settings: &Settings, host: &Host) -> String {
     let Settings { name, link, peer_address, workers, .. } = settings;
     let mut text = format!(
@@ -74,7 +74,7 @@ pub fn node(settings: &Settings, host: &Host) -> String {
     if let Some(address) = settings.metrics_address {
         let _ = writeln!(text, "metrics-address = \"{address}\"");
     }
-    // The data directory of a replaced file is kept, because it holds the director's identity.
+    // A new node file keeps the old file's data directory, because that directory holds the director's identity.
     let paths = [
         ("admin-socket", &host.admin_socket, DEFAULT_ADMIN_SOCKET),
         ("data-dir", &host.data_dir, super::host::DEFAULT_DATA_DIR),
@@ -92,7 +92,7 @@ pub fn table_statement(announce: Option<&AnnounceSpec>) -> String {
     format!("kernel table {};", announce.map_or(DEFAULT_TABLE, |announce| announce.table))
 }
 
-/// BIRD's configuration, with one session for each router. `announce` comes from the node file.
+/// Generates BIRD's configuration, with one BGP session for each router. `announce` comes from the node file.
 pub fn bird(settings: &Settings, peering: &Peering, announce: Option<&AnnounceSpec>) -> String {
     let link = &settings.link;
     let values = [
@@ -119,7 +119,7 @@ fn without_instructions(template: &str) -> impl Iterator<Item = &str> {
     template.lines().filter(|line| !(line.starts_with('#') && line.contains("Install to ")))
 }
 
-/// A unit that starts `daemon`, which must be a plain path.
+/// Generates a unit that starts `daemon`, which must be a plain path.
 pub fn unit(template: &str, daemon: &Path) -> String {
     let adapt = |line: &str| match line
         .strip_prefix("ExecStart=")
@@ -146,8 +146,8 @@ pub fn networkd_drop_in() -> String {
     )
 }
 
-/// The arguments of the ethtool commands that must run before the daemon starts. The daemon disables LRO, GRO and VLAN
-/// stripping itself. A command from an earlier run is kept, because the card is only in order as a result of it.
+/// Returns the arguments of the ethtool commands that must run before the daemon starts. The daemon disables LRO, GRO
+/// and VLAN stripping itself. A command from an earlier run is kept, because the card would lose its setting at boot.
 pub fn card_commands(settings: &Settings, host: &Host) -> Vec<String> {
     let (link, workers) = (&settings.link, u32::from(settings.workers));
     let earlier = host.file(DAEMON_DROP_IN).unwrap_or_default();
@@ -157,7 +157,7 @@ pub fn card_commands(settings: &Settings, host: &Host) -> Vec<String> {
     {
         commands.push(link.queue_arguments(workers));
     }
-    // A virtual card with this offload receives unfinished checksums from guests of the same hypervisor.
+    // With this offload, a virtual card receives partial checksums from guests of the same hypervisor.
     let (checksums, disable) =
         (link.offload("rx-checksumming"), format!("-K {} rx off", link.name));
     if link.has_driver(&["virtio_net", "vmxnet3"])
@@ -168,7 +168,7 @@ pub fn card_commands(settings: &Settings, host: &Host) -> Vec<String> {
     commands
 }
 
-/// The drop-in for the daemon's unit, or `None` if the machine needs none.
+/// Generates the drop-in for the daemon's unit. Returns `None` if the machine needs no drop-in.
 pub fn daemon_drop_in(settings: &Settings, host: &Host) -> Option<String> {
     let mut lines = String::new();
     if settings.peering.is_some() && host.has_bird_group {
@@ -183,7 +183,7 @@ pub fn daemon_drop_in(settings: &Settings, host: &Host) -> Option<String> {
     is_needed.then(|| sealed(&format!("[Service]\n{lines}")))
 }
 
-/// The token in an environment file.
+/// Extracts the join token from the text of an environment file.
 pub fn stored_token(environment: &str) -> Option<&str> {
     let value = environment.lines().rev().find_map(|line| line.strip_prefix(TOKEN_VARIABLE))?;
     Some(value.trim().trim_matches(['"', '\''])).filter(|token| !token.is_empty())

@@ -52,14 +52,14 @@ pub enum Goal {
 pub struct Journal {
     /// `None` if the machine was a member before the run.
     pub goal: Option<Goal>,
-    /// The units whose files have changed since they started.
+    /// The units that must restart, because their files have changed since they started.
     pub stale: BTreeSet<String>,
 }
 
 /// The state of the machine before a run.
 #[derive(Clone, Debug, Default)]
 pub struct Host {
-    /// The contents of those files that setup manages and that exist.
+    /// The contents of each existing file that setup manages.
     pub files: BTreeMap<PathBuf, String>,
     /// The node file, if it is valid.
     pub node: Option<NodeSpec>,
@@ -72,7 +72,7 @@ pub struct Host {
     pub has_foreign_bird_drop_in: bool,
     /// Whether a package or the operator has installed the daemon's unit.
     pub has_foreign_units: bool,
-    /// The daemon that the units are to start; `None` if it is not installed.
+    /// The path of the daemon that the units will start; `None` if the daemon is not installed.
     pub daemon: Option<PathBuf>,
     /// The programs that must be copied into [`PROGRAM_DIR`].
     pub copies: Vec<PathBuf>,
@@ -93,18 +93,18 @@ pub struct Host {
     pub lan_director: Option<String>,
 }
 
-/// The folder that stands for `/`.
+/// The directory that setup treats as `/` (the option `--root`).
 #[derive(Clone, Debug)]
 pub struct Root(pub PathBuf);
 
 impl Root {
-    /// The actual location of an absolute path.
+    /// Resolves an absolute path below this root.
     pub fn locate(&self, path: impl AsRef<Path>) -> PathBuf {
         let path = path.as_ref();
         self.0.join(path.strip_prefix("/").unwrap_or(path))
     }
 
-    /// The contents of a file, or `None` if it does not exist.
+    /// Reads a file. Returns `None` if the file does not exist.
     pub fn read(&self, path: impl AsRef<Path>) -> Result<Option<String>, Failure> {
         let path = self.locate(path);
         let mut bytes = Vec::new();
@@ -117,7 +117,7 @@ impl Root {
     }
 }
 
-/// The failure of an operation on a file.
+/// Converts the I/O error of a file operation into a failure with a hint.
 pub fn file_failure(verb: &str, path: &Path, error: &std::io::Error) -> Failure {
     let message = format!("cannot {verb} {}: {error}", path.display());
     match error.kind() {
@@ -187,7 +187,7 @@ impl Host {
         Ok(())
     }
 
-    /// Finds the daemon and its guard, preferably those that were installed together with this program.
+    /// Finds the daemon and its guard. Prefers the copies that were installed together with this program.
     fn find_programs(&mut self, root: &Root) {
         let own = std::env::current_exe().unwrap_or_default();
         let prefix = own.ancestors().nth(2).unwrap_or(Path::new("/"));
@@ -235,7 +235,8 @@ impl Host {
     }
 }
 
-/// Whether a unit can run a program where it is. A program that a user can replace would give that user root's rights.
+/// Whether a unit can run a program from its current path. Only root may be able to replace the program, because the
+/// unit runs it as root.
 fn suits_a_unit(program: &Path) -> bool {
     let only_root_writes =
         |path: &Path| path.metadata().is_ok_and(|meta| meta.uid() == 0 && meta.mode() & 0o002 == 0);

@@ -1,7 +1,7 @@
 //! Implements `holdfast setup`, which turns a machine into a director.
 //!
-//! [`host`] reads the machine's state. The cores [`settings`] and [`plan`] decide what to change, with the files that
-//! [`files`] generates. [`execute`] makes the changes. Every run plans from the current state, so a second run changes
+//! [`host`] reads the machine's state. [`settings`] and [`plan`] decide what to change, and [`files`] generates the
+//! files' contents. [`execute`] makes the changes. Every run plans from the current state, so a second run changes
 //! nothing, and a run after a failure does only what remains.
 
 mod args;
@@ -65,7 +65,8 @@ pub async fn run(context: &Context, mut args: SetupArgs) -> Result<(), Failure> 
         }
     };
     if !host.is_member && token.is_none() && !args.new_cluster && args.root.is_none() {
-        // A machine that cannot listen lacks CAP_NET_RAW, and its daemon reports that.
+        // Listening fails only without CAP_NET_RAW. Ignore the error, because the daemon reports the missing
+        // capability.
         host.lan_director = probe::lan_director(&settings.link).unwrap_or_default();
     }
     let plan = plan::plan(&args, token.as_ref(), &settings, &host)?;
@@ -110,7 +111,7 @@ pub async fn run(context: &Context, mut args: SetupArgs) -> Result<(), Failure> 
     output.result(&result, || format!("\n{conclusion}"))
 }
 
-/// Takes the token of an unfinished join, or asks for one if the command line gives no mode either.
+/// Returns the stored token of an unfinished join. Otherwise prompts for a token, unless the options select a mode.
 fn find_token(
     args: &mut SetupArgs,
     host: &Host,
@@ -212,7 +213,7 @@ async fn carry_out(
         return Ok(next);
     }
     if is_unchanged && host.journal.is_none() && args.invite.is_none() {
-        // A new token would invalidate the one that an earlier run printed.
+        // Do not issue a token, because it would invalidate the token that an earlier run printed.
         return Ok("nothing to change; `holdfast doctor` checks this director, and `holdfast setup --invite` adds \
                    another"
             .to_owned());

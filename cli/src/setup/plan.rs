@@ -13,7 +13,7 @@ use crate::failure::Failure;
 use crate::machine::bird::{Peering, without_comments};
 use crate::machine::{NODE_FILE, token};
 
-/// The file that a new file replaces.
+/// The kind of existing file that a write replaces.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Replaces {
     Nothing,
@@ -21,11 +21,11 @@ pub enum Replaces {
     Generated,
     /// The distribution's unedited example. A backup is kept.
     Stock,
-    /// A file that the operator wrote or edited. A backup is kept, and the operator must agree.
+    /// A file that the operator wrote or edited. Replacing it requires confirmation, and a backup is kept.
     Edited,
 }
 
-/// One change.
+/// One change to the machine.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
     Write {
@@ -48,14 +48,14 @@ pub enum Step {
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub steps: Vec<Step>,
-    /// The record with which a later run resumes this one.
+    /// The journal from which a later run resumes this run if it fails.
     pub journal: Journal,
-    /// Whether the daemon runs after the steps.
+    /// Whether the daemon will be running once the steps are complete.
     pub daemon_runs: bool,
 }
 
 impl Plan {
-    /// The files that may be replaced only if the operator agrees.
+    /// The files whose replacement the operator must confirm.
     pub fn edited_files(&self) -> impl Iterator<Item = &Path> {
         self.steps.iter().filter_map(|step| match step {
             Step::Write { path, replaces: Replaces::Edited, .. } => Some(path.as_path()),
@@ -111,13 +111,13 @@ pub fn plan(
     if host.has_systemd {
         services(&mut plan, settings, host);
     }
-    // Without systemd, the operator starts the daemon. It must have read the current files, and it reads a token only
-    // when it starts.
+    // Without systemd, the operator starts the daemon. A running daemon must be restarted if a file changes or a join
+    // is pending, because it reads its files and the token only at startup.
     let is_current = plan.steps.is_empty() && goal != Some(Goal::Join);
     plan.daemon_runs = host.has_systemd || host.daemon_runs && is_current;
     match token {
         _ if !plan.daemon_runs => {}
-        // The cluster of a stopped member is unknown until its daemon runs.
+        // A member's cluster ID is unknown while its daemon is stopped, so the token is checked after the start.
         Some(token) if host.cluster_id.is_none() => {
             plan.steps.push(Step::JoinCluster(token::cluster_id(token)))
         }
@@ -153,7 +153,7 @@ fn goal(args: &SetupArgs, token: Option<&TokenFields>, host: &Host) -> Result<Go
     }
 }
 
-/// Refuses the changes that would break a member's identity or its cluster.
+/// Rejects options that would change a member's identity or break its cluster.
 fn check_member(
     args: &SetupArgs,
     token: Option<&TokenFields>,
@@ -204,7 +204,7 @@ fn has_same_network(node: &NodeSpec, settings: &Settings) -> bool {
         && node.announce.as_ref().map(|announce| announce.mode) == Some(settings.mode())
 }
 
-/// Plans the node file and BIRD's configuration. An edited file is kept if it agrees with the settings.
+/// Plans the node file and BIRD's configuration. An edited file is kept if it matches the settings.
 fn configuration(plan: &mut Plan, settings: &Settings, host: &Host) -> Result<(), Failure> {
     let kept = host.node.as_ref().filter(|node| {
         has_same_network(node, settings)
@@ -229,7 +229,7 @@ fn configuration(plan: &mut Plan, settings: &Settings, host: &Host) -> Result<()
     Ok(())
 }
 
-/// Plans the units and drop-ins. Those that the operator has edited are kept.
+/// Plans the systemd units and drop-ins. Files that the operator has edited are kept.
 fn system_files(plan: &mut Plan, settings: &Settings, host: &Host) -> Result<(), Failure> {
     if host.daemon.is_none() && !host.has_foreign_units {
         return Err(Failure::precondition(
@@ -257,7 +257,7 @@ fn system_files(plan: &mut Plan, settings: &Settings, host: &Host) -> Result<(),
             let mut lines = text.lines().filter(|line| !line.starts_with('#'));
             lines.all(|line| old.lines().any(|old| old.trim() == line))
         };
-        // The daemon's drop-in depends on the settings, so an edited one must still contain them.
+        // The daemon's drop-in depends on the settings, so an edited copy is kept only if it has every generated line.
         let is_kept = |old: &str| {
             !files::is_unedited(old) && (path != DAEMON_DROP_IN || has_all_settings(old))
         };

@@ -23,18 +23,18 @@ pub struct Settings {
     pub peer_address: SocketAddr,
     pub workers: u16,
     pub metrics_address: Option<SocketAddr>,
-    /// `None` in LAN mode.
+    /// The BGP settings; `None` in LAN mode.
     pub peering: Option<Peering>,
 }
 
-/// The reason why the settings cannot be derived. The user can answer each reason except `Invalid`.
+/// The reason why the settings cannot be derived. An interactive run prompts for each variant except `Invalid`.
 #[derive(Debug)]
 pub enum Missing {
     Mode,
     Router,
     RouterAs,
     LocalAs,
-    /// The candidates' descriptions.
+    /// Several interfaces could be the data interface. The text lists them.
     Interface(String),
     Invalid(Failure),
 }
@@ -44,7 +44,7 @@ fn invalid(message: impl Into<String>, hint: impl Into<String>) -> Missing {
 }
 
 impl Missing {
-    /// The failure of a run that cannot ask.
+    /// Converts the missing setting into a usage error, for a run that is not interactive.
     pub fn into_failure(self) -> Failure {
         let (message, hint) = match self {
             Missing::Invalid(failure) => return failure,
@@ -104,7 +104,7 @@ impl Settings {
         if self.peering.is_some() { AnnounceMode::Bgp } else { AnnounceMode::Lan }
     }
 
-    /// The options that a further director of the same cluster needs besides its token.
+    /// Returns the options, besides the token, that another director needs to join this cluster.
     pub fn shared_options(&self) -> String {
         let mut options = match &self.peering {
             None => "--lan".to_owned(),
@@ -113,7 +113,7 @@ impl Settings {
                 format!("{routers}--router-as {router_as} --local-as {local_as}")
             }
         };
-        // Otherwise the next machine would take the interface towards this director for its data interface.
+        // The peer address is on another interface, which the next machine would mistake for its data interface.
         if self.peering.is_none() && self.link.address_towards(self.peer_address.ip()).is_none() {
             options += &format!(" --interface {}", self.link.name);
         }
@@ -231,7 +231,7 @@ fn address(
             _ => Ok(given),
         };
     }
-    // A member keeps its address. Another machine keeps it unless the data interface changes.
+    // A member always keeps its address. Any other machine keeps it unless the data interface changes.
     let node = host.node.as_ref().filter(|node| host.is_member || node.interface == link.name);
     let current = node.map(|node| node.peer_address.ip());
     let current =
@@ -265,7 +265,7 @@ fn workers(args: &SetupArgs, facts: &Facts, host: &Host, link: &Link) -> Result<
     }
 }
 
-/// A name for a further director: the name of this director with the next free number.
+/// Suggests a name for the next director: this director's name with the next free number.
 pub fn next_name(own: &str, taken: &[String]) -> String {
     let stem = own.trim_end_matches(|c: char| c.is_ascii_digit());
     let digits = &own[stem.len()..];

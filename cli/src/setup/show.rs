@@ -36,7 +36,7 @@ pub fn settings(settings: &Settings, facts: &Facts) -> String {
     )
 }
 
-/// The action and the object of a step.
+/// Returns the verb and the object that describe a step.
 fn describe(step: &Step) -> (&'static str, String) {
     let (action, object) = match step {
         Step::Write { path, replaces, .. } => {
@@ -64,7 +64,7 @@ fn describe(step: &Step) -> (&'static str, String) {
     (action, printable(&object))
 }
 
-/// Lists the changes. Unless `in_full`, only the files that are specific to this machine are shown.
+/// Lists the changes. Shows the contents of every file if `in_full`, and otherwise only of machine-specific files.
 pub fn plan(plan: &Plan, host: &Host, in_full: bool) -> String {
     let mut out = "changes:\n".to_owned();
     for step in &plan.steps {
@@ -90,7 +90,7 @@ pub fn plan(plan: &Plan, host: &Host, in_full: bool) -> String {
     out
 }
 
-/// The changes as JSON.
+/// Lists the changes as JSON.
 pub fn plan_json(plan: &Plan) -> Value {
     let entry = |step: &Step| {
         let (action, object) = describe(step);
@@ -135,7 +135,7 @@ pub fn manual_start(settings: &Settings, plan: &Plan, host: &Host) -> String {
     )
 }
 
-/// The command that sets up the next machine.
+/// Builds the command that joins the next machine to the cluster.
 pub fn join_command(settings: &Settings, added: &NodeAdded) -> String {
     format!("holdfast setup --join {} {}", added.token, settings.shared_options())
 }
